@@ -143,10 +143,10 @@ class RoundSpec(_Frozen):
     inner_steps: int = Field(5, ge=1, le=100_000, description="H: inner steps between two outer steps of a fragment")
     up: str = Field("10mbit", description="a usual member's uplink, of which packets take half at most")
     every_s: float | None = Field(None, ge=0, description="least time between two rounds; default: as ``up`` says")
-    cut_off_s: float = Field(60.0, gt=0, description="a round goes on with half of its trainers at this age")
+    cut_off_s: float = Field(60.0, gt=0, description="longest wait of a reducer for missing deltas")
     heartbeat_s: float = Field(5.0, gt=0)
     lease_s: float = Field(15.0, gt=0, description="a member silent for this long is not waited for")
-    merge_s: float = Field(20.0, gt=0, description="a fragment that is not merged after this keeps its weights in this round")
+    merge_s: float = Field(20.0, gt=0, description="a witness that has not checked an update after this is replaced")
     rollback_s: float = Field(60.0, gt=0, description="weights that no present member has are given up after this")
     overlap: bool = Field(True, description="train on during a round; false: inner steps wait for it, which idles and is never stale")
 

@@ -77,14 +77,14 @@ class Blobs:
 
     def sync(self, *digests: Digest) -> None:
         """From now on these survive a power cut. Raises OSError."""
-        for digest in digests:
+        for digest in (new := set(digests) - self._lasting):
             if (data := self._unwritten.get(digest)) is not None:
                 _write(self.root / digest, (data,))
                 self._unwritten.pop(digest, None)
-            if digest not in self._lasting:
-                with (self.root / digest).open("rb") as file:
-                    sync(file.fileno())
-        sync_dir(self.root)
+            with (self.root / digest).open("rb") as file:
+                sync(file.fileno())
+        if new:
+            sync_dir(self.root)
         self._lasting.update(digests)
 
     def has(self, digest: Digest) -> bool:
@@ -125,6 +125,7 @@ class Blobs:
         for path in self.root.iterdir():
             with self._lock:
                 if path.name not in self._pins and path.stat().st_mtime < old_s:
+                    self._lasting.discard(Digest(path.name))
                     path.unlink()
 
 

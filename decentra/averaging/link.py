@@ -44,9 +44,9 @@ class Link:
         return parse_service_frame(frame, self.run, self.certificate.service_public)
 
     async def call(self, name: str, data: bytes, metadata: rpc.Metadata = rpc.metadata_of()) -> bytes:
-        """One request, one reply. Raises the errors of ``mapping``."""
+        """One request, one reply. The service's deadline comes first, since it knows the reason. Raises the errors of ``mapping``."""
         with calling(self.address):
-            reply: bytes = await rpc.multicallable(self.channel, name)(data, timeout=rpc.CALL_S, metadata=metadata)
+            reply: bytes = await rpc.multicallable(self.channel, name)(data, timeout=rpc.WRITE_S + rpc.CALL_S, metadata=metadata)
             return reply
 
     async def read(self, name: str, data: bytes, metadata: rpc.Metadata) -> list[Any]:

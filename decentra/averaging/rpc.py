@@ -21,6 +21,7 @@ PROTOCOL_KEY, CREDENTIALS_KEY, TOKEN_KEY = "decentra-protocol", "decentra-creden
 OPEN_KEY = "decentra-open"  # the answer to a member that may greet: one refused while it writes would only see a broken stream
 
 CALL_S = 10.0
+WRITE_S = 20.0  # for a call that writes the log: longer than a restarted service waits for its members, ``service.KNOCKS_S``
 KEEPALIVE_MS = 30_000
 KEEPALIVE_TIMEOUT_MS = 20_000  # a saturated home uplink can hold a ping back for seconds
 MAX_STREAMS_PER_CONNECTION = 64

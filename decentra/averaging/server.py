@@ -62,6 +62,7 @@ class AveragingServer:
 
     def __init__(self, identity: ServiceIdentity, service: Service, progress: Callable[[], Iterable[Progress]] = tuple) -> None:
         self.identity, self.service, self.progress = identity, service, progress
+        identity.chain.revoked = service.coordinator.revoked  # the same set: revocations count as soon as the log has them
         self.tunnel: Callable[[PeerId, Tunnel], Awaitable[None]] | None = None
         self._newest: tuple[list[Any], list[bytes]] = ([], [])  # frames
         self._tunnels = Counter[PeerId]()
@@ -111,9 +112,6 @@ class AveragingServer:
         chain = self.identity.chain
         command, _ = chain.open(Command, data, chain.run_public, self.service.wall())
         answer = await self.service.command(command.kind, command.argument)
-        if command.kind == "revoke":
-            chain.revoke(answer)
-            answer = f"revoked {answer}"
         self.service.events.emit("command", kind=command.kind, answer=answer)  # its argument may let in who reads it
         return pb.CommandReply(answer=answer[: limits.MAX_WHY_CHARS])
 
@@ -220,10 +218,12 @@ class AveragingServer:
         async def serve(data: bytes, context: Any) -> bytes:
             async with answering(context, self._on_bug):
                 try:
-                    async with asyncio.timeout(rpc.CALL_S):
+                    async with asyncio.timeout(rpc.WRITE_S):
                         return dump(await method(data, _metadata_in(context)))
                 except TimeoutError:
-                    raise Unreachable(f"the averaging service took more than {rpc.CALL_S:.0f} s for this call; try again") from None
+                    raise Unreachable(
+                        f"no result after {rpc.WRITE_S:.0f} s ({self.service.why_blocked or 'it is busy'}); try again"
+                    ) from None
             return b""  # the caller is gone
 
         return serve

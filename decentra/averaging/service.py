@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -26,11 +26,15 @@ from decentra.wire.frames import open_line, seal_line
 
 KNOCKS_S = 12.0  # members try to reach a service that was away for seconds at least this often
 NUM_EXPECTED = 4  # after a restart members of this many newest merges are waited for, and no longer than ``KNOCKS_S``
+NUM_ASKS = 3  # a member that knows later entries and does not give them is asked this often, and then goes on without them
 MAX_TICK_S, MIN_TICK_S = 1.0, 0.25  # between two looks at what only time changes
 MAX_BATCH = 256  # events that share one write
 MAX_MISSED = 512  # entries that a member gets one by one; with more it fetches whole weights
 MAX_REJECTED = 64
 PART_MEMBERS = 128
+REVOKED = "the organiser revoked this peer"
+STARTING = "the host has just started; waits for members to come back"
+DISK_FULL = "the host cannot write its log: merges wait until its disk has room"
 
 Job = Callable[[float], list[Effect]]  # for the coordinator at a time
 
@@ -147,7 +151,7 @@ class Service:
     key: Keypair  # signs the log
     wall: Callable[[], float]  # Unix time
     host: PeerId = NO_PEER  # the keeper beside it
-    weights_until: Callable[[int], Awaitable[dict[FragmentId, tuple[int, Digest]]]] | None = None  # the keeper's weights by entry
+    weights_until: Callable[[int], dict[FragmentId, tuple[int, Digest]] | None] = lambda _: None  # see ``Follower``
     held_out: Callable[[], tuple[float, float, float] | None] = lambda: None  # see ``log.Counts``
     coordinator: Coordinator = field(init=False)
     _log: log.Log = field(init=False, default_factory=log.Log)
@@ -158,7 +162,10 @@ class Service:
     _merge: tuple[int, set[PeerId], int] = field(init=False, default=(0, set(), 0))  # merges of the trunk; members and fragments since
     _expected: set[PeerId] = field(init=False, default_factory=set)  # members of the newest merges that are not back yet
     _is_open: asyncio.Event = field(init=False, default_factory=asyncio.Event)  # no entry is written before: a member may know later ones
-    _is_owed: bool = field(init=False, default=True)  # such entries may still come
+    _opens_at: float = field(init=False, default=0.0)  # at the latest
+    _asks: Counter[PeerId] = field(init=False, default_factory=Counter)  # how often members were asked for such entries in vain
+    _has_written: bool = field(init=False, default=False)  # since its start; from then on such entries do not fit
+    _synced: Counts | None = field(init=False, default=None)  # the state on disk, while that is too full for the next entries
 
     def __post_init__(self) -> None:
         self._run = self.manifest.run_id()
@@ -185,7 +192,8 @@ class Service:
         self.coordinator.host, self._merge = self.host, (self.coordinator.num_rounds, set(), 0)
         merges = [one.entry for one in lines if isinstance(one.entry, log.Merged)][-NUM_EXPECTED:]
         self._expected = {sender.peer for entry in merges for sender in entry.senders} or set(self.coordinator.members)
-        if not self._expected:
+        self._opens_at = now + KNOCKS_S
+        if not self._expected or self.coordinator.is_over:
             self._is_open.set()
         self.events.emit("service-resumed", num_entries=self._log.number, run=self._run)
 
@@ -198,17 +206,15 @@ class Service:
 
     async def run(self) -> None:
         """Until it is cancelled."""
-        wait_s = KNOCKS_S
-        while self._is_owed:  # longer than once where the disk was too full for what a member gave
-            self._is_owed = False
-            with suppress(TimeoutError):
-                async with asyncio.timeout(wait_s):
-                    await self._is_open.wait()
-            wait_s = 4 * KNOCKS_S
-        self._is_open.set()
         while True:
             batch = await self._next_batch()
-            effects: list[Effect] = []
+            while not self._is_open.is_set() and asyncio.get_running_loop().time() < self._opens_at:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout_at(self._opens_at):
+                        await self._is_open.wait()
+            self._is_open.set()
+            batch = [work for work in batch if work.done is None or not work.done.cancelled()]
+            effects, before = list[Effect](), self._counts()
             now = asyncio.get_running_loop().time()
             for work in batch:
                 try:
@@ -218,7 +224,7 @@ class Service:
             effects += self.coordinator.commit(now)
             if lines := self._lines(effects):
                 rows = (row for one in effects if isinstance(one, Write) for row in one.rows)
-                await self._keep(lines, {row.peer: canonical.to_bytes(row) for row in rows})
+                await self._keep(lines, {row.peer: canonical.to_bytes(row) for row in rows}, before)
             self._publish(effects, lines)
             for work in batch:
                 if work.done is not None and not work.done.done():
@@ -227,31 +233,40 @@ class Service:
                     else:
                         work.done.set_result(work.answer())
 
-    async def _keep(self, lines: Sequence[bytes], rows: Mapping[str, bytes]) -> None:
+    async def _keep(self, lines: Sequence[bytes], rows: Mapping[str, bytes], before: Counts) -> None:
         """Nothing leaves this service before it is on disk. While that is full, members train on."""
+        self._has_written = True
         for pause_s in growing(1.0, 10.0):
             try:
                 await self.compute(self.journal.append, lines, rows)
+                self._synced = None
                 return
             except OSError as error:
+                self._synced = before
                 self.events.emit("disk-full", why=f"the log cannot be written ({error}): merges wait; free some space")
                 await asyncio.sleep(pause_s)
+
+    @property
+    def why_blocked(self) -> str:
+        """For people: why no entry can be written now; empty if one can."""
+        return STARTING if not self._is_open.is_set() else "" if self._synced is None else DISK_FULL
 
     # ------------------------------------------------------------ members
 
     async def join(self, peer: PeerId, role: Role, process: str, name: str, token: str | None, most_uses: int) -> None:
         """Admit a peer. Raises Refused."""
         admit = partial(self.coordinator.admit, peer, role, process, name, token, most_uses)
-        if self.coordinator.known(peer) is None:
+        if role is not Role.WATCHER and self.coordinator.known(peer) is None:
             await self._do(admit)
-        else:  # nothing to write, so a service that has just started need not be ready
+        else:  # nothing to write, so neither a restart nor a full disk delays it
             admit(asyncio.get_running_loop().time())
 
     async def attend(self, hello: Hello) -> Mailbox:
         """Take a member's stream in: the mailbox gets all that it has to know until ``detach``. Raises Refused, and LogBehind, see ``restore``."""
+        if hello.position > self._log.number and not self._has_written and self._asks[hello.peer] < NUM_ASKS:
+            self._asks[hello.peer] += self._is_open.is_set()
+            raise LogBehind(f"the log here ends with entry {self._log.number}", self._log.number)
         if not self._is_open.is_set():
-            if hello.position > self._log.number:
-                raise LogBehind(f"the log here ends with entry {self._log.number}", self._log.number)
             self._expected.discard(hello.peer)
             if not self._expected:
                 self._is_open.set()
@@ -268,21 +283,25 @@ class Service:
 
         Raises IntegrityError, and Unreachable where the disk is full.
         """
-        if self._is_open.is_set():
+        if self._has_written:
             raise Refused("the service has written entries of its own since it started")
         number, lines, after = self._log.number, list[log.Line](), replace(self._log)
         missing = [one for one in sealed if log.parse(self._open(one))[0] > number]  # another member may have given some
         for one in missing:
             lines.append(after.accept(log.line_of(one), may_skip=not lines))
         if lines:
+            self._asks.clear()
             try:
                 self.journal.append(missing, first=lines[0].number)
             except OSError as error:
-                self._is_owed = True
+                self._is_open.clear()  # until these lines are written: no member's hello opens it
+                self._expected, self._opens_at = {NO_PEER}, asyncio.get_running_loop().time() + 4 * KNOCKS_S
                 raise Unreachable(f"the host cannot write its log ({error}): free some space there") from None
-            self._log = after
+            self._log, self._expected = after, self._expected - {NO_PEER}
             for line in lines:
                 self.coordinator.follow(line.number, line.entry)
+            for mailbox in self._mailboxes.values():  # they get the entries when they connect again
+                mailbox.close("")
             why = f"this host has an older copy of the run: members gave it entries {number + 1} to {self._log.number}"
             self.events.emit("log-restored", why=why)
         return self._log.number
@@ -298,6 +317,8 @@ class Service:
 
     def _welcome(self, mailbox: Mailbox, hello: Hello) -> None:
         """The entries that the member lacks, or where the log is; then the members and the plan. All of it is on disk."""
+        if hello.peer in self.coordinator.revoked:  # while its hello was queued
+            mailbox.close(REVOKED)
         num_missed = self._log.number - hello.position
         lines = self.journal.read(hello.position - 1, num_missed + 1) if 0 <= num_missed <= MAX_MISSED else []
         if lines and len(lines) == num_missed + 1 and digest_of(log.line_of(lines[0])) == hello.line:
@@ -312,8 +333,8 @@ class Service:
     # ------------------------------------------------------------ readers and the organiser
 
     async def status(self) -> tuple[SwarmView, Counts]:
-        """For people: nothing that is not on disk."""
-        if not self._is_open.is_set():
+        """For people and ``pull``: no weights that the log on disk does not name."""
+        if self.why_blocked:
             return self._status()
         found: tuple[SwarmView, Counts] = await self._do(lambda _: [], self._status)
         return found
@@ -321,8 +342,11 @@ class Service:
     def _status(self) -> tuple[SwarmView, Counts]:
         one, now = self.coordinator, asyncio.get_running_loop().time()
         contributed = tuple((m.peer, m.contributed) for _, m in sorted(one.members.items()) if m.contributed)
-        why = one.waits_for(now) if self._is_open.is_set() else "the host has just started; waits for members to come back"
-        return one.swarm(), Counts(one.num_merged, self._log.number, tuple(one.standings.values()), contributed, self.held_out(), why)
+        counts, why = self._synced or self._counts(), self.why_blocked or one.waits_for(now)
+        return one.swarm(), replace(counts, contributed=contributed, held_out=self.held_out(), why=why)
+
+    def _counts(self) -> Counts:
+        return Counts(self.coordinator.num_merged, self._log.number, tuple(self.coordinator.standings.values()))
 
     async def lines(self, after: int, limit: int) -> list[bytes]:
         """Sealed lines of the log after number ``after``."""
@@ -343,11 +367,11 @@ class Service:
             case "revoke":
                 subject = self._subject(argument)
                 await self._order(log.Revoked(subject, "the organiser revoked it"))
-                if (mailbox := self._mailboxes.pop(PeerId(subject), None)) is not None:
-                    mailbox.close("the organiser revoked this peer")
-                return subject
-            case "return" if self.weights_until is not None:
-                found = await self.weights_until(int(argument))
+                names = sorted(m.name for m in self.coordinator.members.values() if m.token == subject)
+                return f"revoked {subject}" + (f", and the members that came with it: {', '.join(names)}" if names else "")
+            case "return":
+                if (found := self.weights_until(int(argument))) is None:
+                    raise Unreachable("the host has just started and still loads its weights; try again in a moment")
                 if missing := self.coordinator.standings.keys() - found.keys():
                     raise Refused(f"the host does not have weights of {min(missing)} from that time; go back less far")
                 await self._order(log.Returned(tuple((f, digest) for f, (_, digest) in sorted(found.items())), "the organiser went back"))
@@ -373,7 +397,7 @@ class Service:
     # ------------------------------------------------------------ parts
 
     async def _do(self, job: Job, answer: Callable[[], Any] = lambda: None) -> Any:
-        """The result of ``answer`` when the job's entries are on disk. Raises Refused."""
+        """The result of ``answer`` when the job's entries are on disk. Raises Refused. Cancelled before its turn, the job is dropped."""
         done = asyncio.get_running_loop().create_future()
         self._queue.put_nowait(_Work(job, answer, done))
         return await done
@@ -393,11 +417,7 @@ class Service:
 
     def _lines(self, effects: Iterable[Effect]) -> list[bytes]:
         """Sealed lines of the entries among the effects; the log has moved on to them."""
-        lines = []
-        for effect in effects:
-            if isinstance(effect, Write):
-                lines.append(seal_line(self.key, self._run, self._log.append(effect.entry)))
-        return lines
+        return [seal_line(self.key, self._run, self._log.append(one.entry)) for one in effects if isinstance(one, Write)]
 
     def _publish(self, effects: Sequence[Effect], lines: Sequence[bytes]) -> None:
         for effect in effects:
@@ -429,6 +449,8 @@ class Service:
                 self._merge = newest, members, num_fragments
             case log.Returned(weights, why):
                 self.events.emit("returned", num_fragments=len(weights), why=why)
+            case log.Revoked(subject) if (mailbox := self._mailboxes.pop(PeerId(subject), None)) is not None:
+                mailbox.close(REVOKED)
             case log.Stopping(why):
                 self.events.emit("run-stopping", why=why)
             case log.Over(why):

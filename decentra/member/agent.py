@@ -160,6 +160,8 @@ class Agent:
                 for entry, moved in self.follower.hear(message):
                     self.merging.follow(entry, moved)
             case SwarmView():
+                if not message.is_change:  # a new stream
+                    self.connection.say(self._beat_now())
                 for peer in message.revoked:
                     self._on_revoked(peer)
                 for peer in message.gone:
@@ -184,7 +186,8 @@ class Agent:
             self.merging.listen()
         if self._offering is not None:
             self._offering.pace()
-        if follower.has_weights != had_weights or (is_further and self.connection.swarm.is_stopping):
+        is_awaited = self.connection.swarm.is_stopping or self.connection.swarm.host == self.hello.peer
+        if follower.has_weights != had_weights or (is_further and is_awaited):
             self.connection.say(self._beat_now())
         if is_further:
             self.connection.signal.set()
@@ -202,11 +205,13 @@ class Agent:
             others = [m for m in members if m.role is Role.TRAINER and m.peer != self.hello.peer and not m.is_done]
             if (now := (self._patience_s(offering.loop, others), self.follower.position)) != before:
                 before, since = now, clock.time()
+                if self.has_given_all:
+                    self.connection.say(self._beat_now())
             if clock.time() >= since + now[0]:
                 done = "all members have done their steps" if offering.loop.waits_for_others else "it has done its steps"
                 self.leave(done if self.has_given_all else "it has done its steps; the others lack the last ones, since the host is away")
                 return
-            names = ", ".join(sorted(m.name for m in others if m.is_live))
+            names = ", ".join(sorted(m.name for m in others if m.is_live)) or ("the host" if clock.time() > since + LAST_S else "")
             if self.has_given_all and names not in ("", said):
                 said = names
                 self.ports.events.emit("stays", why=f"done; waits for {names}, so that all end with the same model; Ctrl-C stops waiting")
@@ -217,11 +222,18 @@ class Agent:
         is_here = self.connection.is_open
         if not self.has_given_all:
             return LAST_S if loop.is_finished and not loop.waits_for_others and not is_here else math.inf
+        is_last, lease_s = not any(m.is_live for m in others), self.follower.manifest.rounds.lease_s
         if not loop.waits_for_others:
-            return 0.0
-        if not is_here or not self.follower.is_up_to_date or any(m.is_live for m in others):
+            return lease_s if is_here and is_last and not self.is_at_host else 0.0
+        if not (is_here and is_last and self.follower.is_up_to_date and self.is_at_host):
             return STALLED_S
-        return self.follower.manifest.rounds.lease_s if others else LOOK_S  # one that is away may come back
+        return lease_s if others else LOOK_S  # one that is away may come back
+
+    @property
+    def is_at_host(self) -> bool:
+        """Whether the host has the newest weights, so that the last members may leave."""
+        host = self.connection.member(self.connection.swarm.host)
+        return not host.peer or all(host.position >= one.entry for one in self.follower.standings.values())
 
     # ------------------------------------------------------------ for people
 

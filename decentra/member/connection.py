@@ -16,7 +16,6 @@ from decentra.protocol.events import Hello, MemberMessage, MemberView, Plan, Rol
 from decentra.system import Events, growing
 
 FIRST_PAUSE_S, MAX_PAUSE_S = 1.0, 8.0  # no longer: a service that starts again waits for members a moment only
-MAX_REFUSED_S = 60.0  # between two attempts where something answers that is not this run's service, or does not let this member in
 GOODBYE_S = 2.0
 MAX_TOGETHER = 64  # messages in a frame, which has a limit
 NUM_SOURCES = 8  # members that are asked for something, beside keepers
@@ -90,15 +89,14 @@ class Connection:
 
     async def run(self) -> None:
         """Until it is cancelled. Raises Revoked and RunOver; whatever else keeps this member out ends it only before it was let in."""
-        pauses, long_pauses = growing(FIRST_PAUSE_S, MAX_PAUSE_S), growing(FIRST_PAUSE_S, MAX_REFUSED_S)
+        pauses = growing(FIRST_PAUSE_S, MAX_PAUSE_S)
         while True:
-            pause_s = None
             try:
                 session = await self._service.attend(self._hello())
                 self._events.emit("service-connected")
+                pauses = growing(FIRST_PAUSE_S, MAX_PAUSE_S)
                 await self._listen(session)
                 why = "the service closed the stream"
-                pauses, long_pauses = growing(FIRST_PAUSE_S, MAX_PAUSE_S), growing(FIRST_PAUSE_S, MAX_REFUSED_S)
             except Unreachable as error:
                 why = str(error)
             except LogBehind as error:
@@ -109,11 +107,11 @@ class Connection:
                 is_passing = self._is_welcome or (self._was_welcome and (isinstance(error, Expired) or not isinstance(error, Refused)))
                 if isinstance(error, Revoked | RunOver) or not is_passing:
                     raise
-                why, pause_s = str(error), next(long_pauses)
+                why = str(error)
             finally:
                 self.is_open = False
                 self.signal.set()
-            pause_s = pause_s or next(pauses)
+            pause_s = next(pauses)
             self._events.emit("service-away", why=why, retry_s=pause_s)
             await asyncio.sleep(pause_s)
 
@@ -184,8 +182,8 @@ class Connection:
         return [m.peer for m in here if m.role is Role.TRAINER and is_trained(module, m.experts)]
 
     def sources(self) -> Sequence[PeerId]:
-        """Keepers, and a few other members, not the same ones for all."""
-        here = [m for m in self.members.values() if m.is_live and m.peer != self.me]
+        """Keepers, and a few other members, not the same ones for all. The host serves on when the run is over."""
+        here = [m for m in self.members.values() if (m.is_live or (self.swarm.is_over and m.peer == self.swarm.host)) and m.peer != self.me]
         others = [m.peer for m in here if m.position and m.role is not Role.KEEPER]
         first = zlib.crc32(self.me.encode()) % max(1, len(others))
         return [m.peer for m in here if m.role is Role.KEEPER] + (others[first:] + others[:first])[:NUM_SOURCES]

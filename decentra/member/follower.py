@@ -21,7 +21,7 @@ from decentra.ids import Buffer, Digest, FragmentId, PeerId
 from decentra.member.exchange import Ports
 from decentra.member.loop import LARGE_ELEMENTS, TrainingLoop
 from decentra.member.progress import Progress
-from decentra.member.weights import NUM_OLDER, Record, Step, Weights, decode_weights, digest_of_weights
+from decentra.member.weights import NUM_OLDER, Record, Step, Weights, decode_weights, digest_of_weights, newest_until
 from decentra.modular.layout import Layout
 from decentra.protocol import canonical, log
 from decentra.protocol.events import NO_DIGEST, Lack
@@ -93,6 +93,7 @@ class Follower:
     _here: dict[FragmentId, tuple[Due, Buffer]] = field(default_factory=dict)
     _uncopied: list[tuple[int, tuple[bytes, ...]]] = field(default_factory=list)  # lines, and the number of the first one
     _saved_at: float = -SAVE_S
+    _saved_snapshots: object = None
 
     def __post_init__(self) -> None:
         self.is_large = self.layout.num_elements > LARGE_ELEMENTS
@@ -123,6 +124,12 @@ class Follower:
         """Fragments whose newest weights are missing for a while."""
         late = sorted(f for f, since in list(self._late_at.items()) if now >= since and not self.is_newest(f))
         return tuple(Lack(f, self.weights[f].entry if f in self.weights else 0) for f in late)
+
+    def weights_until(self, number: int) -> dict[FragmentId, tuple[int, Digest]] | None:
+        """For a rollback: the newest weights on disk from until entry ``number``, each with its entry. None until they are loaded."""
+        if not self.has_weights:
+            return None
+        return {f: found for f, one in self.weights.items() if (found := newest_until(one.record, number)) is not None}
 
     def hear(self, message: log.Head | log.Lines) -> list[tuple[log.Entry, dict[FragmentId, log.Standing]]]:
         """New entries with the fragments that they moved. Raises IntegrityError for lines that do not follow."""
@@ -205,9 +212,11 @@ class Follower:
                 if self.loop is not None:
                     self.loop.hand_over()
         await self._begin_to_train(trained)
-        if ready and self.has_weights and now >= self._saved_at + SAVE_S:
-            self._saved_at = now
-            await self.ports.compute(self.save, self.state())
+        if ready and self.has_weights:
+            snapshots = [one.record.snapshots for one in self.weights.values()]  # a new one deletes files that the saved state names
+            if snapshots != self._saved_snapshots or now >= self._saved_at + SAVE_S:
+                await self.ports.compute(self.save, self.state())
+                self._saved_at, self._saved_snapshots = now, snapshots
         return bool(ready)
 
     async def _begin_to_train(self, trained: frozenset[FragmentId]) -> None:
@@ -401,17 +410,18 @@ class Follower:
             return
         self._log, self.taken = log.Log(state.number, state.digest), {one.fragment: one for one in state.taken}
         self.standings = {one.fragment: one for one in state.standings}
-        for due in state.due:
-            self._due.setdefault(due.standing.fragment, deque()).append(due)
         for record in state.records:
             made = Weights(self.layout[record.fragment], self.ports.store, NUM_OLDER if self.loop is None else 0, self.is_large)
             standing = self.standings.get(record.fragment)
             if standing is None or not made.load(record):
                 continue
             self.weights[record.fragment] = made
+            due = deque(one for one in state.due if one.standing.fragment == record.fragment)
             if made.digest == standing.weights:
                 self.applied[record.fragment] = standing
-            elif not self._due.get(record.fragment):
+            elif due and made.digest == (record.steps[-1].weights if record.steps else record.snapshots[-1][1]):
+                self._due[record.fragment] = due
+            else:  # files were lost: the next updates start from other weights than these
                 self._skip(record.fragment)
         self.has_weights = self.standings.keys() <= self.weights.keys()
 

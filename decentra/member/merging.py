@@ -38,7 +38,8 @@ class Merging:
                 self._connection.say(one)
 
     def follow(self, entry: log.Entry, moved: Mapping[FragmentId, log.Standing]) -> None:
-        """The log has a new entry."""
+        """The log has a new entry. Reports and checks from before it are void, also where a rollback brings their weights back."""
+        self._said = {fragment: one for fragment, one in self._said.items() if fragment not in moved}
         self.reducer.follow(entry, moved, self._trainers, asyncio.get_running_loop().time())
 
     def hear(self, again: Again) -> None:
@@ -53,9 +54,12 @@ class Merging:
         return sorted(tasks, key=lambda task: self._follower.weights[task.fragment].entry)
 
     def _is_merged(self, fragment: FragmentId) -> bool:
-        """Whether the service has this member's update of the newest weights."""
-        one = self._said.get(fragment)
-        return isinstance(one, Report) and one.start == self._follower.weights[fragment].digest
+        """Whether the service has this member's update of the newest weights, and no update of another reducer has replaced it here."""
+        return self._is_said(Report, self._updates.newest(fragment, self._follower.weights[fragment].digest))
+
+    def _is_said(self, kind: type[Report | Check], made: Made | None) -> bool:
+        one = None if made is None else self._said.get(made.fragment)
+        return made is not None and isinstance(one, kind) and (one.start, one.update) == (made.start, made.digest)
 
     def _trainers(self, fragment: FragmentId) -> list[PeerId]:
         """Members whose deltas belong into the next update."""
@@ -84,44 +88,47 @@ class Merging:
         nums = {task.fragment: len(self._connection.trainers(task.fragment)) if plan.turns else 0 for task in ready}
         made = await self._ports.compute(lambda: [self.reducer.merge(fragment, num) for fragment, num in nums.items()])
         if updates := [one for _, one in made if one is not None]:
-            self.keep(updates)
-        await self._say_synced([report for report, _ in made])
+            self.keep(updates, is_own=True)
+        await self._say_synced([report for report, _ in made], updates)
         return True
 
-    async def _say_synced(self, found: Sequence[Report | Check]) -> None:
-        """Once their updates are on disk."""
-        await self._ports.compute(self._ports.store.sync, *(one.update for one in found if one.update))
+    async def _say_synced(self, found: Sequence[Report | Check], updates: Sequence[Made]) -> None:
+        """Once their updates are on disk. Raises OSError where that is full; the service then gives the work to others."""
+        try:
+            await self._ports.compute(self._sync, updates)
+        except OSError as error:
+            self._connection.say(Report(updates[0].fragment, why=str(error)[:300]))
+            raise
         for one in found:
             self._connection.say(one)
             self._said[one.fragment] = one
         if not all(one.start for one in found):  # one could not be merged
             await asyncio.sleep(RETRY_S)
 
+    def _sync(self, updates: Sequence[Made]) -> None:
+        """Also syncs the earlier updates since each fragment's snapshot: without them these lead nowhere. Blocks."""
+        for one in updates:
+            self._ports.store.put(one.digest, one.packet)
+        records = [self._follower.weights[one.fragment].record for one in updates]
+        earlier = (step.update for record in records for step in record.steps if step.entry > record.snapshots[-1][0])
+        self._ports.store.sync(*earlier, *(one.digest for one in updates))
+
     async def check(self) -> bool:
         """Check updates of other reducers, where this member is the witness."""
         found = dict[Task, Made]()
         for task in self._tasks():
             made = self._updates.newest(task.fragment, self._follower.weights[task.fragment].digest)
-            if task.witness == self._connection.me and made is not None and not self._is_checked(made):
+            if task.witness == self._connection.me and made is not None and not self._is_said(Check, made):
                 found[task] = made
         if not (ready := [found[task] for task in self._together(found)]):
             return False
-        await self._say_synced(await self._ports.compute(self._check, ready))
+        await self._say_synced(await self._ports.compute(self._check, ready), ready)
         return True
-
-    def _is_checked(self, made: Made) -> bool:
-        one = self._said.get(made.fragment)
-        return isinstance(one, Check) and (one.start, one.update) == (made.start, made.digest)
 
     def _check(self, updates: Iterable[Made]) -> list[Check]:
         """Checks the updates that lead on from the newest weights. Blocks."""
-        found = []
-        for made in updates:
-            weights = self._follower.weights[made.fragment]
-            if weights.digest == made.start:
-                found.append(Check(made.fragment, made.start, made.digest, weights.check(made.digest, made.packet)))
-                self._ports.store.put(made.digest, made.packet)
-        return found
+        fitting = [(one, weights) for one in updates if (weights := self._follower.weights[one.fragment]).digest == one.start]
+        return [Check(one.fragment, one.start, one.digest, weights.check(one.digest, one.packet)) for one, weights in fitting]
 
     def listen(self) -> None:
         """Have the updates of all reducers sent here. To be called when the plan has changed, or the fragments that are here."""

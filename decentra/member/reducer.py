@@ -111,7 +111,7 @@ class Reducer:
         return self.gather(fragment).until(trainers, {peer: one.at for peer, one in self.inbox.get(fragment, {}).items()})
 
     def merge(self, fragment: FragmentId, num_trainers: int) -> tuple[Report, Made | None]:
-        """Make the update, put it on disk, and compute the weights after it. Blocks. A delta that is damaged is left out.
+        """Make the update and compute the weights after it. Blocks. A delta that is damaged is left out.
 
         ``num_trainers``: where they take turns, how many train the fragment in all.
         """
@@ -133,8 +133,7 @@ class Reducer:
             made = make_update(weights.fragment, self.manifest, sent, share=share, left=self._left_by(weights))
             update = digest_of(made.packet)
             after = weights.check(update, made.packet)
-            weights.store.put(update, made.packet)
-        except (DecentraError, OSError) as error:
+        except DecentraError as error:
             return Report(fragment, why=str(error)[:300]), None
         self._made[fragment] = update, made
         included = tuple(Included(peer, arrived[peer].sent.stamp, sum(delta.tokens)) for peer, delta in sent.items())

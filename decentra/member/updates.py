@@ -27,13 +27,17 @@ class Updates:
 
     # ------------------------------------------------------------ exchange.Local
 
-    def keep(self, updates: Sequence[Made]) -> None:
-        """New ones: two members that listen to each other while reducers change would send the same one back and forth."""
+    def keep(self, updates: Sequence[Made], *, is_own: bool = False) -> None:
+        """Each becomes the newest of its fragment, which a witness checks. ``is_own``: this member has just made them.
+
+        One that comes a second time keeps its number, and is not passed on: two members that listen to each other would send it back and forth.
+        """
         for one in updates:
-            if any((one.start, one.digest) == (other.start, other.digest) for _, other in self._kept.get(one.fragment, ())):
-                continue
+            kept = self._kept.setdefault(one.fragment, deque(maxlen=self._num_kept))
+            if (known := next((pair for pair in kept if pair[1] == one), None)) is not None:
+                kept.remove(known)
             self._number += 1
-            self._kept.setdefault(one.fragment, deque(maxlen=self._num_kept)).append((self._number, one))
+            kept.append((self._number, one) if is_own or known is None else known)
         self._came.set()
         self._connection.signal.set()
 

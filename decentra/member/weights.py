@@ -86,12 +86,8 @@ class Weights:
             if (found := self._fold(entry, digest, record.steps)) is not None:
                 self.values_N, self.digest, self.entry, self._bytes_since = found
                 return True
-        self.release()
-        return False
-
-    def release(self) -> None:
-        """Nothing of it is needed on disk any more."""
         self.keep(Record(self.fragment.id))
+        return False
 
     def replace_by(self, entry: int, digest: Digest, values_N: Tensor) -> None:
         """Go on from whole weights. Raises OSError, and nothing has changed then."""
@@ -112,6 +108,8 @@ class Weights:
     def apply(self, step: Step, packet: bytes, update_N: Tensor | None = None) -> None:
         """An update is in the log; ``update_N``: decoded. Raises OSError, and nothing has changed then."""
         self.store.put(step.update, packet)
+        if self.num_older:  # other members delete their weights once the host has applied the last update
+            self.store.sync(step.update)
         self.store.pin(step.update)
         if self._next is not None and self._next[0] == step.update:
             self.values_N = self._next[1]

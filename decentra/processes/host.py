@@ -13,11 +13,10 @@ from typing import TYPE_CHECKING, Any
 
 from decentra.averaging.client import AveragingClient
 from decentra.config import PeerConfig
-from decentra.errors import DecentraError, PortTaken, Refused
+from decentra.errors import DecentraError, PortTaken
 from decentra.files import Blobs, Folder
 from decentra.hosts import join_address, listen_multiaddresses, multiaddress
 from decentra.identity import load_or_create_key
-from decentra.ids import Digest, FragmentId
 from decentra.invite import Invite
 from decentra.processes import interrupt
 from decentra.processes.running import StopRequest, locked_dir, run_beside
@@ -68,7 +67,7 @@ async def run_host(
             network: Any = agent.ports.network  # a keeper has a p2p node
             run_beside(stack, _beacon(network.gossip.node, running, service))
             stop.on_stop(agent.leave)
-            serving = run_beside(stack, _serve(agent, running, stop, events))
+            serving = run_beside(stack, _serve(agent, stop, events))
             ended, _ = await asyncio.wait((serving, running.pump), return_when=asyncio.FIRST_COMPLETED)
             for task in ended:
                 task.result()
@@ -77,7 +76,6 @@ async def run_host(
 
 async def _keeper(stack: AsyncExitStack, running: Running, run: RunDir, listen_host: str, port: int, events: Events) -> Agent:
     """The host's own member. It has every update and weight, and serves the files of the run, also after its end."""
-    from decentra.member.weights import newest_until
     from decentra.processes.member import member
 
     await asyncio.to_thread(check_genesis, run.genesis, running.service.manifest)
@@ -90,22 +88,15 @@ async def _keeper(stack: AsyncExitStack, running: Running, run: RunDir, listen_h
     except PortTaken:
         what = f"the bootstrap node's port is in use ({config.listen[0]})"
         raise PortTaken(f"{what}; give another one with --bootstrap-port (0: any)") from None
-
-    async def weights_until(number: int) -> dict[FragmentId, tuple[int, Digest]]:
-        found = {fragment: newest_until(one.record, number) for fragment, one in agent.follower.weights.items()}
-        return {fragment: one for fragment, one in found.items() if one is not None}
-
-    running.server.tunnel, running.service.weights_until = agent.exchange.serve, weights_until
+    running.server.tunnel, running.service.weights_until = agent.exchange.serve, agent.follower.weights_until
     return agent
 
 
-async def _serve(agent: Agent, running: Running, stop: StopRequest, events: Events) -> None:
-    if not running.service.coordinator.is_over:
-        why = await agent.run()
-        if not stop.event.is_set():
-            events.emit("run-over", why=f"{why}; its result is served on, Ctrl-C when all members have pulled it")
-    else:
-        await agent.ports.compute(agent.follower.load)
+async def _serve(agent: Agent, stop: StopRequest, events: Events) -> None:
+    """Also in a run that is over: a host that was killed at its end has yet to apply the last updates."""
+    why = await agent.run()
+    if not stop.event.is_set():
+        events.emit("run-over", why=f"{why}; its result is served on, Ctrl-C when all members have pulled it")
     await stop.event.wait()
 
 
@@ -119,8 +110,7 @@ async def _own_access(running: Running, run: RunDir, listen_host: str) -> RunAcc
     credentials = pack_credentials(identity.sealed_certificate, admission)
     own_address = "127.0.0.1" if listen_host in ("0.0.0.0", "::") else listen_host  # "::" also listens for IPv4
     client = AveragingClient((join_address(own_address, running.port),), chain, key=key, credentials=credentials)
-    with suppress(Refused):  # the run is over: its result is served on
-        await running.service.join(key.peer_id, Role.KEEPER, process, "host", f"host-{key.peer_id}", 1)
+    await running.service.join(key.peer_id, Role.KEEPER, process, "host", f"host-{key.peer_id}", 1)
     layout = await asyncio.to_thread(run.layout, manifest)
     return RunAccess(Invite(chain.run_id, chain.run_public), manifest, layout, key, chain, client, process)
 

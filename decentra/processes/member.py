@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from decentra.averaging.journal_sqlite import SqliteJournal
 from decentra.config import PeerConfig, bytes_per_s
-from decentra.errors import ConfigError, DecentraError, ExitCode, Unreachable
+from decentra.errors import ConfigError, DecentraError, ExitCode, IntegrityError, Unreachable
 from decentra.files import Blobs, Folder
 from decentra.identity import Keypair
 from decentra.ids import FragmentId, RunId, digest_of
@@ -79,7 +79,7 @@ async def run_member(invite: Invite, config: PeerConfig, stop: StopRequest, inhe
             has_last = agent.has_given_all or (swarm.is_over and agent.follower.is_up_to_date)
             await loop.stop({f: one.values_N for f, one in agent.follower.weights.items()} if has_last else None, result)
             await _hand_in(agent, access.key, invite.run_id)
-        if swarm.is_over and swarm.host not in (NO_PEER, agent.connection.me):
+        if swarm.is_over and agent.is_at_host and swarm.host not in (NO_PEER, agent.connection.me):
             shutil.rmtree(root / "blobs", ignore_errors=True)  # the host serves the result; the identity stays
             Folder(root).delete("state")
     events.emit("leaving", why=why)
@@ -148,12 +148,12 @@ async def member(
     worker, blobs = Worker(), host_blobs or Blobs(root / "blobs")
     stack.callback(worker.close)
     network = Network(gossip, access.client, lambda: agent.connection.swarm.host)
-    copy = None if host_blobs else stack.enter_context(closing(SqliteJournal(root / COPY_FILE, is_copy=True)))
+    copy = None if host_blobs else stack.enter_context(closing(open_copy(root / COPY_FILE, events)))
     ports = Ports(access.client, network, blobs, Folder(root), copy, worker, events)
     agent = Agent(
         access.manifest, access.layout, hello, ports, loop, credentials=lambda: access.client.credentials, was_welcome=access.was_member,
         check=lambda peer, papers: access.trust.check_credentials(papers, peer),
-        up=None if config.up is None else Pacer(bytes_per_s(config.up)), on_revoked=access.trust.revoke,
+        up=None if config.up is None else Pacer(bytes_per_s(config.up)), on_revoked=access.trust.revoked.add,
     )  # fmt: skip
     run_beside(stack, _sweep(worker, blobs, events))
     if gossip is not None:
@@ -165,6 +165,16 @@ async def member(
         run_beside(stack, _tell_metrics(agent, loop))
         run_beside(stack, _show_weights(agent, loop))
     return agent
+
+
+def open_copy(path: Path, events: Events) -> SqliteJournal:
+    """A member's copy of the log. It is never synced, so a power cut can damage it: it begins anew then."""
+    try:
+        return SqliteJournal(path, is_copy=True)
+    except IntegrityError:
+        events.emit("damaged-file", file=path.name, why="this member's copy of the log is damaged and begins anew")
+        path.unlink()
+        return SqliteJournal(path, is_copy=True)
 
 
 async def _sweep(worker: Worker, blobs: Blobs, events: Events) -> None:

@@ -50,8 +50,6 @@ async def averaging_service(run: RunDir, manifest: Manifest, listen: str, events
         host = load_or_create_key(run.host / "identity.key").peer_id
         service = Service(manifest, journal, events, worker, identity.service_key, time.time, host)
         await asyncio.to_thread(service.recover, asyncio.get_running_loop().time())
-        for subject in service.coordinator.revoked:
-            identity.chain.revoke(subject)
         progress = ProgressLog(lambda: service.coordinator.members.values(), Folder(run.host), events, manifest.rounds.heartbeat_s)
         await asyncio.to_thread(progress.load)
         service.held_out = progress.held_out

@@ -19,7 +19,6 @@ from decentra.protocol import log, placement
 from decentra.protocol.events import NO_PEER, Again, Beat, Check, Goodbye, Hello, Included, MemberMessage, Plan, Report, Role, Stuck, Task
 from decentra.protocol.members import PLACE_KEPT_S, Effect, Members, Row, Tell
 
-KEEPER_S = 60.0  # longest wait at the end of a run for a keeper to have its last weights
 DOUBTED_S = 600.0  # a member that was slow or could not be reached merges for others again after this
 PAST_S = 60.0  # a clock that is wrong for a moment does not end a run
 STUCK_S = 120.0  # a complaint counts for this long
@@ -42,15 +41,13 @@ class Coordinator(Members):
     merged_at: float = 0.0
     known_weights: dict[FragmentId, deque[tuple[int, Digest]]] = field(default_factory=dict)  # (entry, weights), newest last
     doubted: dict[PeerId, float] = field(default_factory=dict)  # reducers and witnesses that failed, and until when others are preferred
-    stuck: dict[PeerId, dict[PeerId, float]] = field(
-        default_factory=dict
-    )  # reducers, the members that reported them, and until when that counts
+    stuck: dict[PeerId, dict[PeerId, float]] = field(default_factory=dict)  # by reducer: complaints of members, and until when they count
     refuted: dict[FragmentId, PeerId] = field(default_factory=dict)  # reducers that a witness, which is replaced now, did not agree with
     asked: dict[PeerId, int] = field(default_factory=dict)  # the newest turn of each member, where there are many
     turn: int = 0
     ending_since: float | None = None
     past_since: float | None = None  # the clock says that the run's last day is over
-    lost_since: float | None = None  # no present member has the newest weights
+    lost_since: dict[FragmentId, float] = field(default_factory=dict)  # no present member has the newest weights
 
     @staticmethod
     def start(manifest: Manifest, now: float, weights: Mapping[FragmentId, Digest] | None = None) -> tuple[Coordinator, list[Effect]]:
@@ -90,10 +87,8 @@ class Coordinator(Members):
             known = self.known_weights.setdefault(fragment, deque(maxlen=NUM_KNOWN))
             if not known or known[-1] != (one.entry, one.weights):
                 known.append((one.entry, one.weights))
-            if fragment in moved:
-                self.reports.pop(fragment, None)
-                self.checks.pop(fragment, None)
-                self.refuted.pop(fragment, None)
+            for pending in (self.reports, self.checks, self.refuted, self.lost_since) if fragment in moved else ():
+                pending.pop(fragment, None)
 
     # ------------------------------------------------------------ events
 
@@ -130,8 +125,9 @@ class Coordinator(Members):
             case log.Stopping(why):
                 self._stop(why)
             case log.Revoked(subject, why) if subject not in self.revoked:
-                self._write(order)
-                self._lose(PeerId(subject), f"revoked: {why}")
+                for one in (subject, *(m.peer for m in self.members.values() if m.token == subject and m.peer not in self.revoked)):
+                    self._write(log.Revoked(one, why))
+                    self._lose(PeerId(one), f"revoked: {why}")
             case log.Returned():
                 self._return(order)
             case log.Over() if not self.is_over:
@@ -252,6 +248,8 @@ class Coordinator(Members):
         tasks = tuple(assign(sizes, able, keepers, doubted, self.plan.tasks))
         turns = self._whose_turn([m.peer for m in trainers if not m.is_done], is_next_turn)
         if (tasks, turns) != (self.plan.tasks, self.plan.turns):
+            for fragment, _ in {(task.fragment, task.reducer) for task in self.plan.tasks} - {(t.fragment, t.reducer) for t in tasks}:
+                self.reports.pop(fragment, None)  # the former reducer may be the only member with this update
             self.plan = Plan(self.plan.version + 1, tasks, turns)
 
     def _whose_turn(self, trainers: list[PeerId], is_next: bool) -> tuple[PeerId, ...]:
@@ -279,19 +277,17 @@ class Coordinator(Members):
             self._write(replace(order, weights=weights))
 
     def _consider_return(self, now: float) -> None:
-        """Weights that no present member has are given up after ``rollback_s`` for the newest that one has."""
-        lacking = [{lack.fragment: lack.entry for lack in m.lacks} for m in self.here() if m.position]
-        back: list[tuple[FragmentId, Digest]] = []
-        for fragment, standing in self.standings.items():
-            newest = max((entries.get(fragment, standing.entry) for entries in lacking), default=0)
-            if newest < standing.entry and (found := [digest for entry, digest in self.known_weights[fragment] if entry <= newest]):
-                back.append((fragment, found[-1]))
-        if not back or self.is_over:
-            self.lost_since = None
-            return
-        self.lost_since = now if self.lost_since is None else self.lost_since
-        if now >= self.lost_since + self.manifest.rounds.rollback_s:
-            self.lost_since = None
+        """Weights that no present member has are given up after ``rollback_s`` for the newest that one has.
+
+        Not while only keepers are here: the wait costs nothing then, and a member that sleeps may have the weights.
+        """
+        here = self.here()
+        is_needed = not self.is_over and (self.stopping is not None or any(m.role is Role.TRAINER for m in here))
+        lacking = [{lack.fragment: lack.entry for lack in m.lacks} for m in here if m.position]
+        newest = {f: max(entries[f] for entries in lacking) for f in self.standings if lacking and all(f in one for one in lacking)}
+        self.lost_since = {f: self.lost_since.get(f, now) if is_needed else now for f in newest}
+        due = [f for f, since in self.lost_since.items() if now >= since + self.manifest.rounds.rollback_s]
+        if back := [(f, found[-1]) for f in due if (found := [digest for entry, digest in self.known_weights[f] if entry <= newest[f]])]:
             why = f"no present member has the newest weights of {', '.join(f for f, _ in back[:3])}; back to the newest that one has"
             self._return(log.Returned(tuple(back), why, keeps_progress=True))
 
@@ -313,7 +309,10 @@ class Coordinator(Members):
             self._write(log.Stopping(why))
 
     def _consider_end(self, now: float) -> None:
-        """Over when each present trainer has given all, or nothing came for a while, and a keeper has the last weights."""
+        """Over when each present trainer has given all, or nothing came for a while, and the host has the last weights.
+
+        Members delete their weights then. If they leave before, the run stays open for them until it goes back.
+        """
         if self.stopping is None or self.is_over:
             return
         self.ending_since = now if self.ending_since is None else self.ending_since
@@ -321,10 +320,8 @@ class Coordinator(Members):
         patience_s = max(self.manifest.rounds.merge_s, self.manifest.rounds.lease_s)
         if any(m.role is Role.TRAINER and not m.is_done for m in here) and waited_s < patience_s:
             return
-        has_keeper = any(m.role is Role.KEEPER and m.peer not in self.revoked for m in self.members.values())
-        moved_at = max(one.entry for one in self.standings.values())
-        is_kept = any(m.role is Role.KEEPER and m.position >= moved_at for m in here)
-        if is_kept or not has_keeper or waited_s >= KEEPER_S:
+        host = None if self.host in self.revoked else self.known(self.host)
+        if host is None or (host.is_live and host.position >= max(one.entry for one in self.standings.values())):
             self._write(log.Over(self.stopping))
 
     # ------------------------------------------------------------ what others see
@@ -337,12 +334,12 @@ class Coordinator(Members):
             return "the run is over"
         if not here:
             return "no member is here"
+        if self.lost_since:
+            return "no present member has the newest weights; waits for one that does, or for 'decentra rollback'"
         if self.stopping is not None:
-            return f"the run is ending; waits for {_names(m.peer for m in trainers if not m.is_done) or 'the last weights'}"
+            return f"the run is ending; waits for {_names(m.peer for m in trainers if not m.is_done) or 'the host to get the last weights'}"
         if not any(m.position for m in trainers):
             return f"waits for {_names(m.peer for m in trainers)} to get the weights" if trainers else "no member trains"
-        if self.lost_since is not None:
-            return "no present member has the newest weights; waits for one that does"
         if all(m.is_done for m in trainers):
             return "all members have done their steps"
         late = {task.witness for task in self.plan.tasks if task.fragment in self.reports} - {NO_PEER}

@@ -172,9 +172,11 @@ class Members:
                 self.stopping, self._is_changed = self.stopping or why, True
             case log.Over(why, next_run):
                 self.stopping, self.is_over, self.next_run, self._is_changed = self.stopping or why, True, next_run, True
+                self._changed |= {self.host} & self.members.keys()  # members keep their weights if it lacks the last ones
             case log.Checkpoint():
                 self.standings = {one.fragment: one for one in entry.standings}
-                self.num_merged, self.uses, self.revoked = entry.num_merged, Counter(dict(entry.uses)), set(entry.revoked)
+                self.num_merged, self.uses = entry.num_merged, Counter(dict(entry.uses))
+                self.revoked.update(entry.revoked)
                 self.stopping, self._checkpoint_at = entry.stopping, self.number
 
     # ------------------------------------------------------------ those that left
@@ -206,7 +208,7 @@ class Members:
         known, is_watcher = self.known(peer), role is Role.WATCHER
         if peer in self.revoked:
             raise Revoked(f"the organiser revoked {short(peer)}")
-        if self.is_over and not is_watcher:
+        if self.is_over and not is_watcher and peer != self.host:
             raise RunOver(f"the run is over ({self.stopping}); 'decentra pull' gets its result")
         if self.manifest.admission.mode == "invited":
             self._check_token(known, is_watcher, token, most_uses)
@@ -218,8 +220,7 @@ class Members:
             _check_role(known, role)
             return []
         num_places = sum(m.peer not in self.revoked and (m.is_live or now - m.heard_at < PLACE_KEPT_S) for m in self.members.values())
-        is_host = token == f"host-{peer}"  # the service's own keeper; an invite's token is 16 hex characters
-        if num_places >= self.manifest.admission.max_members and not is_host:
+        if num_places >= self.manifest.admission.max_members and peer != self.host:
             raise Refused(f"the run is full: {self.manifest.admission.max_members} members")
         self._write(log.Admitted(peer, role, name, token or ""))
         self._put(replace(self.members[peer], heard_at=now))
@@ -266,7 +267,7 @@ class Members:
         assert member is not None, "see ``check_hello``"
         if hello.role is Role.TRAINER and (experts := self._experts_for(hello, member, now)) != member.experts:
             self._write(log.Placed(peer, experts))
-        position = hello.position if hello.has_weights else 0
+        position = int(hello.has_weights)  # its first beat says how far it has applied the log
         addresses = tuple(one for one in hello.addresses[:NUM_ADDRESSES] if len(one) <= MAX_ADDRESS_CHARS)  # they go to all members
         self._put(replace(
             self.members[peer], name=hello.name[:MAX_STATE_CHARS], process=hello.process[:MAX_STATE_CHARS], addresses=addresses, position=position,
@@ -282,6 +283,9 @@ class Members:
         is_other = (before.position > 0, before.lacks, before.is_slow) != (after.position > 0, after.lacks, after.is_slow)
         self.is_plan_old |= is_other
         self._put(after, is_news=is_other or before.is_done != after.is_done)
+        is_awaited = peer == self.host and before.position != after.position and any(m.is_done for m in self.here())
+        if self.host in self.members and (is_awaited or after.is_done > before.is_done):
+            self._changed.add(self.host)  # members that are done stay until it has the newest weights
 
     def _mark_alive(self, peer: PeerId, now: float) -> bool:
         """False for a message that was under way when the member said goodbye."""

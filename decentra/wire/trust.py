@@ -155,11 +155,7 @@ class TrustChain:
 
     def __init__(self, run_id: RunId, run_public: bytes) -> None:
         self.run_id, self.run_public = run_id, run_public
-        self._revoked: set[str] = set()
-
-    def revoke(self, name: str) -> None:
-        """From now on refuse this peer id or token id."""
-        self._revoked.add(name)
+        self.revoked: set[str] = set()  # ids of peers and of tokens
 
     def open(self, cls: type[T], sealed: bytes, signer: Signer, now_s: float | None = None) -> tuple[T, PeerId]:
         """A paper, and the peer that sealed it. ``now_s``: for one that has to expire soon, since it proves that its signer is there."""
@@ -178,7 +174,7 @@ class TrustChain:
     def check_credentials(self, credentials: bytes, peer: PeerId | None = None) -> Admission:
         """The admission inside. ``peer``: its owner, known already from a stream or signature; without it that is enough to read only."""
         admission = self._admission_in(credentials)
-        if admission.peer in self._revoked:
+        if admission.peer in self.revoked:
             raise Revoked(f"the organiser revoked {admission.peer}")
         if peer not in (None, admission.peer):
             raise Refused(f"these credentials belong to {admission.peer}, {peer} showed them; a peer shows its own")
@@ -208,7 +204,7 @@ class TrustChain:
         name, uses, expires_at_s, role = msgpack.unpackb(body)
         if 0 < expires_at_s < now_s:
             raise Expired("the token of this invite has expired; ask the organiser for a new invite")
-        if name in self._revoked:
+        if name in self.revoked:
             raise Revoked("the organiser revoked this invite; ask for a new one")
         return Token(uses, expires_at_s, None if role is None else Role(role), name)
 

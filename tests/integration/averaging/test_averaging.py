@@ -285,6 +285,23 @@ def test_orders_are_the_run_keys() -> None:
     run(story())
 
 
+def test_a_revoked_invite_ends_the_admission_of_its_members_at_once() -> None:
+    async def story() -> None:
+        async with world() as w:
+            alice, bob = await w.member(), await w.member(BOB)
+            session = await meet(bob, hello(BOB, name="bob"))
+            assert "bob" in await alice.command(RUN_KEY, "revoke", w.service.coordinator.members[BOB.peer_id].token)
+            with pytest.raises(Refused, match="revoked"):
+                await refused(session)
+            await w.stop()
+            await w.start()
+            with pytest.raises(Refused, match="revoked"):
+                await w.client(BOB, credentials=bob.credentials).status()
+            await w.client(ALICE, credentials=alice.credentials).status()
+
+    run(story())
+
+
 # ---------------------------------------------------------------- whose service
 
 

@@ -15,8 +15,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from decentra.averaging import rpc
 from decentra.averaging.journal_sqlite import SqliteJournal
-from decentra.averaging.service import Mailbox, Service
+from decentra.averaging.service import NUM_ASKS, Mailbox, Service
 from decentra.config import AdmissionSpec, Manifest, ModelSpec
 from decentra.errors import IntegrityError, LogBehind, Refused, Revoked, Unreachable
 from decentra.identity import Keypair
@@ -184,20 +185,87 @@ def test_a_service_with_an_older_copy_waits_for_its_members(num_kept: int, tmp_p
     run(story())
 
 
-def test_a_service_with_an_older_copy_and_a_full_disk_waits_for_room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("late_s", [0, 100])
+def test_a_service_with_an_older_copy_and_a_full_disk_waits_for_room(late_s: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It went on from the older copy, and what was merged since was lost."""
 
     async def story() -> None:
         lines = await lines_with(tmp_path, num_merges=4)
         async with serving(tmp_path, num_kept=2) as (service, journal, _):
+            await asyncio.sleep(late_s)
             with monkeypatch.context() as patch:
                 patch.setattr(journal, "append", full_disk)
                 for _ in range(3):
                     await asyncio.sleep(7)
                     with pytest.raises(Unreachable, match="free some space"):
                         await service.restore(lines)
+            joining = asyncio.create_task(join(service, BEN))
             await asyncio.sleep(7)
             assert await service.restore(lines) == len(lines)
+            await joining
+
+    run(story())
+
+
+def test_a_member_that_cannot_give_its_later_entries_is_let_in_without_them(tmp_path: Path) -> None:
+    async def story() -> None:
+        lines = await lines_with(tmp_path, num_merges=4)
+        async with serving(tmp_path, num_kept=4) as (service, _, _):
+            await asyncio.sleep(3600)
+            for _ in range(NUM_ASKS):
+                with pytest.raises(LogBehind):
+                    await attend(service, ANNA, len(lines))
+            assert isinstance((await (await attend(service, ANNA, len(lines))).get())[0], log.Head)
+
+    run(story())
+
+
+def test_a_restarted_service_answers_readers_at_once_and_orders_in_time(tmp_path: Path) -> None:
+    """While it waited for its members, ``pull`` and ``stop`` ran into their deadline."""
+
+    async def story() -> None:
+        await lines_with(tmp_path, num_merges=1)
+        async with serving(tmp_path) as (service, _, _):
+            await asyncio.wait_for(service.join(BEN, Role.WATCHER, "p", "pull", None, 1), 0.1)
+            with pytest.raises(Unreachable, match="loads its weights"):
+                await service.command("return", "1")
+            await asyncio.wait_for(service.command("stop", "enough"), rpc.WRITE_S)
+        async with serving(tmp_path) as (service, _, _):
+            assert (await service.status())[1].why == "the run is over"
+
+    run(story())
+
+
+def test_with_a_full_disk_readers_get_the_state_on_disk_and_orders_that_were_given_up_are_dropped(tmp_path: Path) -> None:
+    async def story() -> None:
+        async with serving(tmp_path) as (service, journal, _):
+            await join(service, ANNA)
+            await attend(service, ANNA)
+            _, before = await service.status()
+            journal._db.execute("PRAGMA max_page_count = 1")
+            joining = asyncio.gather(*(join(service, PeerId(f"peer-{number}")) for number in range(40)))
+            service.deliver(ANNA, report(0, ANNA, 1))  # in one batch with them, which does not fit
+            await asyncio.sleep(1)
+            _, counts = await asyncio.wait_for(service.status(), 0.1)
+            assert counts.standings == before.standings
+            assert "disk" in counts.why
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(service.command("stop", "enough"), 5)
+            journal._db.execute("PRAGMA max_page_count = 1000000")
+            await joining
+            swarm, counts = await service.status()
+            assert (swarm.is_stopping, counts.num_merged) == (False, 1)
+
+    run(story())
+
+
+def test_a_member_that_is_revoked_while_it_connects_hears_nothing(tmp_path: Path) -> None:
+    async def story() -> None:
+        async with serving(tmp_path) as (service, _, _):
+            await join(service, ANNA)
+            mailbox, _ = await asyncio.gather(attend(service, ANNA), service.command("revoke", ANNA))
+            assert await mailbox.get() == []
+            assert "revoked" in mailbox.reason
 
     run(story())
 

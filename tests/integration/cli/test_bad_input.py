@@ -514,6 +514,7 @@ def used(hosted: Hosted, tmp_path_factory: pytest.TempPathFactory) -> Path:
 DAMAGES = [
     ("state", "truncated"),
     ("state", "empty"),
+    ("log.db", "truncated"),
     ("blobs", "flipped"),
     ("known-peers.json", "truncated"),
     ("manifest.json", "truncated"),

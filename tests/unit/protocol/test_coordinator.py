@@ -254,17 +254,41 @@ def test_of_many_trainers_each_gets_its_turn() -> None:
 
 def test_weights_that_no_member_has_are_given_up_for_the_newest_that_one_has() -> None:
     one, _ = started(manifest(rollback_s=60, lease_s=1000), A, B)
-    for serial in (1, 2):
-        merge(one, serial, A)
-    entry = one.standings[TRUNK].entry
+    merge(one, 1, A)
+    old = one.standings[TRUNK]
+    merge(one, 2, A)
     one.handle(A, Goodbye("done"), 0.0)
-    one.handle(B, Beat(1, Counters(), lacks=(Lack(TRUNK, entry - 1),)), 0.0)
+    one.handle(B, Beat(1, Counters(), lacks=(Lack(TRUNK, old.entry),)), 0.0)
     assert one.tick(0.0, 1.0) == []
     assert one.tick(0.0, 60.0) == []
     (write,) = one.tick(0.0, 61.0)
     assert isinstance(write, Write)
     assert isinstance(write.entry, log.Returned)
     assert (write.entry.weights, write.entry.keeps_progress) == (((TRUNK, Digest("0+1")),), True)
+
+
+def test_a_host_alone_waits_for_members_with_newer_weights_until_the_run_is_stopped() -> None:
+    one, _ = started(manifest(lease_s=1e6), A)
+    one.host, old = HOST, one.standings[TRUNK]
+    merge(one, 1, A)
+    one.handle(A, Goodbye("good night"), 0.0)
+    greet(one, HOST, role=Role.KEEPER, lacks=(Lack(TRUNK, old.entry),))
+    assert one.tick(0.0, 1.0) + one.tick(0.0, 36_000.0) == []
+    assert "newest weights" in one.waits_for(36_000.0)
+    one.command(log.Stopping("enough"), 36_000.0)
+    assert one.tick(0.0, 36_001.0) == []
+    assert not is_over(one, 36_060.0)
+    assert one.standings[TRUNK].weights == old.weights
+    one.handle(HOST, Beat(one.number, Counters()), 36_060.0)
+    assert is_over(one, 36_060.0)
+
+
+def test_an_unchecked_update_does_not_count_when_its_reducer_leaves() -> None:
+    one, _ = started(manifest(), A, B)
+    reducer = task_of(one).reducer
+    one.handle(reducer, report(one, 1, A, B), 0.0)
+    one.handle(reducer, Goodbye("done"), 0.0)
+    assert not one.commit(0.0)
 
 
 def is_over(one: Coordinator, now: float) -> bool:
@@ -300,8 +324,9 @@ def test_a_run_ends_without_a_member_that_is_never_done() -> None:
     assert is_over(one, 1030.0)
 
 
-def test_the_last_weights_wait_for_a_keeper() -> None:
+def test_the_last_weights_wait_for_the_host() -> None:
     one, _ = started(manifest(), A, B)
+    one.host = HOST
     greet(one, HOST, role=Role.KEEPER)
     one.commit(0.0)
     merge(one, 1, A)

@@ -197,7 +197,7 @@ def opened(sealed: bytes) -> trust.Command:
 
 def revoked(name: str) -> TrustChain:
     chain = TrustChain(RUN, RUN_KEY.public)
-    chain.revoke(name)
+    chain.revoked.add(name)
     return chain
 
 
