@@ -1,15 +1,18 @@
 """Random swarms with random faults, one after the other or together. One seed, one history.
 
 Members and the service crash at any write; lines break; members come and go; machines sleep at any moment, have full disks, and are ten times slower than
-others; the host comes back with an older copy of its log; another run answers at its address; its clock jumps.
+others; the host comes back with an older copy of its log; another run answers at its address; its clock jumps; the organiser goes back.
+When the faults are over, every trainer's deltas have to count again, and ``stop`` has to end the run with the same weights at all members.
 """
 
 from __future__ import annotations
 
 import asyncio
 import random
+from contextlib import suppress
 from dataclasses import dataclass
 
+from decentra.errors import Refused, Unreachable
 from decentra.ids import PeerId
 from decentra.protocol import log
 from decentra.protocol.events import Role
@@ -19,7 +22,7 @@ from tests.sim.world import World
 FAULTS_S = 60.0  # virtual time with faults
 FAULTS = (
     "crash", "crash at a write", "service", "service at a write", "cut", "cut from the service", "leave", "sleep", "full disk", "full disk of the service",
-    "older copy", "other run", "clock",
+    "older copy", "other run", "clock", "power cut", "rollback",
 )  # fmt: skip
 
 
@@ -34,7 +37,7 @@ class Told:
 def simulate(seed: int) -> Told:
     """A violation names the promise that was broken, and the seed that shows it."""
     rng = random.Random(seed)
-    world = World(seed, latency_s=rng.choice([0.001, 0.02, 0.2]), step_s=rng.choice([0.05, 0.3, 1.0]))
+    world = World(seed, latency_s=rng.choice([0.001, 0.02, 0.2]), step_s=rng.choice([0.05, 0.3, 1.0]), stop={"date": 1e9 + 1e5})
     try:
         run(_story(world, rng))
         return Told(seed, world.num_rounds, world.num_crashes)
@@ -70,16 +73,18 @@ async def _story(world: World, rng: random.Random) -> None:
         await _fault(world, rng, [*keepers, *trainers])
     await asyncio.sleep(rng.uniform(0, 5))
     await _heal(world)
-    before = world.num_rounds
-    await world.until(lambda: world.num_rounds >= before + 3, 400)
+    await world.until_all_move(2, 400)
     world.check()
-    _check_log(world)
+    for line in () if world.has_lost_lines else world.entries():
+        assert not (isinstance(line.entry, log.Returned) and line.entry.keeps_progress), f"a merged update was lost: {line.entry.why}"
+    await _stop(world)
 
 
 async def _fault(world: World, rng: random.Random, names: list[str]) -> None:
     name = rng.choice(names)
     machine = world.machines[PeerId(name)]
-    match rng.choice(FAULTS):
+    world.emitter("world").emit(fault := rng.choice(FAULTS), machine=name)
+    match fault:
         case "crash" if machine.agent is not None:
             world.crash(name)
         case "crash at a write" if machine.agent is not None:
@@ -104,7 +109,7 @@ async def _fault(world: World, rng: random.Random, names: list[str]) -> None:
             copy = dict(world.journal.lines), dict(world.journal.rows)
             await asyncio.sleep(rng.uniform(0, 20))
             world.crash_service()
-            world.lost |= {number: line for number, line in world.journal.lines.items() if number not in copy[0]}
+            world.lost |= {line for number, line in world.journal.lines.items() if number not in copy[0]}
             world.journal.lines, world.journal.rows = copy
         case "other run":
             world.is_other_run = True
@@ -112,7 +117,16 @@ async def _fault(world: World, rng: random.Random, names: list[str]) -> None:
             await asyncio.sleep(rng.uniform(0, 20))
             world.is_other_run = False
         case "clock":
-            world.wall_s += rng.choice([-1e6, 1e6, 1e9])
+            right_s, world.wall_s = world.wall_s, world.wall_s + rng.choice([-1e6, 1e6, 1e9])
+            await asyncio.sleep(rng.uniform(0, 20))
+            world.wall_s = right_s
+        case "power cut":
+            world.crash_service()
+            for one in names:
+                world.crash(one)
+        case "rollback" if world.journal.lines:
+            with suppress(Unreachable, Refused):
+                await world.order("return", str(rng.choice(list(world.journal.lines))))
         case "leave" if machine.agent is not None and machine.role is Role.TRAINER:
             machine.agent.leave("it was asked to")
         case _:
@@ -140,14 +154,17 @@ async def _heal(world: World) -> None:
     await _restart(world)
 
 
-def _check_log(world: World) -> None:
-    """Rules 1 and 2: no delta is in two entries. And a run goes back only where members with newer weights are gone."""
-    taken: dict[tuple[str, str], int] = {}
-    for line in world.entries():
-        if isinstance(line.entry, log.Merged):
-            for move in line.entry.moves:
-                for index in move.senders:
-                    sender = line.entry.senders[index]
-                    assert (sender.peer, move.fragment) not in taken or taken[sender.peer, move.fragment] < line.number
-                    taken[sender.peer, move.fragment] = line.number
-        assert not isinstance(line.entry, log.Returned), f"a merged update was lost: {line.entry.why}"
+async def _stop(world: World) -> None:
+    """All members leave, with the weights that the log names. The host has them after a power cut."""
+    assert world.service is not None
+    coordinator = world.service.coordinator
+    await world.order("stop", "enough")
+    await world.until(lambda: all(one.agent is None for one in world.machines.values()), 120)
+    assert not world.failures, world.failures[0]
+    for one in world.machines.values():
+        assert one.last_weights == {f: at.weights for f, at in coordinator.standings.items()}, f"{one.peer} left without the last weights"
+    host = world.machines[PeerId("host")]
+    host.disk.lose_power()
+    last, host.last_weights = host.last_weights, {}
+    world.start("host", Role.KEEPER)
+    await world.until(lambda: host.last_weights == last, 60)

@@ -1,4 +1,4 @@
-"""Swarms on virtual time, without faults and with one."""
+"""Swarms on virtual time, without faults and with random ones."""
 
 from __future__ import annotations
 
@@ -26,7 +26,6 @@ def test_two_members_and_a_host_merge_rounds() -> None:
     run(story())
 
 
-@pytest.mark.parametrize("seed", [226])
-def test_histories_that_broke_once(seed: int) -> None:
-    """226: a witness that became the reducer took its check for a merge, and the run stood still."""
+@pytest.mark.parametrize("seed", range(4))
+def test_random_histories(seed: int) -> None:
     assert not simulate(seed).violation

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import traceback
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from contextlib import nullcontext, suppress
@@ -27,11 +28,11 @@ from decentra.errors import AlreadyHere, DecentraError, ManifestMismatch, Refuse
 from decentra.identity import Keypair
 from decentra.ids import Buffer, Digest, FragmentId, PeerId, digest_of
 from decentra.member.agent import Agent
-from decentra.member.exchange import Ports, Sent
+from decentra.member.exchange import Exchange, Ports, Sent
 from decentra.member.loop import Taken, Totals
 from decentra.modular.layout import Layout, build_layout
 from decentra.protocol import canonical, log
-from decentra.protocol.events import Hello, MemberMessage, Role, SwarmView
+from decentra.protocol.events import Hello, MemberMessage, Role
 
 T = TypeVar("T")
 SHAPES = [("embed.weight", (6, 4)), ("layers.0.mlp.experts.0.w", (5, 4)), ("layers.0.mlp.experts.1.w", (5, 4)), ("norm.weight", (4,))]
@@ -65,6 +66,7 @@ class MemoryDisk:
     """Files of one machine. ``crash_at``: before this number of writes more; what was not synced is lost then. ``is_full``: for the moment."""
 
     files: dict[str, bytes] = field(default_factory=dict)
+    genesis: Mapping[Digest, bytes] = field(default_factory=dict)  # at the host, and only read
     unsynced: set[str] = field(default_factory=set)
     crash_at: int | None = None
     pins: Counter[str] = field(default_factory=Counter)
@@ -82,7 +84,6 @@ class MemoryDisk:
         for name in self.unsynced:
             self.files.pop(name, None)
         self.unsynced.clear()
-        self.pins.clear()
         self.crash_at = None
 
     def put(self, name: str, *parts: Buffer) -> None:
@@ -96,6 +97,8 @@ class MemoryDisk:
     def sync(self, *names: str) -> None:
         for name in names:
             self._write()
+            if name not in self.files:
+                raise FileNotFoundError(name)
             self.unsynced.discard(name)
 
     def flush(self) -> None:
@@ -105,7 +108,7 @@ class MemoryDisk:
         return name in self.files
 
     def read(self, name: str) -> bytes | None:
-        return self.files.get(name)
+        return self.files.get(name) or self.genesis.get(Digest(name))
 
     def pin(self, name: str) -> None:
         self.pins[name] += 1
@@ -224,14 +227,14 @@ class _Network:
                 return line, False
         await asyncio.sleep(self._world.delay_s())
         other = self._world.machines.get(peer)
-        if other is None or other.agent is None or not self._world.is_connected(self._me, peer):
+        if other is None or other.exchange is None or not self._world.is_connected(self._me, peer):
             raise Unreachable(f"{peer} does not answer")
         ours, theirs = asyncio.StreamReader(), asyncio.StreamReader()
         me = self._world.machines[self._me]
         there, back = (_Writer(one.awake, target, self._world.delay_s()) for one, target in ((me, theirs), (other, ours)))
         mine, its = _Line(ours, there, back), _Line(theirs, back, there)
         self._world.lines.append((self._me, peer, mine))
-        other.serving.add(task := asyncio.ensure_future(other.agent.exchange.serve(self._me, its)))
+        other.serving.add(task := asyncio.ensure_future(other.exchange.serve(self._me, its)))
         task.add_done_callback(other.serving.discard)
         return mine, True
 
@@ -257,6 +260,7 @@ class _Session:
             await asyncio.sleep(self._world.delay_s())
             if self._service is not self._world.service or not self._world.is_connected(self._mailbox.peer, None):
                 return
+            self._world.machines[self._mailbox.peer].was_welcome = True
             for message in found:
                 yield message
         if self._mailbox.reason:
@@ -276,10 +280,10 @@ class _Away:
     async def attend(self, hello: Hello) -> _Session:
         await asyncio.sleep(self._world.delay_s())
         service = self._world.service
-        if service is None or not self._world.is_connected(hello.peer, None):
-            raise Unreachable("the averaging service does not answer")
         if self._world.is_other_run:
             raise ManifestMismatch("this run", "another one", what="the run served at the address")
+        if service is None or not self._world.is_connected(hello.peer, None):
+            raise Unreachable("the averaging service does not answer")
         if service.coordinator.known(hello.peer) is None:
             await self._answer(service, service.join(hello.peer, hello.role, hello.process, hello.name, "0" * 16, 5000))
         try:
@@ -318,12 +322,14 @@ class Training:
     ) -> None:  # fmt: skip
         self.layout, self.rng, self.step_s, self.last, self._awake = layout, rng, step_s, num_steps, awake
         self.trained, self.is_paused, self.is_done, self.is_finished = frozenset[FragmentId](), True, False, False
-        self.waits_for_others = False
+        self.waits_for_others = True
         self.values = {f.id: torch.zeros(f.num_elements) for f in layout.fragments}
         self.total = {f.id: torch.zeros(f.num_elements, dtype=torch.float64) for f in layout.fragments}  # trained by this process
         self.copied: dict[FragmentId, Tensor] = {}  # while it is read
         self.at_read: dict[FragmentId, list[Tensor]] = defaultdict(list)
+        self.at_load: dict[FragmentId, Tensor] = {}  # ``total`` when live weights were replaced last
         self.num_steps = 0
+        self._limit: int | None = None
         self.on_steps: Callable[[], None] = lambda: None
 
     @property
@@ -334,11 +340,10 @@ class Training:
         while self.last is None or self.num_steps < self.last:
             await asyncio.sleep(self.step_s)
             await self._awake()
-            if self.is_paused:
+            if self.is_paused or (self._limit is not None and self.num_steps >= self._limit):
                 continue
             for fragment in sorted(self.trained):
-                size = len(self.values[fragment])
-                step_N = torch.tensor([self.rng.randrange(-8, 9) / 256 for _ in range(size)])
+                step_N = torch.frombuffer(bytearray(self.rng.randbytes(self.values[fragment].numel())), dtype=torch.int8) / 4096
                 self.values[fragment] = self.values[fragment] + step_N
                 self.total[fragment] += step_N
             self.num_steps += 1
@@ -373,6 +378,8 @@ class Training:
         return self
 
     def put(self, what: str, fragment: FragmentId, values_N: Tensor) -> None:
+        if what == "load":
+            self.at_load[fragment] = self.total[fragment].clone()
         for place in (self.values, self.copied):
             if fragment in place:
                 place[fragment] = place[fragment] + values_N if what == "shift" else values_N.clone()
@@ -384,7 +391,7 @@ class Training:
         self.is_paused = False
 
     def step_to(self, limit: int | None) -> None:
-        pass
+        self._limit = limit
 
 
 # ---------------------------------------------------------------- the swarm
@@ -396,14 +403,17 @@ class Machine:
 
     peer: PeerId
     role: Role
+    step_s: float
     disk: MemoryDisk = field(default_factory=MemoryDisk)
     copy: MemoryJournal = field(default_factory=MemoryJournal)
     num_processes: int = 0
     agent: Agent | None = None
+    exchange: Exchange | None = None  # while the process lives: the host's serves on after the run's end
     loop: Training | None = None
     task: asyncio.Task[Any] | None = None
     serving: set[asyncio.Task[Any]] = field(default_factory=set)
-    why: str = ""  # it left
+    was_welcome: bool = False
+    last_weights: dict[FragmentId, Digest] = field(default_factory=dict)  # when it left
     awake_at: float = 0.0  # its processes are suspended until then
 
     async def awake(self) -> None:
@@ -425,7 +435,8 @@ class World:
         self.num_crashes = 0
         self.is_other_run = False  # at the service's address
         self.wall_s = 1e9
-        self.lost: dict[int, bytes] = {}  # lines that the host lost with its disk
+        self.lost: set[bytes] = set()  # lines that the host lost with its disk
+        self.failures: list[str] = []  # errors that ended a process
         self.service: Service | None
 
     def emitter(self, name: str) -> Any:
@@ -468,6 +479,15 @@ class World:
             await service.run()
         except Crash:
             self.crash_service()
+        except Exception:
+            self.failures.append(f"the service failed: {traceback.format_exc()}")
+
+    async def order(self, kind: str, argument: str) -> None:
+        """An order of the organiser. Raises Unreachable, Refused."""
+        if (service := self.service) is None or (host := self.machines[PeerId("host")].agent) is None:
+            raise Unreachable("the host is down")
+        service.weights_until = host.follower.weights_until
+        await _Away(self)._answer(service, service.command(kind, argument))
 
     def crash_service(self) -> None:
         """Members hear of it when they write."""
@@ -480,30 +500,31 @@ class World:
         if self._pump is not None and self._pump is not asyncio.current_task():
             self._pump.cancel()
 
-    def start(
-        self, name: str, role: Role = Role.TRAINER, *, num_steps: int | None = None, step_s: float | None = None, waits: bool = False
-    ) -> Machine:
+    def start(self, name: str, role: Role = Role.TRAINER, *, num_steps: int | None = None, step_s: float | None = None) -> Machine:
         """A member's process, on its machine."""
         peer = PeerId(name)
-        machine = self.machines.setdefault(peer, Machine(peer, role))
+        machine = self.machines.setdefault(peer, Machine(peer, role, step_s or self.step_s))
         machine.num_processes += 1
         process = f"{name}.{machine.num_processes}"
-        if role is Role.KEEPER and machine.num_processes == 1:
-            machine.disk.files |= self.blobs
+        machine.disk.pins.clear()
+        if name == "host":
+            machine.disk.genesis = self.blobs
         loop = None
         if role is Role.TRAINER:
-            loop = machine.loop = Training(self.layout, random.Random(self.rng.random()), step_s or self.step_s, num_steps, machine.awake)
-            loop.waits_for_others = waits
+            loop = machine.loop = Training(self.layout, random.Random(self.rng.random()), machine.step_s, num_steps, machine.awake)
             self.loops.append((peer, process, loop, False))
 
         async def compute(job: Callable[..., Any], *args: Any) -> Any:
             await asyncio.sleep(0.001)
             await machine.awake()
+            if machine.exchange is not agent.exchange:
+                raise asyncio.CancelledError  # a process that crashed does not tidy up
             return job(*args)
 
         ports = Ports(_Away(self), _Network(self, peer), machine.disk, machine.disk, machine.copy, compute, self.emitter(name))
         hello = Hello(peer, process, role, name)
-        machine.agent = agent = Agent(self.manifest, self.layout, hello, ports, loop)
+        machine.agent = agent = Agent(self.manifest, self.layout, hello, ports, loop, was_welcome=machine.was_welcome)
+        machine.exchange = agent.exchange
         agent.merging.take_delta = partial(self._take_delta, agent.merging.take_delta)  # type: ignore[method-assign]
         agent.follower.is_large = self.rng.random() < 0.5
         if loop is not None:
@@ -520,14 +541,18 @@ class World:
     async def _run(self, machine: Machine, agent: Agent, loop: Training | None) -> None:
         training = None if loop is None else asyncio.ensure_future(loop.run())
         try:
-            machine.why = await agent.run()
+            await agent.run()
+            machine.last_weights = {fragment: one.digest for fragment, one in agent.follower.weights.items()}
         except* Crash:
             self._lose(machine)
+        except* Exception as errors:
+            if machine.was_welcome or not errors.subgroup(DecentraError):
+                self.failures.append(f"{machine.peer} left for good: {traceback.format_exc()}")
         finally:
             if training is not None:
                 training.cancel()
             if machine.agent is agent:
-                machine.agent = None
+                machine.agent, machine.exchange = None, agent.exchange if machine.peer == "host" else None
             for task in list(machine.serving):
                 task.cancel()
 
@@ -535,12 +560,11 @@ class World:
         """kill -9, and a power cut."""
         machine = self.machines[PeerId(name)]
         if machine.task is not None and machine.agent is not None:
-            machine.disk.crash_at = 0  # nothing is written any more
             machine.task.cancel()
             self._lose(machine)
 
     def _lose(self, machine: Machine) -> None:
-        machine.agent = None
+        machine.agent = machine.exchange = None
         machine.disk.lose_power()
         self.num_crashes += 1
         self.loops = [(p, q, loop, has_crashed or loop is machine.loop) for p, q, loop, has_crashed in self.loops]
@@ -552,6 +576,7 @@ class World:
         """Raises AssertionError with the last events."""
         until = asyncio.get_running_loop().time() + timeout_s
         while not holds():
+            assert not self.failures, self.failures[0]
             if asyncio.get_running_loop().time() > until:
                 last = "\n".join(map(str, self.events[-30:]))
                 waits = "no service" if self.service is None else self.service.coordinator.waits_for(asyncio.get_running_loop().time())
@@ -562,6 +587,19 @@ class World:
     def num_rounds(self) -> int:
         return 0 if self.service is None else self.service.coordinator.num_merged
 
+    async def until_all_move(self, num_moves: int, timeout_s: float) -> None:
+        """Wait until the log has this many more deltas of each trainer, in each fragment that it trains. Raises AssertionError."""
+        assert self.service is not None
+        coordinator, seen = self.service.coordinator, defaultdict[tuple[PeerId, FragmentId], set[log.Taken | None]](set)
+
+        def have_moved() -> bool:
+            trained = [(m.peer, f) for m in self.machines.values() if m.loop is not None for f in m.loop.trained or coordinator.standings]
+            for peer, fragment in trained:
+                seen[peer, fragment].add(coordinator.taken.get(peer, {}).get(fragment))
+            return all(len(seen[one]) > num_moves for one in trained)
+
+        await self.until(have_moved, timeout_s)
+
     def entries(self) -> list[log.Line]:
         found = log.Log()
         return [found.accept(log.line_of(line)) for _, line in sorted(self.journal.lines.items())]
@@ -570,39 +608,40 @@ class World:
 
     def check(self) -> None:
         """Each member's progress is once in the log or in its live weights; a crashed one's never twice. All agree on the weights. Raises AssertionError."""
-        if not self.lost.items() <= self.journal.lines.items():
-            self.check_equal()  # no member that is here had the lines that the host lost
-            return
-        lines = self.entries()
-        taken: dict[tuple[PeerId, str, FragmentId], Tensor] = {}
-        for line in lines:
-            if not isinstance(line.entry, log.Merged):
-                continue
-            for move in line.entry.moves:
-                fragment = self.layout[move.fragment]
-                for index in move.senders:
-                    sender = line.entry.senders[index]
-                    key = sender.peer, sender.process, fragment.id
-                    delta_N = decode_packet(self.deltas[*key, sender.serial], fragment).dense().double()
-                    taken[key] = taken.get(key, torch.zeros(fragment.num_elements, dtype=torch.float64)) + delta_N
-        for peer, process, loop, has_crashed in self.loops:
-            for fragment in self.layout.fragments:
-                mine_N = taken.get((peer, process, fragment.id), torch.zeros(fragment.num_elements, dtype=torch.float64))
-                if has_crashed:
-                    options = [torch.zeros_like(mine_N), *loop.at_read[fragment.id]]
-                    assert any(torch.allclose(mine_N, one, atol=CLOSE) for one in options), (
-                        f"{process} {fragment.id}: counted twice, or lost in between"
-                    )
-                elif (agent := self.machines[peer].agent) is not None and loop is self.machines[peer].loop and fragment.id in loop.trained:
-                    if fragment.id not in agent.follower.weights:
-                        continue  # it has not begun
-                    held = agent.follower.weights[fragment.id]
-                    left_N = (loop.values[fragment.id] - held.values_N).double()
-                    behind = not agent.follower.is_newest(fragment.id) or agent.follower.heard[0] < lines[-1].number
-                    assert behind or torch.allclose(left_N, loop.total[fragment.id] - mine_N, atol=CLOSE), (
-                        f"{process} {fragment.id}: lost or counted twice"
-                    )
+        assert not self.failures, self.failures[0]
         self.check_equal()
+        if self.has_lost_lines:
+            return
+        lines, merged, reset = self.entries(), defaultdict[tuple[str, FragmentId], dict[int, Tensor]](dict), set[FragmentId]()
+        for line in lines:
+            for peer, one in log.taken(line.entry):
+                deltas = merged[one.process, one.fragment]
+                assert one.serial not in deltas, f"{one} is in the log twice"
+                packet = self.deltas[peer, one.process, one.fragment, one.serial]
+                deltas[one.serial] = decode_packet(packet, self.layout[one.fragment]).dense()
+            if isinstance(line.entry, log.Returned) and not line.entry.keeps_progress:  # the account of these fragments begins anew
+                reset |= (returned := dict(line.entry.weights).keys())
+                for delta_N in (one for (_, fragment), deltas in merged.items() if fragment in returned for one in deltas.values()):
+                    delta_N.zero_()
+        for peer, process, loop, has_crashed in self.loops:
+            machine = self.machines[peer]
+            for fragment, total_N in loop.total.items():
+                counted_N = sum(merged[process, fragment].values(), torch.zeros_like(total_N))
+                if fragment in reset:
+                    counted_N += loop.at_load.get(fragment, 0.0)
+                elif has_crashed:
+                    options = [torch.zeros_like(total_N), *loop.at_read[fragment]]
+                    assert any(torch.allclose(counted_N, one, atol=CLOSE) for one in options), f"{process} {fragment}: counted wrongly"
+                if machine.agent is None or loop is not machine.loop or fragment not in loop.trained:
+                    continue
+                if (follower := machine.agent.follower).is_newest(fragment) and follower.heard[0] == lines[-1].number:
+                    left_N = (loop.values[fragment] - follower.weights[fragment].values_N).double()
+                    assert torch.allclose(left_N, total_N - counted_N, atol=CLOSE), f"{process} {fragment}: lost or counted twice"
+
+    @property
+    def has_lost_lines(self) -> bool:
+        """The host went on from an older copy of its log, since no member with the newer lines came in time."""
+        return not self.lost <= set(self.journal.lines.values())
 
     def check_equal(self) -> None:
         """Members at the same entry have the same weights, bit for bit."""
@@ -614,10 +653,3 @@ class World:
                 assert known.setdefault((fragment, one.entry), data) == data, (
                     f"{machine.peer} {fragment}: other weights than others after entry {one.entry}"
                 )
-
-
-def members_of(view: SwarmView) -> list[str]:
-    return sorted(m.name for m in view.members if m.is_live)
-
-
-__all__ = ["Crash", "DecentraError", "Machine", "World", "members_of", "small_run"]

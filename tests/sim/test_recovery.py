@@ -1,0 +1,201 @@
+"""Situations in which a run stood still or lost merges, each made on purpose in the simulated swarm."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from decentra.ids import FragmentId, PeerId, digest_of
+from decentra.member.agent import Agent
+from decentra.member.exchange import Made
+from decentra.protocol import log
+from decentra.protocol.coordinator import Coordinator
+from decentra.protocol.events import Role
+from tests.sim.clock import run
+from tests.sim.world import World
+
+TRUNK = FragmentId("trunk/0")
+HOST, ANNA, BEN = map(PeerId, ("host", "anna", "ben"))
+
+
+async def started(*trainers: PeerId, latency_s: float = 0.01, num_steps: int | None = None) -> World:
+    world = World(latency_s=latency_s)
+    await world.start_service()
+    world.start(HOST, Role.KEEPER)
+    for name in trainers:
+        world.start(name, num_steps=num_steps)
+    await world.until_all_move(2, 60)
+    return world
+
+
+def agent_of(world: World, name: PeerId) -> Agent:
+    agent = world.machines[name].agent
+    assert agent is not None
+    return agent
+
+
+def coordinator_of(world: World) -> Coordinator:
+    assert world.service is not None
+    return world.service.coordinator
+
+
+def has_gone_back(world: World) -> bool:
+    return any(isinstance(line.entry, log.Returned) for line in world.entries())
+
+
+# ---------------------------------------------------------------- reducers and witnesses
+
+
+def test_a_late_update_of_a_former_reducer_does_not_stop_a_fragment() -> None:
+    """The witness checked the update that came last, and the service waited for a check of the other one."""
+
+    async def story() -> None:
+        world = await started(ANNA, BEN, latency_s=0.2)
+        coordinator = coordinator_of(world)
+        task = next(task for task in coordinator.plan.tasks if task.fragment == TRUNK)
+        await world.until(lambda: TRUNK not in coordinator.reports and TRUNK not in coordinator.checks)
+        world.machines[task.witness].awake_at = asyncio.get_running_loop().time() + 6  # which holds its check back
+        await asyncio.sleep(5)
+        packet = next(packet for (_, _, fragment, _), packet in world.deltas.items() if fragment == TRUNK)
+        for name in world.machines:
+            agent_of(world, name).merging.keep([Made(TRUNK, coordinator.reports[TRUNK][1].start, digest_of(packet), packet)])
+        await world.until_all_move(2, 30)
+        world.check()
+
+    run(story())
+
+
+@pytest.mark.parametrize("job", ["reducer", "witness"])
+def test_the_others_do_not_wait_for_a_full_disk(job: str) -> None:
+    async def story() -> None:
+        world = await started(ANNA, BEN)
+        coordinator = coordinator_of(world)
+        world.machines[getattr(coordinator.plan.tasks[0], job)].disk.is_full = True
+        before = coordinator.num_rounds
+        await world.until(lambda: coordinator.num_rounds >= before + 3, world.manifest.rounds.merge_s)
+
+    run(story())
+
+
+def test_a_run_goes_on_after_a_rollback_of_one_merge() -> None:
+    """The reducer took its update of these weights for a new one."""
+
+    async def story() -> None:
+        world = await started(ANNA)
+        await asyncio.sleep(0.3)
+        await world.order("return", str(coordinator_of(world).standings[TRUNK].entry - 1))
+        assert has_gone_back(world)
+        await world.until_all_move(2, 20)
+        world.check()
+
+    run(story())
+
+
+# ---------------------------------------------------------------- power cuts
+
+
+@pytest.mark.parametrize("has_lost_files", [False, True])
+def test_a_member_restarts_with_updates_that_it_had_not_applied(has_lost_files: bool) -> None:
+    """They lead on from its weights, unless a power cut took earlier updates."""
+
+    async def story() -> None:
+        world = await started(ANNA, latency_s=0.2)
+        follower, disk = agent_of(world, HOST).follower, world.machines[HOST].disk
+        async with follower.lock:
+            await world.until(lambda: not follower.is_newest(TRUNK))
+            follower.save(follower.state())
+            world.crash(HOST)
+        if has_lost_files:
+            del disk.files[follower.weights[TRUNK].record.steps[-1].update]
+        else:
+            world.crash(ANNA)
+        world.start(HOST, Role.KEEPER)
+        await world.until(lambda: agent_of(world, HOST).follower.is_up_to_date, 20)
+        world.check_equal()
+
+    run(story())
+
+
+@pytest.mark.parametrize("has_fetched_weights", [False, True])
+def test_a_new_witness_has_the_whole_way_to_an_update_on_disk(has_fetched_weights: bool) -> None:
+    """It synced the update that it checked, but neither the earlier ones nor the name of weights that it had just fetched."""
+
+    async def story() -> None:
+        world = await started(ANNA, BEN)
+        coordinator = coordinator_of(world)
+        (idle,) = {ANNA, BEN} - {peer for task in coordinator.plan.tasks for peer in (task.reducer, task.witness)}
+        (busy,) = {ANNA, BEN} - {idle}
+        follower = agent_of(world, idle).follower
+        saved_at = follower._saved_at
+        await world.until(lambda: follower._saved_at > saved_at)
+        if has_fetched_weights:
+            follower._skip(TRUNK)
+        agent_of(world, busy).leave("it was asked to")
+        before = coordinator.standings[TRUNK].num_moves
+        await world.until(lambda: coordinator.standings[TRUNK].num_moves > before + 1)
+        for name in (HOST, idle):
+            world.crash(name)
+        world.start(idle)
+        await world.until(lambda: agent_of(world, idle).follower.is_newest(TRUNK) and agent_of(world, idle).connection.plan.tasks, 20)
+
+    run(story())
+
+
+def test_a_restored_host_takes_the_log_from_a_member_that_comes_much_later() -> None:
+    async def story() -> None:
+        world = await started(ANNA)
+        disk = world.machines[HOST].disk
+        backup = dict(world.journal.lines), dict(disk.files)
+        await world.until_all_move(10, 60)
+        await asyncio.sleep(0.3)
+        world.lost = set(world.journal.lines.values())
+        world.cut(ANNA, None)
+        world.crash_service()
+        world.crash(HOST)
+        world.journal.lines, disk.files = backup
+        await world.start_service()
+        world.start(HOST, Role.KEEPER)
+        await asyncio.sleep(100)
+        world.cuts.clear()
+        await world.until_all_move(3, 60)
+        assert not world.has_lost_lines
+        assert not has_gone_back(world)
+        world.check()
+
+    run(story())
+
+
+# ---------------------------------------------------------------- the end
+
+
+@pytest.mark.parametrize("num_steps", [None, 200], ids=["stop", "steps done"])
+def test_the_last_members_stay_until_the_host_has_the_result(num_steps: int | None) -> None:
+    async def story() -> None:
+        world = await started(ANNA, BEN, num_steps=num_steps)
+        world.machines[HOST].disk.is_full = True
+        await world.until_all_move(2, 60)
+        if num_steps is None:
+            await world.order("stop", "enough")
+        await asyncio.sleep(150)
+        follower, world.machines[HOST].disk.is_full = agent_of(world, HOST).follower, False
+        await world.until(lambda: all(world.machines[name].agent is None for name in (ANNA, BEN)), 30)
+        assert {f: one.digest for f, one in follower.weights.items()} == world.machines[ANNA].last_weights
+        assert not has_gone_back(world)
+
+    run(story())
+
+
+def test_a_member_that_missed_the_end_gets_the_result_from_the_host() -> None:
+    async def story() -> None:
+        world = await started(ANNA, BEN)
+        for other in (None, HOST, ANNA):
+            world.cut(BEN, other)
+        await asyncio.sleep(20)
+        await world.order("stop", "enough")
+        await world.until(lambda: world.machines[HOST].last_weights, 60)
+        await asyncio.sleep(60)
+        world.cuts.clear()
+        await world.until(lambda: world.machines[BEN].last_weights == world.machines[HOST].last_weights, 60)
+
+    run(story())
