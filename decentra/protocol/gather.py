@@ -14,6 +14,7 @@ K = TypeVar("K", bound=Hashable)
 
 MARGIN_S = 0.25  # processes on busy machines are late by parts of a second, and that is nothing to learn from
 TRUSTED = 2  # times in a row that one has to be quick enough
+NUM_TIMES = 4  # the longest of these sets the limit: after a late delta the next one comes at once, which would make all others seem slow
 
 
 @dataclass
@@ -23,7 +24,7 @@ class Gather(Generic[K]):
     most_s: float
     began: float = 0.0
     _free_at: dict[K, float] = field(default_factory=dict)  # when the last delta of each was merged
-    _took_s: dict[K, float] = field(default_factory=dict)  # from then until the next one
+    _took_s: dict[K, tuple[float, ...]] = field(default_factory=dict)  # from then until the next one, newest last
     _in_time: dict[K, int] = field(default_factory=dict)  # slow ones, and how often in a row they were quick enough
 
     def is_enough(self, wanted: Collection[K], came: Mapping[K, float], now: float) -> bool:
@@ -32,15 +33,15 @@ class Gather(Generic[K]):
 
     def until(self, wanted: Collection[K], came: Mapping[K, float]) -> float:
         """When it goes on without the missing ones."""
-        half, took_s = (len(wanted) + 1) // 2, sorted(came[one] - self._free(one) for one in wanted if one in came)
+        half, took_s = (len(wanted) + 1) // 2, sorted(max(self._took_s.get(one, [0.0])) for one in wanted if one in came)
         since = max((self._free(one) for one in self._missing(wanted, came)), default=self.began)
         return since + min(self.most_s, _limit(took_s[half - 1]) if 0 < half <= len(took_s) else self.most_s)
 
     def add(self, one: K, now: float) -> None:
         """It came."""
         self.began = self.began or now
-        self._took_s[one] = now - self._free(one)
-        is_quick = self._took_s[one] <= _limit(sorted(self._took_s.values())[(len(self._took_s) - 1) // 2])
+        self._took_s[one] = (*self._took_s.get(one, ())[1 - NUM_TIMES :], now - self._free(one))
+        is_quick = self._took_s[one][-1] <= _limit(sorted(map(max, self._took_s.values()))[(len(self._took_s) - 1) // 2])
         if not is_quick:
             self._in_time[one] = 0
         elif one in self._in_time:

@@ -49,3 +49,23 @@ def test_all_parts_of_a_large_model_move(monkeypatch: pytest.MonkeyPatch) -> Non
         assert moves()[0] >= 4, moves()
 
     run(story())
+
+
+def merges_in_a_minute(times_slower: float) -> int:
+    """Merges of the trunk, with two usual trainers and one that is slower."""
+
+    async def story() -> int:
+        world = simulated.World()
+        await world.start_service()
+        world.start("host", Role.KEEPER)
+        for name, factor in (("anna", 1), ("ben", 1), ("cleo", times_slower)):
+            world.start(name, step_s=world.step_s * factor)
+        await asyncio.sleep(60)
+        assert world.service is not None
+        return world.service.coordinator.num_rounds
+
+    return run(story())
+
+
+def test_a_slow_trainer_does_not_set_the_pace() -> None:
+    assert min(merges_in_a_minute(3), merges_in_a_minute(10)) >= 0.8 * merges_in_a_minute(1)

@@ -55,6 +55,14 @@ def test_a_member_that_is_a_little_late_is_waited_for_again_after_two_times() ->
     assert late == [(10, "abc"), (10, "abcd"), (10, "abc"), (10, "abcd"), (10.003, "abcd"), (10.003, "abcd")]
 
 
+def test_one_early_delta_does_not_make_an_equal_member_seem_slow() -> None:
+    """After one delay two equal members merged alone in turns, for dozens of merges."""
+    merges = Merges()
+    for _ in range(5):  # their usual time becomes known
+        merges.next(a=1, b=1)
+    assert merges.next(a=0.01, b=1) == (1, "ab")
+
+
 def test_parts_of_a_second_are_no_delay() -> None:
     assert Merges().next(a=0.01, b=0.01, c=0.01, d=0.01 + MARGIN_S) == (0.01 + MARGIN_S, "abcd")
 
