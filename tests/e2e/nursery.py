@@ -18,6 +18,7 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 from functools import cache
+from importlib import import_module
 from typing import Any
 
 from decentra.processes.running import die_with_parent
@@ -27,6 +28,16 @@ CLONE_NEWNET = 0x40000000  # linux/sched.h
 MAX_REQUEST_BYTES = 1 << 16
 TITLE_BYTES = 8192  # room for the command line of a process
 START_S = 60.0
+LOADED = (
+    "cli.commands",
+    "cli.train",
+    "gossip.node",
+    "processes.host",
+    "processes.member",
+    "status.page",
+    "training.fetch",
+    "training.pretrain",
+)
 
 
 class Forked:
@@ -94,7 +105,8 @@ def _nursery(_pid: int) -> socket.socket | None:
 
 
 def _serve(line: socket.socket) -> None:
-
+    for module in LOADED:
+        import_module(f"decentra.{module}")
     if len(os.listdir("/proc/self/task")) > 1:
         return None  # a library started threads, which would not be in the fork
     gc.freeze()  # the collector would touch, and so copy, every page
