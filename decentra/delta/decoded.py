@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from decentra.delta.codec.block import Blocks
-from decentra.delta.raw import PIECE, Ints
+from decentra.delta.raw import Ints
 
 # N elements of a fragment, n of a run of it, K values of the sparse part
 
@@ -33,11 +33,13 @@ class Decoded:
         """fp32 [N]; perhaps this delta's own memory."""
         if len(self.runs) == 1 and isinstance(run_n := self.runs[0][1], Tensor) and run_n.numel() == self.num_elements:
             return run_n
-        values_N = np.zeros(self.num_elements, np.float32)
-        for start, piece_n in self._pieces():
-            values_N[start : start + len(piece_n)] = piece_n
-        values_N[self.positions_K] = self.values_K
-        return torch.from_numpy(values_N)
+        is_covered = sum(run_n.numel() for _, run_n in self.runs) == self.num_elements
+        values_N = (torch.empty if is_covered else torch.zeros)(self.num_elements, dtype=torch.float32)
+        for start, run_n in self.runs:
+            out_n = values_N[start : start + run_n.numel()]
+            run_n.write_to(out_n) if isinstance(run_n, Blocks) else out_n.copy_(run_n)
+        values_N.numpy()[self.positions_K] = self.values_K
+        return values_N
 
     def largest(self) -> float:
         """No absolute value is larger than this."""
@@ -46,10 +48,11 @@ class Decoded:
 
     def add_to(self, total_N: Tensor, weight: float) -> None:
         """``total_N`` += weight * self."""
-        total = total_N.numpy()
-        for start, piece_n in self._pieces(weight):
-            total[start : start + len(piece_n)] += piece_n
-        total[self.positions_K] += self.values_K * np.float32(weight)
+        for start, run_n in self.runs:
+            out_n = total_N[start : start + run_n.numel()]
+            run_n.write_to(out_n, weight) if isinstance(run_n, Blocks) else out_n.add_(run_n, alpha=weight)
+        if len(self.positions_K):
+            total_N.numpy()[self.positions_K] += self.values_K * np.float32(weight)
 
     def cut(self, spans: Sequence[tuple[int, int]]) -> list[Decoded]:
         """One delta for every (start, length) of ``spans``, each counted from its own start. Runs are views."""
@@ -65,13 +68,3 @@ class Decoded:
                     runs.append((low - start, run_n.narrow(0, low - at, high - low)))
             parts.append(Decoded(length, self.codec, tuple(runs), sorted_K[first:last] - start, self.values_K[order_K[first:last]]))
         return parts
-
-    def _pieces(self, weight: float = 1.0) -> Iterator[tuple[int, npt.NDArray[np.float32]]]:
-        """All runs times ``weight``, as (start, values) of no more than stay in the processor's cache; each is valid until the next."""
-        for start, run_n in self.runs:
-            if isinstance(run_n, Blocks):
-                yield from ((start + at, piece_n) for at, piece_n in run_n.pieces(weight))
-                continue
-            for at in range(0, run_n.numel(), PIECE):
-                piece_n = run_n[at : at + PIECE].numpy()
-                yield start + at, piece_n if weight == 1 else piece_n * np.float32(weight)

@@ -33,7 +33,7 @@ def encode_packet(fragment: Fragment, values_N: Tensor, codec_name: str) -> byte
     assert_fits(values_N, fragment)
     if not is_finite(values_N):
         raise TrainingError(f"weights of {fragment.id} are not finite, so training diverged")
-    bodies = [codec.encode(values_N, spans) for codec, spans in _sections(fragment, codec_name)]
+    bodies = [codec.encode(values_N, spans) if spans else b"" for codec, spans in _sections(fragment, codec_name)]
     header = _HEADER.pack(_MAGIC, _VERSION, CODECS[codec_name].code, fingerprint(fragment), *map(len, bodies))
     return b"".join([header, *bodies])
 
@@ -86,6 +86,8 @@ def _decoded(view: memoryview, fragment: Fragment) -> Decoded:
         most = codec.max_size(spans)
         if length > most or (length < most and codec.name not in SPARSE):
             raise RejectedPayload("size", f"{total(spans)} {codec.name} values of {fragment.id} do not fit {length} bytes")
+        if not spans:
+            continue
         values = codec.decode(view[at : at + length], spans)
         at += length
         if isinstance(values, tuple):

@@ -19,7 +19,7 @@ Ints = npt.NDArray[np.int64]
 Spans = tuple[tuple[int, int], ...]  # (start, length) of several tensors in a fragment's vector
 
 FLOAT_BYTES = 4
-PIECE = 1 << 17  # elements at a time: what is made on the way stays in the processor's cache
+PIECE = 1 << 19  # elements at a time: with more the processor's cache is too small, with fewer the calls cost more than the arithmetic
 
 
 @lru_cache(maxsize=1024)

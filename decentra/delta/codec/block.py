@@ -6,14 +6,9 @@ int2: four in a byte; 0 to 3 stand for -1.5, -0.5, 0.5 and 1.5. The earliest is 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from functools import reduce
-from operator import or_
-from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 import torch
 from torch import Tensor
 
@@ -25,16 +20,8 @@ from decentra.ids import Buffer
 
 BLOCK_ELEMENTS = 128
 _ZERO = {4: 8.0, 2: 1.5}  # by bits: what stands for zero
+_SHIFTS = {4: (4,), 2: (6, 12)}  # by bits: these move the numbers of a byte to a byte each, or back
 _MIN_SCALE = 2.0**-125  # its inverse is finite, and it is no subnormal number, which would be coarse
-
-
-def _numbers_of_bytes(bits: int, dtype: type) -> npt.NDArray[Any]:
-    """The fp32 numbers in each of the 256 bytes. ``dtype`` is as large as those of one byte, so they are looked up together."""
-    numbers = [[(byte >> at) % (1 << bits) - _ZERO[bits] for at in range(0, 8, bits)] for byte in range(256)]
-    return np.array(numbers, np.float32).view(dtype)[:, 0]
-
-
-_NUMBERS = {4: _numbers_of_bytes(4, np.float64), 2: _numbers_of_bytes(2, np.complex128)}
 
 
 @dataclass(frozen=True)
@@ -67,20 +54,20 @@ class Block:
             q_MB = work_MB[: len(x_MB)]
             scale_M1 = torch.abs(x_MB, out=q_MB).amax(dim=1, keepdim=True).mul_(1 / self.levels).clamp_(_MIN_SCALE, self.max_scale)
             scales_M[start // BLOCK_ELEMENTS :][: len(x_MB)] = scale_M1.view(-1)
-            is_saturated = float(scale_M1.max()) >= self.max_scale
+            may_overflow = self.bits == 2 or float(scale_M1.max()) >= self.max_scale
             q_n = torch.mul(x_MB, scale_M1.reciprocal_(), out=q_MB).view(-1)
-            if is_saturated:
-                q_n.clamp_(-self.levels, self.levels)
+            if may_overflow:
+                q_n.clamp_(-(most := 1.5 if self.bits == 2 else self.levels), most)
             numbers = encoded[body + start * self.bits // 8 :][: len(q_n) * self.bits // 8]
             if self.bits == 8:
                 torch.from_numpy(numbers.view(np.int8)).copy_(q_n[: len(numbers)].round_())
             else:
-                q_n.add_(_ZERO[self.bits] + 0.5).clamp_(0, (1 << self.bits) - 1)
-                whole_n = q_n.numpy().astype(np.uint8)  # cuts off, which rounds there; four times as fast as torch
+                whole_n = q_n.add_(_ZERO[self.bits] + 0.5).numpy().astype(np.uint8)  # cuts off, which rounds there; faster than torch
                 whole_n[num_elements - start :] = 0
                 words = whole_n.view(f"<u{8 // self.bits}")  # the numbers of one byte
-                shifted = [words >> (8 - self.bits) * i for i in range(8 // self.bits)]
-                numbers[:] = reduce(or_, shifted).astype(np.uint8)[: len(numbers)]
+                for shift in _SHIFTS[self.bits]:
+                    words |= words >> shift
+                numbers[:] = words[: len(numbers)]  # their lowest bytes
         return encoded.data
 
     def decode(self, data: Buffer, spans: Spans) -> Blocks:
@@ -115,24 +102,32 @@ class Blocks:
         """``length`` elements from ``start`` on, as of a tensor."""
         return replace(self, first=self.first + start, num_elements=length)
 
-    def pieces(self, weight: float = 1.0) -> Iterator[tuple[int, npt.NDArray[np.float32]]]:
-        """(start, fp32 values times ``weight``) one after the other. Each lies where the one before did: new memory costs more than the arithmetic."""
-        work_MB = torch.empty(min(PIECE, self.num_elements) // BLOCK_ELEMENTS + 2, BLOCK_ELEMENTS)
+    def write_to(self, out_N: Tensor, weight: float | None = None) -> None:
+        """``out_N`` = the values, with the same bits on every machine; with a ``weight``, ``out_N`` += weight * values."""
+        work_n = torch.empty(min(PIECE, self.num_elements))  # one buffer for all pieces
         for start in range(0, self.num_elements, PIECE):
-            length = min(PIECE, self.num_elements - start)
-            first, end = (self.first + start) // BLOCK_ELEMENTS, _num_blocks(self.first + start + length)  # blocks in which it lies
-            at = first * BLOCK_ELEMENTS
-            numbers_MB, scale_M = work_MB[: end - first], self.scale_M[first:end]
-            flat = numbers_MB.view(-1).numpy()
-            if self.bits == 8:
-                whole = np.frombuffer(self.numbers, np.int8)[at : end * BLOCK_ELEMENTS]
-                flat[: len(whole)] = whole
+            out, (block, skipped) = out_N[start : start + PIECE], divmod(self.first + start, BLOCK_ELEMENTS)
+            end = block + _num_blocks(skipped + len(out))
+            numbers, scale = work_n[: len(out)].copy_(self._numbers(block, end)[skipped : skipped + len(out)]), self.scale_M[block:end]
+            if self.bits == 2:
+                numbers.add_(0.5)
+            if skipped or len(out) % BLOCK_ELEMENTS:
+                scale = scale.repeat_interleave(BLOCK_ELEMENTS)[skipped : skipped + len(out)]
             else:
-                table = _NUMBERS[self.bits]
-                found = np.frombuffer(self.numbers, np.uint8)[at * self.bits // 8 : end * BLOCK_ELEMENTS * self.bits // 8]
-                np.take(table, found, out=flat.view(table.dtype)[: len(found)], mode="clip")
-            values_n = numbers_MB.mul_((scale_M if weight == 1 else scale_M * weight).unsqueeze(1)).view(-1)
-            yield start, values_n[self.first + start - at :][:length].numpy()
+                out, numbers, scale = out.view(-1, BLOCK_ELEMENTS), numbers.view(-1, BLOCK_ELEMENTS), scale[:, None]
+            torch.mul(numbers, scale, out=out) if weight is None else out.addcmul_(numbers, scale, value=weight)
+
+    def _numbers(self, first: int, end: int) -> Tensor:
+        """Those of these blocks, int8 [n], rounded down."""
+        size = BLOCK_ELEMENTS * self.bits // 8
+        words = np.frombuffer(self.numbers[first * size : end * size], np.uint8).astype(f"<u{8 // self.bits}")
+        whole_n = words.view(np.int8)
+        if self.bits < 8:
+            for shift in _SHIFTS[self.bits]:
+                words |= words << shift
+            whole_n &= (1 << self.bits) - 1
+            whole_n -= 1 << self.bits - 1
+        return torch.from_numpy(whole_n)
 
 
 def _num_blocks(num_elements: int) -> int:
