@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import tomli_w
 from torch import Tensor
 
 from decentra.config import Manifest, load_toml, parse_config
@@ -37,7 +38,7 @@ def freeze(
     """
     run.root.mkdir(parents=True, exist_ok=True)
     if is_new or not run.toml.exists():
-        run.toml.write_text(to_toml(draft))
+        run.toml.write_text(to_toml(draft), encoding="utf-8")
     folder, genesis = Blobs(run.genesis), dict[FragmentId, Digest]()
     for fragment in layout.fragments:
         blob = float_view(vector(fragment))
@@ -91,15 +92,5 @@ def to_toml(manifest: Manifest) -> str:
     """The manifest as TOML for people; what init computes (digests) is left out."""
     computed: Any = {"nonce": True, "genesis": True, "files": True, "hub": True, "data": {"held_out", "tokenizer"}}
     raw = manifest.model_dump(mode="json", exclude=computed, exclude_none=True)
-    plain = ["# The rules of this run, frozen by 'decentra init'. To change them make another run: --from this file.", ""]
-    plain += [f"{k} = {_toml_value(v)}" for k, v in raw.items() if not isinstance(v, dict)]
-    for name, section in raw.items():
-        if isinstance(section, dict) and section:
-            plain += ["", f"[{name}]", *(f"{k} = {_toml_value(v)}" for k, v in section.items())]
-    return "\n".join(plain) + "\n"
-
-
-def _toml_value(value: Any) -> str:
-    if isinstance(value, dict):
-        return "{" + ", ".join(f"{k} = {_toml_value(v)}" for k, v in value.items()) + "}"
-    return json.dumps(value)
+    raw |= {"sft": {key: value for key, value in manifest.sft.items() if value is not None}} if manifest.sft else {}  # TOML has no null
+    return "# The rules of this run, frozen by 'decentra init'. To change them make another run: --from this file.\n\n" + tomli_w.dumps(raw)

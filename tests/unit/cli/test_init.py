@@ -7,7 +7,7 @@ from pathlib import Path
 from typer.testing import CliRunner
 
 from decentra.cli.commands import app
-from decentra.config import Manifest
+from decentra.config import Manifest, load_toml
 from decentra.runs.rundir import RunDir
 
 
@@ -27,3 +27,9 @@ def test_init_chooses_a_batch_for_the_number_of_members_and_packets_for_their_li
     assert (usual.codec_name, made("f", "--upload", "50mbit").codec_name) == ("topk256", "int2")
     refused = CliRunner().invoke(app, ["init", str(tmp_path / "e"), "--upload", "10"])
     assert "such as 5mbit" in str(refused.exception)
+
+
+def test_the_written_rules_can_be_read_again_whatever_their_text(tmp_path: Path) -> None:
+    text = 'a "run" \N{ROCKET}'
+    assert CliRunner().invoke(app, ["init", str(tmp_path), "--json", "--set", f"description={text}"]).exit_code == 0
+    assert load_toml(Manifest, RunDir(tmp_path).toml).description == text
