@@ -7,6 +7,7 @@ import json
 import time
 import zlib
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from typing import Any
 
 from decentra.files import Folder
@@ -20,6 +21,7 @@ FILE = "progress.log"
 SHARED, SHARED_NAME = PeerId("shared"), "shared model, held-out text"
 FIRST, FIRST_NAME = PeerId("first"), "first weights, held-out text"
 LATELY = 0.2  # share of the time since the first measurement
+AHEAD_S = 3600.0  # points are moved back if the clock was further ahead than this, and for a shorter time
 MAX_MEMBERS = 256  # whose losses are kept
 MAX_POINTS_EACH, MAX_POINTS = 1024, 1 << 15  # of one member, of all together; beyond that every second one goes
 
@@ -36,7 +38,7 @@ class ProgressLog:
         self._names: dict[PeerId, str] = {}
         self._points: dict[PeerId, list[ProgressPoint]] = {}
         self._measures: dict[PeerId, tuple[float, tuple[Any, ...]]] = {}  # when a member's losses of the shared model were new, and they
-        self._is_failing = False
+        self._is_failing = self._is_rewritten = False  # the second: the file has other times than the points
 
     def load(self) -> None:
         """Read the file of earlier processes; blocks. Lines that are torn or damaged are left out."""
@@ -72,18 +74,29 @@ class ProgressLog:
         for one in newest:
             self._add(one)
         try:
-            if self._thin():
+            if self._thin() or self._is_rewritten:
                 self._folder.replace(FILE, *map(self._line, self.read()))
             elif newest:
                 self._folder.append(FILE, b"".join(map(self._line, newest)))
-            self._is_failing = False
+            self._is_failing = self._is_rewritten = False
         except OSError as error:
             if not self._is_failing:
                 self._events.emit("progress-not-kept", why=f"{FILE}: {error.strerror}; the run goes on, free some space")
             self._is_failing = True
 
+    def _now_s(self) -> float:
+        """Unix time that never falls, although the machine's clock may. Points from a time when it was far ahead are moved back to now."""
+        now_s = round(self._wall(), 1)
+        times = [point.time_s for points in self._points.values() for point in points] if now_s < self._newest_s else []
+        ahead = [time_s - now_s for time_s in times if time_s > now_s]
+        if 0 < len(ahead) < len(times) and min(ahead) > AHEAD_S > max(ahead) - min(ahead):  # else it is the present reading that is wrong
+            self._points = {peer: [replace(p, time_s=min(p.time_s, now_s)) for p in points] for peer, points in self._points.items()}
+            self._measures = {peer: (min(at, now_s), losses) for peer, (at, losses) in self._measures.items()}
+            self._newest_s, self._is_rewritten = now_s, True
+        return max(now_s, self._newest_s)
+
     def _look(self) -> list[Progress]:
-        now_s = max(round(self._wall(), 1), self._newest_s)  # the machine's clock may have been set back
+        now_s = self._now_s()
         noted = {peer: points[-1].num_steps for peer, points in self._points.items()}  # a member may have left since
         training = [(m, m.counters, m.counters.loss) for m in self._members() if m.is_live or m.counters.num_steps > noted.get(m.peer, 0)]
         return self._measured() + [
@@ -94,7 +107,7 @@ class ProgressLog:
 
     def _measured(self) -> list[Progress]:
         """The losses of the shared model, if there are new ones: their mean over the members that measured it lately."""
-        now_s = max(round(self._wall(), 1), self._newest_s)
+        now_s = self._now_s()
         for m in self._members():
             losses = m.counters.shared_loss, m.counters.first_loss
             if None not in losses and self._measures.get(m.peer, (0.0, ()))[1] != losses:

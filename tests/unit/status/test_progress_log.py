@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from decentra.files import Folder
 from decentra.ids import PeerId
 from decentra.protocol.events import Counters, Role
@@ -63,3 +65,16 @@ def test_a_measurement_counts_until_it_is_old(tmp_path: Path) -> None:
         losses[name] = loss
         log.note()
         assert log.held_out() == (mean, 6.0, now[0])
+
+
+@pytest.mark.parametrize("wrong_s", [3e7, -1e9])
+def test_one_wrong_reading_of_the_clock_spoils_no_other_point(tmp_path: Path, wrong_s: float) -> None:
+    anna, now = Member(PeerId("anna"), "anna", Role.TRAINER, is_live=True, counters=Counters(1, 1, loss=1.0)), [0.0]
+    log = ProgressLog(lambda: [anna], Folder(tmp_path), Recorder(), 5.0, lambda: 1e9 + now[0])
+    for now[0] in (0, 5, wrong_s, 15, 20):
+        log.note()
+    again = ProgressLog(list, Folder(tmp_path), Recorder(), 5.0)
+    again.load()
+    times = [point.time_s - 1e9 for point in again.read()[0].points]
+    assert times == sorted(times)
+    assert times[:2] + times[3:] == [0, 5, 15, 20]
