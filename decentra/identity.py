@@ -8,10 +8,9 @@ from pathlib import Path
 
 import base58
 from cryptography.exceptions import InvalidSignature
-from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
-from decentra.errors import ConfigError, IntegrityError
+from decentra.errors import ConfigError
 from decentra.ids import PeerId
 
 # libp2p: a peer id is the identity multihash (0x00, length 36) of the protobuf PublicKey{type: Ed25519, data: 32 bytes}
@@ -33,8 +32,7 @@ class Keypair:
 
     @staticmethod
     def from_seed(seed: bytes) -> Keypair:
-        public = Ed25519PrivateKey.from_private_bytes(seed).public_key()
-        return Keypair(seed, public.public_bytes(serialization.Encoding.Raw, serialization.PublicFormat.Raw))
+        return Keypair(seed, Ed25519PrivateKey.from_private_bytes(seed).public_key().public_bytes_raw())
 
     @property
     def peer_id(self) -> PeerId:
@@ -63,22 +61,13 @@ def peer_id_of(public: bytes) -> PeerId:
     return PeerId(base58.b58encode(_PEER_ID_PREFIX + public).decode())
 
 
-def public_key_of(peer: PeerId) -> bytes:
-    """The 32-byte public key inside a peer id. Raises IntegrityError for any other kind of id."""
-    try:
-        raw = base58.b58decode(peer[:128])
-    except ValueError:
-        raw = b""
-    if len(raw) != 38 or not raw.startswith(_PEER_ID_PREFIX):
-        raise IntegrityError(f"expected an Ed25519 peer id (12D3KooW...), got {peer[:60]!r}")
-    return raw[len(_PEER_ID_PREFIX) :]
-
-
 def is_peer_id(text: str) -> bool:
+    """Whether this is the id of an Ed25519 key."""
     try:
-        return bool(public_key_of(PeerId(text)))
-    except IntegrityError:
+        raw = base58.b58decode(text[:128])
+    except ValueError:
         return False
+    return len(raw) == 38 and raw.startswith(_PEER_ID_PREFIX)
 
 
 def load_key(path: Path) -> Keypair:

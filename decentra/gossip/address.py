@@ -10,9 +10,9 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from decentra.errors import ConfigError, DecentraError, PortTaken
+from decentra.errors import ConfigError, PortTaken
 from decentra.hosts import host_name, multiaddress
-from decentra.identity import public_key_of
+from decentra.identity import is_peer_id
 from decentra.ids import PeerId
 
 MAX_ADDRESS_CHARS = 300
@@ -55,9 +55,9 @@ def parse_multiaddr(text: str) -> Address:
         host = host_name(host)
         if kind.startswith("ip") and not multiaddress(host, 0).startswith(f"/{kind}/"):
             raise ConfigError(f"expected an address of {kind}, got {host}")
-        if peer is not None:
-            public_key_of(PeerId(peer))
-    except DecentraError as error:
+        if peer is not None and not is_peer_id(peer):
+            raise ConfigError(f"expected an Ed25519 peer id (12D3KooW...), got {peer[:60]!r}")
+    except ConfigError as error:
         raise ConfigError(f"address {text!r}: {error}") from None
     return Address(kind, host, int(found["port"]), None if peer is None else PeerId(peer))
 
