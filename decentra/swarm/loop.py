@@ -79,7 +79,7 @@ class Swarm:
         _check_optimizer(optimizer)
         self._model = SharedModel(model, shared_tensors(model, parameters), optimizer)
         self._line, self._token_counter = Line(timeout_s), TokenCounter()
-        self._num_steps, self._num_tokens, self._told_at = 0, 0, 0.0
+        self._num_steps, self._num_tokens, self._told_steps, self._told_at = 0, 0, 0, 0.0
         self._limit: int | None = None  # after this number of steps it waits for a round
         self._hooks = ExitStack()
         self._has_ended = False
@@ -367,14 +367,15 @@ class Swarm:
                 self._has_ended, self.why = True, "the process that exchanges weights ended before it had any; its last words say why"
 
     def _has_to_wait(self) -> bool:
-        if self._limit is None or self._num_steps < self._limit or self._is_stopping:
-            return False
-        self._tell_steps()
-        return True
+        has_to_wait = self._limit is not None and self._num_steps >= self._limit and not self._is_stopping
+        if has_to_wait and self._told_steps != self._num_steps:
+            self._tell_steps()
+        return has_to_wait
 
     def _tell_steps(self, **answer: object) -> None:
         loss, measured = None if self.loss is None else float(self.loss), [self.shared_loss, self.first_loss]
         totals = {"steps": self._num_steps, "tokens": self._num_tokens, "experts": list(self.expert_tokens.items())}
+        self._told_steps = self._num_steps
         self._line.say(**totals, loss=loss, measured=measured, **answer)
 
 
