@@ -15,7 +15,7 @@ from decentra.errors import ConfigError, RejectedPayload
 from decentra.ids import Buffer, Digest, digest_of, is_digest
 from decentra.system import sync, sync_dir
 
-UNWRITTEN_BYTES = 1 << 20  # small blobs that need not last are written together, or released before that
+UNWRITTEN_BYTES = 1 << 20  # small blobs that need not last are written together, or deleted before that
 FORGOTTEN_S = 600.0  # a blob that is not needed this long after it was written never will be
 
 
@@ -48,7 +48,7 @@ class Folder:
 
 
 class Blobs:
-    """Files named by their digest. One that is pinned stays; the last release deletes it. ``also``: folders that are only read."""
+    """Files named by their digest. A file stays while it is pinned, and is deleted with its last pin. ``also``: folders that are only read."""
 
     def __init__(self, root: Path, also: Sequence[Path] = ()) -> None:
         self.root, self._also = Folder(root).root, tuple(also)
@@ -58,7 +58,7 @@ class Blobs:
         self._lock = threading.Lock()
 
     def put(self, digest: Digest, *parts: Buffer) -> None:
-        """Store the bytes with this digest. Small blobs wait in memory for others, and are perhaps released before. Raises OSError."""
+        """Store the bytes with this digest. Small blobs wait in memory for others, and are perhaps deleted before. Raises OSError."""
         with suppress(FileNotFoundError):
             if (self.root / digest).stat().st_size == sum(map(len, parts)):  # a power cut leaves shorter ones
                 return
@@ -106,14 +106,11 @@ class Blobs:
                 return data
         return None
 
-    def pin(self, digest: Digest) -> None:
+    def pin(self, *digests: Digest, instead_of: Sequence[Digest] = ()) -> None:
         with self._lock:
-            self._pins[digest] += 1
-
-    def release(self, digest: Digest) -> None:
-        with self._lock:
-            self._pins[digest] -= 1
-            if self._pins[digest] <= 0:
+            self._pins.update(digests)
+            self._pins.subtract(instead_of)
+            for digest in {one for one in instead_of if self._pins[one] <= 0}:
                 del self._pins[digest]
                 self._lasting.discard(digest)
                 if self._unwritten.pop(digest, None) is None:

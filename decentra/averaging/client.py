@@ -131,10 +131,10 @@ class AveragingClient:
                 raise Refused(f"{link.address} shows the manifest to invited peers only; use an invite with a token")
             return self._trust.check_manifest(reply.manifest), link
 
-    async def join(self, role: Role, process: str, name: str) -> None:
+    async def join(self, role: Role, process: str, name: str, *, is_returning: bool = False) -> None:
         """Ask to be admitted; keeps the credentials. ``process`` differs each time the member starts. Raises Refused, Unreachable."""
         async with self._using() as link:
-            sealed = link.seal(self._key, Join(role, process, name, self._token))
+            sealed = link.seal(self._key, Join(role, process, name, self._token, is_returning))
             reply = parse(pb.JoinReply, await link.call("Join", sealed, self._papers))
             credentials = pack_credentials(link.sealed_certificate, reply.admission)
             self._trust.check_credentials(credentials)
@@ -148,9 +148,7 @@ class AveragingClient:
         try:
             return await self._attend(hello)
         except NotAMember:
-            if not self._token:
-                raise
-        await self.join(hello.role, hello.process, hello.name)
+            await self.join(hello.role, hello.process, hello.name)
         return await self._attend(hello)
 
     async def _attend(self, hello: Hello) -> GrpcSession:

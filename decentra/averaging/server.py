@@ -104,8 +104,9 @@ class AveragingServer:
     async def _join(self, data: bytes, metadata: Metadata) -> Message:
         chain = self.identity.chain
         join, peer = chain.open(Join, data, None, self.service.wall())
-        token, most_uses = self._check_invite(join, chain.was_admitted(metadata.get(rpc.CREDENTIALS_KEY, b""), peer, join.role))
-        await self.service.join(peer, join.role, join.process, join.name, token, most_uses)
+        was_member = chain.was_admitted(metadata.get(rpc.CREDENTIALS_KEY, b""), peer, join.role)
+        if not (was_member and join.is_returning) or self.service.coordinator.known(peer) is not None:
+            await self.service.join(peer, join.role, join.process, join.name, *self._check_invite(join, was_member))
         return pb.JoinReply(admission=seal_paper(self.identity.service_key, chain.run_id, Admission(peer, join.role)))
 
     async def _command(self, data: bytes, _metadata: Metadata) -> Message:
@@ -267,7 +268,7 @@ class AveragingServer:
                 token = self.identity.chain.check_token(join.token, self.service.wall())
                 if token.role not in (None, join.role):
                     raise Refused(f"this invite is for a {token.role}; join as a {token.role} or ask for another invite")
-                return token.id, token.uses
+                return token.id, 1 << 30 if was_member else token.uses
             except Expired:
                 if not was_member:
                     raise

@@ -18,7 +18,7 @@ from decentra.identity import Keypair, is_peer_id
 from decentra.ids import Digest, FragmentId, PeerId, digest_of, is_digest, short
 from decentra.protocol import canonical, log
 from decentra.protocol.coordinator import Coordinator, Order
-from decentra.protocol.events import NO_PEER, Again, Hello, MemberMessage, MemberView, Plan, Rejected, Role, SwarmView
+from decentra.protocol.events import NO_PEER, Again, Beat, Hello, MemberMessage, MemberView, Plan, Rejected, Role, Stuck, SwarmView
 from decentra.protocol.log import Counts
 from decentra.protocol.members import Effect, Row, Tell, Write
 from decentra.system import Events, growing
@@ -29,6 +29,7 @@ NUM_EXPECTED = 4  # after a restart members of this many newest merges are waite
 NUM_ASKS = 3  # a member that knows later entries and does not give them is asked this often, and then goes on without them
 MAX_TICK_S, MIN_TICK_S = 1.0, 0.25  # between two looks at what only time changes
 MAX_BATCH = 256  # events that share one write
+MAX_QUEUED = 1 << 14  # while the disk is full; beyond that, messages that members repeat anyway are dropped
 MAX_MISSED = 512  # entries that a member gets one by one; with more it fetches whole weights
 MAX_REJECTED = 64
 PART_MEMBERS = 128
@@ -127,7 +128,8 @@ def together(views: Sequence[SwarmView]) -> SwarmView:
         newest |= {one.peer: one for one in view.members}
         newest |= dict.fromkeys(view.gone)
     is_change, members = all(view.is_change for view in views), tuple(one for one in newest.values() if one is not None)
-    return replace(views[-1], members=members, gone=tuple(peer for peer, one in newest.items() if one is None), is_change=is_change)
+    gone, revoked = tuple(peer for peer, one in newest.items() if one is None), max((view.revoked for view in views), key=len)
+    return replace(views[-1], members=members, gone=gone, is_change=is_change, revoked=revoked)
 
 
 @dataclass
@@ -190,12 +192,16 @@ class Service:
             lines.append(self._log.accept(self._open(one), may_skip=not lines))
         self.coordinator = Coordinator.restore(self.manifest, ((one.number, one.entry) for one in lines), now, self._recall)
         self.coordinator.host, self._merge = self.host, (self.coordinator.num_rounds, set(), 0)
-        merges = [one.entry for one in lines if isinstance(one.entry, log.Merged)][-NUM_EXPECTED:]
-        self._expected = {sender.peer for entry in merges for sender in entry.senders} or set(self.coordinator.members)
-        self._opens_at = now + KNOCKS_S
-        if not self._expected or self.coordinator.is_over:
-            self._is_open.set()
+        self._expect(lines, now)
         self.events.emit("service-resumed", num_entries=self._log.number, run=self._run)
+
+    def _expect(self, lines: Sequence[log.Line], now: float) -> None:
+        """Writes nothing until the members of the newest merges are back."""
+        merges = [one.entry for one in lines if isinstance(one.entry, log.Merged)][-NUM_EXPECTED:]
+        others = {NO_PEER} if self.coordinator.num_merged else set(self.coordinator.members)  # a checkpoint names none: the whole time
+        self._expected = {sender.peer for entry in merges for sender in entry.senders} or others
+        self._opens_at = now + KNOCKS_S
+        (self._is_open.clear if self._expected and not self.coordinator.is_over else self._is_open.set)()
 
     def _open(self, sealed: bytes) -> bytes:
         return open_line(self.key.public, self._run, sealed)
@@ -297,9 +303,10 @@ class Service:
                 self._is_open.clear()  # until these lines are written: no member's hello opens it
                 self._expected, self._opens_at = {NO_PEER}, asyncio.get_running_loop().time() + 4 * KNOCKS_S
                 raise Unreachable(f"the host cannot write its log ({error}): free some space there") from None
-            self._log, self._expected = after, self._expected - {NO_PEER}
+            self._log = after
             for line in lines:
                 self.coordinator.follow(line.number, line.entry)
+            self._expect(lines, asyncio.get_running_loop().time())
             for mailbox in self._mailboxes.values():  # they get the entries when they connect again
                 mailbox.close("")
             why = f"this host has an older copy of the run: members gave it entries {number + 1} to {self._log.number}"
@@ -307,7 +314,8 @@ class Service:
         return self._log.number
 
     def deliver(self, peer: PeerId, message: MemberMessage) -> None:
-        self._queue.put_nowait(_Work(partial(self.coordinator.handle, peer, message)))
+        if self._queue.qsize() < MAX_QUEUED or not isinstance(message, Beat | Stuck):
+            self._queue.put_nowait(_Work(partial(self.coordinator.handle, peer, message)))
 
     def detach(self, mailbox: Mailbox) -> None:
         """The member's stream ended."""
@@ -324,8 +332,9 @@ class Service:
         if lines and len(lines) == num_missed + 1 and digest_of(log.line_of(lines[0])) == hello.line:
             mailbox.tell(*lines[1:])
         else:
-            taken = tuple(self.coordinator.taken.get(hello.peer, {}).values())
-            mailbox.tell(log.Head(self._log.number, self._log.digest, tuple(self.coordinator.standings.values()), taken))
+            mailbox.tell(self.coordinator.head(hello.peer, self._log.digest))
+        if num_missed < 0:
+            self.events.emit("log-lost", why=f"a member was at entry {hello.position}, but the run goes on from entry {self._log.number}")
         mailbox.put(self.coordinator.swarm())
         mailbox.put(self.coordinator.plan)
         self._mailboxes[hello.peer] = mailbox

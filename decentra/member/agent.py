@@ -48,7 +48,8 @@ class Agent:
         """
         self.hello, self.ports, self._on_revoked = hello, ports, on_revoked
         self.connection = connection = Connection(
-            hello.peer, ports.service, ports.events, self._hello, self._hear, lambda number: self.follower.lines_after(number), was_welcome=was_welcome
+            hello.peer, ports.service, ports.events, self._hello, self._hear, lambda after: ports.compute(self.follower.lines_after, after),
+            was_welcome=was_welcome,
         )  # fmt: skip
         where = (lambda peer: connection.member(peer).addresses), connection.hosts, lambda: connection.swarm.host
         self.exchange = Exchange(hello.peer, ports.network, credentials, check, *where, up)
@@ -61,7 +62,7 @@ class Agent:
         if loop is not None:
             self._offering = Offering(loop, self.follower, self.exchange, connection, ports, hello.process, self._beat_now)
         self._finished: asyncio.Future[str] | None = None
-        self._why_left, self._is_slow = "", False
+        self._why_left, self._is_slow, self._is_in_plan = "", False, asyncio.Event()
         self._listening: tuple[tuple[Task, ...], int, bool] = (), 0, False  # the state in which reducers were asked for updates
 
     # ------------------------------------------------------------ from start to stop
@@ -72,14 +73,13 @@ class Agent:
         if self._why_left:
             return self._why_left
         await self.ports.compute(self.follower.load)
-        works = [self._follow, self.merging.reduce, self.merging.check]
-        chores = [self.connection.run(), self._beat(), self._watch_machine()]
+        chores = [self._forever(work, self._is_in_plan) for work in (self.merging.reduce, self.merging.check)]
+        chores += [self._forever(self._follow), self.connection.run(), self._beat(), self._watch_machine()]
         if self._offering is not None:
-            works.append(self._offering.offer)
-            chores.append(self._leave_when_done(self._offering))
+            chores += [self._forever(self._offering.offer), self._leave_when_done(self._offering)]
         try:
             async with asyncio.TaskGroup() as group:
-                tasks = [group.create_task(one) for one in (*map(self._forever, works), *chores)]
+                tasks = list(map(group.create_task, chores))
                 why: str = await finished
                 for fragment in list(self.follower.weights):  # more may come meanwhile
                     await self.follower.verify(fragment)
@@ -108,9 +108,9 @@ class Agent:
         if self._finished is not None and not self._finished.done():
             self._finished.set_result(why)
 
-    async def _forever(self, work: Callable[[], Coroutine[Any, Any, bool]]) -> None:
+    async def _forever(self, work: Callable[[], Coroutine[Any, Any, bool]], is_needed: asyncio.Event | None = None) -> None:
         """Do what can be done, then wait for a change. What fails is tried again: the state that asked for it is still there."""
-        while True:
+        while is_needed is None or await is_needed.wait():
             changed = self.connection.signal.next()
             try:
                 if not await work():
@@ -161,12 +161,15 @@ class Agent:
                     self.merging.follow(entry, moved)
             case SwarmView():
                 if not message.is_change:  # a new stream
+                    self.merging.reducer.taken.clear()  # a restored service knows fewer deltas, and members number theirs as it does
                     self.connection.say(self._beat_now())
                 for peer in message.revoked:
                     self._on_revoked(peer)
                 for peer in message.gone:
                     self.merging.reducer.forget(peer)
-            case Plan():
+            case Plan(_, tasks):
+                is_named = any(self.hello.peer in (task.reducer, task.witness) for task in tasks)
+                (self._is_in_plan.set if is_named else self._is_in_plan.clear)()
                 self.merging.repeat()
             case Again():
                 self.merging.hear(message)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import zlib
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Protocol
@@ -78,7 +78,7 @@ class Connection:
 
     def __init__(
         self, me: PeerId, service: AveragingService, events: Events, hello: Callable[[], Hello], hear: Callable[[Any], None],
-        lines: Callable[[int], Sequence[bytes]], *, was_welcome: bool = False,
+        lines: Callable[[int], Awaitable[Sequence[bytes]]], *, was_welcome: bool = False,
     ) -> None:  # fmt: skip
         """``was_welcome``: an earlier process of this member was let in, so another service at the address is something that passes."""
         self.me, self._service, self._events, self._hello, self._hear, self._lines = me, service, events, hello, hear, lines
@@ -118,9 +118,9 @@ class Connection:
     async def _give_lines(self, number: int) -> bool:
         """To a service whose log ends there. False where this did not help."""
         try:
-            lines = self._lines(number)
+            lines = await self._lines(number)
             return bool(lines) and await self._service.restore(lines) > number
-        except DecentraError:
+        except (DecentraError, OSError):
             return False
 
     def say(self, message: MemberMessage) -> bool:
@@ -151,7 +151,7 @@ class Connection:
                     self.members |= {one.peer: one for one in message.members}
                     for peer in message.gone:
                         self.members.pop(peer, None)
-                    self.swarm = replace(message, members=(), gone=())
+                    self.swarm = replace(message, members=(), gone=(), revoked=message.revoked or self.swarm.revoked)
                 self.signal.set()
         finally:
             sending.cancel()

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
-from functools import partial
+from itertools import accumulate
 from typing import Protocol
 
 import torch
@@ -18,7 +19,7 @@ from decentra.delta.packet import decode_packet
 from decentra.delta.raw import FLOAT_BYTES, float_view, floats_at
 from decentra.errors import DecentraError, IntegrityError, RejectedPayload
 from decentra.ids import Buffer, Digest, FragmentId, PeerId
-from decentra.member.exchange import Ports
+from decentra.member.exchange import Copy, Ports
 from decentra.member.loop import LARGE_ELEMENTS, TrainingLoop
 from decentra.member.progress import Progress
 from decentra.member.weights import NUM_OLDER, Record, Step, Weights, decode_weights, digest_of_weights, newest_until
@@ -91,7 +92,7 @@ class Follower:
     _late_at: dict[FragmentId, float] = field(default_factory=dict)  # from when on a missing fragment is reported
     _coming: dict[FragmentId, asyncio.Task[None]] = field(default_factory=dict)
     _here: dict[FragmentId, tuple[Due, Buffer]] = field(default_factory=dict)
-    _uncopied: list[tuple[int, tuple[bytes, ...]]] = field(default_factory=list)  # lines, and the number of the first one
+    _uncopied: deque[tuple[int, tuple[bytes, ...]]] = field(default_factory=deque)  # lines, and the number of the first one
     _saved_at: float = -SAVE_S
     _saved_snapshots: object = None
 
@@ -172,6 +173,8 @@ class Follower:
         cost = sum(one.standing.num_bytes + request_bytes for one in missing)
         if len(missing) > 1 and cost > FLOAT_BYTES * self.layout[fragment].num_elements + request_bytes:
             self._skip(fragment)
+            if queue[0].update is None and (fragment in self._coming or fragment in self._here):  # a slow line would never finish them
+                self._due[fragment].appendleft(queue[0])
 
     def _skip(self, fragment: FragmentId) -> None:
         """Go on with the newest weights: other members may not have older ones any more."""
@@ -185,7 +188,6 @@ class Follower:
 
         ``trained``: fragments that this member trains. Raises OSError where the disk is full: nothing has changed then.
         """
-        await self._write_copy()
         while self.to_verify:
             if (fragment := self.to_verify.pop()) in self.weights:
                 await self.verify(fragment)
@@ -212,7 +214,7 @@ class Follower:
                 if self.loop is not None:
                     self.loop.hand_over()
         await self._begin_to_train(trained)
-        if ready and self.has_weights:
+        if ready or self._uncopied:
             snapshots = [one.record.snapshots for one in self.weights.values()]  # a new one deletes files that the saved state names
             if snapshots != self._saved_snapshots or now >= self._saved_at + SAVE_S:
                 await self.ports.compute(self.save, self.state())
@@ -374,29 +376,22 @@ class Follower:
 
     # ------------------------------------------------------------ on disk
 
-    async def _write_copy(self) -> None:
-        """Keep the log's lines, for a host that loses its own."""
-        while self._uncopied and self.ports.copy is not None:
-            first, lines = self._uncopied.pop(0)
+    def _write_copy(self, copy: Copy) -> None:
+        """Keep the log's lines, for a host that loses its own. Blocks."""
+        while self._uncopied:
+            first, lines = self._uncopied.popleft()
             with suppress(DecentraError, OSError):  # a full disk: other members have them
-                await self.ports.compute(partial(self.ports.copy.append, lines, first=first))
+                copy.append(lines, first=first)
 
     def lines_after(self, number: int) -> Sequence[bytes]:
         """Lines of the log for a service that has none after ``number``: the next ones, or those from a later checkpoint on. Blocks."""
         if (copy := self.ports.copy) is None:
             return []
-        with suppress(DecentraError, OSError):
-            lines = copy.read(number, self._log.number)
-            if not lines:
-                first, lines = copy.newest()
-                lines = lines if first > number else []
-            num_bytes = 0
-            for index, line in enumerate(lines):
-                num_bytes += len(line)
-                if num_bytes > MAX_COPY_BYTES:
-                    return lines[:index]
-            return lines
-        return []
+        self._write_copy(copy)
+        if not (lines := copy.read(number, self._log.number)):
+            first, lines = copy.newest()
+            lines = lines if first > number else []
+        return lines[: bisect_right(list(accumulate(map(len, lines))), MAX_COPY_BYTES)]
 
     def load(self) -> None:
         """Go on from what an earlier process left. Blocks."""
@@ -433,6 +428,8 @@ class Follower:
 
     def save(self, state: State) -> None:
         """Blocks."""
+        if self.ports.copy is not None:
+            self._write_copy(self.ports.copy)
         if self.has_weights:
             self.ports.store.flush()
             self.ports.disk.replace(STATE_FILE, canonical.to_bytes(state))

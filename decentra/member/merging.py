@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from dataclasses import replace
 
 from decentra.delta.raw import float_view
 from decentra.errors import Refused
@@ -19,6 +20,7 @@ from decentra.protocol.events import Again, Check, Report, Role, Task
 
 SMALL_ELEMENTS = 1 << 18
 RETRY_S = 1.0
+CALM_S = 0.05  # while small deltas come this closely, complete fragments wait for the others: each entry costs all members a message
 
 
 class Merging:
@@ -30,6 +32,7 @@ class Merging:
         self.keep, self.updates, self.max_bytes = updates.keep, updates.new, self.reducer.max_bytes  # for exchange.Local
         self._said: dict[FragmentId, Report | Check] = {}  # newest one of each fragment, to the service
         self.kept: Versions | None = None  # at the host
+        self._calm_at = 0.0
 
     def repeat(self) -> None:
         """The stream to the service is a new one."""
@@ -80,8 +83,11 @@ class Merging:
         """Merge the next fragments whose deltas are here."""
         me, now, plan = self._connection.me, asyncio.get_running_loop().time(), self._connection.plan
         mine = {task: self._trainers(task.fragment) for task in self._tasks() if task.reducer == me and not self._is_merged(task.fragment)}
-        ready = self._together(task for task, trainers in mine.items() if self.reducer.is_due(task.fragment, trainers, now))
-        if not ready:
+        due = [task for task, trainers in mine.items() if self.reducer.is_due(task.fragment, trainers, now)]
+        if now < self._calm_at and any(self.reducer.inbox.get(task.fragment) for task in mine.keys() - due):
+            self._connection.signal.set_at(self._calm_at)
+            return False
+        if not (ready := self._together(due)):
             if later := [at for task, trainers in mine.items() if (at := self.reducer.due_at(task.fragment, trainers)) > now]:
                 self._connection.signal.set_at(min(later))
             return False
@@ -89,10 +95,10 @@ class Merging:
         made = await self._ports.compute(lambda: [self.reducer.merge(fragment, num) for fragment, num in nums.items()])
         if updates := [one for _, one in made if one is not None]:
             self.keep(updates, is_own=True)
-        await self._say_synced([report for report, _ in made], updates)
+        await self._say_synced([report for report, _ in made], updates, now)
         return True
 
-    async def _say_synced(self, found: Sequence[Report | Check], updates: Sequence[Made]) -> None:
+    async def _say_synced(self, found: Sequence[Report | Check], updates: Sequence[Made], began: float = 0.0) -> None:
         """Once their updates are on disk. Raises OSError where that is full; the service then gives the work to others."""
         try:
             await self._ports.compute(self._sync, updates)
@@ -100,7 +106,7 @@ class Merging:
             self._connection.say(Report(updates[0].fragment, why=str(error)[:300]))
             raise
         for one in found:
-            self._connection.say(one)
+            self._connection.say(replace(one, took_s=asyncio.get_running_loop().time() - began) if isinstance(one, Report) else one)
             self._said[one.fragment] = one
         if not all(one.start for one in found):  # one could not be merged
             await asyncio.sleep(RETRY_S)
@@ -144,7 +150,8 @@ class Merging:
     def take_delta(self, sender: PeerId, one: Sent, packet: bytes) -> None:
         if one.fragment not in self._follower.weights:
             raise Refused(f"this member does not have {one.fragment}")
-        self.reducer.take(sender, one, packet, asyncio.get_running_loop().time())
+        self.reducer.take(sender, one, packet, now := asyncio.get_running_loop().time())
+        self._calm_at = now + CALM_S if len(packet) < SMALL_ELEMENTS else self._calm_at
         self._connection.signal.set()
 
     async def take_version(self, peer: PeerId, version: bytes, packets: AsyncIterator[tuple[FragmentId, bytes]]) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
+from statistics import median_low
+from typing import Any
 
 from decentra.config import Manifest
 from decentra.delta.packet import decode_packet, max_packet_bytes
@@ -18,6 +20,7 @@ from decentra.protocol.events import Included, Report
 from decentra.protocol.gather import Gather
 
 MAX_CHANGE = 2.0**40  # by which one delta may move a value: far more than training does, and its square is finite
+USUAL_MERGES = 4  # a member's usual tokens are their mean over about this number of merges
 
 
 @dataclass(frozen=True)
@@ -37,8 +40,8 @@ class Reducer:
     weights: Mapping[FragmentId, Weights]
     inbox: dict[FragmentId, dict[PeerId, Arrived]] = field(default_factory=dict)
     _gathers: dict[FragmentId, Gather[PeerId]] = field(default_factory=dict)
-    _taken: dict[PeerId, dict[FragmentId, log.Taken]] = field(default_factory=dict)  # as far as this process read the log
-    _usual: dict[PeerId, int] = field(default_factory=dict)  # tokens of each member's last delta
+    taken: dict[PeerId, dict[FragmentId, log.Taken]] = field(default_factory=dict)  # in the entries of this stream to the service
+    _usual: dict[PeerId, dict[FragmentId, float]] = field(default_factory=dict)  # moving mean of the tokens that counted
     _max_bytes: dict[FragmentId, int] = field(default_factory=dict)
     _made: dict[FragmentId, tuple[Digest, Update]] = field(default_factory=dict)
     _left: dict[FragmentId, tuple[Digest, bytes]] = field(default_factory=dict)  # what the newest update left out
@@ -58,7 +61,7 @@ class Reducer:
 
     def take(self, sender: PeerId, sent: Sent, packet: bytes, now: float) -> None:
         """Drops a delta that the log has already: its sender sees that in the log."""
-        if (newest := self._taken.get(sender, {}).get(sent.fragment)) is not None and newest.serial >= sent.stamp.serial:
+        if (newest := self.taken.get(sender, {}).get(sent.fragment)) is not None and newest.serial >= sent.stamp.serial:
             return
         self.inbox.setdefault(sent.fragment, {})[sender] = Arrived(sent, packet, now)
         self.gather(sent.fragment).add(sender, now)
@@ -70,19 +73,16 @@ class Reducer:
 
     def forget(self, peer: PeerId) -> None:
         """It left long ago."""
-        self._taken.pop(peer, None)
-        self._usual.pop(peer, None)
-        for deltas in self.inbox.values():  # the service would refuse them
-            deltas.pop(peer, None)
+        tables: list[dict[PeerId, Any]] = [self.taken, self._usual, *self.inbox.values(), *(one.slow for one in self._gathers.values())]
+        for by_peer in tables:
+            by_peer.pop(peer, None)
 
     def follow(
         self, entry: log.Entry, moved: Mapping[FragmentId, log.Standing], trainers: Callable[[FragmentId], Collection[PeerId]], now: float
     ) -> None:
         """An entry ``moved`` these fragments. Deltas that it has, or that were encoded before it went back, are over."""
         for peer, newest in log.taken(entry):
-            self._taken.setdefault(peer, {})[newest.fragment] = newest
-        if isinstance(entry, log.Merged):
-            self._usual |= {sender.peer: sender.num_tokens for sender in entry.senders}
+            self.taken.setdefault(peer, {})[newest.fragment] = newest
         for fragment, standing in moved.items():
             waiting = self.inbox.get(fragment, {})
             if waiting:
@@ -90,7 +90,7 @@ class Reducer:
             else:  # another member merges it
                 self._gathers.pop(fragment, None)
             for peer, one in list(waiting.items()):
-                is_open = log.fate(one.sent.stamp, standing, self._taken.get(peer, {}).get(fragment)) is log.Fate.OPEN
+                is_open = log.fate(one.sent.stamp, standing, self.taken.get(peer, {}).get(fragment)) is log.Fate.OPEN
                 if not is_open or not one.packet:
                     del waiting[peer]
         for move in entry.moves if isinstance(entry, log.Merged) else ():
@@ -127,7 +127,7 @@ class Reducer:
                 self.inbox[fragment].pop(peer, None)
         if not sent:
             return Report(fragment), None  # which is not the fault of this member
-        sent = self._scaled(sent)
+        sent = self._scaled(fragment, sent)
         share = min(1.0, len(sent) / num_trainers) if num_trainers else 1.0
         try:
             made = make_update(weights.fragment, self.manifest, sent, share=share, left=self._left_by(weights))
@@ -140,12 +140,15 @@ class Reducer:
         report = Report(fragment, weights.digest, update, len(made.packet), after, included, made.tokens)
         return report, Made(fragment, weights.digest, update, made.packet)
 
-    def _scaled(self, sent: Mapping[PeerId, Weighted]) -> dict[PeerId, Weighted]:
-        """Limits the weight of a member that trained alone for long: to twice its usual tokens, or twice those of the others."""
-        tokens = {peer: sum(one.tokens) for peer, one in sent.items()}
-        middle = sorted(tokens.values())[(len(tokens) - 1) // 2]
-        most = {peer: 2 * max(middle, self._usual.get(peer, num)) for peer, num in tokens.items()}
-        return {peer: replace(one, scale=min(1.0, most[peer] / tokens[peer])) for peer, one in sent.items()}
+    def _scaled(self, fragment: FragmentId, sent: Mapping[PeerId, Weighted]) -> dict[PeerId, Weighted]:
+        """Limits the weight of a member that trained alone for long: to twice the median of the tokens, or twice its usual ones."""
+        middle, scaled = median_low(sum(one.tokens) for one in sent.values()), {}
+        for peer, one in sent.items():
+            usual = (known := self._usual.setdefault(peer, {})).get(fragment, middle)
+            counted = min(sum(one.tokens), 2 * max(middle, usual))
+            known[fragment] = usual + (counted - usual) / USUAL_MERGES
+            scaled[peer] = replace(one, scale=counted / sum(one.tokens))
+        return scaled
 
     def _left_by(self, weights: Weights) -> bytes:
         """The packet of values that are missing from the fragment's newest update."""

@@ -39,8 +39,7 @@ class Versions:
         self._known: dict[PeerId, tuple[str, list[Digest]]] = {}  # hex of the signed paper, and the files of its packets
         with suppress(ValueError):
             self._known = {PeerId(peer): (sealed, digests) for peer, (sealed, digests) in json.loads(disk.read(FILE) or b"{}").items()}
-        for _, digests in self._known.values():
-            self._pin(digests)
+        store.pin(*self._files())
 
     def all(self) -> dict[PeerId, bytes]:
         """The signed papers."""
@@ -52,13 +51,8 @@ class Versions:
         known = {one: kept for one, kept in self._known.items() if one != peer} | {peer: (sealed.hex(), list(digests))}
         known = dict(list(known.items())[-MOST:])
         self._disk.replace(FILE, json.dumps(known).encode())
-        before, self._known = self._known, known
-        for _, needed in known.values():
-            self._pin(needed)
-        for _, needed in before.values():
-            for digest in needed:
-                self._store.release(digest)
+        before, self._known = self._files(), known
+        self._store.pin(*self._files(), instead_of=before)
 
-    def _pin(self, digests: Sequence[Digest]) -> None:
-        for digest in digests:
-            self._store.pin(digest)
+    def _files(self) -> list[Digest]:
+        return [digest for _, digests in self._known.values() for digest in digests]

@@ -99,7 +99,7 @@ class Weights:
         """Digest of the weights after an update, which is not applied yet. Raises RejectedPayload for one that cannot be."""
         if self._next is not None and self._next[0] == update:
             return digest_of_weights(self._next[1])
-        after_N = self.values_N + decode_packet(packet, self.fragment).dense()
+        after_N = decode_packet(packet, self.fragment).dense().add_(self.values_N)
         if not is_finite(after_N):
             raise RejectedPayload("not-finite", f"weights of {self.fragment.id} would not be finite after this update")
         self._next = None if self.is_large else (update, after_N)
@@ -178,10 +178,7 @@ class Weights:
     def keep(self, record: Record) -> None:
         """Pin the files of ``record`` instead of those before."""
         before, self.record = self.record, record
-        for name in record.files:
-            self.store.pin(name)
-        for name in before.files:
-            self.store.release(name)
+        self.store.pin(*record.files, instead_of=before.files)
 
 
 def newest_until(record: Record, number: int) -> tuple[int, Digest] | None:

@@ -88,7 +88,7 @@ async def open_access(
     async def enter() -> Manifest:
         try:
             manifest = stored or (await client.describe())[0]
-            await client.join(Role(config.role), process, config.peer_name)
+            await client.join(Role(config.role), process, config.peer_name, is_returning=bool(credentials))
         except DecentraError as error:
             if stored is None or not credentials or isinstance(error, Revoked | RunOver | AlreadyHere):
                 raise

@@ -11,6 +11,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import chain
+from statistics import median_high
 
 from decentra.config import Manifest
 from decentra.errors import IntegrityError
@@ -20,6 +21,7 @@ from decentra.protocol.events import NO_PEER, Again, Beat, Check, Goodbye, Hello
 from decentra.protocol.members import PLACE_KEPT_S, Effect, Members, Row, Tell
 
 DOUBTED_S = 600.0  # a member that was slow or could not be reached merges for others again after this
+SLOW_S, SLOW_FACTOR, NUM_DELAYS = 0.5, 3, 3  # a reducer is slow if it takes this long, and this much longer than others, this often
 PAST_S = 60.0  # a clock that is wrong for a moment does not end a run
 STUCK_S = 120.0  # a complaint counts for this long
 ALL_AT_ONCE = 16  # this many trainers may offer at a time, however few fragments there are
@@ -41,6 +43,7 @@ class Coordinator(Members):
     merged_at: float = 0.0
     known_weights: dict[FragmentId, deque[tuple[int, Digest]]] = field(default_factory=dict)  # (entry, weights), newest last
     doubted: dict[PeerId, float] = field(default_factory=dict)  # reducers and witnesses that failed, and until when others are preferred
+    delays: dict[PeerId, deque[float]] = field(default_factory=dict)  # each reducer's last merges: seconds per TOGETHER_BYTES
     stuck: dict[PeerId, dict[PeerId, float]] = field(default_factory=dict)  # by reducer: complaints of members, and until when they count
     refuted: dict[FragmentId, PeerId] = field(default_factory=dict)  # reducers that a witness, which is replaced now, did not agree with
     asked: dict[PeerId, int] = field(default_factory=dict)  # the newest turn of each member, where there are many
@@ -160,10 +163,11 @@ class Coordinator(Members):
         moved = [report for fragment, (_, report) in sorted(self.reports.items()) if self._is_confirmed(fragment, report, now)]
         if moved and not self.is_over:
             num_before = self.num_rounds
+            self._note_delays(moved, now)
             self._write(merged(moved))
             self.merged_at = now
             if self.plan.turns and self.num_rounds > num_before:
-                self._replan(is_next_turn=True)
+                self.plan = Plan(self.plan.version + 1, self.plan.tasks, self._whose_turn(is_next=True))
         self._consider_end(now)
         return self._take_effects()
 
@@ -225,6 +229,24 @@ class Coordinator(Members):
         """Prefer others to this reducer or witness for a while."""
         self.doubted[peer], self.is_plan_old = now + DOUBTED_S, True
 
+    def _note_delays(self, moved: Sequence[Report], now: float) -> None:
+        """Replaces a reducer that takes far longer than others to merge its largest fragment and have it checked.
+
+        If no other was measured, one is tried. The delay may be the witness's, so that is replaced as well unless it is a keeper.
+        """
+        largest = {task.reducer: task for task in sorted(self.plan.tasks, key=lambda task: self.standings[task.fragment].num_bytes)}
+        for task, report in ((task, one) for task in largest.values() for one in moved if one.fragment == task.fragment):
+            delay_s = max(0.0, report.took_s) + now - self.reports[report.fragment][0]
+            own = self.delays.setdefault(task.reducer, deque(maxlen=NUM_DELAYS))
+            own.append(delay_s / max(1.0, report.num_bytes / TOGETHER_BYTES))
+            if delay_s > SLOW_S and len(own) == NUM_DELAYS and task.reducer not in self.doubted:
+                self.delays = {peer: some for peer, some in self.delays.items() if peer in self.members}
+                others = [min(some) for some in self.delays.values() if some is not own]
+                if min(own) > (SLOW_FACTOR * median_high(others) if others else SLOW_S):
+                    self._doubt(task.reducer, now)
+                    if task.witness and self.members[task.witness].role is Role.TRAINER:
+                        self._doubt(task.witness, now)
+
     def _hear_stuck(self, peer: PeerId, reducer: PeerId, now: float) -> None:
         """One member with a bad way to a reducer sends through the host. A reducer that most cannot reach is replaced."""
         reports = {p: until for p, until in self.stuck.get(reducer, {}).items() if until > now} | {peer: now + STUCK_S}
@@ -234,7 +256,7 @@ class Coordinator(Members):
             del self.stuck[reducer]
             self._doubt(reducer, now)
 
-    def _replan(self, *, is_next_turn: bool = False) -> None:
+    def _replan(self) -> None:
         """Members that have something to do hear of it if it changed."""
         self.is_plan_old = False
         here = [m for m in self.here() if m.position]
@@ -245,15 +267,15 @@ class Coordinator(Members):
         sizes = {f: one.num_bytes for f, one in self.standings.items() if trainers and is_trained(module_of_fragment(f), experts)}
         keepers = {m.peer for m in here if m.role is Role.KEEPER}
         doubted = self.doubted.keys() | {m.peer for m in here if m.is_slow}
-        tasks = tuple(assign(sizes, able, keepers, doubted, self.plan.tasks))
-        turns = self._whose_turn([m.peer for m in trainers if not m.is_done], is_next_turn)
+        tasks, turns = tuple(assign(sizes, able, keepers, doubted, self.plan.tasks)), self._whose_turn(is_next=False)
         if (tasks, turns) != (self.plan.tasks, self.plan.turns):
             for fragment, _ in {(task.fragment, task.reducer) for task in self.plan.tasks} - {(t.fragment, t.reducer) for t in tasks}:
                 self.reports.pop(fragment, None)  # the former reducer may be the only member with this update
             self.plan = Plan(self.plan.version + 1, tasks, turns)
 
-    def _whose_turn(self, trainers: list[PeerId], is_next: bool) -> tuple[PeerId, ...]:
+    def _whose_turn(self, *, is_next: bool) -> tuple[PeerId, ...]:
         """None where all can offer. Half of the others are those that have waited longest, the rest is drawn, so that members that came together mix."""
+        trainers = [m.peer for m in self.here() if m.position and m.role is Role.TRAINER and not m.is_done]
         # with twice as many as there are fragments, no member merges more than about two deltas of the whole model
         most = max(ALL_AT_ONCE, min(2 * len(self.standings), MAX_DELTAS // len(self.standings)))
         if len(trainers) <= most:

@@ -82,6 +82,7 @@ class Report:
     included: tuple[Included, ...] = ()
     tokens: tuple[int, ...] = ()
     why: str = ""  # it could not
+    took_s: float = 0.0  # to merge the deltas and sync the update
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,7 +189,7 @@ class SwarmView:
     is_stopping: bool = False
     is_over: bool = False
     why: str = ""
-    revoked: tuple[PeerId, ...] = ()  # their admission was taken back
+    revoked: tuple[PeerId, ...] = ()  # their admission was taken back; empty in a change that adds none
     next_run: str = ""  # an invite
     host: PeerId = NO_PEER  # the keeper beside the service, which every member can reach
 

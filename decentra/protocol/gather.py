@@ -23,9 +23,9 @@ class Gather(Generic[K]):
 
     most_s: float
     began: float = 0.0
+    slow: dict[K, int] = field(default_factory=dict)  # how often in a row these were quick enough; kept while it is not their turn
     _free_at: dict[K, float] = field(default_factory=dict)  # when the last delta of each was merged
     _took_s: dict[K, tuple[float, ...]] = field(default_factory=dict)  # from then until the next one, newest last
-    _in_time: dict[K, int] = field(default_factory=dict)  # slow ones, and how often in a row they were quick enough
 
     def is_enough(self, wanted: Collection[K], came: Mapping[K, float], now: float) -> bool:
         """Whether to go on with those that came, at these times."""
@@ -43,17 +43,17 @@ class Gather(Generic[K]):
         self._took_s[one] = (*self._took_s.get(one, ())[1 - NUM_TIMES :], now - self._free(one))
         is_quick = self._took_s[one][-1] <= _limit(sorted(map(max, self._took_s.values()))[(len(self._took_s) - 1) // 2])
         if not is_quick:
-            self._in_time[one] = 0
-        elif one in self._in_time:
-            self._in_time[one] += 1
-            if self._in_time[one] >= TRUSTED:
-                del self._in_time[one]
+            self.slow[one] = 0
+        elif one in self.slow:
+            self.slow[one] += 1
+            if self.slow[one] >= TRUSTED:
+                del self.slow[one]
 
     def close(self, wanted: Collection[K], came: Mapping[K, float], now: float) -> None:
         """A merge is done with those that came."""
         for one in self._missing(wanted, came):
-            self._in_time[one] = 0
-        for some in (self._free_at, self._took_s, self._in_time):
+            self.slow[one] = 0
+        for some in (self._free_at, self._took_s):
             for one in some.keys() - set(wanted):  # gone
                 del some[one]
         self.began = now
@@ -64,7 +64,7 @@ class Gather(Generic[K]):
 
     def _missing(self, wanted: Collection[K], came: Mapping[K, float]) -> list[K]:
         """That are waited for."""
-        return [one for one in wanted if one not in came and one not in self._in_time]
+        return [one for one in wanted if one not in came and one not in self.slow]
 
 
 def _limit(half_s: float) -> float:

@@ -7,13 +7,12 @@ Members that left are forgotten here: a row on disk has what they need when they
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, fields, replace
-from operator import attrgetter
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field, replace
 
 from decentra.config import Manifest
 from decentra.errors import AlreadyHere, ConfigError, NotAMember, Refused, Revoked, RunOver
-from decentra.ids import TRUNK, FragmentId, PeerId, module_of_fragment, short
+from decentra.ids import TRUNK, Digest, FragmentId, PeerId, module_of_fragment, short
 from decentra.protocol import log, placement
 from decentra.protocol.events import NO_PEER, Again, Beat, Hello, Lack, MemberView, Rejected, Role, SwarmView
 
@@ -22,8 +21,6 @@ DETACHED_S = 3.0  # a member whose stream ended is not waited for after this
 NUM_ABSENT = 64  # members that left lately and are still shown
 CHECKPOINT_EVERY = 1000  # entries
 MAX_STATE_CHARS, MAX_ADDRESS_CHARS, NUM_ADDRESSES = 100, 300, 32
-
-_SHOWN = attrgetter(*(one.name for one in fields(MemberView)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +57,7 @@ Effect = Write | Tell
 
 @dataclass(frozen=True, slots=True)
 class Member(MemberView):
-    """One admitted peer: what others see of it, and what the service alone knows."""
+    """One admitted peer: what others see of it, and what the service alone knows. A message has only the fields of ``MemberView``."""
 
     token: str = ""
     contributed: int = 0
@@ -69,9 +66,6 @@ class Member(MemberView):
     has_greeted: bool = False  # since the service started
     lacks: tuple[Lack, ...] = ()
     is_slow: bool = False
-
-    def view(self) -> MemberView:
-        return MemberView(*_SHOWN(self))
 
 
 @dataclass
@@ -97,7 +91,7 @@ class Members:
     _is_changed: bool = False  # what all members have to hear of
     _rows: dict[PeerId, Row] = field(default_factory=dict)  # perhaps newer than those on disk
     _touched: set[PeerId] = field(default_factory=set)  # members whose rows on disk are old
-    _checkpoint_at: int = 0
+    _checkpoint_at: int = field(default_factory=lambda: CHECKPOINT_EVERY)  # the entry after which the next one is written
     _effects: list[Effect] = field(default_factory=list)  # caused by the event that is handled now
 
     @property
@@ -116,11 +110,17 @@ class Members:
     def _write(self, entry: log.Entry) -> None:
         self._apply(entry)
         self._effects.append(Write(entry))
-        if self.number >= self._checkpoint_at + CHECKPOINT_EVERY and not self.is_over:
+        if self.number >= self._checkpoint_at and not self.is_over:
             rows = tuple(self._row(self.members[peer]) if peer in self.members else self._rows[peer] for peer in sorted(self._touched))
             self._rows, self._touched = {row.peer: row for row in rows}, set()
             self._apply(made := self._checkpoint())
             self._effects.append(Write(made, rows))
+
+    def head(self, peer: PeerId, digest: Digest) -> log.Head:
+        """For a member that cannot read every entry. Its copy of the log restores a host from the next checkpoint on, so that comes soon."""
+        num_items = len(self.standings) + len(self.uses) + len(self.revoked)  # in a checkpoint: it costs each entry one of them
+        self._checkpoint_at = min(self._checkpoint_at, self.number + num_items)
+        return log.Head(self.number, digest, tuple(self.standings.values()), tuple(self.taken.get(peer, {}).values()))
 
     def _checkpoint(self) -> log.Checkpoint:
         standings = tuple(one for _, one in sorted(self.standings.items()))
@@ -177,7 +177,7 @@ class Members:
                 self.standings = {one.fragment: one for one in entry.standings}
                 self.num_merged, self.uses = entry.num_merged, Counter(dict(entry.uses))
                 self.revoked.update(entry.revoked)
-                self.stopping, self._checkpoint_at = entry.stopping, self.number
+                self.stopping, self._checkpoint_at = entry.stopping, self.number + CHECKPOINT_EVERY
 
     # ------------------------------------------------------------ those that left
 
@@ -349,19 +349,19 @@ class Members:
 
     def swarm(self) -> SwarmView:
         """All of it."""
-        return replace(self._state(), members=tuple(m.view() for _, m in sorted(self.members.items()) if m.has_greeted or m.name))
+        return replace(self._state(self.revoked), members=tuple(m for _, m in sorted(self.members.items()) if m.has_greeted or m.name))
 
     def changes(self) -> SwarmView | None:
         """News for the other members since the last call."""
         if not self._changed and not self._is_changed:
             return None
-        changed = sorted(self._changed)
+        changed, state = sorted(self._changed), self._state(self.revoked if self._is_changed else ())
         self._changed, self._is_changed = set(), False
-        members = tuple(self.members[peer].view() for peer in changed if peer in self.members)
-        return replace(self._state(), is_change=True, members=members, gone=tuple(peer for peer in changed if peer not in self.members))
+        members = tuple(self.members[peer] for peer in changed if peer in self.members)
+        return replace(state, is_change=True, members=members, gone=tuple(peer for peer in changed if peer not in self.members))
 
-    def _state(self) -> SwarmView:
-        revoked = tuple(sorted(PeerId(one) for one in self.revoked))
+    def _state(self, subjects: Iterable[str]) -> SwarmView:
+        revoked = tuple(sorted(map(PeerId, subjects)))
         return SwarmView(
             is_stopping=self.stopping is not None, is_over=self.is_over, why=self.stopping or "", revoked=revoked, next_run=self.next_run, host=self.host
         )  # fmt: skip

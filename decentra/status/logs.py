@@ -20,7 +20,7 @@ from decentra.ids import TRUNK
 _INFO = frozenset(
     {
         "training", "recovered", "service-connected", "service-away", "operation-failed", "damaged-file", "bootstrap-waiting", "bootstrap-attached", "p2p-died",
-        "p2p-restarted", "clock-skew", "merged", "disk-full", "log-restored", "run-continued", "returned",
+        "p2p-restarted", "clock-skew", "merged", "disk-full", "log-restored", "log-lost", "run-continued", "returned",
         "run-over", "run-stopping", "service-fault", "admitted", "placed",
         "service-started", "service-resumed", "rejected", "waiting", "leaving", "stays",
         "hands-in", "progress-not-kept", "through-host", "damaged-weights", "fetching-model",

@@ -97,6 +97,7 @@ class Join:
     process: Name
     name: Name
     token: bytes = b""
+    is_returning: bool = False  # if a restored service does not know it, its hello comes first: it may have the entries that are missing
 
 
 @dataclass(frozen=True, slots=True)

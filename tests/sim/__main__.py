@@ -7,6 +7,7 @@ python -m tests.sim --members 1000 [--rounds 100] [--json]        how long so la
 from __future__ import annotations
 
 import argparse
+import gc
 import json
 import sys
 import time
@@ -26,6 +27,8 @@ def main() -> int:
     parser.add_argument("--members", type=int, help="one swarm of this size without faults")
     parser.add_argument("--rounds", type=int, default=100)
     args = parser.parse_args()
+    gc.freeze()
+    gc.set_threshold(50_000)  # as the decentra command does
     if args.members:
         torch.set_num_threads(1)
         began, virtual_s = time.monotonic(), large(args.members, args.rounds)

@@ -12,12 +12,10 @@ class _NoWaiting(selectors.SelectSelector):
     loop: VirtualLoop
 
     def select(self, timeout: float | None = None) -> Any:
-        ready = super().select(0)
-        if not ready and timeout is None:
+        if timeout is None:
             raise RuntimeError("no task is ready and no timer is set: the simulated swarm hangs")
-        if not ready and timeout:
-            self.loop.now_s += timeout
-        return ready
+        self.loop.now_s += timeout
+        return []
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):

@@ -1,7 +1,7 @@
 """Random swarms with random faults, one after the other or together. One seed, one history.
 
-Members and the service crash at any write; lines break; members come and go; machines sleep at any moment, have full disks, and are ten times slower than
-others; the host comes back with an older copy of its log; another run answers at its address; its clock jumps; the organiser goes back.
+Members and the service crash at any write; lines break; members come and go; machines sleep at any moment, have full disks, and train, merge or send far
+slower than others; the host comes back with an older copy of its log; another run answers at its address; its clock jumps; the organiser goes back.
 When the faults are over, every trainer's deltas have to count again, and ``stop`` has to end the run with the same weights at all members.
 """
 
@@ -11,6 +11,7 @@ import asyncio
 import random
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import Any
 
 from decentra.errors import Refused, Unreachable
 from decentra.ids import PeerId
@@ -22,7 +23,7 @@ from tests.sim.world import World
 FAULTS_S = 60.0  # virtual time with faults
 FAULTS = (
     "crash", "crash at a write", "service", "service at a write", "cut", "cut from the service", "leave", "sleep", "full disk", "full disk of the service",
-    "older copy", "other run", "clock", "power cut", "rollback",
+    "older copy", "other run", "clock", "power cut", "rollback", "slow machine", "slow line",
 )  # fmt: skip
 
 
@@ -37,7 +38,8 @@ class Told:
 def simulate(seed: int) -> Told:
     """A violation names the promise that was broken, and the seed that shows it."""
     rng = random.Random(seed)
-    world = World(seed, latency_s=rng.choice([0.001, 0.02, 0.2]), step_s=rng.choice([0.05, 0.3, 1.0]), stop={"date": 1e9 + 1e5})
+    rules: dict[str, Any] = {"stop": {"date": 1e9 + 1e5}, "rounds": {"overlap": seed % 4 != 3}}
+    world = World(seed, latency_s=rng.choice([0.001, 0.02, 0.2]), step_s=rng.choice([0.05, 0.3, 1.0]), **rules)
     try:
         run(_story(world, rng))
         return Told(seed, world.num_rounds, world.num_crashes)
@@ -46,15 +48,16 @@ def simulate(seed: int) -> Told:
 
 
 def large(num_members: int, num_rounds: int) -> float:
-    """Virtual seconds that a swarm of this size needs for so many rounds, from its start on."""
+    """Virtual seconds that a swarm of this size needs for so many merges of the trunk, from its start on."""
     world = World(latency_s=0.02, step_s=1.0, admission={"max_members": 4096})
 
     async def story() -> float:
         await world.start_service()
-        world.start("host", Role.KEEPER)
+        host = world.start("host", Role.KEEPER).agent
+        await world.until(lambda: host is not None and host.follower.has_weights)  # a host prints its invite when it is ready
         for number in range(num_members):
             world.start(f"t{number}")
-        await world.until(lambda: world.num_rounds >= num_rounds, 1e6)
+        await world.until(lambda: world.service is not None and world.service.coordinator.num_rounds >= num_rounds, 1e6)
         return asyncio.get_running_loop().time()
 
     return run(story())
@@ -99,6 +102,10 @@ async def _fault(world: World, rng: random.Random, names: list[str]) -> None:
             world.cut(PeerId(name), None)
         case "sleep":
             machine.awake_at = asyncio.get_running_loop().time() + rng.choice([0.5, 5, 30])
+        case "slow machine":  # and it stays so
+            machine.job_s = rng.choice([0.05, 0.5])
+        case "slow line":
+            rng.choice([machine.up, machine.down]).bytes_per_s = rng.choice([2e3, 2e4])
         case "full disk":
             machine.disk.is_full = True
             asyncio.get_running_loop().call_later(rng.uniform(0, 30), setattr, machine.disk, "is_full", False)

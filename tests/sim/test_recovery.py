@@ -3,24 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
 import pytest
 
+from decentra.averaging import service
+from decentra.errors import VersionMismatch
 from decentra.ids import FragmentId, PeerId, digest_of
 from decentra.member.agent import Agent
 from decentra.member.exchange import Made
 from decentra.protocol import log
 from decentra.protocol.coordinator import Coordinator
 from decentra.protocol.events import Role
+from tests.sim import world as simulated
 from tests.sim.clock import run
 from tests.sim.world import World
 
 TRUNK = FragmentId("trunk/0")
-HOST, ANNA, BEN = map(PeerId, ("host", "anna", "ben"))
+HOST, ANNA, BEN, CLEO = map(PeerId, ("host", "anna", "ben", "cleo"))
 
 
-async def started(*trainers: PeerId, latency_s: float = 0.01, num_steps: int | None = None) -> World:
-    world = World(latency_s=latency_s)
+async def started(*trainers: PeerId, latency_s: float = 0.01, num_steps: int | None = None, **changes: Any) -> World:
+    world = World(latency_s=latency_s, **changes)
     await world.start_service()
     world.start(HOST, Role.KEEPER)
     for name in trainers:
@@ -142,26 +146,158 @@ def test_a_new_witness_has_the_whole_way_to_an_update_on_disk(has_fetched_weight
     run(story())
 
 
+# ---------------------------------------------------------------- a host that was restored, or away
+
+
 def test_a_restored_host_takes_the_log_from_a_member_that_comes_much_later() -> None:
     async def story() -> None:
         world = await started(ANNA)
-        disk = world.machines[HOST].disk
-        backup = dict(world.journal.lines), dict(disk.files)
+        backup = world.backup()
         await world.until_all_move(10, 60)
         await asyncio.sleep(0.3)
-        world.lost = set(world.journal.lines.values())
         world.cut(ANNA, None)
-        world.crash_service()
-        world.crash(HOST)
-        world.journal.lines, disk.files = backup
-        await world.start_service()
-        world.start(HOST, Role.KEEPER)
+        await world.restore_host(backup)
         await asyncio.sleep(100)
         world.cuts.clear()
         await world.until_all_move(3, 60)
         assert not world.has_lost_lines
         assert not has_gone_back(world)
         world.check()
+
+    run(story())
+
+
+def test_a_backup_from_before_the_members_came_loses_no_merge() -> None:
+    """Their copies of the log began after their admission, so none led on from the backup."""
+
+    async def story() -> None:
+        world = await started()
+        await world.until(lambda: agent_of(world, HOST).follower.has_weights)
+        backup = world.backup()
+        for name in (ANNA, BEN):
+            world.start(name)
+        await world.until_all_move(10, 60)
+        before = coordinator_of(world).num_rounds
+        await world.restore_host(backup)
+        await world.until_all_move(2, 60)
+        assert coordinator_of(world).num_rounds > before
+        world.check()
+
+    run(story())
+
+
+def test_a_member_counts_again_after_the_host_skipped_its_deltas() -> None:
+    """The restored host went on from a checkpoint after it had left. Its reducer, which gave the lines, still knew its deltas."""
+
+    async def story() -> None:
+        world = await started()
+        await world.until(lambda: agent_of(world, HOST).follower.has_weights)
+        backup = world.backup()
+        for name in (ANNA, BEN):
+            world.start(name)
+        await world.until_all_move(40, 120)
+        away = min({ANNA, BEN} - {task.reducer for task in coordinator_of(world).plan.tasks})
+        agent_of(world, away).leave("it was asked to")
+        world.start(CLEO)  # a checkpoint follows its admission
+        await asyncio.sleep(20)
+        await world.restore_host(backup)
+        await asyncio.sleep(30)
+        world.start(away)
+        await world.until_all_move(2, 20)
+
+    run(story())
+
+
+def test_a_member_counts_again_after_the_host_lost_its_deltas() -> None:
+    """It numbered its deltas as the older log had them, and its reducer took them for merged ones."""
+
+    async def story() -> None:
+        world = await started(ANNA, BEN, CLEO)
+        backup = world.backup()
+        await world.until_all_move(20, 60)
+        away = min({ANNA, BEN, CLEO} - {task.reducer for task in coordinator_of(world).plan.tasks})
+        agent_of(world, away).leave("it was asked to")
+        await asyncio.sleep(5)
+        for name in (ANNA, BEN, CLEO):
+            world.cut(name, None)
+        await world.restore_host(backup)
+        world.start("newcomer")  # with its admission the service writes an entry of its own
+        await asyncio.sleep(20)
+        world.cuts.clear()
+        await asyncio.sleep(60)
+        assert any(event == "log-lost" for _, _, event, _ in world.events)
+        world.start(away)
+        await world.until_all_move(2, 30)
+
+    run(story())
+
+
+def test_members_train_on_while_the_host_speaks_another_protocol(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def attend(*_: object) -> None:
+        raise VersionMismatch("the host has a newer decentra")
+
+    async def story() -> None:
+        world = await started(ANNA, BEN)
+        with monkeypatch.context() as patch:
+            patch.setattr(simulated._Away, "attend", attend)
+            world.crash_service()
+            before = agent_of(world, ANNA).counters().num_steps
+            await asyncio.sleep(30)
+        assert agent_of(world, ANNA).counters().num_steps >= before + 0.9 * 30 / world.step_s
+        await world.start_service()
+        await world.until_all_move(2, 60)
+        world.check()
+
+    run(story())
+
+
+def test_messages_do_not_pile_up_at_a_host_with_a_full_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(service, "MAX_QUEUED", 20)
+
+    async def story() -> None:
+        world = await started(ANNA, BEN)
+        world.journal.is_full = True
+        await asyncio.sleep(300)
+        assert world.service is not None
+        assert world.service._queue.qsize() <= 20
+        world.journal.is_full = False
+        await world.until_all_move(2, 60)
+        world.check()
+
+    run(story())
+
+
+def test_a_member_sleeps_with_a_delta_on_its_way_through_a_rollback_and_many_merges() -> None:
+    async def story() -> None:
+        world = await started(ANNA, BEN)
+        coordinator = coordinator_of(world)
+        await world.until(lambda: agent_of(world, BEN).follower.progress[TRUNK].delta is not None)
+        world.machines[BEN].awake_at = asyncio.get_running_loop().time() + 120
+        await world.order("return", str((before := coordinator.number) - 3))
+        await asyncio.sleep(120)
+        assert coordinator.number > before + 64
+        await world.until_all_move(2, 60)
+        world.check()
+
+    run(story())
+
+
+def test_a_member_that_was_alone_does_not_outweigh_the_others() -> None:
+    """Its expert was merged first, and those tokens then passed for its usual ones in the trunk."""
+
+    async def story() -> None:
+        world = await started(ANNA, BEN, CLEO, outer={"rule": "average", "lr": 1.0})
+        await world.until(lambda: agent_of(world, CLEO).follower.progress[TRUNK].delta is None)
+        world.cut(CLEO, None)
+        loop = world.machines[CLEO].loop
+        assert loop is not None
+        loop.values[TRUNK] = loop.values[TRUNK] + 1000.0  # which shows its share in the weights
+        await asyncio.sleep(60)
+        world.cuts.clear()
+        await world.until_all_move(3, 60)
+        assert agent_of(world, HOST).follower.weights[TRUNK].values_N.mean().item() == pytest.approx(500, rel=0.1)
+        trained = sum(agent_of(world, name).counters().num_tokens for name in (ANNA, BEN, CLEO))
+        assert 0.9 * trained < coordinator_of(world).standings[TRUNK].num_tokens <= trained, "each token counts once"
 
     run(story())
 

@@ -1,10 +1,8 @@
-"""Machines that take long to merge each part of a large model, in the simulated swarm."""
+"""Machines that train, merge or send slowly, in the simulated swarm."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from typing import Any
 
 import pytest
 
@@ -12,20 +10,9 @@ from decentra.member import merging
 from decentra.protocol.events import Role
 from tests.sim import world as simulated
 from tests.sim.clock import run
+from tests.sim.test_recovery import ANNA, BEN, CLEO, TRUNK, coordinator_of, started
 
 NUM_EXPERTS, JOB_S = 24, 0.5
-
-
-def slow_worker() -> Callable[..., Awaitable[Any]]:
-    """One job after the other, as in the thread for tensors."""
-    is_free = asyncio.Lock()
-
-    async def compute(job: Callable[..., Any], *args: Any) -> Any:
-        async with is_free:
-            await asyncio.sleep(JOB_S)
-            return job(*args)
-
-    return compute
 
 
 def test_all_parts_of_a_large_model_move(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -38,9 +25,7 @@ def test_all_parts_of_a_large_model_move(monkeypatch: pytest.MonkeyPatch) -> Non
         world = simulated.World(model={"num_experts": NUM_EXPERTS}, placement={"experts_per_peer": NUM_EXPERTS // 2})
         await world.start_service()
         for name, role in (("host", Role.KEEPER), ("anna", Role.TRAINER), ("ben", Role.TRAINER)):
-            agent = world.start(name, role).agent
-            assert agent is not None
-            agent.ports.compute = slow_worker()
+            world.start(name, role).job_s = JOB_S
 
         def moves() -> list[int]:
             return [] if world.service is None else sorted(one.num_moves for one in world.service.coordinator.standings.values())
@@ -69,3 +54,83 @@ def merges_in_a_minute(times_slower: float) -> int:
 
 def test_a_slow_trainer_does_not_set_the_pace() -> None:
     assert min(merges_in_a_minute(3), merges_in_a_minute(10)) >= 0.8 * merges_in_a_minute(1)
+
+
+async def num_merges(world: simulated.World, seconds: float) -> int:
+    before = coordinator_of(world).num_rounds
+    await asyncio.sleep(seconds)
+    return coordinator_of(world).num_rounds - before
+
+
+@pytest.mark.parametrize("what", ["processor", "uplink"])
+def test_a_slow_reducer_does_not_set_the_pace(monkeypatch: pytest.MonkeyPatch, what: str) -> None:
+    """Its event loop is in time and its merges arrive before any deadline, so it was never replaced."""
+    monkeypatch.setattr(simulated, "SHAPES", [("embed.weight", (8, 256)), *simulated.SHAPES[1:]])
+
+    async def story() -> None:
+        world = await started(ANNA, BEN, CLEO)
+        usual = await num_merges(world, 30)
+        slow = world.machines[next(task.reducer for task in coordinator_of(world).plan.tasks if task.fragment == TRUNK)]
+        if what == "processor":
+            slow.job_s = 1.0
+        else:
+            slow.up.bytes_per_s = 8e3  # enough for its own deltas
+        await asyncio.sleep(40)
+        assert await num_merges(world, 30) >= 0.8 * usual
+        world.check()
+
+    run(story())
+
+
+def test_one_pause_of_a_trainer_costs_no_reducer_its_work(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(merging, "SMALL_ELEMENTS", 0)
+
+    async def story() -> None:
+        world = await started(ANNA, BEN, CLEO, placement={"experts_per_peer": 2})
+        await world.until_all_move(4, 60)
+        idle = min({ANNA, BEN, CLEO} - {task.reducer for task in coordinator_of(world).plan.tasks})
+        world.machines[idle].awake_at = asyncio.get_running_loop().time() + 3
+        await world.until_all_move(4, 60)
+        assert not coordinator_of(world).doubted
+
+    run(story())
+
+
+def test_equally_slow_machines_try_one_other_reducer_only() -> None:
+    async def story() -> None:
+        world = await started(ANNA, BEN, CLEO)
+        reducers = set()
+        for machine in world.machines.values():
+            machine.job_s = 1.0
+        for _ in range(200):
+            await asyncio.sleep(1)
+            reducers |= {task.reducer for task in coordinator_of(world).plan.tasks}
+        assert len(reducers) == 2
+
+    run(story())
+
+
+def test_a_slow_trainer_does_not_set_the_pace_where_trainers_take_turns() -> None:
+    """Reducers forgot that it was slow whenever its turn was over."""
+
+    async def story(times_slower: float) -> int:
+        world = await started(rounds={"overlap": False})
+        for number in range(20):
+            world.start(f"t{number}", step_s=world.step_s * (1 if number else times_slower))
+        await asyncio.sleep(20)
+        return await num_merges(world, 36)
+
+    assert run(story(10)) >= 0.8 * run(story(1))
+
+
+def test_a_newcomer_on_a_slow_line_gets_the_weights(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It threw each download away, since the run had moved on meanwhile."""
+    monkeypatch.setattr(simulated, "SHAPES", [("embed.weight", (64, 256)), *simulated.SHAPES[1:]])
+
+    async def story() -> None:
+        world = await started(ANNA, BEN, codec={"name": "int4"})
+        world.start(CLEO).down.bytes_per_s = 9e3  # about as much as the updates need
+        await world.until(lambda: TRUNK in coordinator_of(world).taken.get(CLEO, {}), 60)
+        world.check_equal()
+
+    run(story())

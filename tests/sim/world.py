@@ -7,6 +7,7 @@ member trained with what the log says.
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 import traceback
 from collections import Counter, defaultdict
@@ -24,7 +25,7 @@ from decentra.averaging.service import Mailbox, Service
 from decentra.config import Manifest, parse_config
 from decentra.delta.packet import decode_packet
 from decentra.delta.raw import float_view
-from decentra.errors import AlreadyHere, DecentraError, ManifestMismatch, Refused, Unreachable
+from decentra.errors import AlreadyHere, DecentraError, ManifestMismatch, NotAMember, Refused, Unreachable
 from decentra.identity import Keypair
 from decentra.ids import Buffer, Digest, FragmentId, PeerId, digest_of
 from decentra.member.agent import Agent
@@ -36,7 +37,9 @@ from decentra.protocol.events import Hello, MemberMessage, Role
 
 T = TypeVar("T")
 SHAPES = [("embed.weight", (6, 4)), ("layers.0.mlp.experts.0.w", (5, 4)), ("layers.0.mlp.experts.1.w", (5, 4)), ("norm.weight", (4,))]
+Backup = tuple[dict[int, bytes], dict[str, bytes], dict[str, bytes]]  # the host's lines, rows and files
 CLOSE = 2e-3
+SYNC_S = 0.002  # a write of the host's log; the next events gather meanwhile
 KEY = Keypair.from_seed(bytes(32))  # the service's
 
 
@@ -110,14 +113,13 @@ class MemoryDisk:
     def read(self, name: str) -> bytes | None:
         return self.files.get(name) or self.genesis.get(Digest(name))
 
-    def pin(self, name: str) -> None:
-        self.pins[name] += 1
-
-    def release(self, name: str) -> None:
-        self.pins[name] -= 1
-        if not self.pins[name]:
-            self._write(needs_room=False)
-            self.files.pop(name, None)
+    def pin(self, *names: str, instead_of: Sequence[str] = ()) -> None:
+        self.pins.update(names)
+        for name in instead_of:
+            self.pins[name] -= 1
+            if not self.pins[name]:
+                self._write(needs_room=False)
+                self.files.pop(name, None)
 
     def replace(self, name: str, data: bytes) -> None:
         self._write()
@@ -171,16 +173,31 @@ class MemoryJournal:
 # ---------------------------------------------------------------- the network
 
 
-class _Writer:
-    """One direction of a stream: bytes arrive in order, after the line's delay."""
+@dataclass
+class AccessLine:
+    """One direction of a machine's line to other members, which all its streams share."""
 
-    def __init__(self, awake: Callable[[], Awaitable[None]], target: asyncio.StreamReader, delay_s: float) -> None:
-        self._awake, self._target, self._delay_s, self._free_at = awake, target, delay_s, 0.0
+    bytes_per_s: float = math.inf
+    _free_at: float = 0.0
+
+    def carry(self, num_bytes: int, now: float) -> float:
+        """When these bytes are through."""
+        self._free_at = max(self._free_at, now) + num_bytes / self.bytes_per_s
+        return self._free_at
+
+
+class _Writer:
+    """One direction of a stream: bytes arrive in order, once the lines of both machines have carried them, and after a delay."""
+
+    def __init__(self, sender: Machine, receiver: Machine, target: asyncio.StreamReader, delay_s: float) -> None:
+        self._sender, self._receiver, self._target, self._delay_s = sender, receiver, target, delay_s
+        self._sent_at = self._free_at = 0.0
         self.is_cut = False
 
     def write(self, data: Buffer) -> None:
         loop = asyncio.get_running_loop()
-        self._free_at = max(self._free_at + 1e-9, loop.time() + self._delay_s)  # timers of one moment have no order
+        self._sent_at = max(line.carry(len(data), loop.time()) for line in (self._sender.up, self._receiver.down))
+        self._free_at = max(self._free_at + 1e-9, self._sent_at + self._delay_s)  # timers of one moment have no order
         loop.call_at(self._free_at, self._arrive, bytes(data))
 
     def _arrive(self, data: bytes) -> None:
@@ -188,10 +205,10 @@ class _Writer:
             self._target.feed_data(data)
 
     async def drain(self) -> None:
-        await self._awake()
+        await self._sender.awake()
         if self.is_cut:
             raise ConnectionResetError
-        await asyncio.sleep(0)
+        await asyncio.sleep(self._sent_at - asyncio.get_running_loop().time())
 
     def cut(self) -> None:
         if not self.is_cut:
@@ -231,7 +248,7 @@ class _Network:
             raise Unreachable(f"{peer} does not answer")
         ours, theirs = asyncio.StreamReader(), asyncio.StreamReader()
         me = self._world.machines[self._me]
-        there, back = (_Writer(one.awake, target, self._world.delay_s()) for one, target in ((me, theirs), (other, ours)))
+        there, back = _Writer(me, other, theirs, self._world.delay_s()), _Writer(other, me, ours, self._world.delay_s())
         mine, its = _Line(ours, there, back), _Line(theirs, back, there)
         self._world.lines.append((self._me, peer, mine))
         other.serving.add(task := asyncio.ensure_future(other.exchange.serve(self._me, its)))
@@ -284,9 +301,10 @@ class _Away:
             raise ManifestMismatch("this run", "another one", what="the run served at the address")
         if service is None or not self._world.is_connected(hello.peer, None):
             raise Unreachable("the averaging service does not answer")
-        if service.coordinator.known(hello.peer) is None:
-            await self._answer(service, service.join(hello.peer, hello.role, hello.process, hello.name, "0" * 16, 5000))
         try:
+            with suppress(NotAMember):
+                return _Session(self._world, await self._answer(service, service.attend(hello)))
+            await self._answer(service, service.join(hello.peer, hello.role, hello.process, hello.name, "0" * 16, 5000))
             return _Session(self._world, await self._answer(service, service.attend(hello)))
         except AlreadyHere as error:
             raise Unreachable(str(error)) from None
@@ -415,6 +433,9 @@ class Machine:
     was_welcome: bool = False
     last_weights: dict[FragmentId, Digest] = field(default_factory=dict)  # when it left
     awake_at: float = 0.0  # its processes are suspended until then
+    job_s: float = 0.001  # that each job in its thread for tensors takes
+    up: AccessLine = field(default_factory=AccessLine)
+    down: AccessLine = field(default_factory=AccessLine)
 
     async def awake(self) -> None:
         while (left_s := self.awake_at - asyncio.get_running_loop().time()) > 0:  # noqa: ASYNC110 - it may sleep again meanwhile
@@ -465,7 +486,7 @@ class World:
 
     async def start_service(self) -> None:
         async def compute(job: Callable[..., Any], *args: Any) -> Any:
-            await asyncio.sleep(0)
+            await asyncio.sleep(SYNC_S)
             return job(*args)
 
         self.service = service = Service(
@@ -500,6 +521,18 @@ class World:
         if self._pump is not None and self._pump is not asyncio.current_task():
             self._pump.cancel()
 
+    async def restore_host(self, backup: Backup) -> None:
+        """The host comes back with an older copy of its folder."""
+        self.crash_service()
+        self.crash("host")
+        self.lost |= set(self.journal.lines.values()) - set(backup[0].values())
+        self.journal.lines, self.journal.rows, self.machines[PeerId("host")].disk.files = backup
+        await self.start_service()
+        self.start("host", Role.KEEPER)
+
+    def backup(self) -> Backup:
+        return dict(self.journal.lines), dict(self.journal.rows), dict(self.machines[PeerId("host")].disk.files)
+
     def start(self, name: str, role: Role = Role.TRAINER, *, num_steps: int | None = None, step_s: float | None = None) -> Machine:
         """A member's process, on its machine."""
         peer = PeerId(name)
@@ -514,8 +547,13 @@ class World:
             loop = machine.loop = Training(self.layout, random.Random(self.rng.random()), machine.step_s, num_steps, machine.awake)
             self.loops.append((peer, process, loop, False))
 
+        done_at = 0.0
+
         async def compute(job: Callable[..., Any], *args: Any) -> Any:
-            await asyncio.sleep(0.001)
+            nonlocal done_at
+            now = asyncio.get_running_loop().time()
+            done_at = max(done_at, now) + machine.job_s  # one after the other
+            await asyncio.sleep(done_at - now)
             await machine.awake()
             if machine.exchange is not agent.exchange:
                 raise asyncio.CancelledError  # a process that crashed does not tidy up

@@ -22,7 +22,6 @@ from decentra.errors import (
     DecentraError,
     IntegrityError,
     ManifestMismatch,
-    NotAMember,
     PortTaken,
     Refused,
     RejectedPayload,
@@ -364,7 +363,11 @@ def test_versions_ports_and_no_credentials() -> None:
 
 async def come_back(client: AveragingClient, one: Hello, lines: Sequence[bytes] = ()) -> None:
     """As a member whose stream broke, and that has these lines of the log. Raises what keeps it out."""
-    connection = Connection(one.peer, client, Recorder(), lambda: one, lambda _: None, lambda number: lines[number:], was_welcome=True)
+
+    async def lines_after(number: int) -> Sequence[bytes]:
+        return lines[number:]
+
+    connection = Connection(one.peer, client, Recorder(), lambda: one, lambda _: None, lines_after, was_welcome=True)
     running = asyncio.create_task(connection.run())
     await until(lambda: connection.members or running.done())
     if running.done():
@@ -373,16 +376,14 @@ async def come_back(client: AveragingClient, one: Hello, lines: Sequence[bytes] 
     await asyncio.gather(running, return_exceptions=True)
 
 
-def test_a_member_that_the_service_does_not_know_joins_again_with_its_invite() -> None:
+@pytest.mark.parametrize("has_token", [True, False])
+def test_a_member_that_the_service_does_not_know_joins_again(has_token: bool) -> None:
     async def story() -> None:
         async with world() as w:
             client = await w.member()
-            papers = client.credentials
             await w.stop(num_kept=1)
             await w.start(w.address)
-            with pytest.raises(NotAMember):
-                await meet(w.client(token=b"", credentials=papers), hello())
-            await come_back(client, hello())
+            await come_back(client if has_token else w.client(token=b"", credentials=client.credentials), hello())
             assert w.members == [ALICE.peer_id]
 
     run(story())
@@ -395,7 +396,7 @@ def test_a_service_gets_the_entries_that_it_lacks_from_a_member() -> None:
             session = await client.attend(hello(position=1, has_weights=True))
             for number in range(3):
                 await session.send(report(number, number + 1, ALICE))
-                while b"Merged" not in (await heard(session, log.Lines)).lines[-1]:
+                while b"Merged" not in b"".join((await heard(session, log.Lines)).lines):
                     pass
             await session.close()
             lines = w.lines

@@ -89,18 +89,19 @@ def test_a_full_disk_delays_answers_and_loses_nothing(tmp_path: Path) -> None:
             await join(service, ANNA)
             mailbox = await attend(service, ANNA)
             await mailbox.get()
+            before = service.coordinator.number
             journal._db.execute("PRAGMA max_page_count = 1")  # no page more than there are
             joining = asyncio.gather(*(join(service, peer) for peer in peers))
             await asyncio.sleep(60)
             assert len(events.named("disk-full")) > 3
             assert not joining.done()
-            assert len(journal.read(0, 99)) == service.coordinator.number - len(peers)
+            assert len(journal.read(0, 99)) == before <= service.coordinator.number - len(peers)
             journal._db.execute("PRAGMA max_page_count = 1000000")
             await joining
             (lines, *_) = await mailbox.get()
-            assert lines == log.Lines(tuple(journal.read(0, 99)[-len(peers) :])), "no member heard of them before"
+            assert lines == log.Lines(tuple(journal.read(before, 99))), "no member heard of them before"
         async with serving(tmp_path) as (service, _, _):
-            assert service.coordinator.members.keys() == {ANNA, *peers}
+            assert all(map(service.coordinator.known, (ANNA, *peers)))
 
     run(story())
 
@@ -111,7 +112,7 @@ def test_a_member_is_known_from_its_row_when_the_log_begins_with_a_checkpoint(tm
             await join(service, ANNA)
             await attend(service, ANNA)
             await merge(service, range(2))
-            await asyncio.gather(*(service.command("revoke", f"{number:016x}") for number in range(1000)))
+            await asyncio.gather(*(service.command("revoke", f"{number:016x}") for number in range(1100)))
             assert journal.newest()[0] > 900
         async with serving(tmp_path) as (service, _, _):
             assert not service.coordinator.members

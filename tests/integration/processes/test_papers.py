@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 import time
 from collections.abc import Callable, Coroutine
 from pathlib import Path
@@ -11,7 +12,7 @@ from typing import Any
 import pytest
 
 from decentra.averaging.client import AveragingClient
-from decentra.errors import ConfigError, Refused
+from decentra.errors import ConfigError, LogBehind, Refused
 from decentra.identity import Keypair
 from decentra.processes.host import current_invite
 from decentra.processes.service import Running, averaging_service, service_identity
@@ -94,6 +95,43 @@ def test_a_reader_needs_an_invite_to_train_and_loses_its_place_with_it(made: Run
             with pytest.raises(Refused, match="revoked"):
                 await reader.status()
             await asyncio.gather(reader.close(), client.close())
+
+    run(job())
+
+
+def test_a_member_that_starts_again_is_asked_for_its_log_before_a_restored_host_admits_it(made: RunDir, tmp_path: Path) -> None:
+    """Its admission was the host's first own entry, after which the entries that the member had did not fit any more."""
+
+    async def job() -> None:
+        alice, backup = Keypair.generate(), RunDir(tmp_path / "backup")
+        async with averaging_service(made, made.manifest(), "127.0.0.1:0", Recorder()):
+            pass
+        shutil.copytree(made.root, backup.root)
+        async with averaging_service(made, made.manifest(), "127.0.0.1:0", Recorder()) as service:
+            client = client_of(made, service, alice)
+            await client.join(Role.TRAINER, "first", "alice")
+            lines = await client.log()
+            await client.close()
+        async with averaging_service(backup, backup.manifest(), "127.0.0.1:0", Recorder()) as service:
+            client.addresses = (f"127.0.0.1:{service.port}",)
+            await client.join(Role.TRAINER, "second", "alice", is_returning=True)
+            with pytest.raises(LogBehind):
+                await client.attend(Hello(alice.peer_id, "second", Role.TRAINER, "alice", position=len(lines)))
+            assert await client.restore(lines) == len(lines)
+            await client.close()
+
+    run(job())
+
+
+def test_a_member_that_a_restored_host_forgot_comes_back_with_an_invite_that_is_used_up(made: RunDir) -> None:
+    async def job() -> None:
+        alice = Keypair.generate()
+        async with averaging_service(made, made.manifest(), "127.0.0.1:0", Recorder()) as service:
+            client = client_of(made, service, alice)
+            await client.join(Role.TRAINER, "n", "alice")
+            del service.service.coordinator.members[alice.peer_id]  # as after a checkpoint from a member's copy, which has no rows
+            session = await client.attend(Hello(alice.peer_id, "n", Role.TRAINER, "alice"))
+            await asyncio.gather(session.close(), client.close())
 
     run(job())
 

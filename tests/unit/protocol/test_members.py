@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from decentra.averaging.service import together
 from decentra.config import AdmissionSpec
 from decentra.errors import Refused, Revoked
 from decentra.ids import Digest, FragmentId, PeerId
@@ -172,3 +173,15 @@ def test_members_that_do_not_come_back_after_a_restart_keep_no_place() -> None:
     with pytest.raises(Refused, match="full"):
         greet(one, PeerId("dora"), 8.0)
     greet(one, PeerId("ben"), 9.0)
+
+
+def test_a_change_names_the_revoked_only_when_there_are_new_ones() -> None:
+    one, _ = started(RULES, ANNA)
+    one.command(log.Revoked(ANNA, "the organiser revoked it"), 0.0)
+    first = one.changes()
+    greet(one, BEN)
+    second = one.changes()
+    assert first is not None
+    assert second is not None
+    assert (first.revoked, second.revoked, one.swarm().revoked) == ((ANNA,), (), (ANNA,))
+    assert together([first, second]).revoked == (ANNA,)

@@ -1,0 +1,21 @@
+"""Files named by their digest."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from decentra.files import Blobs
+from decentra.ids import digest_of
+
+
+def test_a_blob_that_cannot_be_written_is_written_later(tmp_path: Path) -> None:
+    blobs, digest = Blobs(folder := tmp_path / "blobs"), digest_of(b"update")
+    blobs.put(digest, b"update")
+    folder.rmdir()
+    with pytest.raises(OSError):
+        blobs.flush()
+    folder.mkdir()
+    blobs.flush()
+    assert Blobs(folder).read(digest) == b"update"
