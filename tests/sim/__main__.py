@@ -25,7 +25,7 @@ def main() -> int:
     parser.add_argument("--jobs", type=int, default=2)
     parser.add_argument("--json", action="store_true", help="one JSON object as the last line")
     parser.add_argument("--members", type=int, help="one swarm of this size without faults")
-    parser.add_argument("--rounds", type=int, default=100)
+    parser.add_argument("--rounds", type=int, default=100, help="merges of the trunk")
     args = parser.parse_args()
     gc.freeze()
     gc.set_threshold(50_000)  # as the decentra command does
