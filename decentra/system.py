@@ -53,16 +53,16 @@ class Events(Protocol):
 
 
 LARGE_BLOCK_BYTES = 16 << 20
-TRIM_EVERY_S = 5.0
+TRIM_EVERY_S, LARGE_TRIM_EVERY_S = 60.0, 5.0  # pages that were given back cost 6 % of a merge to get again
 
 
 class Worker:
-    """One thread for blocking work: encoding, decoding, hashing, writing. Never in the event loop, and never twice at once."""
+    """One thread for blocking work: encoding, decoding, hashing, writing. Never in the event loop, and never twice at once. ``is_large``: the model."""
 
-    def __init__(self, name: str = "tensors") -> None:
+    def __init__(self, name: str = "tensors", *, is_large: bool = False) -> None:
         set_allocator()
         self._pool = ThreadPoolExecutor(max_workers=1, thread_name_prefix=name)
-        self._trimmed_at = time.monotonic()
+        self._trimmed_at, self._trim_every_s = time.monotonic(), LARGE_TRIM_EVERY_S if is_large else TRIM_EVERY_S
 
     async def __call__(self, job: Callable[..., Any], *args: Any) -> Any:
         return await asyncio.get_running_loop().run_in_executor(self._pool, self._run, job, *args)
@@ -71,7 +71,7 @@ class Worker:
         try:
             return job(*args)
         finally:
-            if time.monotonic() > self._trimmed_at + TRIM_EVERY_S:
+            if time.monotonic() > self._trimmed_at + self._trim_every_s:
                 give_back_memory()
                 self._trimmed_at = time.monotonic()
 

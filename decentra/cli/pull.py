@@ -122,7 +122,7 @@ async def _changes(run: Reader, layout: Layout, standings: Mapping[FragmentId, S
     for part in version.parts:
         if (standing := standings.get(part.fragment)) is not None and standing.num_resets == part.num_resets:
             fragment = layout[part.fragment]
-            packet = await run.host.fetch(Get(part.packet), max_packet_bytes(fragment, "int8"), ())
+            packet = await run.host.fetch(Get(part.packet), max_packet_bytes(fragment, "int8"))
             found[part.fragment] = decode_packet(packet, fragment).dense()
     return found
 
@@ -148,7 +148,7 @@ async def _newest(run: Reader, fragment: Fragment) -> tuple[Tensor, Standing]:
 
     async def ask() -> tuple[bytes, Standing]:
         standing = next(one for one in (await run.client.status())[1].standings if one.fragment == fragment.id)
-        return await run.host.fetch(Get(standing.weights, fragment.id), 4 * fragment.num_elements, ()), standing
+        return await run.host.fetch(Get(standing.weights, fragment.id), 4 * fragment.num_elements), standing
 
     blob, standing = await patiently(ask, PATIENCE_S, run.events)
     return decode_weights(fragment, blob), standing
@@ -162,7 +162,7 @@ async def _average(run: Reader, layout: Layout, vectors: Mapping[FragmentId, Ten
         packets = list[bytes]()
         with suppress(Unreachable):
             for update in updates_before(standings[fragment.id], lines):
-                packets.append(await run.host.fetch(Get(update), max_packet_bytes(fragment, "fp32"), ()))
+                packets.append(await run.host.fetch(Get(update), max_packet_bytes(fragment, "fp32")))
         mean_of_last(vectors[fragment.id], packets, fragment)
         num_averaged = max(num_averaged, len(packets) + 1)
     return num_averaged

@@ -9,12 +9,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
-import numpy.typing as npt
 import torch
 from torch import Tensor
 
 from decentra.delta.codec.block import Blocks
-from decentra.delta.raw import Ints
+from decentra.delta.raw import Floats, Ints
 
 # N elements of a fragment, n of a run of it, K values of the sparse part
 
@@ -27,7 +26,7 @@ class Decoded:
     codec: str = "fp32"  # in which the packet came
     runs: tuple[tuple[int, Tensor | Blocks], ...] = ()  # (start, fp32 [n])
     positions_K: Ints = field(default_factory=lambda: np.empty(0, np.int64))  # each once
-    values_K: npt.NDArray[np.float32] = field(default_factory=lambda: np.empty(0, np.float32))
+    values_K: Floats = field(default_factory=lambda: np.empty(0, np.float32))
 
     def dense(self) -> Tensor:
         """fp32 [N]; perhaps this delta's own memory."""

@@ -24,15 +24,14 @@ MOST_ROWS = 256  # made orthogonal together: the time that a parameter takes gro
 _TABLE = re.compile(r"embed|lm_head|gate\.weight$")  # rows for tokens and experts, which are trained one by one
 
 
-def merge(deltas: Mapping[PeerId, Decoded], weights: Mapping[PeerId, float], *, hostile: float | None = None) -> Tensor:
-    """The mean delta, fp32 [N]. ``weights`` sum to 1. What a sparse delta leaves out counts as zero.
+def merge(total_N: Tensor, deltas: Mapping[PeerId, Decoded], weights: Mapping[PeerId, float], *, hostile: float | None = None) -> Tensor:
+    """Adds the mean delta to ``total_N``, fp32 [N], and returns that. ``weights`` sum to 1. What a sparse delta leaves out counts as zero.
 
     ``hostile``: share of the members that may be hostile. Each delta then counts by its direction, and the more the better it agrees with the closest group
     of all but that share. So what fewer than that send cannot turn or lengthen the merge much, whatever it is.
     """
     if hostile is not None:
         weights = _agreement(deltas, weights, hostile)
-    total_N = torch.zeros(next(iter(deltas.values())).num_elements)
     for peer in sorted(deltas):
         deltas[peer].add_to(total_N, weights[peer])
     return total_N

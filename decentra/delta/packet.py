@@ -81,7 +81,8 @@ def _decoded(view: memoryview, fragment: Fragment) -> Decoded:
     codec_name, at = codec_by_code(code).name, _HEADER.size
     if sum(lengths) != view.nbytes - at:
         raise RejectedPayload("size", f"sections of {lengths} bytes do not fill a packet of {view.nbytes}")
-    runs, sparse = list[tuple[int, Tensor | Blocks]](), tuple[Any, ...]()
+    runs: list[tuple[int, Tensor | Blocks]] = []
+    sparse: tuple[Any, ...] = ()
     for (codec, spans), length in zip(_sections(fragment, codec_name), lengths, strict=True):
         most = codec.max_size(spans)
         if length > most or (length < most and codec.name not in SPARSE):
@@ -95,6 +96,6 @@ def _decoded(view: memoryview, fragment: Fragment) -> Decoded:
             continue
         first = 0
         for start, num_elements in joined(spans):
-            runs.append((start, values.narrow(0, first, num_elements)))
+            runs.append((start, values if num_elements == values.numel() else values.narrow(0, first, num_elements)))
             first += num_elements
     return Decoded(fragment.num_elements, codec_name, tuple(runs), *sparse)

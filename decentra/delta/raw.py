@@ -16,6 +16,7 @@ from decentra.modular.layout import Fragment
 # N elements
 
 Ints = npt.NDArray[np.int64]
+Floats = npt.NDArray[np.float32]
 Spans = tuple[tuple[int, int], ...]  # (start, length) of several tensors in a fragment's vector
 
 FLOAT_BYTES = 4

@@ -57,11 +57,12 @@ def make_update(fragment: Fragment, manifest: Manifest, sent: dict[PeerId, Weigh
     for index, (part, (start, length)) in enumerate(zip(fragment.parts, fragment.spans, strict=True)):
         if total := sum(sent[p].scale * sent[p].tokens[index] for p in peers):
             weights = {p: sent[p].scale * sent[p].tokens[index] / total for p in peers}
-            merged_n = merge({p: parts[p][index] for p in peers}, weights, hostile=outer.hostile if outer.merge == "robust" else None)
+            merged_n, hostile = update_N[start : start + length], outer.hostile if outer.merge == "robust" else None
+            merge(merged_n, {p: parts[p][index] for p in peers}, weights, hostile=hostile)
             if outer.rule == "orthogonal" and not is_plain:
                 stretch(part, merged_n, num_members=1 / sum(weight**2 for weight in weights.values()))
-            factor = share * outer.lr / max(1.0, outer.lr * max(weights.values()))
-            update_N[start : start + length] = merged_n if factor == 1 else merged_n.mul_(factor)
+            if (factor := share * outer.lr / max(1.0, outer.lr * max(weights.values()))) != 1:
+                merged_n.mul_(factor)
     codec = _codec(fragment, manifest, [sent[p].delta.codec for p in peers])
     if left:
         decode_packet(left, fragment).add_to(update_N, 1.0)

@@ -53,6 +53,7 @@ class GossipNode:
     def __init__(self, key_file: Path, listen: Sequence[str], announce: Sequence[str], events: Events, timing: Timing) -> None:
         self.peer_id = load_or_create_key(key_file).peer_id
         self.events, self.validator = events, RecordValidator()
+        self.is_client = not listen  # it asks the DHT but stores nothing for others
         self.is_attached = False  # a bootstrap node or known peer answers, or there is none
         self._key_file, self._listen, self._announce, self._timing = key_file, tuple(listen), tuple(announce), timing
         self._bootstraps: dict[PeerId, tuple[str, ...]] = {}
@@ -94,11 +95,6 @@ class GossipNode:
             raise
         node._life = asyncio.create_task(node._live(), name="gossip-node")
         return node
-
-    @property
-    def is_client(self) -> bool:
-        """True for a peer that listens nowhere: it asks the DHT but stores nothing for others."""
-        return not self._listen
 
     @property
     def daemon(self) -> Daemon:

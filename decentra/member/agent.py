@@ -15,12 +15,12 @@ from typing import Any
 
 from decentra.config import Manifest
 from decentra.errors import DecentraError
-from decentra.ids import PeerId, is_trained, module_of_fragment
+from decentra.ids import FragmentId, PeerId, is_trained, module_of_fragment
 from decentra.member.connection import Connection
-from decentra.member.exchange import Exchange, Pacer, Ports
+from decentra.member.exchange import RETRY_S, Exchange, Pacer, Ports
 from decentra.member.follower import Follower
 from decentra.member.loop import LARGE_ELEMENTS, Totals, TrainingLoop
-from decentra.member.merging import RETRY_S, Merging
+from decentra.member.merging import Merging
 from decentra.member.offering import Offering
 from decentra.member.updates import Updates
 from decentra.member.versions import Versions
@@ -51,7 +51,7 @@ class Agent:
             hello.peer, ports.service, ports.events, self._hello, self._hear, lambda after: ports.compute(self.follower.lines_after, after),
             was_welcome=was_welcome,
         )  # fmt: skip
-        where = (lambda peer: connection.member(peer).addresses), connection.hosts, lambda: connection.swarm.host
+        where = (lambda peer: connection.member(peer).addresses), lambda: connection.swarm.host
         self.exchange = Exchange(hello.peer, ports.network, credentials, check, *where, up)
         self._updates = Updates(connection, self.exchange, ports, 1 if layout.num_elements > LARGE_ELEMENTS else 2)
         self.follower = Follower(manifest, layout, hello.peer, ports, self._updates, connection.signal.set, loop)
@@ -63,6 +63,7 @@ class Agent:
             self._offering = Offering(loop, self.follower, self.exchange, connection, ports, hello.process, self._beat_now)
         self._finished: asyncio.Future[str] | None = None
         self._why_left, self._is_slow, self._is_in_plan = "", False, asyncio.Event()
+        self._trained: tuple[tuple[int, ...] | None, frozenset[FragmentId]] = None, frozenset()  # its experts, and the fragments with them
         self._listening: tuple[tuple[Task, ...], int, bool] = (), 0, False  # the state in which reducers were asked for updates
 
     # ------------------------------------------------------------ from start to stop
@@ -111,7 +112,7 @@ class Agent:
     async def _forever(self, work: Callable[[], Coroutine[Any, Any, bool]], is_needed: asyncio.Event | None = None) -> None:
         """Do what can be done, then wait for a change. What fails is tried again: the state that asked for it is still there."""
         while is_needed is None or await is_needed.wait():
-            changed = self.connection.signal.next()
+            changed = (self.connection.signal if is_needed is None else self.connection.for_merging).next()
             try:
                 if not await work():
                     await changed.wait()
@@ -181,9 +182,10 @@ class Agent:
         follower, mine = self.follower, self.connection.member(self.hello.peer)
         if self._offering is not None and not mine.name:
             return False  # the list of members comes next
-        own = frozenset(f for f in follower.standings if is_trained(module_of_fragment(f), mine.experts))
+        if mine.experts != self._trained[0]:
+            self._trained = mine.experts, frozenset(f for f in follower.standings if is_trained(module_of_fragment(f), mine.experts))
         had_weights = follower.has_weights
-        is_further = await follower.step(frozenset() if self._offering is None else own)
+        is_further = await follower.step(frozenset() if self._offering is None else self._trained[1])
         if (wanted := (self.connection.plan.tasks, len(follower.weights), self._updates.is_listening)) != self._listening:
             self._listening = wanted
             self.merging.listen()
@@ -203,7 +205,7 @@ class Agent:
     async def _leave_when_done(self, offering: Offering) -> None:
         """A loop that did its steps leaves once merges have them, or waits until all members are done, so that all end with the same weights."""
         clock, before, since, said = asyncio.get_running_loop(), (0.0, 0), 0.0, ""
-        while True:
+        while await offering.is_done.wait():
             members = self.connection.members.values() if self.has_given_all else ()
             others = [m for m in members if m.role is Role.TRAINER and m.peer != self.hello.peer and not m.is_done]
             if (now := (self._patience_s(offering.loop, others), self.follower.position)) != before:

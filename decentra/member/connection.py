@@ -43,16 +43,19 @@ class AveragingService(Protocol):
 
 
 class Signal:
-    """Wakes all tasks that wait for a change."""
+    """Wakes all tasks that wait for a change, and those that wait for the signal ``also``."""
 
-    def __init__(self) -> None:
-        self._event = asyncio.Event()
+    def __init__(self, also: Signal | None = None) -> None:
+        self._also = also
+        self._event: asyncio.Event | None = None
         self._timer: asyncio.Handle | None = None
         self._due_at = math.inf
 
     def set(self) -> None:
-        event, self._event = self._event, asyncio.Event()
-        event.set()
+        event, self._event = self._event, None
+        for one in (event, self._also):
+            if one is not None:
+                one.set()
 
     def set_at(self, due_at: float) -> None:
         """At this time of the loop, or before: tasks that still have to wait then ask again."""
@@ -67,13 +70,14 @@ class Signal:
 
     def next(self) -> asyncio.Event:
         """Taken before looking at the state, so that no change after that is missed."""
+        self._event = self._event or asyncio.Event()
         return self._event
 
 
 class Connection:
     """``hello``: as it is now. ``hear``: gets each message before it counts. ``lines``: gives those that this member has of the log after a number.
 
-    ``signal`` is set after each message, and when the stream begins or ends.
+    ``signal`` is set after each message, and when the stream begins or ends. ``for_merging`` is set with it, and when a delta or update comes.
     """
 
     def __init__(
@@ -82,7 +86,8 @@ class Connection:
     ) -> None:  # fmt: skip
         """``was_welcome``: an earlier process of this member was let in, so another service at the address is something that passes."""
         self.me, self._service, self._events, self._hello, self._hear, self._lines = me, service, events, hello, hear, lines
-        self.signal, self.plan, self.swarm = Signal(), Plan(), SwarmView()  # ``swarm``: without its members
+        self.for_merging = Signal()
+        self.signal, self.plan, self.swarm = Signal(self.for_merging), Plan(), SwarmView()  # ``swarm``: without its members
         self.members: dict[PeerId, MemberView] = {}
         self._outbox: asyncio.Queue[MemberMessage] = asyncio.Queue()
         self.is_open, self._is_welcome, self._was_welcome = False, False, was_welcome
@@ -123,11 +128,10 @@ class Connection:
         except (DecentraError, OSError):
             return False
 
-    def say(self, message: MemberMessage) -> bool:
-        """False while no stream is open."""
+    def say(self, message: MemberMessage) -> None:
+        """Dropped while no stream is open."""
         if self.is_open:
             self._outbox.put_nowait(message)
-        return self.is_open
 
     async def say_last(self) -> None:
         """Let the goodbye leave, for at most two seconds."""
@@ -172,14 +176,10 @@ class Connection:
     def member(self, peer: PeerId) -> MemberView:
         return self.members.get(peer) or MemberView(peer, "", Role.WATCHER, False)
 
-    def hosts(self) -> list[PeerId]:
-        """Keepers that are here: every member can reach them."""
-        return [m.peer for m in self.members.values() if m.role is Role.KEEPER and m.is_live]
-
-    def trainers(self, fragment: FragmentId) -> list[PeerId]:
-        """Present members that train a fragment and have its weights."""
-        module, here = module_of_fragment(fragment), [m for m in self.members.values() if m.is_live and m.position]
-        return [m.peer for m in here if m.role is Role.TRAINER and is_trained(module, m.experts)]
+    def trainers(self, fragment: FragmentId, among: Sequence[PeerId] = ()) -> list[PeerId]:
+        """Present members that train a fragment and have its weights. ``among``: none means all."""
+        module, found = module_of_fragment(fragment), map(self.member, among) if among else self.members.values()
+        return [m.peer for m in found if m.is_live and m.position and m.role is Role.TRAINER and is_trained(module, m.experts)]
 
     def sources(self) -> Sequence[PeerId]:
         """Keepers, and a few other members, not the same ones for all. The host serves on when the run is over."""

@@ -25,6 +25,7 @@ CHUNK_BYTES = 1 << 18
 PACED_BYTES = 8 << 10  # at a time on a limited uplink: no silence that the other side would give up on
 IDLE_S = 20.0  # longest silence inside a frame
 BURST_S = 0.25  # a limited uplink may send what it carries in this time at once
+RETRY_S = 1.0  # pause after a request or a job that failed
 SHUN_S = 30.0  # a member that could not be reached is not dialled again for this long
 
 
@@ -190,14 +191,13 @@ class Local(Protocol):
 
 @dataclass
 class Exchange:
-    """``hosts``: keepers that all can reach; ``up``: a limit to all uploads together."""
+    """``up``: a limit to all uploads together."""
 
     me: PeerId
     network: Network
     credentials: Callable[[], bytes]
     check: Callable[[PeerId, bytes], object]  # raises Refused for a peer that is no member
     addresses: Callable[[PeerId], Sequence[str]]
-    hosts: Callable[[], Sequence[PeerId]]
     host: Callable[[], PeerId] = lambda: NO_PEER  # passes deltas on
     up: Pacer | None = None
     local: Local = field(init=False)  # needed but for ``fetch``
@@ -237,7 +237,7 @@ class Exchange:
         async with self._asking(peer) as line:
             await self._send(line, want)
             while True:
-                found = list[Made]()
+                found: list[Made] = []
                 blobs = (await self._reply(line, None)).blobs
                 self.coming |= {blob.digest for blob in blobs}
                 try:
@@ -262,11 +262,11 @@ class Exchange:
             await self._send(line, ListVersions())
             return [await self._body(line, blob.num_bytes, MAX_HEADER_BYTES) for blob in (await self._reply(line, IDLE_S)).blobs]
 
-    async def fetch(self, get: Get, max_bytes: int, sources: Sequence[PeerId]) -> bytes:
-        """A file from the first of these members that has it. Raises Unreachable with the reasons of all."""
+    async def fetch(self, get: Get, max_bytes: int, sources: Sequence[PeerId] = ()) -> bytes:
+        """A file from the first of these members that has it; none: from the host. Raises Unreachable with the reasons of all."""
         reasons = []
         now = asyncio.get_running_loop().time()
-        for peer in sorted(dict.fromkeys((*sources, *self.hosts())), key=lambda p: self._shunned.get(p, 0.0) > now):
+        for peer in sorted(sources or filter(None, [self.host()]), key=lambda p: self._shunned.get(p, 0.0) > now):
             if peer == self.me:
                 continue
             try:
@@ -422,14 +422,15 @@ class Exchange:
         if not 0 <= num_bytes <= max_bytes:
             raise RejectedPayload("size", f"expected at most {max_bytes} bytes, got {num_bytes}")
         parts, left = list[bytes](), num_bytes
-        while left:
-            async with asyncio.timeout(IDLE_S):
-                part = await line.reader.read(min(left, CHUNK_BYTES))
-            if not part:
-                raise asyncio.IncompleteReadError(b"", left)
-            parts.append(part)
-            left -= len(part)
-            self.received_bytes += len(part)
+        async with asyncio.timeout(IDLE_S) as idle:
+            while left:
+                if not (part := await line.reader.read(left)):
+                    raise asyncio.IncompleteReadError(b"", left)
+                parts.append(part)
+                left -= len(part)
+                self.received_bytes += len(part)
+                if left:
+                    idle.reschedule(asyncio.get_running_loop().time() + IDLE_S)
         return b"".join(parts)
 
 

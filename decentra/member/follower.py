@@ -19,7 +19,7 @@ from decentra.delta.packet import decode_packet
 from decentra.delta.raw import FLOAT_BYTES, float_view, floats_at
 from decentra.errors import DecentraError, IntegrityError, RejectedPayload
 from decentra.ids import Buffer, Digest, FragmentId, PeerId
-from decentra.member.exchange import Copy, Ports
+from decentra.member.exchange import RETRY_S, Copy, Ports
 from decentra.member.loop import LARGE_ELEMENTS, TrainingLoop
 from decentra.member.progress import Progress
 from decentra.member.weights import NUM_OLDER, Record, Step, Weights, decode_weights, digest_of_weights, newest_until
@@ -30,7 +30,6 @@ from decentra.protocol.events import NO_DIGEST, Lack
 STATE_FILE = "state"
 SAVE_S = 5.0  # between two notes of what is on disk
 LAG_S = 3.0  # a fragment whose newest weights are missing for longer is reported
-RETRY_S = 1.0
 NUM_AT_ONCE = 3  # fragments that are fetched
 REQUEST_BYTES = 16 << 10  # that could be sent in the time that a request takes
 MAX_COPY_BYTES = 2 << 20  # largest part of the log that a service gets at a time
@@ -133,7 +132,7 @@ class Follower:
         return {f: found for f, one in self.weights.items() if (found := newest_until(one.record, number)) is not None}
 
     def hear(self, message: log.Head | log.Lines) -> list[tuple[log.Entry, dict[FragmentId, log.Standing]]]:
-        """New entries with the fragments that they moved. Raises IntegrityError for lines that do not follow."""
+        """New entries that moved fragments, with these. Raises IntegrityError for lines that do not follow."""
         if isinstance(message, log.Head):
             self._log = log.Log(message.number, message.digest)
             self.standings, self.taken = {one.fragment: one for one in message.standings}, {one.fragment: one for one in message.taken}
@@ -145,14 +144,15 @@ class Follower:
         found, first = [], self._log.number + 1
         for sealed in message.lines:
             line = self._log.accept(log.line_of(sealed))
-            self.taken |= {one.fragment: one for peer, one in log.taken(line.entry) if peer == self.me}
-            moved = log.after(self.standings, line.number, line.entry)
+            if not (moved := log.after(self.standings, line.number, line.entry)):
+                continue
             self.standings |= moved
-            updates = dict[FragmentId, tuple[Digest, float]]()
-            if isinstance(line.entry, log.Merged):
-                for move in line.entry.moves:
-                    tokens = [line.entry.senders[index].num_tokens for index in move.senders]
-                    updates[move.fragment] = move.update, max(tokens, default=1) / max(1, sum(tokens))
+            updates: dict[FragmentId, tuple[Digest, float]] = {}
+            for move, senders in log.moves(line.entry):
+                for one in (one for one in senders if one.peer == self.me):
+                    self.taken[move.fragment] = log.Taken(move.fragment, one.process, one.serial)
+                tokens = [one.num_tokens for one in senders]
+                updates[move.fragment] = move.update, max(tokens, default=1) / max(1, sum(tokens))
             for fragment, standing in moved.items():
                 if fragment in self.weights or self._due.get(fragment):
                     update, largest = updates.get(fragment, (None, 1.0))
@@ -196,7 +196,7 @@ class Follower:
         for fragment in self.standings:
             if fragment not in self.weights and not self._due.get(fragment):
                 self._skip(fragment)
-        ready = dict[FragmentId, tuple[Due, Buffer]]()
+        ready: dict[FragmentId, tuple[Due, Buffer]] = {}
         for fragment, queue in self._due.items():
             if not queue:
                 continue
@@ -344,7 +344,7 @@ class Follower:
         for fragment in lost:
             del self.progress[fragment]
         await self.load_loop(lost & self.weights.keys())
-        for fragment in trained - self.progress.keys():
+        for fragment in sorted(trained - self.progress.keys()):
             made = Progress(self.layout[fragment], self.manifest, self.loop.totals.num_tokens)
             made.keep = self._on_disk if self.is_large else made.keep
             self.progress[fragment] = made

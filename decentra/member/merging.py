@@ -10,7 +10,7 @@ from decentra.delta.raw import float_view
 from decentra.errors import Refused
 from decentra.ids import Buffer, Digest, FragmentId, PeerId, digest_of
 from decentra.member.connection import Connection
-from decentra.member.exchange import Get, Made, Ports, Sent
+from decentra.member.exchange import RETRY_S, Get, Made, Ports, Sent
 from decentra.member.follower import Follower
 from decentra.member.reducer import Reducer
 from decentra.member.updates import Updates
@@ -18,8 +18,7 @@ from decentra.member.versions import Versions
 from decentra.protocol import log
 from decentra.protocol.events import Again, Check, Report, Role, Task
 
-SMALL_ELEMENTS = 1 << 18
-RETRY_S = 1.0
+SMALL_ELEMENTS, SMALL_BYTES = 1 << 22, 1 << 18  # that are merged or checked in one go; of a delta
 CALM_S = 0.05  # while small deltas come this closely, complete fragments wait for the others: each entry costs all members a message
 
 
@@ -32,6 +31,7 @@ class Merging:
         self.keep, self.updates, self.max_bytes = updates.keep, updates.new, self.reducer.max_bytes  # for exchange.Local
         self._said: dict[FragmentId, Report | Check] = {}  # newest one of each fragment, to the service
         self.kept: Versions | None = None  # at the host
+        self._awaited: dict[FragmentId, list[PeerId]] = {}  # at each fragment's newest merge; it may be the turn of others by its entry
         self._calm_at = 0.0
 
     def repeat(self) -> None:
@@ -43,7 +43,7 @@ class Merging:
     def follow(self, entry: log.Entry, moved: Mapping[FragmentId, log.Standing]) -> None:
         """The log has a new entry. Reports and checks from before it are void, also where a rollback brings their weights back."""
         self._said = {fragment: one for fragment, one in self._said.items() if fragment not in moved}
-        self.reducer.follow(entry, moved, self._trainers, asyncio.get_running_loop().time())
+        self.reducer.follow(entry, moved, self._awaited, asyncio.get_running_loop().time())
 
     def hear(self, again: Again) -> None:
         self.reducer.drop(again.fragment, again.peers)
@@ -64,13 +64,8 @@ class Merging:
         one = None if made is None else self._said.get(made.fragment)
         return made is not None and isinstance(one, kind) and (one.start, one.update) == (made.start, made.digest)
 
-    def _trainers(self, fragment: FragmentId) -> list[PeerId]:
-        """Members whose deltas belong into the next update."""
-        turns = self._connection.plan.turns
-        return [peer for peer in self._connection.trainers(fragment) if not turns or peer in turns]
-
     def _together(self, tasks: Iterable[Task]) -> list[Task]:
-        """The first one, and others as long as all are small: what is done in one go needs fewer messages."""
+        """The first one, and others up to ``SMALL_ELEMENTS`` in all: what is done in one go needs fewer messages."""
         found, num_elements = list[Task](), 0
         for task in tasks:
             num_elements += self._follower.weights[task.fragment].fragment.num_elements
@@ -82,15 +77,17 @@ class Merging:
     async def reduce(self) -> bool:
         """Merge the next fragments whose deltas are here."""
         me, now, plan = self._connection.me, asyncio.get_running_loop().time(), self._connection.plan
-        mine = {task: self._trainers(task.fragment) for task in self._tasks() if task.reducer == me and not self._is_merged(task.fragment)}
+        tasks = (task for task in self._tasks() if task.reducer == me and not self._is_merged(task.fragment))
+        mine = {task: self._connection.trainers(task.fragment, plan.turns) for task in tasks}
         due = [task for task, trainers in mine.items() if self.reducer.is_due(task.fragment, trainers, now)]
         if now < self._calm_at and any(self.reducer.inbox.get(task.fragment) for task in mine.keys() - due):
-            self._connection.signal.set_at(self._calm_at)
+            self._connection.for_merging.set_at(self._calm_at)
             return False
         if not (ready := self._together(due)):
             if later := [at for task, trainers in mine.items() if (at := self.reducer.due_at(task.fragment, trainers)) > now]:
-                self._connection.signal.set_at(min(later))
+                self._connection.for_merging.set_at(min(later))
             return False
+        self._awaited |= {task.fragment: mine[task] for task in ready}
         nums = {task.fragment: len(self._connection.trainers(task.fragment)) if plan.turns else 0 for task in ready}
         made = await self._ports.compute(lambda: [self.reducer.merge(fragment, num) for fragment, num in nums.items()])
         if updates := [one for _, one in made if one is not None]:
@@ -105,8 +102,9 @@ class Merging:
         except OSError as error:
             self._connection.say(Report(updates[0].fragment, why=str(error)[:300]))
             raise
-        for one in found:
-            self._connection.say(replace(one, took_s=asyncio.get_running_loop().time() - began) if isinstance(one, Report) else one)
+        per_byte_s = (asyncio.get_running_loop().time() - began) / max(SMALL_BYTES, sum(len(one.packet) for one in updates))
+        for one in found:  # fragments that were merged in one go share its time
+            self._connection.say(replace(one, took_s=per_byte_s * max(SMALL_BYTES, one.num_bytes)) if isinstance(one, Report) else one)
             self._said[one.fragment] = one
         if not all(one.start for one in found):  # one could not be merged
             await asyncio.sleep(RETRY_S)
@@ -121,7 +119,7 @@ class Merging:
 
     async def check(self) -> bool:
         """Check updates of other reducers, where this member is the witness."""
-        found = dict[Task, Made]()
+        found: dict[Task, Made] = {}
         for task in self._tasks():
             made = self._updates.newest(task.fragment, self._follower.weights[task.fragment].digest)
             if task.witness == self._connection.me and made is not None and not self._is_said(Check, made):
@@ -151,8 +149,8 @@ class Merging:
         if one.fragment not in self._follower.weights:
             raise Refused(f"this member does not have {one.fragment}")
         self.reducer.take(sender, one, packet, now := asyncio.get_running_loop().time())
-        self._calm_at = now + CALM_S if len(packet) < SMALL_ELEMENTS else self._calm_at
-        self._connection.signal.set()
+        self._calm_at = now + CALM_S if len(packet) < SMALL_BYTES else self._calm_at
+        self._connection.for_merging.set()
 
     async def take_version(self, peer: PeerId, version: bytes, packets: AsyncIterator[tuple[FragmentId, bytes]]) -> None:
         if self.kept is None or self._connection.member(peer).role is not Role.TRAINER:

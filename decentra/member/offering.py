@@ -8,14 +8,13 @@ from collections.abc import Callable, Sequence
 from decentra.errors import DecentraError, TrainingError
 from decentra.ids import Digest, FragmentId, PeerId
 from decentra.member.connection import Connection
-from decentra.member.exchange import Exchange, Ports, Sent
+from decentra.member.exchange import RETRY_S, Exchange, Ports, Sent
 from decentra.member.follower import Follower
 from decentra.member.loop import TrainingLoop
 from decentra.member.progress import Delta, Progress
 from decentra.protocol.events import Beat, Stamp, Stuck, Task
 from decentra.protocol.gather import Gather
 
-RETRY_S = 1.0
 NUM_AT_ONCE = 8  # reducers
 
 
@@ -36,6 +35,7 @@ class Offering:
         self._pushing: dict[PeerId, asyncio.Task[None]] = {}
         self._arrived: dict[FragmentId, tuple[tuple[Stamp, PeerId, str], float]] = {}  # see ``_is_there``
         self._done_at = 0  # steps of the loop when it had done all that it was to do
+        self.is_done, loop.on_steps = asyncio.Event(), self._hear_steps
 
     @property
     def has_given_all(self) -> bool:
@@ -50,13 +50,17 @@ class Offering:
         """No step of the loop follows that others could still get."""
         return self.loop.is_finished or self._connection.swarm.is_stopping
 
+    def _hear_steps(self) -> None:
+        if self.loop.is_done or self._is_due(asyncio.get_running_loop().time()):
+            self._connection.signal.set()
+
     async def offer(self) -> bool:
         """Encode deltas where they are due, and have all brought to their reducers."""
         loop, connection, now = self.loop, self._connection, asyncio.get_running_loop().time()
         if connection.swarm.is_stopping or (loop.is_done and not self._done_at):
             self._done_at = max(1, loop.totals.num_steps)
-        free = self._free(now)
-        if free and self._is_due(now):
+            self.is_done.set()
+        if (self._is_back(now) or self._is_ending) and self._is_due(now) and (free := self._free()):
             await self._encode(free)
             self.pace()
         self._bring(now)
@@ -64,16 +68,11 @@ class Offering:
 
     # ------------------------------------------------------------ when
 
-    def _free(self, now: float) -> list[Progress]:
-        """Fragments without a delta on its way, once most deltas are settled."""
-        if not self._is_back(now) and not self._is_ending:
-            return []
-        progress = self._follower.progress
-        return [one for f, one in progress.items() if one.delta is None and f in self._follower.weights and not self._is_idle(f)]
-
-    def _is_idle(self, fragment: FragmentId) -> bool:
-        """Nothing has changed since it had no progress."""
-        return self._nothing.get(fragment) == (self._follower.weights[fragment].digest, self.loop.totals.num_steps)
+    def _free(self) -> list[Progress]:
+        """Fragments without a delta on its way, but not those that had no progress and have not changed since."""
+        weights, num_steps = self._follower.weights, self.loop.totals.num_steps
+        free = {f: one for f, one in self._follower.progress.items() if one.delta is None and f in weights}
+        return [one for f, one in free.items() if self._nothing.get(f) != (weights[f].digest, num_steps)]
 
     def _is_back(self, now: float) -> bool:
         """Whether the newest deltas are settled, but for those that take longer than the others."""
@@ -82,7 +81,7 @@ class Offering:
                 self._batch[fragment] = now
                 self._gather.add(fragment, now)
         came = {fragment: at for fragment, at in self._batch.items() if at is not None}
-        if not self._batch or self._gather.is_enough(self._batch, came, now):
+        if len(came) == len(self._batch) or self._gather.is_enough(self._batch, came, now):
             return True
         if came:
             self._connection.signal.set_at(self._gather.until(self._batch, came))

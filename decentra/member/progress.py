@@ -50,6 +50,7 @@ class Delta:
     tokens: tuple[int, ...]
     num_steps: int
     is_reminder: bool = False
+    is_coarse: bool = False  # it leaves a part out
     sparse: Decoded | None = field(default=None, compare=False)
 
     def decoded(self, fragment: Fragment) -> Decoded:
@@ -75,7 +76,7 @@ class Progress:
     is_whole: bool = False  # the newest delta in the log left nothing out
     last: Callable[[], Tensor] | None = None  # gives own weights after the loop's last step
     keep: Callable[[Tensor], Callable[[], Tensor]] = in_memory  # makes ``last``
-    part_N: Tensor | None = None  # bf16, see ``keep_part``
+    part_N: Tensor | None = None  # bf16: moving mean of what ``keep_part`` gets
     num_part_merges: int = 0
     _usual: deque[tuple[int, ...]] = field(default_factory=lambda: deque(maxlen=2))  # tokens of the last deltas that counted
 
@@ -107,7 +108,7 @@ class Progress:
             return None
         packet = encode_packet(self.fragment, progress_N, codec)
         sparse = decode_packet(packet, self.fragment) if codec in SPARSE else None
-        self.delta = Delta(packet, stamp, tokens, taken.num_steps, is_reminder, sparse)
+        self.delta = Delta(packet, stamp, tokens, taken.num_steps, is_reminder, codec in COARSE, sparse)
         return self.delta
 
     def settle(self, standing: log.Standing, newest: log.Taken | None) -> Delta | None:
@@ -117,7 +118,7 @@ class Progress:
         self.delta = None
         if fate is log.Fate.VOID:
             return None
-        self.num_steps, self.is_whole = delta.num_steps, delta.is_reminder or delta.decoded(self.fragment).codec not in COARSE
+        self.num_steps, self.is_whole = delta.num_steps, delta.is_reminder or not delta.is_coarse
         if delta.is_reminder:
             return None
         before = self.counted or (self.tokens_before,) * len(delta.tokens)
@@ -137,13 +138,13 @@ class Progress:
             self.part_N, self.num_part_merges = torch.zeros_like(change_N, dtype=torch.bfloat16), 0
         self.num_part_merges += 1
         for part_n, change_n in zip(torch.split(self.part_N, PIECE), torch.split(change_N, PIECE), strict=True):
-            part_n.copy_(part_n.float().mul_(1.0 - 1.0 / PART_MERGES).sub_(change_n, alpha=PART_SHARE))
+            part_n.lerp_(change_n.bfloat16(), 1.0 / PART_MERGES)
 
     def part(self) -> bytes:
-        """``part_N`` as a packet; empty after a few merges, since the host may have one of more."""
+        """Its version less the common weights, as a packet; empty after a few merges, since the host may have one of more."""
         if self.part_N is None or self.num_part_merges < PART_MERGES // 2:
             return b""
-        return encode_packet(self.fragment, self.part_N.float(), DENSE)
+        return encode_packet(self.fragment, self.part_N.float().mul_(-PART_SHARE * PART_MERGES), DENSE)
 
     def forget(self, taken: Taken | None = None) -> None:
         """Drop the progress since the last delta; ``taken``: as the loop stands."""

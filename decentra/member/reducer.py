@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from statistics import median_low
 from typing import Any
@@ -40,7 +40,7 @@ class Reducer:
     weights: Mapping[FragmentId, Weights]
     inbox: dict[FragmentId, dict[PeerId, Arrived]] = field(default_factory=dict)
     _gathers: dict[FragmentId, Gather[PeerId]] = field(default_factory=dict)
-    taken: dict[PeerId, dict[FragmentId, log.Taken]] = field(default_factory=dict)  # in the entries of this stream to the service
+    taken: dict[FragmentId, dict[PeerId, log.Sender]] = field(default_factory=dict)  # in the entries of this stream to the service
     _usual: dict[PeerId, dict[FragmentId, float]] = field(default_factory=dict)  # moving mean of the tokens that counted
     _max_bytes: dict[FragmentId, int] = field(default_factory=dict)
     _made: dict[FragmentId, tuple[Digest, Update]] = field(default_factory=dict)
@@ -61,7 +61,7 @@ class Reducer:
 
     def take(self, sender: PeerId, sent: Sent, packet: bytes, now: float) -> None:
         """Drops a delta that the log has already: its sender sees that in the log."""
-        if (newest := self.taken.get(sender, {}).get(sent.fragment)) is not None and newest.serial >= sent.stamp.serial:
+        if (newest := self.taken.get(sent.fragment, {}).get(sender)) is not None and newest.serial >= sent.stamp.serial:
             return
         self.inbox.setdefault(sent.fragment, {})[sender] = Arrived(sent, packet, now)
         self.gather(sent.fragment).add(sender, now)
@@ -73,30 +73,31 @@ class Reducer:
 
     def forget(self, peer: PeerId) -> None:
         """It left long ago."""
-        tables: list[dict[PeerId, Any]] = [self.taken, self._usual, *self.inbox.values(), *(one.slow for one in self._gathers.values())]
+        tables: list[dict[PeerId, Any]] = [self._usual, *self.taken.values(), *self.inbox.values()]
         for by_peer in tables:
             by_peer.pop(peer, None)
+        for gather in self._gathers.values():
+            gather.forget(peer)
 
     def follow(
-        self, entry: log.Entry, moved: Mapping[FragmentId, log.Standing], trainers: Callable[[FragmentId], Collection[PeerId]], now: float
+        self, entry: log.Entry, moved: Mapping[FragmentId, log.Standing], awaited: Mapping[FragmentId, Collection[PeerId]], now: float
     ) -> None:
         """An entry ``moved`` these fragments. Deltas that it has, or that were encoded before it went back, are over."""
-        for peer, newest in log.taken(entry):
-            self.taken.setdefault(peer, {})[newest.fragment] = newest
-        for fragment, standing in moved.items():
-            waiting = self.inbox.get(fragment, {})
-            if waiting:
-                self.gather(fragment).close(trainers(fragment), {peer: one.at for peer, one in waiting.items()}, now)
-            else:  # another member merges it
-                self._gathers.pop(fragment, None)
-            for peer, one in list(waiting.items()):
-                is_open = log.fate(one.sent.stamp, standing, self.taken.get(peer, {}).get(fragment)) is log.Fate.OPEN
-                if not is_open or not one.packet:
-                    del waiting[peer]
-        for move in entry.moves if isinstance(entry, log.Merged) else ():
+        for move, senders in log.moves(entry):
+            self.taken.setdefault(move.fragment, {}).update({one.peer: one for one in senders})
             made, _ = self._made.pop(move.fragment, None), self._left.pop(move.fragment, None)
             if made is not None and made[0] == move.update and made[1].left:
                 self._left[move.fragment] = move.update, made[1].left
+        for fragment, standing in moved.items():
+            waiting = self.inbox.get(fragment, {})
+            if waiting:
+                self.gather(fragment).close(awaited.get(fragment, ()), {peer: one.at for peer, one in waiting.items()}, now)
+            else:  # another member merges it
+                self._gathers.pop(fragment, None)
+            for peer, one in list(waiting.items()):
+                is_open = log.fate(one.sent.stamp, standing, self.taken.get(fragment, {}).get(peer)) is log.Fate.OPEN
+                if not is_open or not one.packet:
+                    del waiting[peer]
 
     # ------------------------------------------------------------ merging
 

@@ -9,10 +9,10 @@ from collections.abc import Mapping, Sequence
 from decentra.errors import DecentraError
 from decentra.ids import Digest, FragmentId, PeerId, short
 from decentra.member.connection import Connection, Signal
-from decentra.member.exchange import Exchange, Get, Made, Ports, Want
+from decentra.member.exchange import RETRY_S, Exchange, Get, Made, Ports, Want
 from decentra.protocol import log
+from decentra.protocol.events import Role
 
-RETRY_S = 1.0
 LATE_S = 2.0  # an update that the log names, and of which nothing comes from its reducer, is asked for elsewhere after this
 
 
@@ -22,7 +22,7 @@ class Updates:
     def __init__(self, connection: Connection, exchange: Exchange, ports: Ports, num_kept: int) -> None:
         self._connection, self._exchange, self._ports, self._num_kept = connection, exchange, ports, num_kept
         self._kept: dict[FragmentId, deque[tuple[int, Made]]] = {}  # numbered in the order in which they came
-        self._number, self._came = 0, Signal()
+        self._number, self._came = 0, Signal(connection.for_merging)
         self._streams: dict[PeerId, tuple[frozenset[FragmentId], asyncio.Task[None]]] = {}
 
     # ------------------------------------------------------------ exchange.Local
@@ -39,12 +39,11 @@ class Updates:
             self._number += 1
             kept.append((self._number, one) if is_own or known is None else known)
         self._came.set()
-        self._connection.signal.set()
 
     async def new(self, want: Want, after: int) -> tuple[int, Sequence[Made]]:
         """As ``exchange.Local.updates``."""
         while True:
-            came, found = self._came.next(), list[tuple[int, Made]]()
+            found: list[tuple[int, Made]] = []
             for fragment, known in want.fragments:
                 kept = self._kept.get(fragment, ())
                 newest = kept[-1][0] - 1 if kept else self._number  # the log may not have it yet
@@ -53,7 +52,7 @@ class Updates:
             if found:
                 return max(number for number, _ in found), [one for _, one in sorted(found, key=lambda pair: pair[0])]
             after = after or self._number
-            await came.wait()
+            await self._came.next().wait()
 
     # ------------------------------------------------------------ from reducers
 
@@ -69,7 +68,7 @@ class Updates:
     async def _listen(self, reducer: PeerId, want: Want) -> None:
         """To the reducer, or else to a keeper, which has every update. Keepers, which would wait for each other, to reducers only."""
         while True:
-            keepers = self._connection.hosts()
+            keepers = [m.peer for m in self._connection.members.values() if m.role is Role.KEEPER and m.is_live]
             for source in (reducer,) if self._connection.me in keepers else dict.fromkeys((reducer, *keepers)):
                 try:
                     await self._exchange.follow(source, want)
@@ -99,10 +98,9 @@ class Updates:
         """The update that an entry names. ``is_new``: it may be on its way from its reducer. Raises Unreachable."""
         late_at = asyncio.get_running_loop().time() + LATE_S
         while (found := self.find(fragment, update)) is None and is_new:
-            came = self._came.next()
             try:
                 async with asyncio.timeout_at(late_at):
-                    await came.wait()
+                    await self._came.next().wait()
             except TimeoutError:
                 if update not in self._exchange.coming:
                     break

@@ -97,8 +97,6 @@ class Weights:
 
     def check(self, update: Digest, packet: bytes) -> Digest:
         """Digest of the weights after an update, which is not applied yet. Raises RejectedPayload for one that cannot be."""
-        if self._next is not None and self._next[0] == update:
-            return digest_of_weights(self._next[1])
         after_N = decode_packet(packet, self.fragment).dense().add_(self.values_N)
         if not is_finite(after_N):
             raise RejectedPayload("not-finite", f"weights of {self.fragment.id} would not be finite after this update")

@@ -117,7 +117,7 @@ async def _layout_of(manifest: Manifest, client: AveragingClient, folder: Folder
 
         return await asyncio.to_thread(layout_for, manifest)
     if digest_of(data := folder.read(LAYOUT_FILE) or b"") != digest:
-        data = await patiently(lambda: files_of_host(client).fetch(Get(digest), MAX_LAYOUT_BYTES, ()), patience_s, events)
+        data = await patiently(lambda: files_of_host(client).fetch(Get(digest), MAX_LAYOUT_BYTES), patience_s, events)
         folder.replace(LAYOUT_FILE, data)
     return unpack_layout(data, manifest)
 
@@ -166,7 +166,7 @@ class Network:
 def files_of_host(client: AveragingClient) -> Exchange:
     """For ``fetch`` alone: files that the manifest names, and weights."""
     network = Network(None, client, lambda: HOST)
-    return Exchange(PeerId("reader"), network, lambda: client.credentials, lambda *_: None, lambda _: (), lambda: (HOST,))
+    return Exchange(PeerId("reader"), network, lambda: client.credentials, lambda *_: None, lambda _: (), lambda: HOST)
 
 
 @asynccontextmanager

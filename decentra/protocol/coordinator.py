@@ -285,8 +285,9 @@ class Coordinator(Members):
             return tuple(sorted(left))
         self.turn += 1
         by_lot = sorted(trainers, key=lambda p: placement.rendezvous(str(self.turn), p))
-        longest = sorted(by_lot, key=lambda p: self.asked.get(p, 0))[: most // 2]
-        chosen = [*longest, *(p for p in by_lot if p not in longest)][:most]
+        waiting = sorted(by_lot, key=lambda p: self.asked.get(p, 0))
+        rested = set(waiting[most // 2 : (len(waiting) + most + 1) // 2])  # the others may not have made their steps yet
+        chosen = [*waiting[: most // 2], *(p for p in by_lot if p in rested)][:most]
         self.asked = {p: turn for p, turn in self.asked.items() if p in self.members} | dict.fromkeys(chosen, self.turn)
         return tuple(sorted(chosen))
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Hashable, Mapping
 from dataclasses import dataclass, field
+from statistics import median_low
 from typing import Generic, TypeVar
 
 K = TypeVar("K", bound=Hashable)
@@ -41,8 +42,7 @@ class Gather(Generic[K]):
         """It came."""
         self.began = self.began or now
         self._took_s[one] = (*self._took_s.get(one, ())[1 - NUM_TIMES :], now - self._free(one))
-        is_quick = self._took_s[one][-1] <= _limit(sorted(map(max, self._took_s.values()))[(len(self._took_s) - 1) // 2])
-        if not is_quick:
+        if self._took_s[one][-1] > _limit(median_low(max(self._took_s.get(other, [0.0])) for other in {one, *self._free_at})):
             self.slow[one] = 0
         elif one in self.slow:
             self.slow[one] += 1
@@ -53,11 +53,13 @@ class Gather(Generic[K]):
         """A merge is done with those that came."""
         for one in self._missing(wanted, came):
             self.slow[one] = 0
-        for some in (self._free_at, self._took_s):
-            for one in some.keys() - set(wanted):  # gone
-                del some[one]
+        self._free_at = {one: at for one, at in self._free_at.items() if one in wanted} | dict.fromkeys(came, now)
         self.began = now
-        self._free_at |= dict.fromkeys(came, now)
+
+    def forget(self, one: K) -> None:
+        """It is gone. Until then its times are kept: after a pause in its turns it has a delta at once, which would make others seem slow."""
+        for some in (self.slow, self._free_at, self._took_s):
+            some.pop(one, None)
 
     def _free(self, one: K) -> float:
         return self._free_at.get(one, self.began)

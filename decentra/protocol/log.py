@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from enum import Enum
-from functools import lru_cache
 from itertools import zip_longest
 from typing import get_args
 
@@ -178,7 +177,6 @@ class Log:
         return Line(number, entry, self.digest)
 
 
-@lru_cache(maxsize=64)  # the members of a simulation, or a host's service and keeper, read the same ones
 def parse(line: bytes) -> tuple[int, str, Entry]:
     """(number, hash of the line before, entry). Raises IntegrityError."""
     number, _, rest = line.partition(b" ")
@@ -215,7 +213,9 @@ def after(standings: Mapping[FragmentId, Standing], number: int, entry: Entry) -
 
 def _moved(before: Standing, number: int, move: Move) -> Standing:
     tokens = tuple(map(sum, zip_longest(before.tokens, move.tokens, fillvalue=0)))  # a run begins with a single 0
-    return replace(before, weights=move.weights, entry=number, num_moves=before.num_moves + 1, tokens=tokens, num_bytes=move.num_bytes)
+    return Standing(
+        move.fragment, move.weights, number, before.num_moves + 1, tokens, move.num_bytes, before.num_returns, before.num_resets
+    )
 
 
 def _returned(before: Standing, number: int, weights: Digest, keeps_progress: bool) -> Standing:
@@ -235,12 +235,14 @@ class Taken:
     serial: int
 
 
+def moves(entry: Entry) -> list[tuple[Move, list[Sender]]]:
+    """The updates in an entry, each with its deltas."""
+    return [(move, [entry.senders[index] for index in move.senders]) for move in entry.moves] if isinstance(entry, Merged) else []
+
+
 def taken(entry: Entry) -> Iterator[tuple[PeerId, Taken]]:
     """The deltas in an entry."""
-    if isinstance(entry, Merged):
-        for move in entry.moves:
-            for sender in map(entry.senders.__getitem__, move.senders):
-                yield sender.peer, Taken(move.fragment, sender.process, sender.serial)
+    return ((one.peer, Taken(move.fragment, one.process, one.serial)) for move, senders in moves(entry) for one in senders)
 
 
 class Fate(Enum):
@@ -249,7 +251,7 @@ class Fate(Enum):
     VOID = "void"  # it can not: the member encodes its progress anew
 
 
-def fate(delta: Stamp, standing: Standing, newest: Taken | None) -> Fate:
+def fate(delta: Stamp, standing: Standing, newest: Taken | Sender | None) -> Fate:
     """Whether a delta can still be merged, given where its fragment is and the newest delta of the same member there.
 
     It follows from the state after an entry alone. So members that read every entry, and those that skip some, agree with the service.

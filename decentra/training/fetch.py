@@ -49,7 +49,7 @@ class Reader:
 
     async def file(self, digest: Digest) -> bytes:
         """One that the manifest names."""
-        return await patiently(lambda: self.host.fetch(Get(digest), PART_BYTES, ()), PATIENCE_S, self.events)
+        return await patiently(lambda: self.host.fetch(Get(digest), PART_BYTES), PATIENCE_S, self.events)
 
     async def save(self, name: str, path: Path) -> None:
         """A large one, a part at a time. Whole parts that came before an interruption are kept. Raises Unreachable, OSError."""

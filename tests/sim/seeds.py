@@ -11,7 +11,9 @@ import asyncio
 import random
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any
+from unittest.mock import patch
 
 from decentra.errors import Refused, Unreachable
 from decentra.ids import PeerId
@@ -60,7 +62,8 @@ def large(num_members: int, num_rounds: int) -> float:
         await world.until(lambda: world.service is not None and world.service.coordinator.num_rounds >= num_rounds, 1e6)
         return asyncio.get_running_loop().time()
 
-    return run(story())
+    with patch.object(log, "parse", lru_cache(maxsize=1024)(log.parse)):  # a pure function, which all members call with the same lines
+        return run(story())
 
 
 async def _story(world: World, rng: random.Random) -> None:

@@ -12,7 +12,7 @@ from decentra.errors import VersionMismatch
 from decentra.ids import FragmentId, PeerId, digest_of
 from decentra.member.agent import Agent
 from decentra.member.exchange import Made
-from decentra.protocol import log
+from decentra.protocol import log, members
 from decentra.protocol.coordinator import Coordinator
 from decentra.protocol.events import Role
 from tests.sim import world as simulated
@@ -42,6 +42,16 @@ def agent_of(world: World, name: PeerId) -> Agent:
 def coordinator_of(world: World) -> Coordinator:
     assert world.service is not None
     return world.service.coordinator
+
+
+async def backed_up_before_members_came(num_moves: int) -> tuple[World, simulated.Backup]:
+    world = await started()
+    await world.until(lambda: agent_of(world, HOST).follower.has_weights)
+    backup = world.backup()
+    for name in (ANNA, BEN):
+        world.start(name)
+    await world.until_all_move(num_moves, 120)
+    return world, backup
 
 
 def has_gone_back(world: World) -> bool:
@@ -171,12 +181,7 @@ def test_a_backup_from_before_the_members_came_loses_no_merge() -> None:
     """Their copies of the log began after their admission, so none led on from the backup."""
 
     async def story() -> None:
-        world = await started()
-        await world.until(lambda: agent_of(world, HOST).follower.has_weights)
-        backup = world.backup()
-        for name in (ANNA, BEN):
-            world.start(name)
-        await world.until_all_move(10, 60)
+        world, backup = await backed_up_before_members_came(10)
         before = coordinator_of(world).num_rounds
         await world.restore_host(backup)
         await world.until_all_move(2, 60)
@@ -190,12 +195,7 @@ def test_a_member_counts_again_after_the_host_skipped_its_deltas() -> None:
     """The restored host went on from a checkpoint after it had left. Its reducer, which gave the lines, still knew its deltas."""
 
     async def story() -> None:
-        world = await started()
-        await world.until(lambda: agent_of(world, HOST).follower.has_weights)
-        backup = world.backup()
-        for name in (ANNA, BEN):
-            world.start(name)
-        await world.until_all_move(40, 120)
+        world, backup = await backed_up_before_members_came(40)
         away = min({ANNA, BEN} - {task.reducer for task in coordinator_of(world).plan.tasks})
         agent_of(world, away).leave("it was asked to")
         world.start(CLEO)  # a checkpoint follows its admission
@@ -228,6 +228,24 @@ def test_a_member_counts_again_after_the_host_lost_its_deltas() -> None:
         assert any(event == "log-lost" for _, _, event, _ in world.events)
         world.start(away)
         await world.until_all_move(2, 30)
+
+    run(story())
+
+
+def test_a_host_that_never_restarted_knows_members_that_left_long_ago(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only a restarted service read their rows: it admitted them again, or crashed where it forgot one between its hello and the answer."""
+    monkeypatch.setattr(members, "NUM_ABSENT", 0)
+    monkeypatch.setattr(members, "CHECKPOINT_EVERY", 5)
+
+    async def story() -> None:
+        world = await started(ANNA, BEN)
+        agent_of(world, BEN).leave("it was asked to")
+        await asyncio.sleep(30)
+        assert BEN not in coordinator_of(world).members
+        world.start(BEN)
+        await world.until_all_move(2, 30)
+        assert [line.entry.peer for line in world.entries() if isinstance(line.entry, log.Admitted)].count(BEN) == 1
+        world.check()
 
     run(story())
 

@@ -111,7 +111,7 @@ def test_equally_slow_machines_try_one_other_reducer_only() -> None:
 
 
 def test_a_slow_trainer_does_not_set_the_pace_where_trainers_take_turns() -> None:
-    """Reducers forgot that it was slow whenever its turn was over."""
+    """Reducers forgot that it was slow whenever its turn was over. And members that had rested made those with two turns in a row seem slow."""
 
     async def story(times_slower: float) -> int:
         world = await started(rounds={"overlap": False})
@@ -120,7 +120,24 @@ def test_a_slow_trainer_does_not_set_the_pace_where_trainers_take_turns() -> Non
         await asyncio.sleep(20)
         return await num_merges(world, 36)
 
-    assert run(story(10)) >= 0.8 * run(story(1))
+    usual = run(story(1))
+    assert usual >= 36 / 1.2 - 1, "a merge for every four steps of 0.3 s"
+    assert run(story(10)) >= 0.8 * usual
+
+
+def test_the_fragments_of_one_turn_share_an_entry() -> None:
+    """An entry that came after the turn had changed made all members of the next one seem slow, and no reducer waited for them again."""
+
+    async def story() -> None:
+        world = await started(latency_s=0.02, step_s=0.1)
+        for number in range(100):
+            world.start(f"t{number}")
+        await asyncio.sleep(3)
+        before = world.num_rounds
+        num_of_trunk = await num_merges(world, 3)
+        assert 0 < world.num_rounds - before <= 1.2 * num_of_trunk
+
+    run(story())
 
 
 def test_a_newcomer_on_a_slow_line_gets_the_weights(monkeypatch: pytest.MonkeyPatch) -> None:

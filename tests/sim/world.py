@@ -565,8 +565,6 @@ class World:
         machine.exchange = agent.exchange
         agent.merging.take_delta = partial(self._take_delta, agent.merging.take_delta)  # type: ignore[method-assign]
         agent.follower.is_large = self.rng.random() < 0.5
-        if loop is not None:
-            loop.on_steps = agent.connection.signal.set
         machine.task = asyncio.ensure_future(self._run(machine, agent, loop))
         return machine
 

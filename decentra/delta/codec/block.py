@@ -9,14 +9,16 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 import numpy as np
+import numpy.typing as npt
 import torch
-from torch import Tensor
+from torch import Tensor, from_numpy
 
-from decentra.delta.raw import FLOAT_BYTES, PIECE, Spans, floats_at, picked, total
+from decentra.delta.raw import FLOAT_BYTES, PIECE, Floats, Spans, picked, total
 from decentra.errors import RejectedPayload
 from decentra.ids import Buffer
 
 # N elements of all tensors of a section, M blocks, B elements of a block
+# A call of numpy costs a fraction of one of torch; torch is faster where a block's values meet its scale
 
 BLOCK_ELEMENTS = 128
 _ZERO = {4: 8.0, 2: 1.5}  # by bits: what stands for zero
@@ -43,27 +45,26 @@ class Block:
         return FLOAT_BYTES * _num_blocks(n) + (n * self.bits + 7) // 8
 
     def encode(self, values_N: Tensor, spans: Spans) -> Buffer:
-        values_N, encoded = picked(values_N, spans), np.empty(self.max_size(spans), np.uint8)
-        num_elements = values_N.numel()
-        body = FLOAT_BYTES * _num_blocks(num_elements)
-        scales_M = encoded[:body].view("<f4")
+        values, encoded = picked(values_N, spans).numpy(), np.empty(self.max_size(spans), np.uint8)
+        body = FLOAT_BYTES * _num_blocks(len(values))
+        scales_M1 = encoded[:body].view("<f4")[:, None]
         # one buffer for all pieces: new memory costs more than the arithmetic
-        work_MB = torch.empty(min(PIECE // BLOCK_ELEMENTS, _num_blocks(num_elements)), BLOCK_ELEMENTS)
-        for start in range(0, num_elements, PIECE):
-            x_MB = _in_blocks(values_N[start : start + PIECE])
-            q_MB = work_MB[: len(x_MB)]
-            scale_M1 = torch.abs(x_MB, out=q_MB).amax(dim=1, keepdim=True).mul_(1 / self.levels).clamp_(_MIN_SCALE, self.max_scale)
-            scales_M[start // BLOCK_ELEMENTS :][: len(x_MB)] = scale_M1.view(-1)
-            may_overflow = self.bits == 2 or float(scale_M1.max()) >= self.max_scale
-            q_n = torch.mul(x_MB, scale_M1.reciprocal_(), out=q_MB).view(-1)
-            if may_overflow:
-                q_n.clamp_(-(most := 1.5 if self.bits == 2 else self.levels), most)
+        work_MB = np.empty((min(PIECE // BLOCK_ELEMENTS, len(scales_M1)), BLOCK_ELEMENTS), np.float32)
+        for start in range(0, len(values), PIECE):
+            x_MB = _in_blocks(values[start : start + PIECE])
+            q_MB, scale_M1 = np.abs(x_MB, out=work_MB[: len(x_MB)]), scales_M1[start // BLOCK_ELEMENTS :][: len(x_MB)]
+            most_M1 = from_numpy(q_MB.view(np.int32)).amax(1, keepdim=True).numpy().view(np.float32)  # integers: same order, faster
+            np.minimum(np.maximum(most_M1 * (1 / self.levels), _MIN_SCALE), self.max_scale, out=scale_M1)
+            torch.mul(from_numpy(x_MB), from_numpy(1 / scale_M1), out=from_numpy(q_MB))
+            q_n = q_MB.reshape(-1)
+            if self.bits == 2 or scale_M1.max() >= self.max_scale:
+                from_numpy(q_n).clamp_(-(most := 1.5 if self.bits == 2 else self.levels), most)
             numbers = encoded[body + start * self.bits // 8 :][: len(q_n) * self.bits // 8]
             if self.bits == 8:
-                torch.from_numpy(numbers.view(np.int8)).copy_(q_n[: len(numbers)].round_())
+                numbers.view(np.int8)[:] = np.rint(q_n, out=q_n)[: len(numbers)]
             else:
-                whole_n = q_n.add_(_ZERO[self.bits] + 0.5).numpy().astype(np.uint8)  # cuts off, which rounds there; faster than torch
-                whole_n[num_elements - start :] = 0
+                whole_n = np.add(q_n, _ZERO[self.bits] + 0.5, out=q_n).astype(np.uint8)  # cuts off, which rounds there
+                whole_n[len(values) - start :] = 0
                 words = whole_n.view(f"<u{8 // self.bits}")  # the numbers of one byte
                 for shift in _SHIFTS[self.bits]:
                     words |= words >> shift
@@ -72,10 +73,10 @@ class Block:
 
     def decode(self, data: Buffer, spans: Spans) -> Blocks:
         num_elements = total(spans)
-        scale_M = floats_at(data, 0, _num_blocks(num_elements))
-        if not bool((scale_M <= self.max_scale).all()):
+        scale_M = np.frombuffer(data, "<f4", _num_blocks(num_elements)).astype(np.float32)
+        if not scale_M.max(initial=0.0) <= self.max_scale:
             raise RejectedPayload("not-finite", f"an {self.name} block holds infinite or NaN values")
-        if bool((scale_M < 0).any()):
+        if scale_M.min(initial=0.0) < 0:
             raise RejectedPayload("malformed", f"an {self.name} block's scale is negative")
         numbers = memoryview(data).cast("B")[FLOAT_BYTES * len(scale_M) :]
         return Blocks(scale_M, numbers, self.bits, num_elements)
@@ -85,7 +86,7 @@ class Block:
 class Blocks:
     """fp32 [N] as it travels. What is read of it is decoded then, so a packet takes no more memory than its bytes."""
 
-    scale_M: Tensor
+    scale_M: Floats
     numbers: memoryview  # ``bits`` bits each, from the section's first element on
     bits: int
     num_elements: int
@@ -104,37 +105,38 @@ class Blocks:
 
     def write_to(self, out_N: Tensor, weight: float | None = None) -> None:
         """``out_N`` = the values, with the same bits on every machine; with a ``weight``, ``out_N`` += weight * values."""
-        work_n = torch.empty(min(PIECE, self.num_elements))  # one buffer for all pieces
-        for start in range(0, self.num_elements, PIECE):
-            out, (block, skipped) = out_N[start : start + PIECE], divmod(self.first + start, BLOCK_ELEMENTS)
+        values = out_N.numpy()
+        work_n = None if weight is None else np.empty(min(PIECE, len(values)), np.float32)  # one buffer for all pieces
+        for start in range(0, len(values), PIECE):
+            out, (block, skipped) = values[start : start + PIECE], divmod(self.first + start, BLOCK_ELEMENTS)
             end = block + _num_blocks(skipped + len(out))
-            numbers, scale = work_n[: len(out)].copy_(self._numbers(block, end)[skipped : skipped + len(out)]), self.scale_M[block:end]
+            numbers, scale = out if work_n is None else work_n[: len(out)], self.scale_M[block:end]
+            numbers[:] = self._numbers(block, end)[skipped : skipped + len(out)]
             if self.bits == 2:
-                numbers.add_(0.5)
+                numbers += 0.5
             if skipped or len(out) % BLOCK_ELEMENTS:
-                scale = scale.repeat_interleave(BLOCK_ELEMENTS)[skipped : skipped + len(out)]
-            else:
-                out, numbers, scale = out.view(-1, BLOCK_ELEMENTS), numbers.view(-1, BLOCK_ELEMENTS), scale[:, None]
-            torch.mul(numbers, scale, out=out) if weight is None else out.addcmul_(numbers, scale, value=weight)
+                scale = scale.repeat(BLOCK_ELEMENTS)[skipped : skipped + len(out)]
+            out_MB, numbers_MB, scale_M1 = (from_numpy(one.reshape(len(scale), -1)) for one in (out, numbers, scale))
+            out_MB.mul_(scale_M1) if weight is None else out_MB.addcmul_(numbers_MB, scale_M1, value=weight)
 
-    def _numbers(self, first: int, end: int) -> Tensor:
+    def _numbers(self, first: int, end: int) -> npt.NDArray[np.int8]:
         """Those of these blocks, int8 [n], rounded down."""
         size = BLOCK_ELEMENTS * self.bits // 8
         words = np.frombuffer(self.numbers[first * size : end * size], np.uint8).astype(f"<u{8 // self.bits}")
         whole_n = words.view(np.int8)
         if self.bits < 8:
             for shift in _SHIFTS[self.bits]:
-                words |= words << shift
+                words |= words * (1 << shift)  # faster than a shift
             whole_n &= (1 << self.bits) - 1
             whole_n -= 1 << self.bits - 1
-        return torch.from_numpy(whole_n)
+        return whole_n
 
 
 def _num_blocks(num_elements: int) -> int:
     return -(-num_elements // BLOCK_ELEMENTS)
 
 
-def _in_blocks(x_n: Tensor) -> Tensor:
+def _in_blocks(x_n: Floats) -> Floats:
     """[n] as [M, B]: a copy with zeros behind it where the last block is not full."""
-    missing = -x_n.numel() % BLOCK_ELEMENTS
-    return (torch.nn.functional.pad(x_n, (0, missing)) if missing else x_n).view(-1, BLOCK_ELEMENTS)
+    missing = -len(x_n) % BLOCK_ELEMENTS
+    return (np.concatenate((x_n, np.zeros(missing, np.float32))) if missing else x_n).reshape(-1, BLOCK_ELEMENTS)

@@ -11,11 +11,10 @@ from dataclasses import dataclass
 from functools import lru_cache
 
 import numpy as np
-import numpy.typing as npt
 from torch import Tensor
 
 from decentra.delta.codec.support import CHUNK_ELEMENTS, decode_support, encode_support, max_support_bytes
-from decentra.delta.raw import Ints, Spans, joined
+from decentra.delta.raw import Floats, Ints, Spans, joined
 from decentra.errors import RejectedPayload
 from decentra.ids import Buffer
 
@@ -53,7 +52,7 @@ class TopK:
         scale_M = (mean_M.astype("<f4").view("<u4") >> 16).astype("<u2")
         return b"".join((scale_M.tobytes(), np.packbits(kept_K < 0).tobytes(), encode_support(positions_K, kept_M)))
 
-    def decode(self, data: Buffer, spans: Spans) -> tuple[Ints, npt.NDArray[np.float32]]:
+    def decode(self, data: Buffer, spans: Spans) -> tuple[Ints, Floats]:
         """Positions in the fragment [K], each once and in no promised order, and the values there [K]."""
         start_M, length_M, kept_M = _chunks(spans, self.kept_per_chunk).T
         signs_at, sign_bytes = _SCALE_BYTES * len(kept_M), _sign_bytes(kept_M)
@@ -82,7 +81,7 @@ def _chunks(spans: Spans, kept_per_chunk: int) -> Ints:
     return np.array(full + ends, np.int64)
 
 
-def top_rows(x_MC: npt.NDArray[np.float32], k: int) -> Ints:
+def top_rows(x_MC: Floats, k: int) -> Ints:
     """Columns of the k largest magnitudes of every row [M k], ascending, row after row."""
     kept = []
     for start in range(0, len(x_MC), _BLOCK_ROWS):  # indices of all elements would take more memory than these

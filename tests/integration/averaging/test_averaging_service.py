@@ -245,7 +245,7 @@ def test_with_a_full_disk_readers_get_the_state_on_disk_and_orders_that_were_giv
             _, before = await service.status()
             journal._db.execute("PRAGMA max_page_count = 1")
             joining = asyncio.gather(*(join(service, PeerId(f"peer-{number}")) for number in range(40)))
-            service.deliver(ANNA, report(0, ANNA, 1))  # in one batch with them, which does not fit
+            asyncio.get_running_loop().call_soon(service.deliver, ANNA, report(0, ANNA, 1))  # in one batch with them, which does not fit
             await asyncio.sleep(1)
             _, counts = await asyncio.wait_for(service.status(), 0.1)
             assert counts.standings == before.standings

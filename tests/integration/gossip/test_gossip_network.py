@@ -59,8 +59,7 @@ async def member(
 ) -> tuple[Exchange, Local, GossipNetwork]:
     node, local = await one.node(name, **options), Local()
     network = GossipNetwork(node, RUN)
-    hosts = () if host is None else (host,)
-    exchange = Exchange(node.peer_id, network, lambda: papers, check, lambda peer: ADDRESSES.get(peer, ()), lambda: hosts)
+    exchange = Exchange(node.peer_id, network, lambda: papers, check, lambda peer: ADDRESSES.get(peer, ()))
     exchange.local, exchange.host = local, lambda: node.peer_id if host is None else host
     await network.serve(exchange.serve)
     ADDRESSES[node.peer_id] = node.addresses

@@ -60,14 +60,14 @@ def test_few_liars_neither_turn_nor_lengthen_a_merge(num_members: int, seed: int
     for p in names[:num_hostile]:
         values[p] = factor * common_N  # together, and in the worst direction
     weights = dict.fromkeys(names, 1.0)
-    merged_N = merge({p: dense(v) for p, v in values.items()}, weights, hostile=hostile)
+    merged_N = merge(torch.zeros(N), {p: dense(v) for p, v in values.items()}, weights, hostile=hostile)
     assert merged_N.norm() <= 1.001 * honest_N.norm(dim=1).max()
     assert torch.cosine_similarity(merged_N, honest_N.mean(0), dim=0) > 0.7
 
 
 def test_members_that_trained_nothing_are_not_compared() -> None:
     deltas = three()
-    merged_N = merge(deltas, {A: 1.0, B: 0.0, C: 0.0}, hostile=0.375)
+    merged_N = merge(torch.zeros_like(deltas[A].dense()), deltas, {A: 1.0, B: 0.0, C: 0.0}, hostile=0.375)
     torch.testing.assert_close(merged_N, deltas[A].dense())
 
 
