@@ -42,8 +42,8 @@ def place(peer: PeerId, count: int, groups: Groups, present: Placement, frozen: 
     holders = {g: [other for other, experts in present.items() if other != peer and g[0] in experts] for g in groups if g[0] not in frozen}
     chosen: list[tuple[int, ...]] = []
     while sum(map(len, chosen)) < count and (free := [g for g in holders if g not in chosen]):
-        partners = [p for g in chosen for p in holders[g]]
-        chosen.append(min(free, key=lambda g: (len(holders[g]), sum(map(partners.count, holders[g])), rendezvous(peer, str(g[0])))))
+        partners = Counter(p for g in chosen for p in holders[g])
+        chosen.append(min(free, key=lambda g: (len(holders[g]), sum(partners[p] for p in holders[g]), rendezvous(peer, str(g[0])))))
     return tuple(sorted(e for group in chosen for e in group))
 
 

@@ -34,6 +34,7 @@ from decentra.training.create import create
 from decentra.wire.frames import frames
 from tests.bench.measure import arguments, machine, show
 from tests.bench.round import DEADLINE_S, Log
+from tests.sim.clock import run as run_on_virtual_time
 
 BATCH = 2000  # merges written together
 PRESENT, TOGETHER = 200, 20  # members; of these many come and leave in one moment
@@ -105,11 +106,11 @@ async def busy(manifest: Manifest, folder: Path, num_members: int) -> dict[str, 
 
     async def read() -> int:
         """What all present members get."""
-        found, sizes = 0, dict[str, int]()
+        found, sizes = 0, dict[tuple[Any, ...], int]()
         for mailbox in here:
             if mailbox._wake.is_set():
                 messages = await mailbox.get()
-                if (key := repr(messages)) not in sizes:  # most of them get the same ones
+                if (key := tuple(messages)) not in sizes:  # most of them get the same ones
                     sizes[key] = sum(map(len, frames(messages)))
                 found += sizes[key]
         return found
@@ -171,7 +172,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(f"{args.members} members ...", file=sys.stderr, flush=True)
         crowd, manifest = create(Path(root) / "crowd", None, settings)
         crowd.host.mkdir(exist_ok=True)
-        found = asyncio.run(busy(manifest, crowd.host, args.members))
+        found = run_on_virtual_time(busy(manifest, crowd.host, args.members))
     show(
         {
             "num_merges": args.merges, "start_s": round(old_s, 2), "new_start_s": round(new_s, 2), "extra_mb": round((old_bytes - new_bytes) / 1e6, 1),

@@ -17,6 +17,7 @@ from decentra.protocol.coordinator import Coordinator
 from decentra.protocol.events import Role
 from tests.sim import world as simulated
 from tests.sim.clock import run
+from tests.sim.network import Away
 from tests.sim.world import World
 
 TRUNK = FragmentId("trunk/0")
@@ -257,7 +258,7 @@ def test_members_train_on_while_the_host_speaks_another_protocol(monkeypatch: py
     async def story() -> None:
         world = await started(ANNA, BEN)
         with monkeypatch.context() as patch:
-            patch.setattr(simulated._Away, "attend", attend)
+            patch.setattr(Away, "attend", attend)
             world.crash_service()
             before = agent_of(world, ANNA).counters().num_steps
             await asyncio.sleep(30)
