@@ -239,7 +239,7 @@ class Service:
                         work.done.set_exception(work.refusal)
                     else:
                         work.done.set_result(work.answer())
-            await asyncio.sleep(GATHER_S * num_told)
+            await asyncio.sleep(GATHER_S * num_told if self._queue.qsize() < MAX_BATCH else 0)
 
     async def _keep(self, lines: Sequence[bytes], rows: Mapping[str, bytes], before: Counts) -> None:
         """Nothing leaves this service before it is on disk. While that is full, members train on."""

@@ -15,11 +15,11 @@ from typing import Any
 
 from decentra.config import Manifest
 from decentra.errors import DecentraError
-from decentra.ids import FragmentId, PeerId, is_trained, module_of_fragment
+from decentra.ids import FragmentId, PeerId, is_trained
 from decentra.member.connection import Connection
 from decentra.member.exchange import RETRY_S, Exchange, Pacer, Ports
 from decentra.member.follower import Follower
-from decentra.member.loop import LARGE_ELEMENTS, Totals, TrainingLoop
+from decentra.member.loop import Totals, TrainingLoop
 from decentra.member.merging import Merging
 from decentra.member.offering import Offering
 from decentra.member.updates import Updates
@@ -53,8 +53,8 @@ class Agent:
         )  # fmt: skip
         where = (lambda peer: connection.member(peer).addresses), lambda: connection.swarm.host
         self.exchange = Exchange(hello.peer, ports.network, credentials, check, *where, up)
-        self._updates = Updates(connection, self.exchange, ports, 1 if layout.num_elements > LARGE_ELEMENTS else 2)
-        self.follower = Follower(manifest, layout, hello.peer, ports, self._updates, connection.signal.set, loop)
+        self._updates = Updates(connection, self.exchange, ports, 1 if layout.is_large else 2)
+        self.follower = Follower(manifest, layout, hello.peer, ports, self._updates, connection.signal.set, loop, layout.is_large)
         self.merging = self.exchange.local = Merging(self.follower, self._updates, connection, ports)
         self._offering = None
         if ports.copy is None:  # beside the log
@@ -90,7 +90,7 @@ class Agent:
         except* DecentraError as failures:
             raise failures.exceptions[0] from None
         finally:
-            self._updates.close()
+            self._updates.follow({})
             if self._offering is not None:
                 self._offering.close()
             try:
@@ -180,10 +180,10 @@ class Agent:
     async def _follow(self) -> bool:
         """Apply what the log has."""
         follower, mine = self.follower, self.connection.member(self.hello.peer)
-        if self._offering is not None and not mine.name:
+        if self._offering is not None and not (mine.name and follower.standings):
             return False  # the list of members comes next
         if mine.experts != self._trained[0]:
-            self._trained = mine.experts, frozenset(f for f in follower.standings if is_trained(module_of_fragment(f), mine.experts))
+            self._trained = mine.experts, frozenset(f.id for f in follower.layout.fragments if is_trained(f.module, mine.experts))
         had_weights = follower.has_weights
         is_further = await follower.step(frozenset() if self._offering is None else self._trained[1])
         if (wanted := (self.connection.plan.tasks, len(follower.weights), self._updates.is_listening)) != self._listening:

@@ -20,7 +20,7 @@ from decentra.delta.raw import FLOAT_BYTES, float_view, floats_at
 from decentra.errors import DecentraError, IntegrityError, RejectedPayload
 from decentra.ids import Buffer, Digest, FragmentId, PeerId
 from decentra.member.exchange import RETRY_S, Copy, Ports
-from decentra.member.loop import LARGE_ELEMENTS, TrainingLoop
+from decentra.member.loop import TrainingLoop
 from decentra.member.progress import Progress
 from decentra.member.weights import NUM_OLDER, Record, Step, Weights, decode_weights, digest_of_weights, newest_until
 from decentra.modular.layout import Layout
@@ -77,6 +77,7 @@ class Follower:
     sources: Sources
     wake: Callable[[], None]
     loop: TrainingLoop | None = None
+    is_large: bool = False
     weights: dict[FragmentId, Weights] = field(default_factory=dict)
     applied: dict[FragmentId, log.Standing] = field(default_factory=dict)
     progress: dict[FragmentId, Progress] = field(default_factory=dict)  # for fragments that this member trains
@@ -84,7 +85,6 @@ class Follower:
     taken: dict[FragmentId, log.Taken] = field(default_factory=dict)  # the newest deltas of this member in the log
     has_weights: bool = False  # it had those of all fragments at least once
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)  # weights and progress change together
-    is_large: bool = False
     to_verify: set[FragmentId] = field(default_factory=set)  # whose weights are to be checked
     _log: log.Log = field(default_factory=log.Log)  # as far as it was heard
     _due: dict[FragmentId, deque[Due]] = field(default_factory=dict)
@@ -94,9 +94,6 @@ class Follower:
     _uncopied: deque[tuple[int, tuple[bytes, ...]]] = field(default_factory=deque)  # lines, and the number of the first one
     _saved_at: float = -SAVE_S
     _saved_snapshots: object = None
-
-    def __post_init__(self) -> None:
-        self.is_large = self.layout.num_elements > LARGE_ELEMENTS
 
     # ------------------------------------------------------------ what the service says
 

@@ -52,7 +52,6 @@ from decentra.modular.layout import Layout, Slot
 T = TypeVar("T")
 
 HELLO_S, LOOK_S, RATE_S = 600.0, 0.5, 2.0  # the first: a large model is read from disk meanwhile
-LARGE_ELEMENTS = 1 << 26  # a model with more leaves little memory for copies
 HOLD_S = 60.0  # longest wait for a loop that is to make no step
 MAX_LINE_BYTES = 64 << 20
 MAX_KEYS = 5
@@ -84,7 +83,7 @@ class SharedMemory:
     """A vector for each fragment, lent to the loop from a request until the answer; what is put meanwhile is kept aside. Threads may use it together."""
 
     def __init__(self, descriptor: int, layout: Layout) -> None:
-        self._map, self.is_large = mmap.mmap(descriptor, 4 * layout.num_elements), layout.num_elements > LARGE_ELEMENTS
+        self._map, self.is_large = mmap.mmap(descriptor, 4 * layout.num_elements), layout.is_large
         os.close(descriptor)
         parts = torch.split(torch.frombuffer(self._map, dtype=torch.float32), [fragment.num_elements for fragment in layout.fragments])
         self._vectors = {fragment.id: part_N for fragment, part_N in zip(layout.fragments, parts, strict=True)}

@@ -28,7 +28,7 @@ class Merging:
     def __init__(self, follower: Follower, updates: Updates, connection: Connection, ports: Ports) -> None:
         self._follower, self._updates, self._connection, self._ports = follower, updates, connection, ports
         self.reducer = Reducer(follower.manifest, follower.weights)
-        self.keep, self.updates, self.max_bytes = updates.keep, updates.new, self.reducer.max_bytes  # for exchange.Local
+        self.updates, self.max_bytes = updates.new, self.reducer.max_bytes  # for exchange.Local
         self._said: dict[FragmentId, Report | Check] = {}  # newest one of each fragment, to the service
         self.kept: Versions | None = None  # at the host
         self._awaited: dict[FragmentId, list[PeerId]] = {}  # at each fragment's newest merge; it may be the turn of others by its entry
@@ -91,7 +91,7 @@ class Merging:
         nums = {task.fragment: len(self._connection.trainers(task.fragment)) if plan.turns else 0 for task in ready}
         made = await self._ports.compute(lambda: [self.reducer.merge(fragment, num) for fragment, num in nums.items()])
         if updates := [one for _, one in made if one is not None]:
-            self.keep(updates, is_own=True)
+            self._updates.keep(updates, is_own=True)
         await self._say_synced([report for report, _ in made], updates, now)
         return True
 
@@ -144,6 +144,11 @@ class Merging:
         self._updates.follow(reducers)
 
     # ------------------------------------------------------------ what others ask
+
+    def keep(self, updates: Sequence[Made]) -> None:
+        self._updates.keep(updates)
+        if not all(self._follower.is_newest(one.fragment) for one in updates):  # their entry came first
+            self._connection.signal.set()
 
     def take_delta(self, sender: PeerId, one: Sent, packet: bytes) -> None:
         if one.fragment not in self._follower.weights:

@@ -173,7 +173,9 @@ class Offering:
         where, late_at = self._arrived.get(task.fragment, (None, 0.0))
         if where != (delta.stamp, task.reducer, self._connection.member(task.reducer).process):
             return False
-        if now >= late_at:
+        if now < late_at:
+            self._connection.signal.set_at(late_at)
+        else:
             self._connection.say(Stuck(task.reducer, f"it has had a delta of {task.fragment} for long"))
         return now < late_at
 

@@ -80,11 +80,6 @@ class Updates:
     def is_listening(self) -> bool:
         return bool(self._streams)
 
-    def close(self) -> None:
-        for _, stream in self._streams.values():
-            stream.cancel()
-        self._streams = {}
-
     # ------------------------------------------------------------ from memory, and from others
 
     def newest(self, fragment: FragmentId, start: Digest) -> Made | None:
@@ -110,7 +105,7 @@ class Updates:
         if (known := await self._ports.compute(self._ports.store.read, update)) is not None:
             return bytes(known)
         if is_new and not self._exchange.coming:  # else a slow line would begin again and again
-            self.close()  # a stream that says nothing may be dead; they begin again with what is missing then
+            self.follow({})  # a stream that says nothing may be dead; they begin again with what is missing then
             self._connection.signal.set()
         return await self._exchange.fetch(Get(update), num_bytes, self._connection.sources())
 

@@ -90,6 +90,11 @@ class Layout:
         return sum(f.num_elements for f in self.fragments)
 
     @property
+    def is_large(self) -> bool:
+        """A model of this size leaves a member little memory for copies."""
+        return self.num_elements > 1 << 26
+
+    @property
     def shapes(self) -> dict[str, tuple[int, ...]]:
         """The shapes of all parameters, by name."""
         return {slot.name: slot.whole_shape for fragment in self.fragments for slot in fragment.slots}

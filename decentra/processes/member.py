@@ -22,7 +22,7 @@ from decentra.ids import FragmentId, RunId, digest_of
 from decentra.invite import Invite
 from decentra.member.agent import Agent
 from decentra.member.exchange import Pacer, Ports
-from decentra.member.loop import LARGE_ELEMENTS, TrainingLoop
+from decentra.member.loop import TrainingLoop
 from decentra.member.versions import Part, Version
 from decentra.processes.access import Network, RunAccess, follow_service, gossip_network, open_access, own_name, state_dir
 from decentra.processes.running import StopRequest, locked_dir, run_beside
@@ -145,7 +145,7 @@ async def member(
         access.key.peer_id, access.process, Role(config.role), config.peer_name, addresses,
         experts=config.experts, num_experts=config.num_experts, may_reduce=bool(addresses) and config.up is None,
     )  # fmt: skip
-    worker, blobs = Worker(is_large=access.layout.num_elements > LARGE_ELEMENTS), host_blobs or Blobs(root / "blobs")
+    worker, blobs = Worker(is_large=access.layout.is_large), host_blobs or Blobs(root / "blobs")
     stack.callback(worker.close)
     network = Network(gossip, access.client, lambda: agent.connection.swarm.host)
     copy = None if host_blobs else stack.enter_context(closing(open_copy(root / COPY_FILE, events)))

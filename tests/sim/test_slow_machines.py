@@ -6,8 +6,9 @@ import asyncio
 
 import pytest
 
+from decentra.averaging import service
 from decentra.member import merging
-from decentra.protocol.events import Role
+from decentra.protocol.events import Beat, Counters, Role
 from tests.sim import world as simulated
 from tests.sim.clock import run
 from tests.sim.test_recovery import ANNA, BEN, CLEO, TRUNK, coordinator_of, started
@@ -149,5 +150,37 @@ def test_a_newcomer_on_a_slow_line_gets_the_weights(monkeypatch: pytest.MonkeyPa
         world.start(CLEO).down.bytes_per_s = 9e3  # about as much as the updates need
         await world.until(lambda: TRUNK in coordinator_of(world).taken.get(CLEO, {}), 60)
         world.check_equal()
+
+    run(story())
+
+
+def test_a_reducer_that_hangs_is_replaced_long_before_the_next_deltas_are_due() -> None:
+    """Its heartbeats go on and the service has no news, so only a trainer's own deadline notices it."""
+
+    async def story() -> None:
+        world = simulated.World(rounds={"every_s": 120})
+        await world.start_service()
+        world.start("host", Role.KEEPER)
+        for name in (ANNA, BEN, CLEO, "dora"):
+            world.start(name)
+        coordinator = coordinator_of(world)
+        await world.until(lambda: coordinator.num_rounds >= 2)
+        await asyncio.sleep(2)
+        world.machines[next(task.reducer for task in coordinator.plan.tasks if task.fragment == TRUNK)].job_s = 1e6
+        assert await num_merges(world, 120 + 60)
+
+    run(story())
+
+
+def test_a_service_with_a_backlog_does_not_wait_for_more_events(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With thousands of members its pauses left less time than their heartbeats need."""
+
+    async def story() -> None:
+        world = await started(ANNA)
+        assert world.service is not None
+        monkeypatch.setattr(service, "GATHER_S", 1.0)
+        for number in range(20 * service.MAX_BATCH):
+            world.service.deliver(ANNA, Beat(1, Counters(), is_slow=number % 2 == 0))
+        await asyncio.wait_for(world.service.status(), 5)
 
     run(story())
