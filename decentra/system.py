@@ -53,11 +53,11 @@ class Events(Protocol):
 
 
 LARGE_BLOCK_BYTES = 16 << 20
-TRIM_EVERY_S, LARGE_TRIM_EVERY_S = 60.0, 5.0  # pages that were given back cost 6 % of a merge to get again
+TRIM_EVERY_S, LARGE_TRIM_EVERY_S = 60.0, 5.0  # getting freed pages back cost about 6 % of a merge's CPU time
 
 
 class Worker:
-    """One thread for blocking work: encoding, decoding, hashing, writing. Never in the event loop, and never twice at once. ``is_large``: the model."""
+    """One thread for blocking work: encoding, decoding, hashing, writing. Never in the event loop, and never twice at once. A large model frees memory more often."""
 
     def __init__(self, name: str = "tensors", *, is_large: bool = False) -> None:
         set_allocator()

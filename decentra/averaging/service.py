@@ -29,7 +29,7 @@ NUM_EXPECTED = 4  # after a restart members of this many newest merges are waite
 NUM_ASKS = 3  # a member that knows later entries and does not give them is asked this often, and then goes on without them
 MAX_TICK_S, MIN_TICK_S = 1.0, 0.25  # between two looks at what only time changes
 MAX_BATCH = 256  # events that share one write
-GATHER_S = 1e-4  # for each member, after a message to all: else a crowd that arrives costs the square of its size
+GATHER_S = 1e-4  # pause per member after a broadcast, so that many arrivals share the next one
 MAX_QUEUED = 1 << 14  # while the disk is full; beyond that, messages that members repeat anyway are dropped
 MAX_MISSED = 512  # entries that a member gets one by one; with more it fetches whole weights
 MAX_REJECTED = 64
@@ -232,14 +232,14 @@ class Service:
             if lines := self._lines(effects):
                 rows = (row for one in effects if isinstance(one, Write) for row in one.rows)
                 await self._keep(lines, {row.peer: canonical.to_bytes(row) for row in rows}, before)
-            num_told = self._publish(effects, lines)
+            num_notified = self._publish(effects, lines)
             for work in batch:
                 if work.done is not None and not work.done.done():
                     if work.refusal is not None:
                         work.done.set_exception(work.refusal)
                     else:
                         work.done.set_result(work.answer())
-            await asyncio.sleep(GATHER_S * num_told if self._queue.qsize() < MAX_BATCH else 0)
+            await asyncio.sleep(GATHER_S * num_notified if self._queue.qsize() < MAX_BATCH else 0)
 
     async def _keep(self, lines: Sequence[bytes], rows: Mapping[str, bytes], before: Counts) -> None:
         """Nothing leaves this service before it is on disk. While that is full, members train on."""
@@ -444,11 +444,11 @@ class Service:
         views: list[Plan | SwarmView] = [] if self._plan is before else [self._plan]
         if (change := self.coordinator.changes()) is not None:
             views.append(change)
-        for mailbox in (told := self._mailboxes.values() if lines or views else ()):
+        for mailbox in (notified := self._mailboxes.values() if lines or views else ()):
             mailbox.tell(*lines)
             for view in views:
                 mailbox.put(view)
-        return len(told)
+        return len(notified)
 
     def _log_entry(self, entry: log.Entry) -> None:
         match entry:

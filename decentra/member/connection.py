@@ -129,7 +129,7 @@ class Connection:
             return False
 
     def say(self, message: MemberMessage) -> None:
-        """Dropped while no stream is open."""
+        """The message is dropped while no stream is open."""
         if self.is_open:
             self._outbox.put_nowait(message)
 
@@ -177,7 +177,7 @@ class Connection:
         return self.members.get(peer) or MemberView(peer, "", Role.WATCHER, False)
 
     def trainers(self, fragment: FragmentId, among: Sequence[PeerId] = ()) -> list[PeerId]:
-        """Present members that train a fragment and have its weights. ``among``: none means all."""
+        """Present members that train a fragment and have its weights. ``among`` limits the search unless it is empty."""
         module, found = module_of_fragment(fragment), map(self.member, among) if among else self.members.values()
         return [m.peer for m in found if m.is_live and m.position and m.role is Role.TRAINER and is_trained(module, m.experts)]
 

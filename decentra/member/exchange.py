@@ -263,7 +263,7 @@ class Exchange:
             return [await self._body(line, blob.num_bytes, MAX_HEADER_BYTES) for blob in (await self._reply(line, IDLE_S)).blobs]
 
     async def fetch(self, get: Get, max_bytes: int, sources: Sequence[PeerId] = ()) -> bytes:
-        """A file from the first of these members that has it; none: from the host. Raises Unreachable with the reasons of all."""
+        """A file from the first of these members that has it, by default from the host. Raises Unreachable with the reasons of all."""
         reasons = []
         now = asyncio.get_running_loop().time()
         for peer in sorted(sources or filter(None, [self.host()]), key=lambda p: self._shunned.get(p, 0.0) > now):

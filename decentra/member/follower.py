@@ -129,7 +129,7 @@ class Follower:
         return {f: found for f, one in self.weights.items() if (found := newest_until(one.record, number)) is not None}
 
     def hear(self, message: log.Head | log.Lines) -> list[tuple[log.Entry, dict[FragmentId, log.Standing]]]:
-        """New entries that moved fragments, with these. Raises IntegrityError for lines that do not follow."""
+        """Returns each new entry that moved fragments, and their new standings. Raises IntegrityError for lines that do not follow."""
         if isinstance(message, log.Head):
             self._log = log.Log(message.number, message.digest)
             self.standings, self.taken = {one.fragment: one for one in message.standings}, {one.fragment: one for one in message.taken}

@@ -18,7 +18,8 @@ from decentra.member.versions import Versions
 from decentra.protocol import log
 from decentra.protocol.events import Again, Check, Report, Role, Task
 
-SMALL_ELEMENTS, SMALL_BYTES = 1 << 22, 1 << 18  # that are merged or checked in one go; of a delta
+SMALL_ELEMENTS = 1 << 22  # fragments are merged or checked together up to this size
+SMALL_BYTES = 1 << 18  # a smaller packet costs less than its messages
 CALM_S = 0.05  # while small deltas come this closely, complete fragments wait for the others: each entry costs all members a message
 
 
@@ -31,7 +32,7 @@ class Merging:
         self.updates, self.max_bytes = updates.new, self.reducer.max_bytes  # for exchange.Local
         self._said: dict[FragmentId, Report | Check] = {}  # newest one of each fragment, to the service
         self.kept: Versions | None = None  # at the host
-        self._awaited: dict[FragmentId, list[PeerId]] = {}  # at each fragment's newest merge; it may be the turn of others by its entry
+        self._awaited: dict[FragmentId, list[PeerId]] = {}  # trainers that each newest merge waited for; turns may change before its entry
         self._calm_at = 0.0
 
     def repeat(self) -> None:

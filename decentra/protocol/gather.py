@@ -57,7 +57,7 @@ class Gather(Generic[K]):
         self.began = now
 
     def forget(self, one: K) -> None:
-        """It is gone. Until then its times are kept: after a pause in its turns it has a delta at once, which would make others seem slow."""
+        """Drops the times of a member that left. They are kept between its turns: a rested member answers at once, which would make others seem slow."""
         for some in (self.slow, self._free_at, self._took_s):
             some.pop(one, None)
 
