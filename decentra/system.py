@@ -57,7 +57,7 @@ TRIM_EVERY_S, LARGE_TRIM_EVERY_S = 60.0, 5.0  # getting freed pages back cost ab
 
 
 class Worker:
-    """One thread for blocking work: encoding, decoding, hashing, writing. Never in the event loop, and never twice at once. A large model frees memory more often."""
+    """One thread for blocking work: encoding, decoding, hashing, writing. Never in the event loop, and never twice at once."""
 
     def __init__(self, name: str = "tensors", *, is_large: bool = False) -> None:
         set_allocator()
