@@ -129,6 +129,10 @@ def pull(
         if whole:
             whose = f"the common model and the versions of {', '.join(result['versions']) or 'no member, since none has left'}, "
         print(f"{whose}{count(result['num_parameters'])} parameters in {target}, after {num} merge{'' if num == 1 else 's'}{mean}")
+        if whole and result["versions"]:
+            folder = target / pulling.MEMBERS / result["versions"][0]
+            adapter = f"each version is an adapter: PEFT loads one with model.load_adapter({str(folder)!r}, {folder.name!r})"
+            print(adapter if "base" in result else f"'decentra generate {target} TEXT' takes the experts that fit the text best")
         if result.get("base") == "":
             print("the run does not know where the adapter's base model is: PeftModel.from_pretrained(BASE_MODEL, FOLDER) puts it on yours")
 

@@ -94,9 +94,9 @@ async def _keeper(stack: AsyncExitStack, running: Running, run: RunDir, listen_h
 
 async def _serve(agent: Agent, stop: StopRequest, events: Events) -> None:
     """Also in a run that is over: a host that was killed at its end has yet to apply the last updates."""
-    why = await agent.run()
+    await agent.run()
     if not stop.event.is_set():
-        events.emit("run-over", why=f"{why}; its result is served on, Ctrl-C when all members have pulled it")
+        events.emit("stays", why="the run is over and the host still serves its model; Ctrl-C when all members have pulled it")
     await stop.event.wait()
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
+from itertools import cycle
 
 from decentra.config import Manifest
 
@@ -15,18 +16,24 @@ _LETTERS = "ox+*#@%&"
 
 
 def loss_text(manifest: Manifest, curves: Mapping[str, Curve], width: int = 78, height: int = 16) -> str:
-    """Losses of members over time."""
+    """Losses of members over time. The legend is below the plot, where it covers no curve."""
     import plotext
 
     plotext.clear_figure()
     plotext.theme("clear")
     plotext.plotsize(width, height)
     start, scale, label = _time_axis(curves)
-    for index, (name, curve) in enumerate(curves.items()):
-        plotext.plot(*_points(manifest, curve, start, scale), label=name, marker=_LETTERS[index % len(_LETTERS)])
+    markers = dict(zip(curves, cycle(_LETTERS)))
+    for name, curve in curves.items():
+        plotext.plot(*_points(manifest, curve, start, scale), marker=markers[name])
     plotext.title(_loss_label(manifest))
     plotext.xlabel(label)
-    return str(plotext.uncolorize(plotext.build()))
+    legend = [""]
+    for entry in (f"{marker} {name}" for name, marker in markers.items()):
+        if legend[-1] and len(legend[-1]) + len(entry) > width:
+            legend.append("")
+        legend[-1] += f"{entry}   "
+    return "\n".join((plotext.uncolorize(plotext.build()).rstrip(), *map(str.rstrip, legend)))
 
 
 def _points(manifest: Manifest, curve: Curve, start: float, scale: float) -> tuple[list[float], list[float]]:

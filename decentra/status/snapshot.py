@@ -26,7 +26,8 @@ def snapshot(manifest: Manifest, swarm: SwarmView, counts: Counts) -> dict[str, 
     trained = [
         e for e in range(manifest.model.num_experts) if e not in frozen and any(e in experts_of(module_of_fragment(f)) for f in rounds)
     ]
-    num_merges = min((n for f, n in rounds.items() if module_of_fragment(f) == TRUNK), default=0)
+    trunk = [one for one in counts.standings if module_of_fragment(one.fragment) == TRUNK]
+    num_merges, merged_tokens = min((one.num_moves for one in trunk), default=0), min((one.num_tokens for one in trunk), default=0)
     found = {
         "ok": True, "schema": 4, "run": manifest.run_id(), "name": manifest.name, "is_stopping": swarm.is_stopping, "is_over": swarm.is_over, "why": swarm.why,
         "num_live": len(live), "num_participating": len(active & {m.peer for m in live}),
@@ -38,7 +39,7 @@ def snapshot(manifest: Manifest, swarm: SwarmView, counts: Counts) -> dict[str, 
         "rounds_merged": num_merges, "rounds_trunk": num_merges,
         "rounds_least_expert": min((n for f, n in rounds.items() if set(experts_of(module_of_fragment(f))) & set(trained)), default=0),
         "loss": round(sum(losses) / len(losses), 4) if losses else None, "held_out_loss": now, "held_out_first_loss": first, "held_out_at": at_s,
-        "num_tokens": sum(m.counters.num_tokens for m in swarm.members),
+        "num_tokens": max(merged_tokens, sum(m.counters.num_tokens for m in swarm.members)),  # counters begin anew with each process
         "sent_bytes": sum(m.counters.sent_bytes for m in swarm.members), "received_bytes": sum(m.counters.received_bytes for m in swarm.members),
         "log_entries": counts.position,
     }  # fmt: skip
@@ -48,7 +49,7 @@ def snapshot(manifest: Manifest, swarm: SwarmView, counts: Counts) -> dict[str, 
 def headline(snap: dict[str, Any]) -> str:
     """How the run is, in a sentence or two."""
     held_out = snap["held_out_loss"], snap["held_out_first_loss"], snap["held_out_at"]
-    better = "" if None in held_out else " " + words_for_progress(*held_out)
+    better = "" if None in held_out else " " + words_for_progress(*held_out, is_over=snap["is_over"])
     merges = f"{snap['rounds_trunk']} {'merge' if snap['rounds_trunk'] == 1 else 'merges'} done"
     if snap["is_over"]:
         return f"The run is finished, with {merges}. 'decentra pull' gets the model.{better}"
@@ -62,9 +63,9 @@ def headline(snap: dict[str, Any]) -> str:
     return f"{num_training} {'member trains' if num_training == 1 else 'members train'}. {merges.capitalize()}.{better}"
 
 
-def words_for_progress(now: float, first: float, at_s: float) -> str:
-    """Whether the shared model gets better. ``at_s``: Unix time of the last look."""
-    when = f"{datetime.fromtimestamp(at_s).astimezone():%-d %B, %H:%M}"
+def words_for_progress(now: float, first: float, at_s: float, *, is_over: bool = False) -> str:
+    """Whether the shared model gets better. ``at_s``: Unix time of the last measurement. Members measure the final weights only after they have left."""
+    when = f"{datetime.fromtimestamp(at_s).astimezone():%-d %B, %H:%M}{', before the run ended' * is_over}"
     return f"The shared model's loss on text that no member trains on: {now:.2f} ({when}), at first {first:.2f}."
 
 

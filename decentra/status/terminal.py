@@ -37,8 +37,7 @@ def _headline(snap: dict[str, Any]) -> Text:
         text.append(f" ({snap['why']})", "dim")
     if not snap["is_over"]:
         text.append(f"\n{snap['round']['why'][:1].upper()}{snap['round']['why'][1:]}", "dim")
-    sums = f"{count(snap['num_tokens'])} tokens, {size(snap['sent_bytes'])} sent, {size(snap['received_bytes'])} received"
-    text.append(f"\nrun {snap['run'][:12]}: {sums} by all members together", "dim")
+    text.append(f"\nrun {snap['run'][:12]}: {count(snap['num_tokens'])} tokens", "dim")
     if snap["experts_without_members"] and not snap["is_over"]:
         few = ", ".join(map(str, snap["experts_without_members"]))
         text.append(f"\nexperts that no member trains: {few}; the run goes on, another member would take them", "yellow")
@@ -47,8 +46,8 @@ def _headline(snap: dict[str, Any]) -> Text:
 
 def members_table(snap: dict[str, Any]) -> Table:
     table = Table(box=None, pad_edge=False, header_style="dim")
-    has_experts = len(snap["tokens_per_expert"]) > 1
-    for name in ("member", "state", *(["experts"] if has_experts else [])):
+    has_state, has_experts = not snap["is_over"], len(snap["tokens_per_expert"]) > 1
+    for name in ("member", *["state"] * has_state, *["experts"] * has_experts):
         table.add_column(name)
     for name in ("steps", "tokens/s", "loss", "sent", "received"):
         table.add_column(name, justify="right", no_wrap=True)
@@ -56,7 +55,7 @@ def members_table(snap: dict[str, Any]) -> Table:
         is_trainer = m["role"] == "trainer"
         state = (m["state"] or "connecting") if m["is_live"] else "away"
         table.add_row(
-            Text(m["name"] or m["peer"][-8:], "bold" if m["is_live"] else "dim"), "" if snap["is_over"] else state, *([_experts(m)] if has_experts else []),
+            Text(m["name"] or m["peer"][-8:], "bold" if m["is_live"] else "dim"), *[state] * has_state, *[_experts(m)] * has_experts,
             count(m["num_steps"]) if is_trainer else "", f"{m['tokens_per_s']:.0f}" if is_trainer and m["is_live"] else "",
             "" if m["loss"] is None else f"{m['loss']:.3f}", size(m["sent_bytes"]), size(m["received_bytes"]),
         )  # fmt: skip

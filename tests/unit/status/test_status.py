@@ -89,6 +89,11 @@ def test_the_first_sentence_says_how_the_run_is() -> None:
         ({"members": [snap["members"][1] | {"position": 0}]}, "1 member downloads the model. 0 merges done."),
         ({"members": []}, "No member trains now. 0 merges done; training goes on when a member joins."),
         ({"is_over": True, "rounds_trunk": 1}, "The run is finished, with 1 merge done. 'decentra pull' gets the model."),
+        (
+            {"is_over": True, "held_out_loss": 2.0, "held_out_first_loss": 5.6, "held_out_at": datetime(2026, 12, 5, 14, 3).timestamp()},
+            "The run is finished, with 0 merges done. 'decentra pull' gets the model. The shared model's loss on text that no member trains on: "
+            "2.00 (5 December, 14:03, before the run ended), at first 5.60.",
+        ),
     ):
         assert headline(snap | changes) == said
 
@@ -105,4 +110,5 @@ def test_plots_are_drawn() -> None:
     for words in ("peer-1", "nats per byte", "minutes since 1970-01-01 00:00 UTC", "11.1"):  # a loss beyond twice that of guessing is cut
         assert words in text
     assert "\x1b" not in text
+    assert text.splitlines()[-1] == "o peer-1   x _$x^"
     assert "no member has trained yet" in loss_text(manifest, {})
