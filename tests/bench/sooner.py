@@ -24,7 +24,7 @@ import sys
 from collections import deque
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
-from functools import cache
+from functools import cache, partial
 from importlib.util import find_spec
 from itertools import pairwise
 from math import ceil, inf
@@ -108,12 +108,20 @@ def reached_at(loss: float, found: Curve) -> float:
     return inf
 
 
-def step_s(batch_size: int, num_steps: int = 20) -> float:
-    """Of a member, on this machine, with nothing else to do."""
+def step_s(batch_sizes: Sequence[int], num_turns: int = 20) -> dict[int, float]:
+    """Median seconds of a member's step by batch size, with nothing else to do.
+
+    The sizes take turns: the results depend on their ratios, and the speed of a shared machine changes from minute to minute.
+    """
     torch.set_num_threads(1)
-    manifest = parse_config(Manifest, {"name": "sooner", "train": {"batch_size": batch_size}}, "sooner")
-    member = Member(manifest, None, build_model(manifest.model, 0).state_dict())
-    return median_s(lambda: member.train(1), num_steps)
+    members, times = dict[int, Member](), {size: list[float]() for size in batch_sizes}
+    for size in batch_sizes:
+        manifest = parse_config(Manifest, {"name": "sooner", "train": {"batch_size": size}}, "sooner")
+        members[size] = Member(manifest, None, build_model(manifest.model, 0).state_dict())
+    for _ in range(num_turns):
+        for size, member in members.items():
+            times[size].append(median_s(partial(member.train, 1), 3))
+    return {size: statistics.median(found) for size, found in times.items()}
 
 
 def merge_timing(num_members: int, line: str, seconds: float) -> tuple[int, int]:
@@ -128,7 +136,8 @@ def merge_timing(num_members: int, line: str, seconds: float) -> tuple[int, int]
 def main(options: argparse.Namespace) -> dict[str, Any]:
     seeds = [int(seed) for seed in options.seeds.split(",")][: 1 if options.quick else None]
     sizes, singles = ((4, 8), (8, 16, 32)) if options.quick else ((2, 4, 8), (2, 4, 8, 16, 32))
-    seconds = {batch: min(step_s(batch) for _ in range(3)) for batch in sorted({BATCH, *singles})}  # others use the machine, too
+    seconds = step_s(sorted({BATCH, *singles}))
+    print(f"seconds of a step by batch size: {seconds}", file=sys.stderr, flush=True)
     train, exact = {"train": {"batch_size": BATCH}}, {"codec": {"name": "fp32"}}  # one machine sends nothing
     jobs = dict[Any, tuple[Any, ...]]()
     for seed in seeds:
