@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 
 import pytest
@@ -9,6 +10,7 @@ from hypothesis import settings
 
 # p2p daemons are started with exec: gRPC's warnings about the fork before it say nothing, once per daemon
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
+gc.set_threshold(50_000)  # as the decentra command does: a full collection walks all of torch and transformers
 
 settings.register_profile("no-clock", deadline=None)  # an example's time is the machine's, not the code's
 settings.load_profile("no-clock")
@@ -28,3 +30,4 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             if item.get_closest_marker("long") is not None:
                 item.add_marker(pytest.mark.skip(reason="--full-length runs it"))
     items.sort(key=lambda item: not {"slow", "trial"} & {marker.name for marker in item.iter_markers()})
+    gc.freeze()

@@ -115,6 +115,7 @@ def pull(
     """Fetch the model, verified, as a folder that transformers or PEFT load."""
     logging_to(verbose, False)
     from decentra.cli import pull as pulling
+    from decentra.model.whole import MEMBERS
     from decentra.processes.running import run_once
     from decentra.status.terminal import count
 
@@ -130,7 +131,7 @@ def pull(
             whose = f"the common model and the versions of {', '.join(result['versions']) or 'no member, since none has left'}, "
         print(f"{whose}{count(result['num_parameters'])} parameters in {target}, after {num} merge{'' if num == 1 else 's'}{mean}")
         if whole and result["versions"]:
-            folder = target / pulling.MEMBERS / result["versions"][0]
+            folder = target / MEMBERS / result["versions"][0]
             adapter = f"each version is an adapter: PEFT loads one with model.load_adapter({str(folder)!r}, {folder.name!r})"
             print(adapter if "base" in result else f"'decentra generate {target} TEXT' takes the experts that fit the text best")
         if result.get("base") == "":

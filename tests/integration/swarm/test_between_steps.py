@@ -189,7 +189,7 @@ def test_weights_that_come_while_the_loop_of_a_large_model_is_on_hold(tmp_path: 
 
             answering = asyncio.create_task(answered())
             async with asyncio.timeout(30):
-                await asyncio.to_thread(loop.measure, lambda: float(model.weight))
+                await asyncio.to_thread(loop.measure, model.weight.item)
             await answering
             assert loop.shared_loss == 7.0
 
