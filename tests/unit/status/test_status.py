@@ -12,8 +12,8 @@ from rich.console import Console
 from decentra.config import Manifest, ModelSpec
 from decentra.ids import Digest, FragmentId, PeerId
 from decentra.protocol.coordinator import Coordinator
-from decentra.protocol.events import Beat, Counters, Hello, Included, Report, Role, Stamp
-from decentra.protocol.log import Counts
+from decentra.protocol.events import Beat, Counters, Hello, Included, Report, Role, Stamp, SwarmView
+from decentra.protocol.log import Counts, Standing
 from decentra.status.plot import loss_text
 from decentra.status.snapshot import headline, snapshot
 from decentra.status.terminal import count, render, size
@@ -49,6 +49,17 @@ def text_of(snap: dict[str, Any], width: int = 160, *, with_modules: bool = Fals
     out = io.StringIO()
     Console(file=out, width=width).print(render(snap, with_modules=with_modules))
     return out.getvalue()
+
+
+def test_tokens_of_the_log_count_when_a_restarted_host_has_no_counters() -> None:
+    trunk = Standing(FRAGMENTS[0], Digest("0" * 64), tokens=(700,))
+    assert snapshot(Manifest(name="restarted"), SwarmView(), Counts(1, 2, (trunk,)))["num_tokens"] == 700
+
+
+def test_a_finished_run_has_no_column_for_states() -> None:
+    snap = snap_of(1)
+    assert "state" in text_of(snap).split()
+    assert "state" not in text_of(snap | {"is_over": True}).split()
 
 
 def test_live_taking_part_and_tokens_are_three_numbers() -> None:
