@@ -7,7 +7,7 @@ import secrets
 import threading
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -69,18 +69,16 @@ class Blobs:
         if sum(map(len, self._unwritten.values())) >= UNWRITTEN_BYTES:
             self.flush()
 
-    def flush(self) -> None:
-        """Write what waits for it. Raises OSError."""
-        for digest, data in list(self._unwritten.items()):
+    def flush(self, only: Container[Digest] | None = None) -> None:
+        """Write the blobs that wait in memory, or ``only`` these. Raises OSError."""
+        for digest, data in [one for one in self._unwritten.copy().items() if only is None or one[0] in only]:
             _write(self.root / digest, (data,))
             self._unwritten.pop(digest, None)
 
     def sync(self, *digests: Digest) -> None:
         """From now on these survive a power cut. Raises OSError."""
-        for digest in (new := set(digests) - self._lasting):
-            if (data := self._unwritten.get(digest)) is not None:
-                _write(self.root / digest, (data,))
-                self._unwritten.pop(digest, None)
+        self.flush(new := set(digests) - self._lasting)
+        for digest in new:
             with (self.root / digest).open("rb") as file:
                 sync(file.fileno())
         if new:

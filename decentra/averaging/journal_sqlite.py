@@ -31,7 +31,7 @@ class SqliteJournal:
     """
 
     def __init__(self, path: Path, *, is_copy: bool = False) -> None:
-        self._path, self._lock, self._is_copy = path, threading.Lock(), is_copy
+        self._path, self._lock, self._is_copy = path, threading.RLock(), is_copy
         with self._explained():
             self._db = sqlite3.connect(path, timeout=0, isolation_level="IMMEDIATE", check_same_thread=False)
         try:
@@ -60,7 +60,7 @@ class SqliteJournal:
         with self._lock, self._explained():
             (first,) = self._db.execute("SELECT coalesce(max(number), 1) FROM line WHERE is_beginning").fetchone()
             (last,) = self._db.execute("SELECT coalesce(max(number), 0) FROM line").fetchone()
-            lines = self._read(first - 1, last)
+            lines = self.read(first - 1, last)
             if len(lines) != last - first + 1:
                 raise zlib.error("a line is missing")
         return first, lines
@@ -68,11 +68,8 @@ class SqliteJournal:
     def read(self, after: int, limit: int) -> list[bytes]:
         """At most ``limit`` lines after number ``after``, up to the first one that is missing."""
         with self._lock, self._explained():
-            return self._read(after, limit)
-
-    def _read(self, after: int, limit: int) -> list[bytes]:
-        rows = self._db.execute("SELECT number, body FROM line WHERE number > ? ORDER BY number LIMIT ?", (after, limit))
-        return [zlib.decompress(body) for index, (number, body) in enumerate(rows, after + 1) if number == index]
+            rows = self._db.execute("SELECT number, body FROM line WHERE number > ? ORDER BY number LIMIT ?", (after, limit))
+            return [zlib.decompress(body) for index, (number, body) in enumerate(rows, after + 1) if number == index]
 
     def row(self, peer: str) -> bytes | None:
         """The newest row of a member."""

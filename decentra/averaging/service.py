@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -156,6 +157,7 @@ class Service:
     host: PeerId = NO_PEER  # the keeper beside it
     weights_until: Callable[[int], dict[FragmentId, tuple[int, Digest]] | None] = lambda _: None  # see ``Follower``
     held_out: Callable[[], tuple[float, float, float] | None] = lambda: None  # see ``log.Counts``
+    process: str = field(default_factory=lambda: os.urandom(4).hex())  # see ``Plan.service``
     coordinator: Coordinator = field(init=False)
     _log: log.Log = field(init=False, default_factory=log.Log)
     _mailboxes: dict[PeerId, Mailbox] = field(init=False, default_factory=dict)
@@ -179,7 +181,7 @@ class Service:
         if not sealed:
             weights, orders = state_of_older(map(self._open, self.journal.older()), self.manifest.genesis)
             self.coordinator, effects = Coordinator.start(self.manifest, now, weights)
-            self.coordinator.host, self.coordinator.recall = self.host, self._recall
+            self.coordinator.host, self.coordinator.plan, self.coordinator.recall = self.host, Plan(self.process), self._recall
             for order in orders:
                 effects += self.coordinator.command(order, now)
             self.events.emit("service-started", run=self._run)
@@ -192,7 +194,7 @@ class Service:
         for one in sealed:
             lines.append(self._log.accept(self._open(one), may_skip=not lines))
         self.coordinator = Coordinator.restore(self.manifest, ((one.number, one.entry) for one in lines), now, self._recall)
-        self.coordinator.host, self._merge = self.host, (self.coordinator.num_rounds, set(), 0)
+        self.coordinator.host, self.coordinator.plan, self._merge = self.host, Plan(self.process), (self.coordinator.num_rounds, set(), 0)
         self._expect(lines, now)
         self.events.emit("service-resumed", num_entries=self._log.number, run=self._run)
 

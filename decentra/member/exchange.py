@@ -264,11 +264,8 @@ class Exchange:
 
     async def fetch(self, get: Get, max_bytes: int, sources: Sequence[PeerId] = ()) -> bytes:
         """A file from the first of these members that has it, by default from the host. Raises Unreachable with the reasons of all."""
-        reasons = []
-        now = asyncio.get_running_loop().time()
-        for peer in sorted(sources or filter(None, [self.host()]), key=lambda p: self._shunned.get(p, 0.0) > now):
-            if peer == self.me:
-                continue
+        reasons, now = [], asyncio.get_running_loop().time()
+        for peer in sorted(sources or {self.host()} - {NO_PEER, self.me}, key=lambda p: self._shunned.get(p, 0.0) > now):
             try:
                 async with self._asking(peer) as line:
                     await self._send(line, get)

@@ -47,7 +47,7 @@ class Merging:
         self.reducer.follow(entry, moved, self._awaited, asyncio.get_running_loop().time())
 
     def hear(self, again: Again) -> None:
-        self.reducer.drop(again.fragment, again.peers)
+        self.reducer.drop(again.fragment, again.stale)
         self._said.pop(again.fragment, None)
         self._follower.to_verify.add(again.fragment)
         self._ports.events.emit("merged-in-vain", fragment=again.fragment, why=again.why)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 from decentra.errors import DecentraError, TrainingError
 from decentra.ids import Digest, FragmentId, PeerId
@@ -11,7 +12,7 @@ from decentra.member.connection import Connection
 from decentra.member.exchange import RETRY_S, Exchange, Ports, Sent
 from decentra.member.follower import Follower
 from decentra.member.loop import TrainingLoop
-from decentra.member.progress import Delta, Progress
+from decentra.member.progress import Progress
 from decentra.protocol.events import Beat, Stamp, Stuck, Task
 from decentra.protocol.gather import Gather
 
@@ -161,17 +162,17 @@ class Offering:
         lacking: dict[PeerId, list[FragmentId]] = {}
         for task in self._connection.plan.tasks if self._connection.is_open else ():
             progress = self._follower.progress.get(task.fragment)
-            if progress is None or task.reducer in self._pushing:
+            if progress is None or task.reducer in self._pushing or task.fragment in self._follower.astray:
                 continue
-            if task.fragment in self._unsaid if progress.delta is None else not self._is_there(task, progress.delta, now):
+            if task.fragment in self._unsaid if progress.delta is None else not self._is_there(task, now):
                 lacking.setdefault(task.reducer, []).append(task.fragment)
         for peer, fragments in list(lacking.items())[: max(0, NUM_AT_ONCE - len(self._pushing))]:  # a slow line carries few at a time
             self._pushing[peer] = asyncio.create_task(self._push(peer, fragments))
 
-    def _is_there(self, task: Task, delta: Delta, now: float) -> bool:
-        """Whether this process of the reducer has the delta, and has not had it for so long that it seems to be forgotten."""
+    def _is_there(self, task: Task, now: float) -> bool:
+        """Whether this process of the reducer has the delta as it is stamped now, and has not had it for so long that it seems to be forgotten."""
         where, late_at = self._arrived.get(task.fragment, (None, 0.0))
-        if where != (delta.stamp, task.reducer, self._connection.member(task.reducer).process):
+        if where != (self._sent(task.fragment)[0].stamp, task.reducer, self._connection.member(task.reducer).process):
             return False
         if now < late_at:
             self._connection.signal.set_at(late_at)
@@ -201,7 +202,8 @@ class Offering:
         """The fragment's delta, or word that there is none."""
         if (delta := self._follower.progress[fragment].delta) is None:
             return Sent(fragment, Stamp(self._process, self._serial)), b""
-        return Sent(fragment, delta.stamp, delta.tokens, len(delta.packet), delta.is_reminder), delta.packet
+        stamp = replace(delta.stamp, service=self._connection.plan.service)
+        return Sent(fragment, stamp, delta.tokens, len(delta.packet), delta.is_reminder), delta.packet
 
     def close(self) -> None:
         for task in self._pushing.values():

@@ -66,10 +66,10 @@ class Reducer:
         self.inbox.setdefault(sent.fragment, {})[sender] = Arrived(sent, packet, now)
         self.gather(sent.fragment).add(sender, now)
 
-    def drop(self, fragment: FragmentId, peers: Collection[PeerId]) -> None:
-        """Their deltas do not count any more."""
-        for peer in peers:
-            self.inbox.get(fragment, {}).pop(peer, None)
+    def drop(self, fragment: FragmentId, stale: Collection[Included]) -> None:
+        """These deltas do not count. Those that their trainers have offered since then stay."""
+        over = {(one.peer, one.stamp) for one in stale}
+        self.inbox[fragment] = {peer: one for peer, one in self.inbox.get(fragment, {}).items() if (peer, one.sent.stamp) not in over}
 
     def forget(self, peer: PeerId) -> None:
         """It left long ago."""

@@ -167,7 +167,7 @@ class Coordinator(Members):
             self._write(merged(moved))
             self.merged_at = now
             if self.plan.turns and self.num_rounds > num_before:
-                self.plan = Plan(self.plan.version + 1, self.plan.tasks, self._whose_turn(is_next=True))
+                self.plan = replace(self.plan, turns=self._whose_turn(is_next=True))
         self._consider_end(now)
         return self._take_effects()
 
@@ -183,7 +183,7 @@ class Coordinator(Members):
             pass  # another update moved the fragment, or another member merges it now, as this one reads in the log and the plan
         elif wrong := self._what_is_wrong(report):
             self._effects.append(Tell(peer, Again(report.fragment, wrong)))
-        elif stale := tuple(one.peer for one in report.included if not self._counts(one, standing)):
+        elif stale := tuple(one for one in report.included if not self._counts(one, standing)):
             self._effects.append(Tell(peer, Again(report.fragment, "some of its deltas do not count any more", stale)))
         else:
             self.reports[report.fragment] = now, report
@@ -199,11 +199,11 @@ class Coordinator(Members):
         return "" if 0 < report.num_bytes <= MAX_BYTES else f"an update cannot have {report.num_bytes} bytes"
 
     def _counts(self, one: Included, standing: log.Standing) -> bool:
-        """Whether a delta may be merged."""
-        sender = self.members.get(one.peer)
-        if sender is None or sender.role is not Role.TRAINER or one.peer in self.revoked:
+        """Whether a delta may be merged. Not one from before its trainer or the service started: lost entries or a newer delta may have replaced it."""
+        if (sender := self.members.get(one.peer)) is None or sender.role is not Role.TRAINER or one.peer in self.revoked:
             return False
-        return log.fate(one.stamp, standing, self.taken.get(one.peer, {}).get(standing.fragment)) is log.Fate.OPEN
+        is_current = (one.stamp.process, one.stamp.service) == (sender.greeted, self.plan.service)
+        return is_current and log.fate(one.stamp, standing, self.taken.get(one.peer, {}).get(standing.fragment)) is log.Fate.OPEN
 
     def _is_confirmed(self, fragment: FragmentId, report: Report, now: float) -> bool:
         """Whether the update is on two disks and both members got the same weights, or no second member has the fragment."""
@@ -271,7 +271,7 @@ class Coordinator(Members):
         if (tasks, turns) != (self.plan.tasks, self.plan.turns):
             for fragment, _ in {(task.fragment, task.reducer) for task in self.plan.tasks} - {(t.fragment, t.reducer) for t in tasks}:
                 self.reports.pop(fragment, None)  # the former reducer may be the only member with this update
-            self.plan = Plan(self.plan.version + 1, tasks, turns)
+            self.plan = replace(self.plan, tasks=tasks, turns=turns)
 
     def _whose_turn(self, *, is_next: bool) -> tuple[PeerId, ...]:
         """None where all can offer. Half of the others are those that have waited longest, the rest is drawn, so that members that came together mix."""

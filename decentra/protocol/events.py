@@ -24,12 +24,13 @@ class Role(StrEnum):
 class Stamp:
     """Identifies a delta of a member. ``serial`` grows with each delta that the member encodes, over restarts too.
 
-    ``num_returns``: how often the fragment's weights had gone back when it was encoded.
+    ``num_returns``: how often the fragment's weights had gone back when it was encoded. ``service``: of the plan under which it is offered.
     """
 
     process: str  # differs each time the member starts
     serial: int
     num_returns: int = 0
+    service: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,7 +158,7 @@ class Task:
 class Plan:
     """The work for others. ``turns``: the trainers that offer now, where there are many; none: all."""
 
-    version: int = 0
+    service: str = ""  # differs each time the service starts
     tasks: tuple[Task, ...] = ()
     turns: tuple[PeerId, ...] = ()
 
@@ -196,11 +197,11 @@ class SwarmView:
 
 @dataclass(frozen=True, slots=True)
 class Again:
-    """An update of this member did not count: it checks its weights and merges the fragment again, without the deltas of ``peers``."""
+    """An update of this member did not count: it checks its weights and merges the fragment again, without the ``stale`` deltas."""
 
     fragment: FragmentId
     why: str
-    peers: tuple[PeerId, ...] = ()
+    stale: tuple[Included, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

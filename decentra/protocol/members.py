@@ -63,7 +63,7 @@ class Member(MemberView):
     contributed: int = 0
     insists: bool = False  # on its experts or their number: it is given no others
     heard_at: float = 0.0
-    has_greeted: bool = False  # since the service started
+    greeted: str = ""  # its newest process since the service started; unlike ``process`` it outlasts the stream
     lacks: tuple[Lack, ...] = ()
     is_slow: bool = False
 
@@ -272,7 +272,7 @@ class Members:
         self._put(replace(
             self.members[peer], name=hello.name[:MAX_STATE_CHARS], process=hello.process[:MAX_STATE_CHARS], addresses=addresses, position=position,
             may_reduce=hello.may_reduce, insists=hello.experts is not None or hello.num_experts is not None, lacks=hello.lacks, is_slow=False,
-            heard_at=now, has_greeted=True, is_live=True, is_done=False,
+            heard_at=now, greeted=hello.process[:MAX_STATE_CHARS], is_live=True, is_done=False,
         ))  # fmt: skip
         self.is_plan_old = True
 
@@ -322,7 +322,7 @@ class Members:
         if has_more or placement.is_placed(len(member.experts), count, groups):
             return member.experts  # optimizer state lives with the peer, and what it adopted stays with it while it is needed there
         since = now - self.manifest.placement.adopt_s  # one without weights was placed, and builds its model now
-        present = [m for m in self.members.values() if m.is_live or (m.has_greeted and not m.position and m.heard_at > since)]
+        present = [m for m in self.members.values() if m.is_live or (m.greeted and not m.position and m.heard_at > since)]
         return placement.place(hello.peer, count, groups, {m.peer: m.experts for m in present}, frozen)
 
     def _adopt_orphans(self, now: float, left: Sequence[int] = ()) -> None:
@@ -349,7 +349,7 @@ class Members:
 
     def swarm(self) -> SwarmView:
         """All of it."""
-        return replace(self._state(self.revoked), members=tuple(m for _, m in sorted(self.members.items()) if m.has_greeted or m.name))
+        return replace(self._state(self.revoked), members=tuple(m for _, m in sorted(self.members.items()) if m.greeted or m.name))
 
     def changes(self) -> SwarmView | None:
         """News for the other members since the last call."""

@@ -66,7 +66,7 @@ def age(manifest: Manifest, folder: Path, num_merges: int) -> None:
     for number in range(1, num_merges + 1):
         for task in one.plan.tasks:
             start, digest = one.standings[task.fragment].weights, Digest(digest_of(f"{number} {task.fragment}".encode()))
-            included = tuple(Included(peer, Stamp("p", number), 4096) for peer in members[:2])
+            included = tuple(Included(peer, Stamp("p", number, service=service.process), 4096) for peer in members[:2])
             tokens = (8192,) * max(1, len(experts_of(module_of_fragment(task.fragment))))
             one.handle(task.reducer, Report(task.fragment, start, digest, 10_000, digest, included, tokens), 0.0)
             one.handle(task.witness, Check(task.fragment, start, digest, digest), 0.0)

@@ -233,6 +233,77 @@ def test_a_member_counts_again_after_the_host_lost_its_deltas() -> None:
     run(story())
 
 
+async def go_back(world: World) -> None:
+    """As the service does by itself where no member has the newest weights: members keep their progress."""
+    assert world.service is not None
+    _, before = coordinator_of(world).known_weights[TRUNK][-2]
+    await world.service._order(log.Returned(((TRUNK, before),), "no member has the newest weights", keeps_progress=True))
+
+
+async def lose_entries(world: World, backup: simulated.Backup) -> None:
+    """The host goes on from an older copy with Anna alone. Ben is still away."""
+    for name in (ANNA, BEN):
+        world.cut(name, None)
+    await world.restore_host(backup)
+    world.start("newcomer", Role.KEEPER)  # with its admission the service writes an entry of its own
+    await asyncio.sleep(20)
+    world.cuts.remove(frozenset((ANNA, None)))
+    await asyncio.sleep(20)
+    assert world.has_lost_lines
+
+
+def test_a_delta_that_a_lost_rollback_made_void_does_not_count_when_it_comes_late() -> None:
+    """Its trainer had encoded the same steps anew, so they counted twice."""
+
+    async def story() -> None:
+        world = await started(ANNA, BEN)
+        ben = agent_of(world, BEN)
+        progress = ben.follower.progress[TRUNK]
+        await world.until(lambda: progress.delta is None)
+        for name in (HOST, ANNA):
+            world.cut(BEN, name)
+        await world.until(lambda: progress.delta is not None)
+        assert ben._offering is not None
+        late, delta, backup = ben._offering._sent(TRUNK), progress.delta, world.backup()
+        await go_back(world)
+        await world.until(lambda: progress.delta is not delta, 30)
+        await lose_entries(world, backup)
+        world.cut(BEN, PeerId("newcomer"))
+        world.cuts.remove(frozenset((BEN, None)))
+        await world.until(lambda: ben.connection.is_open)
+        world.deliver_late(BEN, *late)
+        await asyncio.sleep(10)
+        world.cuts.clear()
+        await world.until_all_move(2, 120)
+        world.check()
+
+    run(story())
+
+
+def test_a_delta_from_after_a_lost_rollback_does_not_count_after_another_rollback() -> None:
+    """Its stamp fits again then, but its trainer takes it for void as soon as it applies the older log."""
+
+    async def story() -> None:
+        world = await started(ANNA, BEN)
+        follower, backup = agent_of(world, BEN).follower, world.backup()
+        await go_back(world)
+        await world.until(lambda: (delta := follower.progress[TRUNK].delta) is not None and delta.stamp.num_returns == 1)
+        for name in (HOST, ANNA):
+            world.cut(BEN, name)
+        await lose_entries(world, backup)
+        async with follower.lock:  # Ben hears of the older log and gets its weights, but does not apply them yet
+            world.cuts.clear()
+            world.cut(BEN, PeerId("newcomer"))
+            await world.until(lambda: TRUNK in follower._here)
+            await go_back(world)
+            await asyncio.sleep(60)
+        world.cuts.clear()
+        await world.until_all_move(2, 120)
+        world.check()
+
+    run(story())
+
+
 def test_a_host_that_never_restarted_knows_members_that_left_long_ago(monkeypatch: pytest.MonkeyPatch) -> None:
     """Only a restarted service read their rows: it admitted them again, or crashed where it forgot one between its hello and the answer."""
     monkeypatch.setattr(members, "NUM_ABSENT", 0)

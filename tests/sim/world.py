@@ -62,6 +62,7 @@ class World:
         self.lines: list[tuple[PeerId, PeerId, Line]] = []
         self.cuts: set[frozenset[PeerId | None]] = set()
         self.deltas: dict[tuple[PeerId, str, FragmentId, int], bytes] = {}
+        self.offers: list[tuple[PeerId, Sent, bytes]] = []  # all that ever arrived at a reducer
         self.loops: list[tuple[PeerId, str, Training, bool]] = []  # each process's, and whether it crashed
         self.events: list[tuple[float, str, str, dict[str, Any]]] = []
         self.num_crashes = 0
@@ -183,7 +184,14 @@ class World:
         """Notes each delta that arrives, for ``check``."""
         if packet:
             self.deltas[sender, one.stamp.process, one.fragment, one.stamp.serial] = packet
+            self.offers.append((sender, one, packet))
         take(sender, one, packet)
+
+    def deliver_late(self, sender: PeerId, one: Sent, packet: bytes) -> None:
+        """An old delta arrives at all members that have its fragment."""
+        for machine in self.machines.values():
+            if machine.agent is not None and one.fragment in machine.agent.follower.weights:
+                machine.agent.merging.take_delta(sender, one, packet)
 
     async def _run(self, machine: Machine, agent: Agent, loop: Training | None) -> None:
         training = None if loop is None else asyncio.ensure_future(loop.run())
@@ -249,7 +257,7 @@ class World:
 
     def entries(self) -> list[log.Line]:
         found = log.Log()
-        return [found.accept(log.line_of(line)) for _, line in sorted(self.journal.lines.items())]
+        return [found.accept(log.line_of(line), may_skip=True) for _, line in sorted(self.journal.lines.items())]
 
     # ------------------------------------------------------------ what must hold
 
@@ -257,15 +265,15 @@ class World:
         """Each member's progress is once in the log or in its live weights; a crashed one's never twice. All agree on the weights. Raises AssertionError."""
         assert not self.failures, self.failures[0]
         self.check_equal()
-        if self.has_lost_lines:
-            return
+        if len(self.journal.lines) < max(self.journal.lines):
+            return  # the host went on from a checkpoint
         lines, merged, reset = self.entries(), defaultdict[tuple[str, FragmentId], dict[int, Tensor]](dict), set[FragmentId]()
+        lost, unknown = self._lost_deltas(lines)
         for line in lines:
             for peer, one in log.taken(line.entry):
                 deltas = merged[one.process, one.fragment]
                 assert one.serial not in deltas, f"{one} is in the log twice"
-                packet = self.deltas[peer, one.process, one.fragment, one.serial]
-                deltas[one.serial] = decode_packet(packet, self.layout[one.fragment]).dense()
+                deltas[one.serial] = self._decoded(peer, one)
             if isinstance(line.entry, log.Returned) and not line.entry.keeps_progress:  # the account of these fragments begins anew
                 reset |= (returned := dict(line.entry.weights).keys())
                 for delta_N in (one for (_, fragment), deltas in merged.items() if fragment in returned for one in deltas.values()):
@@ -274,6 +282,9 @@ class World:
             machine = self.machines[peer]
             for fragment, total_N in loop.total.items():
                 counted_N = sum(merged[process, fragment].values(), torch.zeros_like(total_N))
+                gone = [delta_N for serial, delta_N in lost[process, fragment].items() if serial not in merged[process, fragment]]
+                if fragment in unknown or (gone and has_crashed):
+                    continue
                 if fragment in reset:
                     counted_N += loop.at_load.get(fragment, 0.0)
                 elif has_crashed:
@@ -283,7 +294,25 @@ class World:
                     continue
                 if (follower := machine.agent.follower).is_newest(fragment) and follower.heard[0] == lines[-1].number:
                     left_N = (loop.values[fragment] - follower.weights[fragment].values_N).double()
-                    assert torch.allclose(left_N, total_N - counted_N, atol=CLOSE), f"{process} {fragment}: lost or counted twice"
+                    missing_N = (
+                        total_N - counted_N - left_N
+                    )  # the deltas in lost lines, but for one whose merge its trainer did not hear of
+                    options = [sum(gone, torch.zeros_like(total_N)) - one for one in (0.0, *gone)]
+                    assert any(torch.allclose(missing_N, one, atol=CLOSE) for one in options), (
+                        f"{process} {fragment}: lost or counted twice"
+                    )
+
+    def _decoded(self, peer: PeerId, one: log.Taken) -> Tensor:
+        return decode_packet(self.deltas[peer, one.process, one.fragment, one.serial], self.layout[one.fragment]).dense()
+
+    def _lost_deltas(self, lines: list[log.Line]) -> tuple[dict[tuple[str, FragmentId], dict[int, Tensor]], set[FragmentId]]:
+        """The deltas in lines that the host lost for good, and the fragments whose account is unknown, since members also dropped their progress."""
+        entries = [log.parse(log.line_of(line))[2] for line in sorted(self.lost - set(self.journal.lines.values()))]
+        found = defaultdict[tuple[str, FragmentId], dict[int, Tensor]](dict)
+        for peer, one in (taken for entry in entries for taken in log.taken(entry)):
+            found[one.process, one.fragment][one.serial] = self._decoded(peer, one)
+        both = [*entries, *(line.entry for line in lines)] if entries else []
+        return found, {f for one in both if isinstance(one, log.Returned) and not one.keeps_progress for f, _ in one.weights}
 
     @property
     def has_lost_lines(self) -> bool:

@@ -83,7 +83,7 @@ class World:
             return job(*args)
 
         self._journal = SqliteJournal(self.folder / "log.db")
-        service = Service(self.manifest, self._journal, self.events, compute, SERVICE_KEY, time.time)
+        service = Service(self.manifest, self._journal, self.events, compute, SERVICE_KEY, time.time, process="s")
         service.recover(asyncio.get_running_loop().time())
         self._pump = asyncio.create_task(service.run())
         self.server = AveragingServer(identity or self.identity(), service)

@@ -50,7 +50,7 @@ def hello_frame(key: Keypair, run_id: RunId, one: Hello, expires_at_s: float) ->
 
 def report(number: int, serial: int, *senders: Keypair) -> Report:
     """Moves the fragment from the weights after ``number`` merges to the next ones."""
-    included = tuple(Included(key.peer_id, Stamp("p", serial), 64) for key in senders)
+    included = tuple(Included(key.peer_id, Stamp("p", serial, service="s"), 64) for key in senders)
     return Report(FRAGMENT, weights_after(number), Digest("b" * 64), 10, weights_after(number + 1), included, (64,))
 
 
@@ -74,7 +74,7 @@ def test_the_way_of_a_member() -> None:
             assert isinstance(entry, log.Merged)
             assert entry.moves[0].weights == weights_after(1)
             await session.send(report(1, 4, ALICE, BOB))
-            assert (await heard(session, Again)).peers == (BOB.peer_id,), "it is no member"
+            assert [one.peer for one in (await heard(session, Again)).stale] == [BOB.peer_id], "it is no member"
             swarm, counts = await client.status()
             assert ([m.name for m in swarm.members], counts.num_merged, counts.standings[0].weights) == (["somebody"], 1, weights_after(1))
             assert await client.log() == w.lines

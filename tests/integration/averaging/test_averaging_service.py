@@ -47,7 +47,7 @@ async def serving(folder: Path, *, num_kept: int | None = None) -> AsyncIterator
     async def compute(job: Callable[..., Any], *args: Any) -> Any:
         return job(*args)
 
-    service = Service(MANIFEST, journal, events, compute, KEY, lambda: 0.0)
+    service = Service(MANIFEST, journal, events, compute, KEY, lambda: 0.0, process="s")
     service.recover(asyncio.get_running_loop().time())
     pump = asyncio.create_task(service.run())
     try:
@@ -69,7 +69,7 @@ async def attend(service: Service, peer: PeerId, position: int = 1) -> Mailbox:
 
 def report(number: int, peer: PeerId, serial: int) -> Report:
     """Moves the trunk from the weights after ``number`` merges to the next ones."""
-    included = (Included(peer, Stamp("p", serial), 64),)
+    included = (Included(peer, Stamp("p", serial, service="s"), 64),)
     return Report(TRUNK, Digest(f"{number:064}"), Digest("b" * 64), 10, Digest(f"{number + 1:064}"), included, (64,))
 
 
@@ -120,7 +120,7 @@ def test_a_member_is_known_from_its_row_when_the_log_begins_with_a_checkpoint(tm
             head, *_ = await mailbox.get()
             assert head.taken == (log.Taken(TRUNK, "p", 2),)
             service.deliver(ANNA, report(2, ANNA, 2))
-            assert (await mailbox.get())[0] == Again(TRUNK, "some of its deltas do not count any more", (ANNA,))
+            assert (await mailbox.get())[0] == Again(TRUNK, "some of its deltas do not count any more", report(2, ANNA, 2).included)
 
     run(story())
 
@@ -376,9 +376,9 @@ def test_a_member_gets_all_entries_and_the_newest_plan() -> None:
         mailbox, head = Mailbox(ANNA, "p"), log.Head(1, Digest("d"), ())
         for number in (1, 2):
             mailbox.tell(*([head] if number == 1 else []), b"%d" % number)
-            mailbox.put(Plan(number))
+            mailbox.put(Plan(str(number)))
             mailbox.put(Again(TRUNK, str(number)))
-        assert await mailbox.get() == [head, log.Lines((b"1", b"2")), Again(TRUNK, "1"), Again(TRUNK, "2"), Plan(2)]
+        assert await mailbox.get() == [head, log.Lines((b"1", b"2")), Again(TRUNK, "1"), Again(TRUNK, "2"), Plan("2")]
         mailbox.tell(*[b"line"] * 1000)
         assert (await mailbox.get(), mailbox.is_closed, mailbox.reason) == ([], True, ""), "it reads too slowly, and comes again"
 

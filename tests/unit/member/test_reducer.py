@@ -10,11 +10,11 @@ import torch
 from decentra.config import Manifest, parse_config
 from decentra.delta.packet import encode_packet
 from decentra.files import Blobs
-from decentra.ids import PeerId
+from decentra.ids import FragmentId, PeerId
 from decentra.member.exchange import Sent
 from decentra.member.reducer import Reducer
 from decentra.member.weights import Weights, digest_of_weights
-from decentra.protocol.events import Stamp
+from decentra.protocol.events import Included, Stamp
 from tests.unit.delta.helpers import large_fragment, vector
 
 ANNA, MALLORY = PeerId("anna"), PeerId("mallory")
@@ -33,3 +33,13 @@ def test_a_delta_beyond_measure_is_left_out(tmp_path: Path, codec_name: str) -> 
     report, made = reducer.merge(fragment.id, 0)
     assert made is not None
     assert [one.peer for one in report.included] == [ANNA]
+
+
+def test_a_refusal_spares_a_delta_that_was_offered_again_meanwhile() -> None:
+    """After a start of the service the refusal and the trainer's new offer come at about the same time."""
+    reducer, fragment = Reducer(parse_config(Manifest, {"name": "m"}, "test"), {}), FragmentId("trunk/0")
+    old, new = Stamp("p", 1, service="old"), Stamp("p", 1, service="new")
+    for peer, stamp in ((ANNA, new), (MALLORY, old)):
+        reducer.take(peer, Sent(fragment, stamp, (100,), 1), b"1", 0.0)
+    reducer.drop(fragment, [Included(ANNA, old, 100), Included(MALLORY, old, 100), Included(MALLORY, new, 100)])
+    assert list(reducer.inbox[fragment]) == [ANNA]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 
 import pytest
 from hypothesis import given
@@ -63,8 +64,22 @@ def test_deltas_that_do_not_count_are_named() -> None:
     included = tuple(Included(peer, stamp, 5) for peer, stamp in stamps.items())
     reducer = task_of(one).reducer
     (told,) = one.handle(reducer, report(one, 3, included=included), 0.0)
-    assert told == Tell(reducer, Again(TRUNK, "some of its deltas do not count any more", (A, B, D, HOST, PeerId("stranger"))))
+    assert told == Tell(reducer, Again(TRUNK, "some of its deltas do not count any more", tuple(one for one in included if one.peer != C)))
     assert merge(one, 3, C), "and without them it does"
+
+
+@pytest.mark.parametrize(("process", "service", "counts"), [("new", "now", True), ("p", "now", False), ("new", "earlier", False)])
+def test_a_delta_counts_only_between_the_newest_processes_of_its_trainer_and_the_service(process: str, service: str, counts: bool) -> None:
+    """Also where the trainer's stream has ended, as that of a laptop that sleeps."""
+    one, _ = started(manifest(), B)
+    one.plan = replace(one.plan, service="now")
+    greet(one, A, may_reduce=False)
+    one.detach(A, "p", 0.0)
+    greet(one, A, process="new", may_reduce=False)
+    one.detach(A, "new", 0.0)
+    one.commit(0.0)
+    told = one.handle(task_of(one).reducer, report(one, 1, included=(Included(A, Stamp(process, 1, 0, service), 5),)), 0.0)
+    assert (told == [], TRUNK in one.reports) == (counts, counts)
 
 
 @pytest.mark.parametrize(

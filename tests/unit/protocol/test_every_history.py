@@ -1,7 +1,7 @@
 """Every history of one fragment in a small run: no step of a trainer is lost, and none is counted twice.
 
-Two trainers; two reducers that merge any of the deltas that they ever got, at any time; reports that come late and again; a trainer that is killed; a rollback;
-a service that is restored from an older copy of its log. The service keeps two rules, and ``log.fate`` decides the rest. Without any of them a history breaks.
+Two trainers; reducers that merge any deltas that were ever offered, into any weights that the fragment ever had, and report that at any time; trainers that are
+killed; rollbacks; a service that is restored from an older copy of its log. ``RULES`` and ``log.fate`` keep the account. Without any of them a history breaks.
 
 A state holds numbers instead of entries and deltas, since these take long to compare.
 """
@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import cache
+from itertools import product
 from typing import Any, NamedTuple
 
 import pytest
@@ -20,7 +21,17 @@ from decentra.protocol.events import Stamp
 
 FRAGMENT, PEERS = FragmentId("trunk/0"), (PeerId("a"), PeerId("b"))
 MAX_ENTRIES, NUM_STEPS = 3, (2, 1)
+RULES = {  # and the faults that show the need for each: kills, rollbacks, restored services
+    "start": (0, 0, 0),  # an update starts from the newest weights
+    "fate": (0, 0, 0),  # its deltas are open
+    "service": (0, 1, 1),  # they were offered to this process of the service
+    "process": (1, 0, 1),  # by the newest process of their trainer
+    "serial": (0, 0, 1),  # a trainer's serial never goes back
+    "returns": (0, 1, 0),  # a stamp counts the rollbacks
+    "on the log": (0, 2, 1),  # a trainer offers no delta while its weights are those of lost entries
+}
 
+Faults = tuple[int, int, int]
 Steps = tuple[tuple[int, int, int], ...]  # (trainer, its process, number)
 
 
@@ -50,19 +61,12 @@ class Trainer(NamedTuple):
     serial: int = 0
 
 
-class Report(NamedTuple):
-    start: Digest
-    deltas: tuple[tuple[int, int], ...]
-
-
 class State(NamedTuple):
     entries: tuple[int, ...]
     trainers: tuple[Trainer, ...]
-    inboxes: tuple[tuple[int | None, ...], ...] = ((None, None), (None, None))
-    reports: tuple[Report, ...] = ()
-    num_left: tuple[int, int, int] = (1, 1, 1)  # kills, rollbacks, restored services
+    num_left: Faults
+    offered: frozenset[tuple[int, int]] = frozenset()  # (trainer, delta)
     undone: frozenset[tuple[int, int, int]] = frozenset()  # by a rollback, or lost with the newest entries
-    has_faults: bool = False
     has_dropped: bool = False  # a rollback after which members drop their progress
 
 
@@ -98,72 +102,69 @@ def caught_up(one: Trainer, number: int, entries: tuple[int, ...]) -> Trainer:
 
 
 @cache
-def entry_of(report: Report) -> int:
-    start: Steps = eval(report.start, {})
-    after = digest(tuple(sorted(start + tuple(step for _, delta in report.deltas for step in _values[delta].steps))))
-    senders = tuple(
-        log.Sender(PEERS[number], _values[delta].stamp.process, _values[delta].stamp.serial, 1) for number, delta in report.deltas
-    )
+def entry_of(start: Steps, deltas: tuple[tuple[int, int], ...]) -> int:
+    after = digest(tuple(sorted(start + tuple(step for _, delta in deltas for step in _values[delta].steps))))
+    senders = tuple(log.Sender(PEERS[number], _values[delta].stamp.process, _values[delta].stamp.serial, 1) for number, delta in deltas)
     return number_of(log.Merged(senders, (log.Move(FRAGMENT, Digest("u"), 1, after, tuple(range(len(senders))), (1,)),)))
 
 
-def is_taken(state: State, report: Report, without: str) -> bool:
-    """The two rules of the service, see ``Coordinator``."""
-    standing, newest = fold(state.entries)
-    counts = all(log.fate(_values[delta].stamp, standing, newest.get(PEERS[number])) is log.Fate.OPEN for number, delta in report.deltas)
-    return (report.start == standing.weights or without == "start") and (counts or without == "fate")
+def with_offers(state: State, without: str) -> State:
+    """Trainers offer at once, since reducers may get a delta at any later time, or never. Offers that can never count again are left out."""
+    trainers, entries = state.trainers, state.entries
+    ready = [(number, one) for number, one in enumerate(trainers) if entries[: len(one.at)] == one.at or without == "on the log"]
+    offered = state.offered | {(number, one.delta) for number, one in ready if one.delta is not None}
+    newest = (one for one in offered if _values[one[1]].stamp.process == str(trainers[one[0]].process) or without == "process")
+    return state._replace(offered=frozenset(newest))
+
+
+def is_open(entries: tuple[int, ...], number: int, delta: int) -> bool:
+    standing, newest = fold(entries)
+    return log.fate(_values[delta].stamp, standing, newest.get(PEERS[number])) is log.Fate.OPEN
+
+
+def of_trainer(state: State, number: int, without: str) -> Iterator[Trainer]:
+    """What a trainer can do next."""
+    one, entries = state.trainers[number], state.entries
+    if one.num_steps < NUM_STEPS[number]:
+        yield one._replace(num_steps=one.num_steps + 1, progress=(*one.progress, (number, one.process, one.num_steps)))
+    if one.at != entries:
+        yield caught_up(one, number, entries)
+        if entries[: len(one.at)] == one.at:
+            yield caught_up(one, number, entries[: len(one.at) + 1])
+    if one.delta is None and one.progress:
+        standing, newest = fold(one.at)
+        known = newest.get(PEERS[number])
+        serial = 1 if without == "serial" else 1 + max(one.serial, 0 if known is None else known.serial)
+        stamp = Stamp(str(one.process), serial, 0 if without == "returns" else standing.num_returns)
+        yield one._replace(delta=number_of(Delta(stamp, one.progress)), serial=serial)
 
 
 def following(state: State, without: str) -> Iterator[State]:
-    entries, num_left = state.entries, state.num_left
+    entries, (num_kills, num_rollbacks, num_restores) = state.entries, state.num_left
     for number, one in enumerate(state.trainers):
-
-        def put(new: Trainer, *, number: int = number, **changes: object) -> State:
-            return state._replace(trainers=state.trainers[:number] + (new,) + state.trainers[number + 1 :], **changes)  # type: ignore[arg-type]
-
-        if one.num_steps < NUM_STEPS[number]:
-            step = number, one.process, one.num_steps
-            yield put(one._replace(num_steps=one.num_steps + 1, progress=tuple(sorted((*one.progress, step)))))
-        if one.at != entries:
-            yield put(caught_up(one, number, entries))
-            if entries[: len(one.at)] == one.at:
-                yield put(caught_up(one, number, entries[: len(one.at) + 1]))
-        standing, newest = fold(one.at)
-        if one.delta is None and one.progress:
-            known = newest.get(PEERS[number])
-            serial = 1 if without == "serial" else 1 + max(one.serial, 0 if known is None else known.serial)
-            stamp = Stamp(str(one.process), serial, 0 if without == "returns" else standing.num_returns)
-            yield put(one._replace(delta=number_of(Delta(stamp, one.progress)), serial=serial))
-        if one.delta is not None:
-            for index, inbox in enumerate(state.inboxes):
-                if inbox[number] != one.delta:
-                    filled = inbox[:number] + (one.delta,) + inbox[number + 1 :]
-                    yield put(
-                        one, inboxes=tuple(sorted((filled, state.inboxes[1 - index]), key=str))
-                    )  # which reducer it is does not matter
-        if num_left[0]:
-            yield put(Trainer(one.process + 1, at=entries), num_left=(0, *num_left[1:]))
+        before, after = state.trainers[:number], state.trainers[number + 1 :]
+        for changed in of_trainer(state, number, without):
+            yield state._replace(trainers=(*before, changed, *after))
+        if num_kills:
+            trainers = (*before, Trainer(one.process + 1, at=entries), *after)
+            yield state._replace(trainers=trainers, num_left=(num_kills - 1, num_rollbacks, num_restores))
     if len(entries) < MAX_ENTRIES:
-        for inbox in state.inboxes:
-            for some in ((0,), (1,), (0, 1)):
-                deltas = tuple((number, delta) for number in some if (delta := inbox[number]) is not None)
-                report = Report(fold(entries)[0].weights, deltas)
-                if deltas and report not in state.reports and len(state.reports) < (1 if state.has_faults else 2):
-                    yield state._replace(reports=(*state.reports, report))
-        for index, report in enumerate(state.reports):
-            if is_taken(state, report, without):
-                yield state._replace(entries=(*entries, entry_of(report)))  # the report may come again
-            else:
-                yield state._replace(reports=state.reports[:index] + state.reports[index + 1 :])
-        if num_left[1] and weights(entries):
-            for keeps in (True, False):
-                back = number_of(log.Returned(((FRAGMENT, digest(())),), "", keeps))
-                undone = state.undone | set(weights(entries))
-                yield state._replace(entries=(*entries, back), num_left=(num_left[0], 0, num_left[2]), undone=undone, has_dropped=not keeps)
-    if num_left[2]:
-        for length in range(len(entries)):
-            undone = state.undone | (set(weights(entries)) - set(weights(entries[:length])))
-            yield state._replace(entries=entries[:length], num_left=(*num_left[:2], 0), undone=undone)
+        open_ = [one for one in state.offered if is_open(entries, *one) or without == "fate"]
+        pairs = [(first, second) for first, second in product(open_, open_) if first[0] < second[0]]
+        lengths = range(len(entries) + 1) if without == "start" else [len(entries)]
+        for length, deltas in product(lengths, [*zip(open_), *pairs]):
+            yield state._replace(entries=(*entries, entry_of(weights(entries[:length]), deltas)))
+        for keeps in (True, False) if num_rollbacks and weights(entries) else ():
+            back = number_of(log.Returned(((FRAGMENT, digest(())),), "", keeps))
+            undone, num_left = state.undone | set(weights(entries)), (num_kills, num_rollbacks - 1, num_restores)
+            yield state._replace(entries=(*entries, back), num_left=num_left, undone=undone, has_dropped=state.has_dropped or not keeps)
+    for length in range(len(entries)) if num_restores else ():
+        undone, num_left = (
+            state.undone | (set(weights(entries)) - set(weights(entries[:length]))),
+            (num_kills, num_rollbacks, num_restores - 1),
+        )
+        offered = state.offered if without == "service" else frozenset()
+        yield state._replace(entries=entries[:length], num_left=num_left, undone=undone, offered=offered)
 
 
 def wrong(state: State) -> str:
@@ -185,12 +186,12 @@ def wrong(state: State) -> str:
     return ""
 
 
-def search(faults: tuple[int, int, int], without: str = "") -> tuple[str, int]:
+def search(faults: Faults, without: str = "") -> tuple[str, int]:
     """What breaks first, and the number of states that were looked at."""
-    first = State((), (Trainer(), Trainer()), num_left=faults, has_faults=any(faults))
+    first = State((), (Trainer(), Trainer()), faults)
     seen, waiting = {first}, [first]
     while waiting:
-        for state in following(waiting.pop(), without):
+        for state in (with_offers(one, without) for one in following(waiting.pop(), without)):
             if state not in seen:
                 seen.add(state)
                 if why := wrong(state):
@@ -199,22 +200,20 @@ def search(faults: tuple[int, int, int], without: str = "") -> tuple[str, int]:
     return "", len(seen)
 
 
-@pytest.mark.parametrize(("without", "faults"), [("start", (0, 0, 0)), ("fate", (0, 0, 0)), ("serial", (0, 0, 1)), ("returns", (0, 1, 0))])
-def test_each_rule_is_needed(without: str, faults: tuple[int, int, int]) -> None:
-    assert search(faults, without)[0]
+@pytest.mark.parametrize("rule", RULES)
+def test_each_rule_is_needed(rule: str) -> None:
+    assert search(RULES[rule], without=rule)[0]
 
 
-@pytest.mark.parametrize(
-    "faults",
-    [(0, 0, 0), (0, 1, 0), *(pytest.param(some, marks=[pytest.mark.trial, pytest.mark.timeout(600)]) for some in ((1, 0, 0), (0, 0, 1)))],
-)
-def test_every_history(faults: tuple[int, int, int]) -> None:
+@pytest.mark.parametrize("faults", [(0, 0, 0), (1, 0, 0), (0, 1, 0), (0, 0, 1)], ids=str)
+def test_every_history(faults: Faults) -> None:
     why, num_states = search(faults)
     assert not why
-    assert num_states > 1000
+    assert num_states > 100
 
 
 @pytest.mark.trial
 @pytest.mark.timeout(1800)
-def test_every_history_with_several_faults() -> None:
-    assert not search((1, 1, 1))[0]
+@pytest.mark.parametrize("faults", [(1, 1, 1), (0, 2, 1)], ids=str)
+def test_every_history_with_several_faults(faults: Faults) -> None:
+    assert not search(faults)[0]

@@ -122,8 +122,8 @@ def test_the_last_signature_counts_for_all_lines_of_a_frame() -> None:
     *others, last = log_lines(3)
     lines = log.Lines((*(bytes(log.SIGNATURE_BYTES) + line for line in others), seal_line(SERVICE_KEY, RUN, last)))
     head = log.Head(7, Digest("d"), ())
-    (frame,) = frames([head, lines, SwarmView(), Plan(7)])
-    assert parse_service_frame(frame, RUN, SERVICE_KEY.public) == [head, lines, SwarmView(), Plan(7)]
+    (frame,) = frames([head, lines, SwarmView(), Plan("7")])
+    assert parse_service_frame(frame, RUN, SERVICE_KEY.public) == [head, lines, SwarmView(), Plan("7")]
     for run, public in ((RUN, MALLORY.public), (OTHER_RUN, SERVICE_KEY.public)):
         with pytest.raises(IntegrityError, match="not signed by the run's averaging service"):
             parse_service_frame(frame, run, public)
@@ -250,8 +250,8 @@ def test_the_run_is_its_manifest() -> None:
 
 def test_long_messages_travel_in_several_frames() -> None:
     lines = tuple(seal_line(SERVICE_KEY, RUN, line) for line in log_lines(40))
-    sent = list(frames([log.Lines(lines), Plan(7)], most_bytes=3 * len(lines[-1])))
+    sent = list(frames([log.Lines(lines), Plan("7")], most_bytes=3 * len(lines[-1])))
     assert len(sent) > 10
     found = [message for frame in sent for message in parse_service_frame(frame, RUN, SERVICE_KEY.public)]
     assert tuple(line for one in found if isinstance(one, log.Lines) for line in one.lines) == lines
-    assert found[-1] == Plan(7)
+    assert found[-1] == Plan("7")
