@@ -46,8 +46,7 @@ class Link:
     async def call(self, name: str, data: bytes, metadata: rpc.Metadata = rpc.metadata_of()) -> bytes:
         """One request, one reply. The service's deadline comes first, since it knows the reason. Raises the errors of ``mapping``."""
         with calling(self.address):
-            reply: bytes = await rpc.multicallable(self.channel, name)(data, timeout=rpc.WRITE_S + rpc.CALL_S, metadata=metadata)
-            return reply
+            return bytes(await rpc.multicallable(self.channel, name)(data, timeout=rpc.WRITE_S + rpc.CALL_S, metadata=metadata))
 
     async def read(self, name: str, data: bytes, metadata: rpc.Metadata) -> list[Any]:
         """One request, the messages of a stream of frames. Raises the errors of ``mapping``, and those of ``open``."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -20,7 +20,6 @@ from decentra.ids import Digest, FragmentId, PeerId, digest_of, is_digest, short
 from decentra.protocol import canonical, log
 from decentra.protocol.coordinator import Coordinator, Order
 from decentra.protocol.events import NO_PEER, Again, Beat, Hello, MemberMessage, MemberView, Plan, Rejected, Role, Stuck, SwarmView
-from decentra.protocol.log import Counts
 from decentra.protocol.members import Effect, Row, Tell, Write
 from decentra.system import Events, growing
 from decentra.wire.frames import open_line, seal_line
@@ -33,7 +32,7 @@ MAX_BATCH = 256  # events that share one write
 GATHER_S = 1e-4  # pause per member after a broadcast, so that many arrivals share the next one
 MAX_QUEUED = 1 << 14  # while the disk is full; beyond that, messages that members repeat anyway are dropped
 MAX_MISSED = 512  # entries that a member gets one by one; with more it fetches whole weights
-MAX_REJECTED = 64
+MAX_VIEWS = 64  # in a mailbox; more are joined into one
 PART_MEMBERS = 128
 REVOKED = "the organiser revoked this peer"
 STARTING = "the host has just started; waits for members to come back"
@@ -51,7 +50,7 @@ class Mailbox:
         self._log: list[log.Head | bytes] = []
         self._plan: Plan | None = None
         self._swarm: list[SwarmView] = []
-        self._others: deque[Rejected | Again] = deque(maxlen=MAX_REJECTED)
+        self._others: dict[str, Rejected | Again] = {}  # the newest of each reason and fragment: a reducer waits for each answer
         self._wake = asyncio.Event()
 
     def tell(self, *entries: log.Head | bytes) -> None:
@@ -70,10 +69,10 @@ class Mailbox:
                 self._plan = message
             case SwarmView():
                 self._swarm.append(message)
-                if len(self._swarm) > MAX_REJECTED:
+                if len(self._swarm) > MAX_VIEWS:
                     self._swarm = [together(self._swarm)]
             case _:
-                self._others.append(message)
+                self._others[message.reason if isinstance(message, Rejected) else message.fragment] = message
         self._wake.set()
 
     async def get(self) -> list[Any]:
@@ -82,9 +81,8 @@ class Mailbox:
         found: list[Any] = [one for one in self._log if isinstance(one, log.Head)]
         if lines := tuple(one for one in self._log if isinstance(one, bytes)):
             found.append(log.Lines(lines))
-        found += [*self._others, *_parts(self._swarm), *([] if self._plan is None else [self._plan])]
-        self._log, self._plan, self._swarm = [], None, []
-        self._others.clear()
+        found += [*self._others.values(), *_parts(self._swarm), *([] if self._plan is None else [self._plan])]
+        self._log, self._plan, self._swarm, self._others = [], None, [], {}
         if not self.is_closed:
             self._wake.clear()
         return found
@@ -169,8 +167,8 @@ class Service:
     _is_open: asyncio.Event = field(init=False, default_factory=asyncio.Event)  # no entry is written before: a member may know later ones
     _opens_at: float = field(init=False, default=0.0)  # at the latest
     _asks: Counter[PeerId] = field(init=False, default_factory=Counter)  # how often members were asked for such entries in vain
-    _has_written: bool = field(init=False, default=False)  # since its start; from then on such entries do not fit
-    _synced: Counts | None = field(init=False, default=None)  # the state on disk, while that is too full for the next entries
+    _has_gone_on: bool = field(init=False, default=False)  # with its own log since its start; from then on such entries do not fit
+    _synced: log.Counts | None = field(init=False, default=None)  # the state on disk, while that is too full for the next entries
 
     def __post_init__(self) -> None:
         self._run = self.manifest.run_id()
@@ -243,9 +241,9 @@ class Service:
                         work.done.set_result(work.answer())
             await asyncio.sleep(GATHER_S * num_notified if self._queue.qsize() < MAX_BATCH else 0)
 
-    async def _keep(self, lines: Sequence[bytes], rows: Mapping[str, bytes], before: Counts) -> None:
+    async def _keep(self, lines: Sequence[bytes], rows: Mapping[str, bytes], before: log.Counts) -> None:
         """Nothing leaves this service before it is on disk. While that is full, members train on."""
-        self._has_written = True
+        self._has_gone_on = True
         for pause_s in growing(1.0, 10.0):
             try:
                 await self.compute(self.journal.append, lines, rows)
@@ -273,7 +271,7 @@ class Service:
 
     async def attend(self, hello: Hello) -> Mailbox:
         """Take a member's stream in: the mailbox gets all that it has to know until ``detach``. Raises Refused, and LogBehind, see ``restore``."""
-        if hello.position > self._log.number and not self._has_written and self._asks[hello.peer] < NUM_ASKS:
+        if hello.position > self._log.number and not self._has_gone_on and self._asks[hello.peer] < NUM_ASKS:
             self._asks[hello.peer] += self._is_open.is_set()
             raise LogBehind(f"the log here ends with entry {self._log.number}", self._log.number)
         if not self._is_open.is_set():
@@ -293,8 +291,8 @@ class Service:
 
         Raises IntegrityError, and Unreachable where the disk is full.
         """
-        if self._has_written:
-            raise Refused("the service has written entries of its own since it started")
+        if self._has_gone_on:
+            raise Refused("the service has gone on with its own log since it started")
         number, lines, after = self._log.number, list[log.Line](), replace(self._log)
         missing = [one for one in sealed if log.parse(self._open(one))[0] > number]  # another member may have given some
         for one in missing:
@@ -338,6 +336,7 @@ class Service:
         else:
             mailbox.tell(self.coordinator.head(hello.peer, self._log.digest))
         if num_missed < 0:
+            self._has_gone_on |= hello.role is Role.TRAINER  # it settles its deltas by this log now
             self.events.emit("log-lost", why=f"a member was at entry {hello.position}, but the run goes on from entry {self._log.number}")
         mailbox.put(self.coordinator.swarm())
         mailbox.put(self.coordinator.plan)
@@ -345,26 +344,25 @@ class Service:
 
     # ------------------------------------------------------------ readers and the organiser
 
-    async def status(self) -> tuple[SwarmView, Counts]:
+    async def status(self) -> tuple[SwarmView, log.Counts]:
         """For people and ``pull``: no weights that the log on disk does not name."""
         if self.why_blocked:
             return self._status()
-        found: tuple[SwarmView, Counts] = await self._do(lambda _: [], self._status)
+        found: tuple[SwarmView, log.Counts] = await self._do(lambda _: [], self._status)
         return found
 
-    def _status(self) -> tuple[SwarmView, Counts]:
+    def _status(self) -> tuple[SwarmView, log.Counts]:
         one, now = self.coordinator, asyncio.get_running_loop().time()
         contributed = tuple((m.peer, m.contributed) for _, m in sorted(one.members.items()) if m.contributed)
         counts, why = self._synced or self._counts(), self.why_blocked or one.waits_for(now)
         return one.swarm(), replace(counts, contributed=contributed, held_out=self.held_out(), why=why)
 
-    def _counts(self) -> Counts:
-        return Counts(self.coordinator.num_merged, self._log.number, tuple(self.coordinator.standings.values()))
+    def _counts(self) -> log.Counts:
+        return log.Counts(self.coordinator.num_merged, self._log.number, tuple(self.coordinator.standings.values()))
 
     async def lines(self, after: int, limit: int) -> list[bytes]:
         """Sealed lines of the log after number ``after``."""
-        found: list[bytes] = await self.compute(self.journal.read, after, limit)
-        return found
+        return list(await self.compute(self.journal.read, after, limit))
 
     async def command(self, kind: str, argument: str) -> str:
         """Carry out an order of the organiser and say what was done. Raises Refused."""

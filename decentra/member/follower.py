@@ -19,7 +19,7 @@ from decentra.delta.packet import decode_packet
 from decentra.delta.raw import FLOAT_BYTES, float_view, floats_at
 from decentra.errors import DecentraError, IntegrityError, RejectedPayload
 from decentra.ids import Buffer, Digest, FragmentId, PeerId
-from decentra.member.exchange import RETRY_S, Copy, Ports
+from decentra.member.exchange import RETRY_S, Ports
 from decentra.member.loop import TrainingLoop
 from decentra.member.progress import Progress
 from decentra.member.weights import NUM_OLDER, Record, Step, Weights, decode_weights, digest_of_weights, newest_until
@@ -121,7 +121,7 @@ class Follower:
     def lacks(self, now: float) -> tuple[Lack, ...]:
         """Fragments whose newest weights are missing for a while."""
         late = sorted(f for f, since in list(self._late_at.items()) if now >= since and not self.is_newest(f))
-        return tuple(Lack(f, self.weights[f].entry if f in self.weights else 0) for f in late)
+        return tuple(Lack(f, one.entry, one.digest) if (one := self.weights.get(f)) else Lack(f) for f in late)
 
     def weights_until(self, number: int) -> dict[FragmentId, tuple[int, Digest]] | None:
         """For a rollback: the newest weights on disk from until entry ``number``, each with its entry. None until they are loaded."""
@@ -277,10 +277,11 @@ class Follower:
                 self.ports.events.emit("operation-failed", what=f"reading weights of {fragment}", why=str(error))
                 self._here.pop(fragment, None)
                 continue
+            before, self.applied[fragment] = self.applied.get(fragment), due.standing  # first: a head may come at any moment
             queue.popleft()
             self._here.pop(fragment, None)
             self._late_at.pop(fragment, None)
-            self._move_loop(due, change_N)
+            self._move_loop(due, before, change_N)
             astray.discard(fragment)
         for fragment in ready.keys() & self.weights.keys():
             try:
@@ -313,10 +314,9 @@ class Follower:
         self.ports.events.emit("recovered", fragment=fragment.id, entry=standing.entry)
         return change_N
 
-    def _move_loop(self, due: Due, change_N: Tensor | None) -> None:
+    def _move_loop(self, due: Due, before: log.Standing | None, change_N: Tensor | None) -> None:
         """Live weights move by the same difference, less what it has of this member."""
         standing, fragment = due.standing, due.standing.fragment
-        before, self.applied[fragment] = self.applied.get(fragment), standing
         if self.loop is None:
             return
         progress = self.progress.get(fragment)
@@ -377,9 +377,9 @@ class Follower:
 
     # ------------------------------------------------------------ on disk
 
-    def _write_copy(self, copy: Copy) -> None:
+    def _write_copy(self) -> None:
         """Keep the log's lines, for a host that loses its own. Blocks."""
-        while self._uncopied:
+        while self._uncopied and (copy := self.ports.copy) is not None:
             first, lines = self._uncopied.popleft()
             with suppress(DecentraError, OSError):  # a full disk: other members have them
                 copy.append(lines, first=first)
@@ -388,7 +388,7 @@ class Follower:
         """Lines of the log for a service that has none after ``number``: the next ones, or those from a later checkpoint on. Blocks."""
         if (copy := self.ports.copy) is None:
             return []
-        self._write_copy(copy)
+        self._write_copy()
         if not (lines := copy.read(number, self._log.number)):
             first, lines = copy.newest()
             lines = lines if first > number else []
@@ -429,8 +429,7 @@ class Follower:
 
     def save(self, state: State) -> None:
         """Blocks."""
-        if self.ports.copy is not None:
-            self._write_copy(self.ports.copy)
+        self._write_copy()
         if self.has_weights:
             self.ports.store.flush()
             self.ports.disk.replace(STATE_FILE, canonical.to_bytes(state))

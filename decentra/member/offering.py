@@ -159,15 +159,15 @@ class Offering:
 
     def _bring(self, now: float) -> None:
         """One request to each reducer at a time, with all that it lacks."""
-        lacking: dict[PeerId, list[FragmentId]] = {}
+        lacking: dict[PeerId, list[tuple[Sent, bytes]]] = {}
         for task in self._connection.plan.tasks if self._connection.is_open else ():
             progress = self._follower.progress.get(task.fragment)
             if progress is None or task.reducer in self._pushing or task.fragment in self._follower.astray:
                 continue
             if task.fragment in self._unsaid if progress.delta is None else not self._is_there(task, now):
-                lacking.setdefault(task.reducer, []).append(task.fragment)
-        for peer, fragments in list(lacking.items())[: max(0, NUM_AT_ONCE - len(self._pushing))]:  # a slow line carries few at a time
-            self._pushing[peer] = asyncio.create_task(self._push(peer, fragments))
+                lacking.setdefault(task.reducer, []).append(self._sent(task.fragment))
+        for peer, sent in list(lacking.items())[: max(0, NUM_AT_ONCE - len(self._pushing))]:  # a slow line carries few at a time
+            self._pushing[peer] = asyncio.create_task(self._push(peer, sent, now))
 
     def _is_there(self, task: Task, now: float) -> bool:
         """Whether this process of the reducer has the delta as it is stamped now, and has not had it for so long that it seems to be forgotten."""
@@ -180,10 +180,9 @@ class Offering:
             self._connection.say(Stuck(task.reducer, f"it has had a delta of {task.fragment} for long"))
         return now < late_at
 
-    async def _push(self, reducer: PeerId, fragments: Sequence[FragmentId]) -> None:
+    async def _push(self, reducer: PeerId, sent: Sequence[tuple[Sent, bytes]], began: float) -> None:
         """Through the host where it cannot be reached; the service hears of that."""
         clock, process = asyncio.get_running_loop(), self._connection.member(reducer).process
-        began, sent = clock.time(), [self._sent(f) for f in fragments if f in self._follower.progress and f in self._follower.weights]
         try:
             if not await self._exchange.push(reducer, sent):
                 self._connection.say(Stuck(reducer, "only the host reaches it"))

@@ -41,7 +41,7 @@ class Coordinator(Members):
     reports: dict[FragmentId, tuple[float, Report]] = field(default_factory=dict)  # updates to be checked, and since when
     checks: dict[FragmentId, dict[PeerId, Check]] = field(default_factory=dict)
     merged_at: float = 0.0
-    known_weights: dict[FragmentId, deque[tuple[int, Digest]]] = field(default_factory=dict)  # (entry, weights), newest last
+    known_weights: dict[FragmentId, deque[Digest]] = field(default_factory=dict)  # newest last
     doubted: dict[PeerId, float] = field(default_factory=dict)  # reducers and witnesses that failed, and until when others are preferred
     delays: dict[PeerId, deque[float]] = field(default_factory=dict)  # each reducer's last merges: seconds per TOGETHER_BYTES
     stuck: dict[PeerId, dict[PeerId, float]] = field(default_factory=dict)  # by reducer: complaints of members, and until when they count
@@ -87,9 +87,7 @@ class Coordinator(Members):
         if any(one.num_moves == 1 for one in moved.values()):  # the sizes of updates are known once all have moved
             self.is_plan_old |= all(self.standings[task.fragment].num_moves for task in self.plan.tasks)
         for fragment, one in (self.standings if isinstance(entry, log.Checkpoint) else moved).items():
-            known = self.known_weights.setdefault(fragment, deque(maxlen=NUM_KNOWN))
-            if not known or known[-1] != (one.entry, one.weights):
-                known.append((one.entry, one.weights))
+            self.known_weights.setdefault(fragment, deque(maxlen=NUM_KNOWN)).append(one.weights)
             for pending in (self.reports, self.checks, self.refuted, self.lost_since) if fragment in moved else ():
                 pending.pop(fragment, None)
 
@@ -306,13 +304,20 @@ class Coordinator(Members):
         """
         here = self.here()
         is_needed = not self.is_over and (self.stopping is not None or any(m.role is Role.TRAINER for m in here))
-        lacking = [{lack.fragment: lack.entry for lack in m.lacks} for m in here if m.position]
-        newest = {f: max(entries[f] for entries in lacking) for f in self.standings if lacking and all(f in one for one in lacking)}
-        self.lost_since = {f: self.lost_since.get(f, now) if is_needed else now for f in newest}
+        lacking = [{lack.fragment for lack in m.lacks} for m in here if m.position]
+        lost = [f for f in self.standings if lacking and all(f in one for one in lacking)]
+        self.lost_since = {f: self.lost_since.get(f, now) if is_needed else now for f in lost}
         due = [f for f, since in self.lost_since.items() if now >= since + self.manifest.rounds.rollback_s]
-        if back := [(f, found[-1]) for f in due if (found := [digest for entry, digest in self.known_weights[f] if entry <= newest[f]])]:
+        if back := [(f, found) for f in due if (found := self._newest_held(f))]:
             why = f"no present member has the newest weights of {', '.join(f for f, _ in back[:3])}; back to the newest that one has"
             self._return(log.Returned(tuple(back), why, keeps_progress=True))
+
+    def _newest_held(self, fragment: FragmentId) -> Digest | None:
+        """The newest weights in the log that a member has. Else the host's, unless they are far behind: a restored log may not name them."""
+        lacks = {m.peer: lack for m in self.here() if m.position for lack in m.lacks if lack.fragment == fragment}
+        held, own = {lack.weights for lack in lacks.values()}, lacks.get(self.host)
+        spare = own.weights if own is not None and own.entry > self.standings[fragment].entry - NUM_KNOWN else None
+        return next((one for one in reversed(self.known_weights[fragment]) if one in held), spare)
 
     # ------------------------------------------------------------ the end
 

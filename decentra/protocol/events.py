@@ -35,10 +35,11 @@ class Stamp:
 
 @dataclass(frozen=True, slots=True)
 class Lack:
-    """A member does not have a fragment's newest weights; ``entry`` gave it those that it has, 0: none."""
+    """A member does not have a fragment's newest weights; ``entry`` gave it the ``weights`` that it has, 0: none."""
 
     fragment: FragmentId
     entry: int = 0
+    weights: Digest = NO_DIGEST
 
 
 # ---------------------------------------------------------------- member -> service

@@ -11,14 +11,13 @@ from decentra.ids import PeerId, RunId, digest_of
 from decentra.pb import averaging_pb2 as pb
 from decentra.protocol import canonical, log
 from decentra.protocol.events import Again, Beat, Check, Goodbye, Plan, Progress, Rejected, Report, Stuck, SwarmView
-from decentra.protocol.log import Counts
 from decentra.wire import limits
 from decentra.wire.convert import dump, parse
 from decentra.wire.trust import purpose_of
 
 LOG = "log"
 _FROM_MEMBERS = canonical.kinds_of(Report, Check, Stuck, Beat, Goodbye)
-_FROM_SERVICE = canonical.kinds_of(log.Head, Plan, SwarmView, Rejected, Again, Counts, Progress)
+_FROM_SERVICE = canonical.kinds_of(log.Head, Plan, SwarmView, Rejected, Again, log.Counts, Progress)
 
 
 def frames(messages: Iterable[Any], most_bytes: int = limits.MAX_MESSAGE_BYTES // 2) -> Iterator[bytes]:

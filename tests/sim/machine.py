@@ -150,7 +150,7 @@ class Training:
     ) -> None:  # fmt: skip
         self.layout, self.rng, self.step_s, self.last, self._awake = layout, rng, step_s, num_steps, awake
         self.trained, self.is_paused, self.is_done, self.is_finished = frozenset[FragmentId](), True, False, False
-        self.waits_for_others = True
+        self.waits_for_others, self.given_up = True, frozenset[FragmentId]()  # with an expert a member gives up its progress there
         self.values = {f.id: torch.zeros(f.num_elements) for f in layout.fragments}
         self.total = {f.id: torch.zeros(f.num_elements, dtype=torch.float64) for f in layout.fragments}  # trained by this process
         self.copied: dict[FragmentId, Tensor] = {}  # while it is read
@@ -180,7 +180,7 @@ class Training:
         self.on_steps()
 
     async def set_trained(self, trained: frozenset[FragmentId]) -> None:
-        self.trained = trained
+        self.trained, self.given_up = trained, self.given_up | (self.trained - trained)
 
     async def read(self, fragments: Collection[FragmentId], use: Callable[[bool], Awaitable[T]]) -> T:
         await asyncio.sleep(self.step_s / 2)

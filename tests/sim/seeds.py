@@ -1,7 +1,8 @@
 """Random swarms with random faults, one after the other or together. One seed, one history.
 
 Members and the service crash at any write; lines break; members come and go; machines sleep at any moment, have full disks, and train, merge or send far
-slower than others; the host comes back with an older copy of its log; another run answers at its address; its clock jumps; the organiser goes back.
+slower than others; old deltas arrive; the host comes back with an older copy of its log, and may lose the rest;
+another run answers at its address; its clock jumps; the organiser goes back.
 When the faults are over, every trainer's deltas have to count again, and ``stop`` has to end the run with the same weights at all members.
 """
 
@@ -25,7 +26,7 @@ from tests.sim.world import World
 FAULTS_S = 60.0  # virtual time with faults
 FAULTS = (
     "crash", "crash at a write", "service", "service at a write", "cut", "cut from the service", "leave", "sleep", "full disk", "full disk of the service",
-    "older copy", "other run", "clock", "power cut", "rollback", "slow machine", "slow line",
+    "older copy", "other run", "clock", "power cut", "rollback", "slow machine", "slow line", "late deltas", "lost entries",
 )  # fmt: skip
 
 
@@ -118,9 +119,21 @@ async def _fault(world: World, rng: random.Random, names: list[str]) -> None:
         case "older copy" if world.service is not None:
             copy = dict(world.journal.lines), dict(world.journal.rows)
             await asyncio.sleep(rng.uniform(0, 20))
-            world.crash_service()
-            world.lost |= {line for number, line in world.journal.lines.items() if number not in copy[0]}
-            world.journal.lines, world.journal.rows = copy
+            _go_back_to(world, *copy)
+        case "lost entries" if world.service is not None:  # no member that has them comes in time
+            copy = dict(world.journal.lines), dict(world.journal.rows)
+            await _fault(world, rng, names)
+            await asyncio.sleep(rng.uniform(0, 5))
+            _go_back_to(world, *copy)
+            world.cuts |= (away := {frozenset((PeerId(one), None)) for one in names})
+            await world.start_service()
+            world.start(f"keeper {rng.random()}", Role.KEEPER)  # with its admission the service writes an entry of its own
+            await asyncio.sleep(20)
+            world.cuts -= away
+        case "late deltas":
+            for offer in rng.sample(world.offers, min(10, len(world.offers))):
+                world.deliver_late(*offer)
+                await asyncio.sleep(rng.uniform(0, 1))
         case "other run":
             world.is_other_run = True
             world.crash_service()
@@ -144,6 +157,12 @@ async def _fault(world: World, rng: random.Random, names: list[str]) -> None:
     if rng.random() < 0.6:
         await asyncio.sleep(rng.uniform(0, 15))
         await _restart(world)
+
+
+def _go_back_to(world: World, lines: dict[int, bytes], rows: dict[str, bytes]) -> None:
+    world.crash_service()
+    world.lost |= set(world.journal.lines.values()) - set(lines.values())
+    world.journal.lines, world.journal.rows = lines, rows
 
 
 async def _restart(world: World) -> None:

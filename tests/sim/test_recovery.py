@@ -236,7 +236,8 @@ def test_a_member_counts_again_after_the_host_lost_its_deltas() -> None:
 async def go_back(world: World) -> None:
     """As the service does by itself where no member has the newest weights: members keep their progress."""
     assert world.service is not None
-    _, before = coordinator_of(world).known_weights[TRUNK][-2]
+    known = coordinator_of(world).known_weights[TRUNK]
+    before = next(one for one in reversed(known) if one != known[-1])
     await world.service._order(log.Returned(((TRUNK, before),), "no member has the newest weights", keeps_progress=True))
 
 
@@ -300,6 +301,27 @@ def test_a_delta_from_after_a_lost_rollback_does_not_count_after_another_rollbac
         world.cuts.clear()
         await world.until_all_move(2, 120)
         world.check()
+
+    run(story())
+
+
+@pytest.mark.parametrize("is_log_only", [False, True])
+def test_a_run_goes_on_where_no_member_has_the_weights_of_the_restored_log(is_log_only: bool) -> None:
+    """Members named their weights by the numbers of lost entries, which the service took for those of its own log."""
+
+    async def story() -> None:
+        world = await started(ANNA, BEN)
+        files = world.backup()[2]
+        await world.until_all_move(3, 60)  # it takes time to copy the folder of a running host
+        lines, rows, _ = world.backup()
+        await world.until_all_move(3, 60)
+        await go_back(world)  # members delete the files that led to their earlier weights
+        await world.until_all_move(8, 60)
+        await lose_entries(world, (lines, rows, world.backup()[2] if is_log_only else files))
+        world.cuts.clear()
+        await world.until_all_move(2, 3 * world.manifest.rounds.rollback_s)
+        assert has_gone_back(world)
+        world.check_equal()
 
     run(story())
 

@@ -171,7 +171,8 @@ class World:
                 raise asyncio.CancelledError  # a process that crashed does not tidy up
             return job(*args)
 
-        ports = Ports(Away(self), Network(self, peer), machine.disk, machine.disk, machine.copy, compute, self.emitter(name))
+        copy = None if name == "host" else machine.copy  # it is beside the log itself
+        ports = Ports(Away(self), Network(self, peer), machine.disk, machine.disk, copy, compute, self.emitter(name))
         hello = Hello(peer, process, role, name)
         machine.agent = agent = Agent(self.manifest, self.layout, hello, ports, loop, was_welcome=machine.was_welcome)
         machine.exchange = agent.exchange
@@ -283,7 +284,7 @@ class World:
             for fragment, total_N in loop.total.items():
                 counted_N = sum(merged[process, fragment].values(), torch.zeros_like(total_N))
                 gone = [delta_N for serial, delta_N in lost[process, fragment].items() if serial not in merged[process, fragment]]
-                if fragment in unknown or (gone and has_crashed):
+                if fragment in unknown or (gone and has_crashed) or (self.has_lost_lines and fragment in loop.given_up):
                     continue
                 if fragment in reset:
                     counted_N += loop.at_load.get(fragment, 0.0)

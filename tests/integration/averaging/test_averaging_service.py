@@ -163,7 +163,7 @@ def test_lines_that_do_not_follow_leave_an_older_copy_as_it_is(tmp_path: Path) -
             assert await service.restore(lines[-3:]) == len(lines)
             await attend(service, ANNA, len(lines))
             await merge(service, [4])
-            with pytest.raises(Refused, match="entries of its own"):
+            with pytest.raises(Refused, match="its own log"):
                 await service.restore(lines[-3:])
         async with serving(tmp_path) as (service, _, _):
             assert service.coordinator.standings[TRUNK].num_moves == 5
@@ -217,6 +217,8 @@ def test_a_member_that_cannot_give_its_later_entries_is_let_in_without_them(tmp_
                 with pytest.raises(LogBehind):
                     await attend(service, ANNA, len(lines))
             assert isinstance((await (await attend(service, ANNA, len(lines))).get())[0], log.Head)
+            with pytest.raises(Refused, match="its own log"):  # it may have taken a delta for void that these entries merge
+                await service.restore(lines)
 
     run(story())
 
@@ -371,6 +373,14 @@ def test_views_that_wait_become_one_and_say_the_same(before: SwarmView, waiting:
     assert seen(before, newest) == seen(before, *waiting)
 
 
+def test_a_reducer_gets_an_answer_for_each_of_many_fragments() -> None:
+    """After a start of the service all its updates are refused at once. It never merged those fragments again whose answers were dropped."""
+    mailbox, answers = Mailbox(ANNA, "p"), [Again(FragmentId(f"trunk/{number}"), "stale") for number in range(300)]
+    for one in answers:
+        mailbox.put(one)
+    assert run(mailbox.get()) == answers
+
+
 def test_a_member_gets_all_entries_and_the_newest_plan() -> None:
     async def story() -> None:
         mailbox, head = Mailbox(ANNA, "p"), log.Head(1, Digest("d"), ())
@@ -378,7 +388,7 @@ def test_a_member_gets_all_entries_and_the_newest_plan() -> None:
             mailbox.tell(*([head] if number == 1 else []), b"%d" % number)
             mailbox.put(Plan(str(number)))
             mailbox.put(Again(TRUNK, str(number)))
-        assert await mailbox.get() == [head, log.Lines((b"1", b"2")), Again(TRUNK, "1"), Again(TRUNK, "2"), Plan("2")]
+        assert await mailbox.get() == [head, log.Lines((b"1", b"2")), Again(TRUNK, "2"), Plan("2")]
         mailbox.tell(*[b"line"] * 1000)
         assert (await mailbox.get(), mailbox.is_closed, mailbox.reason) == ([], True, ""), "it reads too slowly, and comes again"
 

@@ -273,7 +273,7 @@ def test_weights_that_no_member_has_are_given_up_for_the_newest_that_one_has() -
     old = one.standings[TRUNK]
     merge(one, 2, A)
     one.handle(A, Goodbye("done"), 0.0)
-    one.handle(B, Beat(1, Counters(), lacks=(Lack(TRUNK, old.entry),)), 0.0)
+    one.handle(B, Beat(1, Counters(), lacks=(Lack(TRUNK, old.entry, old.weights),)), 0.0)
     assert one.tick(0.0, 1.0) == []
     assert one.tick(0.0, 60.0) == []
     (write,) = one.tick(0.0, 61.0)
@@ -282,12 +282,26 @@ def test_weights_that_no_member_has_are_given_up_for_the_newest_that_one_has() -
     assert (write.entry.weights, write.entry.keeps_progress) == (((TRUNK, Digest("0+1")),), True)
 
 
+@pytest.mark.parametrize(("peer", "entry", "is_taken"), [(HOST, 500, True), (HOST, 1, False), (B, 500, False)])
+def test_weights_that_the_log_does_not_name_come_from_the_host_alone(peer: PeerId, entry: int, is_taken: bool) -> None:
+    """Not those of a host that is far behind: the organiser decides whether so much training is given up."""
+    one, _ = started(manifest(rollback_s=60, lease_s=1000), A)
+    for serial in range(1, 100):
+        merge(one, serial, A)
+    one.host, lack = HOST, Lack(TRUNK, entry, Digest("unknown"))
+    one.handle(A, Beat(1, Counters(), lacks=(Lack(TRUNK),)), 0.0)
+    greet(one, peer, role=Role.KEEPER, lacks=(lack,))
+    one.tick(0.0, 1.0)
+    one.tick(0.0, 61.0)
+    assert (one.standings[TRUNK].weights == lack.weights) == is_taken
+
+
 def test_a_host_alone_waits_for_members_with_newer_weights_until_the_run_is_stopped() -> None:
     one, _ = started(manifest(lease_s=1e6), A)
     one.host, old = HOST, one.standings[TRUNK]
     merge(one, 1, A)
     one.handle(A, Goodbye("good night"), 0.0)
-    greet(one, HOST, role=Role.KEEPER, lacks=(Lack(TRUNK, old.entry),))
+    greet(one, HOST, role=Role.KEEPER, lacks=(Lack(TRUNK, old.entry, old.weights),))
     assert one.tick(0.0, 1.0) + one.tick(0.0, 36_000.0) == []
     assert "newest weights" in one.waits_for(36_000.0)
     one.command(log.Stopping("enough"), 36_000.0)
