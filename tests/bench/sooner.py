@@ -111,7 +111,7 @@ def reached_at(loss: float, found: Curve) -> float:
 def step_s(batch_sizes: Sequence[int], num_turns: int = 20) -> dict[int, float]:
     """Median seconds of a member's step by batch size, with nothing else to do.
 
-    The sizes take turns: the results depend on their ratios, and the speed of a shared machine changes from minute to minute.
+    The sizes take turns, and are compared within each turn: the results depend on their ratios, and the speed of a shared machine changes within seconds.
     """
     torch.set_num_threads(1)
     members, times = dict[int, Member](), {size: list[float]() for size in batch_sizes}
@@ -121,7 +121,9 @@ def step_s(batch_sizes: Sequence[int], num_turns: int = 20) -> dict[int, float]:
     for _ in range(num_turns):
         for size, member in members.items():
             times[size].append(median_s(partial(member.train, 1), 3))
-    return {size: statistics.median(found) for size, found in times.items()}
+    first = times[batch_sizes[0]]
+    ratios = {size: statistics.median(one / other for one, other in zip(found, first, strict=True)) for size, found in times.items()}
+    return {size: ratio * statistics.median(first) for size, ratio in ratios.items()}
 
 
 def merge_timing(num_members: int, line: str, seconds: float) -> tuple[int, int]:
