@@ -167,7 +167,7 @@ class Service:
     _is_open: asyncio.Event = field(init=False, default_factory=asyncio.Event)  # no entry is written before: a member may know later ones
     _opens_at: float = field(init=False, default=0.0)  # at the latest
     _asks: Counter[PeerId] = field(init=False, default_factory=Counter)  # how often members were asked for such entries in vain
-    _has_gone_on: bool = field(init=False, default=False)  # with its own log since its start; from then on such entries do not fit
+    _has_gone_on: bool = field(init=False, default=False)  # it wrote an entry, or a trainer took its head: lost entries no longer fit
     _synced: log.Counts | None = field(init=False, default=None)  # the state on disk, while that is too full for the next entries
 
     def __post_init__(self) -> None:

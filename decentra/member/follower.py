@@ -86,7 +86,7 @@ class Follower:
     has_weights: bool = False  # it had those of all fragments at least once
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)  # weights and progress change together
     to_verify: set[FragmentId] = field(default_factory=set)  # whose weights are to be checked
-    astray: set[FragmentId] = field(default_factory=set)  # since the newest head; their weights may be those of entries that the host lost
+    unsettled: set[FragmentId] = field(default_factory=set)  # not yet at the newest head: their weights may come from lost entries
     _log: log.Log = field(default_factory=log.Log)  # as far as it was heard
     _due: dict[FragmentId, deque[Due]] = field(default_factory=dict)
     _late_at: dict[FragmentId, float] = field(default_factory=dict)  # from when on a missing fragment is reported
@@ -134,10 +134,9 @@ class Follower:
         if isinstance(message, log.Head):
             self._log = log.Log(message.number, message.digest)
             self.standings, self.taken = {one.fragment: one for one in message.standings}, {one.fragment: one for one in message.taken}
-            others = [
-                f for f in self.weights if self._due.get(f) or self.applied.get(f) != self.standings[f]
-            ]  # one may be applied right now
-            self.astray, self._due = set(others), {}
+            # an entry that is due may be in the worker thread right now
+            others = [f for f in self.weights if self._due.get(f) or self.applied.get(f) != self.standings[f]]
+            self.unsettled, self._due = set(others), {}
             for fragment in others:
                 self._skip(fragment)
             return []
@@ -268,7 +267,7 @@ class Follower:
     def _apply(self, ready: dict[FragmentId, tuple[Due, Buffer]]) -> None:
         """Each fragment changes whole or not at all: what fails is still due."""
         for fragment, (due, blob) in ready.items():
-            astray, queue = self.astray, self._due.get(fragment)  # a head that comes meanwhile replaces both
+            unsettled, queue = self.unsettled, self._due.get(fragment)  # a head that comes meanwhile replaces both
             if not queue or queue[0] != due:
                 continue
             try:
@@ -282,7 +281,7 @@ class Follower:
             self._here.pop(fragment, None)
             self._late_at.pop(fragment, None)
             self._move_loop(due, before, change_N)
-            astray.discard(fragment)
+            unsettled.discard(fragment)
         for fragment in ready.keys() & self.weights.keys():
             try:
                 self.weights[fragment].tidy()

@@ -162,7 +162,7 @@ class Offering:
         lacking: dict[PeerId, list[tuple[Sent, bytes]]] = {}
         for task in self._connection.plan.tasks if self._connection.is_open else ():
             progress = self._follower.progress.get(task.fragment)
-            if progress is None or task.reducer in self._pushing or task.fragment in self._follower.astray:
+            if progress is None or task.reducer in self._pushing or task.fragment in self._follower.unsettled:
                 continue
             if task.fragment in self._unsaid if progress.delta is None else not self._is_there(task, now):
                 lacking.setdefault(task.reducer, []).append(self._sent(task.fragment))

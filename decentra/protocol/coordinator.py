@@ -197,7 +197,7 @@ class Coordinator(Members):
         return "" if 0 < report.num_bytes <= MAX_BYTES else f"an update cannot have {report.num_bytes} bytes"
 
     def _counts(self, one: Included, standing: log.Standing) -> bool:
-        """Whether a delta may be merged. Not one from before its trainer or the service started: lost entries or a newer delta may have replaced it."""
+        """Whether a delta may be merged. Its trainer's newest process must have offered it to this process of the service."""
         if (sender := self.members.get(one.peer)) is None or sender.role is not Role.TRAINER or one.peer in self.revoked:
             return False
         is_current = (one.stamp.process, one.stamp.service) == (sender.greeted, self.plan.service)
@@ -313,7 +313,7 @@ class Coordinator(Members):
             self._return(log.Returned(tuple(back), why, keeps_progress=True))
 
     def _newest_held(self, fragment: FragmentId) -> Digest | None:
-        """The newest weights in the log that a member has. Else the host's, unless they are far behind: a restored log may not name them."""
+        """The newest weights of the log that a member has. A restored log may name none; then the host's count, unless they are far behind."""
         lacks = {m.peer: lack for m in self.here() if m.position for lack in m.lacks if lack.fragment == fragment}
         held, own = {lack.weights for lack in lacks.values()}, lacks.get(self.host)
         spare = own.weights if own is not None and own.entry > self.standings[fragment].entry - NUM_KNOWN else None

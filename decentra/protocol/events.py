@@ -24,7 +24,7 @@ class Role(StrEnum):
 class Stamp:
     """Identifies a delta of a member. ``serial`` grows with each delta that the member encodes, over restarts too.
 
-    ``num_returns``: how often the fragment's weights had gone back when it was encoded. ``service``: of the plan under which it is offered.
+    ``num_returns``: how often the fragment's weights had gone back when it was encoded. ``service``: see ``Plan``; it is set with each offer.
     """
 
     process: str  # differs each time the member starts
