@@ -15,7 +15,8 @@ from decentra.wire import limits
 
 Metadata = tuple[tuple[str, str | bytes], ...]
 SERVICE = averaging_pb2.DESCRIPTOR.services_by_name["Averaging"]
-METHODS = {method.name: method for method in SERVICE.methods}
+_ARITY = {False: "unary", True: "stream"}
+KINDS = {one.name: f"{_ARITY[one.client_streaming]}_{_ARITY[one.server_streaming]}" for one in SERVICE.methods}  # as gRPC names them
 
 PROTOCOL_KEY, CREDENTIALS_KEY, TOKEN_KEY = "decentra-protocol", "decentra-credentials-bin", "decentra-token-bin"
 OPEN_KEY = "decentra-open"  # the answer to a member that may greet: one refused while it writes would only see a broken stream
@@ -55,22 +56,16 @@ CLIENT_OPTIONS = [
     ("grpc.use_local_subchannel_pool", 1),  # a new channel starts without the back-off of an old one
 ]
 
-_MULTI = {(False, False): "unary_unary", (False, True): "unary_stream", (True, False): "stream_unary", (True, True): "stream_stream"}
-
 
 def multicallable(channel: grpc.aio.Channel, name: str) -> Any:
     """The channel's callable for a method of the proto file, over raw bytes."""
-    method = METHODS[name]
-    return getattr(channel, _MULTI[method.client_streaming, method.server_streaming])(f"/{SERVICE.full_name}/{name}")
+    return getattr(channel, KINDS[name])(f"/{SERVICE.full_name}/{name}")
 
 
 def generic_handler(handlers: dict[str, Any]) -> grpc.GenericRpcHandler:
     """Handlers by method name, one for each method of the proto file, over raw bytes."""
-    assert handlers.keys() == METHODS.keys(), f"the proto file has {sorted(METHODS)}, there are handlers for {sorted(handlers)}"
-    table = {}
-    for name, method in METHODS.items():
-        make = getattr(grpc, f"{_MULTI[method.client_streaming, method.server_streaming]}_rpc_method_handler")
-        table[name] = make(handlers[name])
+    assert handlers.keys() == KINDS.keys(), f"the proto file has {sorted(KINDS)}, there are handlers for {sorted(handlers)}"
+    table = {name: getattr(grpc, f"{kind}_rpc_method_handler")(handlers[name]) for name, kind in KINDS.items()}
     return grpc.method_handlers_generic_handler(SERVICE.full_name, table)
 
 

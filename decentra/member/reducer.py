@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from statistics import median_low
@@ -42,6 +43,7 @@ class Reducer:
     _gathers: dict[FragmentId, Gather[PeerId]] = field(default_factory=dict)
     taken: dict[FragmentId, dict[PeerId, log.Sender]] = field(default_factory=dict)  # in the entries of this stream to the service
     _usual: dict[PeerId, dict[FragmentId, float]] = field(default_factory=dict)  # moving mean of the tokens that counted
+    _refusals: defaultdict[FragmentId, Counter[PeerId]] = field(default_factory=lambda: defaultdict(Counter))  # since it last moved
     _max_bytes: dict[FragmentId, int] = field(default_factory=dict)
     _made: dict[FragmentId, tuple[Digest, Update]] = field(default_factory=dict)
     _left: dict[FragmentId, tuple[Digest, bytes]] = field(default_factory=dict)  # what the newest update left out
@@ -68,6 +70,7 @@ class Reducer:
 
     def drop(self, fragment: FragmentId, stale: Collection[Included]) -> None:
         """These deltas do not count. Those that their trainers have offered since then stay."""
+        self._refusals[fragment].update(one.peer for one in stale)
         over = {(one.peer, one.stamp) for one in stale}
         self.inbox[fragment] = {peer: one for peer, one in self.inbox.get(fragment, {}).items() if (peer, one.sent.stamp) not in over}
 
@@ -89,8 +92,8 @@ class Reducer:
             if made is not None and made[0] == move.update and made[1].left:
                 self._left[move.fragment] = move.update, made[1].left
         for fragment, standing in moved.items():
-            waiting = self.inbox.get(fragment, {})
-            if waiting:
+            self._refusals.pop(fragment, None)
+            if waiting := self.inbox.get(fragment, {}):
                 self.gather(fragment).close(awaited.get(fragment, ()), {peer: one.at for peer, one in waiting.items()}, now)
             else:  # another member merges it
                 self._gathers.pop(fragment, None)
@@ -114,11 +117,12 @@ class Reducer:
     def merge(self, fragment: FragmentId, num_trainers: int) -> tuple[Report, Made | None]:
         """Make the update and compute the weights after it. Blocks. A delta that is damaged is left out.
 
-        ``num_trainers``: where they take turns, how many train the fragment in all.
+        A member that was refused repeatedly waits for the next update, unless all were. ``num_trainers``: where they take turns, how many there are.
         """
-        weights, sent = self.weights[fragment], dict[PeerId, Weighted]()
+        weights, sent, refusals = self.weights[fragment], dict[PeerId, Weighted](), self._refusals[fragment]
         arrived = {p: one for p, one in sorted(self.inbox.get(fragment, {}).items()) if one.packet}
-        for peer, one in arrived.items():
+        most_refusals = max(1, min((refusals[peer] for peer in arrived), default=0))
+        for peer, one in ((peer, one) for peer, one in arrived.items() if refusals[peer] <= most_refusals):
             try:
                 found = decode_packet(one.packet, weights.fragment, peer=peer)
                 if (most := found.largest()) > MAX_CHANGE:

@@ -15,7 +15,7 @@ from statistics import median_high
 
 from decentra.config import Manifest
 from decentra.errors import IntegrityError
-from decentra.ids import Digest, FragmentId, PeerId, experts_of, is_trained, module_of_fragment, short
+from decentra.ids import Digest, FragmentId, PeerId, experts_of, is_digest, is_trained, module_of_fragment, short
 from decentra.protocol import log, placement
 from decentra.protocol.events import NO_PEER, Again, Beat, Check, Goodbye, Hello, Included, MemberMessage, Plan, Report, Role, Stuck, Task
 from decentra.protocol.members import PLACE_KEPT_S, Effect, Members, Row, Tell
@@ -77,7 +77,7 @@ class Coordinator(Members):
             raise IntegrityError(f"the log is of run {entry.run[:12]}, this manifest is run {run[:12]}; use the run's own directory")
         if isinstance(entry, log.Merged) and (unknown := [move.fragment for move in entry.moves if move.fragment not in self.standings]):
             raise IntegrityError(f"the log names a fragment that is not in this run: {unknown[0][:60]}")
-        self.number = number - 1
+        self.number, self.reports = number - 1, {}  # a later checkpoint may replace the weights that they start from
         self._apply(entry)
 
     def _apply(self, entry: log.Entry) -> None:
@@ -313,11 +313,11 @@ class Coordinator(Members):
             self._return(log.Returned(tuple(back), why, keeps_progress=True))
 
     def _newest_held(self, fragment: FragmentId) -> Digest | None:
-        """The newest weights of the log that a member has. A restored log may name none; then the host's count, unless they are far behind."""
-        lacks = {m.peer: lack for m in self.here() if m.position for lack in m.lacks if lack.fragment == fragment}
-        held, own = {lack.weights for lack in lacks.values()}, lacks.get(self.host)
-        spare = own.weights if own is not None and own.entry > self.standings[fragment].entry - NUM_KNOWN else None
-        return next((one for one in reversed(self.known_weights[fragment]) if one in held), spare)
+        """The newest weights of the log that a member has. A restored log may name none; then any that are not far behind, the host's first."""
+        here, oldest = sorted(self.here(), key=lambda m: m.peer != self.host), self.standings[fragment].entry - NUM_KNOWN
+        lacks = [lack for m in here if m.position for lack in m.lacks if lack.fragment == fragment]
+        logged = (one for one in reversed(self.known_weights[fragment]) if any(lack.weights == one for lack in lacks))
+        return next(chain(logged, (lack.weights for lack in lacks if lack.entry > oldest and is_digest(lack.weights))), None)
 
     # ------------------------------------------------------------ the end
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
+from itertools import count
 from typing import Any
 
 import pytest
@@ -60,6 +62,28 @@ def has_gone_back(world: World) -> bool:
 
 
 # ---------------------------------------------------------------- reducers and witnesses
+
+
+def test_members_that_keep_offering_void_deltas_do_not_stop_a_fragment() -> None:
+    """Each refusal named a delta that its sender had replaced by the next one meanwhile, so no update counted."""
+
+    async def story() -> None:
+        world = await started(ANNA, BEN, CLEO, latency_s=0.05)
+        ben = agent_of(world, BEN)
+        await world.until(lambda: ben.follower.progress[TRUNK].delta is not None)
+        assert ben._offering is not None
+        sent, packet = ben._offering._sent(TRUNK)
+
+        async def flood() -> None:
+            for serial in count(10**6):
+                world.deliver_late((BEN, CLEO)[serial % 2], replace(sent, stamp=replace(sent.stamp, serial=serial, num_returns=7)), packet)
+                await asyncio.sleep(0.02)
+
+        flooding, before = asyncio.create_task(flood()), coordinator_of(world).num_rounds
+        await world.until(lambda: coordinator_of(world).num_rounds >= before + 10, 60)
+        flooding.cancel()
+
+    run(story())
 
 
 def test_a_late_update_of_a_former_reducer_does_not_stop_a_fragment() -> None:
@@ -305,8 +329,8 @@ def test_a_delta_from_after_a_lost_rollback_does_not_count_after_another_rollbac
     run(story())
 
 
-@pytest.mark.parametrize("is_log_only", [False, True])
-def test_a_run_goes_on_where_no_member_has_the_weights_of_the_restored_log(is_log_only: bool) -> None:
+@pytest.mark.parametrize("host_files", ["older", "newer", "none"])
+def test_a_run_goes_on_where_no_member_has_the_weights_of_the_restored_log(host_files: str) -> None:
     """Members named their weights by the numbers of lost entries, which the service took for those of its own log."""
 
     async def story() -> None:
@@ -317,7 +341,7 @@ def test_a_run_goes_on_where_no_member_has_the_weights_of_the_restored_log(is_lo
         await world.until_all_move(3, 60)
         await go_back(world)  # members delete the files that led to their earlier weights
         await world.until_all_move(8, 60)
-        await lose_entries(world, (lines, rows, world.backup()[2] if is_log_only else files))
+        await lose_entries(world, (lines, rows, {"older": files, "newer": world.backup()[2], "none": {}}[host_files]))
         world.cuts.clear()
         await world.until_all_move(2, 3 * world.manifest.rounds.rollback_s)
         assert has_gone_back(world)

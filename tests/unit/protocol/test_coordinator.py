@@ -47,6 +47,16 @@ def test_an_update_from_other_weights_than_the_newest_changes_nothing() -> None:
     assert one.standings == before
 
 
+def test_an_unchecked_update_does_not_count_after_members_gave_the_log_a_later_checkpoint() -> None:
+    one, _ = started(manifest(), A, B)
+    task, made = task_of(one), report(one, 1, A)
+    one.handle(task.reducer, made, 0.0)
+    later = replace(one.standings[TRUNK], weights=Digest("later"), entry=900)
+    one.follow(1000, replace(one._checkpoint(), standings=(later,)))
+    one.handle(task.witness, Check(TRUNK, made.start, made.update, made.weights), 0.0)
+    assert one.commit(0.0) == []
+
+
 def test_deltas_that_do_not_count_are_named() -> None:
     one, _ = started(manifest(), A, B, C, D)
     greet(one, HOST, role=Role.KEEPER)
@@ -282,18 +292,24 @@ def test_weights_that_no_member_has_are_given_up_for_the_newest_that_one_has() -
     assert (write.entry.weights, write.entry.keeps_progress) == (((TRUNK, Digest("0+1")),), True)
 
 
-@pytest.mark.parametrize(("peer", "entry", "is_taken"), [(HOST, 500, True), (HOST, 1, False), (B, 500, False)])
-def test_weights_that_the_log_does_not_name_come_from_the_host_alone(peer: PeerId, entry: int, is_taken: bool) -> None:
-    """Not those of a host that is far behind: the organiser decides whether so much training is given up."""
+@pytest.mark.parametrize(
+    ("host_entry", "member_entry", "member_weights", "taken"),
+    [(90, 500, "b" * 64, "a" * 64), (1, 500, "b" * 64, "b" * 64), (1, 1, "b" * 64, None), (1, 500, "no digest", None)],
+    ids=["host", "member", "both far behind", "malformed"],
+)
+def test_weights_that_the_log_does_not_name_come_from_the_host_or_else_from_a_member(
+    host_entry: int, member_entry: int, member_weights: Digest, taken: str | None
+) -> None:
+    """Not those that are far behind: the organiser decides whether so much training is given up."""
     one, _ = started(manifest(rollback_s=60, lease_s=1000), A)
     for serial in range(1, 100):
         merge(one, serial, A)
-    one.host, lack = HOST, Lack(TRUNK, entry, Digest("unknown"))
-    one.handle(A, Beat(1, Counters(), lacks=(Lack(TRUNK),)), 0.0)
-    greet(one, peer, role=Role.KEEPER, lacks=(lack,))
+    one.host, before = HOST, one.standings[TRUNK].weights
+    one.handle(A, Beat(1, Counters(), lacks=(Lack(TRUNK, member_entry, member_weights),)), 0.0)
+    greet(one, HOST, role=Role.KEEPER, lacks=(Lack(TRUNK, host_entry, Digest("a" * 64)),))
     one.tick(0.0, 1.0)
     one.tick(0.0, 61.0)
-    assert (one.standings[TRUNK].weights == lack.weights) == is_taken
+    assert one.standings[TRUNK].weights == (taken or before)
 
 
 def test_a_host_alone_waits_for_members_with_newer_weights_until_the_run_is_stopped() -> None:
