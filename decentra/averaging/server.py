@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import Any
+from weakref import WeakSet
 
 import grpc
 from google.protobuf.message import Message
@@ -67,6 +68,8 @@ class AveragingServer:
         self._newest: tuple[list[Any], list[bytes]] = ([], [])  # frames
         self._tunnels = Counter[PeerId]()
         self._server: Any = None
+        self._streams: WeakSet[Any] = WeakSet()  # their tasks
+        self._is_open = service.manifest.admission.mode == "open"
 
     async def start(self, listen: str) -> int:
         """Listen on ``host:port`` (port 0: any) and return the port. Raises PortTaken and ConfigError."""
@@ -90,6 +93,8 @@ class AveragingServer:
         """Stop listening and end every stream; members come back when a service listens again."""
         if self._server is not None:
             await self._server.stop(GRACE_S)
+        if self._streams:  # gRPC prints a traceback for each one that has not ended when the event loop does
+            await asyncio.wait(self._streams, timeout=1.0)
 
     # ---------------------------------------------------------------- calls
 
@@ -222,15 +227,15 @@ class AveragingServer:
                     async with asyncio.timeout(rpc.WRITE_S):
                         return dump(await method(data, _metadata_in(context)))
                 except TimeoutError:
-                    raise Unreachable(
-                        f"no result after {rpc.WRITE_S:.0f} s ({self.service.why_blocked or 'it is busy'}); try again"
-                    ) from None
+                    why = self.service.why_blocked or "it is busy"
+                    raise Unreachable(f"no result after {rpc.WRITE_S:.0f} s ({why}); try again") from None
             return b""  # the caller is gone
 
         return serve
 
     def _stream(self, method: Callable[[Any, Metadata, Any], Awaitable[None]]) -> Any:
         async def serve(request: Any, context: Any) -> None:
+            self._streams.add(asyncio.current_task())
             async with answering(context, self._on_bug):
                 await method(request, _metadata_in(context), context)
 
@@ -241,10 +246,6 @@ class AveragingServer:
         self.service.events.emit("service-fault", error=repr(error)[:500], trace=trace, run=self.identity.chain.run_id)
 
     # ---------------------------------------------------------------- checks
-
-    @property
-    def _is_open(self) -> bool:
-        return self.service.manifest.admission.mode == "open"
 
     def _check_reader(self, metadata: Metadata) -> bool:
         """Reading takes a member's credentials or an invite's token; a run with open admission asks for neither. True for a trainer's or keeper's."""

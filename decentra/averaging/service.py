@@ -153,7 +153,7 @@ class Service:
     key: Keypair  # signs the log
     wall: Callable[[], float]  # Unix time
     host: PeerId = NO_PEER  # the keeper beside it
-    weights_until: Callable[[int], dict[FragmentId, tuple[int, Digest]] | None] = lambda _: None  # see ``Follower``
+    weights_until: Callable[[int], dict[FragmentId, Digest] | None] = lambda _: None  # see ``Follower``
     held_out: Callable[[], tuple[float, float, float] | None] = lambda: None  # see ``log.Counts``
     process: str = field(default_factory=lambda: os.urandom(4).hex())  # see ``Plan.service``
     coordinator: Coordinator = field(init=False)
@@ -367,12 +367,14 @@ class Service:
     async def command(self, kind: str, argument: str) -> str:
         """Carry out an order of the organiser and say what was done. Raises Refused."""
         match kind:
+            case "stop" if self.coordinator.is_over:
+                return "the run is over already"
+            case "next" | "return" if self.coordinator.is_over:
+                raise Refused("the run is over already, and does not change any more")
             case "stop":
                 await self._order(log.Stopping(argument))
                 return f"the run ends: {argument}"
             case "next":
-                if self.coordinator.is_over:
-                    raise Refused("the run is over already")
                 await self._order(log.Over(self.coordinator.stopping or "it goes on as another run", argument))
                 return "members follow into the next run"
             case "revoke":
@@ -385,9 +387,8 @@ class Service:
                     raise Unreachable("the host has just started and still loads its weights; try again in a moment")
                 if missing := self.coordinator.standings.keys() - found.keys():
                     raise Refused(f"the host does not have weights of {min(missing)} from that time; go back less far")
-                await self._order(log.Returned(tuple((f, digest) for f, (_, digest) in sorted(found.items())), "the organiser went back"))
-                numbers = [number for number, _ in found.values()]
-                return f"{len(found)} fragments go back, to what they were after entries {min(numbers)} to {max(numbers)}"
+                await self._order(log.Returned(tuple(sorted(found.items())), "the organiser went back"))
+                return "the weights go back"
         raise Refused(f"this version knows no order {kind!r}")
 
     async def _order(self, order: Any) -> None:
@@ -459,8 +460,6 @@ class Service:
                     self.events.emit("merged", number=newest, num_members=len(members), num_fragments=num_fragments)
                     members, num_fragments = set(), 0
                 self._merge = newest, members, num_fragments
-            case log.Returned(weights, why):
-                self.events.emit("returned", num_fragments=len(weights), why=why)
             case log.Revoked(subject) if (mailbox := self._mailboxes.pop(PeerId(subject), None)) is not None:
                 mailbox.close(REVOKED)
             case log.Stopping(why):

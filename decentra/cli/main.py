@@ -37,6 +37,7 @@ def main() -> None:
 def run() -> int:
     """Run the command of ``sys.argv``, say what went wrong in one clear line, and return the exit code."""
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")  # the p2p daemon is started with exec; gRPC would warn about the fork before it
+    os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # else it prints each connection that breaks, as after a laptop slept
     from decentra.cli.commands import app
     from decentra.cli.output import fail
     from decentra.errors import ConfigError, DecentraError

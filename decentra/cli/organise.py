@@ -244,7 +244,7 @@ def invite(
         )
 
 
-def _command(run_dir: Path, kind: str, argument: str, services: list[str] | None, as_json: bool) -> None:
+def _command(run_dir: Path, kind: str, argument: str, services: list[str] | None) -> str:
     from decentra.averaging.client import AveragingClient
     from decentra.processes.running import run_once
     from decentra.runs.rundir import RunDir
@@ -261,7 +261,10 @@ def _command(run_dir: Path, kind: str, argument: str, services: list[str] | None
         finally:
             await client.close()
 
-    answer = run_once(ask)
+    return run_once(ask)
+
+
+def _say(answer: str, as_json: bool) -> None:
     print_json({"ok": True, "answer": answer}) if as_json else print(answer)
 
 
@@ -277,7 +280,7 @@ def revoke(
         from decentra.wire.trust import token_of
 
         subject = token_of(invite_of(subject)).id
-    _command(run_dir, "revoke", subject, service, as_json)
+    _say(_command(run_dir, "revoke", subject, service), as_json)
 
 
 @app.command()
@@ -292,9 +295,9 @@ def stop(
 ) -> None:
     """End the run: members exchange once more, then leave."""
     if next_run is None:
-        _command(run_dir, "stop", why, service, as_json)
+        _say(_command(run_dir, "stop", why, service), as_json)
     else:
-        _command(run_dir, "next", invite_of(next_run).encode(), service, as_json)
+        _say(_command(run_dir, "next", invite_of(next_run).encode(), service), as_json)
 
 
 @app.command()
@@ -310,11 +313,14 @@ def rollback(
     """Go back to earlier weights, to the newest from that time that the host still has. Keep a liar out first: decentra revoke RUN_DIR PEER."""
     from decentra.processes.running import run_once
     from decentra.runs.rundir import RunDir
-    from decentra.status.reading import entry_then
+    from decentra.status.history import entry_then, rollbacks
+    from decentra.status.reading import read
 
     if (to is None) == (before is None):
-        raise ConfigError("rollback: say where to, with --to ROUND or --before PEER")
+        raise ConfigError("rollback: say where to, with --to MERGE or --before PEER")
     run = RunDir(run_dir)
     run.run_key()  # the order needs it: say so before the work
-    number = run_once(lambda: entry_then(run.invite(), to, before))
-    _command(run_dir, "return", str(number), service, as_json)
+    past = run_once(lambda: read(run.invite()))
+    _command(run_dir, "return", str(entry_then(past.lines, to, before)), service)
+    done = [one for one in rollbacks(run_once(lambda: read(run.invite(), past)).lines) if one.entry > past.lines[-1].number]
+    _say(str(done[-1]) if done else "nothing changes: the run has the weights of that time already", as_json)

@@ -91,8 +91,8 @@ class Agent:
             raise failures.exceptions[0] from None
         finally:
             self._updates.follow({})
-            if self._offering is not None:
-                self._offering.close()
+            for request in (*self.follower.fetching.values(), *(() if self._offering is None else self._offering.pushing.values())):
+                request.cancel()
             try:
                 await self.ports.compute(lambda: self.follower.save(self.follower.state()))
             except OSError as error:  # a full disk: the next process fetches what is missing
@@ -138,10 +138,8 @@ class Agent:
             self.connection.say(self._beat_now())
 
     def _beat_now(self) -> Beat:
-        return Beat(
-            self.follower.position, self.counters(), self.has_given_all, self.follower.lacks(asyncio.get_running_loop().time()),
-            self._is_slow,
-        )  # fmt: skip
+        lacks = self.follower.lacks(asyncio.get_running_loop().time())
+        return Beat(self.follower.position, self.counters(), self.has_given_all, lacks, self._is_slow)
 
     @property
     def has_given_all(self) -> bool:
@@ -160,6 +158,8 @@ class Agent:
             case log.Head() | log.Lines():
                 for entry, moved in self.follower.hear(message):
                     self.merging.follow(entry, moved)
+                    if isinstance(entry, log.Returned):
+                        self.ports.events.emit("returned", why=entry.why)
             case SwarmView():
                 if not message.is_change:  # a new stream
                     self.merging.reducer.taken.clear()  # a restored service knows fewer deltas, and members number theirs as it does

@@ -87,10 +87,10 @@ class Follower:
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)  # weights and progress change together
     to_verify: set[FragmentId] = field(default_factory=set)  # whose weights are to be checked
     unsettled: set[FragmentId] = field(default_factory=set)  # not yet at the newest head: their weights may come from lost entries
+    fetching: dict[FragmentId, asyncio.Task[None]] = field(default_factory=dict)
     _log: log.Log = field(default_factory=log.Log)  # as far as it was heard
     _due: dict[FragmentId, deque[Due]] = field(default_factory=dict)
     _late_at: dict[FragmentId, float] = field(default_factory=dict)  # from when on a missing fragment is reported
-    _coming: dict[FragmentId, asyncio.Task[None]] = field(default_factory=dict)
     _here: dict[FragmentId, tuple[Due, Buffer]] = field(default_factory=dict)
     _uncopied: deque[tuple[int, tuple[bytes, ...]]] = field(default_factory=deque)  # lines, and the number of the first one
     _saved_at: float = -SAVE_S
@@ -123,11 +123,11 @@ class Follower:
         late = sorted(f for f, since in list(self._late_at.items()) if now >= since and not self.is_newest(f))
         return tuple(Lack(f, one.entry, one.digest) if (one := self.weights.get(f)) else Lack(f) for f in late)
 
-    def weights_until(self, number: int) -> dict[FragmentId, tuple[int, Digest]] | None:
-        """For a rollback: the newest weights on disk from until entry ``number``, each with its entry. None until they are loaded."""
+    def weights_until(self, number: int) -> dict[FragmentId, Digest] | None:
+        """For a rollback: the newest weights on disk from until entry ``number``. None until they are loaded."""
         if not self.has_weights:
             return None
-        return {f: found for f, one in self.weights.items() if (found := newest_until(one.record, number)) is not None}
+        return {f: found[1] for f, one in self.weights.items() if (found := newest_until(one.record, number)) is not None}
 
     def hear(self, message: log.Head | log.Lines) -> list[tuple[log.Entry, dict[FragmentId, log.Standing]]]:
         """Returns each new entry that moved fragments, and their new standings. Raises IntegrityError for lines that do not follow."""
@@ -172,7 +172,7 @@ class Follower:
         cost = sum(one.standing.num_bytes + request_bytes for one in missing)
         if len(missing) > 1 and cost > FLOAT_BYTES * self.layout[fragment].num_elements + request_bytes:
             self._skip(fragment)
-            if queue[0].update is None and (fragment in self._coming or fragment in self._here):  # a slow line would never finish them
+            if queue[0].update is None and (fragment in self.fetching or fragment in self._here):  # a slow line would never finish them
                 self._due[fragment].appendleft(queue[0])
 
     def _skip(self, fragment: FragmentId) -> None:
@@ -205,8 +205,8 @@ class Follower:
                 ready[fragment] = here
             elif due.update is not None and (packet := self.sources.find(fragment, due.update)) is not None:
                 ready[fragment] = due, packet
-            elif fragment not in self._coming and len(self._coming) < NUM_AT_ONCE:
-                self._coming[fragment] = asyncio.create_task(self._fetch(due))
+            elif fragment not in self.fetching and len(self.fetching) < NUM_AT_ONCE:
+                self.fetching[fragment] = asyncio.create_task(self._fetch(due))
         if ready:
             async with nullcontext() if self.loop is None else self.loop.held(), self.lock:  # in the order in which deltas are encoded
                 await self.ports.compute(self._apply, ready)
@@ -249,11 +249,12 @@ class Follower:
                     blob = await self.sources.weights(standing, FLOAT_BYTES * self.layout[fragment].num_elements)
             self._here[fragment] = due, blob or b""
         except (DecentraError, OSError, TimeoutError) as error:
-            self.ports.events.emit("operation-failed", what=f"fetching {fragment}", why=str(error) or type(error).__name__)
+            event = "operation-failed" if due.update is None else "updates-late"  # usual after a long absence: whole weights follow
+            self.ports.events.emit(event, what=f"fetching {fragment}", why=str(error) or type(error).__name__)
             self._skip(fragment)
             await asyncio.sleep(RETRY_S)
         finally:
-            del self._coming[fragment]
+            del self.fetching[fragment]
             self.wake()
 
     def _own(self, standing: log.Standing) -> Buffer | None:

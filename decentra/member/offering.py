@@ -33,7 +33,7 @@ class Offering:
         self._batch: dict[FragmentId, float | None] = {}  # the newest deltas, and when each was settled
         self._nothing: dict[FragmentId, tuple[Digest, int]] = {}  # no token trained these: by weights and steps of the loop
         self._unsaid: set[FragmentId] = set()  # ... and their reducers do not know
-        self._pushing: dict[PeerId, asyncio.Task[None]] = {}
+        self.pushing: dict[PeerId, asyncio.Task[None]] = {}
         self._arrived: dict[FragmentId, tuple[tuple[Stamp, PeerId, str], float]] = {}  # see ``_is_there``
         self._done_at = 0  # steps of the loop when it had done all that it was to do
         self.is_done, loop.on_steps = asyncio.Event(), self._hear_steps
@@ -162,12 +162,12 @@ class Offering:
         lacking: dict[PeerId, list[tuple[Sent, bytes]]] = {}
         for task in self._connection.plan.tasks if self._connection.is_open else ():
             progress = self._follower.progress.get(task.fragment)
-            if progress is None or task.reducer in self._pushing or task.fragment in self._follower.unsettled:
+            if progress is None or task.reducer in self.pushing or task.fragment in self._follower.unsettled:
                 continue
             if task.fragment in self._unsaid if progress.delta is None else not self._is_there(task, now):
                 lacking.setdefault(task.reducer, []).append(self._sent(task.fragment))
-        for peer, sent in list(lacking.items())[: max(0, NUM_AT_ONCE - len(self._pushing))]:  # a slow line carries few at a time
-            self._pushing[peer] = asyncio.create_task(self._push(peer, sent, now))
+        for peer, sent in list(lacking.items())[: max(0, NUM_AT_ONCE - len(self.pushing))]:  # a slow line carries few at a time
+            self.pushing[peer] = asyncio.create_task(self._push(peer, sent, now))
 
     def _is_there(self, task: Task, now: float) -> bool:
         """Whether this process of the reducer has the delta as it is stamped now, and has not had it for so long that it seems to be forgotten."""
@@ -194,7 +194,7 @@ class Offering:
             self._connection.say(Stuck(reducer, str(error)[:300]))
             await asyncio.sleep(RETRY_S)
         finally:
-            del self._pushing[reducer]
+            del self.pushing[reducer]
             self._connection.signal.set()
 
     def _sent(self, fragment: FragmentId) -> tuple[Sent, bytes]:
@@ -203,7 +203,3 @@ class Offering:
             return Sent(fragment, Stamp(self._process, self._serial)), b""
         stamp = replace(delta.stamp, service=self._connection.plan.service)
         return Sent(fragment, stamp, delta.tokens, len(delta.packet), delta.is_reminder), delta.packet
-
-    def close(self) -> None:
-        for task in self._pushing.values():
-            task.cancel()

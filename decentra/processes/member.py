@@ -98,7 +98,7 @@ async def _hand_in(agent: Agent, key: Keypair, run: RunId) -> None:
             if packets := await agent.ports.compute(encode):
                 parts = tuple(Part(fragment, digest_of(packet), applied[fragment].num_resets) for fragment, packet in packets.items())
                 version, size_mb = Version(agent.hello.name, parts), sum(map(len, packets.values())) / 1e6
-                agent.ports.events.emit("hands-in", why=f"hands in its version of the model, {size_mb:.1f} MB")
+                agent.ports.events.emit("hands-in", why=f"hands in its version of the model, {size_mb:.2f} MB")
                 await agent.exchange.hand_in(host, seal_paper(key, run, version, 0), packets)
     except (DecentraError, OSError, TimeoutError) as error:
         agent.ports.events.emit("operation-failed", what="handing in this member's version", why=str(error) or type(error).__name__)

@@ -5,11 +5,12 @@ from __future__ import annotations
 import csv
 import io
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from decentra.ids import TRUNK, PeerId, experts_of, module_of_fragment, short
+from decentra.errors import ConfigError
+from decentra.ids import TRUNK, Digest, FragmentId, PeerId, experts_of, module_of_fragment, short
 from decentra.protocol import log
 from decentra.protocol.events import Progress
 
@@ -57,6 +58,60 @@ def tokens_per_expert(entries: Iterable[log.Entry], num_experts: int) -> list[in
         for expert, num_tokens in most.items():
             tokens[expert] += num_tokens
     return tokens
+
+
+# ---------------------------------------------------------------- going back
+
+
+@dataclass(frozen=True, slots=True)
+class Rollback:
+    """An entry that brought earlier weights back: those that fragments had from merge ``oldest`` to merge ``newest`` of the trunk."""
+
+    entry: int
+    num_merges: int  # of the trunk, until then
+    oldest: int
+    newest: int
+    why: str
+
+    def __str__(self) -> str:
+        when = f"merge {self.oldest}" if self.oldest == self.newest else f"merges {self.oldest} to {self.newest}"
+        return f"after merge {self.num_merges} the run took the weights of {when}{'' if self.newest else ', its first ones'}: {self.why}"
+
+
+def _replayed(lines: Iterable[log.Line]) -> Iterator[tuple[log.Line, int, Iterable[log.Standing]]]:
+    """Each line, the number of merges of the trunk after it, and the fragments that it moved."""
+    standings = dict[FragmentId, log.Standing]()
+    for line in lines:
+        moved = log.after(standings, line.number, line.entry)
+        if isinstance(line.entry, log.Checkpoint):  # a restored log may lack the entries before it
+            moved = {one.fragment: one for one in line.entry.standings}
+        standings |= moved
+        yield line, min((one.num_moves for f, one in standings.items() if module_of_fragment(f) == TRUNK), default=0), moved.values()
+
+
+def entry_then(lines: Iterable[log.Line], to: int | None, before: str | None) -> int:
+    """Number of the last entry before the merge that follows merge ``to`` of the trunk, or before a member's first delta. Raises ConfigError."""
+    names, num_merges = dict[str, str](), 0
+    for line, num_after, _ in _replayed(lines):
+        if isinstance(line.entry, log.Admitted):
+            names[line.entry.peer] = line.entry.name
+        senders = line.entry.senders if isinstance(line.entry, log.Merged) else ()
+        if senders and (num_merges == to if before is None else any(before in (one.peer, names.get(one.peer)) for one in senders)):
+            return line.number - 1
+        num_merges = num_after
+    if to is None:
+        raise ConfigError(f"no delta of {before!r} is in the log; 'decentra status' shows names")
+    raise ConfigError(f"--to: expected a merge of the log before the newest one, which is {num_merges}, got {to}")
+
+
+def rollbacks(lines: Iterable[log.Line]) -> list[Rollback]:
+    """In the log's order. Weights that the log never named, as after a restored host, count as the newest."""
+    found, made_at = list[Rollback](), dict[Digest, int]()
+    for line, num_merges, moved in _replayed(lines):
+        merges_then = [made_at.setdefault(one.weights, num_merges) for one in moved]
+        if isinstance(line.entry, log.Returned) and merges_then:
+            found.append(Rollback(line.number, num_merges, min(merges_then), max(merges_then), line.entry.why))
+    return found
 
 
 # ---------------------------------------------------------------- what members said of themselves

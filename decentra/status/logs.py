@@ -45,7 +45,7 @@ class Repeats:
         event, why = str(fields["event"]), str(fields.get("why") or fields.get("detail") or "")
         if event in _ENDS:
             self._said = {key: at for key, at in self._said.items() if key[0] != _ENDS[event]}
-        if why:
+        if why and event != "returned":  # each rollback is news
             key, now = (event, _NUMBERS.sub("#", why)), self._now()
             if now < self._said.get(key, -REMIND_S) + REMIND_S:
                 raise structlog.DropEvent
@@ -108,7 +108,8 @@ _LINES = {
     "training": TAKES_PART,
     "service-away": "the run's host does not answer; training goes on, and so do exchanges when it is back",
     "service-connected": "the run's host answers again",
-    **dict.fromkeys(("stays", "waiting", "operation-failed", "doubt", "clock-skew", "returned", "through-host", "hands-in"), "{why}"),
+    **dict.fromkeys(("stays", "waiting", "operation-failed", "doubt", "clock-skew", "through-host", "hands-in"), "{why}"),
+    "returned": "the run goes on from earlier weights: {why}",
 }
 
 
@@ -122,7 +123,7 @@ class FewLines:
         event = str(fields["event"])
         kind = "service" if event in ("service-away", "service-connected") else event
         line = _LINES.get(event, "").format(why=fields.get("why") or fields.get("detail"))
-        if not line or self._last.get(kind) == line:
+        if not line or (self._last.get(kind) == line and event != "returned"):
             raise structlog.DropEvent
         self._last[kind] = line
         return f"decentra: {fields.get('peer', 'this member')}: {line}"

@@ -10,12 +10,11 @@ from typing import Any
 
 from decentra.averaging.client import AveragingClient
 from decentra.config import Manifest
-from decentra.errors import ConfigError
-from decentra.ids import TRUNK, FragmentId, short
+from decentra.ids import short
 from decentra.invite import Invite
 from decentra.protocol import log
 from decentra.protocol.events import Progress
-from decentra.status.history import labels, loss_curves, merges, to_csv, tokens_per_expert, tokens_per_peer
+from decentra.status.history import Rollback, labels, loss_curves, merges, rollbacks, to_csv, tokens_per_expert, tokens_per_peer
 from decentra.status.plot import loss_text
 from decentra.status.progress import FIRST, SHARED
 from decentra.status.snapshot import snapshot, words_for_progress
@@ -48,30 +47,18 @@ class History:
     progress: list[Progress]
 
 
-async def read(invite: Invite) -> History:
-    """All that the service can tell of the past. Raises IntegrityError where the log's chain or the service's signature does not hold."""
-    lines, checked = list[log.Line](), log.Log()
+async def read(invite: Invite, earlier: History | None = None) -> History:
+    """All that the service can tell of the past. Raises IntegrityError where the log's chain or the service's signature does not hold.
+
+    ``earlier``: its lines are not read again.
+    """
+    lines = [] if earlier is None else list(earlier.lines)
+    checked = log.Log(lines[-1].number, lines[-1].digest) if lines else log.Log()
     async with watching(invite) as client:
         manifest, _ = await client.describe()
         while page := await client.log(checked.number, PAGE):
             lines += (checked.accept(log.line_of(sealed), may_skip=True) for sealed in page)
         return History(manifest, lines, await client.progress())
-
-
-async def entry_then(invite: Invite, to: int | None, before: str | None) -> int:
-    """Number of the last entry before there were more than ``to`` rounds of the trunk, or a delta of a member. Raises ConfigError."""
-    past, standings, names = await read(invite), dict[FragmentId, log.Standing](), dict[str, str]()
-    for line in past.lines:
-        if isinstance(line.entry, log.Admitted):
-            names[line.entry.peer] = line.entry.name
-        if isinstance(line.entry, log.Merged) and standings:
-            rounds = min(one.num_moves for one in standings.values() if one.fragment.startswith(TRUNK))
-            if rounds == to or any(before in (sender.peer, names.get(sender.peer)) for sender in line.entry.senders):
-                return line.number - 1
-        standings |= log.after(standings, line.number, line.entry)
-    raise ConfigError(
-        f"the log has no round after {to}" if to is not None else f"no delta of {before!r} is in the log; 'decentra status' shows names"
-    )
 
 
 def summary(history: History, csv_file: Path | None) -> dict[str, Any]:
@@ -86,6 +73,7 @@ def summary(history: History, csv_file: Path | None) -> dict[str, Any]:
         "update_bytes": sum(r.num_bytes for r in done), "tokens_per_expert": tokens_per_expert(entries, manifest.model.num_experts),
         "tokens_per_peer": tokens_per_peer(entries), "csv": None if csv_file is None else str(csv_file),
         "rounds": [asdict(r) for r in done], "progress": [asdict(one) for one in progress],
+        "rollbacks": [asdict(one) for one in rollbacks(history.lines)],
     }  # fmt: skip
 
 
@@ -96,9 +84,10 @@ def describe_history(history: History, found: dict[str, Any]) -> str:
     of_run = {one.peer: one.points[-1] for one in history.progress if one.peer in (SHARED, FIRST)}
     better = words_for_progress(of_run[SHARED].loss, of_run[FIRST].loss, of_run[SHARED].time_s) if len(of_run) == 2 else ""
     experts = ", ".join(f"{expert}: {count(num)}" for expert, num in enumerate(found["tokens_per_expert"]))
+    back = "".join(f"\n{Rollback(**one)}" for one in found["rollbacks"][-5:])
     return (
         f"{loss_text(history.manifest, loss_curves(history.progress))}\n"
         f"{found['num_entries']} entries of the log checked, {sum(one['num_tokens'] > 0 for one in found['rounds'])} merges of the trunk\n"
         f"tokens in them, of members: {peers}\n"
-        f"of experts: {experts}{better and chr(10) + better}"
+        f"of experts: {experts}{back}{better and chr(10) + better}"
     )

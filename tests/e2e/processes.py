@@ -305,6 +305,7 @@ def ctrl_c(command: Command, deadline_s: float = 30.0, number: int = signal.SIGI
     began = time.time()
     command.signal(number)
     code = command.exit_code(deadline_s)
+    assert "Traceback" not in command.err, command.tail()
     return code, (command.folder / f"{command.name}.err").stat().st_mtime - began
 
 

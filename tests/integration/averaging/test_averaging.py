@@ -85,6 +85,20 @@ def test_the_way_of_a_member() -> None:
     run(story())
 
 
+def test_no_stream_outlasts_its_server() -> None:
+    """gRPC printed a traceback for each one when Ctrl-C ended the host."""
+
+    async def story() -> None:
+        async with world() as w:
+            session = await meet(await w.member(), hello())
+            assert w.server is not None
+            await w.server.close()
+            assert not w.service._mailboxes
+            await session.close()
+
+    run(story())
+
+
 def test_a_restart_of_the_service_is_a_pause() -> None:
     async def story() -> None:
         async with world() as w:
@@ -280,6 +294,9 @@ def test_orders_are_the_run_keys() -> None:
             await until(lambda: b"Over" in w.lines[-1])
             with pytest.raises(RunOver, match="enough"):
                 await w.member(MALLORY)
+            assert "over already" in await client.command(RUN_KEY, "stop", "again")
+            with pytest.raises(Refused, match="over already"):
+                await client.command(RUN_KEY, "return", "1")
 
     run(story())
 

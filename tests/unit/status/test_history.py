@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from decentra.ids import Digest, FragmentId, PeerId
+import pytest
+
+from decentra.errors import ConfigError
+from decentra.ids import Digest, FragmentId, PeerId, RunId
 from decentra.protocol import log
-from decentra.protocol.events import Progress, ProgressPoint
-from decentra.status.history import Merge, loss_curves, merges, to_csv, tokens_per_expert, tokens_per_peer
+from decentra.protocol.events import Progress, ProgressPoint, Role
+from decentra.status.history import Merge, entry_then, loss_curves, merges, rollbacks, to_csv, tokens_per_expert, tokens_per_peer
 
 A, B = PeerId("12D3KooA"), PeerId("12D3KooB")
 HASH = Digest("a" * 64)
+TRUNK, ROUTER = FragmentId("trunk/0"), FragmentId("router/0")
 
 
 def move(fragment: str, *tokens: int) -> log.Move:
@@ -26,6 +30,31 @@ def test_merges_and_tokens_of_a_log() -> None:
     assert merges(ENTRIES) == [Merge(1, 2, 30, 200, 2), Merge(2, 4, 5, 400, 1)]
     assert tokens_per_peer(ENTRIES) == tokens_per_peer([*ENTRIES, ENTRIES[0]]) == {A: 10, B: 25}, "fragments of a delta may be merged apart"
     assert tokens_per_expert(ENTRIES, 4) == [0, 12, 2, 7], "of a group one by one, of several parts once"
+
+
+def lines_of(*later: log.Entry) -> list[log.Line]:
+    """Four merges of trunk and router, whose weights are t1, r1, t2, ...; Ben's deltas are in the last two."""
+    entries: list[log.Entry] = [log.Started(RunId("run"), ((TRUNK, Digest("t0")), (ROUTER, Digest("r0"))))]
+    entries.append(log.Admitted(B, Role.TRAINER, "ben", ""))
+    for number in range(1, 5):
+        moves = tuple(log.Move(f, HASH, 100, Digest(f"{f[0]}{number}"), (0,), (1,)) for f in (TRUNK, ROUTER))
+        entries.append(log.Merged((log.Sender(A if number < 3 else B, "p", number, 1),), moves))
+    return [log.Line(number, entry, HASH) for number, entry in enumerate([*entries, *later], 1)]
+
+
+def test_the_entry_to_go_back_to() -> None:
+    assert [entry_then(lines_of(), to, None) for to in range(4)] == [2, 3, 4, 5]
+    assert entry_then(lines_of(), None, "ben") == entry_then(lines_of(), None, B) == 4
+    with pytest.raises(ConfigError, match="which is 4, got 9"):
+        entry_then(lines_of(), 9, None)
+
+
+def test_rollbacks_are_told_in_merges() -> None:
+    back = [log.Returned(((TRUNK, Digest(f"t{t}")), (ROUTER, Digest(f"r{r}"))), "why") for t, r in ((3, 2), (0, 0))]
+    assert list(map(str, rollbacks(lines_of(*back)))) == [
+        "after merge 4 the run took the weights of merges 2 to 3: why",
+        "after merge 4 the run took the weights of merge 0, its first ones: why",
+    ]
 
 
 def test_members_of_one_name_are_told_apart() -> None:
