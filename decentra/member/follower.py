@@ -249,7 +249,7 @@ class Follower:
                     blob = await self.sources.weights(standing, FLOAT_BYTES * self.layout[fragment].num_elements)
             self._here[fragment] = due, blob or b""
         except (DecentraError, OSError, TimeoutError) as error:
-            event = "operation-failed" if due.update is None else "updates-late"  # usual after a long absence: whole weights follow
+            event = "operation-failed" if due.update is None else "updates-late"  # whole weights replace a missing update
             self.ports.events.emit(event, what=f"fetching {fragment}", why=str(error) or type(error).__name__)
             self._skip(fragment)
             await asyncio.sleep(RETRY_S)

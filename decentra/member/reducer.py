@@ -117,7 +117,8 @@ class Reducer:
     def merge(self, fragment: FragmentId, num_trainers: int) -> tuple[Report, Made | None]:
         """Make the update and compute the weights after it. Blocks. A delta that is damaged is left out.
 
-        A member that was refused repeatedly waits for the next update, unless all were. ``num_trainers``: where they take turns, how many there are.
+        Members that were refused repeatedly wait for the next update while another was refused less often.
+        ``num_trainers``: where trainers take turns, how many train the fragment in all.
         """
         weights, sent, refusals = self.weights[fragment], dict[PeerId, Weighted](), self._refusals[fragment]
         arrived = {p: one for p, one in sorted(self.inbox.get(fragment, {}).items()) if one.packet}
@@ -130,6 +131,7 @@ class Reducer:
                 sent[peer] = Weighted(found, _checked(one.sent.tokens, weights.fragment), one.sent.is_reminder)
             except RejectedPayload:
                 self.inbox[fragment].pop(peer, None)
+                refusals[peer] += 1
         if not sent:
             return Report(fragment), None  # which is not the fault of this member
         sent = self._scaled(fragment, sent)

@@ -313,9 +313,10 @@ class Coordinator(Members):
             self._return(log.Returned(tuple(back), why, keeps_progress=True))
 
     def _newest_held(self, fragment: FragmentId) -> Digest | None:
-        """The newest weights of the log that a member has. A restored log may name none; then any that are not far behind, the host's first."""
-        here, oldest = sorted(self.here(), key=lambda m: m.peer != self.host), self.standings[fragment].entry - NUM_KNOWN
-        lacks = [lack for m in here if m.position for lack in m.lacks if lack.fragment == fragment]
+        """The newest weights of the log that a member has. A restored log may name none; then the host's or else the newest, unless they are far behind."""
+        held = {m.peer: lack for m in self.here() if m.position for lack in m.lacks if lack.fragment == fragment}
+        lacks = [held[peer] for peer in sorted(held, key=lambda peer: (peer != self.host, -held[peer].entry))]
+        oldest = self.standings[fragment].entry - NUM_KNOWN
         logged = (one for one in reversed(self.known_weights[fragment]) if any(lack.weights == one for lack in lacks))
         return next(chain(logged, (lack.weights for lack in lacks if lack.entry > oldest and is_digest(lack.weights))), None)
 

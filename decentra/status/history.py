@@ -68,7 +68,7 @@ class Rollback:
     """An entry that brought earlier weights back: those that fragments had from merge ``oldest`` to merge ``newest`` of the trunk."""
 
     entry: int
-    num_merges: int  # of the trunk, until then
+    num_merges: int  # merges of the trunk before it
     oldest: int
     newest: int
     why: str
@@ -108,7 +108,10 @@ def rollbacks(lines: Iterable[log.Line]) -> list[Rollback]:
     """In the log's order. Weights that the log never named, as after a restored host, count as the newest."""
     found, made_at = list[Rollback](), dict[Digest, int]()
     for line, num_merges, moved in _replayed(lines):
-        merges_then = [made_at.setdefault(one.weights, num_merges) for one in moved]
+        merges_then = []
+        for one in moved:  # a fragment may move before the slowest one of the trunk
+            own = one.num_moves if module_of_fragment(one.fragment) == TRUNK else min(1, one.num_moves)
+            merges_then.append(made_at.setdefault(one.weights, max(own, num_merges)))
         if isinstance(line.entry, log.Returned) and merges_then:
             found.append(Rollback(line.number, num_merges, min(merges_then), max(merges_then), line.entry.why))
     return found

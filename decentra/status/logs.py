@@ -109,7 +109,7 @@ _LINES = {
     "service-away": "the run's host does not answer; training goes on, and so do exchanges when it is back",
     "service-connected": "the run's host answers again",
     **dict.fromkeys(("stays", "waiting", "operation-failed", "doubt", "clock-skew", "through-host", "hands-in"), "{why}"),
-    "returned": "the run goes on from earlier weights: {why}",
+    "returned": "the run goes on from other weights: {why}",
 }
 
 

@@ -35,6 +35,21 @@ def test_a_delta_beyond_measure_is_left_out(tmp_path: Path, codec_name: str) -> 
     assert [one.peer for one in report.included] == [ANNA]
 
 
+def test_damaged_deltas_do_not_keep_out_a_member_that_was_refused_before(tmp_path: Path) -> None:
+    fragment = large_fragment()
+    weights, start_N = Weights(fragment, Blobs(tmp_path)), torch.zeros(fragment.num_elements)
+    weights.replace_by(1, digest_of_weights(start_N), start_N)
+    reducer = Reducer(parse_config(Manifest, {"name": "m"}, "test"), {fragment.id: weights})
+    for _ in range(2):
+        reducer.drop(fragment.id, [Included(ANNA, Stamp("old", 1), 100)])
+    packet, included = encode_packet(fragment, vector(fragment.num_elements, 1), "fp32"), list[PeerId]()
+    reducer.take(ANNA, Sent(fragment.id, Stamp(ANNA, 1), (100,), len(packet)), packet, 0.0)
+    for serial in range(3):
+        reducer.take(MALLORY, Sent(fragment.id, Stamp(MALLORY, serial), (100,), 4), b"junk", 0.0)
+        included += (one.peer for one in reducer.merge(fragment.id, 0)[0].included)
+    assert included == [ANNA]
+
+
 def test_a_refusal_spares_a_delta_that_was_offered_again_meanwhile() -> None:
     """After a start of the service the refusal and the trainer's new offer come at about the same time."""
     reducer, fragment = Reducer(parse_config(Manifest, {"name": "m"}, "test"), {}), FragmentId("trunk/0")

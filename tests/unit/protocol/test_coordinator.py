@@ -301,11 +301,12 @@ def test_weights_that_the_log_does_not_name_come_from_the_host_or_else_from_a_me
     host_entry: int, member_entry: int, member_weights: Digest, taken: str | None
 ) -> None:
     """Not those that are far behind: the organiser decides whether so much training is given up."""
-    one, _ = started(manifest(rollback_s=60, lease_s=1000), A)
+    one, _ = started(manifest(rollback_s=60, lease_s=1000), B, A)
     for serial in range(1, 100):
         merge(one, serial, A)
     one.host, before = HOST, one.standings[TRUNK].weights
     one.handle(A, Beat(1, Counters(), lacks=(Lack(TRUNK, member_entry, member_weights),)), 0.0)
+    greet(one, B, lacks=(Lack(TRUNK, member_entry - 1, Digest("c" * 64) if taken else member_weights),))
     greet(one, HOST, role=Role.KEEPER, lacks=(Lack(TRUNK, host_entry, Digest("a" * 64)),))
     one.tick(0.0, 1.0)
     one.tick(0.0, 61.0)

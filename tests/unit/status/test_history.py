@@ -57,6 +57,16 @@ def test_rollbacks_are_told_in_merges() -> None:
     ]
 
 
+def test_weights_of_an_unfinished_merge_are_not_called_the_first_ones() -> None:
+    other = FragmentId("trunk/1")
+    entries: list[log.Entry] = [log.Started(RunId("run"), ((TRUNK, Digest("t0")), (other, Digest("o0"))))]
+    for number in (1, 2):
+        entries.append(log.Merged((log.Sender(A, "p", number, 1),), (log.Move(TRUNK, HASH, 100, Digest(f"t{number}"), (0,), (1,)),)))
+    entries.append(log.Returned(((TRUNK, Digest("t1")),), "why"))
+    (found,) = rollbacks(log.Line(number, entry, HASH) for number, entry in enumerate(entries, 1))
+    assert (found.oldest, found.newest) == (1, 1)
+
+
 def test_members_of_one_name_are_told_apart() -> None:
     """As curves and as rows, which are in the order of time."""
     early, late = ProgressPoint(60.0, 1, 64, 5.5), ProgressPoint(90_000.4, 2, 128, 5.25)
