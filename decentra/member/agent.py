@@ -64,7 +64,7 @@ class Agent:
         self._finished: asyncio.Future[str] | None = None
         self._why_left, self._is_slow, self._is_in_plan = "", False, asyncio.Event()
         self._trained: tuple[tuple[int, ...] | None, frozenset[FragmentId]] = None, frozenset()  # its experts, and the fragments with them
-        self._listening: tuple[tuple[Task, ...], int, bool] = (), 0, False  # the state in which reducers were asked for updates
+        self._listening: tuple[tuple[Task, ...], int] = (), 0  # the state in which reducers were asked for updates
 
     # ------------------------------------------------------------ from start to stop
 
@@ -186,7 +186,7 @@ class Agent:
             self._trained = mine.experts, frozenset(f.id for f in follower.layout.fragments if is_trained(f.module, mine.experts))
         had_weights = follower.has_weights
         is_further = await follower.step(frozenset() if self._offering is None else self._trained[1])
-        if (wanted := (self.connection.plan.tasks, len(follower.weights), self._updates.is_listening)) != self._listening:
+        if (wanted := (self.connection.plan.tasks, len(follower.weights))) != self._listening or not self._updates.is_listening:
             self._listening = wanted
             self.merging.listen()
         if self._offering is not None:

@@ -264,7 +264,7 @@ class Coordinator(Members):
         experts = {e for m in trainers for e in m.experts}
         sizes = {f: one.num_bytes for f, one in self.standings.items() if trainers and is_trained(module_of_fragment(f), experts)}
         keepers = {m.peer for m in here if m.role is Role.KEEPER}
-        doubted = self.doubted.keys() | {m.peer for m in here if m.is_slow}
+        doubted = {m.peer: 0.0 for m in here if m.is_slow} | self.doubted
         tasks, turns = tuple(assign(sizes, able, keepers, doubted, self.plan.tasks)), self._whose_turn(is_next=False)
         if (tasks, turns) != (self.plan.tasks, self.plan.turns):
             for fragment, _ in {(task.fragment, task.reducer) for task in self.plan.tasks} - {(t.fragment, t.reducer) for t in tasks}:
@@ -384,12 +384,12 @@ def _names(peers: Iterable[PeerId]) -> str:
 
 def assign(
     sizes: Mapping[FragmentId, int], able: Mapping[FragmentId, Collection[PeerId]], keepers: Collection[PeerId] = (),
-    doubted: Collection[PeerId] = (), before: Iterable[Task] = (),
+    doubted: Mapping[PeerId, float] = {}, before: Iterable[Task] = (),
 ) -> list[Task]:  # fmt: skip
     """A reducer and a witness for each fragment: work is spread evenly by bytes, and stays where it was ``before`` while that is even.
 
     Small updates go to one member, since each message costs more than their bytes. Keepers check, since they store every update anyway.
-    The ``doubted`` come last.
+    The ``doubted`` come last; as witnesses in the order of their times, so that one that has just failed is replaced.
     """
     sizes = {f: 1 << num_bytes.bit_length() for f, num_bytes in sizes.items()}  # those of sparse updates vary, which must not move the work
     loads, tasks, reducers = Counter[PeerId](), list[Task](), {task.fragment: task.reducer for task in before}
@@ -404,7 +404,7 @@ def assign(
         stays = was in order and was not in doubted and loads[was] + size <= fair
         reducer = has_room[0] if has_room else was if stays else order[0]
         others = [p for p in order if p != reducer]
-        witness = min(others, key=lambda p: (p in doubted, p not in keepers), default=NO_PEER)
+        witness = min(others, key=lambda p: (p in doubted, doubted.get(p, 0.0), p not in keepers), default=NO_PEER)
         tasks.append(Task(fragment, reducer, witness))
         loads[reducer] += size
     return sorted(tasks, key=lambda task: task.fragment)

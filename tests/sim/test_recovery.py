@@ -64,6 +64,30 @@ def has_gone_back(world: World) -> bool:
 # ---------------------------------------------------------------- reducers and witnesses
 
 
+def test_a_witness_listens_again_after_it_dropped_its_streams_twice_in_a_row(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As several late updates make it do after a broken line. It missed the second time, and checked no update any more."""
+
+    async def story() -> None:
+        world = await started(ANNA)
+        witness = agent_of(world, coordinator_of(world).plan.tasks[0].witness)
+        listen = witness.merging.listen
+
+        def drop_streams() -> None:
+            witness._updates.follow({})
+            witness.connection.signal.set()
+
+        def listen_in_vain() -> None:
+            monkeypatch.undo()
+            listen()
+            drop_streams()
+
+        monkeypatch.setattr(witness.merging, "listen", listen_in_vain)
+        drop_streams()
+        await world.until_all_move(3, 60)
+
+    run(story())
+
+
 def test_members_that_keep_offering_void_deltas_do_not_stop_a_fragment() -> None:
     """Each refusal named a delta that its sender had replaced by the next one meanwhile, so no update counted."""
 

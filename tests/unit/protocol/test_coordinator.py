@@ -203,6 +203,16 @@ def test_a_witness_that_does_not_check_is_replaced() -> None:
     assert one.commit(now), "the same update counts"
 
 
+def test_a_witness_is_replaced_also_where_all_others_have_failed_before() -> None:
+    one, _ = started(manifest(merge_s=10, lease_s=1000), A, B, C)
+    one.handle(task_of(one).reducer, report(one, 1, A), 0.0)
+    for now in (10.0, 20.0, 30.0, 40.0):
+        before = task_of(one).witness
+        one.tick(0.0, now)
+        one.commit(now)
+        assert task_of(one).witness != before
+
+
 def test_a_reducer_that_cannot_merge_is_replaced() -> None:
     one, _ = started(manifest(), A, B)
     first = task_of(one).reducer
@@ -233,7 +243,7 @@ sizes = st.dictionaries(st.sampled_from(fragments), st.sampled_from([0, 1000, 10
 def test_work_goes_to_those_that_can_do_it_and_stays_there(sizes: dict[FragmentId, int], data: st.DataObject) -> None:
     able = {fragment: data.draw(st.sets(peers)) for fragment in sizes}
     doubted, keepers = data.draw(st.sets(peers, max_size=2)), data.draw(st.sets(peers, max_size=1))
-    tasks = assign(sizes, able, keepers, doubted)
+    tasks = assign(sizes, able, keepers, dict.fromkeys(doubted, 0.0))
     assert [task.fragment for task in tasks] == sorted(fragment for fragment in sizes if able[fragment])
     for task in tasks:
         others = able[task.fragment] - {task.reducer}
@@ -241,7 +251,7 @@ def test_work_goes_to_those_that_can_do_it_and_stays_there(sizes: dict[FragmentI
         assert task.witness in (others or {NO_PEER})
         assert task.reducer not in doubted or able[task.fragment] <= doubted
         assert task.witness in keepers | doubted or not (others & keepers) - doubted
-    assert assign(sizes, able, keepers, doubted, before=tasks) == tasks
+    assert assign(sizes, able, keepers, dict.fromkeys(doubted, 0.0), before=tasks) == tasks
 
 
 def test_large_fragments_spread_and_small_ones_go_to_one_reducer() -> None:
