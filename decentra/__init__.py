@@ -1,4 +1,6 @@
-"""decentra: people who share no cluster train one mixture-of-experts model together over ordinary internet links."""
+"""decentra: people who share no cluster train one mixture-of-experts model together over ordinary
+internet links.
+"""
 
 from importlib import import_module
 from typing import TYPE_CHECKING, Any

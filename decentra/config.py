@@ -1,4 +1,6 @@
-"""The two configurations: Manifest (hashed, shared by every peer of a run) and PeerConfig (local). They never mix. No environment reads."""
+"""The two configurations: Manifest (hashed, shared by every peer of a run) and PeerConfig (local).
+They never mix. No environment reads.
+"""
 
 from __future__ import annotations
 
@@ -14,23 +16,35 @@ from typing import Any, Literal, TypeVar, get_args
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator, model_validator
 
 from decentra.errors import ConfigError
-from decentra.ids import STATISTICS, Digest, FragmentId, RunId, digest_of, experts_of, module_of_fragment
+from decentra.ids import (
+    STATISTICS,
+    Digest,
+    FragmentId,
+    RunId,
+    digest_of,
+    experts_of,
+    module_of_fragment,
+)
 
 MAX_CONFIG_BYTES = 1 << 20
 
 
 class _Frozen(BaseModel):
-    model_config = ConfigDict(frozen=True, extra="forbid", ser_json_inf_nan="strings", allow_inf_nan=False)
+    model_config = ConfigDict(
+        frozen=True, extra="forbid", ser_json_inf_nan="strings", allow_inf_nan=False
+    )
 
 
 LayerType = Literal["full_attention", "sliding_attention", "no_rope"]
 
 
 class RopeScaling(_Frozen):
-    """Rotary positions for a longer context than a model was first trained with; names are transformers'.
+    """Rotary positions for a longer context than a model was first trained with; names are
+    transformers'.
 
-    linear: every frequency is divided by ``factor``. llama3: those with more than ``high_freq_factor`` turns in the original context stay, those with fewer
-    than ``low_freq_factor`` are divided, between them it goes over.
+    linear: every frequency is divided by ``factor``. llama3: those with more than
+    ``high_freq_factor`` turns in the original context stay, those with fewer than
+    ``low_freq_factor`` are divided, between them it goes over.
     """
 
     rope_type: Literal["linear", "llama3"]
@@ -42,14 +56,22 @@ class RopeScaling(_Frozen):
     @model_validator(mode="after")
     def _check(self) -> RopeScaling:
         if self.high_freq_factor <= self.low_freq_factor:
-            raise ValueError(f"high_freq_factor {self.high_freq_factor:g} is not more than low_freq_factor {self.low_freq_factor:g}")
+            raise ValueError(
+                f"high_freq_factor {self.high_freq_factor:g} is not more than low_freq_factor {self.low_freq_factor:g}"
+            )
         return self
 
 
 class ModelSpec(_Frozen):
-    """Shape of the mixture-of-experts decoder; names follow Qwen3-MoE's config with units where they help."""
+    """Shape of the mixture-of-experts decoder; names follow Qwen3-MoE's config with units where
+    they help.
+    """
 
-    code: str = Field("decoder", pattern="^(decoder|layout:[0-9a-f]{64})$", description="or digest of the names and shapes that are shared")
+    code: str = Field(
+        "decoder",
+        pattern="^(decoder|layout:[0-9a-f]{64})$",
+        description="or digest of the names and shapes that are shared",
+    )
     vocab_size: int = Field(256, ge=2, le=1_000_000)
     hidden_size: int = Field(128, ge=8, le=65536)
     num_layers: int = Field(4, ge=1, le=512)
@@ -60,43 +82,83 @@ class ModelSpec(_Frozen):
     num_experts: int = Field(8, ge=1, le=4096)
     num_experts_per_token: int = Field(2, ge=1, le=256)
     norm_topk_prob: bool = True
-    qk_norm: Literal["head", "all", "none"] = Field("head", description="RMSNorm on queries and keys (Qwen3, OLMoE, Llama)")
+    qk_norm: Literal["head", "all", "none"] = Field(
+        "head", description="RMSNorm on queries and keys (Qwen3, OLMoE, Llama)"
+    )
     qkv_bias: bool = Field(False, description="biases on queries, keys and values (Qwen2.5)")
     hidden_act: Literal["silu", "gelu_pytorch_tanh"] = "silu"
-    layer_types: tuple[LayerType, ...] = Field(("full_attention",), min_length=1, description="attention of the layers, repeated over them")
+    layer_types: tuple[LayerType, ...] = Field(
+        ("full_attention",), min_length=1, description="attention of the layers, repeated over them"
+    )
     sliding_window: int | None = Field(None, ge=1)
-    query_pre_attn_scalar: int | None = Field(None, ge=1, description="attention scores are divided by its root; default: head_dim")
+    query_pre_attn_scalar: int | None = Field(
+        None, ge=1, description="attention scores are divided by its root; default: head_dim"
+    )
     rope_theta: float = Field(10_000.0, gt=0)
-    rope_local_base_freq: float | None = Field(None, gt=0, description="rope_theta of layers with a sliding window")
+    rope_local_base_freq: float | None = Field(
+        None, gt=0, description="rope_theta of layers with a sliding window"
+    )
     rope_scaling: RopeScaling | None = None
-    sandwich_norm: bool = Field(False, description="another RMSNorm after attention and after the experts (Gemma 3)")
-    zero_centered_norm: bool = Field(False, description="RMSNorm multiplies with 1 + weight (Gemma)")
-    scale_embeddings: bool = Field(False, description="embeddings times the root of hidden_size (Gemma)")
+    sandwich_norm: bool = Field(
+        False, description="another RMSNorm after attention and after the experts (Gemma 3)"
+    )
+    zero_centered_norm: bool = Field(
+        False, description="RMSNorm multiplies with 1 + weight (Gemma)"
+    )
+    scale_embeddings: bool = Field(
+        False, description="embeddings times the root of hidden_size (Gemma)"
+    )
     rms_norm_eps: float = Field(1e-6, gt=0)
     max_seq_len: int = Field(1024, ge=2, le=1 << 20)
-    tie_word_embeddings: bool = Field(False, description="output head and embedding share their weights")
-    aux_loss_weight: float = Field(0.01, ge=0, description="Switch load-balancing loss, eq. 4-6 of arXiv 2101.03961")
-    bias_rate: float = Field(0.0, ge=0, le=1, description="loss-free balancing, arXiv 2408.15664: change of each expert's bias in a step")
-    z_loss_weight: float = Field(0.001, ge=0, description="router z-loss, eq. 5 of arXiv 2202.08906")
-    elastic: bool = Field(False, description="earlier layers also learn to answer, so that the first layers are a smaller model")
+    tie_word_embeddings: bool = Field(
+        False, description="output head and embedding share their weights"
+    )
+    aux_loss_weight: float = Field(
+        0.01, ge=0, description="Switch load-balancing loss, eq. 4-6 of arXiv 2101.03961"
+    )
+    bias_rate: float = Field(
+        0.0,
+        ge=0,
+        le=1,
+        description="loss-free balancing, arXiv 2408.15664: change of each expert's bias in a step",
+    )
+    z_loss_weight: float = Field(
+        0.001, ge=0, description="router z-loss, eq. 5 of arXiv 2202.08906"
+    )
+    elastic: bool = Field(
+        False,
+        description="earlier layers also learn to answer, so that the first layers are a smaller model",
+    )
 
     @property
     def layout(self) -> Digest | None:
         """Digest of the names and shapes that members share; None where they follow from this spec."""
-        return Digest(self.code.removeprefix("layout:")) if self.code.startswith("layout:") else None
+        return (
+            Digest(self.code.removeprefix("layout:")) if self.code.startswith("layout:") else None
+        )
 
     @model_validator(mode="after")
     def _check(self) -> ModelSpec:
         if self.num_experts_per_token > self.num_experts:
-            raise ValueError(f"num_experts_per_token {self.num_experts_per_token} is more than num_experts {self.num_experts}")
+            raise ValueError(
+                f"num_experts_per_token {self.num_experts_per_token} is more than num_experts {self.num_experts}"
+            )
         if self.num_experts_per_token == 1 and self.norm_topk_prob and self.num_experts > 1:
-            raise ValueError("num_experts_per_token = 1 needs norm_topk_prob = false: a constant weight gives the router no gradient")
+            raise ValueError(
+                "num_experts_per_token = 1 needs norm_topk_prob = false: a constant weight gives the router no gradient"
+            )
         if self.num_heads % self.num_kv_heads:
-            raise ValueError(f"num_heads {self.num_heads} is no multiple of num_kv_heads {self.num_kv_heads}")
+            raise ValueError(
+                f"num_heads {self.num_heads} is no multiple of num_kv_heads {self.num_kv_heads}"
+            )
         if "sliding_attention" in self.layer_types and self.sliding_window is None:
-            raise ValueError("layer_types has 'sliding_attention', which needs sliding_window, the number of tokens it reaches back")
+            raise ValueError(
+                "layer_types has 'sliding_attention', which needs sliding_window, the number of tokens it reaches back"
+            )
         if self.elastic and self.code != "decoder":
-            raise ValueError("elastic = true is for decentra's own decoder; members of this run bring their own model: leave it out")
+            raise ValueError(
+                "elastic = true is for decentra's own decoder; members of this run bring their own model: leave it out"
+            )
         return self
 
     def layer_type(self, layer: int) -> LayerType:
@@ -107,12 +169,21 @@ class DataSpec(_Frozen):
     """The run's texts. Training text stays with its peer; only held-out digests are shared."""
 
     seq_len: int = Field(128, ge=2, le=1 << 20)
-    domains: tuple[str, ...] = Field(("code", "prose", "headers", "math"), description="names of the embedded domains, or free names")
+    domains: tuple[str, ...] = Field(
+        ("code", "prose", "headers", "math"),
+        description="names of the embedded domains, or free names",
+    )
     bytes_per_domain: int = Field(400_000, ge=1024)
     held_out_bytes: int = Field(32_768, ge=1024, description="tail of each domain, not trained on")
-    shared_fraction: float = Field(0.3, ge=0, le=1, description="share of a peer's windows drawn from all domains")
-    held_out: dict[str, Digest] = Field(default_factory=dict, description="domain -> digest of its held-out bytes")
-    tokenizer: Digest | None = Field(None, description="digest of the model's tokenizer.json; null: bytes are the tokens")
+    shared_fraction: float = Field(
+        0.3, ge=0, le=1, description="share of a peer's windows drawn from all domains"
+    )
+    held_out: dict[str, Digest] = Field(
+        default_factory=dict, description="domain -> digest of its held-out bytes"
+    )
+    tokenizer: Digest | None = Field(
+        None, description="digest of the model's tokenizer.json; null: bytes are the tokens"
+    )
 
 
 class TrainSpec(_Frozen):
@@ -121,7 +192,12 @@ class TrainSpec(_Frozen):
     batch_size: int = Field(8, ge=1, le=65536)
     lr: float = Field(1.4e-3, gt=0, le=10)
     warmup_steps: int = Field(20, ge=0, description="counted in each peer's own steps")
-    falls_over: float = Field(0.25, ge=0, lt=1, description="last part of a run with an end over which lr falls to a tenth")
+    falls_over: float = Field(
+        0.25,
+        ge=0,
+        lt=1,
+        description="last part of a run with an end over which lr falls to a tenth",
+    )
     weight_decay: float = Field(0.1, ge=0, le=10)
     beta1: float = Field(0.9, ge=0, lt=1)
     beta2: float = Field(0.95, ge=0, lt=1)
@@ -131,63 +207,113 @@ class TrainSpec(_Frozen):
 def bytes_per_s(text: str) -> float:
     """Bytes per second of a line such as "5mbit". Raises ValueError."""
     found = re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]{1,9})?) ?([kmg])bit", text, re.IGNORECASE)
-    rate = 0.0 if found is None else float(found[1]) * {"k": 1e3, "m": 1e6, "g": 1e9}[found[2].lower()] / 8
+    rate = (
+        0.0
+        if found is None
+        else float(found[1]) * {"k": 1e3, "m": 1e6, "g": 1e9}[found[2].lower()] / 8
+    )
     if rate < 1000:
-        raise ValueError("up: expected 8kbit or more, such as 5mbit; with less no transfer ends in time")
+        raise ValueError(
+            "up: expected 8kbit or more, such as 5mbit; with less no transfer ends in time"
+        )
     return rate
 
 
 class RoundSpec(_Frozen):
     """The outer loop's timing. Times are seconds."""
 
-    inner_steps: int = Field(5, ge=1, le=100_000, description="H: inner steps between two outer steps of a fragment")
-    up: str = Field("10mbit", description="a usual member's uplink, of which packets take half at most")
-    every_s: float | None = Field(None, ge=0, description="least time between two rounds; default: as ``up`` says")
+    inner_steps: int = Field(
+        5, ge=1, le=100_000, description="H: inner steps between two outer steps of a fragment"
+    )
+    up: str = Field(
+        "10mbit", description="a usual member's uplink, of which packets take half at most"
+    )
+    every_s: float | None = Field(
+        None, ge=0, description="least time between two rounds; default: as ``up`` says"
+    )
     cut_off_s: float = Field(60.0, gt=0, description="longest wait of a reducer for missing deltas")
     heartbeat_s: float = Field(5.0, gt=0)
-    lease_s: float = Field(15.0, gt=0, description="a member silent for this long is not waited for")
-    merge_s: float = Field(20.0, gt=0, description="a witness that has not checked an update after this is replaced")
-    rollback_s: float = Field(60.0, gt=0, description="weights that no present member has are given up after this")
-    overlap: bool = Field(True, description="train on during a round; false: inner steps wait for it, which idles and is never stale")
+    lease_s: float = Field(
+        15.0, gt=0, description="a member silent for this long is not waited for"
+    )
+    merge_s: float = Field(
+        20.0, gt=0, description="a witness that has not checked an update after this is replaced"
+    )
+    rollback_s: float = Field(
+        60.0, gt=0, description="weights that no present member has are given up after this"
+    )
+    overlap: bool = Field(
+        True,
+        description="train on during a round; false: inner steps wait for it, which idles and is never stale",
+    )
 
     @model_validator(mode="after")
     def _check(self) -> RoundSpec:
         bytes_per_s(self.up)
         if self.lease_s < 2 * self.heartbeat_s:
-            raise ValueError(f"lease_s {self.lease_s:g} is less than two heartbeats of {self.heartbeat_s:g} s")
+            raise ValueError(
+                f"lease_s {self.lease_s:g} is less than two heartbeats of {self.heartbeat_s:g} s"
+            )
         return self
 
 
 class OuterSpec(_Frozen):
     """A reducer's step along the merged deltas."""
 
-    rule: Literal["orthogonal", "average"] = Field("orthogonal", description="orthogonal: hidden matrices move as far in all directions")
-    merge: Literal["mean", "robust"] = Field("mean", description="robust: by how well the deltas' directions agree")
-    hostile: float = Field(0.375, ge=0, lt=0.5, description="robust: share of the members that may be hostile")
-    lr: float = Field(1.0, gt=0, le=10, description="above 1, for rule average: from the mean of the members' progress towards its sum")
+    rule: Literal["orthogonal", "average"] = Field(
+        "orthogonal", description="orthogonal: hidden matrices move as far in all directions"
+    )
+    merge: Literal["mean", "robust"] = Field(
+        "mean", description="robust: by how well the deltas' directions agree"
+    )
+    hostile: float = Field(
+        0.375, ge=0, lt=0.5, description="robust: share of the members that may be hostile"
+    )
+    lr: float = Field(
+        1.0,
+        gt=0,
+        le=10,
+        description="above 1, for rule average: from the mean of the members' progress towards its sum",
+    )
 
     @model_validator(mode="after")
     def _check(self) -> OuterSpec:
         if self.rule == "orthogonal" and self.lr > 1:
-            raise ValueError(f"lr {self.lr:g} needs rule = 'average': the orthogonal step adds up what members learnt by itself")
+            raise ValueError(
+                f"lr {self.lr:g} needs rule = 'average': the orthogonal step adds up what members learnt by itself"
+            )
         return self
 
 
-CodecName = Literal["fp32", "int8", "int4", "int2", "topk512", "topk256", "topk128", "topk64", "topk32", "topk16"]  # densest first
+# densest first
+CodecName = Literal[
+    "fp32", "int8", "int4", "int2", "topk512", "topk256", "topk128", "topk64", "topk32", "topk16"
+]
 
 
 class CodecSpec(_Frozen):
     """How deltas and updates are packed."""
 
     name: CodecName | None = Field(None, description="default: as rounds.up says")
-    merged: CodecName | None = Field(None, description="codec of updates; default: the sparsest of the deltas that went in")
+    merged: CodecName | None = Field(
+        None, description="codec of updates; default: the sparsest of the deltas that went in"
+    )
 
 
 class PlacementSpec(_Frozen):
     experts_per_peer: int = Field(4, ge=1, le=4096)
-    adopt_s: float = Field(120.0, gt=0, description="an expert that no present member trains for this long is given to another one")
-    frozen_experts: tuple[int, ...] = Field((), description="experts that stay as the run began; their router rows learn on")
-    mode: Literal["mirror"] = Field("mirror", description="has no other value any more; stays, since it is part of each run's id")
+    adopt_s: float = Field(
+        120.0,
+        gt=0,
+        description="an expert that no present member trains for this long is given to another one",
+    )
+    frozen_experts: tuple[int, ...] = Field(
+        (), description="experts that stay as the run began; their router rows learn on"
+    )
+    mode: Literal["mirror"] = Field(
+        "mirror",
+        description="has no other value any more; stays, since it is part of each run's id",
+    )
 
 
 class AdmissionSpec(_Frozen):
@@ -205,12 +331,30 @@ class StopSpec(_Frozen):
 
 _FILE_NAME = re.compile(r"(?:[A-Za-z0-9_][A-Za-z0-9_.-]*/)?[A-Za-z0-9_][\w .+-]*", re.ASCII)
 _CODE_SUFFIXES = (".py", ".pyc", ".so", ".bin", ".pt", ".pth", ".ckpt", ".pkl", ".pickle")
-# Arguments of trl.SFTConfig that say how to train. Others name files, devices, or places to send things to: these are each member's own.
+# Arguments of trl.SFTConfig that say how to train. Others name files, devices, or places to send
+# things to: these are each member's own.
 SHARED_SFT_ARGUMENTS = {
-    "learning_rate", "lr_scheduler_type", "warmup_steps", "weight_decay", "max_grad_norm", "adam_beta1", "adam_beta2", "adam_epsilon",
-    "per_device_train_batch_size", "gradient_accumulation_steps", "max_length", "packing", "packing_strategy", "completion_only_loss",
-    "assistant_only_loss", "label_smoothing_factor", "neftune_noise_alpha", "loss_type", "eos_token", "pad_token",
-}  # fmt: skip
+    "learning_rate",
+    "lr_scheduler_type",
+    "warmup_steps",
+    "weight_decay",
+    "max_grad_norm",
+    "adam_beta1",
+    "adam_beta2",
+    "adam_epsilon",
+    "per_device_train_batch_size",
+    "gradient_accumulation_steps",
+    "max_length",
+    "packing",
+    "packing_strategy",
+    "completion_only_loss",
+    "assistant_only_loss",
+    "label_smoothing_factor",
+    "neftune_noise_alpha",
+    "loss_type",
+    "eos_token",
+    "pad_token",
+}
 MAX_EXPERT_GROUPS = 8  # where a peer trains enough of them
 
 
@@ -218,7 +362,12 @@ class Manifest(_Frozen):
     """The frozen contract of a run. Its digest is the run id."""
 
     format: Literal[2] = 2
-    nonce: int = Field(0, ge=0, lt=1 << 53, description="drawn when the run is made: the same rules and weights once more are another run")
+    nonce: int = Field(
+        0,
+        ge=0,
+        lt=1 << 53,
+        description="drawn when the run is made: the same rules and weights once more are another run",
+    )
     name: str = Field(min_length=1, max_length=64)
     description: str = Field("", max_length=1000)
     licence: str = Field("Apache-2.0", max_length=100)
@@ -233,23 +382,54 @@ class Manifest(_Frozen):
     placement: PlacementSpec = PlacementSpec()
     admission: AdmissionSpec = AdmissionSpec()
     stop: StopSpec = StopSpec()
-    genesis: dict[FragmentId, Digest] = Field(default_factory=dict, description="fragment -> digest of its first weights")
-    files: dict[str, tuple[Digest, ...]] = Field(default_factory=dict, description="the model's files: name -> digests of its parts")
-    hub: str | None = Field(None, max_length=300, description="name@revision of the pretrained model on the Hugging Face Hub")
-    sft: dict[str, bool | int | float | str | None] | None = Field(None, description="arguments of trl.SFTConfig for all members")
+    genesis: dict[FragmentId, Digest] = Field(
+        default_factory=dict, description="fragment -> digest of its first weights"
+    )
+    files: dict[str, tuple[Digest, ...]] = Field(
+        default_factory=dict, description="the model's files: name -> digests of its parts"
+    )
+    hub: str | None = Field(
+        None,
+        max_length=300,
+        description="name@revision of the pretrained model on the Hugging Face Hub",
+    )
+    sft: dict[str, bool | int | float | str | None] | None = Field(
+        None, description="arguments of trl.SFTConfig for all members"
+    )
 
     @model_validator(mode="after")
     def _check(self) -> Manifest:
-        if unsafe := next((name for name in self.files if not _FILE_NAME.fullmatch(name) or name.endswith(_CODE_SUFFIXES)), None):
-            raise ValueError(f"files: {unsafe[:80]!r} is not the name of a model's file; code and pickles are never sent")
+        if unsafe := next(
+            (
+                name
+                for name in self.files
+                if not _FILE_NAME.fullmatch(name) or name.endswith(_CODE_SUFFIXES)
+            ),
+            None,
+        ):
+            raise ValueError(
+                f"files: {unsafe[:80]!r} is not the name of a model's file; code and pickles are never sent"
+            )
         if self.sft and (private := sorted(set(self.sft) - SHARED_SFT_ARGUMENTS)):
             near = difflib.get_close_matches(private[0], SHARED_SFT_ARGUMENTS, n=1)
-            hint = f"did you mean '{near[0]}'?" if near else f"a run can set {', '.join(sorted(SHARED_SFT_ARGUMENTS))}"
-            raise ValueError(f"sft.{private[0]} cannot be set for all members; {hint}. Each member sets others with 'join --sft'")
+            hint = (
+                f"did you mean '{near[0]}'?"
+                if near
+                else f"a run can set {', '.join(sorted(SHARED_SFT_ARGUMENTS))}"
+            )
+            raise ValueError(
+                f"sft.{private[0]} cannot be set for all members; {hint}. Each member sets others with 'join --sft'"
+            )
         if self.data.seq_len > self.model.max_seq_len:
-            raise ValueError(f"data.seq_len {self.data.seq_len} is more than model.max_seq_len {self.model.max_seq_len}")
-        if outside := [e for e in self.placement.frozen_experts if not 0 <= e < self.model.num_experts]:
-            raise ValueError(f"placement.frozen_experts names expert {outside[0]}; the model has experts 0 to {self.model.num_experts - 1}")
+            raise ValueError(
+                f"data.seq_len {self.data.seq_len} is more than model.max_seq_len {self.model.max_seq_len}"
+            )
+        if outside := [
+            e for e in self.placement.frozen_experts if not 0 <= e < self.model.num_experts
+        ]:
+            raise ValueError(
+                f"placement.frozen_experts names expert {outside[0]}; the model has experts 0 to {self.model.num_experts - 1}"
+            )
         if len(set(self.placement.frozen_experts)) == self.model.num_experts:
             raise ValueError("placement.frozen_experts names all experts; leave one to train")
         return self
@@ -257,37 +437,65 @@ class Manifest(_Frozen):
     def canonical_bytes(self) -> bytes:
         """UTF-8 JSON with sorted keys and no spaces: equal manifests give equal bytes."""
         exclude = None if self.nonce else {"nonce"}  # runs that were made without one keep their id
-        return json.dumps(self.model_dump(mode="json", exclude=exclude), sort_keys=True, separators=(",", ":"), allow_nan=False).encode()
+        return json.dumps(
+            self.model_dump(mode="json", exclude=exclude),
+            sort_keys=True,
+            separators=(",", ":"),
+            allow_nan=False,
+        ).encode()
 
     @property
     def small_files(self) -> dict[str, tuple[Digest, ...]]:
         """``files`` without weights."""
-        return {name: parts for name, parts in self.files.items() if not name.endswith((".safetensors", ".safetensors.index.json"))}
+        return {
+            name: parts
+            for name, parts in self.files.items()
+            if not name.endswith((".safetensors", ".safetensors.index.json"))
+        }
 
     @property
     def codec_name(self) -> CodecName:
-        """Codec of deltas. On slow lines it is better to send the largest changes often than all of them rarely (tests/bench/LOG.md, 22 December 2026)."""
-        return self.codec.name or ("topk256" if bytes_per_s(self.rounds.up) < bytes_per_s("20mbit") else "int2")
+        """Codec of deltas. On slow lines it is better to send the largest changes often than all of
+        them rarely (tests/bench/LOG.md, 22 December 2026).
+        """
+        return self.codec.name or (
+            "topk256" if bytes_per_s(self.rounds.up) < bytes_per_s("20mbit") else "int2"
+        )
 
     def outer_of(self, fragment: FragmentId) -> OuterSpec:
-        """The outer optimizer of a fragment; of running statistics always the plain mean, since no variance may become negative."""
-        return OuterSpec(rule="average") if module_of_fragment(fragment) == STATISTICS else self.outer
+        """The outer optimizer of a fragment; of running statistics always the plain mean, since no
+        variance may become negative.
+        """
+        return (
+            OuterSpec(rule="average") if module_of_fragment(fragment) == STATISTICS else self.outer
+        )
 
     def has_own_part(self, fragment: FragmentId) -> bool:
         """Whether members keep a part of what they learn there: in experts and adapters."""
-        module, is_adapter = module_of_fragment(fragment), any(name.endswith("adapter_config.json") for name in self.files)
+        module, is_adapter = (
+            module_of_fragment(fragment),
+            any(name.endswith("adapter_config.json") for name in self.files),
+        )
         return module != STATISTICS and (is_adapter or bool(experts_of(module)))
 
     def expert_groups(self) -> tuple[tuple[int, ...], ...]:
-        """Experts that are placed together and travel as one fragment, so that a round of 128 costs what one of 8 does.
+        """Experts that are placed together and travel as one fragment, so that a round of 128 costs
+        what one of 8 does.
 
-        No group has more experts than a peer is to train; frozen ones, which are not trained, are among themselves.
+        No group has more experts than a peer is to train; frozen ones, which are not trained, are
+        among themselves.
         """
-        size = max(1, min(self.placement.experts_per_peer, -(-self.model.num_experts // MAX_EXPERT_GROUPS)))
+        size = max(
+            1, min(self.placement.experts_per_peer, -(-self.model.num_experts // MAX_EXPERT_GROUPS))
+        )
         frozen = set(self.placement.frozen_experts)
         groups: list[list[int]] = []
         for expert in range(self.model.num_experts):
-            if groups and len(groups[-1]) < size and (groups[-1][0] in frozen) == (expert in frozen):
+            if (
+                groups
+                and len(groups[-1]) < size
+                and (groups[-1][0] in frozen) == (expert in frozen)
+            ):
                 groups[-1].append(expert)
             else:
                 groups.append([expert])
@@ -300,24 +508,57 @@ class Manifest(_Frozen):
 class PeerConfig(_Frozen):
     """Settings of one machine: identity, place on disk, data, device and addresses. Never shared."""
 
-    name: str | None = Field(None, description="names this peer and its state directory; default: its user's or its machine's name")
-    dir: Path | None = Field(None, description="state directory; default: the user state directory by run and name")
+    name: str | None = Field(
+        None,
+        description="names this peer and its state directory; default: its user's or its machine's name",
+    )
+    dir: Path | None = Field(
+        None, description="state directory; default: the user state directory by run and name"
+    )
     role: Literal["trainer", "keeper", "watcher"] = "trainer"
     device: str = "auto"
     threads: int = Field(1, ge=1, le=1024, description="torch threads of the trainer")
-    experts: tuple[int, ...] | None = Field(None, description="experts this peer insists on; default: placed")
-    num_experts: int | None = Field(None, ge=0, description="how many experts to train; default: the manifest's")
-    data: tuple[str, ...] = Field((), description="files or folders of text, JSONL or Parquet; empty: embedded domains")
-    domain: str | None = Field(None, description="embedded domain this peer trains on; default: all of them")
-    shared_fraction: float | None = Field(None, ge=0, le=1, description="overrides the manifest's share of common text")
-    sft: dict[str, Any] = Field(default_factory=dict, description="arguments of trl.SFTConfig, in a run that fine-tunes a pretrained model")
-    bits: Literal[32, 16, 4] | None = Field(None, description="precision of the frozen weights under an adapter; default: as many as fit")
-    min_members: int | None = Field(None, ge=1, description="wait for this number of members before training, in a fine-tuning run")
-    listen: tuple[str, ...] = Field(("/ip4/0.0.0.0/tcp/0",), description="p2p listen addresses; empty: outbound only")
+    experts: tuple[int, ...] | None = Field(
+        None, description="experts this peer insists on; default: placed"
+    )
+    num_experts: int | None = Field(
+        None, ge=0, description="how many experts to train; default: the manifest's"
+    )
+    data: tuple[str, ...] = Field(
+        (), description="files or folders of text, JSONL or Parquet; empty: embedded domains"
+    )
+    domain: str | None = Field(
+        None, description="embedded domain this peer trains on; default: all of them"
+    )
+    shared_fraction: float | None = Field(
+        None, ge=0, le=1, description="overrides the manifest's share of common text"
+    )
+    sft: dict[str, Any] = Field(
+        default_factory=dict,
+        description="arguments of trl.SFTConfig, in a run that fine-tunes a pretrained model",
+    )
+    bits: Literal[32, 16, 4] | None = Field(
+        None,
+        description="precision of the frozen weights under an adapter; default: as many as fit",
+    )
+    min_members: int | None = Field(
+        None,
+        ge=1,
+        description="wait for this number of members before training, in a fine-tuning run",
+    )
+    listen: tuple[str, ...] = Field(
+        ("/ip4/0.0.0.0/tcp/0",), description="p2p listen addresses; empty: outbound only"
+    )
     announce: tuple[str, ...] = ()
-    through_host: bool = Field(False, description="exchange through the host's service port alone, without p2p")
-    max_steps: int | None = Field(None, ge=1, description="done after this many steps: it leaves once the others have them")
-    up: str | None = Field(None, description="most that uploads may take of the uplink, such as '5mbit'")
+    through_host: bool = Field(
+        False, description="exchange through the host's service port alone, without p2p"
+    )
+    max_steps: int | None = Field(
+        None, ge=1, description="done after this many steps: it leaves once the others have them"
+    )
+    up: str | None = Field(
+        None, description="most that uploads may take of the uplink, such as '5mbit'"
+    )
 
     @model_validator(mode="after")
     def _check(self) -> PeerConfig:
@@ -334,7 +575,9 @@ class PeerConfig(_Frozen):
         name = unicodedata.normalize("NFC", name.strip())
         is_long = not 1 <= len(name) <= 64 or len(name.encode()) > 200
         if is_long or not name.isprintable() or name[0] in ".-" or set(name) & set('/\\<>:"|?*'):
-            raise ValueError('expected 1 to 64 characters, without / \\ < > : " | ? *, the first one neither a dot nor a hyphen')
+            raise ValueError(
+                'expected 1 to 64 characters, without / \\ < > : " | ? *, the first one neither a dot nor a hyphen'
+            )
         return name
 
     @property
@@ -347,11 +590,15 @@ M = TypeVar("M", bound=BaseModel)
 
 
 def parse_config(cls: type[M], raw: dict[str, Any], where: str) -> M:
-    """Validate ``raw`` as ``cls``; every problem becomes one line that names the key, what was expected and a near miss."""
+    """Validate ``raw`` as ``cls``; every problem becomes one line that names the key, what was
+    expected and a near miss.
+    """
     try:
         return cls.model_validate(raw)
     except ValidationError as error:
-        raise ConfigError(f"{where}: " + "; ".join(_explain(cls, e) for e in error.errors())) from None
+        raise ConfigError(
+            f"{where}: " + "; ".join(_explain(cls, e) for e in error.errors())
+        ) from None
 
 
 def load_toml(cls: type[M], path: Path) -> M:
@@ -359,9 +606,15 @@ def load_toml(cls: type[M], path: Path) -> M:
     try:
         data = path.read_bytes()
     except OSError as error:
-        raise ConfigError(f"{path}: cannot be read ({error.strerror}); give the path of a TOML file") from None
+        raise ConfigError(
+            f"{path}: cannot be read ({error.strerror}); give the path of a TOML file"
+        ) from None
     try:
-        raw = tomllib.loads(data.decode("utf-16" if data[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE) else "utf-8-sig"))
+        raw = tomllib.loads(
+            data.decode(
+                "utf-16" if data[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE) else "utf-8-sig"
+            )
+        )
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
         raise ConfigError(f"{path}: not TOML: {error}") from None
     return parse_config(cls, raw, str(path))
@@ -395,5 +648,9 @@ def _explain(cls: type[BaseModel], error: Any) -> str:
 def _known_keys(section: type[BaseModel], path: list[str]) -> list[str]:
     for part in path:
         annotation = section.model_fields[part].annotation
-        section = next(one for one in (annotation, *get_args(annotation)) if isinstance(one, type) and issubclass(one, BaseModel))
+        section = next(
+            one
+            for one in (annotation, *get_args(annotation))
+            if isinstance(one, type) and issubclass(one, BaseModel)
+        )
     return list(section.model_fields)

@@ -1,4 +1,6 @@
-"""Every exception decentra raises on purpose, sorted by whose fault it is; each knows the exit code of the command it ends."""
+"""Every exception decentra raises on purpose, sorted by whose fault it is; each knows the exit code
+of the command it ends.
+"""
 
 from __future__ import annotations
 
@@ -62,15 +64,21 @@ class Revoked(Refused):
 
 
 class NotAMember(Refused):
-    """The service does not know this peer: it never joined, or another machine took over from a copy that lacks its admission."""
+    """The service does not know this peer: it never joined, or another machine took over from a
+    copy that lacks its admission.
+    """
 
 
 class AlreadyHere(Refused):
-    """A process of the same identity is in the run; if it was killed, that is forgotten within seconds."""
+    """A process of the same identity is in the run; if it was killed, that is forgotten within
+    seconds.
+    """
 
 
 class LogBehind(Refused):
-    """A service that has just started has an older log than this member. ``number``: of its newest entry."""
+    """A service that has just started has an older log than this member. ``number``: of its newest
+    entry.
+    """
 
     def __init__(self, why: str, number: int = 0) -> None:
         super().__init__(why)
@@ -90,8 +98,9 @@ class IntegrityError(DecentraError):
 class RejectedPayload(IntegrityError):
     """A foreign packet, record or message that was judged and refused.
 
-    ``reason`` is one short code: ``digest``, ``signature``, ``signer``, ``purpose``, ``run``, ``expired``, ``expiry``, ``relabelled``,
-    ``replayed``, ``size``, ``shape``, ``codec``, ``not-finite``, ``norm``, ``rate`` or ``malformed``.
+    ``reason`` is one short code: ``digest``, ``signature``, ``signer``, ``purpose``, ``run``,
+    ``expired``, ``expiry``, ``relabelled``, ``replayed``, ``size``, ``shape``, ``codec``,
+    ``not-finite``, ``norm``, ``rate`` or ``malformed``.
     """
 
     def __init__(self, reason: str, detail: str, *, peer: str = "?") -> None:
@@ -106,11 +115,15 @@ class VersionMismatch(DecentraError):
 
 
 class ManifestMismatch(DecentraError):
-    """Two sides hold different contracts; ``keys`` names the entries that differ where both are known."""
+    """Two sides hold different contracts; ``keys`` names the entries that differ where both are
+    known.
+    """
 
     exit_code = ExitCode.VERSION
 
-    def __init__(self, ours: str, theirs: str, keys: tuple[str, ...] = (), what: str = "manifest") -> None:
+    def __init__(
+        self, ours: str, theirs: str, keys: tuple[str, ...] = (), what: str = "manifest"
+    ) -> None:
         differ = f"; these keys differ: {', '.join(keys)}" if keys else ""
         super().__init__(f"{what} differs: ours is {ours}, theirs is {theirs}{differ}")
 

@@ -1,4 +1,6 @@
-"""A process's files: small ones, which are replaced whole, and others named by their digest. Blocking; no network."""
+"""A process's files: small ones, which are replaced whole, and others named by their digest.
+Blocking; no network.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,8 @@ from decentra.errors import ConfigError, RejectedPayload
 from decentra.ids import Buffer, Digest, digest_of, is_digest
 from decentra.system import sync, sync_dir
 
-UNWRITTEN_BYTES = 1 << 20  # small blobs that need not last are written together, or deleted before that
+# small blobs that need not last are written together, or deleted before that
+UNWRITTEN_BYTES = 1 << 20
 FORGOTTEN_S = 600.0  # a blob that is not needed this long after it was written never will be
 
 
@@ -27,7 +30,9 @@ class Folder:
         try:
             root.mkdir(parents=True, exist_ok=True)
         except OSError as error:
-            raise ConfigError(f"folder {root}: {error.strerror}; choose another with --dir") from None
+            raise ConfigError(
+                f"folder {root}: {error.strerror}; choose another with --dir"
+            ) from None
 
     def read(self, name: str) -> bytes | None:
         try:
@@ -36,7 +41,9 @@ class Folder:
             return None
 
     def replace(self, name: str, *parts: Buffer) -> None:
-        """After a crash at any point the name holds the old or the new bytes, whole. Raises OSError."""
+        """After a crash at any point the name holds the old or the new bytes, whole. Raises
+        OSError.
+        """
         _write(self.root / name, parts, is_synced=True)
 
     def append(self, name: str, data: Buffer) -> None:
@@ -48,7 +55,9 @@ class Folder:
 
 
 class Blobs:
-    """Files named by their digest. A file stays while it is pinned, and is deleted with its last pin. ``also``: folders that are only read."""
+    """Files named by their digest. A file stays while it is pinned, and is deleted with its last
+    pin. ``also``: folders that are only read.
+    """
 
     def __init__(self, root: Path, also: Sequence[Path] = ()) -> None:
         self.root, self._also = Folder(root).root, tuple(also)
@@ -58,9 +67,12 @@ class Blobs:
         self._lock = threading.Lock()
 
     def put(self, digest: Digest, *parts: Buffer) -> None:
-        """Store the bytes with this digest. Small blobs wait in memory for others, and are perhaps deleted before. Raises OSError."""
+        """Store the bytes with this digest. Small blobs wait in memory for others, and are perhaps
+        deleted before. Raises OSError.
+        """
         with suppress(FileNotFoundError):
-            if (self.root / digest).stat().st_size == sum(map(len, parts)):  # a power cut leaves shorter ones
+            # a power cut leaves shorter ones
+            if (self.root / digest).stat().st_size == sum(map(len, parts)):
                 return
         if sum(map(len, parts)) >= UNWRITTEN_BYTES:
             _write(self.root / digest, parts)
@@ -71,7 +83,9 @@ class Blobs:
 
     def flush(self, only: Container[Digest] | None = None) -> None:
         """Write the blobs that wait in memory, or ``only`` these. Raises OSError."""
-        for digest, data in [one for one in self._unwritten.copy().items() if only is None or one[0] in only]:
+        for digest, data in [
+            one for one in self._unwritten.copy().items() if only is None or one[0] in only
+        ]:
             _write(self.root / digest, (data,))
             self._unwritten.pop(digest, None)
 
@@ -92,7 +106,10 @@ class Blobs:
     def read(self, digest: Digest) -> bytes | None:
         """A whole file, verified; None where it is missing or damaged."""
         if not is_digest(digest):
-            raise RejectedPayload("malformed", f"expected a digest of 64 lower-case hex characters, got {digest[:80]!r}")
+            raise RejectedPayload(
+                "malformed",
+                f"expected a digest of 64 lower-case hex characters, got {digest[:80]!r}",
+            )
         if (unwritten := self._unwritten.get(digest)) is not None:
             return unwritten
         for folder in (self.root, *self._also):
@@ -127,7 +144,8 @@ class Blobs:
 def _write(path: Path, parts: Sequence[Buffer], *, is_synced: bool = False) -> None:
     temporary = path.with_name(f"{path.name}.{secrets.token_hex(4)}.tmp")
     try:
-        with open(temporary, "xb", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:  # some are secret
+        # some are secret
+        with open(temporary, "xb", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
             file.writelines(parts)
             if is_synced:
                 file.flush()

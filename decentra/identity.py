@@ -1,4 +1,6 @@
-"""Ed25519 keys: a peer's identity (its libp2p peer id IS its public key), the run key and the service key; signing with a stated purpose."""
+"""Ed25519 keys: a peer's identity (its libp2p peer id IS its public key), the run key and the
+service key; signing with a stated purpose.
+"""
 
 from __future__ import annotations
 
@@ -13,9 +15,11 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from decentra.errors import ConfigError
 from decentra.ids import PeerId
 
-# libp2p: a peer id is the identity multihash (0x00, length 36) of the protobuf PublicKey{type: Ed25519, data: 32 bytes}
+# libp2p: a peer id is the identity multihash (0x00, length 36) of the protobuf PublicKey{type:
+# Ed25519, data: 32 bytes}
 _PEER_ID_PREFIX = bytes([0x00, 0x24, 0x08, 0x01, 0x12, 0x20])
-# libp2p: an identity file is the protobuf PrivateKey{type: Ed25519, data: 32 bytes seed + 32 bytes public key}
+# libp2p: an identity file is the protobuf PrivateKey{type: Ed25519, data: 32 bytes seed + 32 bytes
+# public key}
 _KEY_FILE_PREFIX = bytes([0x08, 0x01, 0x12, 0x40])
 
 
@@ -32,14 +36,18 @@ class Keypair:
 
     @staticmethod
     def from_seed(seed: bytes) -> Keypair:
-        return Keypair(seed, Ed25519PrivateKey.from_private_bytes(seed).public_key().public_bytes_raw())
+        return Keypair(
+            seed, Ed25519PrivateKey.from_private_bytes(seed).public_key().public_bytes_raw()
+        )
 
     @property
     def peer_id(self) -> PeerId:
         return peer_id_of(self.public)
 
     def sign(self, purpose: str, body: bytes) -> bytes:
-        """64-byte signature over ``purpose`` and ``body``; the purpose keeps a signature from being used elsewhere."""
+        """64-byte signature over ``purpose`` and ``body``; the purpose keeps a signature from being
+        used elsewhere.
+        """
         return Ed25519PrivateKey.from_private_bytes(self.seed).sign(_framed(purpose, body))
 
 
@@ -77,10 +85,14 @@ def load_key(path: Path) -> Keypair:
     except OSError as error:
         raise ConfigError(f"key file {path}: {error.strerror}") from None
     if len(raw) != 68 or not raw.startswith(_KEY_FILE_PREFIX):
-        raise ConfigError(f"key file {path}: expected a 68-byte libp2p Ed25519 identity, got {len(raw)} bytes; restore it from your backup")
+        raise ConfigError(
+            f"key file {path}: expected a 68-byte libp2p Ed25519 identity, got {len(raw)} bytes; restore it from your backup"
+        )
     pair = Keypair.from_seed(raw[4:36])
     if pair.public != raw[36:]:
-        raise ConfigError(f"key file {path}: its two halves do not belong together; restore it from your backup")
+        raise ConfigError(
+            f"key file {path}: its two halves do not belong together; restore it from your backup"
+        )
     return pair
 
 

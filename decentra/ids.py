@@ -11,14 +11,18 @@ from blake3 import blake3
 Buffer = bytes | bytearray | memoryview
 RunId = NewType("RunId", str)  # digest of the genesis manifest
 PeerId = NewType("PeerId", str)  # libp2p peer id in base58; it encodes the Ed25519 public key
-Digest = NewType("Digest", str)  # hex blake3 of a blob: three to five times as fast as sha256, and all weights are hashed in every round
-ModuleId = NewType("ModuleId", str)  # "trunk" | "router" | "expert.3" | "expert.8.15", which is experts 8 to 15
+# hex blake3 of a blob: three to five times as fast as sha256, and all weights are hashed in every
+# round
+Digest = NewType("Digest", str)
+# "trunk" | "router" | "expert.3" | "expert.8.15", which is experts 8 to 15
+ModuleId = NewType("ModuleId", str)
 FragmentId = NewType("FragmentId", str)  # "<module>/<index>", for example "expert.3/0"
 
 TRUNK = ModuleId("trunk")
 ROUTER = ModuleId("router")
 EXPERTS = ModuleId("experts")  # of a tensor whose rows are the experts
-STATISTICS = ModuleId("statistics")  # running means and variances, which are measured and not trained
+# running means and variances, which are measured and not trained
+STATISTICS = ModuleId("statistics")
 
 
 def digest_of(data: Buffer) -> Digest:
@@ -54,5 +58,7 @@ def module_of_fragment(fragment: FragmentId) -> ModuleId:
 
 
 def short(name: str, num_chars: int = 8) -> str:
-    """The part of a peer id or digest that people read: libp2p ids share their first 8 characters, so the tail is used."""
+    """The part of a peer id or digest that people read: libp2p ids share their first 8 characters,
+    so the tail is used.
+    """
     return name[-num_chars:] if name.startswith("12D3Koo") else name[:num_chars]

@@ -17,7 +17,9 @@ from typing import Any, Protocol
 
 
 def sync(file: int) -> None:
-    """Make what was written to this descriptor survive a power cut; on macOS fsync leaves it in the disk's own memory."""
+    """Make what was written to this descriptor survive a power cut; on macOS fsync leaves it in the
+    disk's own memory.
+    """
     if sys.platform == "darwin":
         with suppress(OSError):  # network disks do not know it
             fcntl.fcntl(file, fcntl.F_FULLFSYNC)
@@ -53,16 +55,22 @@ class Events(Protocol):
 
 
 LARGE_BLOCK_BYTES = 16 << 20
-TRIM_EVERY_S, LARGE_TRIM_EVERY_S = 60.0, 5.0  # getting freed pages back cost about 6 % of a merge's CPU time
+# getting freed pages back cost about 6 % of a merge's CPU time
+TRIM_EVERY_S, LARGE_TRIM_EVERY_S = 60.0, 5.0
 
 
 class Worker:
-    """One thread for blocking work: encoding, decoding, hashing, writing. Never in the event loop, and never twice at once."""
+    """One thread for blocking work: encoding, decoding, hashing, writing. Never in the event loop,
+    and never twice at once.
+    """
 
     def __init__(self, name: str = "tensors", *, is_large: bool = False) -> None:
         set_allocator()
         self._pool = ThreadPoolExecutor(max_workers=1, thread_name_prefix=name)
-        self._trimmed_at, self._trim_every_s = time.monotonic(), LARGE_TRIM_EVERY_S if is_large else TRIM_EVERY_S
+        self._trimmed_at, self._trim_every_s = (
+            time.monotonic(),
+            LARGE_TRIM_EVERY_S if is_large else TRIM_EVERY_S,
+        )
 
     async def __call__(self, job: Callable[..., Any], *args: Any) -> Any:
         return await asyncio.get_running_loop().run_in_executor(self._pool, self._run, job, *args)
@@ -80,9 +88,11 @@ class Worker:
 
 
 def set_allocator() -> None:
-    """Ask glibc for one arena that all threads share, and for large blocks outside of it; elsewhere does nothing.
+    """Ask glibc for one arena that all threads share, and for large blocks outside of it; elsewhere
+    does nothing.
 
-    With an arena for each thread, none of which ever shrinks, a member of 44 M parameters grew to 7 GB.
+    With an arena for each thread, none of which ever shrinks, a member of 44 M parameters grew to 7
+    GB.
     """
     if (mallopt := _glibc("mallopt")) is None:
         return
@@ -93,7 +103,9 @@ def set_allocator() -> None:
 
 
 def give_back_memory() -> None:
-    """Free pages between blocks that are in use go back to the system; glibc by itself gives back only those at the arena's end."""
+    """Free pages between blocks that are in use go back to the system; glibc by itself gives back
+    only those at the arena's end.
+    """
     if (malloc_trim := _glibc("malloc_trim")) is not None:
         malloc_trim(0)
 

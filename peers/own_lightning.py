@@ -27,8 +27,12 @@ class InSwarm(lightning.Callback):
     def __init__(self, invite: str, **options: Any) -> None:
         self.invite, self.options = invite, options
 
-    def on_train_start(self, trainer: lightning.Trainer, pl_module: lightning.LightningModule) -> None:
-        self.swarm = decentra.Swarm(self.invite, pl_module, trainer.optimizers[0], **self.options).join()
+    def on_train_start(
+        self, trainer: lightning.Trainer, pl_module: lightning.LightningModule
+    ) -> None:
+        self.swarm = decentra.Swarm(
+            self.invite, pl_module, trainer.optimizers[0], **self.options
+        ).join()
 
     def on_train_batch_end(self, trainer: lightning.Trainer, *_: Any) -> None:
         trainer.should_stop |= self.swarm.is_over
@@ -68,13 +72,24 @@ def main(invite: str, name: str) -> None:
         decentra.Swarm.create(name, module, inner_steps=20)
         return
     trainer = lightning.Trainer(
-        max_epochs=NUM_EPOCHS, accelerator="cpu", callbacks=[InSwarm(invite, name=name)], logger=False, enable_checkpointing=False,
+        max_epochs=NUM_EPOCHS,
+        accelerator="cpu",
+        callbacks=[InSwarm(invite, name=name)],
+        logger=False,
+        enable_checkpointing=False,
         enable_progress_bar=False,
-    )  # fmt: skip
+    )
     trainer.fit(module, DataLoader(sums(name), 32, shuffle=True))
     with torch.no_grad():
-        errors = {of: mse_loss(module.layers(x), y).item() ** 0.5 for of in ("small", "large") for x, y in [sums(of).tensors]}
-    print(f"{name}: wrong by " + ", ".join(f"{error:.3f} for {of} numbers" for of, error in errors.items()))
+        errors = {
+            of: mse_loss(module.layers(x), y).item() ** 0.5
+            for of in ("small", "large")
+            for x, y in [sums(of).tensors]
+        }
+    print(
+        f"{name}: wrong by "
+        + ", ".join(f"{error:.3f} for {of} numbers" for of, error in errors.items())
+    )
 
 
 if __name__ == "__main__":

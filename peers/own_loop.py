@@ -1,10 +1,12 @@
-"""A training loop of your own in a swarm: read letters in all fonts, while each member has pictures of one kind of font only.
+"""A training loop of your own in a swarm: read letters in all fonts, while each member has pictures
+of one kind of font only.
 
     python peers/own_loop.py create my-run      # the organiser, once; then 'decentra host my-run' prints the invite
     python peers/own_loop.py INVITE serif       # a member
     python peers/own_loop.py INVITE sans        # another one
 
-Only the lines with ``swarm`` in them are about it. The fonts are those that matplotlib brings along.
+Only the lines with ``swarm`` in them are about it. The fonts are those that matplotlib brings
+along.
 """
 
 import sys
@@ -21,7 +23,10 @@ from torch.nn.functional import cross_entropy
 import decentra
 
 LETTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZ"
-FONTS = {"serif": ("DejaVuSerif", "STIXGeneral", "cmr10"), "sans": ("DejaVuSans", "DejaVuSansMono", "cmss10")}
+FONTS = {
+    "serif": ("DejaVuSerif", "STIXGeneral", "cmr10"),
+    "sans": ("DejaVuSans", "DejaVuSansMono", "cmss10"),
+}
 NUM_STEPS = 600
 
 
@@ -42,7 +47,9 @@ def batch(known: torch.Tensor, size: int = 64) -> tuple[torch.Tensor, torch.Tens
     """Letters somewhere near the middle, under noise."""
     letters = torch.randint(len(LETTERS), (size,))
     chosen = known[torch.randint(len(known), (size,)), letters]
-    moved = torch.stack([one.roll(tuple(torch.randint(-3, 4, (2,)).tolist()), (1, 2)) for one in chosen])
+    moved = torch.stack(
+        [one.roll(tuple(torch.randint(-3, 4, (2,)).tolist()), (1, 2)) for one in chosen]
+    )
     return moved + 0.3 * torch.randn_like(moved), letters
 
 
@@ -53,9 +60,15 @@ def batches(known: torch.Tensor) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
 
 def make_model() -> nn.Module:
     return nn.Sequential(
-        nn.Conv2d(1, 16, 3, stride=2), nn.BatchNorm2d(16), nn.ReLU(), nn.Conv2d(16, 32, 3, stride=2), nn.BatchNorm2d(32), nn.ReLU(),
-        nn.Flatten(), nn.Linear(800, len(LETTERS)),
-    )  # fmt: skip
+        nn.Conv2d(1, 16, 3, stride=2),
+        nn.BatchNorm2d(16),
+        nn.ReLU(),
+        nn.Conv2d(16, 32, 3, stride=2),
+        nn.BatchNorm2d(32),
+        nn.ReLU(),
+        nn.Flatten(),
+        nn.Linear(800, len(LETTERS)),
+    )
 
 
 def share_read(model: nn.Module, kind: str) -> float:
@@ -79,7 +92,10 @@ def main(invite: str, kind: str) -> None:
             swarm.loss = loss.item()  # for 'decentra status' and 'history'
             optimizer.step()
             optimizer.zero_grad()
-    print(f"{kind}: reads " + ", ".join(f"{share_read(model, other):.0%} of {other}" for other in FONTS))
+    print(
+        f"{kind}: reads "
+        + ", ".join(f"{share_read(model, other):.0%} of {other}" for other in FONTS)
+    )
 
 
 if __name__ == "__main__":

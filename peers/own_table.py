@@ -1,4 +1,5 @@
-"""A table in a swarm: heights of the land around Vancouver, of which each member has measured one half, and both end with one map.
+"""A table in a swarm: heights of the land around Vancouver, of which each member has measured one
+half, and both end with one map.
 
     python peers/own_table.py create my-run      # the organiser, once; then 'decentra host my-run' prints the invite
     python peers/own_table.py INVITE west        # a member
@@ -28,7 +29,9 @@ def table(half: str) -> tuple[torch.Tensor, torch.Tensor]:
     y, x = np.meshgrid(np.linspace(-1, 1, rows), np.linspace(-1, 1, columns), indexing="ij")
     chosen = x < 0 if half == "west" else x >= 0
     where = np.stack([x[chosen], y[chosen]], 1)
-    return torch.tensor(where, dtype=torch.float32), torch.tensor(data["topo"][chosen])[:, None] / 1000
+    return torch.tensor(where, dtype=torch.float32), torch.tensor(data["topo"][chosen])[
+        :, None
+    ] / 1000
 
 
 class Map(nn.Module):
@@ -36,7 +39,9 @@ class Map(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.register_buffer("waves", 4 * torch.randn(2, 64, generator=torch.Generator().manual_seed(0)))
+        self.register_buffer(
+            "waves", 4 * torch.randn(2, 64, generator=torch.Generator().manual_seed(0))
+        )
         self.layers = nn.Sequential(nn.Linear(128, 128), nn.ReLU(), nn.Linear(128, 1))
 
     def forward(self, where: torch.Tensor) -> torch.Tensor:
@@ -57,8 +62,15 @@ def main(invite: str, half: str) -> None:
             optimizer.step()
             optimizer.zero_grad()
     with torch.no_grad():
-        errors = {one: 1000 * (model(x) - y).abs().mean().item() for one in ("west", "east") for x, y in [table(one)]}
-    print(f"{half}: wrong by " + ", ".join(f"{error:.0f} m in the {one}" for one, error in errors.items()))
+        errors = {
+            one: 1000 * (model(x) - y).abs().mean().item()
+            for one in ("west", "east")
+            for x, y in [table(one)]
+        }
+    print(
+        f"{half}: wrong by "
+        + ", ".join(f"{error:.0f} m in the {one}" for one, error in errors.items())
+    )
 
 
 if __name__ == "__main__":

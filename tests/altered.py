@@ -1,4 +1,5 @@
-"""``decentra`` with a changed model, for tests and benchmarks: ``python -m tests.altered pad_s=0.1 join INVITE``.
+"""``decentra`` with a changed model, for tests and benchmarks: ``python -m tests.altered pad_s=0.1
+join INVITE``.
 
 pad_s=SECONDS      every training step takes this much longer, so that many members fit on one machine
 nan_steps=A-B      the logits of these training steps are NaN
@@ -22,7 +23,11 @@ PLAIN = ("-m", "decentra.cli.main")
 
 def altered(**changes: object) -> tuple[str, ...]:
     """Arguments of Python that start decentra with these changes; without any, as it is."""
-    return ("-m", "tests.altered", *(f"{name}={value}" for name, value in changes.items())) if changes else PLAIN
+    return (
+        ("-m", "tests.altered", *(f"{name}={value}" for name, value in changes.items()))
+        if changes
+        else PLAIN
+    )
 
 
 def alter(*, pad_s: str = "0", nan_steps: str = "", climbs: str = "") -> None:
@@ -39,7 +44,11 @@ def alter(*, pad_s: str = "0", nan_steps: str = "", climbs: str = "") -> None:
         time.sleep(float(pad_s))
         if climbs and output.logits_BTV.requires_grad:
             output.logits_BTV.register_hook(lambda gradient: -gradient)
-        return output._replace(logits_BTV=output.logits_BTV * float("nan")) if first <= num_steps <= last else output
+        return (
+            output._replace(logits_BTV=output.logits_BTV * float("nan"))
+            if first <= num_steps <= last
+            else output
+        )
 
     Decoder.forward = forward  # type: ignore[method-assign]
 

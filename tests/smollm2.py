@@ -12,11 +12,16 @@ class Unavailable(Exception):
 
 
 def smollm2(folder: Path) -> Path:
-    """The model in a folder of its own: bf16, tied embeddings, tokenizer, chat template. Raises Unavailable."""
+    """The model in a folder of its own: bf16, tied embeddings, tokenizer, chat template. Raises
+    Unavailable.
+    """
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
     try:
-        for part in (AutoModelForCausalLM.from_pretrained(NAME, dtype="auto", use_safetensors=True), AutoTokenizer.from_pretrained(NAME)):
+        for part in (
+            AutoModelForCausalLM.from_pretrained(NAME, dtype="auto", use_safetensors=True),
+            AutoTokenizer.from_pretrained(NAME),
+        ):
             part.save_pretrained(folder)
     except OSError as error:
         raise Unavailable(f"{NAME} cannot be downloaded: {str(error).strip()[:300]}") from None

@@ -1,4 +1,6 @@
-"""The member's side of the averaging service over gRPC. It checks the service's certificate and signatures; it decides nothing about rounds."""
+"""The member's side of the averaging service over gRPC. It checks the service's certificate and
+signatures; it decides nothing about rounds.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,14 @@ from decentra.averaging.link import Link, open_link
 from decentra.averaging.mapping import calling, ending_of
 from decentra.averaging.tunnel import Tunnel
 from decentra.config import Manifest
-from decentra.errors import DecentraError, Expired, NotAMember, Refused, RejectedPayload, Unreachable
+from decentra.errors import (
+    DecentraError,
+    Expired,
+    NotAMember,
+    Refused,
+    RejectedPayload,
+    Unreachable,
+)
 from decentra.identity import Keypair
 from decentra.pb import averaging_pb2 as pb
 from decentra.protocol import log
@@ -39,12 +48,16 @@ class GrpcSession:
         self._reading: asyncio.Task[bytes | None] | None = None
 
     async def send(self, *messages: MemberMessage) -> None:
-        """Raises Unreachable when the stream broke or is stuck, Refused when the service ended it on purpose."""
+        """Raises Unreachable when the stream broke or is stuck, Refused when the service ended it
+        on purpose.
+        """
         for frame in frames(messages, limits.MAX_FRAME_BYTES // 2):
             await self._write(frame)
 
     async def messages(self) -> AsyncIterator[Any]:
-        """For one reader; ends when the service closes in peace. Raises Unreachable, Refused and IntegrityError."""
+        """For one reader; ends when the service closes in peace. Raises Unreachable, Refused and
+        IntegrityError.
+        """
         while (data := await self._read()) is not None:
             for message in self._link.open(data):
                 yield message
@@ -70,10 +83,15 @@ class GrpcSession:
                         raise await ending_of(self._call, self._link.address)
                 await self._write(dump(pb.Frame(hello=hello)))
         except TimeoutError:
-            raise Unreachable(f"the averaging service at {self._link.address} did not answer the hello in time") from None
-        self._reading = asyncio.create_task(self._read_one())  # its answer: a refusal, or the first frame of ``messages``
+            raise Unreachable(
+                f"the averaging service at {self._link.address} did not answer the hello in time"
+            ) from None
+        # its answer: a refusal, or the first frame of ``messages``
+        self._reading = asyncio.create_task(self._read_one())
         if not (await asyncio.wait([self._reading], timeout=2 * rpc.CALL_S))[0]:
-            raise Unreachable(f"the averaging service at {self._link.address} took the hello and says nothing")
+            raise Unreachable(
+                f"the averaging service at {self._link.address} took the hello and says nothing"
+            )
         if (error := self._reading.exception()) is not None:
             raise error
 
@@ -89,10 +107,14 @@ class GrpcSession:
             raise error from None
         except TimeoutError:
             self._call.cancel()
-            raise Unreachable(f"the service at {self._link.address} took no message for {rpc.CALL_S:.0f} s") from None
+            raise Unreachable(
+                f"the service at {self._link.address} took no message for {rpc.CALL_S:.0f} s"
+            ) from None
 
     async def _read(self) -> bytes | None:
-        """The next frame, None at the end. The caller may be cancelled, and gRPC would end the stream with it: so a task reads."""
+        """The next frame, None at the end. The caller may be cancelled, and gRPC would end the
+        stream with it: so a task reads.
+        """
         reading = self._reading = self._reading or asyncio.create_task(self._read_one())
         await asyncio.wait([reading])
         self._reading = None
@@ -105,14 +127,23 @@ class GrpcSession:
 
 
 class AveragingClient:
-    """An ``AveragingService`` of member/connection.py. Without ``key`` it can only read. ``credentials`` of an earlier join may be handed in."""
+    """An ``AveragingService`` of member/connection.py. Without ``key`` it can only read.
+    ``credentials`` of an earlier join may be handed in.
+    """
 
     def __init__(
-        self, addresses: Sequence[str], trust: TrustChain, *, key: Keypair | None = None, token: bytes = b"", credentials: bytes = b"",
+        self,
+        addresses: Sequence[str],
+        trust: TrustChain,
+        *,
+        key: Keypair | None = None,
+        token: bytes = b"",
+        credentials: bytes = b"",
         wall: Callable[[], float] = time.time,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.addresses = tuple(addresses)  # a service there has to show the run's certificate
-        self.credentials = credentials  # what this member shows at every door; empty before ``join``
+        # what this member shows at every door; empty before ``join``
+        self.credentials = credentials
         self._trust, self._key, self._token, self._wall = trust, key, token, wall
         self._link: Link | None = None
         self._session: GrpcSession | None = None
@@ -124,15 +155,25 @@ class AveragingClient:
         return self._session is not None and not self._session._call.done()
 
     async def describe(self) -> tuple[Manifest, Link]:
-        """The run's manifest, and the way to its service, both checked against the run key. Raises what ``open_link`` raises, and Refused."""
+        """The run's manifest, and the way to its service, both checked against the run key. Raises
+        what ``open_link`` raises, and Refused.
+        """
         async with self._using() as link:
-            reply = parse(pb.DescribeReply, await link.call("Describe", dump(pb.Empty()), self._papers))
+            reply = parse(
+                pb.DescribeReply, await link.call("Describe", dump(pb.Empty()), self._papers)
+            )
             if not reply.manifest:
-                raise Refused(f"{link.address} shows the manifest to invited peers only; use an invite with a token")
+                raise Refused(
+                    f"{link.address} shows the manifest to invited peers only; use an invite with a token"
+                )
             return self._trust.check_manifest(reply.manifest), link
 
-    async def join(self, role: Role, process: str, name: str, *, is_returning: bool = False) -> None:
-        """Ask to be admitted; keeps the credentials. ``process`` differs each time the member starts. Raises Refused, Unreachable."""
+    async def join(
+        self, role: Role, process: str, name: str, *, is_returning: bool = False
+    ) -> None:
+        """Ask to be admitted; keeps the credentials. ``process`` differs each time the member
+        starts. Raises Refused, Unreachable.
+        """
         async with self._using() as link:
             sealed = link.seal(self._key, Join(role, process, name, self._token, is_returning))
             reply = parse(pb.JoinReply, await link.call("Join", sealed, self._papers))
@@ -141,9 +182,11 @@ class AveragingClient:
         self.credentials = credentials
 
     async def attend(self, hello: Hello) -> GrpcSession:
-        """Open the stream; on return the service has taken the hello. Raises Refused, Unreachable, IntegrityError.
+        """Open the stream; on return the service has taken the hello. Raises Refused, Unreachable,
+        IntegrityError.
 
-        Joins first where that is needed: a service that took over from a copy may not know this member.
+        Joins first where that is needed: a service that took over from a copy may not know this
+        member.
         """
         try:
             return await self._attend(hello)
@@ -166,27 +209,47 @@ class AveragingClient:
         return session
 
     async def restore(self, lines: Sequence[bytes]) -> int:
-        """Give lines of the log to a service that has an older copy. Returns the number of its newest entry. Raises Refused, Unreachable, IntegrityError."""
+        """Give lines of the log to a service that has an older copy. Returns the number of its
+        newest entry. Raises Refused, Unreachable, IntegrityError.
+        """
         async with self._using() as link:
-            return parse(pb.LogPosition, await link.call("Restore", dump(pb.Frame(lines=lines)), self._papers)).number
+            return parse(
+                pb.LogPosition,
+                await link.call("Restore", dump(pb.Frame(lines=lines)), self._papers),
+            ).number
 
     async def status(self) -> tuple[SwarmView, Counts]:
-        """The members, and counts, as the service sees them. Raises Refused, Unreachable, IntegrityError."""
+        """The members, and counts, as the service sees them. Raises Refused, Unreachable,
+        IntegrityError.
+        """
         found = {type(one): one for one in await self._read("ReadStatus", pb.Empty())}
         try:
             return found[SwarmView], found[Counts]
         except KeyError as missing:
-            raise RejectedPayload("malformed", f"expected a status with {missing}", peer="the averaging service") from None
+            raise RejectedPayload(
+                "malformed", f"expected a status with {missing}", peer="the averaging service"
+            ) from None
 
     async def progress(self) -> list[Progress]:
         """Each member's steps and losses over time. Raises Refused, Unreachable, RejectedPayload."""
-        told = [one for one in await self._read("ReadProgress", pb.Empty()) if isinstance(one, Progress)]
-        if not all(one.points and all(0 <= point.time_s < MAX_TIME_S for point in one.points) for one in told):
-            raise RejectedPayload("malformed", "expected points between the years 1970 and 9999", peer="the averaging service")
+        told = [
+            one for one in await self._read("ReadProgress", pb.Empty()) if isinstance(one, Progress)
+        ]
+        if not all(
+            one.points and all(0 <= point.time_s < MAX_TIME_S for point in one.points)
+            for one in told
+        ):
+            raise RejectedPayload(
+                "malformed",
+                "expected points between the years 1970 and 9999",
+                peer="the averaging service",
+            )
         return told
 
     async def log(self, after: int = 0, limit: int = 1000) -> list[bytes]:
-        """At most ``limit`` lines of the log after number ``after`` (0: from the first). Raises Refused, Unreachable, IntegrityError."""
+        """At most ``limit`` lines of the log after number ``after`` (0: from the first). Raises
+        Refused, Unreachable, IntegrityError.
+        """
         found = await self._read("ReadLog", pb.LogRequest(after=after, limit=limit))
         return [line for one in found if isinstance(one, log.Lines) for line in one.lines]
 
@@ -195,9 +258,14 @@ class AveragingClient:
             return await link.read(name, dump(request), self._papers)
 
     async def command(self, run_key: Keypair, kind: str, argument: str = "") -> str:
-        """Give an order of the organiser, see ``Service.command``, and return what was done. Raises Refused."""
+        """Give an order of the organiser, see ``Service.command``, and return what was done. Raises
+        Refused.
+        """
         async with self._using() as link:
-            return parse(pb.CommandReply, await link.call("Command", link.seal(run_key, Command(kind, argument)))).answer
+            return parse(
+                pb.CommandReply,
+                await link.call("Command", link.seal(run_key, Command(kind, argument))),
+            ).answer
 
     async def open_tunnel(self) -> Tunnel:
         """A byte stream to the host's keeper. Raises Refused, Unreachable."""
@@ -220,13 +288,18 @@ class AveragingClient:
             link = self._link = self._link or await self._open()
         try:
             yield link
-        except (Unreachable, Expired):  # a restarted service may have another certificate, and a clock may have been set
+        except (
+            Unreachable,
+            Expired,
+        ):  # a restarted service may have another certificate, and a clock may have been set
             if self._link is link:
                 await self.close()
             raise
 
     async def _open(self) -> Link:
-        """A new link. The address that answered last is tried first from then on: a machine that is gone costs its whole deadline."""
+        """A new link. The address that answered last is tried first from then on: a machine that is
+        gone costs its whole deadline.
+        """
         link = await open_link(self.addresses, self._trust, self._wall)
         self.addresses = (link.address, *(one for one in self.addresses if one != link.address))
         return link

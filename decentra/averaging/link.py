@@ -1,4 +1,6 @@
-"""A checked connection to an averaging service: its TLS certificate is pinned through the run key before anything of ours is sent."""
+"""A checked connection to an averaging service: its TLS certificate is pinned through the run key
+before anything of ours is sent.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,15 @@ import grpc
 from decentra.averaging import rpc
 from decentra.averaging.mapping import calling
 from decentra.averaging.tls import fetch_certificate, fingerprint_of
-from decentra.errors import ConfigError, DecentraError, IntegrityError, ManifestMismatch, Refused, Unreachable, VersionMismatch
+from decentra.errors import (
+    ConfigError,
+    DecentraError,
+    IntegrityError,
+    ManifestMismatch,
+    Refused,
+    Unreachable,
+    VersionMismatch,
+)
 from decentra.identity import Keypair
 from decentra.ids import RunId
 from decentra.pb import averaging_pb2 as pb
@@ -24,7 +34,9 @@ from decentra.wire.trust import Certificate, TrustChain, seal_paper
 
 @dataclass(frozen=True)
 class Link:
-    """One channel to the service whose certificate the run key has signed. ``clock_offset_s``: add it to our Unix time to get the service's."""
+    """One channel to the service whose certificate the run key has signed. ``clock_offset_s``: add
+    it to our Unix time to get the service's.
+    """
 
     address: str
     channel: Any
@@ -40,17 +52,31 @@ class Link:
         return seal_paper(key, self.run, paper, self.wall() + self.clock_offset_s + limits.FRESH_S)
 
     def open(self, frame: bytes) -> list[Any]:
-        """The messages of a frame. Raises RejectedPayload, and IntegrityError for lines that the run's service did not sign."""
+        """The messages of a frame. Raises RejectedPayload, and IntegrityError for lines that the
+        run's service did not sign.
+        """
         return parse_service_frame(frame, self.run, self.certificate.service_public)
 
-    async def call(self, name: str, data: bytes, metadata: rpc.Metadata = rpc.metadata_of()) -> bytes:
-        """One request, one reply. The service's deadline comes first, since it knows the reason. Raises the errors of ``mapping``."""
+    async def call(
+        self, name: str, data: bytes, metadata: rpc.Metadata = rpc.metadata_of()
+    ) -> bytes:
+        """One request, one reply. The service's deadline comes first, since it knows the reason.
+        Raises the errors of ``mapping``.
+        """
         with calling(self.address):
-            return bytes(await rpc.multicallable(self.channel, name)(data, timeout=rpc.WRITE_S + rpc.CALL_S, metadata=metadata))
+            return bytes(
+                await rpc.multicallable(self.channel, name)(
+                    data, timeout=rpc.WRITE_S + rpc.CALL_S, metadata=metadata
+                )
+            )
 
     async def read(self, name: str, data: bytes, metadata: rpc.Metadata) -> list[Any]:
-        """One request, the messages of a stream of frames. Raises the errors of ``mapping``, and those of ``open``."""
-        call = rpc.multicallable(self.channel, name)(data, timeout=6 * rpc.CALL_S, metadata=metadata)
+        """One request, the messages of a stream of frames. Raises the errors of ``mapping``, and
+        those of ``open``.
+        """
+        call = rpc.multicallable(self.channel, name)(
+            data, timeout=6 * rpc.CALL_S, metadata=metadata
+        )
         with calling(self.address, call):
             return [message async for frame in call for message in self.open(frame)]
 
@@ -58,11 +84,13 @@ class Link:
 async def open_link(addresses: Sequence[str], trust: TrustChain, wall: Callable[[], float]) -> Link:
     """Connect to the first address behind which the right service answers.
 
-    Raises Unreachable (no answer), IntegrityError (another service answers), VersionMismatch, ManifestMismatch (another run's
-    service): of several failures the one that says most.
+    Raises Unreachable (no answer), IntegrityError (another service answers), VersionMismatch,
+    ManifestMismatch (another run's service): of several failures the one that says most.
     """
     if not addresses:
-        raise ConfigError("no address of an averaging service is known; give one, or an invite that has one")
+        raise ConfigError(
+            "no address of an averaging service is known; give one, or an invite that has one"
+        )
     errors: list[DecentraError] = []
     for address in addresses:
         try:
@@ -74,7 +102,9 @@ async def open_link(addresses: Sequence[str], trust: TrustChain, wall: Callable[
 
 async def _open_one(address: str, trust: TrustChain, wall: Callable[[], float]) -> Link:
     pem = await fetch_certificate(address, rpc.CALL_S)
-    channel = grpc.aio.secure_channel(address, grpc.ssl_channel_credentials(pem), options=rpc.CLIENT_OPTIONS)
+    channel = grpc.aio.secure_channel(
+        address, grpc.ssl_channel_credentials(pem), options=rpc.CLIENT_OPTIONS
+    )
     try:
         return await _check_service(address, channel, fingerprint_of(pem), trust, wall)
     except BaseException:
@@ -82,22 +112,31 @@ async def _open_one(address: str, trust: TrustChain, wall: Callable[[], float]) 
         raise
 
 
-async def _check_service(address: str, channel: Any, fingerprint: bytes, trust: TrustChain, wall: Callable[[], float]) -> Link:
+async def _check_service(
+    address: str, channel: Any, fingerprint: bytes, trust: TrustChain, wall: Callable[[], float]
+) -> Link:
     asked_s = wall()
     with calling(address):
-        # Nothing of ours goes out before the answer is checked: no credentials, no token, not even which run we mean.
+        # Nothing of ours goes out before the answer is checked: no credentials, no token, not even
+        # which run we mean.
         data = await rpc.multicallable(channel, "Describe")(dump(pb.Empty()), timeout=rpc.CALL_S)
     now_s = wall()
     reply = parse(pb.DescribeReply, data)
     if reply.protocol_version != limits.PROTOCOL_VERSION:
-        raise VersionMismatch(f"the host at {address} has {limits.other_version(reply.protocol_version, 'the organiser')}")
+        raise VersionMismatch(
+            f"the host at {address} has {limits.other_version(reply.protocol_version, 'the organiser')}"
+        )
     if reply.run != trust.run_id:
         raise ManifestMismatch(trust.run_id, reply.run[:64], what=f"the run served at {address}")
     try:
         certificate = trust.check_certificate(reply.certificate)
     except Refused as error:
-        raise IntegrityError(f"the averaging service at {address} has no valid certificate of the run key: {error}") from None
+        raise IntegrityError(
+            f"the averaging service at {address} has no valid certificate of the run key: {error}"
+        ) from None
     if certificate.tls_fingerprint != fingerprint:
-        raise IntegrityError(f"the TLS certificate at {address} is not that of the run's service: the connection is intercepted")
+        raise IntegrityError(
+            f"the TLS certificate at {address} is not that of the run's service: the connection is intercepted"
+        )
     offset_s = reply.server_time_s - (asked_s + now_s) / 2
     return Link(address, channel, trust.run_id, certificate, reply.certificate, offset_s, wall)

@@ -1,6 +1,8 @@
-"""Shared by both sides of the gRPC adapter: method paths from the proto file, channel options, metadata. No state.
+"""Shared by both sides of the gRPC adapter: method paths from the proto file, channel options,
+metadata. No state.
 
-Calls carry raw bytes and wire/ parses them, so that foreign bytes are judged in one place and signatures cover what travelled.
+Calls carry raw bytes and wire/ parses them, so that foreign bytes are judged in one place and
+signatures cover what travelled.
 """
 
 from __future__ import annotations
@@ -16,35 +18,50 @@ from decentra.wire import limits
 Metadata = tuple[tuple[str, str | bytes], ...]
 SERVICE = averaging_pb2.DESCRIPTOR.services_by_name["Averaging"]
 _ARITY = {False: "unary", True: "stream"}
-KINDS = {one.name: f"{_ARITY[one.client_streaming]}_{_ARITY[one.server_streaming]}" for one in SERVICE.methods}  # as gRPC names them
+# as gRPC names them
+KINDS = {
+    one.name: f"{_ARITY[one.client_streaming]}_{_ARITY[one.server_streaming]}"
+    for one in SERVICE.methods
+}
 
-PROTOCOL_KEY, CREDENTIALS_KEY, TOKEN_KEY = "decentra-protocol", "decentra-credentials-bin", "decentra-token-bin"
-OPEN_KEY = "decentra-open"  # the answer to a member that may greet: one refused while it writes would only see a broken stream
+PROTOCOL_KEY, CREDENTIALS_KEY, TOKEN_KEY = (
+    "decentra-protocol",
+    "decentra-credentials-bin",
+    "decentra-token-bin",
+)
+# the answer to a member that may greet: one refused while it writes would only see a broken stream
+OPEN_KEY = "decentra-open"
 
 CALL_S = 10.0
-WRITE_S = 20.0  # for a call that writes the log: longer than a restarted service waits for its members, ``service.KNOCKS_S``
+# for a call that writes the log: longer than a restarted service waits for its members,
+# ``service.KNOCKS_S``
+WRITE_S = 20.0
 KEEPALIVE_MS = 30_000
 KEEPALIVE_TIMEOUT_MS = 20_000  # a saturated home uplink can hold a ping back for seconds
 MAX_STREAMS_PER_CONNECTION = 64
 
 _COMMON_OPTIONS = [  # bounded messages and metadata, dead connections noticed
     ("grpc.max_receive_message_length", limits.MAX_MESSAGE_BYTES),
-    ("grpc.max_send_message_length", 2 * limits.MAX_MESSAGE_BYTES),  # the receiver decides, and says so
+    # the receiver decides, and says so
+    ("grpc.max_send_message_length", 2 * limits.MAX_MESSAGE_BYTES),
     ("grpc.max_metadata_size", limits.MAX_METADATA_BYTES),
     ("grpc.absolute_max_metadata_size", limits.MAX_METADATA_BYTES),
     ("grpc.keepalive_time_ms", KEEPALIVE_MS),
     ("grpc.keepalive_timeout_ms", KEEPALIVE_TIMEOUT_MS),
-    # gRPC also pings to measure bandwidth, and sends no keepalive while such a ping is unanswered: it needs the same patience.
+    # gRPC also pings to measure bandwidth, and sends no keepalive while such a ping is unanswered:
+    # it needs the same patience.
     ("grpc.http2.ping_timeout_ms", KEEPALIVE_TIMEOUT_MS),
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),
 ]
 SERVER_OPTIONS = [
     *_COMMON_OPTIONS,
-    ("grpc.so_reuseport", 0),  # otherwise two services could share one port, each with half of the members
+    # otherwise two services could share one port, each with half of the members
+    ("grpc.so_reuseport", 0),
     ("grpc.max_concurrent_streams", MAX_STREAMS_PER_CONNECTION),
     ("grpc.http2.min_recv_ping_interval_without_data_ms", KEEPALIVE_MS // 2),
-    # A busy client's pings bunch up, those that measure bandwidth among them; the default ends its connection ("too_many_pings").
+    # A busy client's pings bunch up, those that measure bandwidth among them; the default ends its
+    # connection ("too_many_pings").
     ("grpc.http2.max_ping_strikes", 0),
 ]
 CLIENT_OPTIONS = [
@@ -53,7 +70,8 @@ CLIENT_OPTIONS = [
     ("grpc.default_authority", TLS_NAME),
     ("grpc.enable_http_proxy", 0),
     ("grpc.enable_retries", 0),
-    ("grpc.use_local_subchannel_pool", 1),  # a new channel starts without the back-off of an old one
+    # a new channel starts without the back-off of an old one
+    ("grpc.use_local_subchannel_pool", 1),
 ]
 
 
@@ -64,12 +82,20 @@ def multicallable(channel: grpc.aio.Channel, name: str) -> Any:
 
 def generic_handler(handlers: dict[str, Any]) -> grpc.GenericRpcHandler:
     """Handlers by method name, one for each method of the proto file, over raw bytes."""
-    assert handlers.keys() == KINDS.keys(), f"the proto file has {sorted(KINDS)}, there are handlers for {sorted(handlers)}"
-    table = {name: getattr(grpc, f"{kind}_rpc_method_handler")(handlers[name]) for name, kind in KINDS.items()}
+    assert handlers.keys() == KINDS.keys(), (
+        f"the proto file has {sorted(KINDS)}, there are handlers for {sorted(handlers)}"
+    )
+    table = {
+        name: getattr(grpc, f"{kind}_rpc_method_handler")(handlers[name])
+        for name, kind in KINDS.items()
+    }
     return grpc.method_handlers_generic_handler(SERVICE.full_name, table)
 
 
 def metadata_of(credentials: bytes = b"", token: bytes = b"") -> Metadata:
     """Metadata of a call; empty papers are left out."""
     papers = ((CREDENTIALS_KEY, credentials), (TOKEN_KEY, token))
-    return ((PROTOCOL_KEY, str(limits.PROTOCOL_VERSION)), *((key, value) for key, value in papers if value))
+    return (
+        (PROTOCOL_KEY, str(limits.PROTOCOL_VERSION)),
+        *((key, value) for key, value in papers if value),
+    )

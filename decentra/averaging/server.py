@@ -1,4 +1,6 @@
-"""The averaging service's gRPC server: checks who speaks and whether it is well-formed, then asks the service. It decides nothing."""
+"""The averaging service's gRPC server: checks who speaks and whether it is well-formed, then asks
+the service. It decides nothing.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,16 @@ from decentra.averaging.mapping import answering
 from decentra.averaging.service import Mailbox, Service
 from decentra.averaging.tls import ServerTls
 from decentra.averaging.tunnel import Tunnel
-from decentra.errors import ConfigError, Expired, PortTaken, Refused, RejectedPayload, Revoked, Unreachable, VersionMismatch
+from decentra.errors import (
+    ConfigError,
+    Expired,
+    PortTaken,
+    Refused,
+    RejectedPayload,
+    Revoked,
+    Unreachable,
+    VersionMismatch,
+)
 from decentra.hosts import split_address
 from decentra.identity import Keypair
 from decentra.ids import PeerId
@@ -54,16 +65,29 @@ class ServiceIdentity:
             certificate = self.chain.check_certificate(self.sealed_certificate)
         except Refused as error:
             raise ConfigError(f"{error}") from None
-        if (certificate.service_public, certificate.tls_fingerprint) != (self.service_key.public, self.tls.fingerprint):
-            raise ConfigError("the service's certificate is for other keys; start the host where run.key is, which makes a new one")
+        if (certificate.service_public, certificate.tls_fingerprint) != (
+            self.service_key.public,
+            self.tls.fingerprint,
+        ):
+            raise ConfigError(
+                "the service's certificate is for other keys; start the host where run.key is, which makes a new one"
+            )
 
 
 class AveragingServer:
-    """Serves one run. ``tunnel``: serves a byte stream of a member that reaches no other, once the host has started its keeper."""
+    """Serves one run. ``tunnel``: serves a byte stream of a member that reaches no other, once the
+    host has started its keeper.
+    """
 
-    def __init__(self, identity: ServiceIdentity, service: Service, progress: Callable[[], Iterable[Progress]] = tuple) -> None:
+    def __init__(
+        self,
+        identity: ServiceIdentity,
+        service: Service,
+        progress: Callable[[], Iterable[Progress]] = tuple,
+    ) -> None:
         self.identity, self.service, self.progress = identity, service, progress
-        identity.chain.revoked = service.coordinator.revoked  # the same set: revocations count as soon as the log has them
+        # the same set: revocations count as soon as the log has them
+        identity.chain.revoked = service.coordinator.revoked
         self.tunnel: Callable[[PeerId, Tunnel], Awaitable[None]] | None = None
         self._newest: tuple[list[Any], list[bytes]] = ([], [])  # frames
         self._tunnels = Counter[PeerId]()
@@ -72,35 +96,53 @@ class AveragingServer:
         self._is_open = service.manifest.admission.mode == "open"
 
     async def start(self, listen: str) -> int:
-        """Listen on ``host:port`` (port 0: any) and return the port. Raises PortTaken and ConfigError."""
+        """Listen on ``host:port`` (port 0: any) and return the port. Raises PortTaken and
+        ConfigError.
+        """
         self.identity.check()
         split_address(listen)
         tls = self.identity.tls
-        max_calls = 64 + (4 + rpc.MAX_STREAMS_PER_CONNECTION) * self.service.manifest.admission.max_members
+        max_calls = (
+            64 + (4 + rpc.MAX_STREAMS_PER_CONNECTION) * self.service.manifest.admission.max_members
+        )
         server = grpc.aio.server(options=rpc.SERVER_OPTIONS, maximum_concurrent_rpcs=max_calls)
         server.add_generic_rpc_handlers((rpc.generic_handler(self._handlers()),))
         try:
-            port = server.add_secure_port(listen, grpc.ssl_server_credentials([(tls.key_pem, tls.certificate_pem)]))
+            port = server.add_secure_port(
+                listen, grpc.ssl_server_credentials([(tls.key_pem, tls.certificate_pem)])
+            )
         except RuntimeError:
             why = "the port is in use, or it is not this machine's address"
             raise PortTaken(f"cannot listen on {listen}: {why}; see --service-port") from None
         await server.start()
         self._server = server
-        self.service.events.emit("service-listening", address=listen, port=port, run=self.identity.chain.run_id)
+        self.service.events.emit(
+            "service-listening", address=listen, port=port, run=self.identity.chain.run_id
+        )
         return int(port)
 
     async def close(self) -> None:
         """Stop listening and end every stream; members come back when a service listens again."""
         if self._server is not None:
             await self._server.stop(GRACE_S)
-        if self._streams:  # gRPC prints a traceback for each one that has not ended when the event loop does
+        # gRPC prints a traceback for each one that has not ended when the event loop does
+        if self._streams:
             await asyncio.wait(self._streams, timeout=1.0)
 
     # ---------------------------------------------------------------- calls
 
     async def _describe(self, _data: bytes, metadata: Metadata) -> Message:
-        version, run, now_s = limits.PROTOCOL_VERSION, self.identity.chain.run_id, self.service.wall()
-        reply = pb.DescribeReply(protocol_version=version, run=run, certificate=self.identity.sealed_certificate, server_time_s=now_s)
+        version, run, now_s = (
+            limits.PROTOCOL_VERSION,
+            self.identity.chain.run_id,
+            self.service.wall(),
+        )
+        reply = pb.DescribeReply(
+            protocol_version=version,
+            run=run,
+            certificate=self.identity.sealed_certificate,
+            server_time_s=now_s,
+        )
         if self._is_open or rpc.CREDENTIALS_KEY in metadata or rpc.TOKEN_KEY in metadata:
             self._check_reader(metadata)
             reply.manifest = self.identity.sealed_manifest
@@ -110,22 +152,35 @@ class AveragingServer:
         chain = self.identity.chain
         join, peer = chain.open(Join, data, None, self.service.wall())
         was_member = chain.was_admitted(metadata.get(rpc.CREDENTIALS_KEY, b""), peer, join.role)
-        if not (was_member and join.is_returning) or self.service.coordinator.known(peer) is not None:
-            await self.service.join(peer, join.role, join.process, join.name, *self._check_invite(join, was_member))
-        return pb.JoinReply(admission=seal_paper(self.identity.service_key, chain.run_id, Admission(peer, join.role)))
+        if (
+            not (was_member and join.is_returning)
+            or self.service.coordinator.known(peer) is not None
+        ):
+            await self.service.join(
+                peer, join.role, join.process, join.name, *self._check_invite(join, was_member)
+            )
+        return pb.JoinReply(
+            admission=seal_paper(
+                self.identity.service_key, chain.run_id, Admission(peer, join.role)
+            )
+        )
 
     async def _command(self, data: bytes, _metadata: Metadata) -> Message:
         chain = self.identity.chain
         command, _ = chain.open(Command, data, chain.run_public, self.service.wall())
         answer = await self.service.command(command.kind, command.argument)
-        self.service.events.emit("command", kind=command.kind, answer=answer)  # its argument may let in who reads it
+        # its argument may let in who reads it
+        self.service.events.emit("command", kind=command.kind, answer=answer)
         return pb.CommandReply(answer=answer[: limits.MAX_WHY_CHARS])
 
     async def _read_log(self, data: bytes, metadata: Metadata, context: Any) -> None:
         self._check_reader(metadata)
         request = parse(pb.LogRequest, data)
         if request.after < 0 or not 0 < request.limit <= limits.MAX_LINES:
-            raise RejectedPayload("malformed", f"expected at most {limits.MAX_LINES} lines, got {request.after}, {request.limit}")
+            raise RejectedPayload(
+                "malformed",
+                f"expected at most {limits.MAX_LINES} lines, got {request.after}, {request.limit}",
+            )
         at, end = request.after, request.after + request.limit
         while at < end and (page := await self.service.lines(at, min(PAGE, end - at))):
             await self._write(context, [log.Lines(tuple(page))])
@@ -134,7 +189,8 @@ class AveragingServer:
     async def _read_status(self, _data: bytes, metadata: Metadata, context: Any) -> None:
         self._check_reader(metadata)
         swarm, counts = await self.service.status()
-        await self._write(context, [replace(swarm, next_run=""), counts])  # the next run's invite lets in, and is for members here
+        # the next run's invite lets in, and is for members here
+        await self._write(context, [replace(swarm, next_run=""), counts])
 
     async def _restore(self, data: bytes, metadata: Metadata) -> Message:
         if not self._check_reader(metadata):
@@ -155,9 +211,13 @@ class AveragingServer:
         chain = self.identity.chain
         admission = chain.check_credentials(metadata.get(rpc.CREDENTIALS_KEY, b""))
         await context.send_initial_metadata(((rpc.OPEN_KEY, "1"),))
-        hello, _ = chain.open(Hello, await self._first(context), admission.peer, self.service.wall())
+        hello, _ = chain.open(
+            Hello, await self._first(context), admission.peer, self.service.wall()
+        )
         if (hello.peer, hello.role) != (admission.peer, admission.role):
-            raise Refused(f"{admission.peer} was admitted as a {admission.role}, and its hello names {hello.peer[:64]}, a {hello.role}")
+            raise Refused(
+                f"{admission.peer} was admitted as a {admission.role}, and its hello names {hello.peer[:64]}, a {hello.role}"
+            )
         mailbox = await self.service.attend(hello)
         try:
             async with asyncio.TaskGroup() as group:
@@ -191,8 +251,11 @@ class AveragingServer:
                 num_malformed += 1
                 mailbox.put(Rejected(error.reason, error.detail))
                 if num_malformed >= MAX_MALFORMED:
-                    raise Refused(f"{num_malformed} messages of this stream were refused, the last one: {error}") from None
-            await asyncio.sleep(PAUSE_S * (1 + len(data) // USUAL_BYTES))  # gRPC's flow control then slows down who floods
+                    raise Refused(
+                        f"{num_malformed} messages of this stream were refused, the last one: {error}"
+                    ) from None
+            # gRPC's flow control then slows down who floods
+            await asyncio.sleep(PAUSE_S * (1 + len(data) // USUAL_BYTES))
         mailbox.close("")
 
     async def _tunnel(self, _requests: Any, metadata: Metadata, context: Any) -> None:
@@ -201,7 +264,9 @@ class AveragingServer:
         _, peer = chain.open(Reach, await self._first(context), None, self.service.wall())
         chain.check_credentials(metadata.get(rpc.CREDENTIALS_KEY, b""), peer)
         if self.tunnel is None:
-            raise Unreachable("this averaging service has no keeper beside it: 'decentra host' has, some seconds after its start")
+            raise Unreachable(
+                "this averaging service has no keeper beside it: 'decentra host' has, some seconds after its start"
+            )
         if self._tunnels[peer] >= rpc.MAX_STREAMS_PER_CONNECTION:
             raise Refused("this member has too many tunnels already")
         self._tunnels[peer] += 1
@@ -210,15 +275,21 @@ class AveragingServer:
         finally:
             self._tunnels -= Counter([peer])  # which also forgets who has none
 
-    # ---------------------------------------------------------------- from gRPC to the methods above
+    # ---------------------------------------------------------------- from gRPC to the methods
+    # above
 
     def _handlers(self) -> dict[str, Any]:
         return {
-            "Describe": self._unary(self._describe), "Join": self._unary(self._join),
-            "Command": self._unary(self._command), "Restore": self._unary(self._restore),
-            "Attend": self._stream(self._attend), "Tunnel": self._stream(self._tunnel),
-            "ReadLog": self._stream(self._read_log), "ReadStatus": self._stream(self._read_status), "ReadProgress": self._stream(self._read_progress),
-        }  # fmt: skip
+            "Describe": self._unary(self._describe),
+            "Join": self._unary(self._join),
+            "Command": self._unary(self._command),
+            "Restore": self._unary(self._restore),
+            "Attend": self._stream(self._attend),
+            "Tunnel": self._stream(self._tunnel),
+            "ReadLog": self._stream(self._read_log),
+            "ReadStatus": self._stream(self._read_status),
+            "ReadProgress": self._stream(self._read_progress),
+        }
 
     def _unary(self, method: Callable[[bytes, Metadata], Awaitable[Message]]) -> Any:
         async def serve(data: bytes, context: Any) -> bytes:
@@ -228,7 +299,9 @@ class AveragingServer:
                         return dump(await method(data, _metadata_in(context)))
                 except TimeoutError:
                     why = self.service.why_blocked or "it is busy"
-                    raise Unreachable(f"no result after {rpc.WRITE_S:.0f} s ({why}); try again") from None
+                    raise Unreachable(
+                        f"no result after {rpc.WRITE_S:.0f} s ({why}); try again"
+                    ) from None
             return b""  # the caller is gone
 
         return serve
@@ -243,12 +316,16 @@ class AveragingServer:
 
     def _on_bug(self, error: Exception) -> None:
         trace = "".join(traceback.format_exception(error))[-4000:]
-        self.service.events.emit("service-fault", error=repr(error)[:500], trace=trace, run=self.identity.chain.run_id)
+        self.service.events.emit(
+            "service-fault", error=repr(error)[:500], trace=trace, run=self.identity.chain.run_id
+        )
 
     # ---------------------------------------------------------------- checks
 
     def _check_reader(self, metadata: Metadata) -> bool:
-        """Reading takes a member's credentials or an invite's token; a run with open admission asks for neither. True for a trainer's or keeper's."""
+        """Reading takes a member's credentials or an invite's token; a run with open admission asks
+        for neither. True for a trainer's or keeper's.
+        """
         chain = self.identity.chain
         try:
             if credentials := metadata.get(rpc.CREDENTIALS_KEY, b""):
@@ -263,12 +340,16 @@ class AveragingServer:
         return False
 
     def _check_invite(self, join: Join, was_member: bool) -> tuple[str | None, int]:
-        """The token's id, None without one, and how many may come with it. A member that the service forgot, as it was restored, needs no valid one."""
+        """The token's id, None without one, and how many may come with it. A member that the
+        service forgot, as it was restored, needs no valid one.
+        """
         if join.token:
             try:
                 token = self.identity.chain.check_token(join.token, self.service.wall())
                 if token.role not in (None, join.role):
-                    raise Refused(f"this invite is for a {token.role}; join as a {token.role} or ask for another invite")
+                    raise Refused(
+                        f"this invite is for a {token.role}; join as a {token.role} or ask for another invite"
+                    )
                 return token.id, 1 << 30 if was_member else token.uses
             except Expired:
                 if not was_member:
@@ -281,5 +362,7 @@ def _metadata_in(context: Any) -> Metadata:
     metadata = dict(context.invocation_metadata() or ())
     theirs = metadata.get(rpc.PROTOCOL_KEY, str(limits.PROTOCOL_VERSION))
     if theirs != str(limits.PROTOCOL_VERSION):
-        raise VersionMismatch(f"the service speaks protocol {limits.PROTOCOL_VERSION}, the caller {theirs[:20]}; update one")
+        raise VersionMismatch(
+            f"the service speaks protocol {limits.PROTOCOL_VERSION}, the caller {theirs[:20]}; update one"
+        )
     return metadata

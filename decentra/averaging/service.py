@@ -1,4 +1,6 @@
-"""The averaging service: pumps the coordinator, writes the log before any member hears of it, and has views for each member. No gRPC, no tensors."""
+"""The averaging service: pumps the coordinator, writes the log before any member hears of it, and
+has views for each member. No gRPC, no tensors.
+"""
 
 from __future__ import annotations
 
@@ -19,18 +21,34 @@ from decentra.identity import Keypair, is_peer_id
 from decentra.ids import Digest, FragmentId, PeerId, digest_of, is_digest, short
 from decentra.protocol import canonical, log
 from decentra.protocol.coordinator import Coordinator, Order
-from decentra.protocol.events import NO_PEER, Again, Beat, Hello, MemberMessage, MemberView, Plan, Rejected, Role, Stuck, SwarmView
+from decentra.protocol.events import (
+    NO_PEER,
+    Again,
+    Beat,
+    Hello,
+    MemberMessage,
+    MemberView,
+    Plan,
+    Rejected,
+    Role,
+    Stuck,
+    SwarmView,
+)
 from decentra.protocol.members import Effect, Row, Tell, Write
 from decentra.system import Events, growing
 from decentra.wire.frames import open_line, seal_line
 
 KNOCKS_S = 12.0  # members try to reach a service that was away for seconds at least this often
-NUM_EXPECTED = 4  # after a restart members of this many newest merges are waited for, and no longer than ``KNOCKS_S``
-NUM_ASKS = 3  # a member that knows later entries and does not give them is asked this often, and then goes on without them
+# after a restart members of this many newest merges are waited for, and no longer than ``KNOCKS_S``
+NUM_EXPECTED = 4
+# a member that knows later entries and does not give them is asked this often, and then goes on
+# without them
+NUM_ASKS = 3
 MAX_TICK_S, MIN_TICK_S = 1.0, 0.25  # between two looks at what only time changes
 MAX_BATCH = 256  # events that share one write
 GATHER_S = 1e-4  # pause per member after a broadcast, so that many arrivals share the next one
-MAX_QUEUED = 1 << 14  # while the disk is full; beyond that, messages that members repeat anyway are dropped
+# while the disk is full; beyond that, messages that members repeat anyway are dropped
+MAX_QUEUED = 1 << 14
 MAX_MISSED = 512  # entries that a member gets one by one; with more it fetches whole weights
 MAX_VIEWS = 64  # in a mailbox; more are joined into one
 PART_MEMBERS = 128
@@ -42,7 +60,9 @@ Job = Callable[[float], list[Effect]]  # for the coordinator at a time
 
 
 class Mailbox:
-    """Messages that a member has yet to get: all entries in order, the newest plan, and the newest view of each member that changed."""
+    """Messages that a member has yet to get: all entries in order, the newest plan, and the newest
+    view of each member that changed.
+    """
 
     def __init__(self, peer: PeerId, process: str) -> None:
         self.peer, self.process = peer, process
@@ -50,13 +70,15 @@ class Mailbox:
         self._log: list[log.Head | bytes] = []
         self._plan: Plan | None = None
         self._swarm: list[SwarmView] = []
-        self._others: dict[str, Rejected | Again] = {}  # the newest of each reason and fragment: a reducer waits for each answer
+        # the newest of each reason and fragment: a reducer waits for each answer
+        self._others: dict[str, Rejected | Again] = {}
         self._wake = asyncio.Event()
 
     def tell(self, *entries: log.Head | bytes) -> None:
         if not self.is_closed:
             self._log += entries
-        if len(self._log) > MAX_MISSED + MAX_BATCH:  # it reads too slowly, and gets them when it connects again
+        # it reads too slowly, and gets them when it connects again
+        if len(self._log) > MAX_MISSED + MAX_BATCH:
             self._log = []
             self.close("")
         self._wake.set()
@@ -72,16 +94,24 @@ class Mailbox:
                 if len(self._swarm) > MAX_VIEWS:
                     self._swarm = [together(self._swarm)]
             case _:
-                self._others[message.reason if isinstance(message, Rejected) else message.fragment] = message
+                self._others[
+                    message.reason if isinstance(message, Rejected) else message.fragment
+                ] = message
         self._wake.set()
 
     async def get(self) -> list[Any]:
-        """Wait until there is something, and take all of it: heads and lines, refusals, the members, the plan. Empty: closed, and nothing is left."""
+        """Wait until there is something, and take all of it: heads and lines, refusals, the
+        members, the plan. Empty: closed, and nothing is left.
+        """
         await self._wake.wait()
         found: list[Any] = [one for one in self._log if isinstance(one, log.Head)]
         if lines := tuple(one for one in self._log if isinstance(one, bytes)):
             found.append(log.Lines(lines))
-        found += [*self._others.values(), *_parts(self._swarm), *([] if self._plan is None else [self._plan])]
+        found += [
+            *self._others.values(),
+            *_parts(self._swarm),
+            *([] if self._plan is None else [self._plan]),
+        ]
         self._log, self._plan, self._swarm, self._others = [], None, [], {}
         if not self.is_closed:
             self._wake.clear()
@@ -100,11 +130,17 @@ def _parts(views: Sequence[SwarmView]) -> Iterator[SwarmView]:
         view = together(views)
         yield replace(view, members=view.members[:PART_MEMBERS])
         for first in range(PART_MEMBERS, len(view.members), PART_MEMBERS):
-            yield replace(view, members=view.members[first : first + PART_MEMBERS], gone=(), is_change=True)
+            yield replace(
+                view, members=view.members[first : first + PART_MEMBERS], gone=(), is_change=True
+            )
 
 
-def state_of_older(lines: Iterable[bytes], fragments: Collection[FragmentId]) -> tuple[dict[FragmentId, Digest], list[Order]]:
-    """The newest weights in the log of an older decentra, whose lines come newest first, and the orders that still count."""
+def state_of_older(
+    lines: Iterable[bytes], fragments: Collection[FragmentId]
+) -> tuple[dict[FragmentId, Digest], list[Order]]:
+    """The newest weights in the log of an older decentra, whose lines come newest first, and the
+    orders that still count.
+    """
     found, orders = dict[FragmentId, Digest](), list[Order]()
     for line in lines:
         _, _, kind, body = line.split(b" ", 3)
@@ -113,8 +149,14 @@ def state_of_older(lines: Iterable[bytes], fragments: Collection[FragmentId]) ->
             orders.insert(0, log.Revoked(entry["subject"], "the organiser revoked it"))
         elif kind == b"Over":
             orders.append(log.Over("an older version of decentra ended it"))
-        moved = [(move["fragment"], move["weights"]) for move in entry.get("moves", ())] or entry.get("weights", ())
-        found = {FragmentId(fragment): Digest(digest) for fragment, digest in moved if fragment in fragments} | found
+        moved = [
+            (move["fragment"], move["weights"]) for move in entry.get("moves", ())
+        ] or entry.get("weights", ())
+        found = {
+            FragmentId(fragment): Digest(digest)
+            for fragment, digest in moved
+            if fragment in fragments
+        } | found
     return found, orders
 
 
@@ -127,8 +169,14 @@ def together(views: Sequence[SwarmView]) -> SwarmView:
         newest = newest if view.is_change else {}
         newest |= {one.peer: one for one in view.members}
         newest |= dict.fromkeys(view.gone)
-    is_change, members = all(view.is_change for view in views), tuple(one for one in newest.values() if one is not None)
-    gone, revoked = tuple(peer for peer, one in newest.items() if one is None), max((view.revoked for view in views), key=len)
+    is_change, members = (
+        all(view.is_change for view in views),
+        tuple(one for one in newest.values() if one is not None),
+    )
+    gone, revoked = (
+        tuple(peer for peer, one in newest.items() if one is None),
+        max((view.revoked for view in views), key=len),
+    )
     return replace(views[-1], members=members, gone=gone, is_change=is_change, revoked=revoked)
 
 
@@ -153,7 +201,8 @@ class Service:
     key: Keypair  # signs the log
     wall: Callable[[], float]  # Unix time
     host: PeerId = NO_PEER  # the keeper beside it
-    weights_until: Callable[[int], dict[FragmentId, Digest] | None] = lambda _: None  # see ``Follower``
+    # see ``Follower``
+    weights_until: Callable[[int], dict[FragmentId, Digest] | None] = lambda _: None
     held_out: Callable[[], tuple[float, float, float] | None] = lambda: None  # see ``log.Counts``
     process: str = field(default_factory=lambda: os.urandom(4).hex())  # see ``Plan.service``
     coordinator: Coordinator = field(init=False)
@@ -162,47 +211,75 @@ class Service:
     _queue: asyncio.Queue[_Work] = field(init=False, default_factory=asyncio.Queue)
     _ticked_at: float = field(init=False, default=-1.0)
     _plan: Plan = field(init=False, default=Plan())
-    _merge: tuple[int, set[PeerId], int] = field(init=False, default=(0, set(), 0))  # merges of the trunk; members and fragments since
-    _expected: set[PeerId] = field(init=False, default_factory=set)  # members of the newest merges that are not back yet
-    _is_open: asyncio.Event = field(init=False, default_factory=asyncio.Event)  # no entry is written before: a member may know later ones
+    # merges of the trunk; members and fragments since
+    _merge: tuple[int, set[PeerId], int] = field(init=False, default=(0, set(), 0))
+    # members of the newest merges that are not back yet
+    _expected: set[PeerId] = field(init=False, default_factory=set)
+    # no entry is written before: a member may know later ones
+    _is_open: asyncio.Event = field(init=False, default_factory=asyncio.Event)
     _opens_at: float = field(init=False, default=0.0)  # at the latest
-    _asks: Counter[PeerId] = field(init=False, default_factory=Counter)  # how often members were asked for such entries in vain
-    _has_gone_on: bool = field(init=False, default=False)  # it wrote an entry, or a trainer took its head: lost entries no longer fit
-    _synced: log.Counts | None = field(init=False, default=None)  # the state on disk, while that is too full for the next entries
+    # how often members were asked for such entries in vain
+    _asks: Counter[PeerId] = field(init=False, default_factory=Counter)
+    # it wrote an entry, or a trainer took its head: lost entries no longer fit
+    _has_gone_on: bool = field(init=False, default=False)
+    # the state on disk, while that is too full for the next entries
+    _synced: log.Counts | None = field(init=False, default=None)
 
     def __post_init__(self) -> None:
         self._run = self.manifest.run_id()
 
     def recover(self, now: float) -> None:
-        """Read the log, or begin it. Raises IntegrityError when it is not this run's or was edited. Blocks. ``now``: the loop's time."""
+        """Read the log, or begin it. Raises IntegrityError when it is not this run's or was edited.
+        Blocks. ``now``: the loop's time.
+        """
         first, sealed = self.journal.newest()
         if not sealed:
-            weights, orders = state_of_older(map(self._open, self.journal.older()), self.manifest.genesis)
+            weights, orders = state_of_older(
+                map(self._open, self.journal.older()), self.manifest.genesis
+            )
             self.coordinator, effects = Coordinator.start(self.manifest, now, weights)
-            self.coordinator.host, self.coordinator.plan, self.coordinator.recall = self.host, Plan(self.process), self._recall
+            self.coordinator.host, self.coordinator.plan, self.coordinator.recall = (
+                self.host,
+                Plan(self.process),
+                self._recall,
+            )
             for order in orders:
                 effects += self.coordinator.command(order, now)
             self.events.emit("service-started", run=self._run)
             if weights:
-                self.events.emit("run-continued", why="it goes on from the log of an older decentra. Members need this version as well")
+                self.events.emit(
+                    "run-continued",
+                    why="it goes on from the log of an older decentra. Members need this version as well",
+                )
             self.journal.append(self._lines(effects))
             self._is_open.set()
             return
         self._log, lines = log.Log(first - 1), list[log.Line]()
         for one in sealed:
             lines.append(self._log.accept(self._open(one), may_skip=not lines))
-        self.coordinator = Coordinator.restore(self.manifest, ((one.number, one.entry) for one in lines), now, self._recall)
-        self.coordinator.host, self.coordinator.plan, self._merge = self.host, Plan(self.process), (self.coordinator.num_rounds, set(), 0)
+        self.coordinator = Coordinator.restore(
+            self.manifest, ((one.number, one.entry) for one in lines), now, self._recall
+        )
+        self.coordinator.host, self.coordinator.plan, self._merge = (
+            self.host,
+            Plan(self.process),
+            (self.coordinator.num_rounds, set(), 0),
+        )
         self._expect(lines, now)
         self.events.emit("service-resumed", num_entries=self._log.number, run=self._run)
 
     def _expect(self, lines: Sequence[log.Line], now: float) -> None:
         """Writes nothing until the members of the newest merges are back."""
         merges = [one.entry for one in lines if isinstance(one.entry, log.Merged)][-NUM_EXPECTED:]
-        others = {NO_PEER} if self.coordinator.num_merged else set(self.coordinator.members)  # a checkpoint names none: the whole time
+        # a checkpoint names none: the whole time
+        others = {NO_PEER} if self.coordinator.num_merged else set(self.coordinator.members)
         self._expected = {sender.peer for entry in merges for sender in entry.senders} or others
         self._opens_at = now + KNOCKS_S
-        (self._is_open.clear if self._expected and not self.coordinator.is_over else self._is_open.set)()
+        (
+            self._is_open.clear
+            if self._expected and not self.coordinator.is_over
+            else self._is_open.set
+        )()
 
     def _open(self, sealed: bytes) -> bytes:
         return open_line(self.key.public, self._run, sealed)
@@ -241,7 +318,9 @@ class Service:
                         work.done.set_result(work.answer())
             await asyncio.sleep(GATHER_S * num_notified if self._queue.qsize() < MAX_BATCH else 0)
 
-    async def _keep(self, lines: Sequence[bytes], rows: Mapping[str, bytes], before: log.Counts) -> None:
+    async def _keep(
+        self, lines: Sequence[bytes], rows: Mapping[str, bytes], before: log.Counts
+    ) -> None:
         """Nothing leaves this service before it is on disk. While that is full, members train on."""
         self._has_gone_on = True
         for pause_s in growing(1.0, 10.0):
@@ -251,7 +330,10 @@ class Service:
                 return
             except OSError as error:
                 self._synced = before
-                self.events.emit("disk-full", why=f"the log cannot be written ({error}): merges wait; free some space")
+                self.events.emit(
+                    "disk-full",
+                    why=f"the log cannot be written ({error}): merges wait; free some space",
+                )
                 await asyncio.sleep(pause_s)
 
     @property
@@ -261,7 +343,9 @@ class Service:
 
     # ------------------------------------------------------------ members
 
-    async def join(self, peer: PeerId, role: Role, process: str, name: str, token: str | None, most_uses: int) -> None:
+    async def join(
+        self, peer: PeerId, role: Role, process: str, name: str, token: str | None, most_uses: int
+    ) -> None:
         """Admit a peer. Raises Refused."""
         admit = partial(self.coordinator.admit, peer, role, process, name, token, most_uses)
         if role is not Role.WATCHER and self.coordinator.known(peer) is None:
@@ -270,8 +354,14 @@ class Service:
             admit(asyncio.get_running_loop().time())
 
     async def attend(self, hello: Hello) -> Mailbox:
-        """Take a member's stream in: the mailbox gets all that it has to know until ``detach``. Raises Refused, and LogBehind, see ``restore``."""
-        if hello.position > self._log.number and not self._has_gone_on and self._asks[hello.peer] < NUM_ASKS:
+        """Take a member's stream in: the mailbox gets all that it has to know until ``detach``.
+        Raises Refused, and LogBehind, see ``restore``.
+        """
+        if (
+            hello.position > self._log.number
+            and not self._has_gone_on
+            and self._asks[hello.peer] < NUM_ASKS
+        ):
             self._asks[hello.peer] += self._is_open.is_set()
             raise LogBehind(f"the log here ends with entry {self._log.number}", self._log.number)
         if not self._is_open.is_set():
@@ -283,18 +373,23 @@ class Service:
         if (old := self._mailboxes.pop(hello.peer, None)) is not None:
             old.close("")  # another stream of this peer took over
         mailbox = Mailbox(hello.peer, hello.process)
-        await self._do(partial(self.coordinator.handle, hello.peer, hello), partial(self._welcome, mailbox, hello))
+        await self._do(
+            partial(self.coordinator.handle, hello.peer, hello),
+            partial(self._welcome, mailbox, hello),
+        )
         return mailbox
 
     async def restore(self, sealed: Sequence[bytes]) -> int:
-        """A member has entries that this log lacks: the host was restored from an older copy. Returns the number of the newest entry.
+        """A member has entries that this log lacks: the host was restored from an older copy.
+        Returns the number of the newest entry.
 
         Raises IntegrityError, and Unreachable where the disk is full.
         """
         if self._has_gone_on:
             raise Refused("the service has gone on with its own log since it started")
         number, lines, after = self._log.number, list[log.Line](), replace(self._log)
-        missing = [one for one in sealed if log.parse(self._open(one))[0] > number]  # another member may have given some
+        # another member may have given some
+        missing = [one for one in sealed if log.parse(self._open(one))[0] > number]
         for one in missing:
             lines.append(after.accept(log.line_of(one), may_skip=not lines))
         if lines:
@@ -303,8 +398,13 @@ class Service:
                 self.journal.append(missing, first=lines[0].number)
             except OSError as error:
                 self._is_open.clear()  # until these lines are written: no member's hello opens it
-                self._expected, self._opens_at = {NO_PEER}, asyncio.get_running_loop().time() + 4 * KNOCKS_S
-                raise Unreachable(f"the host cannot write its log ({error}): free some space there") from None
+                self._expected, self._opens_at = (
+                    {NO_PEER},
+                    asyncio.get_running_loop().time() + 4 * KNOCKS_S,
+                )
+                raise Unreachable(
+                    f"the host cannot write its log ({error}): free some space there"
+                ) from None
             self._log = after
             for line in lines:
                 self.coordinator.follow(line.number, line.entry)
@@ -323,21 +423,36 @@ class Service:
         """The member's stream ended."""
         if self._mailboxes.get(mailbox.peer) is mailbox:
             del self._mailboxes[mailbox.peer]
-            self._queue.put_nowait(_Work(partial(self.coordinator.detach, mailbox.peer, mailbox.process)))
+            self._queue.put_nowait(
+                _Work(partial(self.coordinator.detach, mailbox.peer, mailbox.process))
+            )
 
     def _welcome(self, mailbox: Mailbox, hello: Hello) -> None:
-        """The entries that the member lacks, or where the log is; then the members and the plan. All of it is on disk."""
+        """The entries that the member lacks, or where the log is; then the members and the plan.
+        All of it is on disk.
+        """
         if hello.peer in self.coordinator.revoked:  # while its hello was queued
             mailbox.close(REVOKED)
         num_missed = self._log.number - hello.position
-        lines = self.journal.read(hello.position - 1, num_missed + 1) if 0 <= num_missed <= MAX_MISSED else []
-        if lines and len(lines) == num_missed + 1 and digest_of(log.line_of(lines[0])) == hello.line:
+        lines = (
+            self.journal.read(hello.position - 1, num_missed + 1)
+            if 0 <= num_missed <= MAX_MISSED
+            else []
+        )
+        if (
+            lines
+            and len(lines) == num_missed + 1
+            and digest_of(log.line_of(lines[0])) == hello.line
+        ):
             mailbox.tell(*lines[1:])
         else:
             mailbox.tell(self.coordinator.head(hello.peer, self._log.digest))
         if num_missed < 0:
             self._has_gone_on |= hello.role is Role.TRAINER  # it settles its deltas by this log now
-            self.events.emit("log-lost", why=f"a member was at entry {hello.position}, but the run goes on from entry {self._log.number}")
+            self.events.emit(
+                "log-lost",
+                why=f"a member was at entry {hello.position}, but the run goes on from entry {self._log.number}",
+            )
         mailbox.put(self.coordinator.swarm())
         mailbox.put(self.coordinator.plan)
         self._mailboxes[hello.peer] = mailbox
@@ -353,12 +468,20 @@ class Service:
 
     def _status(self) -> tuple[SwarmView, log.Counts]:
         one, now = self.coordinator, asyncio.get_running_loop().time()
-        contributed = tuple((m.peer, m.contributed) for _, m in sorted(one.members.items()) if m.contributed)
+        contributed = tuple(
+            (m.peer, m.contributed) for _, m in sorted(one.members.items()) if m.contributed
+        )
         counts, why = self._synced or self._counts(), self.why_blocked or one.waits_for(now)
-        return one.swarm(), replace(counts, contributed=contributed, held_out=self.held_out(), why=why)
+        return one.swarm(), replace(
+            counts, contributed=contributed, held_out=self.held_out(), why=why
+        )
 
     def _counts(self) -> log.Counts:
-        return log.Counts(self.coordinator.num_merged, self._log.number, tuple(self.coordinator.standings.values()))
+        return log.Counts(
+            self.coordinator.num_merged,
+            self._log.number,
+            tuple(self.coordinator.standings.values()),
+        )
 
     async def lines(self, after: int, limit: int) -> list[bytes]:
         """Sealed lines of the log after number ``after``."""
@@ -375,19 +498,31 @@ class Service:
                 await self._order(log.Stopping(argument))
                 return f"the run ends: {argument}"
             case "next":
-                await self._order(log.Over(self.coordinator.stopping or "it goes on as another run", argument))
+                await self._order(
+                    log.Over(self.coordinator.stopping or "it goes on as another run", argument)
+                )
                 return "members follow into the next run"
             case "revoke":
                 subject = self._subject(argument)
                 await self._order(log.Revoked(subject, "the organiser revoked it"))
-                names = sorted(m.name for m in self.coordinator.members.values() if m.token == subject)
-                return f"revoked {subject}" + (f", and the members that came with it: {', '.join(names)}" if names else "")
+                names = sorted(
+                    m.name for m in self.coordinator.members.values() if m.token == subject
+                )
+                return f"revoked {subject}" + (
+                    f", and the members that came with it: {', '.join(names)}" if names else ""
+                )
             case "return":
                 if (found := self.weights_until(int(argument))) is None:
-                    raise Unreachable("the host has just started and still loads its weights; try again in a moment")
+                    raise Unreachable(
+                        "the host has just started and still loads its weights; try again in a moment"
+                    )
                 if missing := self.coordinator.standings.keys() - found.keys():
-                    raise Refused(f"the host does not have weights of {min(missing)} from that time; go back less far")
-                await self._order(log.Returned(tuple(sorted(found.items())), "the organiser went back"))
+                    raise Refused(
+                        f"the host does not have weights of {min(missing)} from that time; go back less far"
+                    )
+                await self._order(
+                    log.Returned(tuple(sorted(found.items())), "the organiser went back")
+                )
                 return "the weights go back"
         raise Refused(f"this version knows no order {kind!r}")
 
@@ -396,20 +531,30 @@ class Service:
 
     def _subject(self, name: str) -> str:
         """A token id as it is, or the peer id of a member. Raises Refused."""
-        found = [m.peer for m in self.coordinator.members.values() if name in (m.name, m.peer, short(m.peer))]
+        found = [
+            m.peer
+            for m in self.coordinator.members.values()
+            if name in (m.name, m.peer, short(m.peer))
+        ]
         is_token = len(name) == 16 and is_digest(name.ljust(64, "0"))
-        if not found and (is_token or is_peer_id(name) or self.coordinator.known(PeerId(name)) is not None):
+        if not found and (
+            is_token or is_peer_id(name) or self.coordinator.known(PeerId(name)) is not None
+        ):
             return name  # readers are on no list
         if not found:
             raise Refused(f"no member is called {name!r}; 'decentra status' shows their names")
         if len(found) > 1:
-            raise Refused(f"{len(found)} members are called {name!r}: {', '.join(map(short, found))}; give one of these ids instead")
+            raise Refused(
+                f"{len(found)} members are called {name!r}: {', '.join(map(short, found))}; give one of these ids instead"
+            )
         return found[0]
 
     # ------------------------------------------------------------ parts
 
     async def _do(self, job: Job, answer: Callable[[], Any] = lambda: None) -> Any:
-        """The result of ``answer`` when the job's entries are on disk. Raises Refused. Cancelled before its turn, the job is dropped."""
+        """The result of ``answer`` when the job's entries are on disk. Raises Refused. Cancelled
+        before its turn, the job is dropped.
+        """
         done = asyncio.get_running_loop().create_future()
         self._queue.put_nowait(_Work(job, answer, done))
         return await done
@@ -429,14 +574,23 @@ class Service:
 
     def _lines(self, effects: Iterable[Effect]) -> list[bytes]:
         """Sealed lines of the entries among the effects; the log has moved on to them."""
-        return [seal_line(self.key, self._run, self._log.append(one.entry)) for one in effects if isinstance(one, Write)]
+        return [
+            seal_line(self.key, self._run, self._log.append(one.entry))
+            for one in effects
+            if isinstance(one, Write)
+        ]
 
     def _publish(self, effects: Sequence[Effect], lines: Sequence[bytes]) -> int:
         """Returns the number of members that got news."""
         for effect in effects:
             if isinstance(effect, Tell):
                 if isinstance(effect.message, Rejected):
-                    self.events.emit("rejected", peer=short(effect.peer), reason=effect.message.reason, detail=effect.message.detail)
+                    self.events.emit(
+                        "rejected",
+                        peer=short(effect.peer),
+                        reason=effect.message.reason,
+                        detail=effect.message.detail,
+                    )
                 if (mailbox := self._mailboxes.get(effect.peer)) is not None:
                     mailbox.put(effect.message)
             else:
@@ -453,14 +607,25 @@ class Service:
 
     def _log_entry(self, entry: log.Entry) -> None:
         match entry:
-            case log.Merged(senders, moves):  # for people a merge is one that moved the whole trunk, whatever entries it took
+            # for people a merge is one that moved the whole trunk, whatever entries it took
+            case log.Merged(senders, moves):
                 number, members, num_fragments = self._merge
-                members, num_fragments = members | {sender.peer for sender in senders}, num_fragments + len(moves)
+                members, num_fragments = (
+                    members | {sender.peer for sender in senders},
+                    num_fragments + len(moves),
+                )
                 if (newest := self.coordinator.num_rounds) > number:
-                    self.events.emit("merged", number=newest, num_members=len(members), num_fragments=num_fragments)
+                    self.events.emit(
+                        "merged",
+                        number=newest,
+                        num_members=len(members),
+                        num_fragments=num_fragments,
+                    )
                     members, num_fragments = set(), 0
                 self._merge = newest, members, num_fragments
-            case log.Revoked(subject) if (mailbox := self._mailboxes.pop(PeerId(subject), None)) is not None:
+            case log.Revoked(subject) if (
+                mailbox := self._mailboxes.pop(PeerId(subject), None)
+            ) is not None:
                 mailbox.close(REVOKED)
             case log.Stopping(why):
                 self.events.emit("run-stopping", why=why)

@@ -1,4 +1,6 @@
-"""TLS of the averaging service: its self-signed certificate, and how a client looks at one. Trust comes from the run key, not from here."""
+"""TLS of the averaging service: its self-signed certificate, and how a client looks at one. Trust
+comes from the run key, not from here.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,8 @@ from decentra.errors import ConfigError, Unreachable
 from decentra.files import Folder
 from decentra.hosts import split_address
 
-# Not a host name: clients pin the certificate itself, so the name only has to be the same on both sides.
+# Not a host name: clients pin the certificate itself, so the name only has to be the same on both
+# sides.
 TLS_NAME = "averaging.decentra"
 FILE, _CERTIFICATE_MARK = "tls.pem", b"-----BEGIN CERTIFICATE-----"
 
@@ -44,10 +47,18 @@ def create_tls() -> ServerTls:
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, TLS_NAME)])
     builder = x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number())
     # Valid for ever: a home clock that is off must not lock anyone out.
-    builder = builder.not_valid_before(datetime(2000, 1, 1, tzinfo=UTC)).not_valid_after(datetime(2199, 1, 1, tzinfo=UTC))
-    builder = builder.add_extension(x509.SubjectAlternativeName([x509.DNSName(TLS_NAME)]), critical=False)
-    certificate = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True).sign(key, hashes.SHA256())
-    key_pem = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    builder = builder.not_valid_before(datetime(2000, 1, 1, tzinfo=UTC)).not_valid_after(
+        datetime(2199, 1, 1, tzinfo=UTC)
+    )
+    builder = builder.add_extension(
+        x509.SubjectAlternativeName([x509.DNSName(TLS_NAME)]), critical=False
+    )
+    certificate = builder.add_extension(
+        x509.BasicConstraints(ca=False, path_length=None), critical=True
+    ).sign(key, hashes.SHA256())
+    key_pem = key.private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
     return ServerTls(key_pem, certificate.public_bytes(serialization.Encoding.PEM))
 
 
@@ -62,25 +73,37 @@ def load_or_create_tls(folder: Folder) -> ServerTls:
         serialization.load_pem_private_key(key_pem, password=None)
         fingerprint_of(mark + rest)
     except (ValueError, TypeError):
-        raise ConfigError(f"{folder.root / FILE} is damaged; restore it from your backup, or delete it where run.key is") from None
+        raise ConfigError(
+            f"{folder.root / FILE} is damaged; restore it from your backup, or delete it where run.key is"
+        ) from None
     return ServerTls(key_pem, mark + rest)
 
 
 async def fetch_certificate(address: str, timeout_s: float) -> bytes:
-    """The certificate (PEM) of the server at ``host:port``; nothing is sent but the handshake. Raises Unreachable."""
+    """The certificate (PEM) of the server at ``host:port``; nothing is sent but the handshake.
+    Raises Unreachable.
+    """
     host, port = split_address(address)
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # not the default context: that reads every authority this machine trusts
-    context.check_hostname = False  # the certificate is judged by its fingerprint, after the run key's word for it is known
+    # not the default context: that reads every authority this machine trusts
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    # the certificate is judged by its fingerprint, after the run key's word for it is known
+    context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
     try:
         async with asyncio.timeout(timeout_s):
-            _, writer = await asyncio.open_connection(host, port, ssl=context, server_hostname=TLS_NAME)
+            _, writer = await asyncio.open_connection(
+                host, port, ssl=context, server_hostname=TLS_NAME
+            )
     except (OSError, UnicodeError) as error:
         why = f"no answer within {timeout_s:g} s" if isinstance(error, TimeoutError) else error
-        raise Unreachable(f"no averaging service answers at {address} ({why}); is it running, is the port open and forwarded?") from None
+        raise Unreachable(
+            f"no averaging service answers at {address} ({why}); is it running, is the port open and forwarded?"
+        ) from None
     der = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
     writer.transport.abort()
     if TLS_NAME.encode() not in der:  # a router's own page, say, on a port that it does not pass on
-        raise Unreachable(f"something else than an averaging service answers at {address}; is the port forwarded to the host?")
+        raise Unreachable(
+            f"something else than an averaging service answers at {address}; is the port forwarded to the host?"
+        )
     return ssl.DER_cert_to_PEM_cert(der).encode()

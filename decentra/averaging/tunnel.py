@@ -15,9 +15,16 @@ CHUNK_BYTES = 256 << 10
 
 
 class Tunnel:
-    """Both ends of the call have ``read`` and ``write``. It is used as asyncio's reader and writer, and reads no more than it is asked for."""
+    """Both ends of the call have ``read`` and ``write``. It is used as asyncio's reader and writer,
+    and reads no more than it is asked for.
+    """
 
-    def __init__(self, read: Callable[[], Awaitable[Any]], write: Callable[[bytes], Awaitable[Any]], close: Callable[[], object]) -> None:
+    def __init__(
+        self,
+        read: Callable[[], Awaitable[Any]],
+        write: Callable[[bytes], Awaitable[Any]],
+        close: Callable[[], object],
+    ) -> None:
         self.reader = self.writer = self
         self._read, self._write, self._close = read, write, close
         self._received, self._waiting, self._is_over = b"", bytearray(), False
@@ -27,9 +34,16 @@ class Tunnel:
         while not self._received and not self._is_over:
             try:
                 data = await self._read()
-            except (grpc.aio.AioRpcError, grpc.aio.UsageError, grpc.aio.InternalError, asyncio.InvalidStateError):
+            except (
+                grpc.aio.AioRpcError,
+                grpc.aio.UsageError,
+                grpc.aio.InternalError,
+                asyncio.InvalidStateError,
+            ):
                 data = grpc.aio.EOF  # the other side is gone
-            except asyncio.CancelledError:  # a closed connection cancels the call, and not this task
+            except (
+                asyncio.CancelledError
+            ):  # a closed connection cancels the call, and not this task
                 if (task := asyncio.current_task()) is None or task.cancelling():
                     raise
                 data = grpc.aio.EOF

@@ -1,4 +1,6 @@
-"""The Typer app and what all its commands share: arguments, logging, reading an invite. Imports nothing heavy."""
+"""The Typer app and what all its commands share: arguments, logging, reading an invite. Imports
+nothing heavy.
+"""
 
 from __future__ import annotations
 
@@ -13,16 +15,32 @@ from decentra.cli.help import Commands, GroupedCommands
 from decentra.errors import ConfigError
 
 app = typer.Typer(
-    name="decentra", cls=GroupedCommands, context_settings={"help_option_names": ["-h", "--help"]}, add_completion=True,
-    pretty_exceptions_enable=False, rich_markup_mode=None,
+    name="decentra",
+    cls=GroupedCommands,
+    context_settings={"help_option_names": ["-h", "--help"]},
+    add_completion=True,
+    pretty_exceptions_enable=False,
+    rich_markup_mode=None,
     help="People who share no cluster train one mixture-of-experts model together over ordinary internet links.",
-)  # fmt: skip
+)
 
-model_app = typer.Typer(cls=Commands, rich_markup_mode=None, help="For model builders: make, merge, measure and take apart models.")
+model_app = typer.Typer(
+    cls=Commands,
+    rich_markup_mode=None,
+    help="For model builders: make, merge, measure and take apart models.",
+)
 app.add_typer(model_app, name="model")
 
-InviteArg = Annotated[str, typer.Argument(help="the line the organiser sent, a file that holds it, or the run's folder", metavar="INVITE")]
-RunDirArg = Annotated[Path, typer.Argument(help="run directory made by 'decentra init'", metavar="RUN_DIR")]
+InviteArg = Annotated[
+    str,
+    typer.Argument(
+        help="the line the organiser sent, a file that holds it, or the run's folder",
+        metavar="INVITE",
+    ),
+]
+RunDirArg = Annotated[
+    Path, typer.Argument(help="run directory made by 'decentra init'", metavar="RUN_DIR")
+]
 JsonOpt = Annotated[bool, typer.Option("--json", help="one JSON object as the last line of stdout")]
 VerboseOpt = Annotated[bool, typer.Option("--verbose", "-v", help="every protocol message")]
 LogJsonOpt = Annotated[bool, typer.Option("--log-json", help="log lines as JSON")]
@@ -35,13 +53,21 @@ def _version(asked: bool) -> None:
 
 
 @app.callback()
-def _root(version: Annotated[bool, typer.Option("--version", callback=_version, is_eager=True, help="print the version")] = False) -> None:
+def _root(
+    version: Annotated[
+        bool, typer.Option("--version", callback=_version, is_eager=True, help="print the version")
+    ] = False,
+) -> None:
     pass
 
 
 def join_line(invite: str, is_brought: bool) -> str:
     """``is_brought``: members bring their models and training loops."""
-    return f"with decentra.Swarm({invite!r}, model, optimizer):" if is_brought else f"decentra join {invite}"
+    return (
+        f"with decentra.Swarm({invite!r}, model, optimizer):"
+        if is_brought
+        else f"decentra join {invite}"
+    )
 
 
 def logging_to(verbose: bool, log_json: bool) -> None:
@@ -52,12 +78,19 @@ def logging_to(verbose: bool, log_json: bool) -> None:
 
 TextOpt = Annotated[
     list[str] | None,
-    typer.Option("--text", help="file or folder, NAME=PATH to give it a name, or embedded domain (code, prose, headers, math); repeatable"),
+    typer.Option(
+        "--text",
+        help="file or folder, NAME=PATH to give it a name, or embedded domain (code, prose, headers, math); repeatable",
+    ),
 ]
 
 
 SftOpt = Annotated[
-    list[str] | None, typer.Option("--sft", help="argument of trl.SFTConfig, such as learning_rate=1e-4; repeatable; for fine-tuning runs")
+    list[str] | None,
+    typer.Option(
+        "--sft",
+        help="argument of trl.SFTConfig, such as learning_rate=1e-4; repeatable; for fine-tuning runs",
+    ),
 ]
 
 
@@ -67,7 +100,9 @@ def sft_arguments(given: list[str] | None) -> dict[str, Any]:
     for one in given or ():
         key, is_pair, value = one.partition("=")
         if not is_pair:
-            raise ConfigError(f"--sft expects KEY=VALUE, such as learning_rate=1e-4, got {one[:80]!r}")
+            raise ConfigError(
+                f"--sft expects KEY=VALUE, such as learning_rate=1e-4, got {one[:80]!r}"
+            )
         try:
             found[key.strip()] = json.loads(value)
         except ValueError:

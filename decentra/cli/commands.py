@@ -1,4 +1,6 @@
-"""The app with all its commands: importing this module registers them. Imports neither torch nor hivemind."""
+"""The app with all its commands: importing this module registers them. Imports neither torch nor
+hivemind.
+"""
 
 from __future__ import annotations
 

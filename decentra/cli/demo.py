@@ -1,4 +1,6 @@
-"""``demo``: a whole swarm on this machine through the real commands: host, members, a kill, a return, the end, the model. Only starts and watches."""
+"""``demo``: a whole swarm on this machine through the real commands: host, members, a kill, a
+return, the end, the model. Only starts and watches.
+"""
 
 from __future__ import annotations
 
@@ -29,10 +31,13 @@ from decentra.training.create import create
 DEMO_SETTINGS: tuple[str, ...] = (
     'name="demo"',
     "rounds.up=1gbit",  # no line is spared here
-    "rounds.inner_steps=10",  # all members share the cores of one machine, so merges cost training time
+    # all members share the cores of one machine, so merges cost training time
+    "rounds.inner_steps=10",
 )
-KILL_AT, BACK_AFTER, EXPERT_SHARE = 0.35, 0.12, 0.6  # shares of the run's rounds; the last: what the least trained expert must have
-LONG_ROUNDS = 24  # a shorter demo has no fixed end, since the killed member may need more merges to come back
+# shares of the run's rounds; the last: what the least trained expert must have
+KILL_AT, BACK_AFTER, EXPERT_SHARE = 0.35, 0.12, 0.6
+# a shorter demo has no fixed end, since the killed member may need more merges to come back
+LONG_ROUNDS = 24
 LOOK_S, SAY_S, READY_S, DEADLINE_S = 1.0, 10.0, 120.0, 1500.0
 MARKER = "decentra-demo.json"
 HOST = "--address 127.0.0.1 --listen 127.0.0.1 --bootstrap-port 0 --service-port 0 --json"
@@ -52,9 +57,14 @@ class Child:
         command = sys.executable, "-m", "decentra.cli.main", *self._args
         with self._out.open("ab") as out, self._log.open("ab") as log:
             self._process = await asyncio.create_subprocess_exec(
-                *command, stdin=asyncio.subprocess.DEVNULL, stdout=out, stderr=log, env=env, start_new_session=True,
+                *command,
+                stdin=asyncio.subprocess.DEVNULL,
+                stdout=out,
+                stderr=log,
+                env=env,
+                start_new_session=True,
                 preexec_fn=die_with_parent,
-            )  # fmt: skip
+            )
 
     @property
     def exit_code(self) -> int | None:
@@ -86,7 +96,9 @@ class Child:
 
 
 class Demo:
-    """``num_rounds``: the demo ends the run at this number of merges, once the killed member is back."""
+    """``num_rounds``: the demo ends the run at this number of merges, once the killed member is
+    back.
+    """
 
     def __init__(self, root: Path, num_peers: int, num_rounds: int) -> None:
         self.root, self.num_peers, self.num_rounds = root, num_peers, num_rounds
@@ -96,12 +108,17 @@ class Demo:
     def say(self, text: str) -> None:
         print(f"[{time.monotonic() - self._began:6.1f} s] {text}", file=sys.stderr, flush=True)
 
-    async def run(self, source: Path | None, settings: Sequence[str], stop: StopRequest) -> dict[str, Any]:
+    async def run(
+        self, source: Path | None, settings: Sequence[str], stop: StopRequest
+    ) -> dict[str, Any]:
         self._empty()
         base = [] if source is not None else list(DEMO_SETTINGS)
         if source is None and self.num_rounds >= LONG_ROUNDS:
-            base.append(f"stop.rounds={self.num_rounds}")  # so that the learning rate falls towards the end
-        run, manifest = await asyncio.to_thread(create, self.root / "run", source, [*base, *settings])
+            # so that the learning rate falls towards the end
+            base.append(f"stop.rounds={self.num_rounds}")
+        run, manifest = await asyncio.to_thread(
+            create, self.root / "run", source, [*base, *settings]
+        )
         self.num_rounds = manifest.stop.rounds or self.num_rounds
         story = asyncio.ensure_future(self._story(run, manifest.data.domains))
         stop.on_stop(lambda _why: story.cancel())  # wherever it is
@@ -110,12 +127,16 @@ class Demo:
         except asyncio.CancelledError:
             raise KeyboardInterrupt from None
         finally:
-            await asyncio.gather(*(child.end(10.0) for child in self._children), return_exceptions=True)
+            await asyncio.gather(
+                *(child.end(10.0) for child in self._children), return_exceptions=True
+            )
 
     def _empty(self) -> None:
         if self.root.exists():
             if any(self.root.iterdir()) and not (self.root / MARKER).exists():
-                raise ConfigError(f"{self.root} is not empty and not an earlier demo; choose another --dir")
+                raise ConfigError(
+                    f"{self.root} is not empty and not an earlier demo; choose another --dir"
+                )
             shutil.rmtree(self.root)
         (self.root / "logs").mkdir(parents=True)
         (self.root / MARKER).write_text("{}")
@@ -133,13 +154,26 @@ class Demo:
         members = [m for m in self._snap["members"] if m["role"] == "trainer"]
         first = [one["first_loss"] for one in last.values() if one.get("first_loss") is not None]
         found |= {
-            "num_peers": len(members), "num_experts": len(self._snap["tokens_per_expert"]), "experts_of": {m["name"]: m["experts"] for m in members},
-            "rounds_trunk": self._snap["rounds_trunk"], "rounds_least_expert": self._snap["rounds_least_expert"],
-            "seconds": round(time.monotonic() - self._began, 1), "loss_start": sum(first) / len(first) if first else None, "loss_end": end["loss"],
-            "loss_per_domain": end["loss_per_domain"], "anchors_equal": all(one.get("weights") == pulled["weights"] for one in last.values()),
-            "sent_bytes_per_peer": round(sum(m["sent_bytes"] for m in members) / max(1, len(members))), "dir": str(self.root),
-        }  # fmt: skip
-        found["ok"] = found["anchors_equal"] and self._is_enough() and (not first or found["loss_end"] < found["loss_start"])
+            "num_peers": len(members),
+            "num_experts": len(self._snap["tokens_per_expert"]),
+            "experts_of": {m["name"]: m["experts"] for m in members},
+            "rounds_trunk": self._snap["rounds_trunk"],
+            "rounds_least_expert": self._snap["rounds_least_expert"],
+            "seconds": round(time.monotonic() - self._began, 1),
+            "loss_start": sum(first) / len(first) if first else None,
+            "loss_end": end["loss"],
+            "loss_per_domain": end["loss_per_domain"],
+            "anchors_equal": all(one.get("weights") == pulled["weights"] for one in last.values()),
+            "sent_bytes_per_peer": round(
+                sum(m["sent_bytes"] for m in members) / max(1, len(members))
+            ),
+            "dir": str(self.root),
+        }
+        found["ok"] = (
+            found["anchors_equal"]
+            and self._is_enough()
+            and (not first or found["loss_end"] < found["loss_start"])
+        )
         (self.root / MARKER).write_text(json.dumps(found, indent=1))
         return found
 
@@ -153,10 +187,21 @@ class Demo:
                 raise Unreachable(f"the host did not begin:\n{host.tail()}")
             await asyncio.sleep(0.2)
         self.say(f"see the run in a browser: {host.last_json()['page']}")
-        Folder(self.root).replace("invite.txt", invite.encode())  # a file, since other users can read command lines
+        # a file, since other users can read command lines
+        Folder(self.root).replace("invite.txt", invite.encode())
         for index in range(self.num_peers):
             name, domain = f"peer-{index + 1}", domains[index % len(domains)]
-            args = ("join", self.root / "invite.txt", "--name", name, "--dir", self.root / name, "--domain", domain, *MEMBER.split())
+            args = (
+                "join",
+                self.root / "invite.txt",
+                "--name",
+                name,
+                "--dir",
+                self.root / name,
+                "--domain",
+                domain,
+                *MEMBER.split(),
+            )
             self._children.append(member := Child(self.root, name, *args))
             await member.start()
             self.say(f"{name} joins, its own text: {domain}")
@@ -170,7 +215,9 @@ class Demo:
             await asyncio.sleep(0.2)
 
     async def _watch(self, run: RunDir, client: AveragingClient) -> dict[str, Any]:
-        """Look every second until the run is over; kill one member on the way, bring it back, and end the run as its organiser."""
+        """Look every second until the run is over; kill one member on the way, bring it back, and
+        end the run as its organiser.
+        """
         victim, manifest, said_at, first_s = self._children[-1], None, 0.0, None
         killed_at = back_at = number_then = None  # merges of the trunk; all merges when it was back
         is_back = False
@@ -188,34 +235,62 @@ class Demo:
             if time.monotonic() > said_at + SAY_S:
                 said_at = time.monotonic()
                 self.say(f"{self._snap['headline']} The demo ends after {self.num_rounds}.")
-            if killed_at is None and rounds >= KILL_AT * self.num_rounds and self._snap["contributed"].get(victim.name):
+            if (
+                killed_at is None
+                and rounds >= KILL_AT * self.num_rounds
+                and self._snap["contributed"].get(victim.name)
+            ):
                 victim.kill()
                 killed_at = rounds
                 self.say(f"{victim.name} killed (kill -9)")
-            elif killed_at is not None and back_at is None and rounds >= killed_at + max(1, BACK_AFTER * self.num_rounds):
+            elif (
+                killed_at is not None
+                and back_at is None
+                and rounds >= killed_at + max(1, BACK_AFTER * self.num_rounds)
+            ):
                 await victim.start()
                 back_at, number_then = rounds, self._snap["round"]["number"]
                 self.say(f"{victim.name} started again")
-            elif number_then is not None and not is_back and self._snap["contributed"].get(victim.name, 0) > number_then:
+            elif (
+                number_then is not None
+                and not is_back
+                and self._snap["contributed"].get(victim.name, 0) > number_then
+            ):
                 is_back = True
                 self.say(f"{victim.name} is in a merge again")
             elif is_back and not self._snap["is_stopping"] and self._is_enough():
-                await client.command(run.run_key(), "stop", f"the demo has its {self.num_rounds} rounds")
+                await client.command(
+                    run.run_key(), "stop", f"the demo has its {self.num_rounds} rounds"
+                )
             if self._snap["is_over"]:
-                return {"seconds_to_first_confirmed": first_s, "peers_killed": int(killed_at is not None), "peers_rejoined": int(is_back)}
+                return {
+                    "seconds_to_first_confirmed": first_s,
+                    "peers_killed": int(killed_at is not None),
+                    "peers_rejoined": int(is_back),
+                }
             self._check_alive(victim if killed_at is not None and back_at is None else None)
             await asyncio.sleep(LOOK_S)
-        raise Unreachable(f"the demo did not end within {DEADLINE_S:g} s; its logs are in {self.root / 'logs'}")
+        raise Unreachable(
+            f"the demo did not end within {DEADLINE_S:g} s; its logs are in {self.root / 'logs'}"
+        )
 
     def _is_enough(self) -> bool:
         least_expert = min(self.num_rounds, max(1, round(EXPERT_SHARE * self.num_rounds)))
-        return bool(self._snap["rounds_trunk"] >= self.num_rounds and self._snap["rounds_least_expert"] >= least_expert)
+        return bool(
+            self._snap["rounds_trunk"] >= self.num_rounds
+            and self._snap["rounds_least_expert"] >= least_expert
+        )
 
     def _check_alive(self, expected_dead: Child | None) -> None:
         for child in self._children:
-            is_done = child is not self._children[0] and (child.exit_code == 0 or self._snap["is_stopping"])  # the run may be over by now
+            # the run may be over by now
+            is_done = child is not self._children[0] and (
+                child.exit_code == 0 or self._snap["is_stopping"]
+            )
             if child.exit_code is not None and child is not expected_dead and not is_done:
-                raise Unreachable(f"{child.name} ended on its own; the end of its log:\n{child.tail()}")
+                raise Unreachable(
+                    f"{child.name} ended on its own; the end of its log:\n{child.tail()}"
+                )
 
 
 def report(found: dict[str, Any]) -> None:
@@ -235,4 +310,6 @@ def report(found: dict[str, Any]) -> None:
         }
     )
     print(f"\nit writes:\n{found['sample']}\n\nWith other people's machines, on the reachable one:")
-    print("  decentra init my-run && decentra host my-run --address YOUR_PUBLIC_NAME\nand on each of the others the line that it prints.")
+    print(
+        "  decentra init my-run && decentra host my-run --address YOUR_PUBLIC_NAME\nand on each of the others the line that it prints."
+    )

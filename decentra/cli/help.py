@@ -1,4 +1,6 @@
-"""How the help shows the commands: in groups, what most people need first. Text and its layout only."""
+"""How the help shows the commands: in groups, what most people need first. Text and its layout
+only.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +44,12 @@ class Commands(TyperGroup):
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         """The first sentence of each, whole."""
         with formatter.section("Commands"):
-            formatter.write_dl([(name, (command.help or "").partition(". ")[0]) for name, command in self.commands.items()])
+            formatter.write_dl(
+                [
+                    (name, (command.help or "").partition(". ")[0])
+                    for name, command in self.commands.items()
+                ]
+            )
 
 
 class GroupedCommands(Commands):

@@ -1,4 +1,6 @@
-"""``show``, ``status``, ``generate``, ``eval``: looking at a run, and at a model in a folder. Changes nothing."""
+"""``show``, ``status``, ``generate``, ``eval``: looking at a run, and at a model in a folder.
+Changes nothing.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,9 @@ async def status_once(invite: Invite) -> dict[str, Any]:
         return (await fetch_status(client))[1]
 
 
-async def watch_status(invite: Invite, stop: StopRequest, period_s: float, *, with_modules: bool) -> None:
+async def watch_status(
+    invite: Invite, stop: StopRequest, period_s: float, *, with_modules: bool
+) -> None:
     """Redraw the status until Ctrl-C or the end of the run; into a file, one after the other."""
     from rich.console import Console
     from rich.live import Live
@@ -35,7 +39,9 @@ async def watch_status(invite: Invite, stop: StopRequest, period_s: float, *, wi
     manifest, console = None, Console(markup=False)
     async with watching(invite) as client:
         with (
-            Live(Text(""), console=console, auto_refresh=False, vertical_overflow="crop") if console.is_terminal else nullcontext() as live
+            Live(Text(""), console=console, auto_refresh=False, vertical_overflow="crop")
+            if console.is_terminal
+            else nullcontext() as live
         ):
             while not stop.event.is_set():
                 is_over = False
@@ -72,17 +78,29 @@ def describe_run(invite: Invite, manifest: Manifest, link: Link) -> dict[str, An
     else:
         everything = 0
     return {
-        "ok": True, "run": manifest.run_id(), "name": manifest.name, "description": manifest.description, "licence": manifest.licence,
-        "organiser": manifest.organiser or f"the holder of run key {invite.run_public.hex()[:16]}", "services": list(invite.services),
-        "bootstrap": list(invite.bootstrap), "model": spec.model_dump(), "num_parameters": num_parameters, "num_parameters_trained": num_trained,
-        "data": manifest.data.model_dump(mode="json", exclude={"held_out"}), "inner_steps": manifest.rounds.inner_steps,
+        "ok": True,
+        "run": manifest.run_id(),
+        "name": manifest.name,
+        "description": manifest.description,
+        "licence": manifest.licence,
+        "organiser": manifest.organiser or f"the holder of run key {invite.run_public.hex()[:16]}",
+        "services": list(invite.services),
+        "bootstrap": list(invite.bootstrap),
+        "model": spec.model_dump(),
+        "num_parameters": num_parameters,
+        "num_parameters_trained": num_trained,
+        "data": manifest.data.model_dump(mode="json", exclude={"held_out"}),
+        "inner_steps": manifest.rounds.inner_steps,
         "codec": manifest.codec_name,
-        "up_bytes_per_round": packets, "down_bytes_per_round": everything,
-        "first_download_bytes": 4 * num_parameters if num_parameters else None, "admission": manifest.admission.mode,
-        "fine_tunes": None if manifest.sft is None else manifest.hub or "a model that the host has", "stop": manifest.stop.model_dump(),
+        "up_bytes_per_round": packets,
+        "down_bytes_per_round": everything,
+        "first_download_bytes": 4 * num_parameters if num_parameters else None,
+        "admission": manifest.admission.mode,
+        "fine_tunes": None if manifest.sft is None else manifest.hub or "a model that the host has",
+        "stop": manifest.stop.model_dump(),
         "clock_offset_s": round(link.clock_offset_s, 2),
         "leaves_your_machine": "compressed weight differences, counts of steps and tokens, training loss, addresses and the peer's name; never text",
-    }  # fmt: skip
+    }
 
 
 async def show(invite: Invite) -> dict[str, Any]:
@@ -90,8 +108,12 @@ async def show(invite: Invite) -> dict[str, Any]:
         return describe_run(invite, *await client.describe())
 
 
-def generate_text(folder: Path, prompt: str, num_tokens: int, temperature: float, top_k: int | None, seed: int) -> str:
-    """The answer of the model in a folder to ``prompt``, or its continuation. ``temperature`` 0: always the likeliest token. Raises ConfigError."""
+def generate_text(
+    folder: Path, prompt: str, num_tokens: int, temperature: float, top_k: int | None, seed: int
+) -> str:
+    """The answer of the model in a folder to ``prompt``, or its continuation. ``temperature`` 0:
+    always the likeliest token. Raises ConfigError.
+    """
     from decentra.hf.files import CONFIG, read_json
     from decentra.model.whole import MEMBERS
     from decentra.workshop.adapters import is_parts
@@ -99,14 +121,18 @@ def generate_text(folder: Path, prompt: str, num_tokens: int, temperature: float
     if is_parts(folder):
         return _answered(folder, prompt, num_tokens, temperature, top_k, seed)
     _check_model(folder)
-    is_ours = (folder / CONFIG).is_file() and read_json(folder / CONFIG).get("model_type") == "decentra"
+    is_ours = (folder / CONFIG).is_file() and read_json(folder / CONFIG).get(
+        "model_type"
+    ) == "decentra"
     return (_continued if is_ours or any((folder / MEMBERS).glob("*.safetensors")) else _answered)(
         folder, prompt, num_tokens, temperature, top_k, seed
     )
 
 
 def _check_model(folder: Path) -> None:
-    """Raises ConfigError for no folder, IntegrityError for files that are not as decentra wrote them."""
+    """Raises ConfigError for no folder, IntegrityError for files that are not as decentra wrote
+    them.
+    """
     from decentra.hf.checkpoint import CARD, verify
 
     if not folder.is_dir():
@@ -115,7 +141,9 @@ def _check_model(folder: Path) -> None:
         verify(folder)
 
 
-def _continued(folder: Path, prompt: str, num_tokens: int, temperature: float, top_k: int | None, seed: int) -> str:
+def _continued(
+    folder: Path, prompt: str, num_tokens: int, temperature: float, top_k: int | None, seed: int
+) -> str:
     """With our decoder, for a model that no class of transformers computes."""
     from decentra.data.tokens import tensor_of
     from decentra.hf.checkpoint import open_checkpoint
@@ -128,12 +156,25 @@ def _continued(folder: Path, prompt: str, num_tokens: int, temperature: float, t
     text_T = tensor_of(tokenizer.encode(prompt.encode(errors="replace")))
     if (whole := whole_in(folder, model, opened.manifest.data.seq_len)) is not None:
         whole.use(chosen := whole.choose(text_T))
-        print(f"continues with the experts of {chosen}" if chosen else "continues with the common model", file=sys.stderr)
-    return tokenizer.decode(continued(model, text_T, num_tokens, temperature=temperature, top_k=top_k, seed=seed).tolist())
+        print(
+            f"continues with the experts of {chosen}"
+            if chosen
+            else "continues with the common model",
+            file=sys.stderr,
+        )
+    return tokenizer.decode(
+        continued(
+            model, text_T, num_tokens, temperature=temperature, top_k=top_k, seed=seed
+        ).tolist()
+    )
 
 
-def _answered(folder: Path, prompt: str, num_tokens: int, temperature: float, top_k: int | None, seed: int) -> str:
-    """In the model's own chat template where it has one. Its weights get as many bits as fit into memory."""
+def _answered(
+    folder: Path, prompt: str, num_tokens: int, temperature: float, top_k: int | None, seed: int
+) -> str:
+    """In the model's own chat template where it has one. Its weights get as many bits as fit into
+    memory.
+    """
     import transformers
 
     from decentra.training.run import load_tokenizer
@@ -150,18 +191,29 @@ def _answered(folder: Path, prompt: str, num_tokens: int, temperature: float, to
         tokenizer, model = load_tokenizer(folder), load_fitting(folder)
     if tokenizer.chat_template:
         asked = tokenizer.apply_chat_template(
-            [{"role": "user", "content": prompt}], add_generation_prompt=True, return_tensors="pt", return_dict=True
+            [{"role": "user", "content": prompt}],
+            add_generation_prompt=True,
+            return_tensors="pt",
+            return_dict=True,
         )
     else:
         asked = tokenizer(prompt, return_tensors="pt")
-    choice = {"do_sample": True, "temperature": temperature, "top_k": top_k or 0} if temperature else {"do_sample": False}
-    said = model.generate(**asked.to(model.device), max_new_tokens=num_tokens, **choice)[0, asked["input_ids"].shape[1] :]
+    choice = (
+        {"do_sample": True, "temperature": temperature, "top_k": top_k or 0}
+        if temperature
+        else {"do_sample": False}
+    )
+    said = model.generate(**asked.to(model.device), max_new_tokens=num_tokens, **choice)[
+        0, asked["input_ids"].shape[1] :
+    ]
     text = str(tokenizer.decode(said, skip_special_tokens=True))
     return f"\n{text}" if tokenizer.chat_template else text
 
 
 def load_fitting(source: Path | str) -> Any:
-    """A pretrained model, or an adapter on its own, in the precision that fits this machine. Raises ConfigError."""
+    """A pretrained model, or an adapter on its own, in the precision that fits this machine. Raises
+    ConfigError.
+    """
     import transformers
 
     from decentra.doctor.machine import bits_that_fit
@@ -170,20 +222,28 @@ def load_fitting(source: Path | str) -> Any:
 
     file = Path(source) / "adapter_config.json"
     adapter = read_json(file) if file.is_file() else {}
-    base = "@".join(part for part in (adapter.get("base_model_name_or_path"), adapter.get("revision")) if part)
+    base = "@".join(
+        part for part in (adapter.get("base_model_name_or_path"), adapter.get("revision")) if part
+    )
     bits, _ = bits_that_fit(*num_parameters(config_of(base or source)))
     if not adapter:
         return load_model(source, **precision(bits))
     try:
-        return transformers.AutoModelForCausalLM.from_pretrained(source, trust_remote_code=False, **precision(bits))
+        return transformers.AutoModelForCausalLM.from_pretrained(
+            source, trust_remote_code=False, **precision(bits)
+        )
     except (OSError, ValueError, KeyError) as error:
-        raise ConfigError(f"{source}: transformers cannot load this model: {str(error).strip()[:500]}") from None
+        raise ConfigError(
+            f"{source}: transformers cannot load this model: {str(error).strip()[:500]}"
+        ) from None
 
 
 def evaluate_checkpoint(folder: Path, texts: Sequence[str] = ()) -> dict[str, Any]:
-    """Loss on each text and their mean, nats per token and per byte (the same where bytes are the tokens).
+    """Loss on each text and their mean, nats per token and per byte (the same where bytes are the
+    tokens).
 
-    ``texts`` are embedded domains, of which the held-out parts are read, or files and folders; without them they are the run's embedded domains.
+    ``texts`` are embedded domains, of which the held-out parts are read, or files and folders;
+    without them they are the run's embedded domains.
     """
     from decentra.data.domains import embedded_domains
     from decentra.data.tokens import tensor_of
@@ -197,13 +257,23 @@ def evaluate_checkpoint(folder: Path, texts: Sequence[str] = ()) -> dict[str, An
 
     if adapters.is_parts(folder):
         named = judged(texts or embedded_domains(), DataSpec())
-        return adapters.evaluate(folder, {name: text.data.decode(errors="replace") for name, text in named.items()}, load_fitting)
+        return adapters.evaluate(
+            folder,
+            {name: text.data.decode(errors="replace") for name, text in named.items()},
+            load_fitting,
+        )
     _check_model(folder)
     with open_checkpoint(folder) as opened:
-        data, tokenizer, model = opened.manifest.data, opened.tokenizer(), model_of(opened.state(), opened.spec)
+        data, tokenizer, model = (
+            opened.manifest.data,
+            opened.tokenizer(),
+            model_of(opened.state(), opened.spec),
+        )
     names = texts or [name for name in data.domains if name in embedded_domains()]
     if not names:
-        raise DataError(f"run '{opened.manifest.name}' has no embedded domains; give a text with --text")
+        raise DataError(
+            f"run '{opened.manifest.name}' has no embedded domains; give a text with --text"
+        )
     losses, per_byte, common = {}, {}, {}
     whole = whole_in(folder, model, data.seq_len)
     for name, text in judged(names, data).items():
@@ -214,7 +284,18 @@ def evaluate_checkpoint(folder: Path, texts: Sequence[str] = ()) -> dict[str, An
             losses[name], common[name] = whole.evaluate(tensor_of(tokens), MAX_WINDOWS)
         per_byte[name] = losses[name] * len(tokens) / len(text.data)
     return {
-        "ok": True, "dir": str(folder), "loss": sum(losses.values()) / len(losses), "loss_per_domain": losses,
-        **({"loss_of_common": sum(common.values()) / len(common), "loss_of_common_per_domain": common} if common else {}),
-        "nats_per_byte": sum(per_byte.values()) / len(per_byte), "nats_per_byte_per_domain": per_byte,
-    }  # fmt: skip
+        "ok": True,
+        "dir": str(folder),
+        "loss": sum(losses.values()) / len(losses),
+        "loss_per_domain": losses,
+        **(
+            {
+                "loss_of_common": sum(common.values()) / len(common),
+                "loss_of_common_per_domain": common,
+            }
+            if common
+            else {}
+        ),
+        "nats_per_byte": sum(per_byte.values()) / len(per_byte),
+        "nats_per_byte_per_domain": per_byte,
+    }

@@ -1,4 +1,6 @@
-"""The ``decentra`` command: runs it and maps every error to its exit code. Imports what it needs after it listens for Ctrl-C."""
+"""The ``decentra`` command: runs it and maps every error to its exit code. Imports what it needs
+after it listens for Ctrl-C.
+"""
 
 from __future__ import annotations
 
@@ -20,24 +22,33 @@ def main() -> None:
     codecs.register_error("decentra", in_ascii)
     for stream in filter(None, (sys.stdout, sys.stderr)):
         stream.reconfigure(errors="decentra")  # type: ignore[union-attr]
-    gc.set_threshold(50_000)  # with Python's own 700, looking through all that is imported would take half a second of a start
+    # with Python's own 700, looking through all that is imported would take half a second of a
+    # start
+    gc.set_threshold(50_000)
     try:
         code = run()
     except BaseException:
         if not interrupt.came:
             raise
         code = interrupt.EXIT_CODE
-    if interrupt.came or code == interrupt.EXIT_CODE:  # also where a library made another error of it, or none
+    # also where a library made another error of it, or none
+    if interrupt.came or code == interrupt.EXIT_CODE:
         interrupt.end()
     interrupt.listen_no_more()
-    gc.freeze()  # the collector would walk all of torch and sympy once more at exit, a second of CPU after the last word
+    # the collector would walk all of torch and sympy once more at exit, a second of CPU after the
+    # last word
+    gc.freeze()
     sys.exit(code)
 
 
 def run() -> int:
-    """Run the command of ``sys.argv``, say what went wrong in one clear line, and return the exit code."""
-    os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")  # the p2p daemon is started with exec; gRPC would warn about the fork before it
-    os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # else it prints each connection that breaks, as after a laptop slept
+    """Run the command of ``sys.argv``, say what went wrong in one clear line, and return the exit
+    code.
+    """
+    # the p2p daemon is started with exec; gRPC would warn about the fork before it
+    os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
+    # else it prints each connection that breaks, as after a laptop slept
+    os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     from decentra.cli.commands import app
     from decentra.cli.output import fail
     from decentra.errors import ConfigError, DecentraError
@@ -45,14 +56,17 @@ def run() -> int:
     try:
         if not is_usable(os.path.expanduser("~")):
             use_other_home(sys.argv)
-        code = app(prog_name="decentra", standalone_mode=False)  # typer.Exit comes back as a value here
+        # typer.Exit comes back as a value here
+        code = app(prog_name="decentra", standalone_mode=False)
         return code if isinstance(code, int) else 0
     except (DecentraError, OSError) as error:
         return fail(error, as_json="--json" in sys.argv)
     except ModuleNotFoundError as error:
         if str(error.name).partition(".")[0] != "hivemind":
             raise
-        what = ConfigError("this command needs hivemind, which is not installed here: use Linux, WSL2 or a Mac with Apple's processor")
+        what = ConfigError(
+            "this command needs hivemind, which is not installed here: use Linux, WSL2 or a Mac with Apple's processor"
+        )
         return fail(what, as_json="--json" in sys.argv)
     except Exception as error:
         if not hasattr(error, "format_message"):
@@ -62,15 +76,21 @@ def run() -> int:
 
 
 def in_ascii(error: UnicodeError) -> tuple[str, int]:
-    """An error handler of codecs, for terminals that are not UTF-8: frames of tables and pictures in ASCII, for other characters a question mark."""
+    """An error handler of codecs, for terminals that are not UTF-8: frames of tables and pictures
+    in ASCII, for other characters a question mark.
+    """
     assert isinstance(error, UnicodeEncodeError)
     shown = {"\u2500": "-", "\u2502": "|"}
     text = error.object[error.start : error.end]
-    return "".join(shown.get(char, "+" if "\u2500" <= char <= "\u257f" else "?") for char in text), error.end
+    return "".join(
+        shown.get(char, "+" if "\u2500" <= char <= "\u257f" else "?") for char in text
+    ), error.end
 
 
 def is_usable(home: str) -> bool:
-    """Whether files can be written and locked there. Users of containers may have no home directory, and some network disks no locks."""
+    """Whether files can be written and locked there. Users of containers may have no home
+    directory, and some network disks no locks.
+    """
     if not os.path.isabs(home):
         return False
     try:
@@ -82,15 +102,26 @@ def is_usable(home: str) -> bool:
 
 
 def use_other_home(arguments: list[str]) -> None:
-    """For state, and for the caches of all libraries: what ``--dir`` names, else a folder of this user's among temporary files."""
-    given = [two.removeprefix("--dir=") for one, two in pairwise(arguments) if one == "--dir" or two.startswith("--dir=")]
+    """For state, and for the caches of all libraries: what ``--dir`` names, else a folder of this
+    user's among temporary files.
+    """
+    given = [
+        two.removeprefix("--dir=")
+        for one, two in pairwise(arguments)
+        if one == "--dir" or two.startswith("--dir=")
+    ]
     home = os.path.abspath(given[0] if given else f"{tempfile.gettempdir()}/decentra-{os.getuid()}")
     is_new = not os.path.exists(home)
     os.makedirs(home, mode=0o700, exist_ok=True)
     if os.stat(home).st_uid != os.getuid():
-        raise PermissionError(errno.EACCES, "belongs to another user; set HOME to a folder of yours", home)
+        raise PermissionError(
+            errno.EACCES, "belongs to another user; set HOME to a folder of yours", home
+        )
     if is_new and not given:
-        print(f"this user's home directory cannot be used: state and caches are in {home}; --dir names another folder", file=sys.stderr)
+        print(
+            f"this user's home directory cannot be used: state and caches are in {home}; --dir names another folder",
+            file=sys.stderr,
+        )
     os.environ["HOME"] = home
 
 

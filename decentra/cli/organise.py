@@ -1,4 +1,6 @@
-"""The organiser's commands: init, host, bootstrap, invite, revoke, stop, rollback. Arguments in, one call out."""
+"""The organiser's commands: init, host, bootstrap, invite, revoke, stop, rollback. Arguments in,
+one call out.
+"""
 
 from __future__ import annotations
 
@@ -10,42 +12,78 @@ from typing import Annotated, Any
 
 import typer
 
-from decentra.cli.app import JsonOpt, LogJsonOpt, RunDirArg, SftOpt, VerboseOpt, app, invite_of, join_line, logging_to, sft_arguments
+from decentra.cli.app import (
+    JsonOpt,
+    LogJsonOpt,
+    RunDirArg,
+    SftOpt,
+    VerboseOpt,
+    app,
+    invite_of,
+    join_line,
+    logging_to,
+    sft_arguments,
+)
 from decentra.cli.output import print_json
 from decentra.errors import ConfigError
 from decentra.hosts import host_name, listen_multiaddresses, multiaddress
 from decentra.invite import is_invite
 from decentra.system import shell
 
-LEAST_BATCH, MOST_BATCH, ALL_BATCHES = 4, 8, 16  # windows; the last: of all members together (tests/bench/LOG.md, 21 December 2026)
+# windows; the last: of all members together (tests/bench/LOG.md, 21 December 2026)
+LEAST_BATCH, MOST_BATCH, ALL_BATCHES = 4, 8, 16
 
-ServiceOpt = Annotated[list[str] | None, typer.Option(help="host:port of the averaging service; default: the host's last")]
+ServiceOpt = Annotated[
+    list[str] | None,
+    typer.Option(help="host:port of the averaging service; default: the host's last"),
+]
 
 
 @app.command()
 def init(
     run_dir: RunDirArg,
     source: Annotated[
-        Path | None, typer.Option("--from", help="a run.toml to start from; default: RUN_DIR/run.toml, else the defaults")
+        Path | None,
+        typer.Option(
+            "--from", help="a run.toml to start from; default: RUN_DIR/run.toml, else the defaults"
+        ),
     ] = None,
-    settings: Annotated[list[str] | None, typer.Option("--set", help="section.key=value, over the file; repeatable")] = None,
+    settings: Annotated[
+        list[str] | None, typer.Option("--set", help="section.key=value, over the file; repeatable")
+    ] = None,
     model: Annotated[
         str | None,
         typer.Option(
             help="a pretrained model to fine-tune, a folder or a name on the Hugging Face Hub; or a mixture that 'decentra model upcycle' made"
         ),
     ] = None,
-    full: Annotated[bool, typer.Option("--full", help="fine-tune all weights instead of a LoRA adapter")] = False,
+    full: Annotated[
+        bool, typer.Option("--full", help="fine-tune all weights instead of a LoRA adapter")
+    ] = False,
     sft: SftOpt = None,
     chat_template: Annotated[
-        Path | None, typer.Option(help="a Jinja file, instead of the pretrained model's template for chats, or where it has none")
+        Path | None,
+        typer.Option(
+            help="a Jinja file, instead of the pretrained model's template for chats, or where it has none"
+        ),
     ] = None,
     tokenizer: Annotated[
-        Path | None, typer.Option(help="a tokenizer.json for a model from nothing; default: the checkpoint's, else bytes are tokens")
+        Path | None,
+        typer.Option(
+            help="a tokenizer.json for a model from nothing; default: the checkpoint's, else bytes are tokens"
+        ),
     ] = None,
-    members: Annotated[int | None, typer.Option(min=1, help="machines that you expect; chooses the batch of a model from nothing")] = None,
+    members: Annotated[
+        int | None,
+        typer.Option(
+            min=1, help="machines that you expect; chooses the batch of a model from nothing"
+        ),
+    ] = None,
     upload: Annotated[
-        str | None, typer.Option(help="their usual uplink; default: 10mbit. Merges are so far apart that packets take half of it")
+        str | None,
+        typer.Option(
+            help="their usual uplink; default: 10mbit. Merges are so far apart that packets take half of it"
+        ),
     ] = None,
     as_json: JsonOpt = False,
 ) -> None:
@@ -57,32 +95,64 @@ def init(
     from decentra.status.terminal import count, size
     from decentra.training.create import create
 
-    values = [] if members is None else [f"train.batch_size={max(LEAST_BATCH, min(MOST_BATCH, ALL_BATCHES // members))}"]
+    values = (
+        []
+        if members is None
+        else [f"train.batch_size={max(LEAST_BATCH, min(MOST_BATCH, ALL_BATCHES // members))}"]
+    )
     values += ([] if upload is None else [f'rounds.up="{upload}"']) + list(settings or ())
     if members and model is not None:
         raise ConfigError("init: --members is for models from nothing; leave it out")
     if model is not None and not is_mixture(model):
         if source or tokenizer:
-            raise ConfigError("init: --from and --tokenizer are for models that decentra trains itself; leave them out")
+            raise ConfigError(
+                "init: --from and --tokenizer are for models that decentra trains itself; leave them out"
+            )
         _init_finetuning(run_dir, model, full, values, sft_arguments(sft), chat_template, as_json)
         return
     if full or sft or chat_template:
-        raise ConfigError("init: --full, --sft and --chat-template are for a run that fine-tunes a pretrained model; name it with --model")
-    run, manifest = create(run_dir, source, values, None if model is None else Path(model), tokenizer)
+        raise ConfigError(
+            "init: --full, --sft and --chat-template are for a run that fine-tunes a pretrained model; name it with --model"
+        )
+    run, manifest = create(
+        run_dir, source, values, None if model is None else Path(model), tokenizer
+    )
     layout = layout_for(manifest)
     need = needs(manifest, layout)
     if as_json:
-        print_json({"ok": True, "run": manifest.run_id(), "dir": str(run_dir), "num_parameters": layout.num_elements} | need)
+        print_json(
+            {
+                "ok": True,
+                "run": manifest.run_id(),
+                "dir": str(run_dir),
+                "num_parameters": layout.num_elements,
+            }
+            | need
+        )
         return
-    print(f"run {manifest.run_id()[:12]} '{manifest.name}' in {run_dir}: {count(layout.num_elements)} parameters are trained")
-    an_hour = f", at most {need['up_mb_per_hour']:.0f} MB an hour" if "up_mb_per_hour" in need else ""
-    print(f"a member sends {size(need['up_bytes_per_round'])} a round{an_hour}, and needs {size(need['disk_bytes'])} of disk")
+    print(
+        f"run {manifest.run_id()[:12]} '{manifest.name}' in {run_dir}: {count(layout.num_elements)} parameters are trained"
+    )
+    an_hour = (
+        f", at most {need['up_mb_per_hour']:.0f} MB an hour" if "up_mb_per_hour" in need else ""
+    )
+    print(
+        f"a member sends {size(need['up_bytes_per_round'])} a round{an_hour}, and needs {size(need['disk_bytes'])} of disk"
+    )
     rounds, train = manifest.rounds, manifest.train
     if rounds.every_s:
-        some = "; members send their largest changes first" if manifest.codec.name is None and manifest.codec_name in SPARSE else ""
-        print(f"merges are {rounds.every_s:g} s apart at least; members' lines are taken to send {rounds.up} (--upload){some}")
+        some = (
+            "; members send their largest changes first"
+            if manifest.codec.name is None and manifest.codec_name in SPARSE
+            else ""
+        )
+        print(
+            f"merges are {rounds.every_s:g} s apart at least; members' lines are taken to send {rounds.up} (--upload){some}"
+        )
     if members:
-        print(f"a step reads {train.batch_size} windows of text: the more members there are, the fewer each needs (--members)")
+        print(
+            f"a step reads {train.batch_size} windows of text: the more members there are, the fewer each needs (--members)"
+        )
     if warning := rate_warning(manifest):
         print(warning, file=sys.stderr)
     print(f"keep {run.run_key_file} safe: it is the only proof that this run is yours")
@@ -90,7 +160,13 @@ def init(
 
 
 def _init_finetuning(
-    run_dir: Path, model: str, is_full: bool, settings: list[str], arguments: dict[str, Any], chat_template: Path | None, as_json: bool
+    run_dir: Path,
+    model: str,
+    is_full: bool,
+    settings: list[str],
+    arguments: dict[str, Any],
+    chat_template: Path | None,
+    as_json: bool,
 ) -> None:
     from transformers.utils import logging
 
@@ -104,23 +180,50 @@ def _init_finetuning(
         template = None if chat_template is None else chat_template.read_text("utf-8-sig")
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(f"--chat-template {chat_template}: {error}") from None
-    manifest = create_run(run_dir, model, is_full=is_full, settings=settings, arguments=arguments, chat_template=template)
+    manifest = create_run(
+        run_dir,
+        model,
+        is_full=is_full,
+        settings=settings,
+        arguments=arguments,
+        chat_template=template,
+    )
     layout = RunDir(run_dir).layout(manifest)
     need = needs(manifest, layout)
     if as_json:
-        print_json({"ok": True, "run": manifest.run_id(), "dir": str(run_dir), "num_parameters": layout.num_elements} | need)
+        print_json(
+            {
+                "ok": True,
+                "run": manifest.run_id(),
+                "dir": str(run_dir),
+                "num_parameters": layout.num_elements,
+            }
+            | need
+        )
         return
     what = "all weights" if is_full else "a LoRA adapter"
-    print(f"run '{manifest.name}' in {run_dir} fine-tunes {what} of {model}: {count(layout.num_elements)} parameters")
-    print(f"a member sends {size(need['up_bytes_per_round'])} each {manifest.rounds.inner_steps} training steps")
-    if manifest.files.get(TEMPLATE_FILE) and template is None and not (Path(model) / TEMPLATE_FILE).exists():
-        print("the model has no chat template: chats are written as 'User: ...' and 'Assistant: ...' (another one: --chat-template FILE)")
+    print(
+        f"run '{manifest.name}' in {run_dir} fine-tunes {what} of {model}: {count(layout.num_elements)} parameters"
+    )
+    print(
+        f"a member sends {size(need['up_bytes_per_round'])} each {manifest.rounds.inner_steps} training steps"
+    )
+    if (
+        manifest.files.get(TEMPLATE_FILE)
+        and template is None
+        and not (Path(model) / TEMPLATE_FILE).exists()
+    ):
+        print(
+            "the model has no chat template: chats are written as 'User: ...' and 'Assistant: ...' (another one: --chat-template FILE)"
+        )
     print(f"keep {RunDir(run_dir).run_key_file} safe: it is the only proof that this run is yours")
     print(f"next: {shell('decentra', 'host', run_dir, '--address', 'YOUR_PUBLIC_NAME')}")
 
 
 def _own_address() -> str:
-    """The address of this machine that others on its network see, without sending anything; IPv6 where it has no other."""
+    """The address of this machine that others on its network see, without sending anything; IPv6
+    where it has no other.
+    """
     # documentation ranges: nothing is sent, the kernel only picks a route
     for family, somewhere in ((socket.AF_INET, "192.0.2.1"), (socket.AF_INET6, "2001:db8::1")):
         with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
@@ -130,7 +233,9 @@ def _own_address() -> str:
 
 
 def _any_interface(address: str) -> str:
-    """The IP address to listen on, so that others can connect to ``address``: for names and IPv6 all of both families."""
+    """The IP address to listen on, so that others can connect to ``address``: for names and IPv6
+    all of both families.
+    """
     is_ipv4 = multiaddress(address, 0).startswith("/ip4/")
     return "0.0.0.0" if is_ipv4 or not socket.has_dualstack_ipv6() else "::"
 
@@ -138,11 +243,18 @@ def _any_interface(address: str) -> str:
 @app.command()
 def host(
     run_dir: RunDirArg,
-    address: Annotated[str | None, typer.Option(help="public name or address of this machine; default: its own address")] = None,
+    address: Annotated[
+        str | None,
+        typer.Option(help="public name or address of this machine; default: its own address"),
+    ] = None,
     bootstrap_port: Annotated[int, typer.Option(min=0, max=65535)] = 7410,
     service_port: Annotated[int, typer.Option(min=0, max=65535)] = 7411,
-    listen: Annotated[str | None, typer.Option(help="IP address of this machine to listen on; default: all")] = None,
-    uses: Annotated[int, typer.Option(min=1, help="how many peers may use the printed invite")] = 32,
+    listen: Annotated[
+        str | None, typer.Option(help="IP address of this machine to listen on; default: all")
+    ] = None,
+    uses: Annotated[
+        int, typer.Option(min=1, help="how many peers may use the printed invite")
+    ] = 32,
     as_json: JsonOpt = False,
     verbose: VerboseOpt = False,
     log_json: LogJsonOpt = False,
@@ -162,31 +274,60 @@ def host(
         line = invite.encode() if invite is not None else None
         if as_json:
             print_json(
-                {"ok": True, "invite": line, "bootstrap": [bootstrap], "services": [service], "page": pages[0], "own_page": pages[1]}
+                {
+                    "ok": True,
+                    "invite": line,
+                    "bootstrap": [bootstrap],
+                    "services": [service],
+                    "page": pages[0],
+                    "own_page": pages[1],
+                }
             )
             return
-        shown = f"see the run in a browser: {pages[0]}\nthe same with the invite, for you alone: {pages[1]}\n\n" if pages[0] else ""
+        shown = (
+            f"see the run in a browser: {pages[0]}\nthe same with the invite, for you alone: {pages[1]}\n\n"
+            if pages[0]
+            else ""
+        )
         if line is None:
             joining = "run.key is not here: make invites where it is with 'decentra invite'"
         else:
             joining = f"Others join with this line ({shell('decentra', 'show', run_dir)} prints it again):\n\n{join_line(line, is_brought)}"
-        print(f"\nbootstrap {bootstrap}\naveraging service {service}\n\n{shown}{joining}\n", flush=True)  # at once: log lines come between
+        # at once: log lines come between
+        print(
+            f"\nbootstrap {bootstrap}\naveraging service {service}\n\n{shown}{joining}\n",
+            flush=True,
+        )
 
     why = run_main(
         lambda stop: run_host(
-            run, address=where, bootstrap_port=bootstrap_port, service_port=service_port, listen_host=listening, uses=uses, stop=stop,
-            events=LogEvents(peer="host"), on_ready=ready,
+            run,
+            address=where,
+            bootstrap_port=bootstrap_port,
+            service_port=service_port,
+            listen_host=listening,
+            uses=uses,
+            stop=stop,
+            events=LogEvents(peer="host"),
+            on_ready=ready,
         )
-    )  # fmt: skip
+    )
     print(f"host ended: {why}", file=sys.stderr)
 
 
 @app.command()
 def bootstrap(
-    state: Annotated[Path | None, typer.Option("--dir", help="where its key is kept; default: the user state directory")] = None,
+    state: Annotated[
+        Path | None,
+        typer.Option("--dir", help="where its key is kept; default: the user state directory"),
+    ] = None,
     listen: Annotated[list[str] | None, typer.Option(help="multiaddress to listen on")] = None,
-    announce: Annotated[list[str] | None, typer.Option(help="multiaddress to tell others, behind a forwarded port")] = None,
-    peer: Annotated[list[str] | None, typer.Option(help="another bootstrap node of the same network")] = None,
+    announce: Annotated[
+        list[str] | None, typer.Option(help="multiaddress to tell others, behind a forwarded port")
+    ] = None,
+    peer: Annotated[
+        list[str] | None, typer.Option(help="another bootstrap node of the same network")
+    ] = None,
     verbose: VerboseOpt = False,
     log_json: LogJsonOpt = False,
 ) -> None:
@@ -202,7 +343,12 @@ def bootstrap(
     addresses = tuple(listen or listen_multiaddresses(_any_interface(_own_address()), 7410))
     run_main(
         lambda stop: run_bootstrap_node(
-            root, listen=addresses, announce=tuple(announce or ()), peers=tuple(peer or ()), stop=stop, events=LogEvents(peer="bootstrap")
+            root,
+            listen=addresses,
+            announce=tuple(announce or ()),
+            peers=tuple(peer or ()),
+            stop=stop,
+            events=LogEvents(peer="bootstrap"),
         )
     )
 
@@ -212,9 +358,16 @@ def invite(
     run_dir: RunDirArg,
     uses: Annotated[int, typer.Option(min=1)] = 1,
     days: Annotated[float, typer.Option(min=0.0)] = 7.0,
-    role: Annotated[str | None, typer.Option(help="trainer, keeper or watcher; default: any")] = None,
-    bootstrap: Annotated[list[str] | None, typer.Option(help="bootstrap multiaddress; default: the host's last")] = None,
-    service: Annotated[list[str] | None, typer.Option(help="host:port of the averaging service; default: the host's last")] = None,
+    role: Annotated[
+        str | None, typer.Option(help="trainer, keeper or watcher; default: any")
+    ] = None,
+    bootstrap: Annotated[
+        list[str] | None, typer.Option(help="bootstrap multiaddress; default: the host's last")
+    ] = None,
+    service: Annotated[
+        list[str] | None,
+        typer.Option(help="host:port of the averaging service; default: the host's last"),
+    ] = None,
     as_json: JsonOpt = False,
 ) -> None:
     """Make an invite line; needs run.key, not the network."""
@@ -231,11 +384,15 @@ def invite(
         known = run.addresses()
         where = tuple(bootstrap or known[0]), tuple(service or known[1])
     if not where[0]:
-        raise ConfigError("no bootstrap node is known; give the address that 'decentra bootstrap' printed as --bootstrap")
+        raise ConfigError(
+            "no bootstrap node is known; give the address that 'decentra bootstrap' printed as --bootstrap"
+        )
     made = run.make_invite(uses, days, bootstrap=where[0], services=where[1], role=role)
     token_id = token_of(made).id
     if as_json:
-        print_json({"ok": True, "invite": made.encode(), "token": token_id, "uses": uses, "days": days})
+        print_json(
+            {"ok": True, "invite": made.encode(), "token": token_id, "uses": uses, "days": days}
+        )
     else:
         print(made.encode())
         print(
@@ -271,7 +428,12 @@ def _say(answer: str, as_json: bool) -> None:
 @app.command()
 def revoke(
     run_dir: RunDirArg,
-    subject: Annotated[str, typer.Argument(help="an invite or a file with it, its token id, or a member's name or peer id")],
+    subject: Annotated[
+        str,
+        typer.Argument(
+            help="an invite or a file with it, its token id, or a member's name or peer id"
+        ),
+    ],
     service: ServiceOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
@@ -286,9 +448,14 @@ def revoke(
 @app.command()
 def stop(
     run_dir: RunDirArg,
-    why: Annotated[str, typer.Option(help="the reason that members see")] = "the organiser ended the run",
+    why: Annotated[
+        str, typer.Option(help="the reason that members see")
+    ] = "the organiser ended the run",
     next_run: Annotated[
-        str | None, typer.Option("--next", help="the run that this one goes on as, its folder or invite: members follow")
+        str | None,
+        typer.Option(
+            "--next", help="the run that this one goes on as, its folder or invite: members follow"
+        ),
     ] = None,
     service: ServiceOpt = None,
     as_json: JsonOpt = False,
@@ -303,14 +470,21 @@ def stop(
 @app.command()
 def rollback(
     run_dir: RunDirArg,
-    to: Annotated[int | None, typer.Option("--to", min=0, help="as it was after this number of merges")] = None,
+    to: Annotated[
+        int | None, typer.Option("--to", min=0, help="as it was after this number of merges")
+    ] = None,
     before: Annotated[
-        str | None, typer.Option("--before", help="as it was before this member's first delta counted", metavar="PEER")
+        str | None,
+        typer.Option(
+            "--before", help="as it was before this member's first delta counted", metavar="PEER"
+        ),
     ] = None,
     service: ServiceOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Go back to earlier weights, to the newest from that time that the host still has. Keep a liar out first: decentra revoke RUN_DIR PEER."""
+    """Go back to earlier weights, to the newest from that time that the host still has. Keep a liar
+    out first: decentra revoke RUN_DIR PEER.
+    """
     from decentra.processes.running import run_once
     from decentra.runs.rundir import RunDir
     from decentra.status.history import entry_then, rollbacks
@@ -322,5 +496,12 @@ def rollback(
     run.run_key()  # the order needs it: say so before the work
     past = run_once(lambda: read(run.invite()))
     _command(run_dir, "return", str(entry_then(past.lines, to, before)), service)
-    done = [one for one in rollbacks(run_once(lambda: read(run.invite(), past)).lines) if one.entry > past.lines[-1].number]
-    _say(str(done[-1]) if done else "nothing changes: the run has the weights of that time already", as_json)
+    done = [
+        one
+        for one in rollbacks(run_once(lambda: read(run.invite(), past)).lines)
+        if one.entry > past.lines[-1].number
+    ]
+    _say(
+        str(done[-1]) if done else "nothing changes: the run has the weights of that time already",
+        as_json,
+    )

@@ -1,4 +1,6 @@
-"""Output of commands: one JSON object as the last line, tables, and errors, which end with their exit code."""
+"""Output of commands: one JSON object as the last line, tables, and errors, which end with their
+exit code.
+"""
 
 from __future__ import annotations
 
@@ -17,10 +19,18 @@ def print_json(value: dict[str, Any]) -> None:
 def fail(error: DecentraError | OSError, *, as_json: bool = False) -> int:
     """Print the error; returns its exit code."""
     code = error.exit_code if isinstance(error, DecentraError) else ExitCode.FAILED
-    text = str(error) if isinstance(error, DecentraError) else f"{error.strerror}: {error.filename}" if error.filename else str(error)
+    text = (
+        str(error)
+        if isinstance(error, DecentraError)
+        else f"{error.strerror}: {error.filename}"
+        if error.filename
+        else str(error)
+    )
     print(f"decentra: {text}", file=sys.stderr, flush=True)
     if as_json:
-        print_json({"ok": False, "error": text, "kind": type(error).__name__, "exit_code": int(code)})
+        print_json(
+            {"ok": False, "error": text, "kind": type(error).__name__, "exit_code": int(code)}
+        )
     return int(code)
 
 

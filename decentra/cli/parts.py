@@ -1,4 +1,5 @@
-"""The model builders' commands: import, export, verify, upcycle, merge, soup, slice, add-expert, route, forget, inspect.
+"""The model builders' commands: import, export, verify, upcycle, merge, soup, slice, add-expert,
+route, forget, inspect.
 
 Arguments in, one call out; what they do is in ``workshop``.
 """
@@ -15,7 +16,12 @@ from decentra.cli.app import JsonOpt, TextOpt, app, model_app
 from decentra.cli.output import print_json, print_table
 from decentra.errors import ConfigError
 
-SourceArg = Annotated[Path, typer.Argument(help="a checkpoint's folder: of decentra, or of Hugging Face (see import)", metavar="DIR")]
+SourceArg = Annotated[
+    Path,
+    typer.Argument(
+        help="a checkpoint's folder: of decentra, or of Hugging Face (see import)", metavar="DIR"
+    ),
+]
 TargetArg = Annotated[Path, typer.Argument(help="folder to write", metavar="OUT")]
 SeedOpt = Annotated[int, typer.Option(min=0)]
 Dtype = Literal["fp32", "fp16", "bf16"]
@@ -43,31 +49,52 @@ def _as_text(value: Any) -> str:
 
 @model_app.command("import")
 def import_(source: SourceArg, target: TargetArg, as_json: JsonOpt = False) -> None:
-    """Read a Hugging Face model (Llama, Qwen, Gemma 3, Mistral, Mixtral, OLMoE) exactly. Example: decentra model import Qwen3-0.6B my-dense"""
+    """Read a Hugging Face model (Llama, Qwen, Gemma 3, Mistral, Mixtral, OLMoE) exactly. Example:
+    decentra model import Qwen3-0.6B my-dense
+    """
     from decentra.workshop import making
 
-    _done(making.convert(source, target, "import"), as_json, "dir", "kind", "num_parameters", "unused")
+    _done(
+        making.convert(source, target, "import"), as_json, "dir", "kind", "num_parameters", "unused"
+    )
 
 
 @app.command()
 def export(
     source: SourceArg,
     target: TargetArg,
-    dtype: Annotated[Dtype | None, typer.Option(help="precision of the weights; default: as in the source")] = None,
+    dtype: Annotated[
+        Dtype | None, typer.Option(help="precision of the weights; default: as in the source")
+    ] = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Write a checkpoint that transformers and vLLM load, with a model card. Example: decentra export my-model my-model-hf"""
+    """Write a checkpoint that transformers and vLLM load, with a model card. Example: decentra
+    export my-model my-model-hf
+    """
     import torch
 
     from decentra.workshop import making
 
-    chosen = None if dtype is None else {"fp32": torch.float32, "fp16": torch.float16, "bf16": torch.bfloat16}[dtype]
-    _done(making.convert(source, target, "export", chosen), as_json, "dir", "kind", "num_parameters", "files")
+    chosen = (
+        None
+        if dtype is None
+        else {"fp32": torch.float32, "fp16": torch.float16, "bf16": torch.bfloat16}[dtype]
+    )
+    _done(
+        making.convert(source, target, "export", chosen),
+        as_json,
+        "dir",
+        "kind",
+        "num_parameters",
+        "files",
+    )
 
 
 @model_app.command()
 def verify(source: SourceArg, as_json: JsonOpt = False) -> None:
-    """Compare a checkpoint's files with the hashes in its card. Example: decentra model verify my-model"""
+    """Compare a checkpoint's files with the hashes in its card. Example: decentra model verify
+    my-model
+    """
     from decentra.hf.checkpoint import open_checkpoint
     from decentra.hf.checkpoint import verify as verified
 
@@ -81,43 +108,70 @@ def upcycle(
     source: SourceArg,
     target: TargetArg,
     experts: Annotated[int, typer.Option(min=2, help="how many there are to be")] = 8,
-    top_k: Annotated[int | None, typer.Option(min=1, help="experts per token; default: 2, or so many that nothing changes")] = None,
-    others: Annotated[
-        list[Path] | None, typer.Option("--with", help="another model of the same shape, to take its experts in; repeatable")
+    top_k: Annotated[
+        int | None,
+        typer.Option(min=1, help="experts per token; default: 2, or so many that nothing changes"),
     ] = None,
-    noise: Annotated[float, typer.Option(min=0.0, help="added to copies, in units of each tensor's deviation")] = 0.0,
+    others: Annotated[
+        list[Path] | None,
+        typer.Option(
+            "--with", help="another model of the same shape, to take its experts in; repeatable"
+        ),
+    ] = None,
+    noise: Annotated[
+        float, typer.Option(min=0.0, help="added to copies, in units of each tensor's deviation")
+    ] = 0.0,
     seed: SeedOpt = 0,
     as_json: JsonOpt = False,
 ) -> None:
-    """Make a mixture of experts out of a dense model, or a larger one out of a mixture. Example: decentra model upcycle my-dense my-moe --experts 8"""
+    """Make a mixture of experts out of a dense model, or a larger one out of a mixture. Example:
+    decentra model upcycle my-dense my-moe --experts 8
+    """
     from decentra.workshop import making
 
-    found = making.upcycled(source, target, experts=experts, top_k=top_k, others=others or (), noise=noise, seed=seed)
+    found = making.upcycled(
+        source, target, experts=experts, top_k=top_k, others=others or (), noise=noise, seed=seed
+    )
     _done(found, as_json, "dir", "before", "after", "is_exact")
 
 
 @model_app.command()
 def merge(
     target: TargetArg,
-    models: Annotated[list[Path], typer.Argument(help="checkpoints of one architecture", metavar="MODEL...")],
-    method: Annotated[str, typer.Option(help="linear, slerp, task_arithmetic, ties, dare_linear or dare_ties")] = "linear",
+    models: Annotated[
+        list[Path], typer.Argument(help="checkpoints of one architecture", metavar="MODEL...")
+    ],
+    method: Annotated[
+        str, typer.Option(help="linear, slerp, task_arithmetic, ties, dare_linear or dare_ties")
+    ] = "linear",
     base: Annotated[Path | None, typer.Option(help="their common ancestor")] = None,
     weights: Annotated[str | None, typer.Option(help="one per model, such as 0.5,0.5")] = None,
-    density: Annotated[float, typer.Option(min=0.0, max=1.0, help="share of each task vector that is kept")] = 1.0,
-    t: Annotated[float, typer.Option(min=0.0, max=1.0, help="slerp: 0 the first, 1 the second")] = 0.5,
+    density: Annotated[
+        float, typer.Option(min=0.0, max=1.0, help="share of each task vector that is kept")
+    ] = 1.0,
+    t: Annotated[
+        float, typer.Option(min=0.0, max=1.0, help="slerp: 0 the first, 1 the second")
+    ] = 0.5,
     scale: Annotated[float, typer.Option(help="factor for the merged task vector")] = 1.0,
     only: Annotated[
-        list[str] | None, typer.Option(help="pattern of names, such as '*.experts.3.*'; the rest comes from the base or the first")
+        list[str] | None,
+        typer.Option(
+            help="pattern of names, such as '*.experts.3.*'; the rest comes from the base or the first"
+        ),
     ] = None,
     seed: SeedOpt = 0,
     as_json: JsonOpt = False,
 ) -> None:
-    """Merge checkpoints, a tensor at a time. Example: decentra model merge both one two --method ties --base my-dense --density 0.2"""
+    """Merge checkpoints, a tensor at a time. Example: decentra model merge both one two --method
+    ties --base my-dense --density 0.2
+    """
     from decentra.modular.combine import Recipe
     from decentra.workshop import merging
 
     recipe = Recipe(method, _numbers(weights), density, t, scale, seed, tuple(only or ()))
-    _done(merging.merge(models, target, recipe, base), as_json, "dir", "method", "num_models", "kind")
+    _done(
+        merging.merge(models, target, recipe, base), as_json, "dir", "method", "num_models", "kind"
+    )
 
 
 def _numbers(text: str | None) -> tuple[float, ...]:
@@ -130,14 +184,24 @@ def _numbers(text: str | None) -> tuple[float, ...]:
 @model_app.command("soup")
 def soup_(
     target: TargetArg,
-    models: Annotated[list[Path], typer.Argument(help="checkpoints of one ancestor", metavar="MODEL...")],
+    models: Annotated[
+        list[Path], typer.Argument(help="checkpoints of one ancestor", metavar="MODEL...")
+    ],
     text: TextOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Average those models whose average is no worse, best first, judged on held-out text. Example: decentra model soup best one two three --text code"""
+    """Average those models whose average is no worse, best first, judged on held-out text. Example:
+    decentra model soup best one two three --text code
+    """
     from decentra.workshop import merging
 
-    _done(merging.greedy_soup(models, target, text or _default_texts(models[0]), _say), as_json, "dir", "ingredients", "loss")
+    _done(
+        merging.greedy_soup(models, target, text or _default_texts(models[0]), _say),
+        as_json,
+        "dir",
+        "ingredients",
+        "loss",
+    )
 
 
 def _default_texts(folder: Path) -> tuple[str, ...]:
@@ -150,15 +214,29 @@ def _default_texts(folder: Path) -> tuple[str, ...]:
 
 @model_app.command("add-expert")
 def expert_add(
-    base: Annotated[str, typer.Argument(help="the pretrained model, a folder or a name on the Hugging Face Hub", metavar="BASE")],
+    base: Annotated[
+        str,
+        typer.Argument(
+            help="the pretrained model, a folder or a name on the Hugging Face Hub", metavar="BASE"
+        ),
+    ],
     target: TargetArg,
     expert: Annotated[
-        list[str], typer.Option("--expert", help="an adapter of PEFT, a folder or a name on the Hub; NAME=ADAPTER says whose; repeatable")
+        list[str],
+        typer.Option(
+            "--expert",
+            help="an adapter of PEFT, a folder or a name on the Hub; NAME=ADAPTER says whose; repeatable",
+        ),
     ],
-    text: Annotated[list[str], typer.Option("--text", help="NAME=FILE: questions to this one, or a description; for each")],
+    text: Annotated[
+        list[str],
+        typer.Option("--text", help="NAME=FILE: questions to this one, or a description; for each"),
+    ],
     as_json: JsonOpt = False,
 ) -> None:
-    """One model of a pretrained one and several owners' adapters, without training. Example: decentra model add-expert BASE out --expert a --text a=FILE"""
+    """One model of a pretrained one and several owners' adapters, without training. Example:
+    decentra model add-expert BASE out --expert a --text a=FILE
+    """
     from decentra.cli.look import load_fitting
     from decentra.workshop import adapters
 
@@ -166,8 +244,14 @@ def expert_add(
 
 
 @model_app.command()
-def route(source: SourceArg, text: Annotated[str, typer.Argument(help="text to send through the model")], as_json: JsonOpt = False) -> None:
-    """Show which expert serves which part of a text, or whose adapter answers it. Example: decentra model route my-model "def area(r): return 3.14" """
+def route(
+    source: SourceArg,
+    text: Annotated[str, typer.Argument(help="text to send through the model")],
+    as_json: JsonOpt = False,
+) -> None:
+    """Show which expert serves which part of a text, or whose adapter answers it. Example: decentra
+    model route my-model "def area(r): return 3.14"
+    """
     from decentra.cli.look import load_fitting
     from decentra.workshop import adapters, routing
 
@@ -191,7 +275,9 @@ def slice_(
     layers: Annotated[int, typer.Option(min=1, help="how many stay, the first ones")],
     as_json: JsonOpt = False,
 ) -> None:
-    """Write the smaller model inside a model, which answers after its first layers. Example: decentra model slice my-model small --layers 2"""
+    """Write the smaller model inside a model, which answers after its first layers. Example:
+    decentra model slice my-model small --layers 2
+    """
     from decentra.workshop import making
 
     _done(making.sliced(source, target, layers), as_json, "dir", "kind", "layers")
@@ -199,9 +285,14 @@ def slice_(
 
 @model_app.command()
 def forget(
-    source: SourceArg, target: TargetArg, owner: Annotated[str, typer.Option(help="whose adapter goes")], as_json: JsonOpt = False
+    source: SourceArg,
+    target: TargetArg,
+    owner: Annotated[str, typer.Option(help="whose adapter goes")],
+    as_json: JsonOpt = False,
 ) -> None:
-    """Take an owner's adapter out of a model that 'add-expert' made, exactly. Example: decentra model forget my-model without --owner alice"""
+    """Take an owner's adapter out of a model that 'add-expert' made, exactly. Example: decentra
+    model forget my-model without --owner alice
+    """
     from decentra.workshop import adapters
 
     _done(adapters.forget(source, target, owner), as_json, "dir", "forgotten", "parts")
@@ -209,14 +300,25 @@ def forget(
 
 @model_app.command()
 def inspect(source: SourceArg, text: TextOpt = None, as_json: JsonOpt = False) -> None:
-    """Size, lineage and, with texts, losses, expert load by domain, MaxVio, router entropy, dead experts. Example: decentra model inspect my-moe --text code"""
+    """Size, lineage and, with texts, losses, expert load by domain, MaxVio, router entropy, dead
+    experts. Example: decentra model inspect my-moe --text code
+    """
     from decentra.workshop import adapters, routing
 
     if adapters.is_parts(source):
         _done(adapters.inspect(source), as_json, "dir", "base", "parts")
         return
     found = routing.inspect(source, text or ())
-    keys = ("dir", "kind", "num_parameters", "loss_per_domain", "loss_after_layers", "max_violation", "router_entropy", "dead_experts")
+    keys = (
+        "dir",
+        "kind",
+        "num_parameters",
+        "loss_per_domain",
+        "loss_after_layers",
+        "max_violation",
+        "router_entropy",
+        "dead_experts",
+    )
     _done(found, as_json, *keys)
     if not as_json and "experts_by_domain" in found:
         from rich.console import Console

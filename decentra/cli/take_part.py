@@ -9,7 +9,18 @@ from typing import Annotated, Any
 
 import typer
 
-from decentra.cli.app import InviteArg, JsonOpt, LogJsonOpt, SftOpt, VerboseOpt, app, invite_of, logging_to, numbers_of, sft_arguments
+from decentra.cli.app import (
+    InviteArg,
+    JsonOpt,
+    LogJsonOpt,
+    SftOpt,
+    VerboseOpt,
+    app,
+    invite_of,
+    logging_to,
+    numbers_of,
+    sft_arguments,
+)
 from decentra.cli.output import print_json
 from decentra.errors import ConfigError
 
@@ -21,20 +32,44 @@ def _peer_config(path: Path | None, given: dict[str, Any]) -> Any:
     from decentra.config import PeerConfig, load_toml, parse_config
 
     base = load_toml(PeerConfig, path) if path is not None else PeerConfig()
-    raw = base.model_dump(exclude_defaults=True) | {k: v for k, v in given.items() if v is not None and v not in ([], {})}
+    raw = base.model_dump(exclude_defaults=True) | {
+        k: v for k, v in given.items() if v is not None and v not in ([], {})
+    }
     return parse_config(PeerConfig, raw, "options")
 
 
 ConfigOpt = Annotated[Path | None, typer.Option("--config", help="peer TOML; see peers/")]
-NameOpt = Annotated[str | None, typer.Option(help="names this member and its state directory; default: your name, or this machine's")]
-DirOpt = Annotated[Path | None, typer.Option("--dir", help="state directory; default: the user state directory, by run and name")]
-ListenOpt = Annotated[list[str] | None, typer.Option(help="multiaddress to listen on; default: any port")]
-AnnounceOpt = Annotated[list[str] | None, typer.Option(help="multiaddress to tell others, behind a forwarded port")]
-ThroughHostOpt = Annotated[
-    bool, typer.Option("--through-host", help="exchange through the host's service port alone, without p2p; its traffic grows by yours")
+NameOpt = Annotated[
+    str | None,
+    typer.Option(
+        help="names this member and its state directory; default: your name, or this machine's"
+    ),
 ]
-PatienceOpt = Annotated[float, typer.Option("--wait", help="seconds to try for the first contact", min=0.0)]
-UpOpt = Annotated[str | None, typer.Option(help="most that exchanges may take of the uplink, such as 5mbit")]
+DirOpt = Annotated[
+    Path | None,
+    typer.Option(
+        "--dir", help="state directory; default: the user state directory, by run and name"
+    ),
+]
+ListenOpt = Annotated[
+    list[str] | None, typer.Option(help="multiaddress to listen on; default: any port")
+]
+AnnounceOpt = Annotated[
+    list[str] | None, typer.Option(help="multiaddress to tell others, behind a forwarded port")
+]
+ThroughHostOpt = Annotated[
+    bool,
+    typer.Option(
+        "--through-host",
+        help="exchange through the host's service port alone, without p2p; its traffic grows by yours",
+    ),
+]
+PatienceOpt = Annotated[
+    float, typer.Option("--wait", help="seconds to try for the first contact", min=0.0)
+]
+UpOpt = Annotated[
+    str | None, typer.Option(help="most that exchanges may take of the uplink, such as 5mbit")
+]
 
 
 @app.command()
@@ -43,41 +78,79 @@ def join(
     config: ConfigOpt = None,
     name: NameOpt = None,
     state: DirOpt = None,
-    experts: Annotated[str | None, typer.Option(help="experts to train, such as 0,3; default: placed where needed")] = None,
-    num_experts: Annotated[int | None, typer.Option(min=0, help="how many experts to train; default: the run's")] = None,
+    experts: Annotated[
+        str | None, typer.Option(help="experts to train, such as 0,3; default: placed where needed")
+    ] = None,
+    num_experts: Annotated[
+        int | None, typer.Option(min=0, help="how many experts to train; default: the run's")
+    ] = None,
     data: Annotated[
-        list[Path] | None, typer.Option(help="text, JSONL or Parquet, file or folder; repeatable; default: embedded text")
+        list[Path] | None,
+        typer.Option(
+            help="text, JSONL or Parquet, file or folder; repeatable; default: embedded text"
+        ),
     ] = None,
     domain: Annotated[str | None, typer.Option(help="train on one embedded domain")] = None,
-    shared_fraction: Annotated[float | None, typer.Option(help="share of common text; default: the run's")] = None,
+    shared_fraction: Annotated[
+        float | None, typer.Option(help="share of common text; default: the run's")
+    ] = None,
     device: Annotated[str | None, typer.Option(help="auto, cpu, cuda, cuda:N")] = None,
     threads: Annotated[int | None, typer.Option(help="torch threads of the training")] = None,
     listen: ListenOpt = None,
     announce: AnnounceOpt = None,
-    outbound_only: Annotated[bool, typer.Option("--outbound-only", help="listen nowhere; others merge for this member")] = False,
+    outbound_only: Annotated[
+        bool, typer.Option("--outbound-only", help="listen nowhere; others merge for this member")
+    ] = False,
     through_host: ThroughHostOpt = False,
-    max_steps: Annotated[int | None, typer.Option(min=1, help="leave after this many steps, once the others have them")] = None,
+    max_steps: Annotated[
+        int | None,
+        typer.Option(min=1, help="leave after this many steps, once the others have them"),
+    ] = None,
     up: UpOpt = None,
     patience_s: PatienceOpt = 300.0,
     sft: SftOpt = None,
     bits: Annotated[
-        int | None, typer.Option(help="precision of the frozen weights, where an adapter is trained: 32, 16 or 4; default: as many as fit")
+        int | None,
+        typer.Option(
+            help="precision of the frozen weights, where an adapter is trained: 32, 16 or 4; default: as many as fit"
+        ),
     ] = None,
-    min_members: Annotated[int | None, typer.Option(min=1, help="wait for this number of members before training")] = None,
+    min_members: Annotated[
+        int | None, typer.Option(min=1, help="wait for this number of members before training")
+    ] = None,
     attach: Annotated[
-        str | None, typer.Option(hidden=True, help="for a loop in another process: inherited descriptors of a socket and of memory")
+        str | None,
+        typer.Option(
+            hidden=True,
+            help="for a loop in another process: inherited descriptors of a socket and of memory",
+        ),
     ] = None,
     as_json: JsonOpt = False,
     verbose: VerboseOpt = False,
     log_json: LogJsonOpt = False,
 ) -> None:
-    """Join a run and train. Ctrl-C leaves cleanly, a second Ctrl-C at once; joining again goes on where it stopped."""
+    """Join a run and train. Ctrl-C leaves cleanly, a second Ctrl-C at once; joining again goes on
+    where it stopped.
+    """
     given = {
-        "name": name, "dir": state, "experts": None if experts is None else numbers_of(experts, "--experts"), "num_experts": num_experts,
-        "data": [str(d) for d in data or ()], "domain": domain, "shared_fraction": shared_fraction, "device": device, "threads": threads,
-        "listen": list(listen or ()), "announce": list(announce or ()), "through_host": through_host or None, "max_steps": max_steps, "up": up,
-        "sft": sft_arguments(sft), "bits": bits, "min_members": min_members,
-    }  # fmt: skip
+        "name": name,
+        "dir": state,
+        "experts": None if experts is None else numbers_of(experts, "--experts"),
+        "num_experts": num_experts,
+        "data": [str(d) for d in data or ()],
+        "domain": domain,
+        "shared_fraction": shared_fraction,
+        "device": device,
+        "threads": threads,
+        "listen": list(listen or ()),
+        "announce": list(announce or ()),
+        "through_host": through_host or None,
+        "max_steps": max_steps,
+        "up": up,
+        "sft": sft_arguments(sft),
+        "bits": bits,
+        "min_members": min_members,
+    }
     peer = _peer_config(config, given)
 
     def log(line: Any) -> None:
@@ -100,7 +173,14 @@ def join(
         _take_part(line, peer, outbound_only, patience_s, inherited)
 
 
-def _train(invite: str, peer: Any, outbound_only: bool, patience_s: float, as_json: bool, log: Callable[[Any], None]) -> None:
+def _train(
+    invite: str,
+    peer: Any,
+    outbound_only: bool,
+    patience_s: float,
+    as_json: bool,
+    log: Callable[[Any], None],
+) -> None:
     """This process trains, the one beside it exchanges."""
     from decentra.data.files import find_files, is_hub_name, path_of
 
@@ -117,26 +197,41 @@ def _train(invite: str, peer: Any, outbound_only: bool, patience_s: float, as_js
             _take_part(line, peer, outbound_only, patience_s, inherited, brings_files=True)
         return 0
 
-    train.run(invite, line, peer, member, lambda manifest: _check_options(manifest, peer), as_json=as_json)
+    train.run(
+        invite, line, peer, member, lambda manifest: _check_options(manifest, peer), as_json=as_json
+    )
 
 
 def _check_options(manifest: Any, peer: Any) -> None:
     """Raises ConfigError for options that this run cannot use."""
     if manifest.sft is not None:
-        if given := next((key for key in OF_MIXTURES if getattr(peer, key) != type(peer).model_fields[key].default), None):
+        if given := next(
+            (
+                key
+                for key in OF_MIXTURES
+                if getattr(peer, key) != type(peer).model_fields[key].default
+            ),
+            None,
+        ):
             raise ConfigError(
                 f"--{given.replace('_', '-')} is for runs that train a mixture of experts; this one fine-tunes a pretrained model"
             )
         if not peer.data:
-            raise ConfigError("this run fine-tunes a pretrained model on its members' own data: give yours with --data")
+            raise ConfigError(
+                "this run fine-tunes a pretrained model on its members' own data: give yours with --data"
+            )
     elif manifest.model.layout is not None:
         raise ConfigError(
             f"members of run '{manifest.name}' bring their own training loops: put decentra.Swarm(INVITE, model, optimizer) around yours"
         )
     elif peer.sft:
-        raise ConfigError(f"--sft is for runs that fine-tune a pretrained model; '{manifest.name}' trains with settings of its own")
+        raise ConfigError(
+            f"--sft is for runs that fine-tune a pretrained model; '{manifest.name}' trains with settings of its own"
+        )
     elif peer.num_experts is not None and peer.num_experts > manifest.model.num_experts:
-        raise ConfigError(f"--num-experts {peer.num_experts}: this run has {manifest.model.num_experts}")
+        raise ConfigError(
+            f"--num-experts {peer.num_experts}: this run has {manifest.model.num_experts}"
+        )
     elif peer.experts is not None:
         from decentra.protocol.placement import check_experts
 
@@ -145,13 +240,28 @@ def _check_options(manifest: Any, peer: Any) -> None:
 
 @app.command()
 def keep(
-    invite: InviteArg, config: ConfigOpt = None, name: NameOpt = None, state: DirOpt = None, listen: ListenOpt = None,
-    announce: AnnounceOpt = None, patience_s: PatienceOpt = 300.0, as_json: JsonOpt = False, verbose: VerboseOpt = False,
+    invite: InviteArg,
+    config: ConfigOpt = None,
+    name: NameOpt = None,
+    state: DirOpt = None,
+    listen: ListenOpt = None,
+    announce: AnnounceOpt = None,
+    patience_s: PatienceOpt = 300.0,
+    as_json: JsonOpt = False,
+    verbose: VerboseOpt = False,
     log_json: LogJsonOpt = False,
-) -> None:  # fmt: skip
-    """Keep a second copy of all weights, and merge for others; trains nothing. A run with two keepers survives its organiser's disk."""
+) -> None:
+    """Keep a second copy of all weights, and merge for others; trains nothing. A run with two
+    keepers survives its organiser's disk.
+    """
     logging_to(verbose, log_json)
-    given = {"name": name or "keeper", "dir": state, "listen": list(listen or ()), "announce": list(announce or ()), "role": "keeper"}
+    given = {
+        "name": name or "keeper",
+        "dir": state,
+        "listen": list(listen or ()),
+        "announce": list(announce or ()),
+        "role": "keeper",
+    }
     result = _take_part(invite_of(invite), _peer_config(config, given), False, patience_s)
     print_json(result) if as_json else print(_thanks(result), file=sys.stderr)
 
@@ -160,12 +270,22 @@ def _thanks(result: dict[str, Any]) -> str:
     from decentra.ids import short
 
     up, down = (f"{result[name] / 1e6:.1f} MB" for name in ("sent_bytes", "received_bytes"))
-    steps = f"{result['num_steps']} steps, {result['num_tokens']} tokens, " if result["num_steps"] else ""
+    steps = (
+        f"{result['num_steps']} steps, {result['num_tokens']} tokens, "
+        if result["num_steps"]
+        else ""
+    )
     return f"{result['name']} ({short(result['peer'])}) left: {result['why']}. {steps}{up} up, {down} down in {result['seconds']:.0f} s"
 
 
 def _take_part(
-    line: Any, config: Any, outbound_only: bool, patience_s: float, inherited: Sequence[int] = (), *, brings_files: bool = False
+    line: Any,
+    config: Any,
+    outbound_only: bool,
+    patience_s: float,
+    inherited: Sequence[int] = (),
+    *,
+    brings_files: bool = False,
 ) -> dict[str, Any]:
     from decentra.processes.running import run_main
 

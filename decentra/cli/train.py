@@ -1,4 +1,6 @@
-"""``join``: this process trains. It has neither gRPC nor p2p: those run in one beside it, which is forked before the training begins."""
+"""``join``: this process trains. It has neither gRPC nor p2p: those run in one beside it, which is
+forked before the training begins.
+"""
 
 from __future__ import annotations
 
@@ -58,15 +60,22 @@ class Stopping:
             signal.signal(number, self._interrupted)
 
     def _interrupted(self, number: int, _frame: object) -> None:
-        if self.why or self.swarm is None:  # the second time, or before there was anything to exchange
+        # the second time, or before there was anything to exchange
+        if self.why or self.swarm is None:
             interrupt.end()
         self.why = interrupt.SIGNALS[signal.Signals(number)]
         self.swarm.stop(self.why)
-        print("leaving after this step and a last exchange; Ctrl-C leaves at once", file=sys.stderr, flush=True)
+        print(
+            "leaving after this step and a last exchange; Ctrl-C leaves at once",
+            file=sys.stderr,
+            flush=True,
+        )
 
 
 def fork_member(member: Callable[[Sequence[int]], int]) -> tuple[socket.socket, int, Forked]:
-    """Run ``member``, which gets descriptors of a socket and of memory, in a process of its own; its result is the exit code."""
+    """Run ``member``, which gets descriptors of a socket and of memory, in a process of its own;
+    its result is the exit code.
+    """
     line, theirs = socket.socketpair()
     memory = shared_memory()
     if pid := os.fork():
@@ -80,7 +89,9 @@ def fork_member(member: Callable[[Sequence[int]], int]) -> tuple[socket.socket, 
         code = member((theirs.detach(), memory))
     except SystemExit as end:
         code = int(end.code or 0)
-    except DecentraError as error:  # the training ended before this process could tell it: it says why itself
+    except (
+        DecentraError
+    ) as error:  # the training ended before this process could tell it: it says why itself
         code = int(error.exit_code)
     except BaseException:
         import traceback
@@ -93,9 +104,17 @@ def fork_member(member: Callable[[Sequence[int]], int]) -> tuple[socket.socket, 
 
 
 def run(
-    invite: str, line: Invite, peer: PeerConfig, member: Callable[[Sequence[int]], int], check: Callable[[Manifest], None], *, as_json: bool
+    invite: str,
+    line: Invite,
+    peer: PeerConfig,
+    member: Callable[[Sequence[int]], int],
+    check: Callable[[Manifest], None],
+    *,
+    as_json: bool,
 ) -> None:
-    """Train until the run is over or Ctrl-C. ``check`` raises ConfigError where the options are not for this run. Raises DecentraError."""
+    """Train until the run is over or Ctrl-C. ``check`` raises ConfigError where the options are not
+    for this run. Raises DecentraError.
+    """
     began_s, (socket_, memory, process) = time.monotonic(), fork_member(member)
     beside = processes[invite, peer.name or "peer"] = MemberProcess(socket_, memory, process)
     warnings.formatwarning = lambda message, *_: f"{message}\n"
@@ -104,14 +123,18 @@ def run(
         first = beside.hear(float("inf")) or {}
         if "files" not in first:
             raise _ended(
-                first.get("over", "the process that exchanges weights ended; its last words say why"),
+                first.get(
+                    "over", "the process that exchanges weights ended; its last words say why"
+                ),
                 first.get("exit_code", ExitCode.FAILED),
             )
         manifest = fetched_model(line.run_id)
         assert manifest is not None
         check(manifest)
         stopping = Stopping()
-        swarm, num_steps, losses = (_finetune if manifest.sft is not None else _pretrain)(invite, manifest, peer, stopping)
+        swarm, num_steps, losses = (_finetune if manifest.sft is not None else _pretrain)(
+            invite, manifest, peer, stopping
+        )
     except DecentraError:
         if stopping is None or not stopping.why:
             raise
@@ -128,13 +151,28 @@ def run(
     measured = {"shared_loss": swarm.shared_loss, "first_loss": swarm.first_loss}
     if None not in measured.values() and not as_json:
         losses_said = f"{swarm.shared_loss:.3f}, {swarm.first_loss:.3f} at first"
-        print(f"the shared model's loss on text that you did not train on: {losses_said}", file=sys.stderr)
-    why, seconds = stopping.why or swarm.why or "all its steps are done", round(time.monotonic() - began_s, 1)
+        print(
+            f"the shared model's loss on text that you did not train on: {losses_said}",
+            file=sys.stderr,
+        )
+    why, seconds = (
+        stopping.why or swarm.why or "all its steps are done",
+        round(time.monotonic() - began_s, 1),
+    )
     if as_json:
-        found = {"ok": True, "why": why, "num_steps": num_steps, "losses": losses, "seconds": seconds}
+        found = {
+            "ok": True,
+            "why": why,
+            "num_steps": num_steps,
+            "losses": losses,
+            "seconds": seconds,
+        }
         print_json(swarm.result | found | measured | swarm.metrics())
     else:
-        print(f"left after {num_steps} steps in {seconds:.0f} s: {why}. 'decentra pull INVITE my-model' gets the model", file=sys.stderr)
+        print(
+            f"left after {num_steps} steps in {seconds:.0f} s: {why}. 'decentra pull INVITE my-model' gets the model",
+            file=sys.stderr,
+        )
 
 
 def _ended(why: str, exit_code: int) -> DecentraError:
@@ -146,7 +184,11 @@ def _ended(why: str, exit_code: int) -> DecentraError:
 def _own_options(invite: str) -> list[str]:
     """This command's, for a process beside it that has to be started again."""
     words = sys.argv[1:]
-    return [word for word in words[words.index("join") + 1 :] if word != invite] if "join" in words else []
+    return (
+        [word for word in words[words.index("join") + 1 :] if word != invite]
+        if "join" in words
+        else []
+    )
 
 
 def _of_swarm(figures: Mapping[str, float]) -> str:
@@ -158,7 +200,9 @@ def _of_swarm(figures: Mapping[str, float]) -> str:
     return f"; merges {figures['swarm/rounds']:.0f}, members {figures['swarm/members']:.0f}, {size(figures['swarm/sent_bytes'])} sent"
 
 
-def _pretrain(invite: str, manifest: Manifest, peer: PeerConfig, stopping: Stopping) -> tuple[Swarm, int, list[float]]:
+def _pretrain(
+    invite: str, manifest: Manifest, peer: PeerConfig, stopping: Stopping
+) -> tuple[Swarm, int, list[float]]:
     from decentra.swarm.loop import Swarm
     from decentra.training.pretrain import train
 
@@ -167,7 +211,12 @@ def _pretrain(invite: str, manifest: Manifest, peer: PeerConfig, stopping: Stopp
     def join(model: Any) -> Swarm:
         waits, least = peer.max_steps is None, peer.min_members or 1
         stopping.swarm = Swarm(
-            invite, model, name=peer.name or "peer", wait_for_others=waits, min_members=least, options=_own_options(invite)
+            invite,
+            model,
+            name=peer.name or "peer",
+            wait_for_others=waits,
+            min_members=least,
+            options=_own_options(invite),
         )
         return stopping.swarm  # type: ignore[no-any-return]
 
@@ -176,13 +225,19 @@ def _pretrain(invite: str, manifest: Manifest, peer: PeerConfig, stopping: Stopp
         if (now := time.monotonic()) > said_s[0] + TELL_S:
             said_s[0] = now
             losses.append((step, loss))
-            print(f"step {step}: loss {loss:.3f}{_of_swarm(stopping.swarm.metrics())}", file=sys.stderr, flush=True)
+            print(
+                f"step {step}: loss {loss:.3f}{_of_swarm(stopping.swarm.metrics())}",
+                file=sys.stderr,
+                flush=True,
+            )
 
     swarm = train(manifest, peer, join, say)
     return swarm, losses[-1][0], [loss for step, loss in losses if step]
 
 
-def _finetune(invite: str, _manifest: Manifest, peer: PeerConfig, stopping: Stopping) -> tuple[Swarm, int, list[float]]:
+def _finetune(
+    invite: str, _manifest: Manifest, peer: PeerConfig, stopping: Stopping
+) -> tuple[Swarm, int, list[float]]:
     import datasets
     from transformers.utils import logging
 
@@ -199,8 +254,15 @@ def _finetune(invite: str, _manifest: Manifest, peer: PeerConfig, stopping: Stop
         def on_log(self, args: Any, state: Any, control: Any, **given: Any) -> None:
             super().on_log(args, state, control, **given)
             if (loss := given.get("logs", {}).get("loss")) is not None:
-                figures, self.said_s = {} if self.swarm is None else self.swarm.metrics(), time.monotonic()
-                print(f"step {state.global_step}: loss {float(loss):.3f}{_of_swarm(figures)}", file=sys.stderr, flush=True)
+                figures, self.said_s = (
+                    {} if self.swarm is None else self.swarm.metrics(),
+                    time.monotonic(),
+                )
+                print(
+                    f"step {state.global_step}: loss {float(loss):.3f}{_of_swarm(figures)}",
+                    file=sys.stderr,
+                    flush=True,
+                )
 
     datasets.disable_progress_bars()
     logging.disable_progress_bar()  # type: ignore[no-untyped-call]
@@ -209,13 +271,34 @@ def _finetune(invite: str, _manifest: Manifest, peer: PeerConfig, stopping: Stop
     )
     if peer.device.startswith("cuda:"):
         os.environ["CUDA_VISIBLE_DEVICES"] = peer.device.removeprefix("cuda:")
-    member = stopping.swarm = Member(invite, name=peer.name or "peer", min_members=peer.min_members or 1, options=_own_options(invite))
+    member = stopping.swarm = Member(
+        invite,
+        name=peer.name or "peer",
+        min_members=peer.min_members or 1,
+        options=_own_options(invite),
+    )
     try:
-        with open(os.devnull, "w") as nowhere, redirect_stdout(nowhere):  # the Trainer prints its logs as Python dictionaries
-            trainer = train(invite, list(peer.data), [member], peer.bits, **{"disable_tqdm": True} | arguments | peer.sft)
+        # the Trainer prints its logs as Python dictionaries
+        with open(os.devnull, "w") as nowhere, redirect_stdout(nowhere):
+            trainer = train(
+                invite,
+                list(peer.data),
+                [member],
+                peer.bits,
+                **{"disable_tqdm": True} | arguments | peer.sft,
+            )
             if trainer.eval_dataset is not None and member.swarm is not None:
                 member.swarm.measure(lambda: float(trainer.evaluate()["eval_loss"]))
-    except (ValueError, TypeError, LookupError, AttributeError) as error:  # arguments or rows that TRL cannot use
+    except (
+        ValueError,
+        TypeError,
+        LookupError,
+        AttributeError,
+    ) as error:  # arguments or rows that TRL cannot use
         raise ConfigError(f"TRL cannot train this: {str(error)[:1000]}") from error
     assert member.swarm is not None
-    return member.swarm, trainer.state.global_step, [float(entry["loss"]) for entry in trainer.state.log_history if "loss" in entry]
+    return (
+        member.swarm,
+        trainer.state.global_step,
+        [float(entry["loss"]) for entry in trainer.state.log_history if "loss" in entry],
+    )

@@ -1,4 +1,6 @@
-"""The watchers' commands: show, status, history, pull, generate, eval, demo. Arguments in, one call out."""
+"""The watchers' commands: show, status, history, pull, generate, eval, demo. Arguments in, one call
+out.
+"""
 
 from __future__ import annotations
 
@@ -7,14 +9,26 @@ from typing import Annotated
 
 import typer
 
-from decentra.cli.app import InviteArg, JsonOpt, TextOpt, VerboseOpt, app, invite_of, join_line, logging_to, model_app
+from decentra.cli.app import (
+    InviteArg,
+    JsonOpt,
+    TextOpt,
+    VerboseOpt,
+    app,
+    invite_of,
+    join_line,
+    logging_to,
+    model_app,
+)
 from decentra.cli.output import print_json, print_table
 from decentra.errors import ConfigError, ExitCode
 
 
 @app.command()
 def show(invite: InviteArg, as_json: JsonOpt = False) -> None:
-    """Show a run before joining it: model, data, licence, sizes, organiser, and the data that leave your machine."""
+    """Show a run before joining it: model, data, licence, sizes, organiser, and the data that leave
+    your machine.
+    """
     logging_to(False, False)
     from decentra.cli import look
     from decentra.processes.running import run_once
@@ -38,16 +52,24 @@ def show(invite: InviteArg, as_json: JsonOpt = False) -> None:
         texts = f"{', '.join(data['domains'])}; windows of {data['seq_len']} {unit}, {data['shared_fraction']:.0%} of them common text"
     print_table(
         {
-            "run": f"{run['name']}  {run['run'][:12]}", "about": run["description"] or "-", "run by": run["organiser"], "licence": run["licence"],
-            "model": shape, "data": texts,
+            "run": f"{run['name']}  {run['run'][:12]}",
+            "about": run["description"] or "-",
+            "run by": run["organiser"],
+            "licence": run["licence"],
+            "model": shape,
+            "data": texts,
             "rounds": f"every {run['inner_steps']} steps, codec {run['codec']}",
             "each round": f"at most {size(run['up_bytes_per_round'])} up, {size(run['down_bytes_per_round'])} down"
-            if num else "depends on the model",
-            "to begin": f"{size(run['first_download_bytes'])} down" if num else "depends on the model",
-            "ends": ", ".join(f"{k} {v}" for k, v in run["stop"].items() if v is not None) or "when the organiser says so",
+            if num
+            else "depends on the model",
+            "to begin": f"{size(run['first_download_bytes'])} down"
+            if num
+            else "depends on the model",
+            "ends": ", ".join(f"{k} {v}" for k, v in run["stop"].items() if v is not None)
+            or "when the organiser says so",
             "leaves your machine": run["leaves_your_machine"],
         }
-    )  # fmt: skip
+    )
     # not in the table, which would break it where the terminal ends
     print(f"\njoin with:\n\n{join_line(line.encode(), not has_decoder and not run['fine_tunes'])}")
 
@@ -56,7 +78,9 @@ def show(invite: InviteArg, as_json: JsonOpt = False) -> None:
 def status(
     invite: InviteArg,
     watch: Annotated[bool, typer.Option("--watch", "-w", help="redraw until Ctrl-C")] = False,
-    period_s: Annotated[float, typer.Option("--every", min=0.2, help="seconds between two looks")] = 2.0,
+    period_s: Annotated[
+        float, typer.Option("--every", min=0.2, help="seconds between two looks")
+    ] = 2.0,
     details: Annotated[bool, typer.Option("--details", help="also each part of the model")] = False,
     as_json: JsonOpt = False,
 ) -> None:
@@ -83,10 +107,15 @@ def status(
 @app.command()
 def history(
     invite: InviteArg,
-    csv_file: Annotated[Path | None, typer.Option("--csv", help="write loss, tokens and steps of each member over time")] = None,
+    csv_file: Annotated[
+        Path | None,
+        typer.Option("--csv", help="write loss, tokens and steps of each member over time"),
+    ] = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """The past of a run: the loss of each member over time, and rounds and contributors from its log, which is checked."""
+    """The past of a run: the loss of each member over time, and rounds and contributors from its
+    log, which is checked.
+    """
     logging_to(False, False)
     from decentra.processes.running import run_once
     from decentra.status import reading
@@ -101,14 +130,25 @@ def history(
 def pull(
     invite: InviteArg,
     target: Annotated[Path, typer.Argument(help="folder for the model", metavar="DIR")],
-    merge: Annotated[bool, typer.Option("--merge", help="write one whole model instead of an adapter")] = False,
+    merge: Annotated[
+        bool, typer.Option("--merge", help="write one whole model instead of an adapter")
+    ] = False,
     member: Annotated[
-        str | None, typer.Option(help="this member's version: the common model and what sets it apart", metavar="NAME")
+        str | None,
+        typer.Option(
+            help="this member's version: the common model and what sets it apart", metavar="NAME"
+        ),
     ] = None,
     whole: Annotated[
-        bool, typer.Option("--whole", help="also the versions of all members; 'generate' chooses between their experts")
+        bool,
+        typer.Option(
+            "--whole",
+            help="also the versions of all members; 'generate' chooses between their experts",
+        ),
     ] = False,
-    last: Annotated[bool, typer.Option("--last", help="the newest weights, not the mean of the last ones")] = False,
+    last: Annotated[
+        bool, typer.Option("--last", help="the newest weights, not the mean of the last ones")
+    ] = False,
     as_json: JsonOpt = False,
     verbose: VerboseOpt = False,
 ) -> None:
@@ -120,27 +160,47 @@ def pull(
     from decentra.status.terminal import count
 
     line = invite_of(invite)
-    result = run_once(lambda: pulling.pull(line, target, is_merged=merge, is_last=last, member=member, is_whole=whole))
+    result = run_once(
+        lambda: pulling.pull(
+            line, target, is_merged=merge, is_last=last, member=member, is_whole=whole
+        )
+    )
     if as_json:
         print_json(result)
     else:
-        mean = f", the mean over the last {result['num_averaged']}" if result["num_averaged"] > 1 else ""
+        mean = (
+            f", the mean over the last {result['num_averaged']}"
+            if result["num_averaged"] > 1
+            else ""
+        )
         num = result["rounds"].get("trunk/0", 0)
         whose = f"{member}'s version, " if member else ""
         if whole:
             whose = f"the common model and the versions of {', '.join(result['versions']) or 'no member, since none has left'}, "
-        print(f"{whose}{count(result['num_parameters'])} parameters in {target}, after {num} merge{'' if num == 1 else 's'}{mean}")
+        print(
+            f"{whose}{count(result['num_parameters'])} parameters in {target}, after {num} merge{'' if num == 1 else 's'}{mean}"
+        )
         if whole and result["versions"]:
             folder = target / MEMBERS / result["versions"][0]
             adapter = f"each version is an adapter: PEFT loads one with model.load_adapter({str(folder)!r}, {folder.name!r})"
-            print(adapter if "base" in result else f"'decentra generate {target} TEXT' takes the experts that fit the text best")
+            print(
+                adapter
+                if "base" in result
+                else f"'decentra generate {target} TEXT' takes the experts that fit the text best"
+            )
         if result.get("base") == "":
-            print("the run does not know where the adapter's base model is: PeftModel.from_pretrained(BASE_MODEL, FOLDER) puts it on yours")
+            print(
+                "the run does not know where the adapter's base model is: PeftModel.from_pretrained(BASE_MODEL, FOLDER) puts it on yours"
+            )
 
 
 @app.command("fetch-model", hidden=True)
-def fetch_model(invite: InviteArg, weights: Annotated[bool, typer.Option("--weights")] = False) -> None:
-    """Fetch what members need of the model that a run fine-tunes. For ``decentra.training.fetch_run``."""
+def fetch_model(
+    invite: InviteArg, weights: Annotated[bool, typer.Option("--weights")] = False
+) -> None:
+    """Fetch what members need of the model that a run fine-tunes. For
+    ``decentra.training.fetch_run``.
+    """
     logging_to(False, False)
     from decentra.processes.running import run_once
     from decentra.training import fetch
@@ -149,15 +209,21 @@ def fetch_model(invite: InviteArg, weights: Annotated[bool, typer.Option("--weig
     print(run_once(lambda: fetch.fetch_model(line, with_weights=weights)))
 
 
-CheckpointArg = Annotated[Path, typer.Argument(help="checkpoint folder made by 'decentra pull'", metavar="DIR")]
+CheckpointArg = Annotated[
+    Path, typer.Argument(help="checkpoint folder made by 'decentra pull'", metavar="DIR")
+]
 
 
 @app.command()
 def generate(
-    checkpoint: CheckpointArg, prompt: Annotated[str, typer.Argument(help="text to continue")] = "The ",
-    num_tokens: Annotated[int, typer.Option(min=1, max=100_000)] = 200, temperature: Annotated[float, typer.Option(min=0.0)] = 0.8,
-    top_k: Annotated[int | None, typer.Option(min=1)] = 40, seed: Annotated[int, typer.Option()] = 0, as_json: JsonOpt = False,
-) -> None:  # fmt: skip
+    checkpoint: CheckpointArg,
+    prompt: Annotated[str, typer.Argument(help="text to continue")] = "The ",
+    num_tokens: Annotated[int, typer.Option(min=1, max=100_000)] = 200,
+    temperature: Annotated[float, typer.Option(min=0.0)] = 0.8,
+    top_k: Annotated[int | None, typer.Option(min=1)] = 40,
+    seed: Annotated[int, typer.Option()] = 0,
+    as_json: JsonOpt = False,
+) -> None:
     """Continue a text with a model, or ask one that knows chats. Example: decentra generate my-model "Once upon a time\""""
     from decentra.cli import look
 
@@ -169,7 +235,9 @@ def generate(
 
 @model_app.command("eval")
 def evaluate(checkpoint: CheckpointArg, text: TextOpt = None, as_json: JsonOpt = False) -> None:
-    """Loss of a model on texts of yours, or on what the run's embedded domains held out. Example: decentra model eval my-model --text notes=NOTES"""
+    """Loss of a model on texts of yours, or on what the run's embedded domains held out. Example:
+    decentra model eval my-model --text notes=NOTES
+    """
     from decentra.cli import look
 
     result = look.evaluate_checkpoint(checkpoint, text or ())
@@ -177,20 +245,38 @@ def evaluate(checkpoint: CheckpointArg, text: TextOpt = None, as_json: JsonOpt =
         print_json(result)
     else:
         mean = f"{result['loss']:.4f} nats per token, {result['nats_per_byte']:.4f} per byte"
-        common = {"common model alone": f"{result['loss_of_common']:.4f}"} if "loss_of_common" in result else {}
-        print_table({**{k: f"{v:.4f}" for k, v in result["loss_per_domain"].items()}, "mean": mean} | common)
+        common = (
+            {"common model alone": f"{result['loss_of_common']:.4f}"}
+            if "loss_of_common" in result
+            else {}
+        )
+        print_table(
+            {**{k: f"{v:.4f}" for k, v in result["loss_per_domain"].items()}, "mean": mean} | common
+        )
 
 
 @app.command()
 def demo(
-    source: Annotated[Path | None, typer.Argument(help="a run.toml; default: the built-in demo", metavar="[RUN.toml]")] = None,
+    source: Annotated[
+        Path | None,
+        typer.Argument(help="a run.toml; default: the built-in demo", metavar="[RUN.toml]"),
+    ] = None,
     num_peers: Annotated[int, typer.Option("--peers", min=2, max=16)] = 4,
-    num_rounds: Annotated[int, typer.Option("--rounds", min=5, help="number of merges, where the run.toml sets no end")] = 32,
-    settings: Annotated[list[str] | None, typer.Option("--set", help="section.key=value; repeatable")] = None,
-    root: Annotated[Path, typer.Option("--dir", help="where everything goes; an earlier demo there is replaced")] = Path("demo-out"),
+    num_rounds: Annotated[
+        int,
+        typer.Option("--rounds", min=5, help="number of merges, where the run.toml sets no end"),
+    ] = 32,
+    settings: Annotated[
+        list[str] | None, typer.Option("--set", help="section.key=value; repeatable")
+    ] = None,
+    root: Annotated[
+        Path, typer.Option("--dir", help="where everything goes; an earlier demo there is replaced")
+    ] = Path("demo-out"),
     as_json: JsonOpt = False,
 ) -> None:
-    """A real swarm on this machine: host and peers, one is killed and comes back, and the model they made."""
+    """A real swarm on this machine: host and peers, one is killed and comes back, and the model
+    they made.
+    """
     logging_to(False, False)
     from decentra.cli.demo import Demo, report
     from decentra.cli.look import generate_text

@@ -12,27 +12,42 @@ from pathlib import Path
 from decentra.errors import DataError
 
 FORMATS = {
-    ".jsonl": "lines", ".ndjson": "lines", ".json": "json", ".parquet": "parquet", ".arrow": "arrow", ".csv": "csv", ".tsv": "csv",
-}  # fmt: skip  # by suffix; other files are plain text
+    ".jsonl": "lines",
+    ".ndjson": "lines",
+    ".json": "json",
+    ".parquet": "parquet",
+    ".arrow": "arrow",
+    ".csv": "csv",
+    ".tsv": "csv",
+}  # by suffix; other files are plain text
 COMPRESSED = (".gz", ".bz2", ".xz", ".zst")
 PASSAGE_CHARACTERS = 32_768
 SAMPLE_BYTES = 1 << 16
 _TRAIN = re.compile(r"(?<![a-z])train(ing)?(?![a-z])", re.IGNORECASE)
-_OTHER_SPLITS = re.compile(r"(?<![a-z])(test(ing)?|eval(uation)?|val(id(ation)?)?|dev)(?![a-z])", re.IGNORECASE)
+_OTHER_SPLITS = re.compile(
+    r"(?<![a-z])(test(ing)?|eval(uation)?|val(id(ation)?)?|dev)(?![a-z])", re.IGNORECASE
+)
 
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """Files of one format; ``skipped``: files in given folders that cannot be read, or are empty or binary."""
+    """Files of one format; ``skipped``: files in given folders that cannot be read, or are empty or
+    binary.
+    """
 
-    files: dict[str, list[Path]] = field(default_factory=dict)  # by format, as in FORMATS; "text": plain files
+    # by format, as in FORMATS; "text": plain files
+    files: dict[str, list[Path]] = field(default_factory=dict)
     skipped: list[str] = field(default_factory=list)
 
     def __str__(self) -> str:
         num_files = sum(map(len, self.files.values()))
         num_bytes = sum(path.stat().st_size for paths in self.files.values() for path in paths)
         size = f"{num_bytes / 1e6:.1f} MB" if num_bytes > 1e5 else f"{num_bytes / 1e3:.1f} kB"
-        left_out = f"; skipped {len(self.skipped)} that are empty, binary or unreadable, such as {self.skipped[0]}" if self.skipped else ""
+        left_out = (
+            f"; skipped {len(self.skipped)} that are empty, binary or unreadable, such as {self.skipped[0]}"
+            if self.skipped
+            else ""
+        )
         return f"{size} in {num_files} {'file' if num_files == 1 else 'files'}{left_out}"
 
 
@@ -47,7 +62,9 @@ def is_hub_name(name: str) -> bool:
 
 
 def find_files(given: Sequence[str | Path]) -> Source:
-    """Files, and all that folders hold, in path order. Hidden ones are left out. Raises DataError for a given file that cannot be used."""
+    """Files, and all that folders hold, in path order. Hidden ones are left out. Raises DataError
+    for a given file that cannot be used.
+    """
     source, seen = Source(), set[Path]()
     for root in map(path_of, given):
         if not root.exists():
@@ -61,8 +78,13 @@ def find_files(given: Sequence[str | Path]) -> Source:
                 seen.add(path)
                 source.files.setdefault(_format_of(path), []).append(path)
     for name, files in source.files.items():
-        if name != "text" and any(_TRAIN.search(path.stem) for path in files):  # the other splits are for evaluation
-            source.files[name] = [path for path in files if is_given(str(path), given) or not _OTHER_SPLITS.search(path.stem)]
+        # the other splits are for evaluation
+        if name != "text" and any(_TRAIN.search(path.stem) for path in files):
+            source.files[name] = [
+                path
+                for path in files
+                if is_given(str(path), given) or not _OTHER_SPLITS.search(path.stem)
+            ]
     return source
 
 
@@ -107,16 +129,24 @@ def _problem_of(path: Path) -> str:
     is_text = _format_of(path) == "text"
     if is_text and path.suffix.lower() in COMPRESSED:
         return "the file is compressed; unpack it first"
-    if is_text and b"\0" in sample and not sample.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+    if (
+        is_text
+        and b"\0" in sample
+        and not sample.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    ):
         return "the file is binary; expected text, or a data set such as JSONL or Parquet"
     return ""
 
 
 def encoding_of(path: Path) -> str:
-    """UTF-8 or UTF-16 by their marks. The first character beyond ASCII decides between UTF-8 and Windows' western European text."""
+    """UTF-8 or UTF-16 by their marks. The first character beyond ASCII decides between UTF-8 and
+    Windows' western European text.
+    """
     with path.open("rb") as file:
         while piece := file.read(SAMPLE_BYTES):
-            if file.tell() <= SAMPLE_BYTES and piece.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+            if file.tell() <= SAMPLE_BYTES and piece.startswith(
+                (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+            ):
                 return "utf-16"
             if not piece.isascii():
                 try:

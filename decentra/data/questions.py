@@ -1,4 +1,6 @@
-"""General questions, which no owner teaches. ``workshop.adapters`` leaves ones like these to the base model."""
+"""General questions, which no owner teaches. ``workshop.adapters`` leaves ones like these to the
+base model.
+"""
 
 COMMON = """
 What is the capital of France? | How do I boil an egg? | Who wrote Hamlet? | What is 12 times 8? | Why is the sky blue? | Give me a recipe for pancakes.

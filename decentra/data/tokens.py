@@ -1,4 +1,5 @@
-"""Text to token numbers and back: bytes, or a ``tokenizer.json`` as Hugging Face's tokenizers library writes it. No windows, no model.
+"""Text to token numbers and back: bytes, or a ``tokenizer.json`` as Hugging Face's tokenizers
+library writes it. No windows, no model.
 
 Shapes: N tokens of a text.
 """
@@ -22,7 +23,8 @@ TOKENIZER_FILE = "tokenizer.json"
 MAX_TOKENIZER_BYTES = 64 << 20
 NUM_BYTE_TOKENS = 256
 MAX_BYTE_VOCAB = 512  # bytes, and room for marks of one's own
-_PIECE_BYTES, _PIECES_AT_ONCE = 1 << 16, 16  # the tokenizers library needs up to a hundred times the memory of what it is given
+# the tokenizers library needs up to a hundred times the memory of what it is given
+_PIECE_BYTES, _PIECES_AT_ONCE = 1 << 16, 16
 
 Tokens = bytes | np.ndarray  # numbers [N]; bytes are a token each
 
@@ -38,7 +40,9 @@ def tensor_of(tokens: Tokens) -> Tensor:
 
 
 class ByteTokenizer:
-    """A byte is a token. Tokens are numbers 0..num_tokens-1; what is no UTF-8 is decoded as replacement characters."""
+    """A byte is a token. Tokens are numbers 0..num_tokens-1; what is no UTF-8 is decoded as
+    replacement characters.
+    """
 
     num_tokens = NUM_BYTE_TOKENS
     digest: Digest | None = None
@@ -47,25 +51,33 @@ class ByteTokenizer:
         return text
 
     def decode(self, tokens: Sequence[int]) -> str:
-        return bytes(t if t < NUM_BYTE_TOKENS else ord("?") for t in tokens).decode(errors="replace")
+        return bytes(t if t < NUM_BYTE_TOKENS else ord("?") for t in tokens).decode(
+            errors="replace"
+        )
 
 
 BYTES = ByteTokenizer()
 
 
 class FileTokenizer:
-    """A ``tokenizer.json``. Marks that it knows (``<|im_end|>``) are one token wherever they stand in a text; nothing is put before or after a text."""
+    """A ``tokenizer.json``. Marks that it knows (``<|im_end|>``) are one token wherever they stand
+    in a text; nothing is put before or after a text.
+    """
 
     def __init__(self, data: bytes, where: str = TOKENIZER_FILE) -> None:
         """Raises ConfigError for what is no tokenizer."""
         from tokenizers import Tokenizer as Foreign
 
         if len(data) > MAX_TOKENIZER_BYTES:
-            raise ConfigError(f"{where}: {len(data)} bytes, a tokenizer has at most {MAX_TOKENIZER_BYTES}")
+            raise ConfigError(
+                f"{where}: {len(data)} bytes, a tokenizer has at most {MAX_TOKENIZER_BYTES}"
+            )
         try:
             self._foreign: Any = Foreign.from_str(data.decode())
         except Exception as error:  # the library raises plain Exception
-            raise ConfigError(f"{where}: not a tokenizer.json of the tokenizers library ({str(error)[:120]}); fetch it again") from None
+            raise ConfigError(
+                f"{where}: not a tokenizer.json of the tokenizers library ({str(error)[:120]}); fetch it again"
+            ) from None
         self._foreign.no_padding()
         self._foreign.no_truncation()
         self.data, self.digest = data, digest_of(data)
@@ -77,7 +89,9 @@ class FileTokenizer:
     def encode(self, text: bytes) -> Tokens:
         """int32; in pieces that end at lines, so that memory stays a small multiple of the text."""
         pieces, found = _pieces(text), array("i")
-        while several := [piece.decode(errors="replace") for piece in islice(pieces, _PIECES_AT_ONCE)]:
+        while several := [
+            piece.decode(errors="replace") for piece in islice(pieces, _PIECES_AT_ONCE)
+        ]:
             for one in self._foreign.encode_batch(several, add_special_tokens=False):
                 found.extend(one.ids)
         return np.frombuffer(found, dtype=np.int32)
@@ -92,7 +106,11 @@ Tokenizer = ByteTokenizer | FileTokenizer
 def _pieces(text: bytes) -> Iterator[bytes]:
     at = 0
     while at < len(text):
-        end = len(text) if len(text) - at <= _PIECE_BYTES else text.rfind(b"\n", at, at + _PIECE_BYTES) + 1
+        end = (
+            len(text)
+            if len(text) - at <= _PIECE_BYTES
+            else text.rfind(b"\n", at, at + _PIECE_BYTES) + 1
+        )
         if end <= at:  # one line that is longer than a piece: cut where a character begins
             end = at + _PIECE_BYTES
             while end > at + 1 and text[end] & 0xC0 == 0x80:
@@ -102,17 +120,23 @@ def _pieces(text: bytes) -> Iterator[bytes]:
 
 
 def load_tokenizer(path: Path, digest: Digest | None = None) -> FileTokenizer:
-    """A tokenizer's file. Raises ConfigError, and IntegrityError where it is not the one with ``digest``."""
+    """A tokenizer's file. Raises ConfigError, and IntegrityError where it is not the one with
+    ``digest``.
+    """
     try:
         if path.stat().st_size > MAX_TOKENIZER_BYTES:
-            raise ConfigError(f"{path}: {path.stat().st_size} bytes, a tokenizer has at most {MAX_TOKENIZER_BYTES}")
+            raise ConfigError(
+                f"{path}: {path.stat().st_size} bytes, a tokenizer has at most {MAX_TOKENIZER_BYTES}"
+            )
         data = path.read_bytes()
     except OSError as error:
         raise ConfigError(
             f"{path}: cannot be read ({error.strerror}); the model needs its {TOKENIZER_FILE}; pull or import it again"
         ) from None
     if digest is not None and digest_of(data) != digest:
-        raise IntegrityError(f"{path} has digest {digest_of(data)[:12]}, this model was trained with {digest[:12]}; get its own again")
+        raise IntegrityError(
+            f"{path} has digest {digest_of(data)[:12]}, this model was trained with {digest[:12]}; get its own again"
+        )
     return FileTokenizer(data, str(path))
 
 

@@ -18,17 +18,27 @@ from decentra.modular.layout import Fragment
 
 _AT_ONCE = 1 << 18  # elements
 # both from trials: tests/bench/LOG.md, 22 December 2026
-HIDDEN_STEP = 1.5  # with one member: singular values of a hidden matrix's step, over their mean before
+# with one member: singular values of a hidden matrix's step, over their mean before
+HIDDEN_STEP = 1.5
 MOST_MEMBERS = 4  # more do not lengthen the step further
 MOST_ROWS = 256  # made orthogonal together: the time that a parameter takes grows with it
-_TABLE = re.compile(r"embed|lm_head|gate\.weight$")  # rows for tokens and experts, which are trained one by one
+# rows for tokens and experts, which are trained one by one
+_TABLE = re.compile(r"embed|lm_head|gate\.weight$")
 
 
-def merge(total_N: Tensor, deltas: Mapping[PeerId, Decoded], weights: Mapping[PeerId, float], *, hostile: float | None = None) -> Tensor:
-    """Adds the mean delta to ``total_N``, fp32 [N], and returns that. ``weights`` sum to 1. What a sparse delta leaves out counts as zero.
+def merge(
+    total_N: Tensor,
+    deltas: Mapping[PeerId, Decoded],
+    weights: Mapping[PeerId, float],
+    *,
+    hostile: float | None = None,
+) -> Tensor:
+    """Adds the mean delta to ``total_N``, fp32 [N], and returns that. ``weights`` sum to 1. What a
+    sparse delta leaves out counts as zero.
 
-    ``hostile``: share of the members that may be hostile. Each delta then counts by its direction, and the more the better it agrees with the closest group
-    of all but that share. So what fewer than that send cannot turn or lengthen the merge much, whatever it is.
+    ``hostile``: share of the members that may be hostile. Each delta then counts by its direction,
+    and the more the better it agrees with the closest group of all but that share. So what fewer
+    than that send cannot turn or lengthen the merge much, whatever it is.
     """
     if hostile is not None:
         weights = _agreement(deltas, weights, hostile)
@@ -38,46 +48,67 @@ def merge(total_N: Tensor, deltas: Mapping[PeerId, Decoded], weights: Mapping[Pe
 
 
 def stretch(fragment: Fragment, merged_N: Tensor, num_members: float) -> None:
-    """Lengthen a mean of deltas in place, and make its hidden matrices orthogonal: U V^T for U S V^T, so that rare directions get as far as common ones.
+    """Lengthen a mean of deltas in place, and make its hidden matrices orthogonal: U V^T for U S
+    V^T, so that rare directions get as far as common ones.
 
-    The noise of small batches cancels in a mean, so a mean of several deltas may go further than one of them. Past ``MOST_MEMBERS`` no more was gained.
+    The noise of small batches cancels in a mean, so a mean of several deltas may go further than
+    one of them. Past ``MOST_MEMBERS`` no more was gained.
     """
     longer = min(num_members, MOST_MEMBERS)
     for slot, values in scatter(merged_N, fragment):
         matrix = values.flatten(0, -2) if values.ndim > 1 else values[None]
         if is_hidden(slot.name, matrix):
-            parts = [orthogonalised(part_1RN, 5) for part_1RN in torch.split(matrix[None], MOST_ROWS, 1)]
+            parts = [
+                orthogonalised(part_1RN, 5) for part_1RN in torch.split(matrix[None], MOST_ROWS, 1)
+            ]
             matrix.copy_(torch.cat(parts, 1)[0].mul_(HIDDEN_STEP * sqrt(longer)))
         else:
             values.mul_(longer)
 
 
 def is_hidden(name: str, matrix: Tensor) -> bool:
-    """True for a matrix inside a layer. Rows of embeddings, head and router belong to one token or expert each, and stay as they are."""
+    """True for a matrix inside a layer. Rows of embeddings, head and router belong to one token or
+    expert each, and stay as they are.
+    """
     return matrix.ndim == 2 and min(matrix.shape) > 1 and not _TABLE.search(name)
 
 
 def orthogonalised(matrices_BMN: Tensor, num_steps: int) -> Tensor:
     """U V^T of each matrix U S V^T, times its mean singular value.
 
-    Newton-Schulz steps with the coefficients of Muon (kellerjordan.github.io/posts/muon). Each one brings small singular values closer to the large ones.
+    Newton-Schulz steps with the coefficients of Muon (kellerjordan.github.io/posts/muon). Each one
+    brings small singular values closer to the large ones.
     """
     if matrices_BMN.shape[1] > matrices_BMN.shape[2]:
         return orthogonalised(matrices_BMN.mT, num_steps).transpose(1, 2)
     x_BMN: Tensor = matrices_BMN / matrices_BMN.norm(dim=(1, 2), keepdim=True).clamp_min(1e-30)
     for _ in range(num_steps):
         gram_BMM = x_BMN @ x_BMN.mT
-        x_BMN = torch.baddbmm(x_BMN, torch.baddbmm(gram_BMM, gram_BMM, gram_BMM, beta=-4.7750, alpha=2.0315), x_BMN, beta=3.4445)
-    return x_BMN.mul_((x_BMN * matrices_BMN).sum((1, 2), keepdim=True) / x_BMN.square().sum((1, 2), keepdim=True).clamp_min(1e-30))
+        x_BMN = torch.baddbmm(
+            x_BMN,
+            torch.baddbmm(gram_BMM, gram_BMM, gram_BMM, beta=-4.7750, alpha=2.0315),
+            x_BMN,
+            beta=3.4445,
+        )
+    return x_BMN.mul_(
+        (x_BMN * matrices_BMN).sum((1, 2), keepdim=True)
+        / x_BMN.square().sum((1, 2), keepdim=True).clamp_min(1e-30)
+    )
 
 
-def _agreement(deltas: Mapping[PeerId, Decoded], weights: Mapping[PeerId, float], hostile: float) -> dict[PeerId, float]:
+def _agreement(
+    deltas: Mapping[PeerId, Decoded], weights: Mapping[PeerId, float], hostile: float
+) -> dict[PeerId, float]:
     """Weights by which deltas of very different lengths make a sum as long as honest ones would."""
-    peers, size = sorted(peer for peer in deltas if weights[peer]), next(iter(deltas.values())).num_elements
+    peers, size = (
+        sorted(peer for peer in deltas if weights[peer]),
+        next(iter(deltas.values())).num_elements,
+    )
     spans = [(start, min(_AT_ONCE, size - start)) for start in range(0, size, _AT_ONCE)]
     products_PP = torch.zeros(len(peers), len(peers), dtype=torch.float64)
     for pieces in zip(*(deltas[peer].cut(spans) for peer in peers), strict=True):
-        values_Pn = torch.stack([piece.dense() for piece in pieces]).double()  # no lie is too long for it
+        # no lie is too long for it
+        values_Pn = torch.stack([piece.dense() for piece in pieces]).double()
         products_PP += values_Pn @ values_Pn.T
     norms_P = products_PP.diagonal().sqrt()
     cosines_PP = products_PP / torch.outer(norms_P, norms_P).clamp_min(1e-30)

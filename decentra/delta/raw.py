@@ -1,4 +1,6 @@
-"""Parts of a vector; fp32 as little-endian bytes and back; a layout's fingerprint for file headers. Knows no format: callers check lengths first."""
+"""Parts of a vector; fp32 as little-endian bytes and back; a layout's fingerprint for file headers.
+Knows no format: callers check lengths first.
+"""
 
 from __future__ import annotations
 
@@ -20,13 +22,17 @@ Floats = npt.NDArray[np.float32]
 Spans = tuple[tuple[int, int], ...]  # (start, length) of several tensors in a fragment's vector
 
 FLOAT_BYTES = 4
-PIECE = 1 << 19  # elements at a time: with more the processor's cache is too small, with fewer the calls cost more than the arithmetic
+# elements at a time: with more the processor's cache is too small, with fewer the calls cost more
+# than the arithmetic
+PIECE = 1 << 19
 
 
 @lru_cache(maxsize=1024)
 def fingerprint(fragment: Fragment) -> bytes:
     """First 8 bytes of the digest of a fragment's id, parameter names and shapes."""
-    layout = repr((fragment.id, [(slot.name, slot.shape, *(slot.rows or ())) for slot in fragment.slots]))
+    layout = repr(
+        (fragment.id, [(slot.name, slot.shape, *(slot.rows or ())) for slot in fragment.slots])
+    )
     return bytes.fromhex(digest_of(layout.encode()))[:8]
 
 
@@ -53,13 +59,19 @@ def picked(values_N: Tensor, spans: Spans) -> Tensor:
 
 
 def float_view(x_N: Tensor) -> memoryview:
-    """The same bytes without a copy where the machine is little-endian: valid until the tensor is written to."""
+    """The same bytes without a copy where the machine is little-endian: valid until the tensor is
+    written to.
+    """
     return x_N.contiguous().numpy().astype("<f4", copy=False).data.cast("B")
 
 
 def floats_at(data: Buffer, offset_bytes: int, num_elements: int) -> Tensor:
-    """A new fp32 tensor [N] that owns its memory, from little-endian bytes. The caller has checked that they are there."""
-    return torch.from_numpy(np.frombuffer(data, "<f4", num_elements, offset_bytes).astype(np.float32))
+    """A new fp32 tensor [N] that owns its memory, from little-endian bytes. The caller has checked
+    that they are there.
+    """
+    return torch.from_numpy(
+        np.frombuffer(data, "<f4", num_elements, offset_bytes).astype(np.float32)
+    )
 
 
 def assert_fits(x_N: Tensor, fragment: Fragment) -> None:
@@ -71,5 +83,8 @@ def assert_fits(x_N: Tensor, fragment: Fragment) -> None:
 def is_finite(x_N: Tensor) -> bool:
     """True when no element is infinite or NaN."""
     x_N = x_N.detach()
-    # a sum is the fastest pass, but finite values may sum to infinity; minimum and maximum say it for sure
-    return math.isfinite(x_N.sum().item()) or all(math.isfinite(end.item()) for end in torch.aminmax(x_N))
+    # a sum is the fastest pass, but finite values may sum to infinity; minimum and maximum say it
+    # for sure
+    return math.isfinite(x_N.sum().item()) or all(
+        math.isfinite(end.item()) for end in torch.aminmax(x_N)
+    )

@@ -18,11 +18,15 @@ HOST_PORTS = (7410, 7411)  # 'decentra host' listens there: bootstrap node, aver
 
 
 async def examine(state_dir: Path, invite: Invite | None) -> list[Finding]:
-    """Every finding, in order. Without an invite the machine is judged as a host, with one as a member of that run.
+    """Every finding, in order. Without an invite the machine is judged as a host, with one as a
+    member of that run.
 
     Takes a few seconds, at most about two minutes.
     """
-    found = [*await asyncio.to_thread(machine.check_disk, state_dir), *machine.check_keys(state_dir)]
+    found = [
+        *await asyncio.to_thread(machine.check_disk, state_dir),
+        *machine.check_keys(state_dir),
+    ]
     found += machine.check_memory()
     if invite is None:
         found += await asyncio.to_thread(machine.check_ports, HOST_PORTS)
@@ -49,15 +53,38 @@ def _check_run(manifest: Manifest) -> list[Finding]:
         need_bytes = int(needs(manifest, layout)["memory_bytes"])
         found += machine.check_memory(need_bytes, need_bytes)
     if warning := rate_warning(manifest):
-        found.append(Finding("learning rate", Level.WARN, warning, "ask the organiser for a run with a lower train.lr"))
+        found.append(
+            Finding(
+                "learning rate",
+                Level.WARN,
+                warning,
+                "ask the organiser for a run with a lower train.lr",
+            )
+        )
     if manifest.data.held_out:
         try:
             differing = differing_held_out(manifest.data)
         except DecentraError as error:
-            return [*found, failure("embedded text", error, "join with text of your own: --data FOLDER")]
+            return [
+                *found,
+                failure("embedded text", error, "join with text of your own: --data FOLDER"),
+            ]
         if differing:
             what = f"{', '.join(differing)} differ from the organiser's (another Python, torch or sympy): held-out losses do not compare"
-            found.append(Finding("embedded text", Level.WARN, what, "install the organiser's versions, or ignore your own held-out losses"))
+            found.append(
+                Finding(
+                    "embedded text",
+                    Level.WARN,
+                    what,
+                    "install the organiser's versions, or ignore your own held-out losses",
+                )
+            )
         else:
-            found.append(Finding("embedded text", Level.OK, f"held-out text of {', '.join(manifest.data.held_out)} is the organiser's"))
+            found.append(
+                Finding(
+                    "embedded text",
+                    Level.OK,
+                    f"held-out text of {', '.join(manifest.data.held_out)} is the organiser's",
+                )
+            )
     return found

@@ -30,11 +30,15 @@ class Finding:
 def failure(check: str, error: DecentraError | OSError | ImportError, fix: str) -> Finding:
     """An error that ended a check, as its finding."""
     text = str(error) or type(error).__name__
-    return Finding(check, Level.UNREACHABLE if isinstance(error, Unreachable) else Level.FAIL, text, fix)
+    return Finding(
+        check, Level.UNREACHABLE if isinstance(error, Unreachable) else Level.FAIL, text, fix
+    )
 
 
 def exit_code(findings: Iterable[Finding]) -> ExitCode:
-    """OK when nothing is bad, UNREACHABLE when another machine did not answer, FAILED for everything else."""
+    """OK when nothing is bad, UNREACHABLE when another machine did not answer, FAILED for
+    everything else.
+    """
     levels = {finding.level for finding in findings}
     if Level.UNREACHABLE in levels:
         return ExitCode.UNREACHABLE
@@ -44,7 +48,11 @@ def exit_code(findings: Iterable[Finding]) -> ExitCode:
 def as_json(findings: Iterable[Finding]) -> dict[str, Any]:
     """The report as JSON values: ``ok``, ``exit_code`` and one object per check."""
     code = exit_code(checks := list(findings))
-    return {"ok": code is ExitCode.OK, "exit_code": int(code), "checks": [asdict(one) for one in checks]}
+    return {
+        "ok": code is ExitCode.OK,
+        "exit_code": int(code),
+        "checks": [asdict(one) for one in checks],
+    }
 
 
 def gib(num_bytes: float) -> str:

@@ -1,6 +1,7 @@
 """Checks that need this machine only: disk, memory, ports, keys. Blocking; opens no connection.
 
-Every check returns findings and raises nothing. torch, hivemind and grpc are imported inside, so that a broken installation is a finding too.
+Every check returns findings and raises nothing. torch, hivemind and grpc are imported inside, so
+that a broken installation is a finding too.
 """
 
 from __future__ import annotations
@@ -24,14 +25,18 @@ GROUPS = Path("/proc/self/cgroup")
 FEW_DISK_BYTES, GOOD_DISK_BYTES = 1 << 30, 8 << 30  # the default blob budget has 8 GiB
 MAX_NAMED = 4  # runs whose size is said
 FEW_RAM_BYTES, GOOD_RAM_BYTES = 1 << 30, 2 << 30
-BYTES_OF_4_BITS, TRAINING_BYTES = 0.57, 1 << 30  # a weight with its scales; training an adapter, besides the base model
+# a weight with its scales; training an adapter, besides the base model
+BYTES_OF_4_BITS, TRAINING_BYTES = 0.57, 1 << 30
 
 
 def without_p2p(check: str) -> Finding:
     """hivemind is not installed here, or not built for this machine."""
     what = "hivemind is not installed: this machine can join and pull through the host, and can host no run"
     return Finding(
-        check, Level.WARN, what, "pip install 'hivemind>=1.1.12,<1.2', on Linux or a Mac with Apple's processor; on Windows use WSL2"
+        check,
+        Level.WARN,
+        what,
+        "pip install 'hivemind>=1.1.12,<1.2', on Linux or a Mac with Apple's processor; on Windows use WSL2",
     )
 
 
@@ -45,9 +50,19 @@ def check_disk(state_dir: Path) -> list[Finding]:
             pass
     except OSError as error:
         what = f"cannot write in {where}: {error.strerror}"
-        return [Finding("disk", Level.FAIL, what, "give a folder of your own with --dir, on a disk that has space")]
+        return [
+            Finding(
+                "disk",
+                Level.FAIL,
+                what,
+                "give a folder of your own with --dir, on a disk that has space",
+            )
+        ]
     fix = "free some space, or use another disk with --dir"
-    return [_enough("disk", free_bytes, FEW_DISK_BYTES, GOOD_DISK_BYTES, f"free at {where}", fix), *_used(state_dir)]
+    return [
+        _enough("disk", free_bytes, FEW_DISK_BYTES, GOOD_DISK_BYTES, f"free at {where}", fix),
+        *_used(state_dir),
+    ]
 
 
 def _used(state_dir: Path) -> list[Finding]:
@@ -56,24 +71,38 @@ def _used(state_dir: Path) -> list[Finding]:
     for path in state_dir.rglob("*"):
         with suppress(OSError):  # a file of a peer that runs may be gone
             if path.is_file() and not path.is_symlink():
-                sizes[path.relative_to(state_dir).parts[0]] = sizes.get(path.relative_to(state_dir).parts[0], 0) + path.stat().st_size
+                sizes[path.relative_to(state_dir).parts[0]] = (
+                    sizes.get(path.relative_to(state_dir).parts[0], 0) + path.stat().st_size
+                )
     if not sizes:
         return []
     largest = sorted(sizes, key=lambda name: -sizes[name])[:MAX_NAMED]
-    text = f"{gib(sum(sizes.values()))} in {state_dir}: " + ", ".join(f"{name} {gib(sizes[name])}" for name in largest)
-    return [Finding("state", Level.OK, f"{text}; remove the folder of a run that you have left for good")]
+    text = f"{gib(sum(sizes.values()))} in {state_dir}: " + ", ".join(
+        f"{name} {gib(sizes[name])}" for name in largest
+    )
+    return [
+        Finding(
+            "state", Level.OK, f"{text}; remove the folder of a run that you have left for good"
+        )
+    ]
 
 
 def _enough(check: str, num_bytes: int, few: int, good: int, what: str, fix: str) -> Finding:
     if num_bytes < few:
-        return Finding(check, Level.FAIL, f"{gib(num_bytes)} {what}, at least {gib(few)} are needed", fix)
+        return Finding(
+            check, Level.FAIL, f"{gib(num_bytes)} {what}, at least {gib(few)} are needed", fix
+        )
     if num_bytes < good:
-        return Finding(check, Level.WARN, f"{gib(num_bytes)} {what}, {gib(good)} are comfortable", fix)
+        return Finding(
+            check, Level.WARN, f"{gib(num_bytes)} {what}, {gib(good)} are comfortable", fix
+        )
     return Finding(check, Level.OK, f"{gib(num_bytes)} {what}")
 
 
 def free_memory_bytes(groups: Path = GROUPS, cgroups: Path = CGROUPS) -> int:
-    """Memory that this process may use in all: the machine's, its control group's and its own limits."""
+    """Memory that this process may use in all: the machine's, its control group's and its own
+    limits.
+    """
     own = psutil.Process().memory_info()
     found = [psutil.virtual_memory().available + own.rss]
     found += [left + own.rss for _, left in _in_groups(groups, cgroups)]
@@ -81,10 +110,16 @@ def free_memory_bytes(groups: Path = GROUPS, cgroups: Path = CGROUPS) -> int:
 
 
 def _own_limits(own: Any) -> list[int]:
-    """The limits of this process: RLIMIT_DATA, a quarter of which a trainer reserves and never touches, and RLIMIT_AS less what is only reserved."""
-    data, space = (resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_DATA, resource.RLIMIT_AS))
+    """The limits of this process: RLIMIT_DATA, a quarter of which a trainer reserves and never
+    touches, and RLIMIT_AS less what is only reserved.
+    """
+    data, space = (
+        resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_DATA, resource.RLIMIT_AS)
+    )
     infinite = resource.RLIM_INFINITY
-    return ([data * 3 // 4] if data != infinite else []) + ([space - own.vms + own.rss] if space != infinite else [])
+    return ([data * 3 // 4] if data != infinite else []) + (
+        [space - own.vms + own.rss] if space != infinite else []
+    )
 
 
 def _reclaimable(folder: Path) -> int:
@@ -122,7 +157,9 @@ def _in_groups(groups: Path, cgroups: Path) -> list[tuple[int, int]]:
 
 
 def check_memory(need_bytes: int | None = None, good_bytes: int = 0) -> list[Finding]:
-    """Free memory; with ``need_bytes`` against a run: with one expert, and (``good_bytes``) with as many as its manifest gives a peer."""
+    """Free memory; with ``need_bytes`` against a run: with one expert, and (``good_bytes``) with as
+    many as its manifest gives a peer.
+    """
     free_bytes = free_memory_bytes()
     if need_bytes is None:
         fix = "close other programs, or join a run with a smaller model"
@@ -131,19 +168,30 @@ def check_memory(need_bytes: int | None = None, good_bytes: int = 0) -> list[Fin
     return [_enough("memory for this run", free_bytes, need_bytes, good_bytes, "available", fix)]
 
 
-def bits_that_fit(num_parameters: int, num_embedded: int, wanted: int | None = None) -> tuple[int, str]:
-    """Bits of each frozen weight with which an adapter can be trained here, and a line for people. ``num_embedded``: weights that never have 4 bits.
+def bits_that_fit(
+    num_parameters: int, num_embedded: int, wanted: int | None = None
+) -> tuple[int, str]:
+    """Bits of each frozen weight with which an adapter can be trained here, and a line for people.
+    ``num_embedded``: weights that never have 4 bits.
 
     ``wanted``: by the user, whether or not they fit. Raises ConfigError where nothing does.
     """
     import torch
 
     is_cuda = torch.cuda.is_available()
-    free_bytes, where = (torch.cuda.mem_get_info()[0], "on the GPU") if is_cuda else (free_memory_bytes(), "in memory")
+    free_bytes, where = (
+        (torch.cuda.mem_get_info()[0], "on the GPU")
+        if is_cuda
+        else (free_memory_bytes(), "in memory")
+    )
     need_bytes = 0.0
     for bits in (wanted,) if wanted else (16, 4) if is_cuda else (32, 4):
         each = bits / 8 if bits > 4 else BYTES_OF_4_BITS
-        need_bytes = (num_parameters - num_embedded) * each + num_embedded * max(each, 2 if is_cuda else 4) + TRAINING_BYTES
+        need_bytes = (
+            (num_parameters - num_embedded) * each
+            + num_embedded * max(each, 2 if is_cuda else 4)
+            + TRAINING_BYTES
+        )
         size = f"a model of {num_parameters / 1e6:,.0f} M parameters in {bits} bits needs {gib(need_bytes)}, {gib(free_bytes)} are free {where}"
         if wanted or need_bytes <= free_bytes:
             return bits, f"{size} (--bits)"
@@ -151,7 +199,9 @@ def bits_that_fit(num_parameters: int, num_embedded: int, wanted: int | None = N
 
 
 def check_ports(ports: Sequence[int], host: str = "0.0.0.0") -> list[Finding]:
-    """The ports an organiser's host listens on are free. A joiner takes any free port and needs none of them."""
+    """The ports an organiser's host listens on are free. A joiner takes any free port and needs
+    none of them.
+    """
     from decentra.gossip.address import claim_ports
 
     found = []
@@ -162,7 +212,13 @@ def check_ports(ports: Sequence[int], host: str = "0.0.0.0") -> list[Finding]:
             fix = "nothing if that is your own 'decentra host'; otherwise end it, or host with --bootstrap-port and --service-port"
             found.append(Finding(f"port {port}", Level.FAIL, f"in use by {_owner(port)}", fix))
         except DecentraError as error:
-            found.append(failure(f"port {port}", error, "host on another port with --bootstrap-port and --service-port"))
+            found.append(
+                failure(
+                    f"port {port}",
+                    error,
+                    "host on another port with --bootstrap-port and --service-port",
+                )
+            )
         else:
             found.append(Finding(f"port {port}", Level.OK, "free"))
     return found
@@ -172,17 +228,38 @@ def _owner(port: int) -> str:
     with suppress(psutil.Error):
         for connection in psutil.net_connections("tcp"):
             at = connection.laddr
-            if at and at.port == port and connection.status == psutil.CONN_LISTEN and connection.pid:
+            if (
+                at
+                and at.port == port
+                and connection.status == psutil.CONN_LISTEN
+                and connection.pid
+            ):
                 return f"{psutil.Process(connection.pid).name()} (process {connection.pid})"
     return "another process"
 
 
 def check_keys(state_dir: Path) -> list[Finding]:
     """Key files can be read by their owner only."""
-    files = sorted(p for pattern in ("*.key", "tls.pem") for p in state_dir.expanduser().glob(pattern) if p.is_file())
+    files = sorted(
+        p
+        for pattern in ("*.key", "tls.pem")
+        for p in state_dir.expanduser().glob(pattern)
+        if p.is_file()
+    )
     found = [
-        Finding("key file", Level.FAIL, f"{path} has mode {mode:04o}: others on this machine can use it", shell("chmod", "600", path))
+        Finding(
+            "key file",
+            Level.FAIL,
+            f"{path} has mode {mode:04o}: others on this machine can use it",
+            shell("chmod", "600", path),
+        )
         for path in files
         if (mode := path.stat().st_mode & 0o777) & 0o077
     ]
-    return found or [Finding("key file", Level.OK, f"{len(files)} in {state_dir}" if files else f"none in {state_dir} yet")]
+    return found or [
+        Finding(
+            "key file",
+            Level.OK,
+            f"{len(files)} in {state_dir}" if files else f"none in {state_dir} yet",
+        )
+    ]

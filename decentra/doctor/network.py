@@ -1,4 +1,5 @@
-"""Checks that open connections: the p2p daemon starts, the bootstrap nodes answer, the averaging service is the run's own. Joins nothing.
+"""Checks that open connections: the p2p daemon starts, the bootstrap nodes answer, the averaging
+service is the run's own. Joins nothing.
 
 Every check returns findings and raises nothing but programming errors; every wait has a deadline.
 """
@@ -36,7 +37,9 @@ class Silent:
 
 @asynccontextmanager
 async def probe_node(findings: list[Finding]) -> AsyncIterator[GossipNode | None]:
-    """A real p2p node on loopback with a throw-away identity, ended afterwards; None when it does not start. Adds one finding."""
+    """A real p2p node on loopback with a throw-away identity, ended afterwards; None when it does
+    not start. Adds one finding.
+    """
     with tempfile.TemporaryDirectory(prefix="decentra-doctor-") as folder:
         node = None
         try:
@@ -47,15 +50,31 @@ async def probe_node(findings: list[Finding]) -> AsyncIterator[GossipNode | None
             load_or_create_key(key_file)
             start_s = time.perf_counter()
             async with asyncio.timeout(START_S):
-                node = await GossipNode.start(key_file, listen=("/ip4/127.0.0.1/tcp/0",), events=Silent())
-            findings.append(Finding("p2p node", Level.OK, f"started in {time.perf_counter() - start_s:.1f} s, process {node.daemon.pid}"))
+                node = await GossipNode.start(
+                    key_file, listen=("/ip4/127.0.0.1/tcp/0",), events=Silent()
+                )
+            findings.append(
+                Finding(
+                    "p2p node",
+                    Level.OK,
+                    f"started in {time.perf_counter() - start_s:.1f} s, process {node.daemon.pid}",
+                )
+            )
         except TimeoutError:
-            findings.append(Finding("p2p node", Level.FAIL, f"did not start within {START_S:g} s", "close other programs and try again"))
+            findings.append(
+                Finding(
+                    "p2p node",
+                    Level.FAIL,
+                    f"did not start within {START_S:g} s",
+                    "close other programs and try again",
+                )
+            )
         except ModuleNotFoundError:
             findings.append(without_p2p("p2p node"))
         except (DecentraError, OSError, ImportError) as error:
             fix = "pip install --force-reinstall --no-deps 'hivemind>=1.1.12,<1.2'; look for a full /tmp or a security module"
-            what = ConfigError(str(error)) if isinstance(error, Unreachable) else error  # the other machines are fine
+            # the other machines are fine
+            what = ConfigError(str(error)) if isinstance(error, Unreachable) else error
             findings.append(failure("p2p node", what, fix))
         try:
             yield node
@@ -65,15 +84,26 @@ async def probe_node(findings: list[Finding]) -> AsyncIterator[GossipNode | None
 
 
 async def check_bootstrap(addresses: Sequence[str], node: GossipNode | None) -> list[Finding]:
-    """Each bootstrap node accepts TCP and, where a local node runs, proves the peer id its address names.
+    """Each bootstrap node accepts TCP and, where a local node runs, proves the peer id its address
+    names.
 
     One that answers is enough to join: the others are warnings then.
     """
     fix = "ask the organiser whether 'decentra host' runs and its port is open; try another network"
     found = [await _ask_bootstrap(text, node, fix) for text in addresses]
     if any(f.level is Level.OK for f in found):
-        return [f if f.level is not Level.UNREACHABLE else Finding(f.check, Level.WARN, f.found, f.fix) for f in found]
-    return found or [Finding("bootstrap", Level.FAIL, "the invite names no bootstrap node", "ask the organiser for a new invite")]
+        return [
+            f if f.level is not Level.UNREACHABLE else Finding(f.check, Level.WARN, f.found, f.fix)
+            for f in found
+        ]
+    return found or [
+        Finding(
+            "bootstrap",
+            Level.FAIL,
+            "the invite names no bootstrap node",
+            "ask the organiser for a new invite",
+        )
+    ]
 
 
 async def _ask_bootstrap(text: str, node: GossipNode | None, fix: str) -> Finding:
@@ -94,16 +124,27 @@ async def _ask_bootstrap(text: str, node: GossipNode | None, fix: str) -> Findin
         return failure("bootstrap", Unreachable(f"{text}: {error.strerror or error}"), fix)
     connect_ms = 1000 * (time.perf_counter() - start_s)
     if node is None or address.peer is None:
-        return Finding("bootstrap", Level.OK, f"{address.dial} accepts connections ({connect_ms:.0f} ms)")
+        return Finding(
+            "bootstrap", Level.OK, f"{address.dial} accepts connections ({connect_ms:.0f} ms)"
+        )
     try:
         await node.connect(address.peer, (text,), HANDSHAKE_S)
     except DecentraError as error:
-        return failure("bootstrap", Unreachable(f"{address.dial} is open, but the node of the invite is not behind it: {error}"), fix)
+        return failure(
+            "bootstrap",
+            Unreachable(
+                f"{address.dial} is open, but the node of the invite is not behind it: {error}"
+            ),
+            fix,
+        )
     return Finding("bootstrap", Level.OK, f"{address.dial} is {address.peer} ({connect_ms:.0f} ms)")
 
 
-async def ask_service(invite: Invite, *, wall_s: float | None = None) -> tuple[list[Finding], Manifest | None]:
-    """The averaging service shows a TLS certificate that the run key has signed, and takes the invite's token for reading.
+async def ask_service(
+    invite: Invite, *, wall_s: float | None = None
+) -> tuple[list[Finding], Manifest | None]:
+    """The averaging service shows a TLS certificate that the run key has signed, and takes the
+    invite's token for reading.
 
     ``wall_s``: Unix time to measure this machine's clock by; its own by default.
     """
@@ -117,7 +158,10 @@ async def ask_service(invite: Invite, *, wall_s: float | None = None) -> tuple[l
     try:
         manifest, link = await client.describe()
     except Refused as error:
-        return [*findings, failure("averaging service", error, "ask the organiser for a new invite")], None
+        return [
+            *findings,
+            failure("averaging service", error, "ask the organiser for a new invite"),
+        ], None
     except Unreachable as error:
         fix = "ask the organiser whether 'decentra host' runs and its port is open; try another network"
         return [*findings, failure("averaging service", error, fix)], None
@@ -126,15 +170,21 @@ async def ask_service(invite: Invite, *, wall_s: float | None = None) -> tuple[l
         return [*findings, failure("averaging service", error, fix)], None
     finally:
         await client.close()
-    what = (
-        f"run '{manifest.name}' at {link.address}; the run key signed for its TLS certificate {link.certificate.tls_fingerprint.hex()[:12]}"
-    )
-    return [*findings, Finding("averaging service", Level.OK, what), check_clock(link.clock_offset_s)], manifest
+    what = f"run '{manifest.name}' at {link.address}; the run key signed for its TLS certificate {link.certificate.tls_fingerprint.hex()[:12]}"
+    return [
+        *findings,
+        Finding("averaging service", Level.OK, what),
+        check_clock(link.clock_offset_s),
+    ], manifest
 
 
 def _check_token(invite: Invite, trust: Any, now_s: float) -> list[Finding]:
     if not invite.token:
-        return [Finding("invite", Level.OK, f"run {invite.run_id[:12]}, no token: admission has to be open")]
+        return [
+            Finding(
+                "invite", Level.OK, f"run {invite.run_id[:12]}, no token: admission has to be open"
+            )
+        ]
     try:
         token = trust.check_token(invite.token, now_s)
     except Refused as error:
@@ -148,5 +198,10 @@ def check_clock(offset_s: float) -> Finding:
     """``offset_s``: what has to be added to this machine's clock to get the service's."""
     what = f"{abs(offset_s):.1f} s {'behind' if offset_s > 0 else 'ahead of'} the averaging service"
     if abs(offset_s) > MAX_CLOCK_SKEW_S:
-        return Finding("clock", Level.FAIL, f"{what}, at most {MAX_CLOCK_SKEW_S:g} s are tolerated", "sudo timedatectl set-ntp true")
+        return Finding(
+            "clock",
+            Level.FAIL,
+            f"{what}, at most {MAX_CLOCK_SKEW_S:g} s are tolerated",
+            "sudo timedatectl set-ntp true",
+        )
     return Finding("clock", Level.OK, what)

@@ -1,7 +1,8 @@
-"""The hivemind adapter: p2p node, signed DHT records, streams between members. The only place that imports hivemind.
+"""The hivemind adapter: p2p node, signed DHT records, streams between members. The only place that
+imports hivemind.
 
-Its package is entered without running its ``__init__``, which loads an averager, an optimizer and scipy. None of them is used here, and every process would
-wait for them at its start.
+Its package is entered without running its ``__init__``, which loads an averager, an optimizer and
+scipy. None of them is used here, and every process would wait for them at its start.
 """
 
 import importlib.util

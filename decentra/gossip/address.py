@@ -1,4 +1,6 @@
-"""Multiaddresses as text: which ones decentra accepts, dials and listens on. Opens a socket only to see whether a port is free."""
+"""Multiaddresses as text: which ones decentra accepts, dials and listens on. Opens a socket only to
+see whether a port is free.
+"""
 
 from __future__ import annotations
 
@@ -18,14 +20,19 @@ from decentra.ids import PeerId
 MAX_ADDRESS_CHARS = 300
 MAX_ADDRESSES = 16  # for one peer; more is an attempt to make us dial around
 
-_HOST_KINDS = ("ip4", "dns4", "dns", "ip6", "dns6")  # in the order they are dialled: IPv6 alone is often broken at home
+# in the order they are dialled: IPv6 alone is often broken at home
+_HOST_KINDS = ("ip4", "dns4", "dns", "ip6", "dns6")
 _EXAMPLE = "/ip4/203.0.113.7/tcp/7410/p2p/12D3KooW..."
-_TCP = re.compile(r"/(?P<kind>ip4|ip6|dns|dns4|dns6)/(?P<host>[^/]+)/tcp/(?P<port>[0-9]{1,5})(?:/p2p/(?P<peer>[^/]+))?")
+_TCP = re.compile(
+    r"/(?P<kind>ip4|ip6|dns|dns4|dns6)/(?P<host>[^/]+)/tcp/(?P<port>[0-9]{1,5})(?:/p2p/(?P<peer>[^/]+))?"
+)
 
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """One TCP multiaddress, for example /ip4/203.0.113.7/tcp/7410, with the peer id it ends in, if any."""
+    """One TCP multiaddress, for example /ip4/203.0.113.7/tcp/7410, with the peer id it ends in, if
+    any.
+    """
 
     kind: str
     host: str
@@ -49,7 +56,9 @@ def parse_multiaddr(text: str) -> Address:
     """Parse one address. Raises ConfigError, which says what is wrong with it."""
     found = _TCP.fullmatch(text.strip()[: MAX_ADDRESS_CHARS + 1])
     if found is None or int(found["port"]) > 65535:
-        raise ConfigError(f"address {text[:MAX_ADDRESS_CHARS]!r}: expected a TCP address like {_EXAMPLE}")
+        raise ConfigError(
+            f"address {text[:MAX_ADDRESS_CHARS]!r}: expected a TCP address like {_EXAMPLE}"
+        )
     kind, host, peer = found["kind"], found["host"], found["peer"]
     try:
         host = host_name(host)
@@ -63,9 +72,11 @@ def parse_multiaddr(text: str) -> Address:
 
 
 def dialable(peer: PeerId, texts: Iterable[str]) -> tuple[str, ...]:
-    """The addresses among ``texts`` at which ``peer`` may be dialled, without the peer id, IPv4 first.
+    """The addresses among ``texts`` at which ``peer`` may be dialled, without the peer id, IPv4
+    first.
 
-    Foreign text: what is malformed, not TCP, port 0 or of another peer is left out; at most ``MAX_ADDRESSES`` are returned.
+    Foreign text: what is malformed, not TCP, port 0 or of another peer is left out; at most
+    ``MAX_ADDRESSES`` are returned.
     """
     found: list[Address] = []
     for text in texts:
@@ -77,17 +88,21 @@ def dialable(peer: PeerId, texts: Iterable[str]) -> tuple[str, ...]:
 
 
 def claim_ports(texts: Sequence[str]) -> tuple[str, ...]:
-    """Listen addresses with every port 0 replaced by a free port, so that a restarted daemon comes back on the same one.
+    """Listen addresses with every port 0 replaced by a free port, so that a restarted daemon comes
+    back on the same one.
 
-    The daemon shares ports with other daemons of this user (SO_REUSEPORT) and would not notice a taken one, so it is looked at here.
-    Raises PortTaken, or ConfigError for an address that is not of this machine.
+    The daemon shares ports with other daemons of this user (SO_REUSEPORT) and would not notice a
+    taken one, so it is looked at here. Raises PortTaken, or ConfigError for an address that is not
+    of this machine.
     """
     return tuple(_claim_port(parse_multiaddr(text)) for text in texts)
 
 
 def _claim_port(address: Address) -> str:
     if not address.kind.startswith("ip"):
-        raise ConfigError(f"listen address {address}: give an IP address of this machine, for example /ip4/0.0.0.0/tcp/{address.port}")
+        raise ConfigError(
+            f"listen address {address}: give an IP address of this machine, for example /ip4/0.0.0.0/tcp/{address.port}"
+        )
     family = socket.AF_INET if address.kind == "ip4" else socket.AF_INET6
     with socket.socket(family, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # a port in TIME_WAIT is free
@@ -98,6 +113,8 @@ def _claim_port(address: Address) -> str:
         except OSError as error:
             if error.errno == errno.EADDRINUSE:
                 free = f"/{address.kind}/{address.host}/tcp/0"
-                raise PortTaken(f"port {address.port} is in use by another process; stop it, or listen on {free}: any free port") from None
+                raise PortTaken(
+                    f"port {address.port} is in use by another process; stop it, or listen on {free}: any free port"
+                ) from None
             raise ConfigError(f"cannot listen on {address}: {error.strerror}") from None
         return Address(address.kind, address.host, int(probe.getsockname()[1])).dial

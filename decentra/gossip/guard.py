@@ -1,7 +1,9 @@
-"""Keeps hostile DHT bytes from killing the process: bounds on size, nesting and lifetime, set before hivemind unpacks anything.
+"""Keeps hostile DHT bytes from killing the process: bounds on size, nesting and lifetime, set
+before hivemind unpacks anything.
 
-hivemind unpacks a tuple (msgpack extension type 0x40) by calling the unpacker again from inside the unpacker, with no limit; every level
-costs a large piece of C stack, so about 200 levels (less than 1 kB on the wire) end the process with SIGSEGV.
+hivemind unpacks a tuple (msgpack extension type 0x40) by calling the unpacker again from inside the
+unpacker, with no limit; every level costs a large piece of C stack, so about 200 levels (less than
+1 kB on the wire) end the process with SIGSEGV.
 """
 
 from __future__ import annotations
@@ -32,16 +34,20 @@ _state = threading.local()
 
 @cache
 def install_guard() -> None:
-    """Bound what hivemind unpacks and stores in this process. Call it before the first DHT node starts; only the first call does something.
+    """Bound what hivemind unpacks and stores in this process. Call it before the first DHT node
+    starts; only the first call does something.
 
-    After it, hivemind's unpacker raises RejectedPayload for extensions nested deeper than ``MAX_EXT_DEPTH``; a key that is full takes no new subkeys.
+    After it, hivemind's unpacker raises RejectedPayload for extensions nested deeper than
+    ``MAX_EXT_DEPTH``; a key that is full takes no new subkeys.
     """
     _guard_unpacker()
     _guard_storage()
-    # hivemind refuses names with underscores, which resolvers know; ours were checked by address.py, and so are those that it reads
+    # hivemind refuses names with underscores, which resolvers know; ours were checked by
+    # address.py, and so are those that it reads
     domain.to_bytes = lambda _kind, name: name.encode("ascii")
     domain.to_string = lambda _kind, name: name.decode("ascii")
-    # hivemind prints to the terminal by itself; its messages go to the root logger instead, where the program decides
+    # hivemind prints to the terminal by itself; its messages go to the root logger instead, where
+    # the program decides
     use_hivemind_log_handler("nowhere")
 
 
@@ -51,7 +57,10 @@ def _guard_unpacker() -> None:
     def bounded_decode(cls: Any, type_code: int, data: bytes) -> Any:
         depth = getattr(_state, "depth", 0)
         if depth >= MAX_EXT_DEPTH:
-            raise RejectedPayload("malformed", f"a DHT value nests extensions deeper than {MAX_EXT_DEPTH}; it is ignored")
+            raise RejectedPayload(
+                "malformed",
+                f"a DHT value nests extensions deeper than {MAX_EXT_DEPTH}; it is ignored",
+            )
         _state.depth = depth + 1
         try:
             return decode(cls, type_code, data)
@@ -64,19 +73,24 @@ def _guard_unpacker() -> None:
 def _guard_storage() -> None:
     store_subkey = DHTLocalStorage.store_subkey
 
-    def bounded_store_subkey(self: Any, key: Any, subkey: Any, value: bytes, expiration_time: float) -> bool:
+    def bounded_store_subkey(
+        self: Any, key: Any, subkey: Any, value: bytes, expiration_time: float
+    ) -> bool:
         present = self.get(key)
         if present is not None and isinstance(present.value, DictionaryDHTValue):
             others = [len(item.value) for name, item in present.value.items() if name != subkey]
             if len(others) >= MAX_SUBKEYS or sum(others) + len(value) > MAX_STORED_BYTES:
-                return False  # those who are in stay in: a flood of strangers must not push members out
+                # those who are in stay in: a flood of strangers must not push members out
+                return False
         return bool(store_subkey(self, key, subkey, value, expiration_time))
 
     DHTLocalStorage.store_subkey = bounded_store_subkey
 
 
 class RecordValidator(RSASignatureValidator):  # type: ignore[misc]
-    """hivemind's, with bounds on size and lifetime. Its key is made for the first record that this process publishes."""
+    """hivemind's, with bounds on size and lifetime. Its key is made for the first record that this
+    process publishes.
+    """
 
     def __init__(self) -> None:
         pass
@@ -87,12 +101,19 @@ class RecordValidator(RSASignatureValidator):  # type: ignore[misc]
 
     @cached_property
     def _local_public_key(self) -> bytes:
-        return bytes(self.PUBLIC_KEY_FORMAT.replace(b"_key_", self._private_key.get_public_key().to_bytes()))
+        return bytes(
+            self.PUBLIC_KEY_FORMAT.replace(b"_key_", self._private_key.get_public_key().to_bytes())
+        )
 
     def validate(self, record: DHTRecord) -> bool:
-        if len(record.value) > MAX_RECORD_BYTES or record.expiration_time > time.time() + MAX_TTL_S + CLOCK_SLACK_S:
+        if (
+            len(record.value) > MAX_RECORD_BYTES
+            or record.expiration_time > time.time() + MAX_TTL_S + CLOCK_SLACK_S
+        ):
             return False
         try:  # hivemind would answer no question about a key that has a value which cannot be read
-            return isinstance(MSGPackSerializer.loads(self.strip_value(record)), bytes) and bool(super().validate(record))
+            return isinstance(MSGPackSerializer.loads(self.strip_value(record)), bytes) and bool(
+                super().validate(record)
+            )
         except Exception:
             return False

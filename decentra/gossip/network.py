@@ -1,4 +1,6 @@
-"""Byte streams to other members over libp2p. A stream that was used is used again: opening one costs two daemons and a handshake. Sends nothing itself."""
+"""Byte streams to other members over libp2p. A stream that was used is used again: opening one
+costs two daemons and a handshake. Sends nothing itself.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +39,9 @@ class GossipNetwork:
             kept.append((time.monotonic() + KEPT_S, stream))
 
     async def serve(self, answer: StreamHandler) -> None:
-        """``answer`` gets each stream with the identity of the other side, which libp2p has checked."""
+        """``answer`` gets each stream with the identity of the other side, which libp2p has
+        checked.
+        """
         await self.node.serve(self._protocol, answer)
 
     def close(self) -> None:

@@ -1,4 +1,6 @@
-"""This peer in the p2p network: one daemon and one DHT node, kept alive and kept attached. Moves no tensors and decides no rounds."""
+"""This peer in the p2p network: one daemon and one DHT node, kept alive and kept attached. Moves no
+tensors and decides no rounds.
+"""
 
 from __future__ import annotations
 
@@ -29,8 +31,15 @@ MAX_CLOCK_SKEW_S = 3.0  # more, and other DHT nodes refuse us
 FEW_PEERS = 2
 MAX_KNOWN, NUM_GREETED = 256, 8  # other peers that are remembered, and of these tried at once
 MAX_STORED_KEYS = 4096
-# A cached list hides newcomers until it expires, and one search that fails must not take others along.
-_DHT_OPTIONS = {"cache_locally": False, "cache_nearest": 0, "cache_on_store": False, "cache_size": 1, "reuse_get_requests": False}
+# A cached list hides newcomers until it expires, and one search that fails must not take others
+# along.
+_DHT_OPTIONS = {
+    "cache_locally": False,
+    "cache_nearest": 0,
+    "cache_on_store": False,
+    "cache_size": 1,
+    "reuse_get_requests": False,
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,45 +53,77 @@ class Timing:
     calm_s: float = 30.0
     renew_s: float = 30.0  # a p2pd that reaches no peer for this long is replaced
     retry_s: float = 1.0  # first wait when none answers; doubles
-    retry_max_s: float = 10.0  # others cannot dial a peer behind a router: how soon it is back after an outage is up to itself
+    # others cannot dial a peer behind a router: how soon it is back after an outage is up to itself
+    retry_max_s: float = 10.0
 
 
 class GossipNode:
-    """Start with ``await GossipNode.start(...)``, end with ``await node.close()``. Outlives its daemon and its bootstrap nodes."""
+    """Start with ``await GossipNode.start(...)``, end with ``await node.close()``. Outlives its
+    daemon and its bootstrap nodes.
+    """
 
-    def __init__(self, key_file: Path, listen: Sequence[str], announce: Sequence[str], events: Events, timing: Timing) -> None:
+    def __init__(
+        self,
+        key_file: Path,
+        listen: Sequence[str],
+        announce: Sequence[str],
+        events: Events,
+        timing: Timing,
+    ) -> None:
         self.peer_id = load_or_create_key(key_file).peer_id
         self.events, self.validator = events, RecordValidator()
         self.is_client = not listen  # it asks the DHT but stores nothing for others
         self.is_attached = False  # a bootstrap node or known peer answers, or there is none
-        self._key_file, self._listen, self._announce, self._timing = key_file, tuple(listen), tuple(announce), timing
+        self._key_file, self._listen, self._announce, self._timing = (
+            key_file,
+            tuple(listen),
+            tuple(announce),
+            timing,
+        )
         self._bootstraps: dict[PeerId, tuple[str, ...]] = {}
         self._known: dict[PeerId, tuple[str, ...]] = {}  # others that answered, oldest first
         self._daemon: Daemon | None = None
         self._dht: Any = None
-        self.addresses: tuple[str, ...] = ()  # with /p2p/PEER, at which others reach this peer; none when it only dials out
+        # with /p2p/PEER, at which others reach this peer; none when it only dials out
+        self.addresses: tuple[str, ...] = ()
         self._handlers: dict[str, StreamHandler] = {}
         self._handling: set[asyncio.Task[None]] = set()
-        self._is_stale = False  # p2pd waits longer and longer between two dials of an address, up to 5 min; a new one forgets that
+        # p2pd waits longer and longer between two dials of an address, up to 5 min; a new one
+        # forgets that
+        self._is_stale = False
         self._life: asyncio.Task[None] | None = None
 
     @classmethod
     async def start(
-        cls, key_file: Path, *, listen: Sequence[str], announce: Sequence[str] = (), initial_peers: Sequence[str] = (), known_peers: Sequence[str] = (),
-        events: Events, timing: Timing = Timing(),
-    ) -> GossipNode:  # fmt: skip
-        """Start the p2p daemon and the DHT node; with no ``listen`` address the peer only dials out.
+        cls,
+        key_file: Path,
+        *,
+        listen: Sequence[str],
+        announce: Sequence[str] = (),
+        initial_peers: Sequence[str] = (),
+        known_peers: Sequence[str] = (),
+        events: Events,
+        timing: Timing = Timing(),
+    ) -> GossipNode:
+        """Start the p2p daemon and the DHT node; with no ``listen`` address the peer only dials
+        out.
 
-        ``initial_peers`` are the bootstrap nodes, ``known_peers`` what an earlier ``known_peers()`` returned. When none of them answers the
-        node starts all the same and goes on trying. Raises ConfigError (key, address), PortTaken, Unreachable (the daemon did not start).
+        ``initial_peers`` are the bootstrap nodes, ``known_peers`` what an earlier ``known_peers()``
+        returned. When none of them answers the node starts all the same and goes on trying. Raises
+        ConfigError (key, address), PortTaken, Unreachable (the daemon did not start).
         """
         node = cls(key_file, listen, announce, events, timing)
         for text in initial_peers:
             address = parse_multiaddr(text)
             if address.peer is None or address.port == 0:
-                raise ConfigError(f"bootstrap address {text}: expected a port and /p2p/PEER; copy the line the bootstrap node prints")
+                raise ConfigError(
+                    f"bootstrap address {text}: expected a port and /p2p/PEER; copy the line the bootstrap node prints"
+                )
             if address.peer != node.peer_id:
-                node._bootstraps[address.peer] = (*node._bootstraps.get(address.peer, ()), address.dial)
+                node._bootstraps[address.peer] = (
+                    *node._bootstraps.get(address.peer, ()),
+                    address.dial,
+                )
         for text in known_peers:
             with suppress(ConfigError):
                 if (peer := parse_multiaddr(text).peer) is not None:
@@ -99,18 +140,24 @@ class GossipNode:
     @property
     def daemon(self) -> Daemon:
         if self._daemon is None:
-            raise Unreachable("the p2p daemon of this peer is being restarted; try again in a few seconds")
+            raise Unreachable(
+                "the p2p daemon of this peer is being restarted; try again in a few seconds"
+            )
         return self._daemon
 
     @property
     def dht(self) -> Any:
         """hivemind's DHTNode, for records.py."""
         if self._dht is None:
-            raise Unreachable("the DHT node of this peer is being restarted; try again in a few seconds")
+            raise Unreachable(
+                "the DHT node of this peer is being restarted; try again in a few seconds"
+            )
         return self._dht
 
     def known_peers(self) -> tuple[str, ...]:
-        """Addresses of peers that answered, for the next start: through them it comes back when the bootstrap nodes are gone."""
+        """Addresses of peers that answered, for the next start: through them it comes back when the
+        bootstrap nodes are gone.
+        """
         return tuple(f"{dial}/p2p/{peer}" for peer, dials in self._known.items() for dial in dials)
 
     def _remember(self, peer: PeerId, addresses: Sequence[str]) -> None:
@@ -125,13 +172,17 @@ class GossipNode:
         self._remember(peer, addresses)
 
     async def serve(self, protocol: str, handler: StreamHandler) -> None:
-        """Answer streams of ``protocol``, also after a restart of the daemon. They are closed when ``handler`` returns."""
+        """Answer streams of ``protocol``, also after a restart of the daemon. They are closed when
+        ``handler`` returns.
+        """
         self._handlers[protocol] = self._tracked(protocol, handler)
         if self._daemon is not None:
             await self._daemon.serve(protocol, self._handlers[protocol])
 
     async def close(self) -> None:
-        """Leave: when this returns, the daemon has ended and its sockets are gone. Safe to call twice."""
+        """Leave: when this returns, the daemon has ended and its sockets are gone. Safe to call
+        twice.
+        """
         if self._life is not None:
             self._life.cancel()
             await asyncio.wait({self._life})
@@ -141,7 +192,9 @@ class GossipNode:
     # ------------------------------------------------------------ building and rebuilding
 
     async def _build(self) -> None:
-        daemon = self._daemon = await Daemon.start(self._key_file, listen=self._listen, announce=self._announce)
+        daemon = self._daemon = await Daemon.start(
+            self._key_file, listen=self._listen, announce=self._announce
+        )
         self._listen = daemon.listen
         for protocol, handler in self._handlers.items():
             await daemon.serve(protocol, handler)
@@ -152,12 +205,19 @@ class GossipNode:
     async def _create_dht(self, daemon: Daemon) -> Any:
         try:
             async with asyncio.timeout(4 * self._timing.connect_s):
-                node_id = DHTID.generate(source=self.peer_id)  # the same after a restart: others keep their routes
+                # the same after a restart: others keep their routes
+                node_id = DHTID.generate(source=self.peer_id)
                 return await DHTNode.create(
-                    p2p=daemon.p2p, node_id=node_id, client_mode=self.is_client, record_validator=self.validator, **_DHT_OPTIONS
+                    p2p=daemon.p2p,
+                    node_id=node_id,
+                    client_mode=self.is_client,
+                    record_validator=self.validator,
+                    **_DHT_OPTIONS,
                 )
         except (P2PDaemonError, OSError) as error:
-            raise Unreachable(f"the DHT node did not start ({str(error) or type(error).__name__}); try again") from None
+            raise Unreachable(
+                f"the DHT node did not start ({str(error) or type(error).__name__}); try again"
+            ) from None
 
     async def _tear_down(self) -> None:
         for task in self._handling:
@@ -165,7 +225,9 @@ class GossipNode:
         if self._handling:
             await asyncio.wait(self._handling, timeout=5)
         if self._dht is not None:
-            self._dht.is_alive = False  # its own shutdown talks to the daemon, which may be dead, and takes back what ends with it anyway
+            # its own shutdown talks to the daemon, which may be dead, and takes back what ends with
+            # it anyway
+            self._dht.is_alive = False
             if self._dht.cache_refresh_task is not None:
                 self._dht.cache_refresh_task.cancel()
         daemon, self._daemon, self._dht = self._daemon, None, None
@@ -185,7 +247,12 @@ class GossipNode:
                 if stream.is_open or not isinstance(
                     error, OSError | asyncio.IncompleteReadError | RuntimeError
                 ):  # else the other side left
-                    self.events.emit("stream-failed", protocol=protocol, peer=remote, why=f"{type(error).__name__}: {error}")
+                    self.events.emit(
+                        "stream-failed",
+                        protocol=protocol,
+                        peer=remote,
+                        why=f"{type(error).__name__}: {error}",
+                    )
             finally:
                 self._handling.discard(task)
                 stream.writer.close()
@@ -204,14 +271,25 @@ class GossipNode:
         while True:
             try:
                 await step()
-            except Exception as error:  # task boundary: a node that no longer looks after itself is lost silently
-                self.events.emit("p2p-waiting", why=f"{type(error).__name__}: {error}; trying again in {self._timing.retry_s:.0f} s")
+            except (
+                Exception
+            ) as error:  # task boundary: a node that no longer looks after itself is lost silently
+                self.events.emit(
+                    "p2p-waiting",
+                    why=f"{type(error).__name__}: {error}; trying again in {self._timing.retry_s:.0f} s",
+                )
                 await asyncio.sleep(_jittered(self._timing.retry_s))
 
     async def _watch_daemon(self) -> None:
         why = "p2pd is not running" if self._daemon is None else await self._failure(self._daemon)
-        self.events.emit("p2p-renewed" if self._is_stale else "p2p-died", why=f"{why}; it is started again")
-        started, pauses, self.is_attached = time.monotonic(), growing(self._timing.retry_s, self._timing.retry_max_s), False
+        self.events.emit(
+            "p2p-renewed" if self._is_stale else "p2p-died", why=f"{why}; it is started again"
+        )
+        started, pauses, self.is_attached = (
+            time.monotonic(),
+            growing(self._timing.retry_s, self._timing.retry_max_s),
+            False,
+        )
         while True:
             await self._tear_down()
             try:
@@ -220,10 +298,17 @@ class GossipNode:
                 break
             except (DecentraError, OSError) as error:
                 wait_s = next(pauses)
-                self.events.emit("p2p-waiting", why=f"p2pd did not come back: {error}; trying again in {wait_s:.0f} s")
+                self.events.emit(
+                    "p2p-waiting",
+                    why=f"p2pd did not come back: {error}; trying again in {wait_s:.0f} s",
+                )
                 await asyncio.sleep(wait_s)
         self._is_stale = False
-        self.events.emit("p2p-restarted", why="same identity, same addresses", restart_s=round(time.monotonic() - started, 2))
+        self.events.emit(
+            "p2p-restarted",
+            why="same identity, same addresses",
+            restart_s=round(time.monotonic() - started, 2),
+        )
 
     async def _failure(self, daemon: Daemon) -> str:
         """Wait until the daemon has ended or stopped answering; why, in words."""
@@ -246,18 +331,29 @@ class GossipNode:
     # ------------------------------------------------------------ staying attached
 
     async def _stay_attached(self) -> None:
-        """Greet the others again and again: soon while few are connected, with growing pauses while none answers."""
+        """Greet the others again and again: soon while few are connected, with growing pauses while
+        none answers.
+        """
         timing = self._timing
         pauses, reached_at = growing(timing.retry_s, timing.retry_max_s), time.monotonic()
         while self._daemon is not None:  # else its watcher attaches the next one
             if self.is_attached:
                 pauses, reached_at = growing(timing.retry_s, timing.retry_max_s), time.monotonic()
-                pause_s = timing.calm_s if len(await self.daemon.peers()) >= FEW_PEERS else timing.few_s
+                pause_s = (
+                    timing.calm_s if len(await self.daemon.peers()) >= FEW_PEERS else timing.few_s
+                )
             else:
                 pause_s = next(pauses)
                 if self._bootstraps:
-                    names = ", ".join(f"{dial}/p2p/{peer}" for peer, dials in self._bootstraps.items() for dial in dials)
-                    self.events.emit("bootstrap-waiting", why=f"bootstrap {names} does not answer, trying again in {pause_s:.0f} s")
+                    names = ", ".join(
+                        f"{dial}/p2p/{peer}"
+                        for peer, dials in self._bootstraps.items()
+                        for dial in dials
+                    )
+                    self.events.emit(
+                        "bootstrap-waiting",
+                        why=f"bootstrap {names} does not answer, trying again in {pause_s:.0f} s",
+                    )
                 if time.monotonic() > reached_at + timing.renew_s and not await self.daemon.peers():
                     self._is_stale, reached_at = True, time.monotonic()
             await asyncio.sleep(_jittered(pause_s))
@@ -266,54 +362,79 @@ class GossipNode:
         await asyncio.sleep(timing.retry_s)
 
     async def _attach(self) -> None:
-        """Greet the bootstrap nodes and some known peers, and look up our own id, so that our routes and theirs are fresh."""
+        """Greet the bootstrap nodes and some known peers, and look up our own id, so that our
+        routes and theirs are fresh.
+        """
         if await self._greet_others():
             await self._look_up_self()
 
     async def _greet_others(self) -> bool:
         """Whether one answers."""
         others = [peer for peer in self._known if peer not in self._bootstraps]
-        targets = self._bootstraps | {peer: self._known[peer] for peer in random.sample(others, min(NUM_GREETED, len(others)))}
+        targets = self._bootstraps | {
+            peer: self._known[peer] for peer in random.sample(others, min(NUM_GREETED, len(others)))
+        }
         if not targets:  # the first node of a network
             self.is_attached = True
             return False
         dht, daemon, was_attached = self.dht, self.daemon, self.is_attached
         dht.blacklist.clear()
-        are_here = await asyncio.gather(*(self._greet(daemon, dht, peer, addresses) for peer, addresses in targets.items()))
+        are_here = await asyncio.gather(
+            *(self._greet(daemon, dht, peer, addresses) for peer, addresses in targets.items())
+        )
         self.is_attached = any(are_here)
         for peer, is_here in zip(targets, are_here, strict=True):
             if self.is_attached and not is_here:  # while none answers the network may be away
                 self._known.pop(peer, None)
         if self.is_attached and not was_attached:
-            self.events.emit("bootstrap-attached", why=f"{sum(are_here)} of {len(targets)} known peers answer", num_peers=sum(are_here))
+            self.events.emit(
+                "bootstrap-attached",
+                why=f"{sum(are_here)} of {len(targets)} known peers answer",
+                num_peers=sum(are_here),
+            )
         return self.is_attached
 
     async def _look_up_self(self) -> None:
-        """Takes seconds where others are behind routers that admit no connection, so nothing waits for it."""
+        """Takes seconds where others are behind routers that admit no connection, so nothing waits
+        for it.
+        """
         try:
             async with asyncio.timeout(2 * self._timing.connect_s):
                 await self.dht.find_nearest_nodes([self.dht.node_id])
         except Exception as error:  # hivemind's calls raise whatever the other side's handler raised; the next look is in some seconds
             self.events.emit("lookup-failed", key="own id", why=f"{type(error).__name__}: {error}")
 
-    async def _greet(self, daemon: Daemon, dht: Any, peer: PeerId, addresses: Sequence[str]) -> bool:
+    async def _greet(
+        self, daemon: Daemon, dht: Any, peer: PeerId, addresses: Sequence[str]
+    ) -> bool:
         """Connect, and one DHT ping, which also compares clocks."""
         remote, asked = PeerID.from_base58(peer), time.time()
         request = dht_pb2.PingRequest(peer=dht.protocol.node_info, validate=False)
         try:
             await daemon.connect(peer, addresses, self._timing.connect_s)
-            answer = await dht.protocol.get_stub(remote).rpc_ping(request, timeout=self._timing.connect_s)
-        except Exception:  # hivemind's calls raise whatever the other side's handler raised; each means no answer
+            answer = await dht.protocol.get_stub(remote).rpc_ping(
+                request, timeout=self._timing.connect_s
+            )
+        except (
+            Exception
+        ):  # hivemind's calls raise whatever the other side's handler raised; each means no answer
             return False
-        skew_s = max(asked - answer.dht_time, answer.dht_time - time.time(), 0.0) if answer.dht_time else 0.0
+        skew_s = (
+            max(asked - answer.dht_time, answer.dht_time - time.time(), 0.0)
+            if answer.dht_time
+            else 0.0
+        )
         if skew_s > MAX_CLOCK_SKEW_S:
             why = f"this machine's clock and that of {peer} differ by {skew_s:.0f} s, at most {MAX_CLOCK_SKEW_S:.0f} s work; set the clock"
             self.events.emit("clock-skew", peer=peer, skew_s=skew_s, why=why)
         if answer.peer.node_id:  # a peer that only dials out keeps no routes for others
-            await dht.protocol.update_routing_table(DHTID.from_bytes(answer.peer.node_id), remote, responded=True)
+            await dht.protocol.update_routing_table(
+                DHTID.from_bytes(answer.peer.node_id), remote, responded=True
+            )
         self._remember(peer, addresses)
         return True
 
 
 def _jittered(seconds: float) -> float:
-    return seconds * random.uniform(0.8, 1.2)  # so that a swarm cut off together does not come back in one blow
+    # so that a swarm cut off together does not come back in one blow
+    return seconds * random.uniform(0.8, 1.2)

@@ -1,6 +1,8 @@
-"""Short texts in the DHT, by which members find an averaging service that has moved. Each publisher has one for a run, and only it can replace that.
+"""Short texts in the DHT, by which members find an averaging service that has moved. Each publisher
+has one for a run, and only it can replace that.
 
-They are hints and prove nothing: a service has to show the run's certificate, wherever its address came from.
+They are hints and prove nothing: a service has to show the run's certificate, wherever its address
+came from.
 """
 
 from __future__ import annotations
@@ -20,11 +22,20 @@ KEY = "svc/"  # and the run's id
 
 
 async def publish(node: GossipNode, run: RunId, text: bytes, ttl_s: float) -> None:
-    """Store a run's text for ``ttl_s`` seconds, at most ``MAX_TTL_S``, in place of the one before. Raises Unreachable."""
+    """Store a run's text for ``ttl_s`` seconds, at most ``MAX_TTL_S``, in place of the one before.
+    Raises Unreachable.
+    """
     async with _answered():
         owner = await asyncio.to_thread(lambda: node.validator.local_public_key)
-        # a peer that only dials out cannot be asked, so a copy on itself alone would be lost to the others
-        await node.dht.store(KEY + run, text, time.time() + min(ttl_s, MAX_TTL_S), subkey=owner, exclude_self=node.is_client)
+        # a peer that only dials out cannot be asked, so a copy on itself alone would be lost to the
+        # others
+        await node.dht.store(
+            KEY + run,
+            text,
+            time.time() + min(ttl_s, MAX_TTL_S),
+            subkey=owner,
+            exclude_self=node.is_client,
+        )
 
 
 async def lookup(node: GossipNode, run: RunId) -> list[bytes]:

@@ -1,4 +1,5 @@
-"""The files beside a model's weights, such as its tokenizer, chat template and licence. They go where the model goes, and nothing in them is executed.
+"""The files beside a model's weights, such as its tokenizer, chat template and licence. They go
+where the model goes, and nothing in them is executed.
 
 In a run each file is one blob, or several parts of ``PART_BYTES``; the manifest names them.
 """
@@ -23,8 +24,24 @@ TOKENIZER_CONFIG = "tokenizer_config.json"
 PART_BYTES = 64 << 20
 WEIGHTS = (".safetensors", INDEX)
 LEFT_OUT = (
-    ".py", ".pyc", ".bin", ".pt", ".pth", ".ckpt", ".pkl", ".pickle", ".h5", ".msgpack", ".onnx", ".onnx_data", ".gguf", ".ot", ".tflite", ".npz", ".zip",
-)  # fmt: skip
+    ".py",
+    ".pyc",
+    ".bin",
+    ".pt",
+    ".pth",
+    ".ckpt",
+    ".pkl",
+    ".pickle",
+    ".h5",
+    ".msgpack",
+    ".onnx",
+    ".onnx_data",
+    ".gguf",
+    ".ot",
+    ".tflite",
+    ".npz",
+    ".zip",
+)
 _NAMES_OF_CODE = ("auto_map", "auto_mapping", "megatron_config", "megatron_core")
 _OURS = ("README.md", "decentra.json")  # written anew for each model
 
@@ -32,13 +49,23 @@ _OURS = ("README.md", "decentra.json")  # written anew for each model
 def files_beside(folder: Path) -> dict[str, Path]:
     """By name. Left out: weights of any format, code, hidden files, and the model card."""
     found = sorted([*folder.glob("*"), *folder.glob("additional_chat_templates/*")])
-    names = {path.relative_to(folder).as_posix(): path for path in found if path.is_file() and not path.name.startswith(".")}
-    return {name: path for name, path in names.items() if name not in _OURS and not name.endswith((*WEIGHTS, *LEFT_OUT))}
+    names = {
+        path.relative_to(folder).as_posix(): path
+        for path in found
+        if path.is_file() and not path.name.startswith(".")
+    }
+    return {
+        name: path
+        for name, path in names.items()
+        if name not in _OURS and not name.endswith((*WEIGHTS, *LEFT_OUT))
+    }
 
 
 def read_companions(folder: Path) -> dict[str, bytes]:
     """File name -> contents."""
-    return {name: without_code(name, path.read_bytes()) for name, path in files_beside(folder).items()}
+    return {
+        name: without_code(name, path.read_bytes()) for name, path in files_beside(folder).items()
+    }
 
 
 def parts_of(data: bytes) -> Iterator[bytes]:
@@ -55,18 +82,33 @@ def pack(files: Mapping[str, bytes]) -> tuple[dict[str, tuple[Digest, ...]], dic
 
 def digests_of(manifest: Manifest) -> tuple[Digest, ...]:
     """The blobs of a run that go with its weights."""
-    named = (manifest.data.tokenizer, manifest.model.layout, *(part for parts in manifest.small_files.values() for part in parts))
+    named = (
+        manifest.data.tokenizer,
+        manifest.model.layout,
+        *(part for parts in manifest.small_files.values() for part in parts),
+    )
     return tuple(dict.fromkeys(digest for digest in named if digest is not None))
 
 
 def companions_of(manifest: Manifest, blobs: Mapping[Digest, bytes]) -> dict[str, bytes]:
-    """File name -> contents, of files whose blobs are all there. They came from others, so references to code are removed. Raises IntegrityError."""
-    whole = {name: parts for name, parts in manifest.small_files.items() if all(part in blobs for part in parts)}
-    return {name: without_code(name, b"".join(blobs[part] for part in parts)) for name, parts in whole.items()}
+    """File name -> contents, of files whose blobs are all there. They came from others, so
+    references to code are removed. Raises IntegrityError.
+    """
+    whole = {
+        name: parts
+        for name, parts in manifest.small_files.items()
+        if all(part in blobs for part in parts)
+    }
+    return {
+        name: without_code(name, b"".join(blobs[part] for part in parts))
+        for name, parts in whole.items()
+    }
 
 
 def without_code(name: str, data: bytes) -> bytes:
-    """A JSON file without the entries that name code which transformers or PEFT would import. Raises IntegrityError."""
+    """A JSON file without the entries that name code which transformers or PEFT would import.
+    Raises IntegrityError.
+    """
     if not name.endswith(".json") or not any(key.encode() in data for key in _NAMES_OF_CODE):
         return data
     try:
@@ -75,24 +117,34 @@ def without_code(name: str, data: bytes) -> bytes:
         raise IntegrityError(f"the model's {name} is not JSON: {error}") from None
     if not isinstance(found, dict) or not any(found.get(key) for key in _NAMES_OF_CODE):
         return data
-    return json.dumps({key: value for key, value in found.items() if key not in _NAMES_OF_CODE}, indent=2, ensure_ascii=False).encode()
+    return json.dumps(
+        {key: value for key, value in found.items() if key not in _NAMES_OF_CODE},
+        indent=2,
+        ensure_ascii=False,
+    ).encode()
 
 
 def dtype_of(config: Mapping[str, Any]) -> torch.dtype:
     """The number format of the model's files. Raises ConfigError."""
     name = str(config.get("dtype") or config.get("torch_dtype") or "float32")
     if name not in ("float32", "float16", "bfloat16"):
-        raise ConfigError(f"{CONFIG}: dtype {name[:40]!r}, expected float32, float16 or bfloat16; choose one with --dtype")
+        raise ConfigError(
+            f"{CONFIG}: dtype {name[:40]!r}, expected float32, float16 or bfloat16; choose one with --dtype"
+        )
     return getattr(torch, name)  # type: ignore[no-any-return]
 
 
 def complete(manifest: Manifest, found: Mapping[str, bytes]) -> dict[str, bytes]:
-    """``found``, and what transformers needs besides to read text as this model does: a tokenizer for bytes, and the class that reads one."""
+    """``found``, and what transformers needs besides to read text as this model does: a tokenizer
+    for bytes, and the class that reads one.
+    """
     files = dict(found)
     if manifest.data.tokenizer is None and manifest.model.vocab_size <= MAX_BYTE_VOCAB:
         files[TOKENIZER_FILE] = byte_tokenizer()
     if TOKENIZER_FILE in files:
-        files.setdefault(TOKENIZER_CONFIG, json.dumps({"tokenizer_class": "PreTrainedTokenizerFast"}).encode())
+        files.setdefault(
+            TOKENIZER_CONFIG, json.dumps({"tokenizer_class": "PreTrainedTokenizerFast"}).encode()
+        )
     return files
 
 
@@ -101,10 +153,13 @@ def byte_tokenizer() -> bytes:
     """tokenizer.json in which a byte is the token of its own number."""
     from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
-    # GPT-2's table: printable bytes stand for themselves, the others for the characters from 256 on, in their order
+    # GPT-2's table: printable bytes stand for themselves, the others for the characters from 256
+    # on, in their order
     shown = [*range(ord("!"), ord("~") + 1), *range(0xA1, 0xAD), *range(0xAE, 0x100)]
     hidden = [byte for byte in range(NUM_BYTE_TOKENS) if byte not in shown]
-    vocabulary = {chr(byte): byte for byte in shown} | {chr(NUM_BYTE_TOKENS + place): byte for place, byte in enumerate(hidden)}
+    vocabulary = {chr(byte): byte for byte in shown} | {
+        chr(NUM_BYTE_TOKENS + place): byte for place, byte in enumerate(hidden)
+    }
     tokenizer = Tokenizer(models.BPE(vocabulary, []))
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
     tokenizer.decoder = decoders.ByteLevel()

@@ -1,4 +1,5 @@
-"""Reads and writes folders of safetensors files one tensor at a time, so that a model larger than memory passes through. Never unpickles.
+"""Reads and writes folders of safetensors files one tensor at a time, so that a model larger than
+memory passes through. Never unpickles.
 
 A folder has ``model.safetensors``, or shards with ``model.safetensors.index.json``.
 """
@@ -28,12 +29,18 @@ def read_json(path: Path) -> dict[str, Any]:
     """A JSON object. Raises ConfigError, IntegrityError."""
     try:
         if path.stat().st_size > MAX_JSON_BYTES:
-            raise IntegrityError(f"{path} has {path.stat().st_size} bytes; no such file is that long")
+            raise IntegrityError(
+                f"{path} has {path.stat().st_size} bytes; no such file is that long"
+            )
         value = json.loads(path.read_bytes())
     except FileNotFoundError:
-        raise ConfigError(f"{path.parent} has no {path.name}; give the folder of a whole model") from None
+        raise ConfigError(
+            f"{path.parent} has no {path.name}; give the folder of a whole model"
+        ) from None
     except (ValueError, RecursionError):
-        raise IntegrityError(f"{path} is not JSON, it is damaged; pull the model again, or fetch it anew") from None
+        raise IntegrityError(
+            f"{path} is not JSON, it is damaged; pull the model again, or fetch it anew"
+        ) from None
     if not isinstance(value, dict):
         raise IntegrityError(f"{path}: expected a JSON object, got {type(value).__name__}")
     return value
@@ -47,7 +54,9 @@ class Weights:
         self.folder = folder
         self._places: dict[str, _Place] = {}
         index = read_json(folder / INDEX).get("weight_map") if (folder / INDEX).is_file() else {}
-        if not isinstance(index, dict) or not all(isinstance(f, str) and "/" not in f and f != ".." for f in index.values()):
+        if not isinstance(index, dict) or not all(
+            isinstance(f, str) and "/" not in f and f != ".." for f in index.values()
+        ):
             raise IntegrityError(f"{folder / INDEX} has no weight_map of file names")
         self.files = set(index.values()) or {ONE}
         missing = set(index)
@@ -100,15 +109,23 @@ class _Place(NamedTuple):
 
 
 def _places_in(opened: Any, name: str) -> dict[str, _Place]:
-    """A tensor, or the experts' matrices that transformers 5 has stacked: gate and up [E, 2I, D], down [E, D, I]."""
+    """A tensor, or the experts' matrices that transformers 5 has stacked: gate and up [E, 2I, D],
+    down [E, D, I].
+    """
     shape = tuple(opened.get_slice(name).get_shape())
     layer, _, part = name.rpartition(".")
-    if not layer.endswith(".experts") or part not in ("gate_up_proj", "down_proj") or len(shape) != 3:
+    if (
+        not layer.endswith(".experts")
+        or part not in ("gate_up_proj", "down_proj")
+        or len(shape) != 3
+    ):
         return {name: _Place(opened, name, shape)}
     parts = ("gate_proj", "up_proj") if part == "gate_up_proj" else ("down_proj",)
     rows = shape[1] // len(parts)
     return {
-        f"{layer}.{expert}.{one}.weight": _Place(opened, name, (rows, shape[2]), (expert, slice(at * rows, (at + 1) * rows)))
+        f"{layer}.{expert}.{one}.weight": _Place(
+            opened, name, (rows, shape[2]), (expert, slice(at * rows, (at + 1) * rows))
+        )
         for expert in range(shape[0])
         for at, one in enumerate(parts)
     }
@@ -117,13 +134,19 @@ def _places_in(opened: Any, name: str) -> dict[str, _Place]:
 def _opened(path: Path) -> Any:
     if not path.is_file():
         if (path.parent / "adapter_config.json").is_file():
-            raise ConfigError(f"{path.parent} is an adapter; 'decentra pull --merge' writes a whole model")
-        what = "no finished model" if path.name == ONE else f"half a download: {path.name} is missing"
+            raise ConfigError(
+                f"{path.parent} is an adapter; 'decentra pull --merge' writes a whole model"
+            )
+        what = (
+            "no finished model" if path.name == ONE else f"half a download: {path.name} is missing"
+        )
         raise ConfigError(f"{path.parent} has {what}; expected {ONE} or {INDEX} with all its parts")
     try:
         return safetensors.safe_open(path, framework="pt")
     except (safetensors.SafetensorError, OSError) as error:
-        raise IntegrityError(f"{path} is not a whole safetensors file ({error}); fetch it again") from None
+        raise IntegrityError(
+            f"{path} is not a whole safetensors file ({error}); fetch it again"
+        ) from None
 
 
 def write_weights(folder: Path, tensors: Iterable[tuple[str, Tensor]]) -> dict[str, str]:
@@ -141,14 +164,27 @@ def write_weights(folder: Path, tensors: Iterable[tuple[str, Tensor]]) -> dict[s
     for name, tensor in tensors:
         if held and sum(one.nbytes for one in held.values()) + tensor.nbytes > SHARD_BYTES:
             flush()
-        held[name] = tensor.clone(memory_format=torch.contiguous_format)  # a file holds each tensor's own bytes, also where two share them
+        # a file holds each tensor's own bytes, also where two share them
+        held[name] = tensor.clone(memory_format=torch.contiguous_format)
     flush()
-    names = [ONE] if len(parts) == 1 else [f"model-{number:05}-of-{len(parts):05}.safetensors" for number in range(1, len(parts) + 1)]
+    names = (
+        [ONE]
+        if len(parts) == 1
+        else [
+            f"model-{number:05}-of-{len(parts):05}.safetensors"
+            for number in range(1, len(parts) + 1)
+        ]
+    )
     if len(parts) > 1:
         index = {"metadata": {"total_size": sum(sum(one.values()) for one in parts)}}
-        weight_map = {tensor: file for file, part in zip(names, parts, strict=True) for tensor in part}
+        weight_map = {
+            tensor: file for file, part in zip(names, parts, strict=True) for tensor in part
+        }
         (folder / INDEX).write_text(json.dumps(index | {"weight_map": weight_map}, indent=1))
-    return {name: sha256_of((folder / f".part-{number:05}").rename(folder / name)) for number, name in enumerate(names)}
+    return {
+        name: sha256_of((folder / f".part-{number:05}").rename(folder / name))
+        for number, name in enumerate(names)
+    }
 
 
 def sha256_of(path: Path) -> str:

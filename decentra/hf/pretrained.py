@@ -1,4 +1,6 @@
-"""Pretrained models as transformers and PEFT know them: from a folder or the Hub, without values, and with an adapter. Remote code is never run."""
+"""Pretrained models as transformers and PEFT know them: from a folder or the Hub, without values,
+and with an adapter. Remote code is never run.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,8 @@ from decentra.hf.files import CONFIG, INDEX, ONE, read_json
 from decentra.modular.layout import plain_name
 
 ADAPTER = "adapter/adapter_config.json"
-NOT_NEEDED = [f"*{suffix}" for suffix in LEFT_OUT] + ["onnx/*", "original/*"]  # files in a repository on the Hub
+# files in a repository on the Hub
+NOT_NEEDED = [f"*{suffix}" for suffix in LEFT_OUT] + ["onnx/*", "original/*"]
 MAX_HEADER_BYTES = 100 << 20  # the safetensors library has the same limit
 _DTYPES = {"F64": torch.float64, "F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
 
@@ -35,24 +38,40 @@ def folder_of(model: str, *, with_weights: bool) -> tuple[Path, str | None]:
     left_out = NOT_NEEDED if with_weights else [*NOT_NEEDED, "*.safetensors"]
     try:
         folder = Path(hf_hub_download(name, CONFIG, revision=revision or None)).parent
-        found = () if constants.is_offline_mode() else HfApi().model_info(name, revision=folder.name).siblings or ()
-        for file in (one.rfilename for one in found if not any(fnmatch(one.rfilename, pattern) for pattern in left_out)):
+        found = (
+            ()
+            if constants.is_offline_mode()
+            else HfApi().model_info(name, revision=folder.name).siblings or ()
+        )
+        for file in (
+            one.rfilename
+            for one in found
+            if not any(fnmatch(one.rfilename, pattern) for pattern in left_out)
+        ):
             hf_hub_download(name, file, revision=folder.name)
     except Exception as error:  # the Hub's client raises errors of a dozen classes
         reason = str(error).strip().splitlines()[0][:200]
-        raise ConfigError(f"{model}: no such folder, and the Hugging Face Hub gives no model of this name ({reason})") from None
+        raise ConfigError(
+            f"{model}: no such folder, and the Hugging Face Hub gives no model of this name ({reason})"
+        ) from None
     return folder, f"{name}@{folder.name}"
 
 
 def found_as(name: str, known: Collection[str]) -> str | None:
-    """Name in a file of the tensor that a model has as ``name``: the same, or without the first part, as models without a head are saved."""
+    """Name in a file of the tensor that a model has as ``name``: the same, or without the first
+    part, as models without a head are saved.
+    """
     return next((one for one in (name, name.partition(".")[2]) if one in known), None)
 
 
-def first_rows(folder: Path, hub: str | None, names: Sequence[str], num_rows: int) -> dict[str, Tensor]:
-    """The first rows of some matrices, by name, without reading more of the weights, which may still be on the Hub.
+def first_rows(
+    folder: Path, hub: str | None, names: Sequence[str], num_rows: int
+) -> dict[str, Tensor]:
+    """The first rows of some matrices, by name, without reading more of the weights, which may
+    still be on the Hub.
 
-    Names that are in no file are left out. Raises ConfigError where there are no weights in safetensors.
+    Names that are in no file are left out. Raises ConfigError where there are no weights in
+    safetensors.
     """
     places = read_json(folder / INDEX).get("weight_map", {}) if (folder / INDEX).is_file() else {}
     files: dict[str, list[str]] = {}
@@ -66,10 +85,14 @@ def first_rows(folder: Path, hub: str | None, names: Sequence[str], num_rows: in
             header = json.loads(opened.read(size)) if size <= MAX_HEADER_BYTES else {}
             for name in some:
                 entry = header.get(found_as(name, header), {})
-                if (dtype := _DTYPES.get(entry.get("dtype"))) is not None and len(entry["shape"]) == 2:
+                if (dtype := _DTYPES.get(entry.get("dtype"))) is not None and len(
+                    entry["shape"]
+                ) == 2:
                     opened.seek(8 + size + entry["data_offsets"][0])
                     rows, width = min(num_rows, entry["shape"][0]), entry["shape"][1]
-                    found[name] = torch.frombuffer(bytearray(opened.read(rows * width * dtype.itemsize)), dtype=dtype).view(rows, width)
+                    found[name] = torch.frombuffer(
+                        bytearray(opened.read(rows * width * dtype.itemsize)), dtype=dtype
+                    ).view(rows, width)
     return found
 
 
@@ -77,7 +100,11 @@ def _opened(path: Path, hub: str | None) -> Any:
     from huggingface_hub import HfFileSystem
 
     try:
-        return path.open("rb") if path.is_file() or hub is None else HfFileSystem().open(f"{hub}/{path.name}", "rb", cache_type="none")
+        return (
+            path.open("rb")
+            if path.is_file() or hub is None
+            else HfFileSystem().open(f"{hub}/{path.name}", "rb", cache_type="none")
+        )
     except Exception as error:  # as above
         why = "" if isinstance(error, FileNotFoundError) else f" ({str(error).strip()[:200]})"
         raise ConfigError(
@@ -89,13 +116,19 @@ def _opened(path: Path, hub: str | None) -> Any:
 
 
 def class_of(config: Any) -> Any:
-    """The class that config.json names, as TRL chooses it, or a causal language model where it names one without a head."""
+    """The class that config.json names, as TRL chooses it, or a causal language model where it
+    names one without a head.
+    """
     import transformers
     from transformers.models.auto.modeling_auto import MODEL_MAPPING_NAMES
 
     name = (config.architectures or [""])[0]
     named = None if name in MODEL_MAPPING_NAMES.values() else getattr(transformers, name, None)
-    return named if isinstance(named, type) and issubclass(named, transformers.PreTrainedModel) else transformers.AutoModelForCausalLM
+    return (
+        named
+        if isinstance(named, type) and issubclass(named, transformers.PreTrainedModel)
+        else transformers.AutoModelForCausalLM
+    )
 
 
 def check_generates(config: Any) -> None:
@@ -103,8 +136,14 @@ def check_generates(config: Any) -> None:
     from transformers.models.auto.modeling_auto import MODEL_FOR_MASKED_LM_MAPPING_NAMES
 
     kind, name = class_of(config), (config.architectures or [config.model_type])[0]
-    why = "reads one text with an encoder and writes another" if getattr(config, "is_encoder_decoder", False) else ""
-    is_encoder = config.model_type in MODEL_FOR_MASKED_LM_MAPPING_NAMES and not getattr(config, "is_decoder", False)
+    why = (
+        "reads one text with an encoder and writes another"
+        if getattr(config, "is_encoder_decoder", False)
+        else ""
+    )
+    is_encoder = config.model_type in MODEL_FOR_MASKED_LM_MAPPING_NAMES and not getattr(
+        config, "is_decoder", False
+    )
     if not why and (is_encoder or (hasattr(kind, "can_generate") and not kind.can_generate())):
         why = "classifies text, or fills gaps in it"
     if why:
@@ -130,7 +169,9 @@ def _built(config: Any) -> Any:
     try:
         return kind.from_config(config) if kind.__name__.startswith("Auto") else kind(config)
     except (ValueError, KeyError, ImportError, RuntimeError) as error:
-        raise ConfigError(f"transformers cannot make this model: {str(error).strip()[:500]}") from None
+        raise ConfigError(
+            f"transformers cannot make this model: {str(error).strip()[:500]}"
+        ) from None
 
 
 def config_of(source: Path | str) -> Any:
@@ -140,19 +181,33 @@ def config_of(source: Path | str) -> Any:
     try:
         return AutoConfig.from_pretrained(**_place(source))
     except (OSError, ValueError, KeyError, ImportError) as error:
-        raise ConfigError(f"{source}: transformers cannot load this model: {str(error).strip()[:500]}") from None
+        raise ConfigError(
+            f"{source}: transformers cannot load this model: {str(error).strip()[:500]}"
+        ) from None
 
 
 def _place(source: Path | str) -> dict[str, Any]:
-    name, _, revision = (str(source), "", "") if Path(source).exists() else str(source).partition("@")
-    return {"pretrained_model_name_or_path": name, "revision": revision or None, "trust_remote_code": False}
+    name, _, revision = (
+        (str(source), "", "") if Path(source).exists() else str(source).partition("@")
+    )
+    return {
+        "pretrained_model_name_or_path": name,
+        "revision": revision or None,
+        "trust_remote_code": False,
+    }
 
 
 def num_parameters(config: Any) -> tuple[int, int]:
     """How many a model has, and how many of them are in its embeddings and head."""
     model = without_values(config)
-    tables = {id(one.weight): one.weight for one in (model.get_input_embeddings(), model.get_output_embeddings()) if one is not None}
-    return sum(parameter.numel() for parameter in model.parameters()), sum(table.numel() for table in tables.values())
+    tables = {
+        id(one.weight): one.weight
+        for one in (model.get_input_embeddings(), model.get_output_embeddings())
+        if one is not None
+    }
+    return sum(parameter.numel() for parameter in model.parameters()), sum(
+        table.numel() for table in tables.values()
+    )
 
 
 def precision(bits: int) -> dict[str, Any]:
@@ -165,26 +220,38 @@ def precision(bits: int) -> dict[str, Any]:
 
     if find_spec("bitsandbytes") is None:
         raise ConfigError("4 bits need the package bitsandbytes: pip install bitsandbytes")
-    dtype = torch.bfloat16 if is_cuda else torch.float32  # for the arithmetic; a CPU takes many times as long with 16 bits
+    # for the arithmetic; a CPU takes many times as long with 16 bits
+    dtype = torch.bfloat16 if is_cuda else torch.float32
     how: Any = BitsAndBytesConfig  # without types
-    kind = {"bnb_4bit_quant_type": "nf4", "bnb_4bit_use_double_quant": True, "bnb_4bit_compute_dtype": dtype}
+    kind = {
+        "bnb_4bit_quant_type": "nf4",
+        "bnb_4bit_use_double_quant": True,
+        "bnb_4bit_compute_dtype": dtype,
+    }
     return {"dtype": dtype, "quantization_config": how(load_in_4bit=True, **kind), **where}
 
 
 def load_model(source: Path | str, **arguments: Any) -> Any:
-    """The model in a folder, or NAME@COMMIT on the Hub. ``arguments``: of ``from_pretrained``, such as those of ``precision``. Raises ConfigError."""
+    """The model in a folder, or NAME@COMMIT on the Hub. ``arguments``: of ``from_pretrained``, such
+    as those of ``precision``. Raises ConfigError.
+    """
     config = config_of(source)
     try:
-        return class_of(config).from_pretrained(**_place(source), config=config, use_safetensors=True, **arguments)
+        return class_of(config).from_pretrained(
+            **_place(source), config=config, use_safetensors=True, **arguments
+        )
     except (OSError, ValueError, KeyError, ImportError, RuntimeError) as error:
-        raise ConfigError(f"{source}: transformers cannot load this model: {str(error).strip()[:500]}") from None
+        raise ConfigError(
+            f"{source}: transformers cannot load this model: {str(error).strip()[:500]}"
+        ) from None
 
 
 # ---------------------------------------------------------------- adapters
 
 
 def with_adapter(model: Any, config: Any) -> Any:
-    """The model with a LoRA adapter of which B learns; A is the same random matrix at all members and stays (FFA-LoRA, arXiv 2403.12313).
+    """The model with a LoRA adapter of which B learns; A is the same random matrix at all members
+    and stays (FFA-LoRA, arXiv 2403.12313).
 
     So the mean of two adapters is the mean of what they change, and members send half as much.
     """
@@ -208,5 +275,11 @@ def drawn(name: str, shape: Sequence[int]) -> Tensor:
 
 def adapter_json(config: Any, base: str | None = None, revision: str | None = None) -> bytes:
     """A PEFT configuration. ``base``: name of its base model on the Hub; None: it has none there."""
-    values = {key: sorted(value) if isinstance(value, set) else value for key, value in config.to_dict().items()}
-    return json.dumps(values | {"base_model_name_or_path": base, "revision": revision, "inference_mode": False}, indent=2).encode()
+    values = {
+        key: sorted(value) if isinstance(value, set) else value
+        for key, value in config.to_dict().items()
+    }
+    return json.dumps(
+        values | {"base_model_name_or_path": base, "revision": revision, "inference_mode": False},
+        indent=2,
+    ).encode()

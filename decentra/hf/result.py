@@ -1,4 +1,5 @@
-"""The result of a run whose members brought their model: the configuration files as they were, and the tensors under the names that the model itself has.
+"""The result of a run whose members brought their model: the configuration files as they were, and
+the tensors under the names that the model itself has.
 
 No model is built for it, so an architecture that no library knows comes out like any other.
 """
@@ -25,7 +26,9 @@ from decentra.hf.companions import WEIGHTS, files_beside, without_code
 from decentra.hf.files import CONFIG, write_weights
 from decentra.hf.pretrained import ADAPTER, adapter_json, drawn, load_model
 
-NAMES = "names.json"  # for each tensor that members train: its name in the result -> name in the run, number format, shape
+# for each tensor that members train: its name in the result -> name in the run, number format,
+# shape
+NAMES = "names.json"
 FROZEN = "frozen.safetensors"  # the result's other tensors
 
 Names = dict[str, tuple[str, str, Sequence[int]]]
@@ -36,19 +39,25 @@ Names = dict[str, tuple[str, str, Sequence[int]]]
 
 def unwrapped(model: Any) -> Any:
     """Without what torch.compile and DistributedDataParallel put around it."""
-    while hasattr(model, "_orig_mod") or isinstance(model, nn.DataParallel | nn.parallel.DistributedDataParallel):
+    while hasattr(model, "_orig_mod") or isinstance(
+        model, nn.DataParallel | nn.parallel.DistributedDataParallel
+    ):
         model = model._orig_mod if hasattr(model, "_orig_mod") else model.module
     return model
 
 
 def saved_as(model: nn.Module, shared: Mapping[str, Tensor]) -> tuple[Names, dict[str, Tensor]]:
-    """The tensors of the model as ``save_pretrained`` names them: those that the run has, and all others. ``shared``: of the run, by their names there.
+    """The tensors of the model as ``save_pretrained`` names them: those that the run has, and all
+    others. ``shared``: of the run, by their names there.
 
     Raises ConfigError for an adapter that PEFT computes from what is trained.
     """
     whole = unwrapped(model)
     state: Any = whole.state_dict(keep_vars=True)
-    own, given = {id(tensor): name for name, tensor in shared.items()}, {id(tensor) for tensor in state.values()}
+    own, given = (
+        {id(tensor): name for name, tensor in shared.items()},
+        {id(tensor) for tensor in state.values()},
+    )
     if is_adapted(whole):
         from peft import get_peft_model_state_dict
 
@@ -58,9 +67,15 @@ def saved_as(model: nn.Module, shared: Mapping[str, Tensor]) -> tuple[Names, dic
     for key, value in state.items():
         name = own.get(id(value))
         if id(value) not in given:  # prompts: a copy of what is trained
-            same = (name for name, one in shared.items() if one.shape == value.shape and torch.equal(one.detach().cpu(), value.cpu()))
+            same = (
+                name
+                for name, one in shared.items()
+                if one.shape == value.shape and torch.equal(one.detach().cpu(), value.cpu())
+            )
             if (name := next(same, None)) is None:
-                raise ConfigError(f"PEFT saves {key}, which it computes from what is trained: choose an adapter without a projection")
+                raise ConfigError(
+                    f"PEFT saves {key}, which it computes from what is trained: choose an adapter without a projection"
+                )
         if name is None and value.is_meta and ".lora_A." in key:  # it follows from its name
             name = key
         if name is not None:
@@ -76,24 +91,34 @@ def is_adapted(model: object) -> bool:
 
 
 def files_of(model: nn.Module, tokenizer: Any = None) -> dict[str, bytes]:
-    """Configuration files of a model of transformers or PEFT, and its tokenizer, by name; empty for a model of another library."""
+    """Configuration files of a model of transformers or PEFT, and its tokenizer, by name; empty for
+    a model of another library.
+    """
     whole = unwrapped(model)
     base = whole.get_base_model() if is_adapted(whole) else whole
     with tempfile.TemporaryDirectory() as scratch:
         folder = Path(scratch)
         config: Any = deepcopy(getattr(base, "config", None))
         if hasattr(config, "save_pretrained"):  # as ``save_pretrained`` of the model writes it
-            config.architectures, config.dtype = [type(base).__name__], str(base.dtype).removeprefix("torch.")
+            config.architectures, config.dtype = (
+                [type(base).__name__],
+                str(base.dtype).removeprefix("torch."),
+            )
         for part in (config, getattr(base, "generation_config", None), tokenizer):
             if part is not None and hasattr(part, "save_pretrained"):
                 part.save_pretrained(folder)
-        files = {name: without_code(name, path.read_bytes()) for name, path in files_beside(folder).items()}
+        files = {
+            name: without_code(name, path.read_bytes())
+            for name, path in files_beside(folder).items()
+        }
     if is_adapted(whole):
         adapter = whole.peft_config["default"]
         name = adapter.base_model_name_or_path or getattr(base, "name_or_path", "") or ""
         revision = adapter.revision or getattr(getattr(base, "config", None), "_commit_hash", None)
         is_on_hub = (is_hub_name(name) or revision is not None) and not Path(name).exists()
-        files[ADAPTER] = adapter_json(adapter, name, revision) if is_on_hub else adapter_json(adapter)
+        files[ADAPTER] = (
+            adapter_json(adapter, name, revision) if is_on_hub else adapter_json(adapter)
+        )
     return files
 
 
@@ -101,12 +126,18 @@ def files_of(model: nn.Module, tokenizer: Any = None) -> dict[str, bytes]:
 
 
 def write_result(
-    folder: Path, files: Mapping[str, bytes], state: Mapping[str, Tensor], frozen: Path | None, base: str | None
+    folder: Path,
+    files: Mapping[str, bytes],
+    state: Mapping[str, Tensor],
+    frozen: Path | None,
+    base: str | None,
 ) -> str | None:
-    """Write a run's model into an empty folder; returns the name of the base model that an adapter needs, empty where it is not known.
+    """Write a run's model into an empty folder; returns the name of the base model that an adapter
+    needs, empty where it is not known.
 
-    ``files``: of the run. ``state``: what members trained, by names of the run. ``frozen``: the file of that name. ``base``: folder, or NAME@COMMIT on the Hub,
-    of the model that an adapter belongs to, where the run has it.
+    ``files``: of the run. ``state``: what members trained, by names of the run. ``frozen``: the
+    file of that name. ``base``: folder, or NAME@COMMIT on the Hub, of the model that an adapter
+    belongs to, where the run has it.
     """
     files = dict(files)
     names: Names = json.loads(files.pop(NAMES))
@@ -117,7 +148,9 @@ def write_result(
         needed = None
     else:
         safetensors.torch.save_file(
-            {name: value.contiguous() for name, value in tensors}, folder / "adapter_model.safetensors", {"format": "pt"}
+            {name: value.contiguous() for name, value in tensors},
+            folder / "adapter_model.safetensors",
+            {"format": "pt"},
         )
         (folder / "adapter_model.safetensors").chmod(0o644)  # as others can read it
         config = json.loads(adapter)
@@ -134,7 +167,9 @@ def write_result(
     return needed
 
 
-def _tensors(names: Names, state: Mapping[str, Tensor], frozen: Path | None) -> Iterator[tuple[str, Tensor]]:
+def _tensors(
+    names: Names, state: Mapping[str, Tensor], frozen: Path | None
+) -> Iterator[tuple[str, Tensor]]:
     for key, (name, dtype, shape) in names.items():
         yield key, (state[name] if name in state else drawn(name, shape)).to(getattr(torch, dtype))
     if frozen is not None:
@@ -143,12 +178,20 @@ def _tensors(names: Names, state: Mapping[str, Tensor], frozen: Path | None) -> 
 
 
 def merge_adapter(adapter: Path, base: str, folder: Path) -> None:
-    """Write one whole model. It is in memory meanwhile, in the number format of its files. Raises ConfigError."""
+    """Write one whole model. It is in memory meanwhile, in the number format of its files. Raises
+    ConfigError.
+    """
     from peft import PeftModel
 
-    merged: Any = PeftModel.from_pretrained(load_model(base, dtype="auto"), str(adapter)).merge_and_unload()
+    merged: Any = PeftModel.from_pretrained(
+        load_model(base, dtype="auto"), str(adapter)
+    ).merge_and_unload()
     merged.save_pretrained(folder)
-    files = [path for path in adapter.rglob("*") if path.is_file() and not path.name.startswith(("adapter_", "README"))]
+    files = [
+        path
+        for path in adapter.rglob("*")
+        if path.is_file() and not path.name.startswith(("adapter_", "README"))
+    ]
     for path in files:
         (folder / path.relative_to(adapter)).parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(path, folder / path.relative_to(adapter))
@@ -157,7 +200,9 @@ def merge_adapter(adapter: Path, base: str, folder: Path) -> None:
 
 def copy_model(source: Path, target: Path) -> None:
     """Its weights and small files, without taking the space twice where the file system can."""
-    for name, path in files_beside(source).items() | {(path.name, path) for path in source.iterdir() if path.name.endswith(WEIGHTS)}:
+    for name, path in files_beside(source).items() | {
+        (path.name, path) for path in source.iterdir() if path.name.endswith(WEIGHTS)
+    }:
         (target / name).parent.mkdir(parents=True, exist_ok=True)
         try:
             os.link(path.resolve(), target / name)
@@ -172,10 +217,18 @@ def _card(config: Mapping[str, Any]) -> str:
     kind = (config.get("architectures") or [""])[0]
     if "peft_type" in config:
         is_whole = config.get("task_type") == "CAUSAL_LM" and config["base_model_name_or_path"]
-        kind, known = ("AutoPeftModelForCausalLM", "FOLDER") if is_whole else ("PeftModel", "BASE_MODEL, FOLDER")
-        library, code = "peft", f"from peft import {kind}\n\nmodel = {kind}.from_pretrained({known})"
+        kind, known = (
+            ("AutoPeftModelForCausalLM", "FOLDER")
+            if is_whole
+            else ("PeftModel", "BASE_MODEL, FOLDER")
+        )
+        library, code = (
+            "peft",
+            f"from peft import {kind}\n\nmodel = {kind}.from_pretrained({known})",
+        )
     elif kind:
-        imported = f"from transformers import {kind}\n\n" if hasattr(transformers, kind) else ""  # or a class of the members' own
+        # or a class of the members' own
+        imported = f"from transformers import {kind}\n\n" if hasattr(transformers, kind) else ""
         library, code = "transformers", f"{imported}model = {kind}.from_pretrained(FOLDER)"
     else:
         library, code = (

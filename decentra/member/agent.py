@@ -1,8 +1,11 @@
-"""One member of a run: it applies the log, brings deltas, merges others' and stores updates, each as soon as it can be done.
+"""One member of a run: it applies the log, brings deltas, merges others' and stores updates, each
+as soon as it can be done.
 
-Its tasks wait for the same signal and look at the newest state: ``_follow`` applies the log, ``Offering`` brings this member's deltas to their reducers, and
-``Merging`` merges fragments that are this member's to merge, and checks the updates of others. No message is an order: the service sends its whole state
-after each change and each reconnect, so what was lost or interrupted is simply done next.
+Its tasks wait for the same signal and look at the newest state: ``_follow`` applies the log,
+``Offering`` brings this member's deltas to their reducers, and ``Merging`` merges fragments that
+are this member's to merge, and checks the updates of others. No message is an order: the service
+sends its whole state after each change and each reconnect, so what was lost or interrupted is
+simply done next.
 """
 
 from __future__ import annotations
@@ -26,56 +29,112 @@ from decentra.member.updates import Updates
 from decentra.member.versions import Versions
 from decentra.modular.layout import Layout
 from decentra.protocol import log
-from decentra.protocol.events import Again, Beat, Counters, Goodbye, Hello, MemberView, Plan, Rejected, Role, SwarmView, Task
+from decentra.protocol.events import (
+    Again,
+    Beat,
+    Counters,
+    Goodbye,
+    Hello,
+    MemberView,
+    Plan,
+    Rejected,
+    Role,
+    SwarmView,
+    Task,
+)
 
 LOOK_S = 0.5
-SLOW_SHARE, NUM_LOOKS = 0.2, 8  # share of the time that a process waits to run, averaged over about this number of looks
+# share of the time that a process waits to run, averaged over about this number of looks
+SLOW_SHARE, NUM_LOOKS = 0.2, 8
 LAST_S = 5.0  # the longest wait of a member that is to leave for a service that is away
-STALLED_S = 600.0  # a member that is done leaves after this time without a merge, although others still train
+# a member that is done leaves after this time without a merge, although others still train
+STALLED_S = 600.0
 
 
 class Agent:
-    """``run`` returns why it ended; ``leave`` ends it. ``hello``: its own part of it; where it is in the log is added."""
+    """``run`` returns why it ended; ``leave`` ends it. ``hello``: its own part of it; where it is
+    in the log is added.
+    """
 
     def __init__(
-        self, manifest: Manifest, layout: Layout, hello: Hello, ports: Ports, loop: TrainingLoop | None = None, *, credentials: Callable[[], bytes] = bytes,
-        check: Callable[[PeerId, bytes], object] = lambda _peer, _papers: None, up: Pacer | None = None,
-        on_revoked: Callable[[PeerId], None] = lambda _: None, was_welcome: bool = False,
-    ) -> None:  # fmt: skip
-        """``credentials``: shown to other members. ``check``: raises Refused for a peer that is none. ``up``: a limit to its uploads.
+        self,
+        manifest: Manifest,
+        layout: Layout,
+        hello: Hello,
+        ports: Ports,
+        loop: TrainingLoop | None = None,
+        *,
+        credentials: Callable[[], bytes] = bytes,
+        check: Callable[[PeerId, bytes], object] = lambda _peer, _papers: None,
+        up: Pacer | None = None,
+        on_revoked: Callable[[PeerId], None] = lambda _: None,
+        was_welcome: bool = False,
+    ) -> None:
+        """``credentials``: shown to other members. ``check``: raises Refused for a peer that is
+        none. ``up``: a limit to its uploads.
 
         ``was_welcome``: the run let this member in before.
         """
         self.hello, self.ports, self._on_revoked = hello, ports, on_revoked
         self.connection = connection = Connection(
-            hello.peer, ports.service, ports.events, self._hello, self._hear, lambda after: ports.compute(self.follower.lines_after, after),
+            hello.peer,
+            ports.service,
+            ports.events,
+            self._hello,
+            self._hear,
+            lambda after: ports.compute(self.follower.lines_after, after),
             was_welcome=was_welcome,
-        )  # fmt: skip
+        )
         where = (lambda peer: connection.member(peer).addresses), lambda: connection.swarm.host
         self.exchange = Exchange(hello.peer, ports.network, credentials, check, *where, up)
         self._updates = Updates(connection, self.exchange, ports, 1 if layout.is_large else 2)
-        self.follower = Follower(manifest, layout, hello.peer, ports, self._updates, connection.signal.set, loop, layout.is_large)
-        self.merging = self.exchange.local = Merging(self.follower, self._updates, connection, ports)
+        self.follower = Follower(
+            manifest,
+            layout,
+            hello.peer,
+            ports,
+            self._updates,
+            connection.signal.set,
+            loop,
+            layout.is_large,
+        )
+        self.merging = self.exchange.local = Merging(
+            self.follower, self._updates, connection, ports
+        )
         self._offering = None
         if ports.copy is None:  # beside the log
             self.merging.kept = Versions(ports.disk, ports.store)
         if loop is not None:
-            self._offering = Offering(loop, self.follower, self.exchange, connection, ports, hello.process, self._beat_now)
+            self._offering = Offering(
+                loop, self.follower, self.exchange, connection, ports, hello.process, self._beat_now
+            )
         self._finished: asyncio.Future[str] | None = None
         self._why_left, self._is_slow, self._is_in_plan = "", False, asyncio.Event()
-        self._trained: tuple[tuple[int, ...] | None, frozenset[FragmentId]] = None, frozenset()  # its experts, and the fragments with them
-        self._listening: tuple[tuple[Task, ...], int] = (), 0  # the state in which reducers were asked for updates
+        # its experts, and the fragments with them
+        self._trained: tuple[tuple[int, ...] | None, frozenset[FragmentId]] = None, frozenset()
+        # the state in which reducers were asked for updates
+        self._listening: tuple[tuple[Task, ...], int] = (), 0
 
     # ------------------------------------------------------------ from start to stop
 
     async def run(self) -> str:
-        """Take part until the run is over or ``leave``. Raises Revoked and RunOver; other errors only before the run let this member in."""
+        """Take part until the run is over or ``leave``. Raises Revoked and RunOver; other errors
+        only before the run let this member in.
+        """
         self._finished = finished = asyncio.get_running_loop().create_future()
         if self._why_left:
             return self._why_left
         await self.ports.compute(self.follower.load)
-        chores = [self._forever(work, self._is_in_plan) for work in (self.merging.reduce, self.merging.check)]
-        chores += [self._forever(self._follow), self.connection.run(), self._beat(), self._watch_machine()]
+        chores = [
+            self._forever(work, self._is_in_plan)
+            for work in (self.merging.reduce, self.merging.check)
+        ]
+        chores += [
+            self._forever(self._follow),
+            self.connection.run(),
+            self._beat(),
+            self._watch_machine(),
+        ]
         if self._offering is not None:
             chores += [self._forever(self._offering.offer), self._leave_when_done(self._offering)]
         try:
@@ -91,12 +150,17 @@ class Agent:
             raise failures.exceptions[0] from None
         finally:
             self._updates.follow({})
-            for request in (*self.follower.fetching.values(), *(() if self._offering is None else self._offering.pushing.values())):
+            for request in (
+                *self.follower.fetching.values(),
+                *(() if self._offering is None else self._offering.pushing.values()),
+            ):
                 request.cancel()
             try:
                 await self.ports.compute(lambda: self.follower.save(self.follower.state()))
             except OSError as error:  # a full disk: the next process fetches what is missing
-                self.ports.events.emit("operation-failed", what="noting what is on disk", why=str(error))
+                self.ports.events.emit(
+                    "operation-failed", what="noting what is on disk", why=str(error)
+                )
         return why
 
     def leave(self, why: str) -> None:
@@ -109,15 +173,25 @@ class Agent:
         if self._finished is not None and not self._finished.done():
             self._finished.set_result(why)
 
-    async def _forever(self, work: Callable[[], Coroutine[Any, Any, bool]], is_needed: asyncio.Event | None = None) -> None:
-        """Do what can be done, then wait for a change. What fails is tried again: the state that asked for it is still there."""
+    async def _forever(
+        self, work: Callable[[], Coroutine[Any, Any, bool]], is_needed: asyncio.Event | None = None
+    ) -> None:
+        """Do what can be done, then wait for a change. What fails is tried again: the state that
+        asked for it is still there.
+        """
         while is_needed is None or await is_needed.wait():
-            changed = (self.connection.signal if is_needed is None else self.connection.for_merging).next()
+            changed = (
+                self.connection.signal if is_needed is None else self.connection.for_merging
+            ).next()
             try:
                 if not await work():
                     await changed.wait()
             except (DecentraError, OSError, TimeoutError) as error:
-                self.ports.events.emit("operation-failed", what=work.__name__.strip("_"), why=str(error) or type(error).__name__)
+                self.ports.events.emit(
+                    "operation-failed",
+                    what=work.__name__.strip("_"),
+                    why=str(error) or type(error).__name__,
+                )
                 await asyncio.sleep(RETRY_S)
 
     async def _watch_machine(self) -> None:
@@ -128,7 +202,9 @@ class Agent:
             await asyncio.sleep(LOOK_S)
             late_s = clock.time() - before - LOOK_S
             share += (late_s / (late_s + LOOK_S) - share) / NUM_LOOKS
-            if (is_slow := share > (SLOW_SHARE / 4 if self._is_slow else SLOW_SHARE)) != self._is_slow:
+            if (
+                is_slow := share > (SLOW_SHARE / 4 if self._is_slow else SLOW_SHARE)
+            ) != self._is_slow:
                 self._is_slow = is_slow
                 self.connection.say(self._beat_now())
 
@@ -139,7 +215,9 @@ class Agent:
 
     def _beat_now(self) -> Beat:
         lacks = self.follower.lacks(asyncio.get_running_loop().time())
-        return Beat(self.follower.position, self.counters(), self.has_given_all, lacks, self._is_slow)
+        return Beat(
+            self.follower.position, self.counters(), self.has_given_all, lacks, self._is_slow
+        )
 
     @property
     def has_given_all(self) -> bool:
@@ -151,7 +229,13 @@ class Agent:
     def _hello(self) -> Hello:
         (number, digest), now = self.follower.heard, asyncio.get_running_loop().time()
         has_weights, lacks = self.follower.has_weights, self.follower.lacks(now)
-        return replace(self.hello, position=number, line=digest if number else "", has_weights=has_weights, lacks=lacks)
+        return replace(
+            self.hello,
+            position=number,
+            line=digest if number else "",
+            has_weights=has_weights,
+            lacks=lacks,
+        )
 
     def _hear(self, message: Any) -> None:
         match message:
@@ -162,7 +246,8 @@ class Agent:
                         self.ports.events.emit("returned", why=entry.why)
             case SwarmView():
                 if not message.is_change:  # a new stream
-                    self.merging.reducer.taken.clear()  # a restored service knows fewer deltas, and members number theirs as it does
+                    # a restored service knows fewer deltas, and members number theirs as it does
+                    self.merging.reducer.taken.clear()
                     self.connection.say(self._beat_now())
                 for peer in message.revoked:
                     self._on_revoked(peer)
@@ -183,15 +268,26 @@ class Agent:
         if self._offering is not None and not (mine.name and follower.standings):
             return False  # the list of members comes next
         if mine.experts != self._trained[0]:
-            self._trained = mine.experts, frozenset(f.id for f in follower.layout.fragments if is_trained(f.module, mine.experts))
+            self._trained = (
+                mine.experts,
+                frozenset(
+                    f.id for f in follower.layout.fragments if is_trained(f.module, mine.experts)
+                ),
+            )
         had_weights = follower.has_weights
-        is_further = await follower.step(frozenset() if self._offering is None else self._trained[1])
-        if (wanted := (self.connection.plan.tasks, len(follower.weights))) != self._listening or not self._updates.is_listening:
+        is_further = await follower.step(
+            frozenset() if self._offering is None else self._trained[1]
+        )
+        if (
+            wanted := (self.connection.plan.tasks, len(follower.weights))
+        ) != self._listening or not self._updates.is_listening:
             self._listening = wanted
             self.merging.listen()
         if self._offering is not None:
             self._offering.pace()
-        is_awaited = self.connection.swarm.is_stopping or self.connection.swarm.host == self.hello.peer
+        is_awaited = (
+            self.connection.swarm.is_stopping or self.connection.swarm.host == self.hello.peer
+        )
         if follower.has_weights != had_weights or (is_further and is_awaited):
             self.connection.say(self._beat_now())
         if is_further:
@@ -203,30 +299,53 @@ class Agent:
     # ------------------------------------------------------------ the end
 
     async def _leave_when_done(self, offering: Offering) -> None:
-        """A loop that did its steps leaves once merges have them, or waits until all members are done, so that all end with the same weights."""
+        """A loop that did its steps leaves once merges have them, or waits until all members are
+        done, so that all end with the same weights.
+        """
         clock, before, since, said = asyncio.get_running_loop(), (0.0, 0), 0.0, ""
         while await offering.is_done.wait():
             members = self.connection.members.values() if self.has_given_all else ()
-            others = [m for m in members if m.role is Role.TRAINER and m.peer != self.hello.peer and not m.is_done]
+            others = [
+                m
+                for m in members
+                if m.role is Role.TRAINER and m.peer != self.hello.peer and not m.is_done
+            ]
             if (now := (self._patience_s(offering.loop, others), self.follower.position)) != before:
                 before, since = now, clock.time()
                 if self.has_given_all:
                     self.connection.say(self._beat_now())
             if clock.time() >= since + now[0]:
-                done = "all members have done their steps" if offering.loop.waits_for_others else "it has done its steps"
-                self.leave(done if self.has_given_all else "it has done its steps; the others lack the last ones, since the host is away")
+                done = (
+                    "all members have done their steps"
+                    if offering.loop.waits_for_others
+                    else "it has done its steps"
+                )
+                self.leave(
+                    done
+                    if self.has_given_all
+                    else "it has done its steps; the others lack the last ones, since the host is away"
+                )
                 return
-            names = ", ".join(sorted(m.name for m in others if m.is_live)) or ("the host" if clock.time() > since + LAST_S else "")
+            names = ", ".join(sorted(m.name for m in others if m.is_live)) or (
+                "the host" if clock.time() > since + LAST_S else ""
+            )
             if self.has_given_all and names not in ("", said):
                 said = names
-                self.ports.events.emit("stays", why=f"done; waits for {names}, so that all end with the same model; Ctrl-C stops waiting")
+                self.ports.events.emit(
+                    "stays",
+                    why=f"done; waits for {names}, so that all end with the same model; Ctrl-C stops waiting",
+                )
             await asyncio.sleep(LOOK_S)
 
     def _patience_s(self, loop: TrainingLoop, others: Sequence[MemberView]) -> float:
         """How long this member stays if nothing changes. ``others``: that are not done."""
         is_here = self.connection.is_open
         if not self.has_given_all:
-            return LAST_S if loop.is_finished and not loop.waits_for_others and not is_here else math.inf
+            return (
+                LAST_S
+                if loop.is_finished and not loop.waits_for_others and not is_here
+                else math.inf
+            )
         is_last, lease_s = not any(m.is_live for m in others), self.follower.manifest.rounds.lease_s
         if not loop.waits_for_others:
             return lease_s if is_here and is_last and not self.is_at_host else 0.0
@@ -238,20 +357,39 @@ class Agent:
     def is_at_host(self) -> bool:
         """Whether the host has the newest weights, so that the last members may leave."""
         host = self.connection.member(self.connection.swarm.host)
-        return not host.peer or all(host.position >= one.entry for one in self.follower.standings.values())
+        return not host.peer or all(
+            host.position >= one.entry for one in self.follower.standings.values()
+        )
 
     # ------------------------------------------------------------ for people
 
     def counters(self) -> Counters:
-        totals, exchange = Totals() if self._offering is None else self._offering.loop.totals, self.exchange
+        totals, exchange = (
+            Totals() if self._offering is None else self._offering.loop.totals,
+            self.exchange,
+        )
         return Counters(
-            totals.num_steps, totals.num_tokens, exchange.sent_bytes, exchange.received_bytes, totals.loss, totals.tokens_per_s, self.state(),
-            tuple(sorted(totals.expert_tokens.items())), 0.0 if exchange.up is None else exchange.up.bytes_per_s, *totals.measured,
-        )  # fmt: skip
+            totals.num_steps,
+            totals.num_tokens,
+            exchange.sent_bytes,
+            exchange.received_bytes,
+            totals.loss,
+            totals.tokens_per_s,
+            self.state(),
+            tuple(sorted(totals.expert_tokens.items())),
+            0.0 if exchange.up is None else exchange.up.bytes_per_s,
+            *totals.measured,
+        )
 
     def state(self) -> str:
         """For people: how far this member is."""
         if not self.follower.position:
             return "fetching weights"
         away = "" if self.connection.is_open else "; the host is away, merges wait"
-        return ("stores the model" if self._offering is None else "done" if self.has_given_all else "training") + away
+        return (
+            "stores the model"
+            if self._offering is None
+            else "done"
+            if self.has_given_all
+            else "training"
+        ) + away

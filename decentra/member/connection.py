@@ -1,4 +1,6 @@
-"""A member's stream to the averaging service, and what that said last. It comes back by itself; what is said meanwhile is lost, since it is asked again."""
+"""A member's stream to the averaging service, and what that said last. It comes back by itself;
+what is said meanwhile is lost, since it is asked again.
+"""
 
 from __future__ import annotations
 
@@ -10,12 +12,21 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Protocol
 
-from decentra.errors import DecentraError, Expired, LogBehind, Refused, Revoked, RunOver, Unreachable
+from decentra.errors import (
+    DecentraError,
+    Expired,
+    LogBehind,
+    Refused,
+    Revoked,
+    RunOver,
+    Unreachable,
+)
 from decentra.ids import FragmentId, PeerId, is_trained, module_of_fragment
 from decentra.protocol.events import Hello, MemberMessage, MemberView, Plan, Role, SwarmView
 from decentra.system import Events, growing
 
-FIRST_PAUSE_S, MAX_PAUSE_S = 1.0, 8.0  # no longer: a service that starts again waits for members a moment only
+# no longer: a service that starts again waits for members a moment only
+FIRST_PAUSE_S, MAX_PAUSE_S = 1.0, 8.0
 GOODBYE_S = 2.0
 MAX_TOGETHER = 64  # messages in a frame, which has a limit
 NUM_SOURCES = 8  # members that are asked for something, beside keepers
@@ -26,7 +37,9 @@ class Session(Protocol):
 
     async def send(self, *messages: MemberMessage) -> None: ...
     def messages(self) -> AsyncIterator[Any]:
-        """log.Head, log.Lines, and the service's messages of events.py. Raises Unreachable, Refused, IntegrityError, and LogBehind, see ``restore``."""
+        """log.Head, log.Lines, and the service's messages of events.py. Raises Unreachable,
+        Refused, IntegrityError, and LogBehind, see ``restore``.
+        """
         ...
 
     async def close(self) -> None: ...
@@ -38,7 +51,9 @@ class AveragingService(Protocol):
         ...
 
     async def restore(self, lines: Sequence[bytes]) -> int:
-        """Give lines of the log to a service that has an older copy. Returns the number of its newest entry then."""
+        """Give lines of the log to a service that has an older copy. Returns the number of its
+        newest entry then.
+        """
         ...
 
 
@@ -62,7 +77,10 @@ class Signal:
         if due_at < self._due_at:
             if self._timer is not None:
                 self._timer.cancel()
-            self._timer, self._due_at = asyncio.get_running_loop().call_at(due_at, self._ring), due_at
+            self._timer, self._due_at = (
+                asyncio.get_running_loop().call_at(due_at, self._ring),
+                due_at,
+            )
 
     def _ring(self) -> None:
         self._due_at = math.inf
@@ -75,25 +93,46 @@ class Signal:
 
 
 class Connection:
-    """``hello``: as it is now. ``hear``: gets each message before it counts. ``lines``: gives those that this member has of the log after a number.
+    """``hello``: as it is now. ``hear``: gets each message before it counts. ``lines``: gives those
+    that this member has of the log after a number.
 
-    ``signal`` is set after each message, and when the stream begins or ends. ``for_merging`` is set with it, and when a delta or update comes.
+    ``signal`` is set after each message, and when the stream begins or ends. ``for_merging`` is set
+    with it, and when a delta or update comes.
     """
 
     def __init__(
-        self, me: PeerId, service: AveragingService, events: Events, hello: Callable[[], Hello], hear: Callable[[Any], None],
-        lines: Callable[[int], Awaitable[Sequence[bytes]]], *, was_welcome: bool = False,
-    ) -> None:  # fmt: skip
-        """``was_welcome``: an earlier process of this member was let in, so another service at the address is something that passes."""
-        self.me, self._service, self._events, self._hello, self._hear, self._lines = me, service, events, hello, hear, lines
+        self,
+        me: PeerId,
+        service: AveragingService,
+        events: Events,
+        hello: Callable[[], Hello],
+        hear: Callable[[Any], None],
+        lines: Callable[[int], Awaitable[Sequence[bytes]]],
+        *,
+        was_welcome: bool = False,
+    ) -> None:
+        """``was_welcome``: an earlier process of this member was let in, so another service at the
+        address is something that passes.
+        """
+        self.me, self._service, self._events, self._hello, self._hear, self._lines = (
+            me,
+            service,
+            events,
+            hello,
+            hear,
+            lines,
+        )
         self.for_merging = Signal()
-        self.signal, self.plan, self.swarm = Signal(self.for_merging), Plan(), SwarmView()  # ``swarm``: without its members
+        # ``swarm``: without its members
+        self.signal, self.plan, self.swarm = Signal(self.for_merging), Plan(), SwarmView()
         self.members: dict[PeerId, MemberView] = {}
         self._outbox: asyncio.Queue[MemberMessage] = asyncio.Queue()
         self.is_open, self._is_welcome, self._was_welcome = False, False, was_welcome
 
     async def run(self) -> None:
-        """Until it is cancelled. Raises Revoked and RunOver; whatever else keeps this member out ends it only before it was let in."""
+        """Until it is cancelled. Raises Revoked and RunOver; whatever else keeps this member out
+        ends it only before it was let in.
+        """
         pauses = growing(FIRST_PAUSE_S, MAX_PAUSE_S)
         while True:
             try:
@@ -109,7 +148,10 @@ class Connection:
                     continue
                 why = f"{error}; waits for a member that has the next entries"
             except DecentraError as error:
-                is_passing = self._is_welcome or (self._was_welcome and (isinstance(error, Expired) or not isinstance(error, Refused)))
+                is_passing = self._is_welcome or (
+                    self._was_welcome
+                    and (isinstance(error, Expired) or not isinstance(error, Refused))
+                )
                 if isinstance(error, Revoked | RunOver) or not is_passing:
                     raise
                 why = str(error)
@@ -155,7 +197,9 @@ class Connection:
                     self.members |= {one.peer: one for one in message.members}
                     for peer in message.gone:
                         self.members.pop(peer, None)
-                    self.swarm = replace(message, members=(), gone=(), revoked=message.revoked or self.swarm.revoked)
+                    self.swarm = replace(
+                        message, members=(), gone=(), revoked=message.revoked or self.swarm.revoked
+                    )
                 self.signal.set()
         finally:
             sending.cancel()
@@ -177,13 +221,31 @@ class Connection:
         return self.members.get(peer) or MemberView(peer, "", Role.WATCHER, False)
 
     def trainers(self, fragment: FragmentId, among: Sequence[PeerId] = ()) -> list[PeerId]:
-        """Present members that train a fragment and have its weights. ``among`` limits the search unless it is empty."""
-        module, found = module_of_fragment(fragment), map(self.member, among) if among else self.members.values()
-        return [m.peer for m in found if m.is_live and m.position and m.role is Role.TRAINER and is_trained(module, m.experts)]
+        """Present members that train a fragment and have its weights. ``among`` limits the search
+        unless it is empty.
+        """
+        module, found = (
+            module_of_fragment(fragment),
+            map(self.member, among) if among else self.members.values(),
+        )
+        return [
+            m.peer
+            for m in found
+            if m.is_live and m.position and m.role is Role.TRAINER and is_trained(module, m.experts)
+        ]
 
     def sources(self) -> Sequence[PeerId]:
-        """Keepers, and a few other members, not the same ones for all. The host serves on when the run is over."""
-        here = [m for m in self.members.values() if (m.is_live or (self.swarm.is_over and m.peer == self.swarm.host)) and m.peer != self.me]
+        """Keepers, and a few other members, not the same ones for all. The host serves on when the
+        run is over.
+        """
+        here = [
+            m
+            for m in self.members.values()
+            if (m.is_live or (self.swarm.is_over and m.peer == self.swarm.host))
+            and m.peer != self.me
+        ]
         others = [m.peer for m in here if m.position and m.role is not Role.KEEPER]
         first = zlib.crc32(self.me.encode()) % max(1, len(others))
-        return [m.peer for m in here if m.role is Role.KEEPER] + (others[first:] + others[:first])[:NUM_SOURCES]
+        return [m.peer for m in here if m.role is Role.KEEPER] + (others[first:] + others[:first])[
+            :NUM_SOURCES
+        ]

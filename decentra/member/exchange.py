@@ -1,7 +1,10 @@
-"""Requests between members over byte streams: take deltas, send updates as soon as they are there, send a file. Decides nothing about merges.
+"""Requests between members over byte streams: take deltas, send updates as soon as they are there,
+send a file. Decides nothing about merges.
 
-A stream carries one request at a time, and is used again. Frame: length of the header u32, big-endian; header; the bodies whose lengths the header names. The
-header is the name of a request or reply and its fields as canonical JSON. libp2p authenticates both sides; the first frame has the sender's credentials.
+A stream carries one request at a time, and is used again. Frame: length of the header u32,
+big-endian; header; the bodies whose lengths the header names. The header is the name of a request
+or reply and its fields as canonical JSON. libp2p authenticates both sides; the first frame has the
+sender's credentials.
 """
 
 from __future__ import annotations
@@ -22,7 +25,8 @@ from decentra.system import Events
 
 MAX_HEADER_BYTES = 256 << 10
 CHUNK_BYTES = 1 << 18
-PACED_BYTES = 8 << 10  # at a time on a limited uplink: no silence that the other side would give up on
+# at a time on a limited uplink: no silence that the other side would give up on
+PACED_BYTES = 8 << 10
 IDLE_S = 20.0  # longest silence inside a frame
 BURST_S = 0.25  # a limited uplink may send what it carries in this time at once
 RETRY_S = 1.0  # pause after a request or a job that failed
@@ -58,7 +62,8 @@ class Push:
 
 @dataclass(frozen=True, slots=True)
 class Want:
-    """The updates of these fragments from now on, each as soon as it is there. The stream has no other use.
+    """The updates of these fragments from now on, each as soon as it is there. The stream has no
+    other use.
 
     The first ones lead on from these weights, or come after these updates.
     """
@@ -89,7 +94,9 @@ class Get:
 
 @dataclass(frozen=True, slots=True)
 class Blob:
-    """A body of a ``Reply``: an update of a fragment, which leads on from the weights ``start``, or a file."""
+    """A body of a ``Reply``: an update of a fragment, which leads on from the weights ``start``, or
+    a file.
+    """
 
     digest: Digest
     num_bytes: int
@@ -141,7 +148,9 @@ class Network(Protocol):
 
 
 class Copy(Protocol):
-    """Lines of the log that a member keeps, for a host that loses its own. ``averaging.journal_sqlite`` has more."""
+    """Lines of the log that a member keeps, for a host that loses its own.
+    ``averaging.journal_sqlite`` has more.
+    """
 
     def append(self, lines: Sequence[bytes], *, first: int | None = None) -> None: ...
     def newest(self) -> tuple[int, list[bytes]]: ...
@@ -173,7 +182,9 @@ class Local(Protocol):
         ...
 
     async def updates(self, want: Want, after: int) -> tuple[int, Sequence[Made]]:
-        """Wait for wanted ones that came after number ``after``; 0: from the beginning. The number of the last one, and all."""
+        """Wait for wanted ones that came after number ``after``; 0: from the beginning. The number
+        of the last one, and all.
+        """
         ...
 
     def keep(self, updates: Sequence[Made]) -> None:
@@ -182,7 +193,9 @@ class Local(Protocol):
 
     async def file(self, get: Get) -> Buffer | None: ...
 
-    async def take_version(self, peer: PeerId, version: bytes, packets: AsyncIterator[tuple[FragmentId, bytes]]) -> None:
+    async def take_version(
+        self, peer: PeerId, version: bytes, packets: AsyncIterator[tuple[FragmentId, bytes]]
+    ) -> None:
         """``packets`` come one after the other. Raises Refused."""
         ...
 
@@ -205,17 +218,23 @@ class Exchange:
     sent_bytes: int = 0
     received_bytes: int = 0
     _shunned: dict[PeerId, float] = field(default_factory=dict)  # until when
-    _wanted: dict[tuple[PeerId, frozenset[FragmentId]], Line] = field(default_factory=dict)  # streams with updates for others
+    # streams with updates for others
+    _wanted: dict[tuple[PeerId, frozenset[FragmentId]], Line] = field(default_factory=dict)
 
     # ------------------------------------------------------------ asking
 
     async def push(self, peer: PeerId, deltas: Sequence[tuple[Sent, bytes]]) -> bool:
-        """Bring deltas to their reducer, through the host where it cannot be reached; False then. Raises Unreachable, Refused."""
+        """Bring deltas to their reducer, through the host where it cannot be reached; False then.
+        Raises Unreachable, Refused.
+        """
         if peer == self.me:
             for one, packet in deltas:
                 self.local.take_delta(peer, one, packet)
             return True
-        push, packets = Push(self.me, tuple(one for one, _ in deltas)), [packet for _, packet in deltas]
+        push, packets = (
+            Push(self.me, tuple(one for one, _ in deltas)),
+            [packet for _, packet in deltas],
+        )
         try:
             await self._hand(peer, push, packets)
             return True
@@ -232,7 +251,9 @@ class Exchange:
             await self._reply(line, 3 * IDLE_S)
 
     async def follow(self, peer: PeerId, want: Want) -> None:
-        """Have updates kept as they come, until the stream breaks. Raises Unreachable, Refused, RejectedPayload."""
+        """Have updates kept as they come, until the stream breaks. Raises Unreachable, Refused,
+        RejectedPayload.
+        """
         wanted = {fragment for fragment, _ in want.fragments}
         async with self._asking(peer) as line:
             await self._send(line, want)
@@ -242,52 +263,83 @@ class Exchange:
                 self.coming |= {blob.digest for blob in blobs}
                 try:
                     for blob in blobs:
-                        body = await self._body(line, blob.num_bytes, self.local.max_bytes(blob.fragment))
+                        body = await self._body(
+                            line, blob.num_bytes, self.local.max_bytes(blob.fragment)
+                        )
                         if blob.fragment not in wanted or digest_of(body) != blob.digest:
-                            raise RejectedPayload("digest", f"{short(peer)} sent another update than it named", peer=peer)
+                            raise RejectedPayload(
+                                "digest",
+                                f"{short(peer)} sent another update than it named",
+                                peer=peer,
+                            )
                         found.append(Made(blob.fragment, blob.start, blob.digest, body))
                 finally:
                     self.coming -= {blob.digest for blob in blobs}
                 self.local.keep(found)
 
-    async def hand_in(self, host: PeerId, version: bytes, packets: Mapping[FragmentId, bytes]) -> None:
+    async def hand_in(
+        self, host: PeerId, version: bytes, packets: Mapping[FragmentId, bytes]
+    ) -> None:
         """Raises Unreachable, Refused."""
         async with self._asking(host) as line:
-            await self._send(line, HandIn(version, tuple((f, len(packet)) for f, packet in packets.items())), *packets.values())
+            await self._send(
+                line,
+                HandIn(version, tuple((f, len(packet)) for f, packet in packets.items())),
+                *packets.values(),
+            )
             await self._reply(line, 3 * IDLE_S)
 
     async def list_versions(self, host: PeerId) -> list[bytes]:
         """Raises Unreachable, Refused."""
         async with self._asking(host) as line:
             await self._send(line, ListVersions())
-            return [await self._body(line, blob.num_bytes, MAX_HEADER_BYTES) for blob in (await self._reply(line, IDLE_S)).blobs]
+            return [
+                await self._body(line, blob.num_bytes, MAX_HEADER_BYTES)
+                for blob in (await self._reply(line, IDLE_S)).blobs
+            ]
 
     async def fetch(self, get: Get, max_bytes: int, sources: Sequence[PeerId] = ()) -> bytes:
-        """A file from the first of these members that has it, by default from the host. Raises Unreachable with the reasons of all."""
+        """A file from the first of these members that has it, by default from the host. Raises
+        Unreachable with the reasons of all.
+        """
         reasons, now = [], asyncio.get_running_loop().time()
-        for peer in sorted(sources or {self.host()} - {NO_PEER, self.me}, key=lambda p: self._shunned.get(p, 0.0) > now):
+        for peer in sorted(
+            sources or {self.host()} - {NO_PEER, self.me},
+            key=lambda p: self._shunned.get(p, 0.0) > now,
+        ):
             try:
                 async with self._asking(peer) as line:
                     await self._send(line, get)
                     reply = await self._reply(line, IDLE_S)
-                    bodies = [await self._body(line, blob.num_bytes, max_bytes) for blob in reply.blobs[:1]]
+                    bodies = [
+                        await self._body(line, blob.num_bytes, max_bytes)
+                        for blob in reply.blobs[:1]
+                    ]
                 if bodies and digest_of(bodies[0]) == get.digest:
                     return bodies[0]
                 reasons.append(f"{short(peer)}: {reply.why or 'sent other bytes'}")
             except (DecentraError, TimeoutError) as error:
                 reasons.append(f"{short(peer)}: {error}")
-        raise Unreachable(f"no member gave {get.fragment or 'file'} {get.digest[:12]}: {'; '.join(reasons) or 'no source is known'}")
+        raise Unreachable(
+            f"no member gave {get.fragment or 'file'} {get.digest[:12]}: {'; '.join(reasons) or 'no source is known'}"
+        )
 
     @asynccontextmanager
     async def _asking(self, peer: PeerId) -> AsyncIterator[Line]:
-        """A stream for one request: given back when that is answered, ended when anything goes wrong."""
+        """A stream for one request: given back when that is answered, ended when anything goes
+        wrong.
+        """
         line = await self._open(peer)
         try:
             yield line
         except BaseException as error:
             line.abort()
             if isinstance(error, OSError | asyncio.IncompleteReadError):
-                why = "is too slow" if isinstance(error, TimeoutError) else f"broke off ({type(error).__name__})"
+                why = (
+                    "is too slow"
+                    if isinstance(error, TimeoutError)
+                    else f"broke off ({type(error).__name__})"
+                )
                 raise Unreachable(f"{short(peer)} {why}") from None
             raise
         self.network.give_back(peer, line)
@@ -336,12 +388,19 @@ class Exchange:
             case HandIn():
                 if len({fragment for fragment, _ in request.packets}) < len(request.packets):
                     raise RejectedPayload("malformed", "expected each fragment once", peer=peer)
-                packets = ((f, await self._body(line, num_bytes, self.local.max_bytes(f))) for f, num_bytes in request.packets)
+                packets = (
+                    (f, await self._body(line, num_bytes, self.local.max_bytes(f)))
+                    for f, num_bytes in request.packets
+                )
                 await self.local.take_version(peer, request.version, packets)
                 await self._send(line, Reply())
             case ListVersions():
                 papers = self.local.versions()
-                await self._send(line, Reply(blobs=tuple(Blob(digest_of(one), len(one)) for one in papers)), *papers)
+                await self._send(
+                    line,
+                    Reply(blobs=tuple(Blob(digest_of(one), len(one)) for one in papers)),
+                    *papers,
+                )
             case Get():
                 if (found := await self.local.file(request)) is None:
                     await self._send(line, Reply(why=f"{short(self.me)} does not have it"))
@@ -359,7 +418,9 @@ class Exchange:
         try:
             while self._wanted.get(key) is line and not line.reader.at_eof():
                 number, found = await self.local.updates(want, number)
-                blobs = tuple(Blob(one.digest, len(one.packet), one.fragment, one.start) for one in found)
+                blobs = tuple(
+                    Blob(one.digest, len(one.packet), one.fragment, one.start) for one in found
+                )
                 await self._send(line, Reply(blobs=blobs), *(one.packet for one in found))
         finally:
             if self._wanted.get(key) is line:
@@ -372,7 +433,11 @@ class Exchange:
             packet = await self._body(line, one.num_bytes, self.local.max_bytes(one.fragment))
             try:
                 if push.to not in (NO_PEER, self.me):
-                    await self._hand(push.to, replace(push, to=NO_PEER, deltas=(one,)), [packet] if packet else [])
+                    await self._hand(
+                        push.to,
+                        replace(push, to=NO_PEER, deltas=(one,)),
+                        [packet] if packet else [],
+                    )
                 else:
                     self.local.take_delta(push.sender, one, packet)
             except (DecentraError, TimeoutError) as error:
@@ -411,7 +476,9 @@ class Exchange:
         async with asyncio.timeout(timeout_s):
             num_bytes = int.from_bytes(await line.reader.readexactly(4), "big")
             if num_bytes > MAX_HEADER_BYTES:
-                raise RejectedPayload("size", f"a header has at most {MAX_HEADER_BYTES} bytes, got {num_bytes}")
+                raise RejectedPayload(
+                    "size", f"a header has at most {MAX_HEADER_BYTES} bytes, got {num_bytes}"
+                )
             return canonical.unpack(await line.reader.readexactly(num_bytes), _KINDS)
 
     async def _body(self, line: Line, num_bytes: int, max_bytes: int) -> bytes:

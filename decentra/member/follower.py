@@ -1,4 +1,6 @@
-"""This member's weights follow the log: each fragment by itself, entry by entry, or by whole weights where these are fewer bytes. Live weights move along."""
+"""This member's weights follow the log: each fragment by itself, entry by entry, or by whole
+weights where these are fewer bytes. Live weights move along.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,15 @@ from decentra.ids import Buffer, Digest, FragmentId, PeerId
 from decentra.member.exchange import RETRY_S, Ports
 from decentra.member.loop import TrainingLoop
 from decentra.member.progress import Progress
-from decentra.member.weights import NUM_OLDER, Record, Step, Weights, decode_weights, digest_of_weights, newest_until
+from decentra.member.weights import (
+    NUM_OLDER,
+    Record,
+    Step,
+    Weights,
+    decode_weights,
+    digest_of_weights,
+    newest_until,
+)
 from decentra.modular.layout import Layout
 from decentra.protocol import canonical, log
 from decentra.protocol.events import NO_DIGEST, Lack
@@ -39,19 +49,24 @@ class Sources(Protocol):
     """Where updates and weights come from. Raise Unreachable."""
 
     def find(self, fragment: FragmentId, update: Digest) -> bytes | None: ...
-    async def update(self, fragment: FragmentId, update: Digest, num_bytes: int, *, is_new: bool) -> bytes: ...
+    async def update(
+        self, fragment: FragmentId, update: Digest, num_bytes: int, *, is_new: bool
+    ) -> bytes: ...
     async def weights(self, standing: log.Standing, num_bytes: int) -> bytes: ...
 
 
 @dataclass(frozen=True)
 class Due:
-    """The log moved a fragment: where it is then, this member's newest delta in it, and the update; without one whole weights are fetched."""
+    """The log moved a fragment: where it is then, this member's newest delta in it, and the update;
+    without one whole weights are fetched.
+    """
 
     standing: log.Standing
     taken: log.Taken | None
     update: Digest | None = None
     largest: float = 1.0  # share of the update's tokens that one member has
-    is_stored: bool = False  # the update is on this member's disk: after a power cut perhaps nowhere else
+    # the update is on this member's disk: after a power cut perhaps nowhere else
+    is_stored: bool = False
 
 
 @dataclass(frozen=True)
@@ -80,19 +95,24 @@ class Follower:
     is_large: bool = False
     weights: dict[FragmentId, Weights] = field(default_factory=dict)
     applied: dict[FragmentId, log.Standing] = field(default_factory=dict)
-    progress: dict[FragmentId, Progress] = field(default_factory=dict)  # for fragments that this member trains
+    # for fragments that this member trains
+    progress: dict[FragmentId, Progress] = field(default_factory=dict)
     standings: dict[FragmentId, log.Standing] = field(default_factory=dict)
-    taken: dict[FragmentId, log.Taken] = field(default_factory=dict)  # the newest deltas of this member in the log
+    # the newest deltas of this member in the log
+    taken: dict[FragmentId, log.Taken] = field(default_factory=dict)
     has_weights: bool = False  # it had those of all fragments at least once
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)  # weights and progress change together
     to_verify: set[FragmentId] = field(default_factory=set)  # whose weights are to be checked
-    unsettled: set[FragmentId] = field(default_factory=set)  # not yet at the newest head: their weights may come from lost entries
+    # not yet at the newest head: their weights may come from lost entries
+    unsettled: set[FragmentId] = field(default_factory=set)
     fetching: dict[FragmentId, asyncio.Task[None]] = field(default_factory=dict)
     _log: log.Log = field(default_factory=log.Log)  # as far as it was heard
     _due: dict[FragmentId, deque[Due]] = field(default_factory=dict)
-    _late_at: dict[FragmentId, float] = field(default_factory=dict)  # from when on a missing fragment is reported
+    # from when on a missing fragment is reported
+    _late_at: dict[FragmentId, float] = field(default_factory=dict)
     _here: dict[FragmentId, tuple[Due, Buffer]] = field(default_factory=dict)
-    _uncopied: deque[tuple[int, tuple[bytes, ...]]] = field(default_factory=deque)  # lines, and the number of the first one
+    # lines, and the number of the first one
+    _uncopied: deque[tuple[int, tuple[bytes, ...]]] = field(default_factory=deque)
     _saved_at: float = -SAVE_S
     _saved_snapshots: object = None
 
@@ -108,11 +128,20 @@ class Follower:
         """The newest entry whose weights are here; 0 before the first ones."""
         if not self.has_weights:
             return 0
-        return min((queue[0].standing.entry - 1 for f, queue in self._due.items() if queue and f in self.weights), default=self._log.number)
+        return min(
+            (
+                queue[0].standing.entry - 1
+                for f, queue in self._due.items()
+                if queue and f in self.weights
+            ),
+            default=self._log.number,
+        )
 
     @property
     def is_up_to_date(self) -> bool:
-        return 0 < self.position == self._log.number and self.standings.keys() <= self.weights.keys()
+        return (
+            0 < self.position == self._log.number and self.standings.keys() <= self.weights.keys()
+        )
 
     def is_newest(self, fragment: FragmentId) -> bool:
         """Whether this member has the newest weights of a fragment."""
@@ -120,22 +149,44 @@ class Follower:
 
     def lacks(self, now: float) -> tuple[Lack, ...]:
         """Fragments whose newest weights are missing for a while."""
-        late = sorted(f for f, since in list(self._late_at.items()) if now >= since and not self.is_newest(f))
-        return tuple(Lack(f, one.entry, one.digest) if (one := self.weights.get(f)) else Lack(f) for f in late)
+        late = sorted(
+            f for f, since in list(self._late_at.items()) if now >= since and not self.is_newest(f)
+        )
+        return tuple(
+            Lack(f, one.entry, one.digest) if (one := self.weights.get(f)) else Lack(f)
+            for f in late
+        )
 
     def weights_until(self, number: int) -> dict[FragmentId, Digest] | None:
-        """For a rollback: the newest weights on disk from until entry ``number``. None until they are loaded."""
+        """For a rollback: the newest weights on disk from until entry ``number``. None until they
+        are loaded.
+        """
         if not self.has_weights:
             return None
-        return {f: found[1] for f, one in self.weights.items() if (found := newest_until(one.record, number)) is not None}
+        return {
+            f: found[1]
+            for f, one in self.weights.items()
+            if (found := newest_until(one.record, number)) is not None
+        }
 
-    def hear(self, message: log.Head | log.Lines) -> list[tuple[log.Entry, dict[FragmentId, log.Standing]]]:
-        """Returns each new entry that moved fragments, and their new standings. Raises IntegrityError for lines that do not follow."""
+    def hear(
+        self, message: log.Head | log.Lines
+    ) -> list[tuple[log.Entry, dict[FragmentId, log.Standing]]]:
+        """Returns each new entry that moved fragments, and their new standings. Raises
+        IntegrityError for lines that do not follow.
+        """
         if isinstance(message, log.Head):
             self._log = log.Log(message.number, message.digest)
-            self.standings, self.taken = {one.fragment: one for one in message.standings}, {one.fragment: one for one in message.taken}
+            self.standings, self.taken = (
+                {one.fragment: one for one in message.standings},
+                {one.fragment: one for one in message.taken},
+            )
             # an entry that is due may be in the worker thread right now
-            others = [f for f in self.weights if self._due.get(f) or self.applied.get(f) != self.standings[f]]
+            others = [
+                f
+                for f in self.weights
+                if self._due.get(f) or self.applied.get(f) != self.standings[f]
+            ]
             self.unsettled, self._due = set(others), {}
             for fragment in others:
                 self._skip(fragment)
@@ -156,7 +207,9 @@ class Follower:
                 if fragment in self.weights or self._due.get(fragment):
                     update, largest = updates.get(fragment, (None, 1.0))
                     is_stored = update is not None and self.ports.store.has(update)
-                    self._add_due(Due(standing, self.taken.get(fragment), update, largest, is_stored))
+                    self._add_due(
+                        Due(standing, self.taken.get(fragment), update, largest, is_stored)
+                    )
             found.append((line.entry, moved))
         if self.ports.copy is not None:
             self._uncopied.append((first, message.lines))
@@ -167,12 +220,21 @@ class Follower:
         fragment = due.standing.fragment
         queue = self._due.setdefault(fragment, deque())
         queue.append(due)
-        missing = [one for one in queue if one.update is None or not (one.is_stored or self.sources.find(fragment, one.update))]
-        request_bytes = 0 if self.loop is None else REQUEST_BYTES  # a keeper serves the updates of the last merges
+        missing = [
+            one
+            for one in queue
+            if one.update is None or not (one.is_stored or self.sources.find(fragment, one.update))
+        ]
+        # a keeper serves the updates of the last merges
+        request_bytes = 0 if self.loop is None else REQUEST_BYTES
         cost = sum(one.standing.num_bytes + request_bytes for one in missing)
-        if len(missing) > 1 and cost > FLOAT_BYTES * self.layout[fragment].num_elements + request_bytes:
+        if (
+            len(missing) > 1
+            and cost > FLOAT_BYTES * self.layout[fragment].num_elements + request_bytes
+        ):
             self._skip(fragment)
-            if queue[0].update is None and (fragment in self.fetching or fragment in self._here):  # a slow line would never finish them
+            # a slow line would never finish them
+            if queue[0].update is None and (fragment in self.fetching or fragment in self._here):
                 self._due[fragment].appendleft(queue[0])
 
     def _skip(self, fragment: FragmentId) -> None:
@@ -183,9 +245,11 @@ class Follower:
     # ------------------------------------------------------------ what follows
 
     async def step(self, trained: frozenset[FragmentId]) -> bool:
-        """Go on as far as updates and weights are here, and have missing ones fetched. False where nothing was done.
+        """Go on as far as updates and weights are here, and have missing ones fetched. False where
+        nothing was done.
 
-        ``trained``: fragments that this member trains. Raises OSError where the disk is full: nothing has changed then.
+        ``trained``: fragments that this member trains. Raises OSError where the disk is full:
+        nothing has changed then.
         """
         while self.to_verify:
             if (fragment := self.to_verify.pop()) in self.weights:
@@ -203,18 +267,23 @@ class Follower:
             self._late_at.setdefault(fragment, now + LAG_S)
             if here is not None and here[0] == due:
                 ready[fragment] = here
-            elif due.update is not None and (packet := self.sources.find(fragment, due.update)) is not None:
+            elif (
+                due.update is not None
+                and (packet := self.sources.find(fragment, due.update)) is not None
+            ):
                 ready[fragment] = due, packet
             elif fragment not in self.fetching and len(self.fetching) < NUM_AT_ONCE:
                 self.fetching[fragment] = asyncio.create_task(self._fetch(due))
         if ready:
-            async with nullcontext() if self.loop is None else self.loop.held(), self.lock:  # in the order in which deltas are encoded
+            # in the order in which deltas are encoded
+            async with nullcontext() if self.loop is None else self.loop.held(), self.lock:
                 await self.ports.compute(self._apply, ready)
                 if self.loop is not None:
                     self.loop.hand_over()
         await self._begin_to_train(trained)
         if ready or self._uncopied:
-            snapshots = [one.record.snapshots for one in self.weights.values()]  # a new one deletes files that the saved state names
+            # a new one deletes files that the saved state names
+            snapshots = [one.record.snapshots for one in self.weights.values()]
             if snapshots != self._saved_snapshots or now >= self._saved_at + SAVE_S:
                 await self.ports.compute(self.save, self.state())
                 self._saved_at, self._saved_snapshots = now, snapshots
@@ -222,7 +291,13 @@ class Follower:
 
     async def _begin_to_train(self, trained: frozenset[FragmentId]) -> None:
         self.has_weights |= bool(self.standings) and self.standings.keys() <= self.weights.keys()
-        if self.loop is not None and self.loop.is_paused and self.has_weights and trained and trained <= self.weights.keys():
+        if (
+            self.loop is not None
+            and self.loop.is_paused
+            and self.has_weights
+            and trained
+            and trained <= self.weights.keys()
+        ):
             await self.load_loop(self.weights)
             await self.loop.resume()
             self.ports.events.emit("training")
@@ -242,15 +317,22 @@ class Follower:
         try:
             if due.update is not None:
                 is_new = due.standing == self.standings[fragment]
-                blob: Buffer | None = await self.sources.update(fragment, due.update, standing.num_bytes, is_new=is_new)
+                blob: Buffer | None = await self.sources.update(
+                    fragment, due.update, standing.num_bytes, is_new=is_new
+                )
             else:
                 blob = await self.ports.compute(self._own, standing)
                 if blob is None:
-                    blob = await self.sources.weights(standing, FLOAT_BYTES * self.layout[fragment].num_elements)
+                    blob = await self.sources.weights(
+                        standing, FLOAT_BYTES * self.layout[fragment].num_elements
+                    )
             self._here[fragment] = due, blob or b""
         except (DecentraError, OSError, TimeoutError) as error:
-            event = "operation-failed" if due.update is None else "updates-late"  # whole weights replace a missing update
-            self.ports.events.emit(event, what=f"fetching {fragment}", why=str(error) or type(error).__name__)
+            # whole weights replace a missing update
+            event = "operation-failed" if due.update is None else "updates-late"
+            self.ports.events.emit(
+                event, what=f"fetching {fragment}", why=str(error) or type(error).__name__
+            )
             self._skip(fragment)
             await asyncio.sleep(RETRY_S)
         finally:
@@ -259,25 +341,32 @@ class Follower:
 
     def _own(self, standing: log.Standing) -> Buffer | None:
         """Weights that this member had lately, or a file of them. Blocks."""
-        if (mine := self.weights.get(standing.fragment)) is not None and (values_N := mine.at(standing.weights)) is not None:
+        if (mine := self.weights.get(standing.fragment)) is not None and (
+            values_N := mine.at(standing.weights)
+        ) is not None:
             return bytes(float_view(values_N))
         return self.ports.store.read(standing.weights)
 
-    # ------------------------------------------------------------ one entry, or many, of one fragment. These block
+    # ------------------------------------------------------------ one entry, or many, of one
+    # fragment. These block
 
     def _apply(self, ready: dict[FragmentId, tuple[Due, Buffer]]) -> None:
         """Each fragment changes whole or not at all: what fails is still due."""
         for fragment, (due, blob) in ready.items():
-            unsettled, queue = self.unsettled, self._due.get(fragment)  # a head that comes meanwhile replaces both
+            # a head that comes meanwhile replaces both
+            unsettled, queue = self.unsettled, self._due.get(fragment)
             if not queue or queue[0] != due:
                 continue
             try:
                 change_N = self._change(due, blob)
             except RejectedPayload as error:
-                self.ports.events.emit("operation-failed", what=f"reading weights of {fragment}", why=str(error))
+                self.ports.events.emit(
+                    "operation-failed", what=f"reading weights of {fragment}", why=str(error)
+                )
                 self._here.pop(fragment, None)
                 continue
-            before, self.applied[fragment] = self.applied.get(fragment), due.standing  # first: a head may come at any moment
+            # first: a head may come at any moment
+            before, self.applied[fragment] = self.applied.get(fragment), due.standing
             queue.popleft()
             self._here.pop(fragment, None)
             self._late_at.pop(fragment, None)
@@ -292,16 +381,22 @@ class Follower:
                 pass
 
     def _change(self, due: Due, blob: Buffer) -> Tensor | None:
-        """Change committed weights, on disk first. Returns the difference, fp32 [N]; None for a fragment that is new here."""
+        """Change committed weights, on disk first. Returns the difference, fp32 [N]; None for a
+        fragment that is new here.
+        """
         standing, mine = due.standing, self.weights.get(due.standing.fragment)
         if due.update is not None and mine is not None:
-            change_N = decode_packet(bytes(blob), mine.fragment).dense() if self.loop is not None else None
+            change_N = (
+                decode_packet(bytes(blob), mine.fragment).dense() if self.loop is not None else None
+            )
             mine.apply(Step(standing.entry, due.update, standing.weights), bytes(blob), change_N)
             return change_N
         fragment = self.layout[standing.fragment]
         values_N = decode_weights(fragment, blob)
         if mine is None:
-            made = Weights(fragment, self.ports.store, NUM_OLDER if self.loop is None else 0, self.is_large)
+            made = Weights(
+                fragment, self.ports.store, NUM_OLDER if self.loop is None else 0, self.is_large
+            )
             made.replace_by(standing.entry, standing.weights, values_N)
             self.weights[fragment.id] = made
             return None
@@ -309,7 +404,8 @@ class Follower:
         if self.loop is not None and mine.digest:
             change_N = values_N - mine.values_N
         elif self.loop is not None and self.applied[fragment.id].weights == standing.weights:
-            change_N = torch.zeros_like(values_N)  # they were spoilt in memory, and the live ones were not
+            # they were spoilt in memory, and the live ones were not
+            change_N = torch.zeros_like(values_N)
         mine.replace_by(standing.entry, standing.weights, values_N)
         self.ports.events.emit("recovered", fragment=fragment.id, entry=standing.entry)
         return change_N
@@ -360,7 +456,9 @@ class Follower:
         """The training loop goes on from committed weights."""
         assert self.loop is not None
         for fragment in fragments:
-            await self.ports.compute(self.loop.memory.put, "load", fragment, self.weights[fragment].values_N)
+            await self.ports.compute(
+                self.loop.memory.put, "load", fragment, self.weights[fragment].values_N
+            )
         self.loop.hand_over()
 
     async def show_loop(self) -> None:
@@ -385,7 +483,9 @@ class Follower:
                 copy.append(lines, first=first)
 
     def lines_after(self, number: int) -> Sequence[bytes]:
-        """Lines of the log for a service that has none after ``number``: the next ones, or those from a later checkpoint on. Blocks."""
+        """Lines of the log for a service that has none after ``number``: the next ones, or those
+        from a later checkpoint on. Blocks.
+        """
         if (copy := self.ports.copy) is None:
             return []
         self._write_copy()
@@ -404,10 +504,18 @@ class Follower:
         except RejectedPayload as error:
             self.ports.events.emit("damaged-file", file=STATE_FILE, why=str(error))
             return
-        self._log, self.taken = log.Log(state.number, state.digest), {one.fragment: one for one in state.taken}
+        self._log, self.taken = (
+            log.Log(state.number, state.digest),
+            {one.fragment: one for one in state.taken},
+        )
         self.standings = {one.fragment: one for one in state.standings}
         for record in state.records:
-            made = Weights(self.layout[record.fragment], self.ports.store, NUM_OLDER if self.loop is None else 0, self.is_large)
+            made = Weights(
+                self.layout[record.fragment],
+                self.ports.store,
+                NUM_OLDER if self.loop is None else 0,
+                self.is_large,
+            )
             standing = self.standings.get(record.fragment)
             if standing is None or not made.load(record):
                 continue
@@ -415,7 +523,9 @@ class Follower:
             due = deque(one for one in state.due if one.standing.fragment == record.fragment)
             if made.digest == standing.weights:
                 self.applied[record.fragment] = standing
-            elif due and made.digest == (record.steps[-1].weights if record.steps else record.snapshots[-1][1]):
+            elif due and made.digest == (
+                record.steps[-1].weights if record.steps else record.snapshots[-1][1]
+            ):
                 self._due[record.fragment] = due
             else:  # files were lost: the next updates start from other weights than these
                 self._skip(record.fragment)
@@ -425,7 +535,9 @@ class Follower:
         """For ``save``, all of one moment."""
         records = tuple(one.record for one in self.weights.values())
         due = tuple(one for queue in self._due.values() for one in queue)
-        return State(*self.heard, tuple(self.standings.values()), records, tuple(self.taken.values()), due)
+        return State(
+            *self.heard, tuple(self.standings.values()), records, tuple(self.taken.values()), due
+        )
 
     def save(self, state: State) -> None:
         """Blocks."""

@@ -1,6 +1,8 @@
-"""The line to a training loop in another process: lines of JSON over a socket, and vectors in memory that both processes have mapped. No network.
+"""The line to a training loop in another process: lines of JSON over a socket, and vectors in
+memory that both processes have mapped. No network.
 
-The other side is ``decentra.Swarm``. The memory of a fragment is lent to the loop from the request that names it until the answer.
+The other side is ``decentra.Swarm``. The memory of a fragment is lent to the loop from the request
+that names it until the answer.
 
 | the loop says | |
 |---|---|
@@ -56,12 +58,15 @@ HOLD_S = 60.0  # longest wait for a loop that is to make no step
 MAX_LINE_BYTES = 64 << 20
 MAX_KEYS = 5
 SAME_SHARE = 0.9  # equal values of a base model; a few are lost where it was loaded as fp16
-MAX_ERROR = 0.1  # squared error of quantized weights over their squares: 4 bits have 0.01 to 0.02, another model's 2
+# squared error of quantized weights over their squares: 4 bits have 0.01 to 0.02, another model's 2
+MAX_ERROR = 0.1
 
 
 @dataclass(frozen=True)
 class Totals:
-    """A loop's sums since it began. ``expert_tokens``: by expert. ``measured``: losses of the run's weights now and at first."""
+    """A loop's sums since it began. ``expert_tokens``: by expert. ``measured``: losses of the run's
+    weights now and at first.
+    """
 
     num_steps: int = 0
     num_tokens: int = 0
@@ -73,31 +78,47 @@ class Totals:
 
 @dataclass(frozen=True)
 class Taken:
-    """The steps and tokens behind weights that were read. ``tokens``: in all, or of each expert of the fragment."""
+    """The steps and tokens behind weights that were read. ``tokens``: in all, or of each expert of
+    the fragment.
+    """
 
     num_steps: int
     tokens: tuple[int, ...]
 
 
 class SharedMemory:
-    """A vector for each fragment, lent to the loop from a request until the answer; what is put meanwhile is kept aside. Threads may use it together."""
+    """A vector for each fragment, lent to the loop from a request until the answer; what is put
+    meanwhile is kept aside. Threads may use it together.
+    """
 
     def __init__(self, descriptor: int, layout: Layout) -> None:
         self._map, self.is_large = mmap.mmap(descriptor, 4 * layout.num_elements), layout.is_large
         os.close(descriptor)
-        parts = torch.split(torch.frombuffer(self._map, dtype=torch.float32), [fragment.num_elements for fragment in layout.fragments])
-        self._vectors = {fragment.id: part_N for fragment, part_N in zip(layout.fragments, parts, strict=True)}
+        parts = torch.split(
+            torch.frombuffer(self._map, dtype=torch.float32),
+            [fragment.num_elements for fragment in layout.fragments],
+        )
+        self._vectors = {
+            fragment.id: part_N for fragment, part_N in zip(layout.fragments, parts, strict=True)
+        }
         self._lent: set[FragmentId] = set()
-        self._owed: dict[FragmentId, str] = {}  # "shift" or "load", for the loop to do with what is in the vector
+        # "shift" or "load", for the loop to do with what is in the vector
+        self._owed: dict[FragmentId, str] = {}
         self._late: dict[FragmentId, tuple[str, Tensor]] = {}  # what came meanwhile
         self._guard = threading.RLock()
 
     def put(self, what: str, fragment: FragmentId, values_N: Tensor) -> None:
-        """``shift`` the live weights by ``values_N``, or ``load`` these, once ``lend`` is called and the loop has time."""
+        """``shift`` the live weights by ``values_N``, or ``load`` these, once ``lend`` is called
+        and the loop has time.
+        """
         with self._guard:
             before, before_N = self._late.get(fragment, ("", None))
             if fragment in self._lent:
-                self._late[fragment] = (what, values_N.clone()) if what == "load" or before_N is None else (before, before_N + values_N)
+                self._late[fragment] = (
+                    (what, values_N.clone())
+                    if what == "load" or before_N is None
+                    else (before, before_N + values_N)
+                )
             elif what == "load" or fragment not in self._owed:
                 self._vectors[fragment].copy_(values_N)
                 self._owed[fragment] = what
@@ -132,7 +153,9 @@ class SharedMemory:
                 self._map.madvise(mmap.MADV_REMOVE)
 
     def live(self, fragment: FragmentId) -> Tensor:
-        """After a snapshot: the live weights, fp32 [N], with what the loop has not taken in yet. Not to be changed."""
+        """After a snapshot: the live weights, fp32 [N], with what the loop has not taken in yet.
+        Not to be changed.
+        """
         what, values_N = self._late.get(fragment, ("", None))
         if values_N is None:
             return self._vectors[fragment]
@@ -140,18 +163,29 @@ class SharedMemory:
 
 
 class Line:
-    """Messages to the other process and its answers. ``hear`` gets all that it says; ``on_gone`` the reason, once, when it is gone or wants to leave."""
+    """Messages to the other process and its answers. ``hear`` gets all that it says; ``on_gone``
+    the reason, once, when it is gone or wants to leave.
+    """
 
     def __init__(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, hear: Callable[[dict[str, Any]], None], on_gone: Callable[[str], None]
-    ) -> None:  # fmt: skip
+        self,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        hear: Callable[[dict[str, Any]], None],
+        on_gone: Callable[[str], None],
+    ) -> None:
         self._reader, self._writer, self._hear, self.on_gone = reader, writer, hear, on_gone
         self._answers: dict[int, asyncio.Future[dict[str, Any]]] = {}
         self._number, self._unsaid, self._is_gone = 0, b"", False
-        self._tasks = (asyncio.create_task(self._listen()), asyncio.create_task(self._watch(os.getppid())))
+        self._tasks = (
+            asyncio.create_task(self._listen()),
+            asyncio.create_task(self._watch(os.getppid())),
+        )
 
     def say(self, **message: object) -> None:
-        """Messages of one moment are written together. Metrics are left out while the loop reads nothing: they would pile up."""
+        """Messages of one moment are written together. Metrics are left out while the loop reads
+        nothing: they would pile up.
+        """
         if "metrics" in message and self._writer.transport.get_write_buffer_size():
             return
         if not self._unsaid:
@@ -196,9 +230,13 @@ class Line:
             async for line in self._reader:
                 message = json.loads(line)
                 self._hear(message)
-                if (answer := self._answers.pop(message.get("did", 0), None)) is not None and not answer.done():
+                if (
+                    answer := self._answers.pop(message.get("did", 0), None)
+                ) is not None and not answer.done():
                     answer.set_result(message)
-        except Exception as error:  # task boundary: otherwise the end of the loop would go unnoticed
+        except (
+            Exception
+        ) as error:  # task boundary: otherwise the end of the loop would go unnoticed
             why = f"its training loop cannot be heard any more: {type(error).__name__}: {error}"
         self._gone(why)
 
@@ -213,32 +251,53 @@ class Line:
 
 
 class TrainingLoop:
-    """The training loop as the member's process sees it. It keeps no state on disk: that is its owner's business."""
+    """The training loop as the member's process sees it. It keeps no state on disk: that is its
+    owner's business.
+    """
 
     memory: SharedMemory
     layout: Layout  # fragments of the loop's model
 
     def __init__(
-        self, streams: tuple[asyncio.StreamReader, asyncio.StreamWriter], inherited: int, hello: Mapping[str, Any],
+        self,
+        streams: tuple[asyncio.StreamReader, asyncio.StreamWriter],
+        inherited: int,
+        hello: Mapping[str, Any],
         on_gone: Callable[[str], None],
-    ) -> None:  # fmt: skip
-        self._line, self._memory, self._hello = Line(*streams, self._hear, on_gone), inherited, hello
+    ) -> None:
+        self._line, self._memory, self._hello = (
+            Line(*streams, self._hear, on_gone),
+            inherited,
+            hello,
+        )
         self._reading, self._holding = asyncio.Lock(), asyncio.Lock()
         self._handing: set[asyncio.Task[None]] = set()
         self._seed = 0
         self._limit: int | None = None
         self.totals = Totals()
-        self._rated = time.monotonic(), 0, 0  # when steps and tokens were last divided by the time, and how many there were
+        # when steps and tokens were last divided by the time, and how many there were
+        self._rated = time.monotonic(), 0, 0
         self.on_steps: Callable[[], None] = lambda: None
         self.is_asked_for_weights = asyncio.Event()
         self.trained: frozenset[FragmentId] = frozenset()
-        self.is_paused, self.is_done, self.is_finished, self.waits_for_others = True, False, False, True
+        self.is_paused, self.is_done, self.is_finished, self.waits_for_others = (
+            True,
+            False,
+            False,
+            True,
+        )
 
     @classmethod
-    async def connect(cls, inherited: Sequence[int], on_gone: Callable[[str], None]) -> TrainingLoop:
-        """``inherited``: descriptors of a socket to the loop and of memory. ``on_gone``: called once, when the other process is gone or wants to leave."""
+    async def connect(
+        cls, inherited: Sequence[int], on_gone: Callable[[str], None]
+    ) -> TrainingLoop:
+        """``inherited``: descriptors of a socket to the loop and of memory. ``on_gone``: called
+        once, when the other process is gone or wants to leave.
+        """
         there, memory = inherited
-        streams = await asyncio.open_unix_connection(sock=socket.socket(fileno=there), limit=MAX_LINE_BYTES)
+        streams = await asyncio.open_unix_connection(
+            sock=socket.socket(fileno=there), limit=MAX_LINE_BYTES
+        )
         async with asyncio.timeout(HELLO_S):
             if not (line := await streams[0].readline()):
                 raise TrainingError("the training loop ended before it said anything")
@@ -249,42 +308,75 @@ class TrainingLoop:
 
     def _hear(self, message: dict[str, Any]) -> None:
         if "steps" in message:
-            self._count(message["steps"], message["tokens"], message["loss"], dict(message["experts"]))
-            now, first = (one if one is not None and math.isfinite(one) else None for one in message["measured"])
+            self._count(
+                message["steps"], message["tokens"], message["loss"], dict(message["experts"])
+            )
+            now, first = (
+                one if one is not None and math.isfinite(one) else None
+                for one in message["measured"]
+            )
             self.totals = replace(self.totals, measured=(now, first))
         if "show" in message:
             self.is_asked_for_weights.set()
         if "done" in message or "finish" in message:
-            self.is_done, self.is_finished, self.waits_for_others = True, "finish" in message, message.get("waits", True)
+            self.is_done, self.is_finished, self.waits_for_others = (
+                True,
+                "finish" in message,
+                message.get("waits", True),
+            )
             self.on_steps()
 
-    def _count(self, num_steps: int, num_tokens: int, loss: float | None, experts: Mapping[int, int]) -> None:
+    def _count(
+        self, num_steps: int, num_tokens: int, loss: float | None, experts: Mapping[int, int]
+    ) -> None:
         now, before = time.monotonic(), self.totals
         if num_steps == before.num_steps:
             return
         rate, (at_s, _, tokens) = before.tokens_per_s, self._rated
         if (passed_s := now - at_s) > RATE_S:
             self._rated, rate = (now, num_steps, num_tokens), (num_tokens - tokens) / passed_s
-        trained = sorted(e for fragment in self.trained for e in experts_of(module_of_fragment(fragment)))
-        per_expert = {expert: experts.get(expert, 0) if experts else num_tokens for expert in trained}
-        self.totals = Totals(num_steps, num_tokens, rate, loss if loss is not None and math.isfinite(loss) else None, per_expert)
+        trained = sorted(
+            e for fragment in self.trained for e in experts_of(module_of_fragment(fragment))
+        )
+        per_expert = {
+            expert: experts.get(expert, 0) if experts else num_tokens for expert in trained
+        }
+        self.totals = Totals(
+            num_steps,
+            num_tokens,
+            rate,
+            loss if loss is not None and math.isfinite(loss) else None,
+            per_expert,
+        )
         self.on_steps()
 
     # ------------------------------------------------------------ as the member sees it
 
     def start(self, layout: Layout, peer: PeerId) -> None:
         """Raises ManifestMismatch where the loop's model is not the run's."""
-        parameters = {name: tuple(shape) for name, shape in self._hello.get("parameters", {}).items()}
+        parameters = {
+            name: tuple(shape) for name, shape in self._hello.get("parameters", {}).items()
+        }
         self._seed = zlib.crc32(peer.encode())
         check_parameters(parameters, self._hello.get("frozen", {}), layout)
         self.layout, self.memory = layout, SharedMemory(self._memory, layout)
-        self._line.say(layout={fragment.id: [_told(slot) for slot in fragment.slots] for fragment in layout.fragments})
+        self._line.say(
+            layout={
+                fragment.id: [_told(slot) for slot in fragment.slots]
+                for fragment in layout.fragments
+            }
+        )
 
-    async def stop(self, last: Mapping[FragmentId, Tensor] | None, result: Mapping[str, Any]) -> None:
-        """``last``: the run's weights, with which the loop's model is to end. ``result``: for the loop's owner, with a ``why``."""
+    async def stop(
+        self, last: Mapping[FragmentId, Tensor] | None, result: Mapping[str, Any]
+    ) -> None:
+        """``last``: the run's weights, with which the loop's model is to end. ``result``: for the
+        loop's owner, with a ``why``.
+        """
         self._line.on_gone = lambda _: None  # as it should be
         if last is not None:
-            async with self._reading:  # while it lasts, what is loaded would need as much memory again
+            # while it lasts, what is loaded would need as much memory again
+            async with self._reading:
                 self.memory.is_large = False  # the loop may load them again
                 self._line.say(wait=True)
                 for fragment, values_N in last.items():
@@ -295,7 +387,10 @@ class TrainingLoop:
     async def resume(self) -> None:
         """The loop trains once it has all that was loaded."""
         await self.settled()
-        self.is_paused, self._rated = False, (time.monotonic(), self.totals.num_steps, self.totals.num_tokens)
+        self.is_paused, self._rated = (
+            False,
+            (time.monotonic(), self.totals.num_steps, self.totals.num_tokens),
+        )
         self._line.say(go=self._seed)
 
     def step_to(self, limit: int | None) -> None:
@@ -309,32 +404,50 @@ class TrainingLoop:
     def taken(self, fragment: FragmentId) -> Taken:
         """As after the newest step."""
         experts = experts_of(module_of_fragment(fragment))
-        tokens = tuple(self.totals.expert_tokens.get(expert, 0) for expert in experts) or (self.totals.num_tokens,)
+        tokens = tuple(self.totals.expert_tokens.get(expert, 0) for expert in experts) or (
+            self.totals.num_tokens,
+        )
         return Taken(self.totals.num_steps, tokens)
 
     async def set_trained(self, trained: frozenset[FragmentId]) -> None:
         self.trained = trained
-        own = {slot.name for fragment in self.layout.fragments if fragment.id in trained for slot in fragment.slots}
+        own = {
+            slot.name
+            for fragment in self.layout.fragments
+            if fragment.id in trained
+            for slot in fragment.slots
+        }
         self._line.say(others=[name for name in self.layout.shapes if name not in own])
 
-    async def read(self, fragments: Collection[FragmentId], use: Callable[[bool], Awaitable[T]]) -> T:
-        """Have live weights copied to ``memory``, between two steps. ``use`` gets whether the loop loaded others: they are no progress."""
+    async def read(
+        self, fragments: Collection[FragmentId], use: Callable[[bool], Awaitable[T]]
+    ) -> T:
+        """Have live weights copied to ``memory``, between two steps. ``use`` gets whether the loop
+        loaded others: they are no progress.
+        """
         asking = asyncio.ensure_future(self._read(frozenset(fragments), use))
         asking.add_done_callback(lambda task: task.cancelled() or task.exception())
-        return await asyncio.shield(asking)  # the caller may be gone; the memory stays the loop's until it answers
+        # the caller may be gone; the memory stays the loop's until it answers
+        return await asyncio.shield(asking)
 
-    async def _read(self, fragments: frozenset[FragmentId], use: Callable[[bool], Awaitable[T]]) -> T:
+    async def _read(
+        self, fragments: frozenset[FragmentId], use: Callable[[bool], Awaitable[T]]
+    ) -> T:
         async with self._reading, self.held():
             while not self.memory.borrow(fragments):
                 await self.settled()
             try:
-                return await use((await self._line.ask(dict.fromkeys(fragments, "snapshot")))["is_replaced"])
+                return await use(
+                    (await self._line.ask(dict.fromkeys(fragments, "snapshot")))["is_replaced"]
+                )
             finally:
                 self.memory.take_back(fragments)
                 self.hand_over()
 
     async def show(self, fill: Callable[[], Awaitable[None]]) -> None:
-        """The loop evaluates the run's weights, which ``fill`` puts into ``memory``, and keeps its own there meanwhile."""
+        """The loop evaluates the run's weights, which ``fill`` puts into ``memory``, and keeps its
+        own there meanwhile.
+        """
         fragments = [fragment.id for fragment in self.layout.fragments]
         async with self._reading:
             while not self.memory.borrow(fragments):
@@ -367,7 +480,9 @@ class TrainingLoop:
                 self._line.say(free=True)
 
     def hand_over(self) -> None:
-        """Ask the loop to take in all that was put into ``memory``. Does not wait: rounds go on while the loop evaluates."""
+        """Ask the loop to take in all that was put into ``memory``. Does not wait: rounds go on
+        while the loop evaluates.
+        """
         if owed := self.memory.lend():
             self._handing.add(task := asyncio.create_task(self._hand(owed, self._line.ask(owed))))
             task.add_done_callback(self._handing.discard)
@@ -386,30 +501,60 @@ class TrainingLoop:
 
 
 def _told(slot: Slot) -> list[str | int]:
-    return [slot.name] if slot.rows is None else [slot.name, slot.rows[0], slot.rows[0] + slot.shape[0]]
+    return (
+        [slot.name]
+        if slot.rows is None
+        else [slot.name, slot.rows[0], slot.rows[0] + slot.shape[0]]
+    )
 
 
-def check_parameters(ours: Mapping[str, tuple[int, ...]], frozen: Mapping[str, str], layout: Layout) -> None:
-    """Whether a loop shares what the run is about, of the same base model. Raises ManifestMismatch, with the names that differ."""
+def check_parameters(
+    ours: Mapping[str, tuple[int, ...]], frozen: Mapping[str, str], layout: Layout
+) -> None:
+    """Whether a loop shares what the run is about, of the same base model. Raises ManifestMismatch,
+    with the names that differ.
+    """
     theirs = layout.shapes
     if ours != theirs:
-        differing = sorted(name for name in ours.keys() | theirs.keys() if ours.get(name) != theirs.get(name))
+        differing = sorted(
+            name for name in ours.keys() | theirs.keys() if ours.get(name) != theirs.get(name)
+        )
         if any(".lora_A." in name for name in differing):
             way = "decentra.training.fetch_run(INVITE).adapted(model) puts it on yours"
-            raise ConfigError(f"this run has a LoRA adapter of its own, which keeps its A matrices: {way}")
-        keys = tuple(f"{name} {list(ours.get(name, ())) or '-'} / {list(theirs.get(name, ())) or '-'}" for name in differing[:MAX_KEYS])
-        raise ManifestMismatch(f"{len(ours)} tensors", f"{len(theirs)} tensors, {len(differing)} of which differ", keys, what="the model")
+            raise ConfigError(
+                f"this run has a LoRA adapter of its own, which keeps its A matrices: {way}"
+            )
+        keys = tuple(
+            f"{name} {list(ours.get(name, ())) or '-'} / {list(theirs.get(name, ())) or '-'}"
+            for name in differing[:MAX_KEYS]
+        )
+        raise ManifestMismatch(
+            f"{len(ours)} tensors",
+            f"{len(theirs)} tensors, {len(differing)} of which differ",
+            keys,
+            what="the model",
+        )
     known = {
-        name: (frozen[name], values) for name, values in layout.frozen if len(frozen.get(name, "").strip("~")) == len(values.strip("~"))
+        name: (frozen[name], values)
+        for name, values in layout.frozen
+        if len(frozen.get(name, "").strip("~")) == len(values.strip("~"))
     }
     different = tuple(name for name, (mine, values) in known.items() if not is_same(mine, values))
     if len(different) > (1 - SAME_SHARE) * len(known):
-        raise ManifestMismatch("another base model's", "the run's", different[:MAX_KEYS], what="what of the weights is frozen")
+        raise ManifestMismatch(
+            "another base model's",
+            "the run's",
+            different[:MAX_KEYS],
+            what="what of the weights is frozen",
+        )
 
 
 def is_same(ours: str, theirs: str) -> bool:
     """Whether these are values of one matrix, see ``swarm.tensors.as_text``."""
-    mine, values = (torch.frombuffer(bytearray.fromhex(text.strip("~")), dtype=torch.bfloat16).float() for text in (ours, theirs))
+    mine, values = (
+        torch.frombuffer(bytearray.fromhex(text.strip("~")), dtype=torch.bfloat16).float()
+        for text in (ours, theirs)
+    )
     if "~" in ours + theirs:
         return bool((mine - values).square().sum() <= MAX_ERROR * values.square().sum())
     return bool((mine == values).float().mean() >= SAME_SHARE)

@@ -1,4 +1,6 @@
-"""A member's work for others: it merges the deltas of some fragments, checks the updates of other reducers, and passes updates and weights on."""
+"""A member's work for others: it merges the deltas of some fragments, checks the updates of other
+reducers, and passes updates and weights on.
+"""
 
 from __future__ import annotations
 
@@ -20,30 +22,48 @@ from decentra.protocol.events import Again, Check, Report, Role, Task
 
 SMALL_ELEMENTS = 1 << 22  # fragments are merged or checked together up to this size
 SMALL_BYTES = 1 << 18  # a smaller packet costs less than its messages
-CALM_S = 0.05  # while small deltas come this closely, complete fragments wait for the others: each entry costs all members a message
+# while small deltas come this closely, complete fragments wait for the others: each entry costs all
+# members a message
+CALM_S = 0.05
 
 
 class Merging:
     """It also answers the requests of other members, as ``exchange.Local``."""
 
-    def __init__(self, follower: Follower, updates: Updates, connection: Connection, ports: Ports) -> None:
-        self._follower, self._updates, self._connection, self._ports = follower, updates, connection, ports
+    def __init__(
+        self, follower: Follower, updates: Updates, connection: Connection, ports: Ports
+    ) -> None:
+        self._follower, self._updates, self._connection, self._ports = (
+            follower,
+            updates,
+            connection,
+            ports,
+        )
         self.reducer = Reducer(follower.manifest, follower.weights)
         self.updates, self.max_bytes = updates.new, self.reducer.max_bytes  # for exchange.Local
-        self._said: dict[FragmentId, Report | Check] = {}  # newest one of each fragment, to the service
+        # newest one of each fragment, to the service
+        self._said: dict[FragmentId, Report | Check] = {}
         self.kept: Versions | None = None  # at the host
-        self._awaited: dict[FragmentId, list[PeerId]] = {}  # trainers that each newest merge waited for; turns may change before its entry
+        # trainers that each newest merge waited for; turns may change before its entry
+        self._awaited: dict[FragmentId, list[PeerId]] = {}
         self._calm_at = 0.0
 
     def repeat(self) -> None:
         """The stream to the service is a new one."""
         for fragment, one in self._said.items():
-            if self._follower.is_newest(fragment) and self._follower.weights[fragment].digest == one.start:
+            if (
+                self._follower.is_newest(fragment)
+                and self._follower.weights[fragment].digest == one.start
+            ):
                 self._connection.say(one)
 
     def follow(self, entry: log.Entry, moved: Mapping[FragmentId, log.Standing]) -> None:
-        """The log has a new entry. Reports and checks from before it are void, also where a rollback brings their weights back."""
-        self._said = {fragment: one for fragment, one in self._said.items() if fragment not in moved}
+        """The log has a new entry. Reports and checks from before it are void, also where a
+        rollback brings their weights back.
+        """
+        self._said = {
+            fragment: one for fragment, one in self._said.items() if fragment not in moved
+        }
         self.reducer.follow(entry, moved, self._awaited, asyncio.get_running_loop().time())
 
     def hear(self, again: Again) -> None:
@@ -53,20 +73,34 @@ class Merging:
         self._ports.events.emit("merged-in-vain", fragment=again.fragment, why=again.why)
 
     def _tasks(self) -> list[Task]:
-        """Fragments whose newest weights are here. Those that have waited longest come first, else a slow member would merge the others again and again."""
-        tasks = [task for task in self._connection.plan.tasks if self._follower.is_newest(task.fragment)]
+        """Fragments whose newest weights are here. Those that have waited longest come first, else
+        a slow member would merge the others again and again.
+        """
+        tasks = [
+            task for task in self._connection.plan.tasks if self._follower.is_newest(task.fragment)
+        ]
         return sorted(tasks, key=lambda task: self._follower.weights[task.fragment].entry)
 
     def _is_merged(self, fragment: FragmentId) -> bool:
-        """Whether the service has this member's update of the newest weights, and no update of another reducer has replaced it here."""
-        return self._is_said(Report, self._updates.newest(fragment, self._follower.weights[fragment].digest))
+        """Whether the service has this member's update of the newest weights, and no update of
+        another reducer has replaced it here.
+        """
+        return self._is_said(
+            Report, self._updates.newest(fragment, self._follower.weights[fragment].digest)
+        )
 
     def _is_said(self, kind: type[Report | Check], made: Made | None) -> bool:
         one = None if made is None else self._said.get(made.fragment)
-        return made is not None and isinstance(one, kind) and (one.start, one.update) == (made.start, made.digest)
+        return (
+            made is not None
+            and isinstance(one, kind)
+            and (one.start, one.update) == (made.start, made.digest)
+        )
 
     def _together(self, tasks: Iterable[Task]) -> list[Task]:
-        """The first one, and others up to ``SMALL_ELEMENTS`` in all: what is done in one go needs fewer messages."""
+        """The first one, and others up to ``SMALL_ELEMENTS`` in all: what is done in one go needs
+        fewer messages.
+        """
         found, num_elements = list[Task](), 0
         for task in tasks:
             num_elements += self._follower.weights[task.fragment].fragment.num_elements
@@ -77,45 +111,85 @@ class Merging:
 
     async def reduce(self) -> bool:
         """Merge the next fragments whose deltas are here."""
-        me, now, plan = self._connection.me, asyncio.get_running_loop().time(), self._connection.plan
-        tasks = (task for task in self._tasks() if task.reducer == me and not self._is_merged(task.fragment))
+        me, now, plan = (
+            self._connection.me,
+            asyncio.get_running_loop().time(),
+            self._connection.plan,
+        )
+        tasks = (
+            task
+            for task in self._tasks()
+            if task.reducer == me and not self._is_merged(task.fragment)
+        )
         mine = {task: self._connection.trainers(task.fragment, plan.turns) for task in tasks}
-        due = [task for task, trainers in mine.items() if self.reducer.is_due(task.fragment, trainers, now)]
-        if now < self._calm_at and any(self.reducer.inbox.get(task.fragment) for task in mine.keys() - due):
+        due = [
+            task
+            for task, trainers in mine.items()
+            if self.reducer.is_due(task.fragment, trainers, now)
+        ]
+        if now < self._calm_at and any(
+            self.reducer.inbox.get(task.fragment) for task in mine.keys() - due
+        ):
             self._connection.for_merging.set_at(self._calm_at)
             return False
         if not (ready := self._together(due)):
-            if later := [at for task, trainers in mine.items() if (at := self.reducer.due_at(task.fragment, trainers)) > now]:
+            if later := [
+                at
+                for task, trainers in mine.items()
+                if (at := self.reducer.due_at(task.fragment, trainers)) > now
+            ]:
                 self._connection.for_merging.set_at(min(later))
             return False
         self._awaited |= {task.fragment: mine[task] for task in ready}
-        nums = {task.fragment: len(self._connection.trainers(task.fragment)) if plan.turns else 0 for task in ready}
-        made = await self._ports.compute(lambda: [self.reducer.merge(fragment, num) for fragment, num in nums.items()])
+        nums = {
+            task.fragment: len(self._connection.trainers(task.fragment)) if plan.turns else 0
+            for task in ready
+        }
+        made = await self._ports.compute(
+            lambda: [self.reducer.merge(fragment, num) for fragment, num in nums.items()]
+        )
         if updates := [one for _, one in made if one is not None]:
             self._updates.keep(updates, is_own=True)
         await self._say_synced([report for report, _ in made], updates, now)
         return True
 
-    async def _say_synced(self, found: Sequence[Report | Check], updates: Sequence[Made], began: float = 0.0) -> None:
-        """Once their updates are on disk. Raises OSError where that is full; the service then gives the work to others."""
+    async def _say_synced(
+        self, found: Sequence[Report | Check], updates: Sequence[Made], began: float = 0.0
+    ) -> None:
+        """Once their updates are on disk. Raises OSError where that is full; the service then gives
+        the work to others.
+        """
         try:
             await self._ports.compute(self._sync, updates)
         except OSError as error:
             self._connection.say(Report(updates[0].fragment, why=str(error)[:300]))
             raise
-        per_byte_s = (asyncio.get_running_loop().time() - began) / max(SMALL_BYTES, sum(len(one.packet) for one in updates))
+        per_byte_s = (asyncio.get_running_loop().time() - began) / max(
+            SMALL_BYTES, sum(len(one.packet) for one in updates)
+        )
         for one in found:  # fragments that were merged in one go share its time
-            self._connection.say(replace(one, took_s=per_byte_s * max(SMALL_BYTES, one.num_bytes)) if isinstance(one, Report) else one)
+            self._connection.say(
+                replace(one, took_s=per_byte_s * max(SMALL_BYTES, one.num_bytes))
+                if isinstance(one, Report)
+                else one
+            )
             self._said[one.fragment] = one
         if not all(one.start for one in found):  # one could not be merged
             await asyncio.sleep(RETRY_S)
 
     def _sync(self, updates: Sequence[Made]) -> None:
-        """Also syncs the earlier updates since each fragment's snapshot: without them these lead nowhere. Blocks."""
+        """Also syncs the earlier updates since each fragment's snapshot: without them these lead
+        nowhere. Blocks.
+        """
         for one in updates:
             self._ports.store.put(one.digest, one.packet)
         records = [self._follower.weights[one.fragment].record for one in updates]
-        earlier = (step.update for record in records for step in record.steps if step.entry > record.snapshots[-1][0])
+        earlier = (
+            step.update
+            for record in records
+            for step in record.steps
+            if step.entry > record.snapshots[-1][0]
+        )
         self._ports.store.sync(*earlier, *(one.digest for one in updates))
 
     async def check(self) -> bool:
@@ -123,7 +197,11 @@ class Merging:
         found: dict[Task, Made] = {}
         for task in self._tasks():
             made = self._updates.newest(task.fragment, self._follower.weights[task.fragment].digest)
-            if task.witness == self._connection.me and made is not None and not self._is_said(Check, made):
+            if (
+                task.witness == self._connection.me
+                and made is not None
+                and not self._is_said(Check, made)
+            ):
                 found[task] = made
         if not (ready := [found[task] for task in self._together(found)]):
             return False
@@ -132,23 +210,38 @@ class Merging:
 
     def _check(self, updates: Iterable[Made]) -> list[Check]:
         """Checks the updates that lead on from the newest weights. Blocks."""
-        fitting = [(one, weights) for one in updates if (weights := self._follower.weights[one.fragment]).digest == one.start]
-        return [Check(one.fragment, one.start, one.digest, weights.check(one.digest, one.packet)) for one, weights in fitting]
+        fitting = [
+            (one, weights)
+            for one in updates
+            if (weights := self._follower.weights[one.fragment]).digest == one.start
+        ]
+        return [
+            Check(one.fragment, one.start, one.digest, weights.check(one.digest, one.packet))
+            for one, weights in fitting
+        ]
 
     def listen(self) -> None:
-        """Have the updates of all reducers sent here. To be called when the plan has changed, or the fragments that are here."""
+        """Have the updates of all reducers sent here. To be called when the plan has changed, or
+        the fragments that are here.
+        """
         reducers: dict[PeerId, dict[FragmentId, Digest]] = {}
         for task in self._connection.plan.tasks:
-            if task.reducer != self._connection.me and (weights := self._follower.weights.get(task.fragment)) is not None:
+            if (
+                task.reducer != self._connection.me
+                and (weights := self._follower.weights.get(task.fragment)) is not None
+            ):
                 newest = self._updates.newest(task.fragment, weights.digest)
-                reducers.setdefault(task.reducer, {})[task.fragment] = weights.digest if newest is None else newest.digest
+                reducers.setdefault(task.reducer, {})[task.fragment] = (
+                    weights.digest if newest is None else newest.digest
+                )
         self._updates.follow(reducers)
 
     # ------------------------------------------------------------ what others ask
 
     def keep(self, updates: Sequence[Made]) -> None:
         self._updates.keep(updates)
-        if not all(self._follower.is_newest(one.fragment) for one in updates):  # their entry came first
+        # their entry came first
+        if not all(self._follower.is_newest(one.fragment) for one in updates):
             self._connection.signal.set()
 
     def take_delta(self, sender: PeerId, one: Sent, packet: bytes) -> None:
@@ -158,7 +251,9 @@ class Merging:
         self._calm_at = now + CALM_S if len(packet) < SMALL_BYTES else self._calm_at
         self._connection.for_merging.set()
 
-    async def take_version(self, peer: PeerId, version: bytes, packets: AsyncIterator[tuple[FragmentId, bytes]]) -> None:
+    async def take_version(
+        self, peer: PeerId, version: bytes, packets: AsyncIterator[tuple[FragmentId, bytes]]
+    ) -> None:
         if self.kept is None or self._connection.member(peer).role is not Role.TRAINER:
             raise Refused("versions are of members that train, and for the host")
         digests = []
@@ -170,12 +265,18 @@ class Merging:
                 await self._ports.compute(self._ports.store.put, digests[-1], packet)
             await self._ports.compute(self.kept.take, peer, version, digests)
         except OSError as error:
-            self._ports.events.emit("operation-failed", what="storing a member's version", why=str(error))
+            self._ports.events.emit(
+                "operation-failed", what="storing a member's version", why=str(error)
+            )
             raise Refused(f"the host cannot store it: {error.strerror}") from None
 
     def versions(self) -> Sequence[bytes]:
         revoked = self._connection.swarm.revoked
-        return [] if self.kept is None else [sealed for peer, sealed in self.kept.all().items() if peer not in revoked]
+        return (
+            []
+            if self.kept is None
+            else [sealed for peer, sealed in self.kept.all().items() if peer not in revoked]
+        )
 
     async def file(self, get: Get) -> Buffer | None:
         if get.fragment and (mine := self._follower.weights.get(get.fragment)) is not None:

@@ -20,21 +20,41 @@ NUM_AT_ONCE = 8  # reducers
 
 
 class Offering:
-    """``offer`` is called after each change. A delta is offered until the log has it, the same bytes again: so nothing is lost, and nothing counts twice."""
+    """``offer`` is called after each change. A delta is offered until the log has it, the same
+    bytes again: so nothing is lost, and nothing counts twice.
+    """
 
     def __init__(
-        self, loop: TrainingLoop, follower: Follower, exchange: Exchange, connection: Connection, ports: Ports, process: str, beat: Callable[[], Beat]
-    ) -> None:  # fmt: skip
-        self.loop, self._follower, self._exchange, self._process, self._beat = loop, follower, exchange, process, beat
+        self,
+        loop: TrainingLoop,
+        follower: Follower,
+        exchange: Exchange,
+        connection: Connection,
+        ports: Ports,
+        process: str,
+        beat: Callable[[], Beat],
+    ) -> None:
+        self.loop, self._follower, self._exchange, self._process, self._beat = (
+            loop,
+            follower,
+            exchange,
+            process,
+            beat,
+        )
         self._connection, self._ports, self._rounds = connection, ports, follower.manifest.rounds
         self._serial = 0  # number of the newest deltas
-        self._encoded_at, self._due_at = 0, 0.0  # steps of the loop at its newest deltas, and when the next ones may follow
-        self._gather = Gather[FragmentId](self._rounds.cut_off_s)  # fragments that were encoded together come back about together
-        self._batch: dict[FragmentId, float | None] = {}  # the newest deltas, and when each was settled
-        self._nothing: dict[FragmentId, tuple[Digest, int]] = {}  # no token trained these: by weights and steps of the loop
+        # steps of the loop at its newest deltas, and when the next ones may follow
+        self._encoded_at, self._due_at = 0, 0.0
+        # fragments that were encoded together come back about together
+        self._gather = Gather[FragmentId](self._rounds.cut_off_s)
+        # the newest deltas, and when each was settled
+        self._batch: dict[FragmentId, float | None] = {}
+        # no token trained these: by weights and steps of the loop
+        self._nothing: dict[FragmentId, tuple[Digest, int]] = {}
         self._unsaid: set[FragmentId] = set()  # ... and their reducers do not know
         self.pushing: dict[PeerId, asyncio.Task[None]] = {}
-        self._arrived: dict[FragmentId, tuple[tuple[Stamp, PeerId, str], float]] = {}  # see ``_is_there``
+        # see ``_is_there``
+        self._arrived: dict[FragmentId, tuple[tuple[Stamp, PeerId, str], float]] = {}
         self._done_at = 0  # steps of the loop when it had done all that it was to do
         self.is_done, loop.on_steps = asyncio.Event(), self._hear_steps
 
@@ -44,7 +64,10 @@ class Offering:
         progress = self._follower.progress.values()
         if not self._done_at or not progress:
             return False
-        return all(one.num_steps >= self._done_at and (one.is_whole or not self._is_ending) for one in progress)
+        return all(
+            one.num_steps >= self._done_at and (one.is_whole or not self._is_ending)
+            for one in progress
+        )
 
     @property
     def _is_ending(self) -> bool:
@@ -70,15 +93,25 @@ class Offering:
     # ------------------------------------------------------------ when
 
     def _free(self) -> list[Progress]:
-        """Fragments without a delta on its way, but not those that had no progress and have not changed since."""
+        """Fragments without a delta on its way, but not those that had no progress and have not
+        changed since.
+        """
         weights, num_steps = self._follower.weights, self.loop.totals.num_steps
-        free = {f: one for f, one in self._follower.progress.items() if one.delta is None and f in weights}
-        return [one for f, one in free.items() if self._nothing.get(f) != (weights[f].digest, num_steps)]
+        free = {
+            f: one
+            for f, one in self._follower.progress.items()
+            if one.delta is None and f in weights
+        }
+        return [
+            one for f, one in free.items() if self._nothing.get(f) != (weights[f].digest, num_steps)
+        ]
 
     def _is_back(self, now: float) -> bool:
         """Whether the newest deltas are settled, but for those that take longer than the others."""
         for fragment, settled_at in self._batch.items():
-            if settled_at is None and ((one := self._follower.progress.get(fragment)) is None or one.delta is None):
+            if settled_at is None and (
+                (one := self._follower.progress.get(fragment)) is None or one.delta is None
+            ):
                 self._batch[fragment] = now
                 self._gather.add(fragment, now)
         came = {fragment: at for fragment, at in self._batch.items() if at is not None}
@@ -102,13 +135,17 @@ class Offering:
         return loop.totals.num_steps >= self._encoded_at + self._rounds.inner_steps
 
     def pace(self) -> None:
-        """The loop makes no step once the run ends; and where steps wait for merges, as many as one offer takes."""
+        """The loop makes no step once the run ends; and where steps wait for merges, as many as one
+        offer takes.
+        """
         if self._connection.swarm.is_stopping:
             self.loop.step_to(self.loop.totals.num_steps)
         elif not self._rounds.overlap:
             is_back = self._is_back(asyncio.get_running_loop().time())
             most = self._encoded_at + (self._rounds.inner_steps if is_back else 0)
-            self.loop.step_to(most if self._connection.is_open and not self.loop.is_finished else None)
+            self.loop.step_to(
+                most if self._connection.is_open and not self.loop.is_finished else None
+            )
 
     # ------------------------------------------------------------ what
 
@@ -127,7 +164,11 @@ class Offering:
 
         async def use(is_replaced: bool) -> None:
             async with follower.lock:
-                trained = [follower.progress[f] for f in wanted if f in follower.progress and f in follower.applied]
+                trained = [
+                    follower.progress[f]
+                    for f in wanted
+                    if f in follower.progress and f in follower.applied
+                ]
                 lacking = [one for one in trained if one.delta is None]
                 try:
                     if is_replaced:
@@ -137,7 +178,11 @@ class Offering:
                     for one in lacking:
                         one.forget(loop.taken(one.fragment.id))
                     await follower.load_loop(one.fragment.id for one in lacking)
-                    self._ports.events.emit("operation-failed", what="encode", why=f"{error}: it goes on from the run's weights")
+                    self._ports.events.emit(
+                        "operation-failed",
+                        what="encode",
+                        why=f"{error}: it goes on from the run's weights",
+                    )
 
         await loop.read(wanted, use)
         self._encoded_at, self._due_at = loop.totals.num_steps, now + (self._rounds.every_s or 0.0)
@@ -147,7 +192,9 @@ class Offering:
             if one.delta is None and fragment in follower.weights:
                 self._nothing[fragment] = follower.weights[fragment].digest, loop.totals.num_steps
                 self._unsaid.add(fragment)
-        self._gather.close(self._batch, {f: at for f, at in self._batch.items() if at is not None}, now)
+        self._gather.close(
+            self._batch, {f: at for f, at in self._batch.items() if at is not None}, now
+        )
         self._batch = dict.fromkeys(made)
         if made:
             num_bytes = sum(len(one.delta.packet) for one in made.values() if one.delta is not None)
@@ -162,35 +209,62 @@ class Offering:
         lacking: dict[PeerId, list[tuple[Sent, bytes]]] = {}
         for task in self._connection.plan.tasks if self._connection.is_open else ():
             progress = self._follower.progress.get(task.fragment)
-            if progress is None or task.reducer in self.pushing or task.fragment in self._follower.unsettled:
+            if (
+                progress is None
+                or task.reducer in self.pushing
+                or task.fragment in self._follower.unsettled
+            ):
                 continue
-            if task.fragment in self._unsaid if progress.delta is None else not self._is_there(task, now):
+            if (
+                task.fragment in self._unsaid
+                if progress.delta is None
+                else not self._is_there(task, now)
+            ):
                 lacking.setdefault(task.reducer, []).append(self._sent(task.fragment))
-        for peer, sent in list(lacking.items())[: max(0, NUM_AT_ONCE - len(self.pushing))]:  # a slow line carries few at a time
+        # a slow line carries few at a time
+        for peer, sent in list(lacking.items())[: max(0, NUM_AT_ONCE - len(self.pushing))]:
             self.pushing[peer] = asyncio.create_task(self._push(peer, sent, now))
 
     def _is_there(self, task: Task, now: float) -> bool:
-        """Whether this process of the reducer has the delta as it is stamped now, and has not had it for so long that it seems to be forgotten."""
+        """Whether this process of the reducer has the delta as it is stamped now, and has not had
+        it for so long that it seems to be forgotten.
+        """
         where, late_at = self._arrived.get(task.fragment, (None, 0.0))
-        if where != (self._sent(task.fragment)[0].stamp, task.reducer, self._connection.member(task.reducer).process):
+        if where != (
+            self._sent(task.fragment)[0].stamp,
+            task.reducer,
+            self._connection.member(task.reducer).process,
+        ):
             return False
         if now < late_at:
             self._connection.signal.set_at(late_at)
         else:
-            self._connection.say(Stuck(task.reducer, f"it has had a delta of {task.fragment} for long"))
+            self._connection.say(
+                Stuck(task.reducer, f"it has had a delta of {task.fragment} for long")
+            )
         return now < late_at
 
-    async def _push(self, reducer: PeerId, sent: Sequence[tuple[Sent, bytes]], began: float) -> None:
+    async def _push(
+        self, reducer: PeerId, sent: Sequence[tuple[Sent, bytes]], began: float
+    ) -> None:
         """Through the host where it cannot be reached; the service hears of that."""
         clock, process = asyncio.get_running_loop(), self._connection.member(reducer).process
         try:
             if not await self._exchange.push(reducer, sent):
                 self._connection.say(Stuck(reducer, "only the host reaches it"))
-            late_at = clock.time() + max(self._rounds.cut_off_s + self._rounds.merge_s, 4 * (clock.time() - began))
-            self._arrived |= {one.fragment: ((one.stamp, reducer, process), late_at) for one, packet in sent if packet}
+            late_at = clock.time() + max(
+                self._rounds.cut_off_s + self._rounds.merge_s, 4 * (clock.time() - began)
+            )
+            self._arrived |= {
+                one.fragment: ((one.stamp, reducer, process), late_at)
+                for one, packet in sent
+                if packet
+            }
             self._unsaid -= {one.fragment for one, packet in sent if not packet}
         except (DecentraError, OSError, TimeoutError) as error:
-            self._ports.events.emit("operation-failed", what="offer", why=str(error) or type(error).__name__)
+            self._ports.events.emit(
+                "operation-failed", what="offer", why=str(error) or type(error).__name__
+            )
             self._connection.say(Stuck(reducer, str(error)[:300]))
             await asyncio.sleep(RETRY_S)
         finally:
@@ -202,4 +276,6 @@ class Offering:
         if (delta := self._follower.progress[fragment].delta) is None:
             return Sent(fragment, Stamp(self._process, self._serial)), b""
         stamp = replace(delta.stamp, service=self._connection.plan.service)
-        return Sent(fragment, stamp, delta.tokens, len(delta.packet), delta.is_reminder), delta.packet
+        return Sent(
+            fragment, stamp, delta.tokens, len(delta.packet), delta.is_reminder
+        ), delta.packet

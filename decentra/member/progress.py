@@ -1,7 +1,8 @@
 """Makes sure that each bit of a member's training enters the shared model exactly once. No I/O.
 
-W: weights after the newest entry of the log, equal at all members. z: the weights that are trained here. u: the update of an entry. d: this member's delta,
-of which at most one is on its way for each fragment. An entry changes them like this:
+W: weights after the newest entry of the log, equal at all members. z: the weights that are trained
+here. u: the update of an entry. d: this member's delta, of which at most one is on its way for each
+fragment. An entry changes them like this:
 
 | the entry | W | z |
 |---|---|---|
@@ -10,9 +11,11 @@ of which at most one is on its way for each fragment. An entry changes them like
 | has a reminder of this member, see ``encode`` | W + u | z + u |
 | has a delta of an earlier process of this member | W + u | z + u; the delta on its way does not count any more and is encoded anew |
 
-``log.fate`` tells these cases apart from the state after an entry, so a member that skips some comes to the same.
+``log.fate`` tells these cases apart from the state after an entry, so a member that skips some
+comes to the same.
 
-What a delta left out stays in z, where training goes on from it, and is in the next one: error feedback (arXiv 1901.09847) without a vector for it.
+What a delta left out stays in z, where training goes on from it, and is in the next one: error
+feedback (arXiv 1901.09847) without a vector for it.
 """
 
 from __future__ import annotations
@@ -37,7 +40,8 @@ from decentra.protocol.events import Stamp
 
 # names end in their shape: N elements of a fragment
 
-# a member's version keeps this share of what merges take away from it, which fades over about 8 merges: tests/bench/LOG.md, 22 December 2026
+# a member's version keeps this share of what merges take away from it, which fades over about 8
+# merges: tests/bench/LOG.md, 22 December 2026
 PART_SHARE, PART_MERGES = 0.25, 8
 
 
@@ -54,7 +58,9 @@ class Delta:
     sparse: Decoded | None = field(default=None, compare=False)
 
     def decoded(self, fragment: Fragment) -> Decoded:
-        """A sparse one is kept, since decoding it takes long. A dense one might need as much memory as the fragment."""
+        """A sparse one is kept, since decoding it takes long. A dense one might need as much memory
+        as the fragment.
+        """
         return decode_packet(self.packet, fragment) if self.sparse is None else self.sparse
 
 
@@ -78,21 +84,29 @@ class Progress:
     keep: Callable[[Tensor], Callable[[], Tensor]] = in_memory  # makes ``last``
     part_N: Tensor | None = None  # bf16: moving mean of what ``keep_part`` gets
     num_part_merges: int = 0
-    _usual: deque[tuple[int, ...]] = field(default_factory=lambda: deque(maxlen=2))  # tokens of the last deltas that counted
+    # tokens of the last deltas that counted
+    _usual: deque[tuple[int, ...]] = field(default_factory=lambda: deque(maxlen=2))
 
-    def encode(self, live_N: Tensor, weights_N: Tensor, taken: Taken, stamp: Stamp, *, is_last: bool) -> Delta | None:
+    def encode(
+        self, live_N: Tensor, weights_N: Tensor, taken: Taken, stamp: Stamp, *, is_last: bool
+    ) -> Delta | None:
         """The next delta, live minus committed weights; None where no token trained the fragment.
 
-        ``is_last``: the loop makes no further step. Once merges have all of its progress, it goes on to send its last weights minus the committed ones, as a
-        reminder, so that the run does not forget this member's data while others train on. Raises TrainingError for weights that are not finite.
+        ``is_last``: the loop makes no further step. Once merges have all of its progress, it goes
+        on to send its last weights minus the committed ones, as a reminder, so that the run does
+        not forget this member's data while others train on. Raises TrainingError for weights that
+        are not finite.
         """
         assert self.delta is None, "one delta of a fragment is on its way at a time"
         before = self.counted or (self.tokens_before,) * len(taken.tokens)
         new = [max(0, now - then) for now, then in zip(taken.tokens, before, strict=True)]
-        if is_last and self._usual and not any(new) and not self.is_whole:  # the part that a coarse delta left out is still to be sent
+        # the part that a coarse delta left out is still to be sent
+        if is_last and self._usual and not any(new) and not self.is_whole:
             new = [min(1, num) for num in max(self._usual)]
-        codec = codec_of_deltas(self.fragment, self.manifest, is_last=is_last and any(new))  # the way back is offered again and again
-        tokens = tuple(-(-num // 2) if codec in COARSE else num for num in new)  # the next one has the rest
+        # the way back is offered again and again
+        codec = codec_of_deltas(self.fragment, self.manifest, is_last=is_last and any(new))
+        # the next one has the rest
+        tokens = tuple(-(-num // 2) if codec in COARSE else num for num in new)
         if is_last and self.last is None:
             self.last = self.keep(live_N)
         is_reminder = not sum(tokens) and is_last and bool(self._usual)
@@ -100,7 +114,9 @@ class Progress:
             assert self.last is not None
             tokens = max(self._usual)
             # an outer rate above 1 adds up what members learnt, and the way back is nothing new
-            progress_N = torch.sub(self.last(), weights_N).div_(max(1.0, self.manifest.outer_of(self.fragment.id).lr))
+            progress_N = torch.sub(self.last(), weights_N).div_(
+                max(1.0, self.manifest.outer_of(self.fragment.id).lr)
+            )
         elif sum(tokens):
             progress_N = torch.sub(live_N, weights_N)
         else:
@@ -108,12 +124,18 @@ class Progress:
             return None
         packet = encode_packet(self.fragment, progress_N, codec)
         sparse = decode_packet(packet, self.fragment) if codec in SPARSE else None
-        self.delta = Delta(packet, stamp, tokens, taken.num_steps, is_reminder, codec in COARSE, sparse)
+        self.delta = Delta(
+            packet, stamp, tokens, taken.num_steps, is_reminder, codec in COARSE, sparse
+        )
         return self.delta
 
     def settle(self, standing: log.Standing, newest: log.Taken | None) -> Delta | None:
-        """The log moved the fragment. The delta that it has now, where that is this member's progress and not a reminder."""
-        if (delta := self.delta) is None or (fate := log.fate(delta.stamp, standing, newest)) is log.Fate.OPEN:
+        """The log moved the fragment. The delta that it has now, where that is this member's
+        progress and not a reminder.
+        """
+        if (delta := self.delta) is None or (
+            fate := log.fate(delta.stamp, standing, newest)
+        ) is log.Fate.OPEN:
             return None
         self.delta = None
         if fate is log.Fate.VOID:
@@ -127,24 +149,33 @@ class Progress:
         return delta
 
     def keep_part(self, change_N: Tensor, delta: Delta, largest: float) -> None:
-        """Remember what sets this member apart: its deltas of the last merges, less the updates that they went into. Common weights and that are its version.
+        """Remember what sets this member apart: its deltas of the last merges, less the updates
+        that they went into. Common weights and that are its version.
 
-        ``change_N``: the update less the delta. ``largest``: share of the update's tokens that one member has.
+        ``change_N``: the update less the delta. ``largest``: share of the update's tokens that one
+        member has.
         """
         rate = self.manifest.outer_of(self.fragment.id).lr
-        if more := rate / max(1.0, rate * largest) - 1.0:  # deltas add up: the update is compared with one of as many like this
+        # deltas add up: the update is compared with one of as many like this
+        if more := rate / max(1.0, rate * largest) - 1.0:
             delta.decoded(self.fragment).add_to(change_N := change_N.clone(), -more)
         if self.part_N is None:
             self.part_N, self.num_part_merges = torch.zeros_like(change_N, dtype=torch.bfloat16), 0
         self.num_part_merges += 1
-        for part_n, change_n in zip(torch.split(self.part_N, PIECE), torch.split(change_N, PIECE), strict=True):
+        for part_n, change_n in zip(
+            torch.split(self.part_N, PIECE), torch.split(change_N, PIECE), strict=True
+        ):
             part_n.lerp_(change_n.bfloat16(), 1.0 / PART_MERGES)
 
     def part(self) -> bytes:
-        """Its version less the common weights, as a packet; empty after a few merges, since the host may have one of more."""
+        """Its version less the common weights, as a packet; empty after a few merges, since the
+        host may have one of more.
+        """
         if self.part_N is None or self.num_part_merges < PART_MERGES // 2:
             return b""
-        return encode_packet(self.fragment, self.part_N.float().mul_(-PART_SHARE * PART_MERGES), DENSE)
+        return encode_packet(
+            self.fragment, self.part_N.float().mul_(-PART_SHARE * PART_MERGES), DENSE
+        )
 
     def forget(self, taken: Taken | None = None) -> None:
         """Drop the progress since the last delta; ``taken``: as the loop stands."""

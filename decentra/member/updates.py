@@ -1,4 +1,6 @@
-"""The newest updates of all fragments: they come from their reducers as they are made, and from any member that has them once the log names them."""
+"""The newest updates of all fragments: they come from their reducers as they are made, and from any
+member that has them once the log names them.
+"""
 
 from __future__ import annotations
 
@@ -13,24 +15,36 @@ from decentra.member.exchange import RETRY_S, Exchange, Get, Made, Ports, Want
 from decentra.protocol import log
 from decentra.protocol.events import Role
 
-LATE_S = 2.0  # an update that the log names, and of which nothing comes from its reducer, is asked for elsewhere after this
+# an update that the log names, and of which nothing comes from its reducer, is asked for elsewhere
+# after this
+LATE_S = 2.0
 
 
 class Updates:
     """``num_kept``: updates of each fragment that stay in memory."""
 
-    def __init__(self, connection: Connection, exchange: Exchange, ports: Ports, num_kept: int) -> None:
-        self._connection, self._exchange, self._ports, self._num_kept = connection, exchange, ports, num_kept
-        self._kept: dict[FragmentId, deque[tuple[int, Made]]] = {}  # numbered in the order in which they came
+    def __init__(
+        self, connection: Connection, exchange: Exchange, ports: Ports, num_kept: int
+    ) -> None:
+        self._connection, self._exchange, self._ports, self._num_kept = (
+            connection,
+            exchange,
+            ports,
+            num_kept,
+        )
+        # numbered in the order in which they came
+        self._kept: dict[FragmentId, deque[tuple[int, Made]]] = {}
         self._number, self._came = 0, Signal(connection.for_merging)
         self._streams: dict[PeerId, tuple[frozenset[FragmentId], asyncio.Task[None]]] = {}
 
     # ------------------------------------------------------------ exchange.Local
 
     def keep(self, updates: Sequence[Made], *, is_own: bool = False) -> None:
-        """Each becomes the newest of its fragment, which a witness checks. ``is_own``: this member has just made them.
+        """Each becomes the newest of its fragment, which a witness checks. ``is_own``: this member
+        has just made them.
 
-        One that comes a second time keeps its number, and is not passed on: two members that listen to each other would send it back and forth.
+        One that comes a second time keeps its number, and is not passed on: two members that listen
+        to each other would send it back and forth.
         """
         for one in updates:
             kept = self._kept.setdefault(one.fragment, deque(maxlen=self._num_kept))
@@ -47,10 +61,19 @@ class Updates:
             for fragment, known in want.fragments:
                 kept = self._kept.get(fragment, ())
                 newest = kept[-1][0] - 1 if kept else self._number  # the log may not have it yet
-                first = after or next((n - (one.start == known) for n, one in kept if known in (one.start, one.digest)), newest)
+                first = after or next(
+                    (
+                        n - (one.start == known)
+                        for n, one in kept
+                        if known in (one.start, one.digest)
+                    ),
+                    newest,
+                )
                 found += [(number, one) for number, one in kept if number > first]
             if found:
-                return max(number for number, _ in found), [one for _, one in sorted(found, key=lambda pair: pair[0])]
+                return max(number for number, _ in found), [
+                    one for _, one in sorted(found, key=lambda pair: pair[0])
+                ]
             after = after or self._number
             await self._came.next().wait()
 
@@ -63,13 +86,24 @@ class Updates:
                 self._streams.pop(peer)[1].cancel()
         for peer, weights in reducers.items():
             if peer not in self._streams:
-                self._streams[peer] = frozenset(weights), asyncio.create_task(self._listen(peer, Want(tuple(weights.items()))))
+                self._streams[peer] = (
+                    frozenset(weights),
+                    asyncio.create_task(self._listen(peer, Want(tuple(weights.items())))),
+                )
 
     async def _listen(self, reducer: PeerId, want: Want) -> None:
-        """To the reducer, or else to a keeper, which has every update. Keepers, which would wait for each other, to reducers only."""
+        """To the reducer, or else to a keeper, which has every update. Keepers, which would wait
+        for each other, to reducers only.
+        """
         while True:
-            keepers = [m.peer for m in self._connection.members.values() if m.role is Role.KEEPER and m.is_live]
-            for source in (reducer,) if self._connection.me in keepers else dict.fromkeys((reducer, *keepers)):
+            keepers = [
+                m.peer
+                for m in self._connection.members.values()
+                if m.role is Role.KEEPER and m.is_live
+            ]
+            for source in (
+                (reducer,) if self._connection.me in keepers else dict.fromkeys((reducer, *keepers))
+            ):
                 try:
                     await self._exchange.follow(source, want)
                 except (DecentraError, TimeoutError) as error:
@@ -84,13 +118,21 @@ class Updates:
 
     def newest(self, fragment: FragmentId, start: Digest) -> Made | None:
         """That leads on from these weights."""
-        return next((one for _, one in reversed(self._kept.get(fragment, ())) if one.start == start), None)
+        return next(
+            (one for _, one in reversed(self._kept.get(fragment, ())) if one.start == start), None
+        )
 
     def find(self, fragment: FragmentId, update: Digest) -> bytes | None:
-        return next((one.packet for _, one in self._kept.get(fragment, ()) if one.digest == update), None)
+        return next(
+            (one.packet for _, one in self._kept.get(fragment, ()) if one.digest == update), None
+        )
 
-    async def update(self, fragment: FragmentId, update: Digest, num_bytes: int, *, is_new: bool) -> bytes:
-        """The update that an entry names. ``is_new``: it may be on its way from its reducer. Raises Unreachable."""
+    async def update(
+        self, fragment: FragmentId, update: Digest, num_bytes: int, *, is_new: bool
+    ) -> bytes:
+        """The update that an entry names. ``is_new``: it may be on its way from its reducer. Raises
+        Unreachable.
+        """
         late_at = asyncio.get_running_loop().time() + LATE_S
         while (found := self.find(fragment, update)) is None and is_new:
             try:
@@ -105,10 +147,13 @@ class Updates:
         if (known := await self._ports.compute(self._ports.store.read, update)) is not None:
             return bytes(known)
         if is_new and not self._exchange.coming:  # else a slow line would begin again and again
-            self.follow({})  # a stream that says nothing may be dead; they begin again with what is missing then
+            # a stream that says nothing may be dead; they begin again with what is missing then
+            self.follow({})
             self._connection.signal.set()
         return await self._exchange.fetch(Get(update), num_bytes, self._connection.sources())
 
     async def weights(self, standing: log.Standing, num_bytes: int) -> bytes:
         """Whole weights of a fragment. Raises Unreachable."""
-        return await self._exchange.fetch(Get(standing.weights, standing.fragment), num_bytes, self._connection.sources())
+        return await self._exchange.fetch(
+            Get(standing.weights, standing.fragment), num_bytes, self._connection.sources()
+        )

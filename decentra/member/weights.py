@@ -1,6 +1,8 @@
-"""One fragment's committed weights at this member, and on its disk what leads to them: two snapshots, and each update since the older one.
+"""One fragment's committed weights at this member, and on its disk what leads to them: two
+snapshots, and each update since the older one.
 
-All members add whole updates, zeros included, element by element in fp32: so they have the same bits.
+All members add whole updates, zeros included, element by element in fp32: so they have the same
+bits.
 
 Every method blocks, and belongs into the thread for tensors. No network.
 """
@@ -22,8 +24,10 @@ from decentra.modular.layout import Fragment
 
 # N elements of a fragment
 
-MAX_STEPS, MIN_BYTES = 64, 1 << 20  # updates between two snapshots, and their bytes where the fragment is smaller
-NUM_OLDER = 4  # further snapshots that a keeper has, for going back: each about half as long ago as the one before
+# updates between two snapshots, and their bytes where the fragment is smaller
+MAX_STEPS, MIN_BYTES = 64, 1 << 20
+# further snapshots that a keeper has, for going back: each about half as long ago as the one before
+NUM_OLDER = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +41,8 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """Files of a fragment on disk. ``snapshots``: (entry, digest of the weights after it), at most two, older first; ``steps``: since the older one.
+    """Files of a fragment on disk. ``snapshots``: (entry, digest of the weights after it), at most
+    two, older first; ``steps``: since the older one.
 
     ``older``: snapshots from before them.
     """
@@ -49,21 +54,32 @@ class Record:
 
     @property
     def files(self) -> tuple[Digest, ...]:
-        return (*(digest for _, digest in (*self.older, *self.snapshots)), *(step.update for step in self.steps))
+        return (
+            *(digest for _, digest in (*self.older, *self.snapshots)),
+            *(step.update for step in self.steps),
+        )
 
 
-def thinned(entries: Sequence[tuple[int, Digest]], now: int, most: int) -> tuple[tuple[int, Digest], ...]:
-    """``most`` of these snapshots: the first one, and others whose distances from entry ``now`` fall about evenly by a factor."""
+def thinned(
+    entries: Sequence[tuple[int, Digest]], now: int, most: int
+) -> tuple[tuple[int, Digest], ...]:
+    """``most`` of these snapshots: the first one, and others whose distances from entry ``now``
+    fall about evenly by a factor.
+    """
     left = list(entries)
     while len(left) > most:
-        before = [(now - left[i + 1][0]) / max(1, now - left[i - 1][0]) for i in range(1, len(left) - 1)] or [0.0]
+        before = [
+            (now - left[i + 1][0]) / max(1, now - left[i - 1][0]) for i in range(1, len(left) - 1)
+        ] or [0.0]
         del left[1 + before.index(max(before))]
     return tuple(left)
 
 
 @dataclass
 class Weights:
-    """``values_N``: fp32 [N]; empty until ``load`` or ``replace_by``. ``is_large``: memory is short, so what ``check`` computes is computed again."""
+    """``values_N``: fp32 [N]; empty until ``load`` or ``replace_by``. ``is_large``: memory is
+    short, so what ``check`` computes is computed again.
+    """
 
     fragment: Fragment
     store: Blobs
@@ -73,7 +89,8 @@ class Weights:
     digest: Digest = Digest("")  # noqa: RUF009
     entry: int = 0  # that gave them
     record: Record = field(init=False)
-    _next: tuple[Digest, Tensor] | None = None  # an update that was checked, and the weights after it
+    # an update that was checked, and the weights after it
+    _next: tuple[Digest, Tensor] | None = None
     _bytes_since: int = 0  # updates since the newest snapshot
 
     def __post_init__(self) -> None:
@@ -96,41 +113,59 @@ class Weights:
         self._note_snapshot(is_only=True)
 
     def check(self, update: Digest, packet: bytes) -> Digest:
-        """Digest of the weights after an update, which is not applied yet. Raises RejectedPayload for one that cannot be."""
+        """Digest of the weights after an update, which is not applied yet. Raises RejectedPayload
+        for one that cannot be.
+        """
         after_N = decode_packet(packet, self.fragment).dense().add_(self.values_N)
         if not is_finite(after_N):
-            raise RejectedPayload("not-finite", f"weights of {self.fragment.id} would not be finite after this update")
+            raise RejectedPayload(
+                "not-finite", f"weights of {self.fragment.id} would not be finite after this update"
+            )
         self._next = None if self.is_large else (update, after_N)
         return digest_of_weights(after_N)
 
     def apply(self, step: Step, packet: bytes, update_N: Tensor | None = None) -> None:
-        """An update is in the log; ``update_N``: decoded. Raises OSError, and nothing has changed then."""
+        """An update is in the log; ``update_N``: decoded. Raises OSError, and nothing has changed
+        then.
+        """
         self.store.put(step.update, packet)
-        if self.num_older:  # other members delete their weights once the host has applied the last update
+        # other members delete their weights once the host has applied the last update
+        if self.num_older:
             self.store.sync(step.update)
         self.store.pin(step.update)
         if self._next is not None and self._next[0] == step.update:
             self.values_N = self._next[1]
         else:  # in place: a copy would be as large as the fragment
-            self.values_N.add_(decode_packet(packet, self.fragment).dense() if update_N is None else update_N)
+            self.values_N.add_(
+                decode_packet(packet, self.fragment).dense() if update_N is None else update_N
+            )
         self._next, self.digest, self.entry = None, step.weights, step.entry
         self.record = replace(self.record, steps=(*self.record.steps, step))
         self._bytes_since += len(packet)
 
     def tidy(self) -> None:
-        """Write a snapshot where updates became many since the last one. Raises OSError, IntegrityError."""
+        """Write a snapshot where updates became many since the last one. Raises OSError,
+        IntegrityError.
+        """
         newest = self.record.snapshots[-1][0] if self.record.snapshots else 0
         num_steps = sum(one.entry > newest for one in self.record.steps)
-        if self._bytes_since >= max(MIN_BYTES, FLOAT_BYTES * self.fragment.num_elements) or num_steps >= MAX_STEPS:
+        if (
+            self._bytes_since >= max(MIN_BYTES, FLOAT_BYTES * self.fragment.num_elements)
+            or num_steps >= MAX_STEPS
+        ):
             self._write_snapshot(self.digest, self.verify())
             self._note_snapshot()
 
     def verify(self) -> Tensor:
-        """The values, once they are those of the log. Where they are not, since memory fails, they are made again from disk. Raises IntegrityError."""
+        """The values, once they are those of the log. Where they are not, since memory fails, they
+        are made again from disk. Raises IntegrityError.
+        """
         if digest_of_weights(self.values_N) != self.digest:
             self._next, values_N = None, self._from_disk(self.digest)
             if values_N is None:
-                raise IntegrityError(f"{self.fragment.id}: its weights are not those of the log, also when made again from disk")
+                raise IntegrityError(
+                    f"{self.fragment.id}: its weights are not those of the log, also when made again from disk"
+                )
             self.values_N = values_N
         return self.values_N
 
@@ -139,15 +174,25 @@ class Weights:
         return self.values_N if digest == self.digest else self._from_disk(digest)
 
     def _from_disk(self, digest: Digest) -> Tensor | None:
-        entries = {step.weights: step.entry for step in self.record.steps} | {name: entry for entry, name in self.record.snapshots}
+        entries = {step.weights: step.entry for step in self.record.steps} | {
+            name: entry for entry, name in self.record.snapshots
+        }
         for entry, snapshot in reversed(self.record.snapshots if digest in entries else ()):
             steps = [step for step in self.record.steps if step.entry <= entries[digest]]
-            if entry <= entries[digest] and (found := self._fold(entry, snapshot, steps)) is not None and found[1] == digest:
+            if (
+                entry <= entries[digest]
+                and (found := self._fold(entry, snapshot, steps)) is not None
+                and found[1] == digest
+            ):
                 return found[0]
         return None
 
-    def _fold(self, entry: int, snapshot: Digest, steps: Sequence[Step]) -> tuple[Tensor, Digest, int, int] | None:
-        """(values, their digest, the entry that gave them, bytes of updates) after a snapshot and these steps, as far as all is there."""
+    def _fold(
+        self, entry: int, snapshot: Digest, steps: Sequence[Step]
+    ) -> tuple[Tensor, Digest, int, int] | None:
+        """(values, their digest, the entry that gave them, bytes of updates) after a snapshot and
+        these steps, as far as all is there.
+        """
         blob = self.store.read(snapshot)
         if blob is None:
             return None
@@ -159,7 +204,9 @@ class Weights:
                 break  # the rest is fetched again
             values_N.add_(decode_packet(packet, self.fragment).dense())
             entry, digest, num_bytes = step.entry, step.weights, num_bytes + len(packet)
-        return (values_N, digest, entry, num_bytes) if digest_of_weights(values_N) == digest else None
+        return (
+            (values_N, digest, entry, num_bytes) if digest_of_weights(values_N) == digest else None
+        )
 
     def _write_snapshot(self, digest: Digest, values_N: Tensor) -> None:
         self.store.put(digest, float_view(values_N))
@@ -167,11 +214,26 @@ class Weights:
 
     def _note_snapshot(self, *, is_only: bool = False) -> None:
         """It is on disk, so the oldest one can go, with the updates that led from it."""
-        snapshots = ((self.entry, self.digest),) if is_only else (*self.record.snapshots, (self.entry, self.digest))[-2:]
-        steps = () if is_only else tuple(step for step in self.record.steps if step.entry > snapshots[0][0])
+        snapshots = (
+            ((self.entry, self.digest),)
+            if is_only
+            else (*self.record.snapshots, (self.entry, self.digest))[-2:]
+        )
+        steps = (
+            ()
+            if is_only
+            else tuple(step for step in self.record.steps if step.entry > snapshots[0][0])
+        )
         past = [one for one in (*self.record.older, *self.record.snapshots) if one not in snapshots]
         self._bytes_since = 0
-        self.keep(Record(self.fragment.id, snapshots, steps, thinned(past, self.entry, self.num_older) if self.num_older else ()))
+        self.keep(
+            Record(
+                self.fragment.id,
+                snapshots,
+                steps,
+                thinned(past, self.entry, self.num_older) if self.num_older else (),
+            )
+        )
 
     def keep(self, record: Record) -> None:
         """Pin the files of ``record`` instead of those before."""
@@ -180,8 +242,14 @@ class Weights:
 
 
 def newest_until(record: Record, number: int) -> tuple[int, Digest] | None:
-    """The newest weights that a member has on disk from until entry ``number``, and the entry that gave them."""
-    known = (*record.older, *record.snapshots, *((step.entry, step.weights) for step in record.steps))
+    """The newest weights that a member has on disk from until entry ``number``, and the entry that
+    gave them.
+    """
+    known = (
+        *record.older,
+        *record.snapshots,
+        *((step.entry, step.weights) for step in record.steps),
+    )
     return max((one for one in known if one[0] <= number), default=None)
 
 
@@ -189,10 +257,16 @@ def decode_weights(fragment: Fragment, blob: Buffer) -> Tensor:
     """Little-endian fp32 [N], as snapshots hold them. Raises RejectedPayload."""
     size = memoryview(blob).nbytes
     if size != FLOAT_BYTES * fragment.num_elements:
-        raise RejectedPayload("size", f"weights of {fragment.id} have {FLOAT_BYTES * fragment.num_elements} bytes, got {size}")
+        raise RejectedPayload(
+            "size",
+            f"weights of {fragment.id} have {FLOAT_BYTES * fragment.num_elements} bytes, got {size}",
+        )
     values_N = floats_at(blob, 0, fragment.num_elements)
     if not is_finite(values_N):
-        raise RejectedPayload("not-finite", f"the weights of {fragment.id} hold infinite or NaN values; fetch them from another member")
+        raise RejectedPayload(
+            "not-finite",
+            f"the weights of {fragment.id} hold infinite or NaN values; fetch them from another member",
+        )
     return values_N
 
 

@@ -1,1 +1,3 @@
-"""The reference mixture-of-experts decoder, bring-your-own models, generation and evaluation. No network and no optimizer."""
+"""The reference mixture-of-experts decoder, bring-your-own models, generation and evaluation. No
+network and no optimizer.
+"""

@@ -1,4 +1,5 @@
-"""The reference decoder: attention and mixture-of-experts layers, named by Qwen3-MoE checkpoint keys. No optimizer, no I/O.
+"""The reference decoder: attention and mixture-of-experts layers, named by Qwen3-MoE checkpoint
+keys. No optimizer, no I/O.
 
 Shapes: B batch, T tokens, V vocabulary, D hidden, H heads,
 G key/value heads, C channels of one head, E experts.
@@ -20,11 +21,15 @@ from decentra.model.output import ForwardOutput, LossOutput, loss_of
 from decentra.modular.layout import Layout, build_layout
 from decentra.modular.parts import seeded
 
-HIDDEN_SCALE = 0.5  # standard deviation of a matrix inside a layer, over 1 / sqrt(its inputs); the best of those tried (tests/bench/LOG.md, 17 December 2026)
+# standard deviation of a matrix inside a layer, over 1 / sqrt(its inputs); the best of those tried
+# (tests/bench/LOG.md, 17 December 2026)
+HIDDEN_SCALE = 0.5
 
 
 class RMSNorm(nn.Module):
-    """x / rms(x) * weight over the last dimension, in fp32 (arXiv 1910.07467, eq. 4); zero-centred: times 1 + weight."""
+    """x / rms(x) * weight over the last dimension, in fp32 (arXiv 1910.07467, eq. 4); zero-centred:
+    times 1 + weight.
+    """
 
     def __init__(self, size: int, eps: float, is_zero_centered: bool) -> None:
         super().__init__()
@@ -32,33 +37,50 @@ class RMSNorm(nn.Module):
         self.eps, self.is_zero_centered = eps, is_zero_centered
 
     def forward(self, x: Tensor) -> Tensor:
-        return F.rms_norm(x.float(), self.weight.shape, 1.0 + self.weight if self.is_zero_centered else self.weight, self.eps)
+        return F.rms_norm(
+            x.float(),
+            self.weight.shape,
+            1.0 + self.weight if self.is_zero_centered else self.weight,
+            self.eps,
+        )
 
 
 class Rope(nn.Module):
-    """Rotary positions of one type of layer (arXiv 2104.09864), computed when they are needed: a table for a long context takes hundreds of megabytes."""
+    """Rotary positions of one type of layer (arXiv 2104.09864), computed when they are needed: a
+    table for a long context takes hundreds of megabytes.
+    """
 
     def __init__(self, spec: ModelSpec, layer_type: str) -> None:
         super().__init__()
         theta, scaling = spec.rope_theta, spec.rope_scaling
         if layer_type == "sliding_attention" and spec.rope_local_base_freq is not None:
             theta, scaling = spec.rope_local_base_freq, None
-        # on the CPU even under torch.device("meta"): arithmetic on meta tensors makes torch load 800 modules first
-        exponent_C2 = torch.arange(0, spec.head_dim, 2, dtype=torch.float32, device="cpu") / spec.head_dim
+        # on the CPU even under torch.device("meta"): arithmetic on meta tensors makes torch load
+        # 800 modules first
+        exponent_C2 = (
+            torch.arange(0, spec.head_dim, 2, dtype=torch.float32, device="cpu") / spec.head_dim
+        )
         tokens_per_radian_C2 = theta**exponent_C2
         if scaling is not None:
-            tokens_per_radian_C2 = tokens_per_radian_C2 / _share_of_frequency(tokens_per_radian_C2, scaling)
+            tokens_per_radian_C2 = tokens_per_radian_C2 / _share_of_frequency(
+                tokens_per_radian_C2, scaling
+            )
         self.register_buffer("tokens_per_radian_C2", tokens_per_radian_C2, persistent=False)
 
     def forward(self, num_tokens: int) -> tuple[Tensor, Tensor]:
         """cos and sin [T, C/2] of each position."""
         scale_C2 = self.get_buffer("tokens_per_radian_C2")
-        angle_TC2 = torch.arange(num_tokens, dtype=torch.float32, device=scale_C2.device)[:, None] / scale_C2
+        angle_TC2 = (
+            torch.arange(num_tokens, dtype=torch.float32, device=scale_C2.device)[:, None]
+            / scale_C2
+        )
         return angle_TC2.cos(), angle_TC2.sin()
 
 
 def rotate(x_BHTC: Tensor, rope: tuple[Tensor, Tensor]) -> Tensor:
-    """Turn channel pairs (c, c + C/2) by the angles whose cos and sin are ``rope``, each [T, C/2] (arXiv 2104.09864, eq. 34)."""
+    """Turn channel pairs (c, c + C/2) by the angles whose cos and sin are ``rope``, each [T, C/2]
+    (arXiv 2104.09864, eq. 34).
+    """
     cos_TC2, sin_TC2 = rope
     first, second = x_BHTC.chunk(2, dim=-1)
     return torch.cat([first * cos_TC2 - second * sin_TC2, second * cos_TC2 + first * sin_TC2], -1)
@@ -69,12 +91,16 @@ def _share_of_frequency(tokens_per_radian_C2: Tensor, scaling: RopeScaling) -> T
     if scaling.rope_type == "linear":
         return 1.0 / scaling.factor
     turns_C2 = scaling.original_max_position_embeddings / (2 * pi * tokens_per_radian_C2)
-    kept_C2 = ((turns_C2 - scaling.low_freq_factor) / (scaling.high_freq_factor - scaling.low_freq_factor)).clamp(0.0, 1.0)
+    kept_C2 = (
+        (turns_C2 - scaling.low_freq_factor) / (scaling.high_freq_factor - scaling.low_freq_factor)
+    ).clamp(0.0, 1.0)
     return kept_C2 + (1.0 - kept_C2) / scaling.factor
 
 
 class Attention(nn.Module):
-    """Causal grouped-query attention: RMSNorm on queries and keys as ``spec.qk_norm`` says, then rotary positions."""
+    """Causal grouped-query attention: RMSNorm on queries and keys as ``spec.qk_norm`` says, then
+    rotary positions.
+    """
 
     def __init__(self, spec: ModelSpec, layer: int) -> None:
         super().__init__()
@@ -87,9 +113,18 @@ class Attention(nn.Module):
             self.q_norm = _norm(spec, spec.head_dim * (1 if is_each else spec.num_heads))
             self.k_norm = _norm(spec, spec.head_dim * (1 if is_each else spec.num_kv_heads))
         self.norm = spec.qk_norm
-        self.window = (spec.sliding_window if spec.layer_type(layer) == "sliding_attention" else None) or spec.max_seq_len
-        self.scale = None if spec.query_pre_attn_scalar is None else spec.query_pre_attn_scalar**-0.5  # None: of head_dim
-        self.num_heads, self.num_kv_heads, self.head_dim = spec.num_heads, spec.num_kv_heads, spec.head_dim
+        self.window = (
+            spec.sliding_window if spec.layer_type(layer) == "sliding_attention" else None
+        ) or spec.max_seq_len
+        # None: of head_dim
+        self.scale = (
+            None if spec.query_pre_attn_scalar is None else spec.query_pre_attn_scalar**-0.5
+        )
+        self.num_heads, self.num_kv_heads, self.head_dim = (
+            spec.num_heads,
+            spec.num_kv_heads,
+            spec.head_dim,
+        )
 
     def forward(self, x_BTD: Tensor, rope: tuple[Tensor, Tensor] | None) -> Tensor:
         """``rope``: cos and sin of the tokens' positions; None: they have none."""
@@ -100,11 +135,20 @@ class Attention(nn.Module):
         v_BGTC = self.v_proj(x_BTD).unflatten(-1, (-1, self.head_dim)).transpose(1, 2)
         num_tokens, mask_TT = x_BTD.shape[1], None
         if num_tokens > self.window:
-            mask_TT = torch.ones(num_tokens, num_tokens, dtype=torch.bool, device=x_BTD.device).tril().triu(1 - self.window)
+            mask_TT = (
+                torch.ones(num_tokens, num_tokens, dtype=torch.bool, device=x_BTD.device)
+                .tril()
+                .triu(1 - self.window)
+            )
         y_BHTC = F.scaled_dot_product_attention(
-            q_BHTC.to(v_BGTC.dtype), k_BGTC.to(v_BGTC.dtype), v_BGTC, attn_mask=mask_TT, is_causal=mask_TT is None, scale=self.scale,
+            q_BHTC.to(v_BGTC.dtype),
+            k_BGTC.to(v_BGTC.dtype),
+            v_BGTC,
+            attn_mask=mask_TT,
+            is_causal=mask_TT is None,
+            scale=self.scale,
             enable_gqa=self.num_heads != self.num_kv_heads,
-        )  # fmt: skip
+        )
         out_BTD: Tensor = self.o_proj(y_BHTC.transpose(1, 2).flatten(2))
         return out_BTD
 
@@ -113,7 +157,9 @@ class Attention(nn.Module):
         if self.norm == "all":
             return self.q_norm(q).unflatten(-1, each), self.k_norm(k).unflatten(-1, each)
         q_BTHC, k_BTGC = q.unflatten(-1, each), k.unflatten(-1, each)
-        return (self.q_norm(q_BTHC), self.k_norm(k_BTGC)) if self.norm == "head" else (q_BTHC, k_BTGC)
+        return (
+            (self.q_norm(q_BTHC), self.k_norm(k_BTGC)) if self.norm == "head" else (q_BTHC, k_BTGC)
+        )
 
 
 def _norm(spec: ModelSpec, size: int) -> RMSNorm:
@@ -121,7 +167,9 @@ def _norm(spec: ModelSpec, size: int) -> RMSNorm:
 
 
 class Layer(nn.Module):
-    """x + attention(norm(x)), then x + experts(norm(x)); with ``spec.sandwich_norm`` their outputs are normalised as well."""
+    """x + attention(norm(x)), then x + experts(norm(x)); with ``spec.sandwich_norm`` their outputs
+    are normalised as well.
+    """
 
     def __init__(self, spec: ModelSpec, layer: int) -> None:
         super().__init__()
@@ -129,17 +177,27 @@ class Layer(nn.Module):
         self.self_attn = Attention(spec, layer)
         self.post_attention_layernorm = _norm(spec, spec.hidden_size)
         self.mlp = MoE(spec)
-        self.post_self_attn_layernorm = _norm(spec, spec.hidden_size) if spec.sandwich_norm else nn.Identity()
-        self.post_mlp_layernorm = _norm(spec, spec.hidden_size) if spec.sandwich_norm else nn.Identity()
+        self.post_self_attn_layernorm = (
+            _norm(spec, spec.hidden_size) if spec.sandwich_norm else nn.Identity()
+        )
+        self.post_mlp_layernorm = (
+            _norm(spec, spec.hidden_size) if spec.sandwich_norm else nn.Identity()
+        )
 
-    def forward(self, x_BTD: Tensor, rope: tuple[Tensor, Tensor] | None) -> tuple[Tensor, RouterStats]:
-        x_BTD = x_BTD + self.post_self_attn_layernorm(self.self_attn(self.input_layernorm(x_BTD), rope))
+    def forward(
+        self, x_BTD: Tensor, rope: tuple[Tensor, Tensor] | None
+    ) -> tuple[Tensor, RouterStats]:
+        x_BTD = x_BTD + self.post_self_attn_layernorm(
+            self.self_attn(self.input_layernorm(x_BTD), rope)
+        )
         y_TD, stats = self.mlp(self.post_attention_layernorm(x_BTD).flatten(0, 1))
         return x_BTD + self.post_mlp_layernorm(y_TD).view(x_BTD.shape), stats
 
 
 class _Body(nn.Module):
-    """Holds everything below the output head, so that names start with ``model.`` as in the checkpoint format."""
+    """Holds everything below the output head, so that names start with ``model.`` as in the
+    checkpoint format.
+    """
 
     def __init__(self, spec: ModelSpec) -> None:
         super().__init__()
@@ -155,14 +213,23 @@ class Decoder(nn.Module):
         super().__init__()
         self.spec = spec
         self.model = _Body(spec)
-        self.lm_head = None if spec.tie_word_embeddings else Linear(spec.hidden_size, spec.vocab_size)
+        self.lm_head = (
+            None if spec.tie_word_embeddings else Linear(spec.hidden_size, spec.vocab_size)
+        )
         self.layer_types = [spec.layer_type(layer) for layer in range(spec.num_layers)]
-        self.ropes = nn.ModuleDict({kind: Rope(spec, kind) for kind in dict.fromkeys(self.layer_types) if kind != "no_rope"})
+        self.ropes = nn.ModuleDict(
+            {
+                kind: Rope(spec, kind)
+                for kind in dict.fromkeys(self.layer_types)
+                if kind != "no_rope"
+            }
+        )
 
     def forward(self, tokens_BT: Tensor) -> ForwardOutput:
         """Logits and router losses for int64 tokens. Raises ConfigError.
 
-        While it trains, an elastic model also answers from an earlier layer, drawn at random (arXiv 2404.16710).
+        While it trains, an elastic model also answers from an earlier layer, drawn at random (arXiv
+        2404.16710).
         """
         if tokens_BT.shape[1] > self.spec.max_seq_len:
             raise ConfigError(
@@ -173,7 +240,9 @@ class Decoder(nn.Module):
         ropes = {layer_type: rope(tokens_BT.shape[1]) for layer_type, rope in self.ropes.items()}
         stats: list[RouterStats] = []
         x_BTD, early_BTV = self._embed(tokens_BT), None
-        for number, (layer, layer_type) in enumerate(zip(self.model.layers, self.layer_types, strict=True)):
+        for number, (layer, layer_type) in enumerate(
+            zip(self.model.layers, self.layer_types, strict=True)
+        ):
             if exit_layer and number == exit_layer:
                 early_BTV = self._head(x_BTD)
             x_BTD, layer_stats = layer(x_BTD, ropes.get(layer_type))
@@ -191,7 +260,11 @@ class Decoder(nn.Module):
 
     def _head(self, x_BTD: Tensor) -> Tensor:
         h_BTD = self.model.norm(x_BTD)
-        return F.linear(h_BTD, self.model.embed_tokens.weight) if self.lm_head is None else self.lm_head(h_BTD)
+        return (
+            F.linear(h_BTD, self.model.embed_tokens.weight)
+            if self.lm_head is None
+            else self.lm_head(h_BTD)
+        )
 
     def loss(self, tokens_BT1: Tensor) -> LossOutput:
         """Training loss of int64 tokens [B, T + 1]; see ``output.loss_of``."""
@@ -200,8 +273,9 @@ class Decoder(nn.Module):
     def _pooled(self, stats: list[RouterStats], num_tokens: int) -> tuple[Tensor, Tensor, Tensor]:
         """(aux loss, z-loss, tokens per expert) over all layers.
 
-        aux = P * sum_i f_i * p_i (arXiv 2101.03961, eq. 4-6), with f_i the share of tokens sent to expert i and p_i its mean
-        probability, both pooled over layers; the f_i sum to K as in Qwen3-MoE, so a balanced router scores K.
+        aux = P * sum_i f_i * p_i (arXiv 2101.03961, eq. 4-6), with f_i the share of tokens sent to
+        expert i and p_i its mean probability, both pooled over layers; the f_i sum to K as in
+        Qwen3-MoE, so a balanced router scores K.
         """
         mean_prob_E = torch.stack([s.mean_prob_E for s in stats]).mean(0)
         num_slots_E = torch.stack([s.num_slots_E for s in stats]).sum(0)
@@ -212,8 +286,10 @@ class Decoder(nn.Module):
 
 
 def build_model(spec: ModelSpec, seed: int) -> Decoder:
-    """A fresh decoder: normal(0, 1 / sqrt(inputs)) for head and routers, half of that inside the layers, and there projections into the residual stream
-    divided by sqrt(2 * layers); the embedding grows with the width, sqrt(D) / 128, unless it also is the head; norms multiply with 1, biases are 0.
+    """A fresh decoder: normal(0, 1 / sqrt(inputs)) for head and routers, half of that inside the
+    layers, and there projections into the residual stream divided by sqrt(2 * layers); the
+    embedding grows with the width, sqrt(D) / 128, unless it also is the head; norms multiply with
+    1, biases are 0.
 
     Each parameter is drawn from (seed, its name).
     """
@@ -223,7 +299,9 @@ def build_model(spec: ModelSpec, seed: int) -> Decoder:
             if parameter.ndim == 1:
                 parameter.fill_(0.0 if spec.zero_centered_norm or name.endswith(".bias") else 1.0)
             else:
-                parameter.normal_(0.0, _std(name, parameter.shape[1], spec), generator=seeded(seed, name))
+                parameter.normal_(
+                    0.0, _std(name, parameter.shape[1], spec), generator=seeded(seed, name)
+                )
     return model
 
 
@@ -235,9 +313,13 @@ def model_of(state: Mapping[str, Tensor], spec: ModelSpec) -> Decoder:
 
 
 def layout_for(manifest: Manifest) -> Layout:
-    """The layout of the run's model, without allocating weights. Raises ConfigError where members bring their own model."""
+    """The layout of the run's model, without allocating weights. Raises ConfigError where members
+    bring their own model.
+    """
     if manifest.model.layout is not None:
-        raise ConfigError(f"members of run '{manifest.name}' bring their own model: load the weights in model.safetensors into yours")
+        raise ConfigError(
+            f"members of run '{manifest.name}' bring their own model: load the weights in model.safetensors into yours"
+        )
     with torch.device("meta"):
         model = Decoder(manifest.model)
     shapes = ((name, tuple(parameter.shape)) for name, parameter in model.named_parameters())

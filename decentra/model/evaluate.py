@@ -13,8 +13,15 @@ from decentra.errors import DataError
 from decentra.model.output import window_losses
 
 
-def evaluate(model: nn.Module, tokens_N: Tensor | Tokens, seq_len: int, batch_size: int = 16, max_windows: int | None = None) -> float:
-    """Mean nats per token (of a byte model: per byte) over windows of ``seq_len`` predictions that do not overlap.
+def evaluate(
+    model: nn.Module,
+    tokens_N: Tensor | Tokens,
+    seq_len: int,
+    batch_size: int = 16,
+    max_windows: int | None = None,
+) -> float:
+    """Mean nats per token (of a byte model: per byte) over windows of ``seq_len`` predictions that
+    do not overlap.
 
     ``tokens_N`` is int64 [N], or what a tokenizer gives; a tail shorter than a window is left out.
     With ``max_windows`` evenly spread windows are used.
@@ -38,7 +45,9 @@ def windows_of(tokens_N: Tensor | Tokens, seq_len: int, max_windows: int | None)
     tokens_N = tokens_N if isinstance(tokens_N, Tensor) else tensor_of(tokens_N)
     num_windows = (len(tokens_N) - 1) // seq_len
     if num_windows < 1:
-        raise DataError(f"evaluation needs more than {seq_len} tokens (one window), got {len(tokens_N)}; give a longer text")
+        raise DataError(
+            f"evaluation needs more than {seq_len} tokens (one window), got {len(tokens_N)}; give a longer text"
+        )
     windows_WT1 = tokens_N.long().unfold(0, seq_len + 1, seq_len)
     return windows_WT1[evenly(num_windows, max_windows)]
 

@@ -1,6 +1,8 @@
-"""The mixture-of-experts layer: a router and its experts, dispatched by one sort. No loss weights and no optimizer.
+"""The mixture-of-experts layer: a router and its experts, dispatched by one sort. No loss weights
+and no optimizer.
 
-Shapes: T tokens (batch and sequence flattened), D hidden, I expert hidden, E experts, K experts per token, S = T * K slots sorted by expert.
+Shapes: T tokens (batch and sequence flattened), D hidden, I expert hidden, E experts, K experts per
+token, S = T * K slots sorted by expert.
 """
 
 from __future__ import annotations
@@ -76,7 +78,11 @@ class MoE(nn.Module):
             if self.bias_E is None:
                 weights_TK, choice_TK = probs_TE.topk(self.spec.num_experts_per_token, dim=-1)
             else:
-                choice_TK = (logits_TE.detach() + self.bias_E).topk(self.spec.num_experts_per_token, dim=-1).indices
+                choice_TK = (
+                    (logits_TE.detach() + self.bias_E)
+                    .topk(self.spec.num_experts_per_token, dim=-1)
+                    .indices
+                )
                 weights_TK = probs_TE.gather(-1, choice_TK)
             if self.is_renormalised:
                 weights_TK = weights_TK / weights_TK.sum(-1, keepdim=True)
@@ -88,14 +94,20 @@ class MoE(nn.Module):
 
     @torch.no_grad()
     def _rebalance(self, num_slots_E: Tensor) -> None:
-        """Raises the bias of experts that had fewer tokens than the mean by ``bias_rate``, and lowers the others."""
+        """Raises the bias of experts that had fewer tokens than the mean by ``bias_rate``, and
+        lowers the others.
+        """
         if self.bias_E is None:
             self.bias_E = torch.zeros(len(num_slots_E), device=num_slots_E.device)
         load_E = num_slots_E.float()
         self.bias_E = self.bias_E + self.spec.bias_rate * (load_E.mean() - load_E).sign()
 
-    def _dispatch(self, x_TD: Tensor, weights_TK: Tensor, choice_TK: Tensor, num_slots_E: Tensor) -> Tensor:
-        """Sum over the chosen experts of weight * expert(x): tokens are sorted by expert, so that each expert reads its own in one product."""
+    def _dispatch(
+        self, x_TD: Tensor, weights_TK: Tensor, choice_TK: Tensor, num_slots_E: Tensor
+    ) -> Tensor:
+        """Sum over the chosen experts of weight * expert(x): tokens are sorted by expert, so that
+        each expert reads its own in one product.
+        """
         device, num_chosen = x_TD.device.type, choice_TK.shape[1]
         if torch.is_autocast_enabled(device):
             dtype = torch.get_autocast_dtype(device)
@@ -105,32 +117,60 @@ class MoE(nn.Module):
         weight_S1 = weights_TK.flatten().index_select(0, order_S)[:, None]
         # ModuleDict.values() is in the order of their numbers
         matrices = [expert.weights() for expert in self.experts.values()]  # type: ignore[operator]
-        compute = self._together if has_grouped_mm(x_TD, self.spec.expert_hidden_size) else self._one_by_one
+        compute = (
+            self._together
+            if has_grouped_mm(x_TD, self.spec.expert_hidden_size)
+            else self._one_by_one
+        )
         y_SD = compute(x_SD, weight_S1, num_slots_E, matrices)
         return y_SD.index_select(0, order_S.argsort()).view(len(x_TD), num_chosen, -1).sum(1)
 
-    def _one_by_one(self, x_SD: Tensor, weight_S1: Tensor, num_slots_E: Tensor, matrices: Sequence[Matrices]) -> Tensor:
-        """An expert without slots is not computed, so it gets no gradient and the optimizer leaves it alone."""
+    def _one_by_one(
+        self, x_SD: Tensor, weight_S1: Tensor, num_slots_E: Tensor, matrices: Sequence[Matrices]
+    ) -> Tensor:
+        """An expert without slots is not computed, so it gets no gradient and the optimizer leaves
+        it alone.
+        """
         num_slots = num_slots_E.tolist()
-        parts = zip(torch.split(x_SD, num_slots), torch.split(weight_S1, num_slots), matrices, strict=True)
-        return torch.cat([
-            F.linear(activation(F.linear(x, gate_ID), self.spec.hidden_act) * F.linear(x, up_ID) * weight, down_DI)
-            for x, weight, (gate_ID, up_ID, down_DI) in parts
-            if len(x)
-        ])  # fmt: skip
+        parts = zip(
+            torch.split(x_SD, num_slots), torch.split(weight_S1, num_slots), matrices, strict=True
+        )
+        return torch.cat(
+            [
+                F.linear(
+                    activation(F.linear(x, gate_ID), self.spec.hidden_act)
+                    * F.linear(x, up_ID)
+                    * weight,
+                    down_DI,
+                )
+                for x, weight, (gate_ID, up_ID, down_DI) in parts
+                if len(x)
+            ]
+        )
 
-    def _together(self, x_SD: Tensor, weight_S1: Tensor, num_slots_E: Tensor, matrices: Sequence[Matrices]) -> Tensor:
+    def _together(
+        self, x_SD: Tensor, weight_S1: Tensor, num_slots_E: Tensor, matrices: Sequence[Matrices]
+    ) -> Tensor:
         """The same with one product for all experts, and without the host waiting for the device."""
         ends_E = num_slots_E.cumsum(0, dtype=torch.int32)
         num_slots = _Counts(num_slots_E)
-        gate_EDI, up_EDI, down_EID = (_Stacked.apply(num_slots, *kind).to(x_SD.dtype).mT for kind in zip(*matrices, strict=True))  # type: ignore[no-untyped-call]
+        gate_EDI, up_EDI, down_EID = (
+            _Stacked.apply(num_slots, *kind).to(x_SD.dtype).mT  # type: ignore[no-untyped-call]
+            for kind in zip(*matrices, strict=True)
+        )
         gate_SI, up_SI = (F.grouped_mm(x_SD, kind, offs=ends_E) for kind in (gate_EDI, up_EDI))
-        return F.grouped_mm(activation(gate_SI, self.spec.hidden_act) * up_SI * weight_S1, down_EID, offs=ends_E)
+        return F.grouped_mm(
+            activation(gate_SI, self.spec.hidden_act) * up_SI * weight_S1, down_EID, offs=ends_E
+        )
 
 
 def has_grouped_mm(x_TD: Tensor, num_neurons: int) -> bool:
-    """Whether this device multiplies the matrices of all experts in one call: GPUs from Ampere on, in bf16, with rows of whole 16 bytes."""
-    is_fit = x_TD.is_cuda and x_TD.dtype == torch.bfloat16 and x_TD.shape[-1] % 8 == num_neurons % 8 == 0
+    """Whether this device multiplies the matrices of all experts in one call: GPUs from Ampere on,
+    in bf16, with rows of whole 16 bytes.
+    """
+    is_fit = (
+        x_TD.is_cuda and x_TD.dtype == torch.bfloat16 and x_TD.shape[-1] % 8 == num_neurons % 8 == 0
+    )
     return is_fit and torch.cuda.get_device_capability(x_TD.device) >= (8, 0)
 
 
@@ -151,7 +191,9 @@ class _Counts:
 
 
 class _Stacked(torch.autograd.Function):
-    """Stacks one matrix of each expert; those without slots get no gradient, as in ``MoE._one_by_one``."""
+    """Stacks one matrix of each expert; those without slots get no gradient, as in
+    ``MoE._one_by_one``.
+    """
 
     @staticmethod
     def forward(ctx: Any, num_slots: _Counts, *matrices: Tensor) -> Tensor:
@@ -161,4 +203,7 @@ class _Stacked(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
         num_slots, needs = ctx.num_slots.read(), ctx.needs_input_grad[1:]
-        return None, *(grad if count and needed else None for grad, count, needed in zip(grads[0], num_slots, needs, strict=True))
+        return None, *(
+            grad if count and needed else None
+            for grad, count, needed in zip(grads[0], num_slots, needs, strict=True)
+        )

@@ -1,4 +1,5 @@
-"""The outputs of a run's models, and the training loss computed from them. No parameters and no optimizer.
+"""The outputs of a run's models, and the training loss computed from them. No parameters and no
+optimizer.
 
 Shapes: B batch, T tokens, V vocabulary, E experts.
 """
@@ -21,12 +22,15 @@ class ForwardOutput(NamedTuple):
     logits_BTV: Tensor
     aux_loss: Tensor  # load balancing, 0-d, not yet weighted
     z_loss: Tensor  # router z-loss, 0-d, not yet weighted
-    tokens_per_expert_E: Tensor  # int64 on any device, summed over layers; a token counts once per expert it was sent to
+    # int64 on any device, summed over layers; a token counts once per expert it was sent to
+    tokens_per_expert_E: Tensor
     early_BTV: Tensor | None = None  # while training: what an earlier layer would answer
 
 
 class LossOutput(NamedTuple):
-    """One training loss: ``total`` is differentiated, ``cross_entropy`` (nats per token) is what people read."""
+    """One training loss: ``total`` is differentiated, ``cross_entropy`` (nats per token) is what
+    people read.
+    """
 
     total: Tensor
     cross_entropy: Tensor
@@ -35,18 +39,30 @@ class LossOutput(NamedTuple):
 
 
 def loss_of(model: nn.Module, spec: ModelSpec, tokens_BT1: Tensor) -> LossOutput:
-    """Next-token loss of ``tokens_BT1`` (int64, [B, T + 1]) with the weighted router losses of ``spec`` added."""
+    """Next-token loss of ``tokens_BT1`` (int64, [B, T + 1]) with the weighted router losses of
+    ``spec`` added.
+    """
     output: ForwardOutput = model(tokens_BT1[:, :-1])
     targets_BT = tokens_BT1[:, 1:]
     cross_entropy = _nats(output.logits_BTV, targets_BT).mean()
-    total = cross_entropy + spec.aux_loss_weight * output.aux_loss + spec.z_loss_weight * output.z_loss
-    early = cross_entropy.new_zeros(()) if output.early_BTV is None else EARLY_WEIGHT * _nats(output.early_BTV, targets_BT).mean()
+    total = (
+        cross_entropy + spec.aux_loss_weight * output.aux_loss + spec.z_loss_weight * output.z_loss
+    )
+    early = (
+        cross_entropy.new_zeros(())
+        if output.early_BTV is None
+        else EARLY_WEIGHT * _nats(output.early_BTV, targets_BT).mean()
+    )
     return LossOutput(total + early, cross_entropy, early, output.tokens_per_expert_E)
 
 
 def _nats(logits_BTV: Tensor, targets_BT: Tensor) -> Tensor:
-    """Cross entropy of each token, in fp32 whatever autocast chose: bf16 logits would round the loss people compare."""
-    return F.cross_entropy(logits_BTV.float().flatten(0, 1), targets_BT.flatten(), reduction="none").view_as(targets_BT)
+    """Cross entropy of each token, in fp32 whatever autocast chose: bf16 logits would round the
+    loss people compare.
+    """
+    return F.cross_entropy(
+        logits_BTV.float().flatten(0, 1), targets_BT.flatten(), reduction="none"
+    ).view_as(targets_BT)
 
 
 def window_losses(model: nn.Module, tokens_BT1: Tensor) -> Tensor:

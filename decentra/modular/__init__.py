@@ -1,1 +1,3 @@
-"""Models as parts: where each parameter lies, and state dicts taken apart and put together. No files, no network."""
+"""Models as parts: where each parameter lies, and state dicts taken apart and put together. No
+files, no network.
+"""

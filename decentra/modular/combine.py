@@ -1,7 +1,8 @@
-"""Merging checkpoints tensor by tensor: averages, task vectors and their sparse forms. Pure: tensors in, a tensor out.
+"""Merging checkpoints tensor by tensor: averages, task vectors and their sparse forms. Pure:
+tensors in, a tensor out.
 
-Each method takes the same parameter of M models (and of their common base) and gives the merged one, so a merge never holds more than one parameter of
-each model. Shapes: M models, N elements.
+Each method takes the same parameter of M models (and of their common base) and gives the merged
+one, so a merge never holds more than one parameter of each model. Shapes: M models, N elements.
 """
 
 from __future__ import annotations
@@ -18,8 +19,13 @@ from decentra.modular.parts import seeded
 
 Pick = Callable[[str], Tensor]  # a parameter of one model by name
 METHODS = {  # method -> whether it needs a base
-    "linear": False, "slerp": False, "task_arithmetic": True, "ties": True, "dare_linear": True, "dare_ties": True,
-}  # fmt: skip
+    "linear": False,
+    "slerp": False,
+    "task_arithmetic": True,
+    "ties": True,
+    "dare_linear": True,
+    "dare_ties": True,
+}
 
 
 @dataclass(frozen=True)
@@ -32,24 +38,40 @@ class Recipe:
     t: float = 0.5  # slerp: 0 is the first model, 1 the second
     scale: float = 1.0  # lambda: what the merged task vector is multiplied with
     seed: int = 0  # for the random masks of dare
-    only: tuple[str, ...] = ()  # patterns of parameter names; the others come from the base, else from the first model
+    # patterns of parameter names; the others come from the base, else from the first model
+    only: tuple[str, ...] = ()
 
 
 def merged(
     shapes: Mapping[str, tuple[int, ...]], models: Sequence[Pick], base: Pick | None, recipe: Recipe
 ) -> Iterator[tuple[str, Tensor]]:
-    """Every parameter of the merged model, one after the other, fp32. Raises ConfigError, for a recipe that cannot be followed before the first one."""
+    """Every parameter of the merged model, one after the other, fp32. Raises ConfigError, for a
+    recipe that cannot be followed before the first one.
+    """
     check(recipe, len(models), base is not None)
 
     def tensors() -> Iterator[tuple[str, Tensor]]:
         for name, shape in shapes.items():
-            if recipe.only and not any(fnmatch.fnmatchcase(name, pattern) for pattern in recipe.only):
+            if recipe.only and not any(
+                fnmatch.fnmatchcase(name, pattern) for pattern in recipe.only
+            ):
                 yield name, (base or models[0])(name).float()
                 continue
             found = [pick(name).float() for pick in (*models, *([] if base is None else [base]))]
-            if wrong := [(number, tuple(one.shape)) for number, one in enumerate(found, 1) if tuple(one.shape) != shape]:
-                raise ConfigError(f"{name}: expected shape {shape} in every model, number {wrong[0][0]} has {wrong[0][1]}")
-            yield name, merge_tensors(name, found[: len(models)], None if base is None else found[-1], recipe)
+            if wrong := [
+                (number, tuple(one.shape))
+                for number, one in enumerate(found, 1)
+                if tuple(one.shape) != shape
+            ]:
+                raise ConfigError(
+                    f"{name}: expected shape {shape} in every model, number {wrong[0][0]} has {wrong[0][1]}"
+                )
+            yield (
+                name,
+                merge_tensors(
+                    name, found[: len(models)], None if base is None else found[-1], recipe
+                ),
+            )
 
     return tensors()
 
@@ -61,16 +83,22 @@ def check(recipe: Recipe, num_models: int, has_base: bool) -> None:
     if recipe.method == "slerp" and num_models != 2:
         raise ConfigError(f"slerp lies between two models, got {num_models}")
     if METHODS[recipe.method] and not has_base:
-        raise ConfigError(f"{recipe.method} merges what models learned since a common base; give it with --base")
+        raise ConfigError(
+            f"{recipe.method} merges what models learned since a common base; give it with --base"
+        )
     if recipe.weights and len(recipe.weights) != num_models:
-        raise ConfigError(f"weights: {num_models} models need as many weights, got {len(recipe.weights)}")
+        raise ConfigError(
+            f"weights: {num_models} models need as many weights, got {len(recipe.weights)}"
+        )
     if recipe.method == "linear" and recipe.weights and sum(recipe.weights) == 0:
         raise ConfigError("weights add up to zero, and are divided by their sum; give others")
     if not 0 < recipe.density <= 1:
         raise ConfigError(f"density: expected above 0 and at most 1, got {recipe.density:g}")
 
 
-def merge_tensors(name: str, tensors: Sequence[Tensor], base: Tensor | None, recipe: Recipe) -> Tensor:
+def merge_tensors(
+    name: str, tensors: Sequence[Tensor], base: Tensor | None, recipe: Recipe
+) -> Tensor:
     """One parameter. ``name`` seeds random masks."""
     weights = recipe.weights or (1.0,) * len(tensors)
     if recipe.method == "slerp":
@@ -78,8 +106,12 @@ def merge_tensors(name: str, tensors: Sequence[Tensor], base: Tensor | None, rec
     if recipe.method == "linear" or base is None:
         if len(set(weights)) == 1 and all(t.equal(tensors[0]) for t in tensors[1:]):
             return tensors[0].clone()  # the mean of equals is that, to the bit
-        return torch.stack([w * t for w, t in zip(weights, tensors, strict=True)]).sum(0) / sum(weights)
-    thin = [_thinned(recipe, f"{index}:{name}", tensor - base) for index, tensor in enumerate(tensors)]
+        return torch.stack([w * t for w, t in zip(weights, tensors, strict=True)]).sum(0) / sum(
+            weights
+        )
+    thin = [
+        _thinned(recipe, f"{index}:{name}", tensor - base) for index, tensor in enumerate(tensors)
+    ]
     vectors_MN = torch.stack([w * d for w, d in zip(weights, thin, strict=True)])
     if not recipe.method.endswith("ties"):
         return base + recipe.scale * vectors_MN.sum(0)
@@ -93,7 +125,9 @@ def merge_tensors(name: str, tensors: Sequence[Tensor], base: Tensor | None, rec
 
 
 def slerp(first: Tensor, second: Tensor, t: float) -> Tensor:
-    """Along the great circle through both directions (Shoemake 1985); nearly parallel ones in a straight line."""
+    """Along the great circle through both directions (Shoemake 1985); nearly parallel ones in a
+    straight line.
+    """
     cosine = float((first * second).sum() / (first.norm() * second.norm()).clamp_min(1e-12))
     if abs(cosine) > 0.9995:
         return (1 - t) * first + t * second
@@ -103,11 +137,17 @@ def slerp(first: Tensor, second: Tensor, t: float) -> Tensor:
 
 
 def _thinned(recipe: Recipe, key: str, delta: Tensor) -> Tensor:
-    """A share ``density`` of a task vector: its largest elements, or a random choice that keeps its expectation (arXiv 2311.03099)."""
+    """A share ``density`` of a task vector: its largest elements, or a random choice that keeps its
+    expectation (arXiv 2311.03099).
+    """
     if recipe.density >= 1.0 or recipe.method == "task_arithmetic":
         return delta
     if recipe.method.startswith("dare"):
-        return delta * (torch.rand(delta.shape, generator=seeded(recipe.seed, key)) < recipe.density) / recipe.density
+        return (
+            delta
+            * (torch.rand(delta.shape, generator=seeded(recipe.seed, key)) < recipe.density)
+            / recipe.density
+        )
     kept = torch.zeros(delta.numel(), dtype=torch.bool)
     kept[delta.abs().flatten().topk(int(recipe.density * delta.numel())).indices] = True
     return delta * kept.view(delta.shape)

@@ -1,4 +1,6 @@
-"""Soups: which of several models of one ancestor to average, judged on held-out text (arXiv 2203.05482). Pure; losses come from a callable."""
+"""Soups: which of several models of one ancestor to average, judged on held-out text (arXiv
+2203.05482). Pure; losses come from a callable.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,9 @@ Judge = Callable[[State], float]  # loss on the selection text: lower is better
 
 @dataclass(frozen=True)
 class Soup:
-    """A mean, its ingredients in the order in which they were added, its loss on the selection text, and what was tried."""
+    """A mean, its ingredients in the order in which they were added, its loss on the selection
+    text, and what was tried.
+    """
 
     state: State
     ingredients: tuple[int, ...]
@@ -26,11 +30,20 @@ class Soup:
 
 def mean_of(states: Sequence[Mapping[str, Tensor]]) -> State:
     """The mean of models; of equal ones exactly that model."""
-    return {name: merge_tensors(name, [state[name] for state in states], None, Recipe()) for name in states[0]}
+    return {
+        name: merge_tensors(name, [state[name] for state in states], None, Recipe())
+        for name in states[0]
+    }
 
 
-def greedy_soup(states: Sequence[Mapping[str, Tensor]], judge: Judge, say: Callable[[str], None] = lambda _: None) -> Soup:
-    """Best first; each next one joins when the mean with it is no worse. So the soup is no worse than its best ingredient, on the selection text."""
+def greedy_soup(
+    states: Sequence[Mapping[str, Tensor]],
+    judge: Judge,
+    say: Callable[[str], None] = lambda _: None,
+) -> Soup:
+    """Best first; each next one joins when the mean with it is no worse. So the soup is no worse
+    than its best ingredient, on the selection text.
+    """
     if not states:
         raise ConfigError("a soup needs a model or more")
     losses = [judge(dict(s)) for s in states]
@@ -41,7 +54,9 @@ def greedy_soup(states: Sequence[Mapping[str, Tensor]], judge: Judge, say: Calla
         candidate = mean_of([states[i] for i in [*chosen, number]])
         with_it = judge(candidate)
         tried.append((number, with_it))
-        say(f"model {number + 1}: {losses[number]:.4f} alone, {with_it:.4f} in the soup of {len(chosen)}")
+        say(
+            f"model {number + 1}: {losses[number]:.4f} alone, {with_it:.4f} in the soup of {len(chosen)}"
+        )
         if with_it <= loss:
             chosen, loss, state = [*chosen, number], with_it, candidate
     return Soup(state, tuple(chosen), loss, tuple(tried))

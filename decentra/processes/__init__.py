@@ -1,1 +1,3 @@
-"""The processes of a run: those of a member and of the host, put together from ``member``, ``gossip``, ``averaging`` and files."""
+"""The processes of a run: those of a member and of the host, put together from ``member``,
+``gossip``, ``averaging`` and files.
+"""

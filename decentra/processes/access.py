@@ -36,9 +36,17 @@ if TYPE_CHECKING:  # hivemind is not on every machine
     from decentra.gossip.node import GossipNode
 
 T = TypeVar("T")
-SERVICE_LOOKUP_S, AWAY_LOOKUP_S, MAX_SERVICE_ADDRESSES = 30.0, 5.0, 8  # often only while there is no stream
-SHARED_NAMES = frozenset({"root", "user", "admin", "ubuntu", "debian", "ec2-user", "pi", "jovyan", "runner", "docker"})
-MANIFEST_FILE, LAYOUT_FILE, CREDENTIALS_FILE, KNOWN_FILE = "manifest.json", "layout", "credentials", "known-peers.json"
+# often only while there is no stream
+SERVICE_LOOKUP_S, AWAY_LOOKUP_S, MAX_SERVICE_ADDRESSES = 30.0, 5.0, 8
+SHARED_NAMES = frozenset(
+    {"root", "user", "admin", "ubuntu", "debian", "ec2-user", "pi", "jovyan", "runner", "docker"}
+)
+MANIFEST_FILE, LAYOUT_FILE, CREDENTIALS_FILE, KNOWN_FILE = (
+    "manifest.json",
+    "layout",
+    "credentials",
+    "known-peers.json",
+)
 MAX_LAYOUT_BYTES = 64 << 20
 HOST = PeerId("the host")  # stands for its keeper where the way there is the averaging service
 
@@ -49,7 +57,9 @@ def state_dir(run: RunId, config: PeerConfig) -> Path:
 
 
 def own_name() -> str:
-    """The default name of a member: its user's, or the machine's where the user has a name that many have."""
+    """The default name of a member: its user's, or the machine's where the user has a name that
+    many have.
+    """
     with suppress(OSError, KeyError, ImportError):  # a container may run as a user that has no name
         if (user := getpass.getuser()) not in SHARED_NAMES:
             return PeerConfig(name=user[:64]).peer_name
@@ -71,26 +81,44 @@ class RunAccess:
 
 
 async def open_access(
-    stack: AsyncExitStack, invite: Invite, config: PeerConfig, root: Path, events: Events, patience_s: float
+    stack: AsyncExitStack,
+    invite: Invite,
+    config: PeerConfig,
+    root: Path,
+    events: Events,
+    patience_s: float,
 ) -> RunAccess:
-    """Fetch and check the manifest and be admitted. Raises Refused at once, Unreachable and AlreadyHere after ``patience_s``.
+    """Fetch and check the manifest and be admitted. Raises Refused at once, Unreachable and
+    AlreadyHere after ``patience_s``.
 
     A member that was here before goes on with what it has while the service is away.
     """
-    key, trust, folder = load_or_create_key(root / "identity.key"), TrustChain(invite.run_id, invite.run_public), Folder(root)
+    key, trust, folder = (
+        load_or_create_key(root / "identity.key"),
+        TrustChain(invite.run_id, invite.run_public),
+        Folder(root),
+    )
     credentials = folder.read(CREDENTIALS_FILE) or b""
     if not trust.was_admitted(credentials, key.peer_id):
         credentials = b""
-    client = AveragingClient(invite.services, trust, key=key, token=invite.token, credentials=credentials)
+    client = AveragingClient(
+        invite.services, trust, key=key, token=invite.token, credentials=credentials
+    )
     stack.push_async_callback(client.close)
     stored, process = _stored_manifest(folder, invite.run_id), os.urandom(8).hex()
 
     async def enter() -> Manifest:
         try:
             manifest = stored or (await client.describe())[0]
-            await client.join(Role(config.role), process, config.peer_name, is_returning=bool(credentials))
+            await client.join(
+                Role(config.role), process, config.peer_name, is_returning=bool(credentials)
+            )
         except DecentraError as error:
-            if stored is None or not credentials or isinstance(error, Revoked | RunOver | AlreadyHere):
+            if (
+                stored is None
+                or not credentials
+                or isinstance(error, Revoked | RunOver | AlreadyHere)
+            ):
                 raise
             events.emit("waiting", why=f"{error}; going on with what this member has")
             return stored
@@ -100,7 +128,9 @@ async def open_access(
 
     manifest = await patiently(enter, patience_s, events)
     layout = await _layout_of(manifest, client, folder, patience_s, events)
-    return RunAccess(invite, manifest, layout, key, trust, client, process, was_member=bool(credentials))
+    return RunAccess(
+        invite, manifest, layout, key, trust, client, process, was_member=bool(credentials)
+    )
 
 
 def _stored_manifest(folder: Folder, run: RunId) -> Manifest | None:
@@ -110,20 +140,28 @@ def _stored_manifest(folder: Folder, run: RunId) -> Manifest | None:
     return None
 
 
-async def _layout_of(manifest: Manifest, client: AveragingClient, folder: Folder, patience_s: float, events: Events) -> Layout:
-    """From the run's model, or the file that the manifest names instead. Raises Unreachable, ConfigError, IntegrityError."""
+async def _layout_of(
+    manifest: Manifest, client: AveragingClient, folder: Folder, patience_s: float, events: Events
+) -> Layout:
+    """From the run's model, or the file that the manifest names instead. Raises Unreachable,
+    ConfigError, IntegrityError.
+    """
     if (digest := manifest.model.layout) is None:
         from decentra.model.decoder import layout_for
 
         return await asyncio.to_thread(layout_for, manifest)
     if digest_of(data := folder.read(LAYOUT_FILE) or b"") != digest:
-        data = await patiently(lambda: files_of_host(client).fetch(Get(digest), MAX_LAYOUT_BYTES), patience_s, events)
+        data = await patiently(
+            lambda: files_of_host(client).fetch(Get(digest), MAX_LAYOUT_BYTES), patience_s, events
+        )
         folder.replace(LAYOUT_FILE, data)
     return unpack_layout(data, manifest)
 
 
 async def patiently(ask: Callable[[], Awaitable[T]], patience_s: float, events: Events) -> T:
-    """Ask again while the host does not answer, or takes a killed process of this member for a running one. Raises the last error after ``patience_s``."""
+    """Ask again while the host does not answer, or takes a killed process of this member for a
+    running one. Raises the last error after ``patience_s``.
+    """
     deadline, pauses = time.monotonic() + patience_s, growing(1.0, 5.0)
     while True:
         try:
@@ -139,9 +177,13 @@ async def patiently(ask: Callable[[], Awaitable[T]], patience_s: float, events: 
 
 
 class Network:
-    """``member.exchange.Network``: p2p where this machine has a node. The host is also reached through its averaging service, a port that is open anyway."""
+    """``member.exchange.Network``: p2p where this machine has a node. The host is also reached
+    through its averaging service, a port that is open anyway.
+    """
 
-    def __init__(self, gossip: GossipNetwork | None, client: AveragingClient, host: Callable[[], PeerId]) -> None:
+    def __init__(
+        self, gossip: GossipNetwork | None, client: AveragingClient, host: Callable[[], PeerId]
+    ) -> None:
         self.gossip, self._client, self._host = gossip, client, host
 
     async def open(self, peer: PeerId, addresses: Sequence[str]) -> tuple[Any, bool]:
@@ -166,20 +208,38 @@ class Network:
 def files_of_host(client: AveragingClient) -> Exchange:
     """For ``fetch`` alone: files that the manifest names, and weights."""
     network = Network(None, client, lambda: HOST)
-    return Exchange(PeerId("reader"), network, lambda: client.credentials, lambda *_: None, lambda _: (), lambda: HOST)
+    return Exchange(
+        PeerId("reader"),
+        network,
+        lambda: client.credentials,
+        lambda *_: None,
+        lambda _: (),
+        lambda: HOST,
+    )
 
 
 @asynccontextmanager
-async def gossip_network(root: Path, invite: Invite, config: PeerConfig, events: Events) -> AsyncIterator[GossipNetwork]:
-    """This member's p2p node, in one run. Members that it knew are remembered for the next start. Raises ConfigError, PortTaken, Unreachable, ImportError."""
+async def gossip_network(
+    root: Path, invite: Invite, config: PeerConfig, events: Events
+) -> AsyncIterator[GossipNetwork]:
+    """This member's p2p node, in one run. Members that it knew are remembered for the next start.
+    Raises ConfigError, PortTaken, Unreachable, ImportError.
+    """
     from decentra.gossip.network import GossipNetwork
     from decentra.gossip.node import GossipNode
 
     folder, key_file, known = Folder(root), root / "identity.key", []
     with suppress(ValueError):
-        known = [one for one in json.loads(folder.read(KNOWN_FILE) or b"[]") if isinstance(one, str)]
+        known = [
+            one for one in json.loads(folder.read(KNOWN_FILE) or b"[]") if isinstance(one, str)
+        ]
     node = await GossipNode.start(
-        key_file, listen=config.listen, announce=config.announce, initial_peers=invite.bootstrap, known_peers=known, events=events
+        key_file,
+        listen=config.listen,
+        announce=config.announce,
+        initial_peers=invite.bootstrap,
+        known_peers=known,
+        events=events,
     )
     try:
         yield GossipNetwork(node, invite.run_id)
@@ -190,9 +250,11 @@ async def gossip_network(root: Path, invite: Invite, config: PeerConfig, events:
 
 
 async def follow_service(access: RunAccess, node: GossipNode, events: Events) -> None:
-    """Learn from the DHT where the averaging service is now: an invite may be older than its address.
+    """Learn from the DHT where the averaging service is now: an invite may be older than its
+    address.
 
-    Any peer can publish an address: the certificate of the run key decides which service a member talks to.
+    Any peer can publish an address: the certificate of the run key decides which service a member
+    talks to.
     """
     from decentra.gossip import records
 
@@ -208,8 +270,11 @@ async def follow_service(access: RunAccess, node: GossipNode, events: Events) ->
                 with suppress(ConfigError):
                     split_address(address := body.decode(errors="replace"))
                     found.append(address)
-        drawn = random.sample(found, min(MAX_SERVICE_ADDRESSES, len(found)))  # so that no publisher fills the list for good
-        addresses = tuple(dict.fromkeys([*access.client.addresses[:1], *access.invite.services, *drawn]))[:MAX_SERVICE_ADDRESSES]
+        # so that no publisher fills the list for good
+        drawn = random.sample(found, min(MAX_SERVICE_ADDRESSES, len(found)))
+        addresses = tuple(
+            dict.fromkeys([*access.client.addresses[:1], *access.invite.services, *drawn])
+        )[:MAX_SERVICE_ADDRESSES]
         if set(addresses) != set(access.client.addresses):
             access.client.addresses = addresses
             events.emit("service-addresses", addresses=list(addresses))

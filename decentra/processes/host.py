@@ -1,4 +1,6 @@
-"""``host``: bootstrap node, averaging service and keeper of a run in one process; and a bootstrap node alone."""
+"""``host``: bootstrap node, averaging service and keeper of a run in one process; and a bootstrap
+node alone.
+"""
 
 from __future__ import annotations
 
@@ -34,48 +36,86 @@ if TYPE_CHECKING:
 BEACON_S, BEACON_TTL_S = 60.0, 300.0
 NUM_FIRST_BEACONS, FIRST_BEACON_S = 6, 10.0  # at the start the node knows few others yet
 
-Ready = Callable[[Invite | None, str, str, tuple[str, str]], None]  # the invite, and the addresses of bootstrap node, service and pages
+# the invite, and the addresses of bootstrap node, service and pages
+Ready = Callable[[Invite | None, str, str, tuple[str, str]], None]
 
 
 async def run_host(
-    run: RunDir, *, address: str, bootstrap_port: int, service_port: int, listen_host: str, uses: int, stop: StopRequest, events: Events, on_ready: Ready
-) -> str:  # fmt: skip
+    run: RunDir,
+    *,
+    address: str,
+    bootstrap_port: int,
+    service_port: int,
+    listen_host: str,
+    uses: int,
+    stop: StopRequest,
+    events: Events,
+    on_ready: Ready,
+) -> str:
     """Until Ctrl-C. ``on_ready`` is called once.
 
-    The service comes first, and the rest when its libraries are loaded, which takes seconds: after a restart rounds need not wait for them.
+    The service comes first, and the rest when its libraries are loaded, which takes seconds: after
+    a restart rounds need not wait for them.
     """
     manifest = run.manifest()
-    with locked_dir(run.host, f"this run is already being hosted here; this prints its invite: {shell('decentra', 'show', run.root)}"):
+    with locked_dir(
+        run.host,
+        f"this run is already being hosted here; this prints its invite: {shell('decentra', 'show', run.root)}",
+    ):
         async with AsyncExitStack() as stack:
-            running = await stack.enter_async_context(averaging_service(run, manifest, join_address(listen_host, service_port), events))
-            stop.on_stop(lambda _why: interrupt.end())  # a thread that loads libraries cannot be stopped; no member is here yet
+            running = await stack.enter_async_context(
+                averaging_service(run, manifest, join_address(listen_host, service_port), events)
+            )
+            # a thread that loads libraries cannot be stopped; no member is here yet
+            stop.on_stop(lambda _why: interrupt.end())
             for module in ("decentra.gossip.node", "decentra.status.page"):
                 await asyncio.to_thread(import_module, module)
             stop.on_stop(lambda _why: None)
             from decentra.status.page import pages_of_host
 
             agent = await _keeper(stack, running, run, listen_host, bootstrap_port, events)
-            bootstrap, service = _public_multiaddr(agent.hello.addresses, address), join_address(address, running.port)
+            bootstrap, service = (
+                _public_multiaddr(agent.hello.addresses, address),
+                join_address(address, running.port),
+            )
             invite = (
-                current_invite(run, uses, bootstrap, service, running.service.coordinator.revoked) if run.run_key_file.exists() else None
+                current_invite(run, uses, bootstrap, service, running.service.coordinator.revoked)
+                if run.run_key_file.exists()
+                else None
             )
             folder = Folder(run.host)
             pages = pages_of_host(
-                running.service, running.progress, folder, lambda: (folder.read(INVITE_FILE) or b"").decode(), listen_host, address
+                running.service,
+                running.progress,
+                folder,
+                lambda: (folder.read(INVITE_FILE) or b"").decode(),
+                listen_host,
+                address,
             )
             on_ready(invite, bootstrap, service, await stack.enter_async_context(pages))
             network: Any = agent.ports.network  # a keeper has a p2p node
             run_beside(stack, _beacon(network.gossip.node, running, service))
             stop.on_stop(agent.leave)
             serving = run_beside(stack, _serve(agent, stop, events))
-            ended, _ = await asyncio.wait((serving, running.pump), return_when=asyncio.FIRST_COMPLETED)
+            ended, _ = await asyncio.wait(
+                (serving, running.pump), return_when=asyncio.FIRST_COMPLETED
+            )
             for task in ended:
                 task.result()
     return stop.why
 
 
-async def _keeper(stack: AsyncExitStack, running: Running, run: RunDir, listen_host: str, port: int, events: Events) -> Agent:
-    """The host's own member. It has every update and weight, and serves the files of the run, also after its end."""
+async def _keeper(
+    stack: AsyncExitStack,
+    running: Running,
+    run: RunDir,
+    listen_host: str,
+    port: int,
+    events: Events,
+) -> Agent:
+    """The host's own member. It has every update and weight, and serves the files of the run, also
+    after its end.
+    """
     from decentra.processes.member import member
 
     await asyncio.to_thread(check_genesis, run.genesis, running.service.manifest)
@@ -88,15 +128,23 @@ async def _keeper(stack: AsyncExitStack, running: Running, run: RunDir, listen_h
     except PortTaken:
         what = f"the bootstrap node's port is in use ({config.listen[0]})"
         raise PortTaken(f"{what}; give another one with --bootstrap-port (0: any)") from None
-    running.server.tunnel, running.service.weights_until = agent.exchange.serve, agent.follower.weights_until
+    running.server.tunnel, running.service.weights_until = (
+        agent.exchange.serve,
+        agent.follower.weights_until,
+    )
     return agent
 
 
 async def _serve(agent: Agent, stop: StopRequest, events: Events) -> None:
-    """Also in a run that is over: a host that was killed at its end has yet to apply the last updates."""
+    """Also in a run that is over: a host that was killed at its end has yet to apply the last
+    updates.
+    """
     await agent.run()
     if not stop.event.is_set():
-        events.emit("stays", why="the run is over and the host still serves its model; Ctrl-C when all members have pulled it")
+        events.emit(
+            "stays",
+            why="the run is over and the host still serves its model; Ctrl-C when all members have pulled it",
+        )
     await stop.event.wait()
 
 
@@ -104,15 +152,24 @@ async def _own_access(running: Running, run: RunDir, listen_host: str) -> RunAcc
     """The host's keeper is let in by its own service without an invite."""
     from decentra.processes.access import RunAccess
 
-    identity, manifest, chain = running.server.identity, running.service.manifest, running.server.identity.chain
+    identity, manifest, chain = (
+        running.server.identity,
+        running.service.manifest,
+        running.server.identity.chain,
+    )
     key, process = load_or_create_key(run.host / "identity.key"), os.urandom(8).hex()
     admission = seal_paper(identity.service_key, chain.run_id, Admission(key.peer_id, Role.KEEPER))
     credentials = pack_credentials(identity.sealed_certificate, admission)
-    own_address = "127.0.0.1" if listen_host in ("0.0.0.0", "::") else listen_host  # "::" also listens for IPv4
-    client = AveragingClient((join_address(own_address, running.port),), chain, key=key, credentials=credentials)
+    # "::" also listens for IPv4
+    own_address = "127.0.0.1" if listen_host in ("0.0.0.0", "::") else listen_host
+    client = AveragingClient(
+        (join_address(own_address, running.port),), chain, key=key, credentials=credentials
+    )
     await running.service.join(key.peer_id, Role.KEEPER, process, "host", f"host-{key.peer_id}", 1)
     layout = await asyncio.to_thread(run.layout, manifest)
-    return RunAccess(Invite(chain.run_id, chain.run_public), manifest, layout, key, chain, client, process)
+    return RunAccess(
+        Invite(chain.run_id, chain.run_public), manifest, layout, key, chain, client, process
+    )
 
 
 def _public_multiaddr(addresses: Sequence[str], address: str) -> str:
@@ -124,9 +181,16 @@ def _public_multiaddr(addresses: Sequence[str], address: str) -> str:
     return f"{multiaddress(address, one.port)}/p2p/{one.peer}"
 
 
-def current_invite(run: RunDir, uses: int, bootstrap: str, service: str, revoked: Collection[str] = ()) -> Invite:
-    """The host's own invite: the one before where it is the same and holds, so that a restart does not use invites up."""
-    if (invite := run.printed_invite()) is not None and (invite.bootstrap, invite.services) == ((bootstrap,), (service,)):
+def current_invite(
+    run: RunDir, uses: int, bootstrap: str, service: str, revoked: Collection[str] = ()
+) -> Invite:
+    """The host's own invite: the one before where it is the same and holds, so that a restart does
+    not use invites up.
+    """
+    if (invite := run.printed_invite()) is not None and (invite.bootstrap, invite.services) == (
+        (bootstrap,),
+        (service,),
+    ):
         token = token_of(invite)
         if (token.uses, token.expires_at_s) == (uses, 0) and token.id not in revoked:
             return invite
@@ -141,19 +205,37 @@ async def _beacon(node: GossipNode, running: Running, service: str) -> None:
 
     for number in itertools.count():
         with suppress(DecentraError):  # the node reports its own troubles
-            await records.publish(node, running.server.identity.chain.run_id, service.encode(), BEACON_TTL_S)
+            await records.publish(
+                node, running.server.identity.chain.run_id, service.encode(), BEACON_TTL_S
+            )
         await asyncio.sleep(FIRST_BEACON_S if number < NUM_FIRST_BEACONS else BEACON_S)
 
 
 async def run_bootstrap_node(
-    root: Path, *, listen: Sequence[str], announce: Sequence[str], peers: Sequence[str], stop: StopRequest, events: Events
+    root: Path,
+    *,
+    listen: Sequence[str],
+    announce: Sequence[str],
+    peers: Sequence[str],
+    stop: StopRequest,
+    events: Events,
 ) -> None:
     """A bootstrap node alone; it needs no run directory, one can serve many runs."""
     from decentra.gossip.node import GossipNode
 
     with locked_dir(root):
-        node = await GossipNode.start(root / "identity.key", listen=listen, announce=announce, initial_peers=peers, events=events)
-        events.emit("bootstrap-listening", addresses=node.addresses, why=f"bootstrap node {node.peer_id} listens")
+        node = await GossipNode.start(
+            root / "identity.key",
+            listen=listen,
+            announce=announce,
+            initial_peers=peers,
+            events=events,
+        )
+        events.emit(
+            "bootstrap-listening",
+            addresses=node.addresses,
+            why=f"bootstrap node {node.peer_id} listens",
+        )
         try:
             for address in node.addresses:
                 print(address, flush=True)

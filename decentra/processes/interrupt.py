@@ -1,6 +1,8 @@
-"""Ctrl-C, SIGTERM and a closed terminal end a command: it cleans up, says one line, and its exit code is 130.
+"""Ctrl-C, SIGTERM and a closed terminal end a command: it cleans up, says one line, and its exit
+code is 130.
 
-Imports next to nothing, so that it listens before the libraries are loaded. What a member or a host does at Ctrl-C instead is in ``running.py``.
+Imports next to nothing, so that it listens before the libraries are loaded. What a member or a host
+does at Ctrl-C instead is in ``running.py``.
 """
 
 from __future__ import annotations
@@ -14,7 +16,9 @@ from typing import Any, NoReturn
 
 SIGNALS = {signal.SIGINT: "Ctrl-C", signal.SIGTERM: "SIGTERM", signal.SIGHUP: "the terminal closed"}
 EXIT_CODE = 130
-CLEAN_UP_S = 1.5  # then the process ends whatever it does: a library may have swallowed the interrupt, or a thread may still compute
+# then the process ends whatever it does: a library may have swallowed the interrupt, or a thread
+# may still compute
+CLEAN_UP_S = 1.5
 
 came = False  # whether one of the signals came
 
@@ -28,7 +32,11 @@ def listen() -> None:
 def heard() -> dict[signal.Signals, str]:
     """The signals that end this process, in words; under nohup a closed terminal does not."""
     always = (signal.SIGINT, signal.SIGTERM)
-    return {number: word for number, word in SIGNALS.items() if number in always or signal.getsignal(number) is not signal.SIG_IGN}
+    return {
+        number: word
+        for number, word in SIGNALS.items()
+        if number in always or signal.getsignal(number) is not signal.SIG_IGN
+    }
 
 
 def listen_no_more() -> None:
@@ -48,7 +56,8 @@ def _interrupt(_number: int, _frame: Any) -> None:
     if came:
         end()
     came = True
-    sys.unraisablehook = lambda _: None  # raised inside a destructor the interrupt would be shown with its traceback
+    # raised inside a destructor the interrupt would be shown with its traceback
+    sys.unraisablehook = lambda _: None
     _thread.start_new_thread(_insist, ())
     raise KeyboardInterrupt
 

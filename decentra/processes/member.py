@@ -24,7 +24,15 @@ from decentra.member.agent import Agent
 from decentra.member.exchange import Pacer, Ports
 from decentra.member.loop import TrainingLoop
 from decentra.member.versions import Part, Version
-from decentra.processes.access import Network, RunAccess, follow_service, gossip_network, open_access, own_name, state_dir
+from decentra.processes.access import (
+    Network,
+    RunAccess,
+    follow_service,
+    gossip_network,
+    open_access,
+    own_name,
+    state_dir,
+)
 from decentra.processes.running import StopRequest, locked_dir, run_beside
 from decentra.protocol.events import NO_PEER, Hello, Role
 from decentra.status.logs import LogEvents
@@ -43,7 +51,9 @@ HERE_ALREADY = "a member of this name takes part from this machine already; give
 
 @contextmanager
 def telling(inherited: Sequence[int]) -> Iterator[None]:
-    """Tell the loop of an error whenever it comes: in a notebook its user does not see what this process prints."""
+    """Tell the loop of an error whenever it comes: in a notebook its user does not see what this
+    process prints.
+    """
     with socket.socket(fileno=os.dup(inherited[0])) as line:
         try:
             yield
@@ -55,16 +65,27 @@ def telling(inherited: Sequence[int]) -> Iterator[None]:
             raise
 
 
-async def run_member(invite: Invite, config: PeerConfig, stop: StopRequest, inherited: Sequence[int], patience_s: float) -> dict[str, Any]:
-    """Take part until the run is over, the loop has done its steps, or Ctrl-C. Returns what this member contributed.
+async def run_member(
+    invite: Invite,
+    config: PeerConfig,
+    stop: StopRequest,
+    inherited: Sequence[int],
+    patience_s: float,
+) -> dict[str, Any]:
+    """Take part until the run is over, the loop has done its steps, or Ctrl-C. Returns what this
+    member contributed.
 
-    ``inherited``: descriptors of a socket to a training loop and of the memory that holds vectors; none: a keeper.
+    ``inherited``: descriptors of a socket to a training loop and of the memory that holds vectors;
+    none: a keeper.
     """
     async with AsyncExitStack() as stack:
         loop = await TrainingLoop.connect(inherited, stop.set) if inherited else None
         if loop is not None:
             stack.push_async_callback(loop.close)
-        root, config = state_dir(invite.run_id, config), config.model_copy(update={"name": config.name or own_name()})
+        root, config = (
+            state_dir(invite.run_id, config),
+            config.model_copy(update={"name": config.name or own_name()}),
+        )
         events, began_s = LogEvents(run=invite.run_id[:8], peer=config.name), time.monotonic()
         stack.enter_context(locked_dir(root, HERE_ALREADY))
         begin_anew_for(root, invite.run_id)
@@ -75,12 +96,19 @@ async def run_member(invite: Invite, config: PeerConfig, stop: StopRequest, inhe
         stop.on_stop(agent.leave)
         why = await agent.run()
         result, swarm = _result(agent, invite, root, why, began_s), agent.connection.swarm
-        if loop is not None:  # its model ends with the run's weights where this member has the last ones
+        # its model ends with the run's weights where this member has the last ones
+        if loop is not None:
             has_last = agent.has_given_all or (swarm.is_over and agent.follower.is_up_to_date)
-            await loop.stop({f: one.values_N for f, one in agent.follower.weights.items()} if has_last else None, result)
+            await loop.stop(
+                {f: one.values_N for f, one in agent.follower.weights.items()}
+                if has_last
+                else None,
+                result,
+            )
             await _hand_in(agent, access.key, invite.run_id)
         if swarm.is_over and agent.is_at_host and swarm.host not in (NO_PEER, agent.connection.me):
-            shutil.rmtree(root / "blobs", ignore_errors=True)  # the host serves the result; the identity stays
+            # the host serves the result; the identity stays
+            shutil.rmtree(root / "blobs", ignore_errors=True)
             Folder(root).delete("state")
     events.emit("leaving", why=why)
     return result
@@ -88,7 +116,11 @@ async def run_member(invite: Invite, config: PeerConfig, stop: StopRequest, inhe
 
 async def _hand_in(agent: Agent, key: Keypair, run: RunId) -> None:
     """Give the host this member's version. Where that fails, the host has the one from before."""
-    progress, applied, host = agent.follower.progress, agent.follower.applied, agent.connection.swarm.host
+    progress, applied, host = (
+        agent.follower.progress,
+        agent.follower.applied,
+        agent.connection.swarm.host,
+    )
 
     def encode() -> Mapping[FragmentId, bytes]:
         return {fragment: packet for fragment, one in progress.items() if (packet := one.part())}
@@ -96,22 +128,47 @@ async def _hand_in(agent: Agent, key: Keypair, run: RunId) -> None:
     try:
         async with asyncio.timeout(HAND_IN_S):
             if packets := await agent.ports.compute(encode):
-                parts = tuple(Part(fragment, digest_of(packet), applied[fragment].num_resets) for fragment, packet in packets.items())
-                version, size_mb = Version(agent.hello.name, parts), sum(map(len, packets.values())) / 1e6
-                agent.ports.events.emit("hands-in", why=f"hands in its version of the model, {size_mb:.2f} MB")
+                parts = tuple(
+                    Part(fragment, digest_of(packet), applied[fragment].num_resets)
+                    for fragment, packet in packets.items()
+                )
+                version, size_mb = (
+                    Version(agent.hello.name, parts),
+                    sum(map(len, packets.values())) / 1e6,
+                )
+                agent.ports.events.emit(
+                    "hands-in", why=f"hands in its version of the model, {size_mb:.2f} MB"
+                )
                 await agent.exchange.hand_in(host, seal_paper(key, run, version, 0), packets)
     except (DecentraError, OSError, TimeoutError) as error:
-        agent.ports.events.emit("operation-failed", what="handing in this member's version", why=str(error) or type(error).__name__)
+        agent.ports.events.emit(
+            "operation-failed",
+            what="handing in this member's version",
+            why=str(error) or type(error).__name__,
+        )
 
 
 def _result(agent: Agent, invite: Invite, root: Path, why: str, began_s: float) -> dict[str, Any]:
     counters, swarm, me = agent.counters(), agent.connection.swarm, agent.connection.me
     return {
-        "ok": True, "is_over": swarm.is_over, "why": why, "exit_code": int(ExitCode.OK), "run": invite.run_id, "next_run": swarm.next_run,
-        "peer": me, "name": agent.hello.name, "num_steps": counters.num_steps, "num_tokens": counters.num_tokens, "loss": counters.loss,
-        "sent_bytes": counters.sent_bytes, "received_bytes": counters.received_bytes, "seconds": round(time.monotonic() - began_s, 1),
-        "experts": list(agent.connection.member(me).experts), "weights": {f: one.digest for f, one in agent.follower.weights.items()}, "state_dir": str(root),
-    }  # fmt: skip
+        "ok": True,
+        "is_over": swarm.is_over,
+        "why": why,
+        "exit_code": int(ExitCode.OK),
+        "run": invite.run_id,
+        "next_run": swarm.next_run,
+        "peer": me,
+        "name": agent.hello.name,
+        "num_steps": counters.num_steps,
+        "num_tokens": counters.num_tokens,
+        "loss": counters.loss,
+        "sent_bytes": counters.sent_bytes,
+        "received_bytes": counters.received_bytes,
+        "seconds": round(time.monotonic() - began_s, 1),
+        "experts": list(agent.connection.member(me).experts),
+        "weights": {f: one.digest for f, one in agent.follower.weights.items()},
+        "state_dir": str(root),
+    }
 
 
 def begin_anew_for(root: Path, run: RunId) -> None:
@@ -125,36 +182,62 @@ def begin_anew_for(root: Path, run: RunId) -> None:
 
 
 async def member(
-    stack: AsyncExitStack, access: RunAccess, config: PeerConfig, root: Path, events: Events, loop: TrainingLoop | None = None,
+    stack: AsyncExitStack,
+    access: RunAccess,
+    config: PeerConfig,
+    root: Path,
+    events: Events,
+    loop: TrainingLoop | None = None,
     host_blobs: Blobs | None = None,
-) -> Agent:  # fmt: skip
-    """An agent over the real network and disk, with the chores that go on beside it until the stack is closed.
+) -> Agent:
+    """An agent over the real network and disk, with the chores that go on beside it until the stack
+    is closed.
 
     ``host_blobs``: of the host's keeper, which needs no copy of the log.
     """
     gossip: GossipNetwork | None = None
     if not config.through_host:
         try:
-            gossip = await stack.enter_async_context(gossip_network(root, access.invite, config, events))
+            gossip = await stack.enter_async_context(
+                gossip_network(root, access.invite, config, events)
+            )
         except (ImportError, Unreachable) as error:
             if config.role == "keeper":
-                raise ConfigError(f"a keeper serves others over p2p, which does not run here ({error})") from None
-            events.emit("through-host", why=f"p2p does not run on this machine ({error}); the host relays all traffic of this member")
+                raise ConfigError(
+                    f"a keeper serves others over p2p, which does not run here ({error})"
+                ) from None
+            events.emit(
+                "through-host",
+                why=f"p2p does not run on this machine ({error}); the host relays all traffic of this member",
+            )
     addresses = () if gossip is None else gossip.node.addresses
     hello = Hello(
-        access.key.peer_id, access.process, Role(config.role), config.peer_name, addresses,
-        experts=config.experts, num_experts=config.num_experts, may_reduce=bool(addresses) and config.up is None,
-    )  # fmt: skip
+        access.key.peer_id,
+        access.process,
+        Role(config.role),
+        config.peer_name,
+        addresses,
+        experts=config.experts,
+        num_experts=config.num_experts,
+        may_reduce=bool(addresses) and config.up is None,
+    )
     worker, blobs = Worker(is_large=access.layout.is_large), host_blobs or Blobs(root / "blobs")
     stack.callback(worker.close)
     network = Network(gossip, access.client, lambda: agent.connection.swarm.host)
     copy = None if host_blobs else stack.enter_context(closing(open_copy(root / COPY_FILE, events)))
     ports = Ports(access.client, network, blobs, Folder(root), copy, worker, events)
     agent = Agent(
-        access.manifest, access.layout, hello, ports, loop, credentials=lambda: access.client.credentials, was_welcome=access.was_member,
+        access.manifest,
+        access.layout,
+        hello,
+        ports,
+        loop,
+        credentials=lambda: access.client.credentials,
+        was_welcome=access.was_member,
         check=lambda peer, papers: access.trust.check_credentials(papers, peer),
-        up=None if config.up is None else Pacer(bytes_per_s(config.up)), on_revoked=access.trust.revoked.add,
-    )  # fmt: skip
+        up=None if config.up is None else Pacer(bytes_per_s(config.up)),
+        on_revoked=access.trust.revoked.add,
+    )
     run_beside(stack, _sweep(worker, blobs, events))
     if gossip is not None:
         await gossip.serve(agent.exchange.serve)
@@ -167,11 +250,17 @@ async def member(
 
 
 def open_copy(path: Path, events: Events) -> SqliteJournal:
-    """A member's copy of the log. It is never synced, so a power cut can damage it: it begins anew then."""
+    """A member's copy of the log. It is never synced, so a power cut can damage it: it begins anew
+    then.
+    """
     try:
         return SqliteJournal(path, is_copy=True)
     except IntegrityError:
-        events.emit("damaged-file", file=path.name, why="this member's copy of the log is damaged and begins anew")
+        events.emit(
+            "damaged-file",
+            file=path.name,
+            why="this member's copy of the log is damaged and begins anew",
+        )
         path.unlink()
         return SqliteJournal(path, is_copy=True)
 

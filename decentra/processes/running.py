@@ -1,4 +1,6 @@
-"""Runs one asyncio main under uvloop: Ctrl-C asks it to stop, a second one ends the process at once."""
+"""Runs one asyncio main under uvloop: Ctrl-C asks it to stop, a second one ends the process at
+once.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,9 @@ class StopRequest:
         self._leave: Callable[[str], object] = lambda _why: None
 
     def on_stop(self, leave: Callable[[str], object]) -> None:
-        """Call ``leave`` with the reason, in the event loop, instead of what was to be called before."""
+        """Call ``leave`` with the reason, in the event loop, instead of what was to be called
+        before.
+        """
         self._leave = leave
         if self.event.is_set():
             leave(self.why)
@@ -54,9 +58,15 @@ def run_main(main: Callable[[StopRequest], Awaitable[T]]) -> T:
 
         def interrupted(word: str) -> None:
             if stop.event.is_set():
-                os._exit(interrupt.EXIT_CODE)  # the second time is at once; the p2p daemon ends by itself
+                # the second time is at once; the p2p daemon ends by itself
+                os._exit(interrupt.EXIT_CODE)
             stop.set(word)
-            loop.call_later(LEAVING_S, partial(print, "still leaving; Ctrl-C ends it at once", file=sys.stderr, flush=True))
+            loop.call_later(
+                LEAVING_S,
+                partial(
+                    print, "still leaving; Ctrl-C ends it at once", file=sys.stderr, flush=True
+                ),
+            )
 
         for number, word in interrupt.heard().items():
             loop.add_signal_handler(number, interrupted, word)
@@ -69,7 +79,9 @@ def run_main(main: Callable[[StopRequest], Awaitable[T]]) -> T:
 
 
 def run_once(job: Callable[[], Coroutine[Any, Any, T]]) -> T:
-    """Run ``job`` to its end; Ctrl-C interrupts it. Errors inside a TaskGroup come out as the first DecentraError among them."""
+    """Run ``job`` to its end; Ctrl-C interrupts it. Errors inside a TaskGroup come out as the first
+    DecentraError among them.
+    """
     gc.freeze()  # what was imported stays; to look through it again and again takes long
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
@@ -80,16 +92,22 @@ def run_once(job: Callable[[], Coroutine[Any, Any, T]]) -> T:
 
 
 def die_with_parent() -> None:
-    """Run in a child, also between fork and exec: the kernel sends SIGTERM when the parent ends, however it ends. Linux alone can."""
+    """Run in a child, also between fork and exec: the kernel sends SIGTERM when the parent ends,
+    however it ends. Linux alone can.
+    """
     if sys.platform == "linux":
         pr_set_pdeathsig = 1  # linux/prctl.h
         ctypes.CDLL(None).prctl(pr_set_pdeathsig, int(signal.SIGTERM))
 
 
 def _report(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """The loop's last resort. hivemind's DHT drops waiting ``Event.wait()`` tasks when a store is cancelled; that is no news to a user."""
+    """The loop's last resort. hivemind's DHT drops waiting ``Event.wait()`` tasks when a store is
+    cancelled; that is no news to a user.
+    """
     task = context.get("task")
-    if isinstance(task, asyncio.Task) and "destroyed but it is pending" in str(context.get("message")):
+    if isinstance(task, asyncio.Task) and "destroyed but it is pending" in str(
+        context.get("message")
+    ):
         code = getattr(task.get_coro(), "cr_code", None)
         if code is not None and code.co_qualname == "Event.wait":
             return
@@ -113,19 +131,28 @@ def run_beside(stack: AsyncExitStack, job: Coroutine[Any, Any, None]) -> asyncio
 
 
 @contextmanager
-def locked_dir(path: Path, taken: str = "another process works here; give this one another --dir") -> Iterator[None]:
-    """Hold a state directory for this process alone. Raises ConfigError; ``taken``: what that means."""
+def locked_dir(
+    path: Path, taken: str = "another process works here; give this one another --dir"
+) -> Iterator[None]:
+    """Hold a state directory for this process alone. Raises ConfigError; ``taken``: what that
+    means.
+    """
     lock = FileLock(path / "lock")
     try:
         path.mkdir(parents=True, exist_ok=True)
         lock.acquire(blocking=False)
     except Timeout:
-        raise ConfigError(f"{taken} (state directory {path} is in use by another process)") from None
+        raise ConfigError(
+            f"{taken} (state directory {path} is in use by another process)"
+        ) from None
     except OSError as error:
-        if error.errno in (errno.ENOLCK, errno.EOPNOTSUPP):  # some network disks have no locks; the service refuses a second member
+        # some network disks have no locks; the service refuses a second member
+        if error.errno in (errno.ENOLCK, errno.EOPNOTSUPP):
             yield
             return
-        raise ConfigError(f"state directory {path}: {error.strerror}; choose another with --dir") from None
+        raise ConfigError(
+            f"state directory {path}: {error.strerror}; choose another with --dir"
+        ) from None
     try:
         yield
     finally:

@@ -1,4 +1,6 @@
-"""The averaging service of a run directory. Loads no torch and no hivemind, so it listens a second after it was started."""
+"""The averaging service of a run directory. Loads no torch and no hivemind, so it listens a second
+after it was started.
+"""
 
 from __future__ import annotations
 
@@ -38,8 +40,12 @@ class Running:
 
 
 @asynccontextmanager
-async def averaging_service(run: RunDir, manifest: Manifest, listen: str, events: Events) -> AsyncIterator[Running]:
-    """Raises ManifestMismatch when the manifest was edited since the run began, and what ``SqliteJournal`` and ``AveragingServer`` raise."""
+async def averaging_service(
+    run: RunDir, manifest: Manifest, listen: str, events: Events
+) -> AsyncIterator[Running]:
+    """Raises ManifestMismatch when the manifest was edited since the run began, and what
+    ``SqliteJournal`` and ``AveragingServer`` raise.
+    """
     check_frozen(run, manifest)
     async with AsyncExitStack() as stack:
         worker = Worker("log")
@@ -50,7 +56,12 @@ async def averaging_service(run: RunDir, manifest: Manifest, listen: str, events
         host = load_or_create_key(run.host / "identity.key").peer_id
         service = Service(manifest, journal, events, worker, identity.service_key, time.time, host)
         await asyncio.to_thread(service.recover, asyncio.get_running_loop().time())
-        progress = ProgressLog(lambda: service.coordinator.members.values(), Folder(run.host), events, manifest.rounds.heartbeat_s)
+        progress = ProgressLog(
+            lambda: service.coordinator.members.values(),
+            Folder(run.host),
+            events,
+            manifest.rounds.heartbeat_s,
+        )
         await asyncio.to_thread(progress.load)
         service.held_out = progress.held_out
         server = AveragingServer(identity, service, progress.read)
@@ -63,19 +74,34 @@ async def averaging_service(run: RunDir, manifest: Manifest, listen: str, events
 
 def service_identity(run: RunDir, manifest: Manifest) -> ServiceIdentity:
     """Keys, TLS and papers of the service, made where run.key is. Raises ConfigError."""
-    service_key, tls, folder = load_or_create_key(run.host / "service.key"), load_or_create_tls(Folder(run.host)), Folder(run.host)
+    service_key, tls, folder = (
+        load_or_create_key(run.host / "service.key"),
+        load_or_create_tls(Folder(run.host)),
+        Folder(run.host),
+    )
     if run.run_key_file.exists():
         key = run.run_key()
         if folder.read("run.public") not in (None, key.public):
-            what = f"{run.run_key_file} is not the key this run began with; its invites name another"
+            what = (
+                f"{run.run_key_file} is not the key this run began with; its invites name another"
+            )
             raise ConfigError(f"{what}. Restore it from your backup")
-        folder.replace("certificate", seal_paper(key, manifest.run_id(), Certificate(service_key.public, tls.fingerprint)))
+        folder.replace(
+            "certificate",
+            seal_paper(key, manifest.run_id(), Certificate(service_key.public, tls.fingerprint)),
+        )
         folder.replace("manifest.sealed", seal_manifest(key, manifest))
         folder.replace("run.public", key.public)
-    certificate, sealed_manifest, run_public = map(folder.read, ("certificate", "manifest.sealed", "run.public"))
+    certificate, sealed_manifest, run_public = map(
+        folder.read, ("certificate", "manifest.sealed", "run.public")
+    )
     if certificate is None or sealed_manifest is None or run_public is None:
-        raise ConfigError(f"{run.root} has neither run.key nor papers made with it; start the host once where run.key is")
-    return ServiceIdentity(TrustChain(manifest.run_id(), run_public), sealed_manifest, certificate, service_key, tls)
+        raise ConfigError(
+            f"{run.root} has neither run.key nor papers made with it; start the host once where run.key is"
+        )
+    return ServiceIdentity(
+        TrustChain(manifest.run_id(), run_public), sealed_manifest, certificate, service_key, tls
+    )
 
 
 def check_frozen(run: RunDir, manifest: Manifest) -> None:
@@ -86,4 +112,8 @@ def check_frozen(run: RunDir, manifest: Manifest) -> None:
     elif served != data:
         path = run.root / "manifest.json"
         way = f"put it back: {shell('cp', run.host / 'manifest.json', path)}; or make a new run with 'decentra init'"
-        raise ManifestMismatch(digest_of(data)[:12], digest_of(served)[:12], what=f"{path} was changed after the run began ({way}): it")
+        raise ManifestMismatch(
+            digest_of(data)[:12],
+            digest_of(served)[:12],
+            what=f"{path} was changed after the run began ({way}): it",
+        )

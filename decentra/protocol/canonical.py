@@ -1,4 +1,6 @@
-"""Frozen dataclasses to JSON and strictly back: for messages and the log. No I/O, no clock, no randomness."""
+"""Frozen dataclasses to JSON and strictly back: for messages and the log. No I/O, no clock, no
+randomness.
+"""
 
 from __future__ import annotations
 
@@ -12,25 +14,35 @@ from decentra.errors import RejectedPayload
 
 T = TypeVar("T")
 
-_STRICT = ConfigDict(strict=True, extra="forbid", allow_inf_nan=False, ser_json_bytes="hex", val_json_bytes="hex")
+_STRICT = ConfigDict(
+    strict=True, extra="forbid", allow_inf_nan=False, ser_json_bytes="hex", val_json_bytes="hex"
+)
 
 
 @cache
 def _adapter(cls: Any) -> TypeAdapter[Any]:
-    """The value in a tuple of one: dataclasses take no settings themselves, but those of what they are in."""
+    """The value in a tuple of one: dataclasses take no settings themselves, but those of what they
+    are in.
+    """
     return TypeAdapter(tuple[cls], config=_STRICT)
 
 
 def to_bytes(value: Any) -> bytes:
-    """UTF-8 JSON of a dataclass, fields in their order, without spaces: equal values give equal bytes."""
+    """UTF-8 JSON of a dataclass, fields in their order, without spaces: equal values give equal
+    bytes.
+    """
     kind: Any = type(value)
     return _adapter(kind).dump_json((value,))[1:-1]
 
 
 def from_bytes(cls: type[T], data: bytes, *, max_bytes: int = 1 << 20) -> T:
-    """Strict inverse of ``to_bytes``. Raises RejectedPayload('malformed') for anything that is not exactly such a value."""
+    """Strict inverse of ``to_bytes``. Raises RejectedPayload('malformed') for anything that is not
+    exactly such a value.
+    """
     if len(data) > max_bytes:
-        raise RejectedPayload("size", f"{len(data)} bytes of {cls.__name__}, at most {max_bytes} are read")
+        raise RejectedPayload(
+            "size", f"{len(data)} bytes of {cls.__name__}, at most {max_bytes} are read"
+        )
     kind: Any = cls
     try:
         if b"\\" in data or not data.isascii():
@@ -39,7 +51,9 @@ def from_bytes(cls: type[T], data: bytes, *, max_bytes: int = 1 << 20) -> T:
     except ValidationError as error:
         first = error.errors(include_url=False, include_context=False)[0]
         where = ".".join(map(str, (cls.__name__, *first["loc"][1:])))
-        raise RejectedPayload("malformed", f"{where}: {first['msg']}, got {str(first['input'])[:40]!r}") from None
+        raise RejectedPayload(
+            "malformed", f"{where}: {first['msg']}, got {str(first['input'])[:40]!r}"
+        ) from None
     except (ValueError, RecursionError) as error:
         raise RejectedPayload("malformed", f"expected JSON of {cls.__name__}: {error}") from None
     return value

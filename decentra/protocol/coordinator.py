@@ -1,8 +1,11 @@
-"""The averaging service as one machine: ``handle(event, now)``, then ``commit(now) -> [effect]``. No I/O, no clock, no randomness, no keys.
+"""The averaging service as one machine: ``handle(event, now)``, then ``commit(now) -> [effect]``.
+No I/O, no clock, no randomness, no keys.
 
-It admits members, names a reducer and a witness for each fragment, and decides which updates count. It keeps no rounds: a fragment moves whenever its reducer
-has an update that starts from the fragment's newest weights, has deltas that still count, and leads a witness to the same weights. Any other update changes
-nothing, and its reducer merges again. Mistakes of members are effects (``Tell``), never exceptions.
+It admits members, names a reducer and a witness for each fragment, and decides which updates count.
+It keeps no rounds: a fragment moves whenever its reducer has an update that starts from the
+fragment's newest weights, has deltas that still count, and leads a witness to the same weights. Any
+other update changes nothing, and its reducer merges again. Mistakes of members are effects
+(``Tell``), never exceptions.
 """
 
 from __future__ import annotations
@@ -15,13 +18,38 @@ from statistics import median_high
 
 from decentra.config import Manifest
 from decentra.errors import IntegrityError
-from decentra.ids import Digest, FragmentId, PeerId, experts_of, is_digest, is_trained, module_of_fragment, short
+from decentra.ids import (
+    Digest,
+    FragmentId,
+    PeerId,
+    experts_of,
+    is_digest,
+    is_trained,
+    module_of_fragment,
+    short,
+)
 from decentra.protocol import log, placement
-from decentra.protocol.events import NO_PEER, Again, Beat, Check, Goodbye, Hello, Included, MemberMessage, Plan, Report, Role, Stuck, Task
+from decentra.protocol.events import (
+    NO_PEER,
+    Again,
+    Beat,
+    Check,
+    Goodbye,
+    Hello,
+    Included,
+    MemberMessage,
+    Plan,
+    Report,
+    Role,
+    Stuck,
+    Task,
+)
 from decentra.protocol.members import PLACE_KEPT_S, Effect, Members, Row, Tell
 
-DOUBTED_S = 600.0  # a member that was slow or could not be reached merges for others again after this
-SLOW_S, SLOW_FACTOR, NUM_DELAYS = 0.5, 3, 3  # a reducer is slow if it takes this long, and this much longer than others, this often
+# a member that was slow or could not be reached merges for others again after this
+DOUBTED_S = 600.0
+# a reducer is slow if it takes this long, and this much longer than others, this often
+SLOW_S, SLOW_FACTOR, NUM_DELAYS = 0.5, 3, 3
 PAST_S = 60.0  # a clock that is wrong for a moment does not end a run
 STUCK_S = 120.0  # a complaint counts for this long
 ALL_AT_ONCE = 16  # this many trainers may offer at a time, however few fragments there are
@@ -38,57 +66,94 @@ class Coordinator(Members):
     """The state of a run at its averaging service. Made by ``start`` or ``restore``."""
 
     plan: Plan = field(default_factory=Plan)
-    reports: dict[FragmentId, tuple[float, Report]] = field(default_factory=dict)  # updates to be checked, and since when
+    # updates to be checked, and since when
+    reports: dict[FragmentId, tuple[float, Report]] = field(default_factory=dict)
     checks: dict[FragmentId, dict[PeerId, Check]] = field(default_factory=dict)
     merged_at: float = 0.0
     known_weights: dict[FragmentId, deque[Digest]] = field(default_factory=dict)  # newest last
-    doubted: dict[PeerId, float] = field(default_factory=dict)  # reducers and witnesses that failed, and until when others are preferred
-    delays: dict[PeerId, deque[float]] = field(default_factory=dict)  # each reducer's last merges: seconds per TOGETHER_BYTES
-    stuck: dict[PeerId, dict[PeerId, float]] = field(default_factory=dict)  # by reducer: complaints of members, and until when they count
-    refuted: dict[FragmentId, PeerId] = field(default_factory=dict)  # reducers that a witness, which is replaced now, did not agree with
-    asked: dict[PeerId, int] = field(default_factory=dict)  # the newest turn of each member, where there are many
+    # reducers and witnesses that failed, and until when others are preferred
+    doubted: dict[PeerId, float] = field(default_factory=dict)
+    # each reducer's last merges: seconds per TOGETHER_BYTES
+    delays: dict[PeerId, deque[float]] = field(default_factory=dict)
+    # by reducer: complaints of members, and until when they count
+    stuck: dict[PeerId, dict[PeerId, float]] = field(default_factory=dict)
+    # reducers that a witness, which is replaced now, did not agree with
+    refuted: dict[FragmentId, PeerId] = field(default_factory=dict)
+    # the newest turn of each member, where there are many
+    asked: dict[PeerId, int] = field(default_factory=dict)
     turn: int = 0
     ending_since: float | None = None
     past_since: float | None = None  # the clock says that the run's last day is over
-    lost_since: dict[FragmentId, float] = field(default_factory=dict)  # no present member has the newest weights
+    # no present member has the newest weights
+    lost_since: dict[FragmentId, float] = field(default_factory=dict)
 
     @staticmethod
-    def start(manifest: Manifest, now: float, weights: Mapping[FragmentId, Digest] | None = None) -> tuple[Coordinator, list[Effect]]:
-        """A new run, and the entry that begins its log. ``weights``: where it is not to begin with the manifest's."""
+    def start(
+        manifest: Manifest, now: float, weights: Mapping[FragmentId, Digest] | None = None
+    ) -> tuple[Coordinator, list[Effect]]:
+        """A new run, and the entry that begins its log. ``weights``: where it is not to begin with
+        the manifest's.
+        """
         made = Coordinator(manifest, merged_at=now)
-        made._write(log.Started(manifest.run_id(), tuple(sorted((weights or manifest.genesis).items()))))
+        made._write(
+            log.Started(manifest.run_id(), tuple(sorted((weights or manifest.genesis).items())))
+        )
         return made, made._take_effects()
 
     @staticmethod
     def restore(
-        manifest: Manifest, entries: Iterable[tuple[int, log.Entry]], now: float, recall: Callable[[PeerId], Row | None] = lambda _: None
-    ) -> Coordinator:  # fmt: skip
+        manifest: Manifest,
+        entries: Iterable[tuple[int, log.Entry]],
+        now: float,
+        recall: Callable[[PeerId], Row | None] = lambda _: None,
+    ) -> Coordinator:
         """After a restart, from the newest checkpoint on. Raises IntegrityError."""
         made = Coordinator(manifest, recall, merged_at=now)
         for number, entry in entries:
             made.follow(number, entry)
-        made.members = {p: replace(m, heard_at=now - PLACE_KEPT_S) for p, m in made.members.items()}  # they are to greet
+        # they are to greet
+        made.members = {p: replace(m, heard_at=now - PLACE_KEPT_S) for p, m in made.members.items()}
         made.changes()
         return made
 
     def follow(self, number: int, entry: log.Entry) -> None:
         """An entry that an earlier process wrote. Raises IntegrityError."""
-        if isinstance(entry, log.Started | log.Checkpoint) and entry.run != (run := self.manifest.run_id()):
-            raise IntegrityError(f"the log is of run {entry.run[:12]}, this manifest is run {run[:12]}; use the run's own directory")
-        if isinstance(entry, log.Merged) and (unknown := [move.fragment for move in entry.moves if move.fragment not in self.standings]):
-            raise IntegrityError(f"the log names a fragment that is not in this run: {unknown[0][:60]}")
-        self.number, self.reports = number - 1, {}  # a later checkpoint may replace the weights that they start from
+        if isinstance(entry, log.Started | log.Checkpoint) and entry.run != (
+            run := self.manifest.run_id()
+        ):
+            raise IntegrityError(
+                f"the log is of run {entry.run[:12]}, this manifest is run {run[:12]}; use the run's own directory"
+            )
+        if isinstance(entry, log.Merged) and (
+            unknown := [
+                move.fragment for move in entry.moves if move.fragment not in self.standings
+            ]
+        ):
+            raise IntegrityError(
+                f"the log names a fragment that is not in this run: {unknown[0][:60]}"
+            )
+        # a later checkpoint may replace the weights that they start from
+        self.number, self.reports = number - 1, {}
         self._apply(entry)
 
     def _apply(self, entry: log.Entry) -> None:
         super()._apply(entry)
         moved = log.after(self.standings, self.number, entry)
         self.standings |= moved
-        if any(one.num_moves == 1 for one in moved.values()):  # the sizes of updates are known once all have moved
-            self.is_plan_old |= all(self.standings[task.fragment].num_moves for task in self.plan.tasks)
-        for fragment, one in (self.standings if isinstance(entry, log.Checkpoint) else moved).items():
+        # the sizes of updates are known once all have moved
+        if any(one.num_moves == 1 for one in moved.values()):
+            self.is_plan_old |= all(
+                self.standings[task.fragment].num_moves for task in self.plan.tasks
+            )
+        for fragment, one in (
+            self.standings if isinstance(entry, log.Checkpoint) else moved
+        ).items():
             self.known_weights.setdefault(fragment, deque(maxlen=NUM_KNOWN)).append(one.weights)
-            for pending in (self.reports, self.checks, self.refuted, self.lost_since) if fragment in moved else ():
+            for pending in (
+                (self.reports, self.checks, self.refuted, self.lost_since)
+                if fragment in moved
+                else ()
+            ):
                 pending.pop(fragment, None)
 
     # ------------------------------------------------------------ events
@@ -126,7 +191,14 @@ class Coordinator(Members):
             case log.Stopping(why):
                 self._stop(why)
             case log.Revoked(subject, why) if subject not in self.revoked:
-                for one in (subject, *(m.peer for m in self.members.values() if m.token == subject and m.peer not in self.revoked)):
+                for one in (
+                    subject,
+                    *(
+                        m.peer
+                        for m in self.members.values()
+                        if m.token == subject and m.peer not in self.revoked
+                    ),
+                ):
                     self._write(log.Revoked(one, why))
                     self._lose(PeerId(one), f"revoked: {why}")
             case log.Returned():
@@ -155,10 +227,16 @@ class Coordinator(Members):
         return self._take_effects()
 
     def commit(self, now: float) -> list[Effect]:
-        """Write the updates that are confirmed, together, and name others for the work of those that are gone."""
+        """Write the updates that are confirmed, together, and name others for the work of those
+        that are gone.
+        """
         if self.is_plan_old:
             self._replan()
-        moved = [report for fragment, (_, report) in sorted(self.reports.items()) if self._is_confirmed(fragment, report, now)]
+        moved = [
+            report
+            for fragment, (_, report) in sorted(self.reports.items())
+            if self._is_confirmed(fragment, report, now)
+        ]
         if moved and not self.is_over:
             num_before = self.num_rounds
             self._note_delays(moved, now)
@@ -177,42 +255,85 @@ class Coordinator(Members):
             self._reject(peer, "malformed", "this run has no such fragment")
         elif report.why:
             self._doubt(peer, now)
-        elif report.start != standing.weights or (task := self._task(report.fragment)) is None or task.reducer != peer:
-            pass  # another update moved the fragment, or another member merges it now, as this one reads in the log and the plan
+        elif (
+            report.start != standing.weights
+            or (task := self._task(report.fragment)) is None
+            or task.reducer != peer
+        ):
+            # another update moved the fragment, or another member merges it now, as this one reads
+            # in the log and the plan
+            pass
         elif wrong := self._what_is_wrong(report):
             self._effects.append(Tell(peer, Again(report.fragment, wrong)))
         elif stale := tuple(one for one in report.included if not self._counts(one, standing)):
-            self._effects.append(Tell(peer, Again(report.fragment, "some of its deltas do not count any more", stale)))
+            self._effects.append(
+                Tell(
+                    peer, Again(report.fragment, "some of its deltas do not count any more", stale)
+                )
+            )
         else:
             self.reports[report.fragment] = now, report
             self.checks.get(report.fragment, {}).pop(peer, None)
 
     def _what_is_wrong(self, report: Report) -> str:
         """With an update's account, which goes into the log; empty if nothing is."""
-        peers, num_parts = {one.peer for one in report.included}, len(experts_of(module_of_fragment(report.fragment))) or 1
-        if not peers or len(peers) != len(report.included) or not all(0 <= one.num_tokens <= MAX_TOKENS for one in report.included):
+        peers, num_parts = (
+            {one.peer for one in report.included},
+            len(experts_of(module_of_fragment(report.fragment))) or 1,
+        )
+        if (
+            not peers
+            or len(peers) != len(report.included)
+            or not all(0 <= one.num_tokens <= MAX_TOKENS for one in report.included)
+        ):
             return "expected each sender once, with its tokens"
-        if len(report.tokens) != num_parts or not all(0 <= num <= MAX_TOKENS * len(peers) for num in report.tokens):
+        if len(report.tokens) != num_parts or not all(
+            0 <= num <= MAX_TOKENS * len(peers) for num in report.tokens
+        ):
             return f"expected the tokens of {num_parts} parts, got {len(report.tokens)}"
-        return "" if 0 < report.num_bytes <= MAX_BYTES else f"an update cannot have {report.num_bytes} bytes"
+        return (
+            ""
+            if 0 < report.num_bytes <= MAX_BYTES
+            else f"an update cannot have {report.num_bytes} bytes"
+        )
 
     def _counts(self, one: Included, standing: log.Standing) -> bool:
-        """Whether a delta may be merged. Its trainer's newest process must have offered it to this process of the service."""
-        if (sender := self.members.get(one.peer)) is None or sender.role is not Role.TRAINER or one.peer in self.revoked:
+        """Whether a delta may be merged. Its trainer's newest process must have offered it to this
+        process of the service.
+        """
+        if (
+            (sender := self.members.get(one.peer)) is None
+            or sender.role is not Role.TRAINER
+            or one.peer in self.revoked
+        ):
             return False
         is_current = (one.stamp.process, one.stamp.service) == (sender.greeted, self.plan.service)
-        return is_current and log.fate(one.stamp, standing, self.taken.get(one.peer, {}).get(standing.fragment)) is log.Fate.OPEN
+        return (
+            is_current
+            and log.fate(one.stamp, standing, self.taken.get(one.peer, {}).get(standing.fragment))
+            is log.Fate.OPEN
+        )
 
     def _is_confirmed(self, fragment: FragmentId, report: Report, now: float) -> bool:
-        """Whether the update is on two disks and both members got the same weights, or no second member has the fragment."""
+        """Whether the update is on two disks and both members got the same weights, or no second
+        member has the fragment.
+        """
         task, checks = self._task(fragment), self.checks.get(fragment, {})
-        found = [(peer, check) for peer, check in checks.items() if (check.start, check.update) == (report.start, report.update)]
+        found = [
+            (peer, check)
+            for peer, check in checks.items()
+            if (check.start, check.update) == (report.start, report.update)
+        ]
         if any(check.weights == report.weights for _, check in found):
             return True
         if task is not None and task.witness in dict(found):
-            self._effects += [Tell(peer, Again(fragment, "two members got different weights")) for peer in (task.reducer, task.witness)]
+            self._effects += [
+                Tell(peer, Again(fragment, "two members got different weights"))
+                for peer in (task.reducer, task.witness)
+            ]
             del self.reports[fragment], self.checks[fragment]
-            is_second = self.refuted.get(fragment) == task.reducer  # two witnesses say the same: it is the reducer
+            # two witnesses say the same: it is the reducer
+            is_second = self.refuted.get(fragment) == task.reducer
             self.refuted[fragment] = task.reducer
             self._doubt(task.reducer if is_second else task.witness, now)
             return False
@@ -228,17 +349,31 @@ class Coordinator(Members):
         self.doubted[peer], self.is_plan_old = now + DOUBTED_S, True
 
     def _note_delays(self, moved: Sequence[Report], now: float) -> None:
-        """Replaces a reducer that takes far longer than others to merge its largest fragment and have it checked.
+        """Replaces a reducer that takes far longer than others to merge its largest fragment and
+        have it checked.
 
-        If no other was measured, one is tried. The delay may be the witness's, so that is replaced as well unless it is a keeper.
+        If no other was measured, one is tried. The delay may be the witness's, so that is replaced
+        as well unless it is a keeper.
         """
-        largest = {task.reducer: task for task in sorted(self.plan.tasks, key=lambda task: self.standings[task.fragment].num_bytes)}
-        for task, report in ((task, one) for task in largest.values() for one in moved if one.fragment == task.fragment):
+        largest = {
+            task.reducer: task
+            for task in sorted(
+                self.plan.tasks, key=lambda task: self.standings[task.fragment].num_bytes
+            )
+        }
+        for task, report in (
+            (task, one)
+            for task in largest.values()
+            for one in moved
+            if one.fragment == task.fragment
+        ):
             delay_s = max(0.0, report.took_s) + now - self.reports[report.fragment][0]
             own = self.delays.setdefault(task.reducer, deque(maxlen=NUM_DELAYS))
             own.append(delay_s / max(1.0, report.num_bytes / TOGETHER_BYTES))
             if delay_s > SLOW_S and len(own) == NUM_DELAYS and task.reducer not in self.doubted:
-                self.delays = {peer: some for peer, some in self.delays.items() if peer in self.members}
+                self.delays = {
+                    peer: some for peer, some in self.delays.items() if peer in self.members
+                }
                 others = [min(some) for some in self.delays.values() if some is not own]
                 if min(own) > (SLOW_FACTOR * median_high(others) if others else SLOW_S):
                     self._doubt(task.reducer, now)
@@ -246,8 +381,12 @@ class Coordinator(Members):
                         self._doubt(task.witness, now)
 
     def _hear_stuck(self, peer: PeerId, reducer: PeerId, now: float) -> None:
-        """One member with a bad way to a reducer sends through the host. A reducer that most cannot reach is replaced."""
-        reports = {p: until for p, until in self.stuck.get(reducer, {}).items() if until > now} | {peer: now + STUCK_S}
+        """One member with a bad way to a reducer sends through the host. A reducer that most cannot
+        reach is replaced.
+        """
+        reports = {p: until for p, until in self.stuck.get(reducer, {}).items() if until > now} | {
+            peer: now + STUCK_S
+        }
         self.stuck[reducer] = reports
         others = [m.peer for m in self.here() if m.role is Role.TRAINER and m.peer != reducer]
         if reducer != self.host and 2 * len(reports.keys() & set(others)) > len(others):
@@ -260,21 +399,38 @@ class Coordinator(Members):
         here = [m for m in self.here() if m.position]
         trainers = [m for m in here if m.role is Role.TRAINER]
         lacking = {m.peer: {lack.fragment for lack in m.lacks} for m in here if m.may_reduce}
-        able = {f: [peer for peer, lacked in lacking.items() if f not in lacked] for f in self.standings}
+        able = {
+            f: [peer for peer, lacked in lacking.items() if f not in lacked] for f in self.standings
+        }
         experts = {e for m in trainers for e in m.experts}
-        sizes = {f: one.num_bytes for f, one in self.standings.items() if trainers and is_trained(module_of_fragment(f), experts)}
+        sizes = {
+            f: one.num_bytes
+            for f, one in self.standings.items()
+            if trainers and is_trained(module_of_fragment(f), experts)
+        }
         keepers = {m.peer for m in here if m.role is Role.KEEPER}
         doubted = {m.peer: 0.0 for m in here if m.is_slow} | self.doubted
-        tasks, turns = tuple(assign(sizes, able, keepers, doubted, self.plan.tasks)), self._whose_turn(is_next=False)
+        tasks, turns = (
+            tuple(assign(sizes, able, keepers, doubted, self.plan.tasks)),
+            self._whose_turn(is_next=False),
+        )
         if (tasks, turns) != (self.plan.tasks, self.plan.turns):
-            for fragment, _ in {(task.fragment, task.reducer) for task in self.plan.tasks} - {(t.fragment, t.reducer) for t in tasks}:
-                self.reports.pop(fragment, None)  # the former reducer may be the only member with this update
+            for fragment, _ in {(task.fragment, task.reducer) for task in self.plan.tasks} - {
+                (t.fragment, t.reducer) for t in tasks
+            }:
+                # the former reducer may be the only member with this update
+                self.reports.pop(fragment, None)
             self.plan = replace(self.plan, tasks=tasks, turns=turns)
 
     def _whose_turn(self, *, is_next: bool) -> tuple[PeerId, ...]:
-        """None where all can offer. Half of the others are those that have waited longest, the rest is drawn, so that members that came together mix."""
-        trainers = [m.peer for m in self.here() if m.position and m.role is Role.TRAINER and not m.is_done]
-        # with twice as many as there are fragments, no member merges more than about two deltas of the whole model
+        """None where all can offer. Half of the others are those that have waited longest, the rest
+        is drawn, so that members that came together mix.
+        """
+        trainers = [
+            m.peer for m in self.here() if m.position and m.role is Role.TRAINER and not m.is_done
+        ]
+        # with twice as many as there are fragments, no member merges more than about two deltas of
+        # the whole model
         most = max(ALL_AT_ONCE, min(2 * len(self.standings), MAX_DELTAS // len(self.standings)))
         if len(trainers) <= most:
             return ()
@@ -284,46 +440,85 @@ class Coordinator(Members):
         self.turn += 1
         by_lot = sorted(trainers, key=lambda p: placement.rendezvous(str(self.turn), p))
         waiting = sorted(by_lot, key=lambda p: self.asked.get(p, 0))
-        rested = set(waiting[most // 2 : (len(waiting) + most + 1) // 2])  # the others may not have made their steps yet
+        # the others may not have made their steps yet
+        rested = set(waiting[most // 2 : (len(waiting) + most + 1) // 2])
         chosen = [*waiting[: most // 2], *(p for p in by_lot if p in rested)][:most]
-        self.asked = {p: turn for p, turn in self.asked.items() if p in self.members} | dict.fromkeys(chosen, self.turn)
+        self.asked = {
+            p: turn for p, turn in self.asked.items() if p in self.members
+        } | dict.fromkeys(chosen, self.turn)
         return tuple(sorted(chosen))
 
     # ------------------------------------------------------------ going back
 
     def _return(self, order: log.Returned) -> None:
         """Members that have other weights get these."""
-        weights = tuple((f, digest) for f, digest in order.weights if f in self.standings and self.standings[f].weights != digest)
+        weights = tuple(
+            (f, digest)
+            for f, digest in order.weights
+            if f in self.standings and self.standings[f].weights != digest
+        )
         if not self.is_over and weights:
             self._write(replace(order, weights=weights))
 
     def _consider_return(self, now: float) -> None:
-        """Weights that no present member has are given up after ``rollback_s`` for the newest that one has.
+        """Weights that no present member has are given up after ``rollback_s`` for the newest that
+        one has.
 
-        Not while only keepers are here: the wait costs nothing then, and a member that sleeps may have the weights.
+        Not while only keepers are here: the wait costs nothing then, and a member that sleeps may
+        have the weights.
         """
         here = self.here()
-        is_needed = not self.is_over and (self.stopping is not None or any(m.role is Role.TRAINER for m in here))
+        is_needed = not self.is_over and (
+            self.stopping is not None or any(m.role is Role.TRAINER for m in here)
+        )
         lacking = [{lack.fragment for lack in m.lacks} for m in here if m.position]
         lost = [f for f in self.standings if lacking and all(f in one for one in lacking)]
         self.lost_since = {f: self.lost_since.get(f, now) if is_needed else now for f in lost}
-        due = [f for f, since in self.lost_since.items() if now >= since + self.manifest.rounds.rollback_s]
+        due = [
+            f
+            for f, since in self.lost_since.items()
+            if now >= since + self.manifest.rounds.rollback_s
+        ]
         if back := [(f, found) for f in due if (found := self._newest_held(f))]:
             why = f"no present member has the newest weights of {', '.join(f for f, _ in back[:3])}; back to the newest that one has"
             self._return(log.Returned(tuple(back), why, keeps_progress=True))
 
     def _newest_held(self, fragment: FragmentId) -> Digest | None:
-        """The newest weights of the log that a member has. A restored log may name none; then the host's or else the newest, unless they are far behind."""
-        held = {m.peer: lack for m in self.here() if m.position for lack in m.lacks if lack.fragment == fragment}
-        lacks = [held[peer] for peer in sorted(held, key=lambda peer: (peer != self.host, -held[peer].entry))]
+        """The newest weights of the log that a member has. A restored log may name none; then the
+        host's or else the newest, unless they are far behind.
+        """
+        held = {
+            m.peer: lack
+            for m in self.here()
+            if m.position
+            for lack in m.lacks
+            if lack.fragment == fragment
+        }
+        lacks = [
+            held[peer]
+            for peer in sorted(held, key=lambda peer: (peer != self.host, -held[peer].entry))
+        ]
         oldest = self.standings[fragment].entry - NUM_KNOWN
-        logged = (one for one in reversed(self.known_weights[fragment]) if any(lack.weights == one for lack in lacks))
-        return next(chain(logged, (lack.weights for lack in lacks if lack.entry > oldest and is_digest(lack.weights))), None)
+        logged = (
+            one
+            for one in reversed(self.known_weights[fragment])
+            if any(lack.weights == one for lack in lacks)
+        )
+        return next(
+            chain(
+                logged,
+                (lack.weights for lack in lacks if lack.entry > oldest and is_digest(lack.weights)),
+            ),
+            None,
+        )
 
     # ------------------------------------------------------------ the end
 
     def _check_stop(self, wall_s: float, now: float) -> None:
-        stop, num_tokens = self.manifest.stop, min((one.num_tokens for one in self.trunk()), default=0)
+        stop, num_tokens = (
+            self.manifest.stop,
+            min((one.num_tokens for one in self.trunk()), default=0),
+        )
         is_past = stop.date is not None and wall_s >= stop.date
         self.past_since = (now if self.past_since is None else self.past_since) if is_past else None
         if stop.rounds is not None and self.num_rounds >= stop.rounds:
@@ -338,9 +533,11 @@ class Coordinator(Members):
             self._write(log.Stopping(why))
 
     def _consider_end(self, now: float) -> None:
-        """Over when each present trainer has given all, or nothing came for a while, and the host has the last weights.
+        """Over when each present trainer has given all, or nothing came for a while, and the host
+        has the last weights.
 
-        Members delete their weights then. If they leave before, the run stays open for them until it goes back.
+        Members delete their weights then. If they leave before, the run stays open for them until
+        it goes back.
         """
         if self.stopping is None or self.is_over:
             return
@@ -350,7 +547,9 @@ class Coordinator(Members):
         if any(m.role is Role.TRAINER and not m.is_done for m in here) and waited_s < patience_s:
             return
         host = None if self.host in self.revoked else self.known(self.host)
-        if host is None or (host.is_live and host.position >= max(one.entry for one in self.standings.values())):
+        if host is None or (
+            host.is_live and host.position >= max(one.entry for one in self.standings.values())
+        ):
             self._write(log.Over(self.stopping))
 
     # ------------------------------------------------------------ what others see
@@ -368,14 +567,24 @@ class Coordinator(Members):
         if self.stopping is not None:
             return f"the run is ending; waits for {_names(m.peer for m in trainers if not m.is_done) or 'the host to get the last weights'}"
         if not any(m.position for m in trainers):
-            return f"waits for {_names(m.peer for m in trainers)} to get the weights" if trainers else "no member trains"
+            return (
+                f"waits for {_names(m.peer for m in trainers)} to get the weights"
+                if trainers
+                else "no member trains"
+            )
         if all(m.is_done for m in trainers):
             return "all members have done their steps"
-        late = {task.witness for task in self.plan.tasks if task.fragment in self.reports} - {NO_PEER}
+        late = {task.witness for task in self.plan.tasks if task.fragment in self.reports} - {
+            NO_PEER
+        }
         if late and now > min(since for since, _ in self.reports.values()) + 1:
             return f"waits for {_names(late)} to check an update"
         is_merged = any(one.num_moves for one in self.standings.values())
-        return f"members train; the newest merge was {max(0.0, now - self.merged_at):.0f} s ago" if is_merged else "members train"
+        return (
+            f"members train; the newest merge was {max(0.0, now - self.merged_at):.0f} s ago"
+            if is_merged
+            else "members train"
+        )
 
 
 def _names(peers: Iterable[PeerId]) -> str:
@@ -383,28 +592,50 @@ def _names(peers: Iterable[PeerId]) -> str:
 
 
 def assign(
-    sizes: Mapping[FragmentId, int], able: Mapping[FragmentId, Collection[PeerId]], keepers: Collection[PeerId] = (),
-    doubted: Mapping[PeerId, float] = {}, before: Iterable[Task] = (),
-) -> list[Task]:  # fmt: skip
-    """A reducer and a witness for each fragment: work is spread evenly by bytes, and stays where it was ``before`` while that is even.
+    sizes: Mapping[FragmentId, int],
+    able: Mapping[FragmentId, Collection[PeerId]],
+    keepers: Collection[PeerId] = (),
+    doubted: Mapping[PeerId, float] = {},
+    before: Iterable[Task] = (),
+) -> list[Task]:
+    """A reducer and a witness for each fragment: work is spread evenly by bytes, and stays where it
+    was ``before`` while that is even.
 
-    Small updates go to one member, since each message costs more than their bytes. Keepers check, since they store every update anyway.
-    The ``doubted`` come last; as witnesses in the order of their times, so that one that has just failed is replaced.
+    Small updates go to one member, since each message costs more than their bytes. Keepers check,
+    since they store every update anyway. The ``doubted`` come last; as witnesses in the order of
+    their times, so that one that has just failed is replaced.
     """
-    sizes = {f: 1 << num_bytes.bit_length() for f, num_bytes in sizes.items()}  # those of sparse updates vary, which must not move the work
-    loads, tasks, reducers = Counter[PeerId](), list[Task](), {task.fragment: task.reducer for task in before}
+    # those of sparse updates vary, which must not move the work
+    sizes = {f: 1 << num_bytes.bit_length() for f, num_bytes in sizes.items()}
+    loads, tasks, reducers = (
+        Counter[PeerId](),
+        list[Task](),
+        {task.fragment: task.reducer for task in before},
+    )
     workers = set(chain(*able.values())) - set(doubted)
     fair = max(TOGETHER_BYTES, 2 * sum(sizes.values()) // max(1, len(workers)))
     for fragment, size in sorted(sizes.items(), key=lambda one: (-one[1], one[0])):
         was = reducers.get(fragment, NO_PEER)
-        order = sorted(able[fragment], key=lambda p: (p in doubted, loads[p] // TOGETHER_BYTES, p != was, placement.rendezvous("", p)))
+        order = sorted(
+            able[fragment],
+            key=lambda p: (
+                p in doubted,
+                loads[p] // TOGETHER_BYTES,
+                p != was,
+                placement.rendezvous("", p),
+            ),
+        )
         if not order:
             continue
         has_room = [p for p in order if p not in doubted and 0 < loads[p] <= TOGETHER_BYTES - size]
         stays = was in order and was not in doubted and loads[was] + size <= fair
         reducer = has_room[0] if has_room else was if stays else order[0]
         others = [p for p in order if p != reducer]
-        witness = min(others, key=lambda p: (p in doubted, doubted.get(p, 0.0), p not in keepers), default=NO_PEER)
+        witness = min(
+            others,
+            key=lambda p: (p in doubted, doubted.get(p, 0.0), p not in keepers),
+            default=NO_PEER,
+        )
         tasks.append(Task(fragment, reducer, witness))
         loads[reducer] += size
     return sorted(tasks, key=lambda task: task.fragment)
@@ -412,11 +643,27 @@ def assign(
 
 def merged(reports: Sequence[Report]) -> log.Merged:
     """The entry with these updates."""
-    found = sorted(((one.peer, one.stamp.process, one.stamp.serial), one.num_tokens) for report in reports for one in report.included)
-    senders = [log.Sender(*key, num_tokens) for key, num_tokens in dict(found).items()]  # the last of several equal keys has most tokens
+    found = sorted(
+        ((one.peer, one.stamp.process, one.stamp.serial), one.num_tokens)
+        for report in reports
+        for one in report.included
+    )
+    # the last of several equal keys has most tokens
+    senders = [log.Sender(*key, num_tokens) for key, num_tokens in dict(found).items()]
     index = {(one.peer, one.process, one.serial): number for number, one in enumerate(senders)}
     moves = []
     for report in reports:
-        those = tuple(index[one.peer, one.stamp.process, one.stamp.serial] for one in report.included)
-        moves.append(log.Move(report.fragment, report.update, report.num_bytes, report.weights, those, report.tokens))
+        those = tuple(
+            index[one.peer, one.stamp.process, one.stamp.serial] for one in report.included
+        )
+        moves.append(
+            log.Move(
+                report.fragment,
+                report.update,
+                report.num_bytes,
+                report.weights,
+                those,
+                report.tokens,
+            )
+        )
     return log.Merged(tuple(senders), tuple(moves))

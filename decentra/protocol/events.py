@@ -1,7 +1,9 @@
-"""Messages between members and the averaging service, as frozen values. No I/O, no clock, no randomness.
+"""Messages between members and the averaging service, as frozen values. No I/O, no clock, no
+randomness.
 
-Members report facts. The service sends entries of the log, each once and in order, and state: the newest plan counts, and each member's newest view. A member
-acts on the difference between that and what it has, so lost messages, restarts and newcomers need no messages of their own.
+Members report facts. The service sends entries of the log, each once and in order, and state: the
+newest plan counts, and each member's newest view. A member acts on the difference between that and
+what it has, so lost messages, restarts and newcomers need no messages of their own.
 """
 
 from __future__ import annotations
@@ -22,9 +24,11 @@ class Role(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Stamp:
-    """Identifies a delta of a member. ``serial`` grows with each delta that the member encodes, over restarts too.
+    """Identifies a delta of a member. ``serial`` grows with each delta that the member encodes,
+    over restarts too.
 
-    ``num_returns``: how often the fragment's weights had gone back when it was encoded. ``service``: see ``Plan``; it is set with each offer.
+    ``num_returns``: how often the fragment's weights had gone back when it was encoded.
+    ``service``: see ``Plan``; it is set with each offer.
     """
 
     process: str  # differs each time the member starts
@@ -35,7 +39,9 @@ class Stamp:
 
 @dataclass(frozen=True, slots=True)
 class Lack:
-    """A member does not have a fragment's newest weights; ``entry`` gave it the ``weights`` that it has, 0: none."""
+    """A member does not have a fragment's newest weights; ``entry`` gave it the ``weights`` that it
+    has, 0: none.
+    """
 
     fragment: FragmentId
     entry: int = 0
@@ -47,7 +53,9 @@ class Lack:
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """First message of a member's stream. ``position``: number of the newest entry that it has heard of, ``line`` its hash; 0: none."""
+    """First message of a member's stream. ``position``: number of the newest entry that it has
+    heard of, ``line`` its hash; 0: none.
+    """
 
     peer: PeerId
     process: str
@@ -58,7 +66,8 @@ class Hello:
     line: str = ""
     experts: tuple[int, ...] | None = None  # that it insists on
     num_experts: int | None = None  # that it wants
-    may_reduce: bool = True  # false where others cannot connect to it, or its owner limits the uplink
+    # false where others cannot connect to it, or its owner limits the uplink
+    may_reduce: bool = True
     lacks: tuple[Lack, ...] = ()
     has_weights: bool = False
 
@@ -74,7 +83,9 @@ class Included:
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """A reducer merged deltas of a fragment: the update is on its disk, and leads from the weights ``start`` to ``weights``."""
+    """A reducer merged deltas of a fragment: the update is on its disk, and leads from the weights
+    ``start`` to ``weights``.
+    """
 
     fragment: FragmentId
     start: Digest = NO_DIGEST
@@ -89,7 +100,9 @@ class Report:
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """A second member has the update on its disk, and it leads from the weights ``start`` to ``weights``."""
+    """A second member has the update on its disk, and it leads from the weights ``start`` to
+    ``weights``.
+    """
 
     fragment: FragmentId
     start: Digest
@@ -124,13 +137,16 @@ class Counters:
 
 @dataclass(frozen=True, slots=True)
 class Beat:
-    """The member is alive. ``position``: of the newest entry whose weights it has; 0: it has none yet."""
+    """The member is alive. ``position``: of the newest entry whose weights it has; 0: it has none
+    yet.
+    """
 
     position: int
     counters: Counters
     is_done: bool = False  # merges have all that it was to train
     lacks: tuple[Lack, ...] = ()
-    is_slow: bool = False  # its machine sleeps now and then, or has too much to do to merge for others
+    # its machine sleeps now and then, or has too much to do to merge for others
+    is_slow: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,7 +164,9 @@ MemberMessage = Hello | Report | Check | Stuck | Beat | Goodbye
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """``reducer`` merges the fragment's deltas, ``witness`` stores the updates as well and checks the weights after them."""
+    """``reducer`` merges the fragment's deltas, ``witness`` stores the updates as well and checks
+    the weights after them.
+    """
 
     fragment: FragmentId
     reducer: PeerId
@@ -191,14 +209,17 @@ class SwarmView:
     is_stopping: bool = False
     is_over: bool = False
     why: str = ""
-    revoked: tuple[PeerId, ...] = ()  # their admission was taken back; empty in a change that adds none
+    # their admission was taken back; empty in a change that adds none
+    revoked: tuple[PeerId, ...] = ()
     next_run: str = ""  # an invite
     host: PeerId = NO_PEER  # the keeper beside the service, which every member can reach
 
 
 @dataclass(frozen=True, slots=True)
 class Again:
-    """An update of this member did not count: it checks its weights and merges the fragment again, without the ``stale`` deltas."""
+    """An update of this member did not count: it checks its weights and merges the fragment again,
+    without the ``stale`` deltas.
+    """
 
     fragment: FragmentId
     why: str

@@ -1,7 +1,9 @@
-"""The log of a run: what the averaging service decided, entry by entry, each with the hash of the one before. No I/O, no clock, no randomness, no keys.
+"""The log of a run: what the averaging service decided, entry by entry, each with the hash of the
+one before. No I/O, no clock, no randomness, no keys.
 
-Weights are a fold of the log: those after entry n are those after entry n - 1 plus the updates that entry n names. An entry is one line: its number, the
-hash of the line before it, its kind, and its fields as canonical JSON. The hash is blake3, so the newest one commits to the whole log.
+Weights are a fold of the log: those after entry n are those after entry n - 1 plus the updates that
+entry n names. An entry is one line: its number, the hash of the line before it, its kind, and its
+fields as canonical JSON. The hash is blake3, so the newest one commits to the whole log.
 """
 
 from __future__ import annotations
@@ -49,7 +51,9 @@ class Revoked:
 
 @dataclass(frozen=True, slots=True)
 class Sender:
-    """A delta in a merge, of one fragment or several. ``process`` and ``serial`` identify it, see ``events.Stamp``."""
+    """A delta in a merge, of one fragment or several. ``process`` and ``serial`` identify it, see
+    ``events.Stamp``.
+    """
 
     peer: PeerId
     process: str
@@ -79,9 +83,11 @@ class Merged:
 
 @dataclass(frozen=True, slots=True)
 class Returned:
-    """The weights go back to these, which they had before. Deltas that were encoded earlier do not count any more.
+    """The weights go back to these, which they had before. Deltas that were encoded earlier do not
+    count any more.
 
-    ``keeps_progress``: members go on with what they trained since their last delta; else they drop it.
+    ``keeps_progress``: members go on with what they trained since their last delta; else they drop
+    it.
     """
 
     weights: tuple[tuple[FragmentId, Digest], ...]
@@ -106,7 +112,9 @@ class Over:
 
 @dataclass(frozen=True, slots=True)
 class Standing:
-    """Where a fragment is: the digest of its weights, the entry that gave them to it, and what decides about deltas and their reducers."""
+    """Where a fragment is: the digest of its weights, the entry that gave them to it, and what
+    decides about deltas and their reducers.
+    """
 
     fragment: FragmentId
     weights: Digest
@@ -124,9 +132,11 @@ class Standing:
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """The state that all earlier entries lead to, so that a service which starts reads no more than the newest entries.
+    """The state that all earlier entries lead to, so that a service which starts reads no more than
+    the newest entries.
 
-    ``uses``: members that came with each invite. What belongs to one member is in a table beside the log.
+    ``uses``: members that came with each invite. What belongs to one member is in a table beside
+    the log.
     """
 
     run: RunId
@@ -171,8 +181,13 @@ class Log:
         number, before, entry = parse(line)
         is_later = may_skip and isinstance(entry, Checkpoint) and number > self.number
         if not is_later and (number, before) != (self.number + 1, self.digest):
-            found, expected = f"entry {number} after {before[:12]}", f"entry {self.number + 1} after {self.digest[:12]}"
-            raise IntegrityError(f"the log is broken: expected {expected}, got {found}. It was edited, or two services wrote it")
+            found, expected = (
+                f"entry {number} after {before[:12]}",
+                f"entry {self.number + 1} after {self.digest[:12]}",
+            )
+            raise IntegrityError(
+                f"the log is broken: expected {expected}, got {found}. It was edited, or two services wrote it"
+            )
         self.number, self.digest = number, digest_of(line)
         return Line(number, entry, self.digest)
 
@@ -183,7 +198,11 @@ def parse(line: bytes) -> tuple[int, str, Entry]:
     before, _, entry = rest.partition(b" ")
     if not number.isdigit() or len(number) > 18:
         raise IntegrityError(f"expected a line of the log, got {line[:100]!r}")
-    return int(number), before[:80].decode(errors="replace"), canonical.unpack(entry, _KINDS, max_bytes=MAX_LINE_BYTES)
+    return (
+        int(number),
+        before[:80].decode(errors="replace"),
+        canonical.unpack(entry, _KINDS, max_bytes=MAX_LINE_BYTES),
+    )
 
 
 SIGNATURE_BYTES = 64
@@ -191,7 +210,10 @@ SIGNATURE_BYTES = 64
 
 def is_beginning(sealed: bytes) -> bool:
     """Whether a log can be read from this line on."""
-    return sealed[SIGNATURE_BYTES : SIGNATURE_BYTES + 120].split(b" ", 3)[2:3] in ([b"Started"], [b"Checkpoint"])
+    return sealed[SIGNATURE_BYTES : SIGNATURE_BYTES + 120].split(b" ", 3)[2:3] in (
+        [b"Started"],
+        [b"Checkpoint"],
+    )
 
 
 def line_of(sealed: bytes) -> bytes:
@@ -199,28 +221,52 @@ def line_of(sealed: bytes) -> bytes:
     return sealed[SIGNATURE_BYTES:]
 
 
-def after(standings: Mapping[FragmentId, Standing], number: int, entry: Entry) -> dict[FragmentId, Standing]:
+def after(
+    standings: Mapping[FragmentId, Standing], number: int, entry: Entry
+) -> dict[FragmentId, Standing]:
     """Those of the fragments in ``standings`` that entry ``number`` moved, as they are then."""
     match entry:
         case Started(_, weights):
             return {fragment: Standing(fragment, digest, number) for fragment, digest in weights}
         case Merged(_, moves):
-            return {move.fragment: _moved(standings[move.fragment], number, move) for move in moves if move.fragment in standings}
+            return {
+                move.fragment: _moved(standings[move.fragment], number, move)
+                for move in moves
+                if move.fragment in standings
+            }
         case Returned(weights, _, keeps_progress):
-            return {f: _returned(standings[f], number, digest, keeps_progress) for f, digest in weights if f in standings}
+            return {
+                f: _returned(standings[f], number, digest, keeps_progress)
+                for f, digest in weights
+                if f in standings
+            }
     return {}
 
 
 def _moved(before: Standing, number: int, move: Move) -> Standing:
-    tokens = tuple(map(sum, zip_longest(before.tokens, move.tokens, fillvalue=0)))  # a run begins with a single 0
+    # a run begins with a single 0
+    tokens = tuple(map(sum, zip_longest(before.tokens, move.tokens, fillvalue=0)))
     return Standing(
-        move.fragment, move.weights, number, before.num_moves + 1, tokens, move.num_bytes, before.num_returns, before.num_resets
+        move.fragment,
+        move.weights,
+        number,
+        before.num_moves + 1,
+        tokens,
+        move.num_bytes,
+        before.num_returns,
+        before.num_resets,
     )
 
 
 def _returned(before: Standing, number: int, weights: Digest, keeps_progress: bool) -> Standing:
     num_resets = before.num_resets + (not keeps_progress)
-    return replace(before, weights=weights, entry=number, num_returns=before.num_returns + 1, num_resets=num_resets)
+    return replace(
+        before,
+        weights=weights,
+        entry=number,
+        num_returns=before.num_returns + 1,
+        num_resets=num_resets,
+    )
 
 
 # ---------------------------------------------------------------- what became of a delta
@@ -237,12 +283,20 @@ class Taken:
 
 def moves(entry: Entry) -> list[tuple[Move, list[Sender]]]:
     """The updates in an entry, each with its deltas."""
-    return [(move, [entry.senders[index] for index in move.senders]) for move in entry.moves] if isinstance(entry, Merged) else []
+    return (
+        [(move, [entry.senders[index] for index in move.senders]) for move in entry.moves]
+        if isinstance(entry, Merged)
+        else []
+    )
 
 
 def taken(entry: Entry) -> Iterator[tuple[PeerId, Taken]]:
     """The deltas in an entry."""
-    return ((one.peer, Taken(move.fragment, one.process, one.serial)) for move, senders in moves(entry) for one in senders)
+    return (
+        (one.peer, Taken(move.fragment, one.process, one.serial))
+        for move, senders in moves(entry)
+        for one in senders
+    )
 
 
 class Fate(Enum):
@@ -252,12 +306,18 @@ class Fate(Enum):
 
 
 def fate(delta: Stamp, standing: Standing, newest: Taken | Sender | None) -> Fate:
-    """Whether a delta can still be merged, given where its fragment is and the newest delta of the same member there.
+    """Whether a delta can still be merged, given where its fragment is and the newest delta of the
+    same member there.
 
-    It follows from the state after an entry alone. So members that read every entry, and those that skip some, agree with the service.
+    It follows from the state after an entry alone. So members that read every entry, and those that
+    skip some, agree with the service.
     """
     if newest is not None and newest.serial >= delta.serial:
-        return Fate.MERGED if (newest.process, newest.serial) == (delta.process, delta.serial) else Fate.VOID
+        return (
+            Fate.MERGED
+            if (newest.process, newest.serial) == (delta.process, delta.serial)
+            else Fate.VOID
+        )
     return Fate.OPEN if delta.num_returns == standing.num_returns else Fate.VOID
 
 
@@ -266,7 +326,9 @@ def fate(delta: Stamp, standing: Standing, newest: Taken | Sender | None) -> Fat
 
 @dataclass(frozen=True, slots=True)
 class Head:
-    """Where the log is, for a member that lacks too many entries. ``taken``: the newest deltas of this member."""
+    """Where the log is, for a member that lacks too many entries. ``taken``: the newest deltas of
+    this member.
+    """
 
     number: int
     digest: Digest
@@ -283,11 +345,14 @@ class Lines:
 
 @dataclass(frozen=True, slots=True)
 class Counts:
-    """``contributed``: the newest merge with deltas of each member. ``why``: what the run waits for."""
+    """``contributed``: the newest merge with deltas of each member. ``why``: what the run waits
+    for.
+    """
 
     num_merged: int
     position: int
     standings: tuple[Standing, ...]
     contributed: tuple[tuple[PeerId, int], ...] = ()
-    held_out: tuple[float, float, float] | None = None  # the shared model's mean loss at its members, their first one, and Unix time
+    # the shared model's mean loss at its members, their first one, and Unix time
+    held_out: tuple[float, float, float] | None = None
     why: str = ""

@@ -1,7 +1,9 @@
-"""The members of a run: admission, presence, and the experts that each trains. No I/O, no clock, no randomness.
+"""The members of a run: admission, presence, and the experts that each trains. No I/O, no clock, no
+randomness.
 
-``coordinator.Coordinator`` adds the merges. What the log keeps changes in ``_apply`` only, so a service that reads its log again has the same state.
-Members that left are forgotten here: a row on disk has what they need when they come back.
+``coordinator.Coordinator`` adds the merges. What the log keeps changes in ``_apply`` only, so a
+service that reads its log again has the same state. Members that left are forgotten here: a row on
+disk has what they need when they come back.
 """
 
 from __future__ import annotations
@@ -14,9 +16,20 @@ from decentra.config import Manifest
 from decentra.errors import AlreadyHere, ConfigError, NotAMember, Refused, Revoked, RunOver
 from decentra.ids import TRUNK, Digest, FragmentId, PeerId, module_of_fragment, short
 from decentra.protocol import log, placement
-from decentra.protocol.events import NO_PEER, Again, Beat, Hello, Lack, MemberView, Rejected, Role, SwarmView
+from decentra.protocol.events import (
+    NO_PEER,
+    Again,
+    Beat,
+    Hello,
+    Lack,
+    MemberView,
+    Rejected,
+    Role,
+    SwarmView,
+)
 
-PLACE_KEPT_S = 600.0  # in a full run an absent member's place is given away after this; it may come back all the same
+# in a full run an absent member's place is given away after this; it may come back all the same
+PLACE_KEPT_S = 600.0
 DETACHED_S = 3.0  # a member whose stream ended is not waited for after this
 NUM_ABSENT = 64  # members that left lately and are still shown
 CHECKPOINT_EVERY = 1000  # entries
@@ -38,7 +51,9 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """Put an entry into the log before any member hears of it, and these rows into the table beside it."""
+    """Put an entry into the log before any member hears of it, and these rows into the table beside
+    it.
+    """
 
     entry: log.Entry
     rows: tuple[Row, ...] = ()
@@ -57,30 +72,37 @@ Effect = Write | Tell
 
 @dataclass(frozen=True, slots=True)
 class Member(MemberView):
-    """One admitted peer: what others see of it, and what the service alone knows. A message has only the fields of ``MemberView``."""
+    """One admitted peer: what others see of it, and what the service alone knows. A message has
+    only the fields of ``MemberView``.
+    """
 
     token: str = ""
     contributed: int = 0
     insists: bool = False  # on its experts or their number: it is given no others
     heard_at: float = 0.0
-    greeted: str = ""  # its newest process since the service started; unlike ``process`` it outlasts the stream
+    # its newest process since the service started; unlike ``process`` it outlasts the stream
+    greeted: str = ""
     lacks: tuple[Lack, ...] = ()
     is_slow: bool = False
 
 
 @dataclass
 class Members:
-    """The half of ``Coordinator`` that knows members. ``number``: of the newest entry in the log. ``recall``: gives the row of a member that was forgotten."""
+    """The half of ``Coordinator`` that knows members. ``number``: of the newest entry in the log.
+    ``recall``: gives the row of a member that was forgotten.
+    """
 
     manifest: Manifest
     recall: Callable[[PeerId], Row | None] = lambda _: None
     number: int = 0
     standings: dict[FragmentId, log.Standing] = field(default_factory=dict)
     members: dict[PeerId, Member] = field(default_factory=dict)
-    taken: dict[PeerId, dict[FragmentId, log.Taken]] = field(default_factory=dict)  # the newest deltas of these members in the log
+    # the newest deltas of these members in the log
+    taken: dict[PeerId, dict[FragmentId, log.Taken]] = field(default_factory=dict)
     uses: Counter[str] = field(default_factory=Counter)  # members that came with each invite
     revoked: set[str] = field(default_factory=set)
-    orphaned_at: dict[int, float] = field(default_factory=dict)  # experts that no present member trains
+    # experts that no present member trains
+    orphaned_at: dict[int, float] = field(default_factory=dict)
     num_merged: int = 0
     stopping: str | None = None  # why the run ends
     is_over: bool = False
@@ -91,7 +113,8 @@ class Members:
     _is_changed: bool = False  # what all members have to hear of
     _rows: dict[PeerId, Row] = field(default_factory=dict)  # perhaps newer than those on disk
     _touched: set[PeerId] = field(default_factory=set)  # members whose rows on disk are old
-    _checkpoint_at: int = field(default_factory=lambda: CHECKPOINT_EVERY)  # the entry after which the next one is written
+    # the entry after which the next one is written
+    _checkpoint_at: int = field(default_factory=lambda: CHECKPOINT_EVERY)
     _effects: list[Effect] = field(default_factory=list)  # caused by the event that is handled now
 
     @property
@@ -111,21 +134,34 @@ class Members:
         self._apply(entry)
         self._effects.append(Write(entry))
         if self.number >= self._checkpoint_at and not self.is_over:
-            rows = tuple(self._row(self.members[peer]) if peer in self.members else self._rows[peer] for peer in sorted(self._touched))
+            rows = tuple(
+                self._row(self.members[peer]) if peer in self.members else self._rows[peer]
+                for peer in sorted(self._touched)
+            )
             self._rows, self._touched = {row.peer: row for row in rows}, set()
             self._apply(made := self._checkpoint())
             self._effects.append(Write(made, rows))
 
     def head(self, peer: PeerId, digest: Digest) -> log.Head:
-        """For a member that cannot read every entry. Its copy of the log restores a host from the next checkpoint on, so that comes soon."""
-        num_items = len(self.standings) + len(self.uses) + len(self.revoked)  # in a checkpoint: it costs each entry one of them
+        """For a member that cannot read every entry. Its copy of the log restores a host from the
+        next checkpoint on, so that comes soon.
+        """
+        # in a checkpoint: it costs each entry one of them
+        num_items = len(self.standings) + len(self.uses) + len(self.revoked)
         self._checkpoint_at = min(self._checkpoint_at, self.number + num_items)
-        return log.Head(self.number, digest, tuple(self.standings.values()), tuple(self.taken.get(peer, {}).values()))
+        return log.Head(
+            self.number,
+            digest,
+            tuple(self.standings.values()),
+            tuple(self.taken.get(peer, {}).values()),
+        )
 
     def _checkpoint(self) -> log.Checkpoint:
         standings = tuple(one for _, one in sorted(self.standings.items()))
         uses, revoked = tuple(sorted(self.uses.items())), tuple(sorted(self.revoked))
-        return log.Checkpoint(self.manifest.run_id(), standings, self.num_merged, uses, revoked, self.stopping)
+        return log.Checkpoint(
+            self.manifest.run_id(), standings, self.num_merged, uses, revoked, self.stopping
+        )
 
     def _row(self, one: Member) -> Row:
         taken = tuple(self.taken.get(one.peer, {}).values())
@@ -171,8 +207,14 @@ class Members:
             case log.Stopping(why):
                 self.stopping, self._is_changed = self.stopping or why, True
             case log.Over(why, next_run):
-                self.stopping, self.is_over, self.next_run, self._is_changed = self.stopping or why, True, next_run, True
-                self._changed |= {self.host} & self.members.keys()  # members keep their weights if it lacks the last ones
+                self.stopping, self.is_over, self.next_run, self._is_changed = (
+                    self.stopping or why,
+                    True,
+                    next_run,
+                    True,
+                )
+                # members keep their weights if it lacks the last ones
+                self._changed |= {self.host} & self.members.keys()
             case log.Checkpoint():
                 self.standings = {one.fragment: one for one in entry.standings}
                 self.num_merged, self.uses = entry.num_merged, Counter(dict(entry.uses))
@@ -188,7 +230,15 @@ class Members:
         if (row := self._rows.get(peer) or self.recall(peer)) is None:
             return None
         self.taken[peer] = {one.fragment: one for one in row.taken}
-        member = Member(peer, row.name, row.role, is_live=False, experts=row.experts, token=row.token, contributed=row.contributed)
+        member = Member(
+            peer,
+            row.name,
+            row.role,
+            is_live=False,
+            experts=row.experts,
+            token=row.token,
+            contributed=row.contributed,
+        )
         return self._put(member, is_news=False)
 
     def _forget(self) -> None:
@@ -203,8 +253,19 @@ class Members:
 
     # ------------------------------------------------------------ coming in
 
-    def admit(self, peer: PeerId, role: Role, process: str, name: str, token: str | None, most_uses: int, now: float) -> list[Effect]:
-        """Let a peer in, or raise Refused with the reason. Admitting a member again changes nothing."""
+    def admit(
+        self,
+        peer: PeerId,
+        role: Role,
+        process: str,
+        name: str,
+        token: str | None,
+        most_uses: int,
+        now: float,
+    ) -> list[Effect]:
+        """Let a peer in, or raise Refused with the reason. Admitting a member again changes
+        nothing.
+        """
         known, is_watcher = self.known(peer), role is Role.WATCHER
         if peer in self.revoked:
             raise Revoked(f"the organiser revoked {short(peer)}")
@@ -219,42 +280,60 @@ class Members:
         if known is not None:
             _check_role(known, role)
             return []
-        num_places = sum(m.peer not in self.revoked and (m.is_live or now - m.heard_at < PLACE_KEPT_S) for m in self.members.values())
+        num_places = sum(
+            m.peer not in self.revoked and (m.is_live or now - m.heard_at < PLACE_KEPT_S)
+            for m in self.members.values()
+        )
         if num_places >= self.manifest.admission.max_members and peer != self.host:
             raise Refused(f"the run is full: {self.manifest.admission.max_members} members")
         self._write(log.Admitted(peer, role, name, token or ""))
         self._put(replace(self.members[peer], heard_at=now))
         return self._take_effects()
 
-    def _check_token(self, known: Member | None, is_watcher: bool, token: str | None, most_uses: int) -> None:
+    def _check_token(
+        self, known: Member | None, is_watcher: bool, token: str | None, most_uses: int
+    ) -> None:
         if token is None and known is None:
             raise Refused("this run admits invited peers only; ask its organiser for an invite")
-        # a member needs no valid invite any more: it stays in until it is revoked, or the invite that it came with
+        # a member needs no valid invite any more: it stays in until it is revoked, or the invite
+        # that it came with
         if (token if known is None else known.token) in self.revoked:
             raise Revoked("the organiser revoked this invite; ask for a new one")
         if known is None and not is_watcher and self.uses[token or ""] >= most_uses:
-            raise Refused(f"this invite is used up ({most_uses} of {most_uses} peers); ask for a new one")
+            raise Refused(
+                f"this invite is used up ({most_uses} of {most_uses} peers); ask for a new one"
+            )
 
     def check_hello(self, hello: Hello, now: float) -> None:
         """Raise Refused for a Hello that cannot be taken."""
         if hello.peer in self.revoked:
             raise Revoked(f"the organiser revoked {short(hello.peer)}")
         if (member := self.known(hello.peer)) is None:
-            raise NotAMember(f"{short(hello.peer)} is not a member of this run; join with an invite")
+            raise NotAMember(
+                f"{short(hello.peer)} is not a member of this run; join with an invite"
+            )
         if member.token in self.revoked:
             raise Revoked("the organiser revoked the invite that this member came with")
         _check_role(member, hello.role)
         self._check_alone(member, hello.process, now)
         if hello.experts is not None:
             try:
-                placement.check_experts(hello.experts, self.manifest.expert_groups(), self.manifest.placement.frozen_experts)
+                placement.check_experts(
+                    hello.experts,
+                    self.manifest.expert_groups(),
+                    self.manifest.placement.frozen_experts,
+                )
             except ConfigError as error:
                 raise Refused(str(error)) from None
 
     def _check_alone(self, known: Member, process: str, now: float) -> None:
         """Raise AlreadyHere while another process with the same identity is heard of."""
         patience_s = self.manifest.rounds.heartbeat_s * 2
-        if known.is_live and known.process not in ("", process) and now - known.heard_at < patience_s:
+        if (
+            known.is_live
+            and known.process not in ("", process)
+            and now - known.heard_at < patience_s
+        ):
             raise AlreadyHere(
                 f"identity {short(known.peer)} is in use by a running process ({known.name}); every machine needs a state directory of its own"
                 f" (a copied key file shows like this). If the old process was killed, this clears by itself in {patience_s:g} s"
@@ -265,27 +344,65 @@ class Members:
     def _greet(self, hello: Hello, now: float) -> None:
         peer, member = hello.peer, self.known(hello.peer)
         assert member is not None, "see ``check_hello``"
-        if hello.role is Role.TRAINER and (experts := self._experts_for(hello, member, now)) != member.experts:
+        if (
+            hello.role is Role.TRAINER
+            and (experts := self._experts_for(hello, member, now)) != member.experts
+        ):
             self._write(log.Placed(peer, experts))
         position = int(hello.has_weights)  # its first beat says how far it has applied the log
-        addresses = tuple(one for one in hello.addresses[:NUM_ADDRESSES] if len(one) <= MAX_ADDRESS_CHARS)  # they go to all members
-        self._put(replace(
-            self.members[peer], name=hello.name[:MAX_STATE_CHARS], process=hello.process[:MAX_STATE_CHARS], addresses=addresses, position=position,
-            may_reduce=hello.may_reduce, insists=hello.experts is not None or hello.num_experts is not None, lacks=hello.lacks, is_slow=False,
-            heard_at=now, greeted=hello.process[:MAX_STATE_CHARS], is_live=True, is_done=False,
-        ))  # fmt: skip
+        # they go to all members
+        addresses = tuple(
+            one for one in hello.addresses[:NUM_ADDRESSES] if len(one) <= MAX_ADDRESS_CHARS
+        )
+        self._put(
+            replace(
+                self.members[peer],
+                name=hello.name[:MAX_STATE_CHARS],
+                process=hello.process[:MAX_STATE_CHARS],
+                addresses=addresses,
+                position=position,
+                may_reduce=hello.may_reduce,
+                insists=hello.experts is not None or hello.num_experts is not None,
+                lacks=hello.lacks,
+                is_slow=False,
+                heard_at=now,
+                greeted=hello.process[:MAX_STATE_CHARS],
+                is_live=True,
+                is_done=False,
+            )
+        )
         self.is_plan_old = True
 
     def _hear_beat(self, peer: PeerId, beat: Beat) -> None:
         before, told = self.members[peer], beat.counters  # which go to all members
-        counters = replace(told, expert_tokens=told.expert_tokens[: self.manifest.model.num_experts], state=told.state[:MAX_STATE_CHARS])
-        after = replace(before, counters=counters, position=beat.position, is_done=beat.is_done, lacks=beat.lacks, is_slow=beat.is_slow)
-        is_other = (before.position > 0, before.lacks, before.is_slow) != (after.position > 0, after.lacks, after.is_slow)
+        counters = replace(
+            told,
+            expert_tokens=told.expert_tokens[: self.manifest.model.num_experts],
+            state=told.state[:MAX_STATE_CHARS],
+        )
+        after = replace(
+            before,
+            counters=counters,
+            position=beat.position,
+            is_done=beat.is_done,
+            lacks=beat.lacks,
+            is_slow=beat.is_slow,
+        )
+        is_other = (before.position > 0, before.lacks, before.is_slow) != (
+            after.position > 0,
+            after.lacks,
+            after.is_slow,
+        )
         self.is_plan_old |= is_other
         self._put(after, is_news=is_other or before.is_done != after.is_done)
-        is_awaited = peer == self.host and before.position != after.position and any(m.is_done for m in self.here())
+        is_awaited = (
+            peer == self.host
+            and before.position != after.position
+            and any(m.is_done for m in self.here())
+        )
         if self.host in self.members and (is_awaited or after.is_done > before.is_done):
-            self._changed.add(self.host)  # members that are done stay until it has the newest weights
+            # members that are done stay until it has the newest weights
+            self._changed.add(self.host)
 
     def _mark_alive(self, peer: PeerId, now: float) -> bool:
         """False for a message that was under way when the member said goodbye."""
@@ -297,7 +414,9 @@ class Members:
         return True
 
     def detach(self, peer: PeerId, process: str, now: float) -> list[Effect]:
-        """A member's stream ended. A killed process closes it at once: it has a moment to come back, not its whole lease."""
+        """A member's stream ended. A killed process closes it at once: it has a moment to come
+        back, not its whole lease.
+        """
         member = self.members.get(peer)
         if member is not None and member.process == process:
             heard_at = min(member.heard_at, now - self.manifest.rounds.lease_s + DETACHED_S)
@@ -317,16 +436,31 @@ class Members:
         num_experts = self.manifest.model.num_experts - len(set(frozen))
         if hello.experts is not None:
             return placement.check_experts(hello.experts, groups, frozen)
-        count = min(num_experts, self.manifest.placement.experts_per_peer if hello.num_experts is None else hello.num_experts)
+        count = min(
+            num_experts,
+            self.manifest.placement.experts_per_peer
+            if hello.num_experts is None
+            else hello.num_experts,
+        )
         has_more = hello.num_experts is None and len(member.experts) > count
         if has_more or placement.is_placed(len(member.experts), count, groups):
-            return member.experts  # optimizer state lives with the peer, and what it adopted stays with it while it is needed there
-        since = now - self.manifest.placement.adopt_s  # one without weights was placed, and builds its model now
-        present = [m for m in self.members.values() if m.is_live or (m.greeted and not m.position and m.heard_at > since)]
-        return placement.place(hello.peer, count, groups, {m.peer: m.experts for m in present}, frozen)
+            # optimizer state lives with the peer, and what it adopted stays with it while it is
+            # needed there
+            return member.experts
+        # one without weights was placed, and builds its model now
+        since = now - self.manifest.placement.adopt_s
+        present = [
+            m
+            for m in self.members.values()
+            if m.is_live or (m.greeted and not m.position and m.heard_at > since)
+        ]
+        return placement.place(
+            hello.peer, count, groups, {m.peer: m.experts for m in present}, frozen
+        )
 
     def _adopt_orphans(self, now: float, left: Sequence[int] = ()) -> None:
-        """An expert whose trainers are gone for ``adopt_s`` gets another one. Experts that a member ``left`` for good do not wait.
+        """An expert whose trainers are gone for ``adopt_s`` gets another one. Experts that a member
+        ``left`` for good do not wait.
 
         Members that adopted some give them back once others train these.
         """
@@ -335,13 +469,22 @@ class Members:
         present = {m.peer: m for m in self.here() if m.role is Role.TRAINER and not m.is_done}
         trained = {e for m in present.values() for e in m.experts}
         rules, groups = self.manifest.placement, self.manifest.expert_groups()
-        orphans = [e for e in range(self.manifest.model.num_experts) if e not in trained and e not in rules.frozen_experts]
+        orphans = [
+            e
+            for e in range(self.manifest.model.num_experts)
+            if e not in trained and e not in rules.frozen_experts
+        ]
         self.orphaned_at = {e: self.orphaned_at.get(e, now) for e in orphans}
-        late = [e for e, since in self.orphaned_at.items() if e in left or now >= since + rules.adopt_s]
+        late = [
+            e for e, since in self.orphaned_at.items() if e in left or now >= since + rules.adopt_s
+        ]
         due = [group for group in groups if group[0] in late]
         willing = {p: m.experts for p, m in present.items() if not m.insists}
-        settled = {p: m.experts for p, m in present.items() if m.position}  # a newcomer may leave before it has weights
-        changed = placement.adopted(due, willing) or placement.given_back(groups, rules.experts_per_peer, willing, settled)
+        # a newcomer may leave before it has weights
+        settled = {p: m.experts for p, m in present.items() if m.position}
+        changed = placement.adopted(due, willing) or placement.given_back(
+            groups, rules.experts_per_peer, willing, settled
+        )
         for peer, experts in changed.items():
             self._write(log.Placed(peer, experts))
 
@@ -349,24 +492,42 @@ class Members:
 
     def swarm(self) -> SwarmView:
         """All of it."""
-        return replace(self._state(self.revoked), members=tuple(m for _, m in sorted(self.members.items()) if m.greeted or m.name))
+        return replace(
+            self._state(self.revoked),
+            members=tuple(m for _, m in sorted(self.members.items()) if m.greeted or m.name),
+        )
 
     def changes(self) -> SwarmView | None:
         """News for the other members since the last call."""
         if not self._changed and not self._is_changed:
             return None
-        changed, state = sorted(self._changed), self._state(self.revoked if self._is_changed else ())
+        changed, state = (
+            sorted(self._changed),
+            self._state(self.revoked if self._is_changed else ()),
+        )
         self._changed, self._is_changed = set(), False
         members = tuple(self.members[peer] for peer in changed if peer in self.members)
-        return replace(state, is_change=True, members=members, gone=tuple(peer for peer in changed if peer not in self.members))
+        return replace(
+            state,
+            is_change=True,
+            members=members,
+            gone=tuple(peer for peer in changed if peer not in self.members),
+        )
 
     def _state(self, subjects: Iterable[str]) -> SwarmView:
         revoked = tuple(sorted(map(PeerId, subjects)))
         return SwarmView(
-            is_stopping=self.stopping is not None, is_over=self.is_over, why=self.stopping or "", revoked=revoked, next_run=self.next_run, host=self.host
-        )  # fmt: skip
+            is_stopping=self.stopping is not None,
+            is_over=self.is_over,
+            why=self.stopping or "",
+            revoked=revoked,
+            next_run=self.next_run,
+            host=self.host,
+        )
 
 
 def _check_role(known: Member, role: Role) -> None:
     if known.role is not role:
-        raise Refused(f"{short(known.peer)} is a {known.role} of this run and asks to be a {role}; use another --name or --dir")
+        raise Refused(
+            f"{short(known.peer)} is a {known.role} of this run and asks to be a {role}; use another --name or --dir"
+        )

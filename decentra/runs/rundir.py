@@ -1,4 +1,6 @@
-"""The organiser's run directory: run.toml, run.key, manifest.json, genesis/ and what the host keeps beside them. No network."""
+"""The organiser's run directory: run.toml, run.key, manifest.json, genesis/ and what the host keeps
+beside them. No network.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,9 @@ INVITE_FILE = "invite"  # in the host's folder
 
 
 class RunDir:
-    """Paths and contents of one run directory. ``host``: files of the host process: keys, TLS, the log, the keeper's weights."""
+    """Paths and contents of one run directory. ``host``: files of the host process: keys, TLS, the
+    log, the keeper's weights.
+    """
 
     def __init__(self, root: Path) -> None:
         self.root, self.toml, self.run_key_file = root, root / "run.toml", root / "run.key"
@@ -35,7 +39,9 @@ class RunDir:
     def manifest(self) -> Manifest:
         path = self.root / "manifest.json"
         if not path.exists():
-            raise ConfigError(f"{self.root} is no run directory (no manifest.json): the organiser has one, made by 'decentra init'")
+            raise ConfigError(
+                f"{self.root} is no run directory (no manifest.json): the organiser has one, made by 'decentra init'"
+            )
         try:
             return manifest_from_bytes(path.read_bytes(), str(path))
         except ConfigError as error:
@@ -59,13 +65,19 @@ class RunDir:
         return None
 
     def addresses(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        """Bootstrap multiaddresses and service addresses of the last start, first this machine, to which a router may not lead back. Raises ConfigError."""
+        """Bootstrap multiaddresses and service addresses of the last start, first this machine, to
+        which a router may not lead back. Raises ConfigError.
+        """
         if (printed := self._printed()) is None:
             self.manifest()
-            raise ConfigError(f"no host has run in {self.root} yet; give addresses, or start it: {shell('decentra', 'host', self.root)}")
+            raise ConfigError(
+                f"no host has run in {self.root} yet; give addresses, or start it: {shell('decentra', 'host', self.root)}"
+            )
         here = tuple(re.sub(r"^/[^/]+/[^/]+", f"/ip4/{LOOPBACK}", one) for one in printed.bootstrap)
         services = tuple(join_address(LOOPBACK, split_address(one)[1]) for one in printed.services)
-        return tuple(dict.fromkeys(here + printed.bootstrap)), tuple(dict.fromkeys(services + printed.services))
+        return tuple(dict.fromkeys(here + printed.bootstrap)), tuple(
+            dict.fromkeys(services + printed.services)
+        )
 
     def printed_invite(self) -> Invite | None:
         """The invite that the host printed last; None where there is none that holds."""
@@ -78,14 +90,22 @@ class RunDir:
         return None
 
     def invite(self) -> Invite:
-        """For whoever has this folder: the one that the host printed, else one for a day. Raises ConfigError."""
+        """For whoever has this folder: the one that the host printed, else one for a day. Raises
+        ConfigError.
+        """
         bootstrap, services = self.addresses()
         if (printed := self.printed_invite()) is not None:
             return replace(printed, bootstrap=bootstrap, services=services)
         return self.make_invite(1, 1.0, bootstrap=bootstrap, services=services)
 
     def make_invite(
-        self, uses: int, days: float | None = None, *, bootstrap: Sequence[str], services: Sequence[str], role: str | None = None
+        self,
+        uses: int,
+        days: float | None = None,
+        *,
+        bootstrap: Sequence[str],
+        services: Sequence[str],
+        role: str | None = None,
     ) -> Invite:
         """``days``: how long it holds; default: as long as the run."""
         from decentra.protocol.events import Role
@@ -94,25 +114,43 @@ class RunDir:
         manifest, key = self.manifest(), self.run_key()
         expires_at_s = 0 if days is None else int(time.time() + days * DAY_S)
         token = Token(uses, expires_at_s, None if role is None else Role(role))
-        return Invite(manifest.run_id(), key.public, tuple(bootstrap), tuple(services), seal_token(key, manifest.run_id(), token))
+        return Invite(
+            manifest.run_id(),
+            key.public,
+            tuple(bootstrap),
+            tuple(services),
+            seal_token(key, manifest.run_id(), token),
+        )
 
 
 def check_genesis(folder: Path, manifest: Manifest) -> None:
-    """Raises IntegrityError unless the first weights, and what came with the model, have the manifest's digests."""
-    named = {digest: f"first weights of {fragment}" for fragment, digest in manifest.genesis.items()}
+    """Raises IntegrityError unless the first weights, and what came with the model, have the
+    manifest's digests.
+    """
+    named = {
+        digest: f"first weights of {fragment}" for fragment, digest in manifest.genesis.items()
+    }
     if manifest.data.tokenizer is not None:
         named[manifest.data.tokenizer] = "the tokenizer"
     if manifest.model.layout is not None:
         named[manifest.model.layout] = "the layout of what members share"
-    named |= {part: f"the model's {name}" for name, parts in manifest.small_files.items() for part in parts}
+    named |= {
+        part: f"the model's {name}"
+        for name, parts in manifest.small_files.items()
+        for part in parts
+    }
     for digest, what in named.items():
         path = folder / digest
         if not path.is_file() or digest_of(path.read_bytes()) != digest:
-            raise IntegrityError(f"{what}: {path} is missing or damaged; restore it from the copy you made at init")
+            raise IntegrityError(
+                f"{what}: {path} is missing or damaged; restore it from the copy you made at init"
+            )
 
 
 def read_invite(text: str) -> Invite:
-    """From an invite, a file that holds one, or the run's folder. Raises InviteError, ConfigError; no message shows an invite."""
+    """From an invite, a file that holds one, or the run's folder. Raises InviteError, ConfigError;
+    no message shows an invite.
+    """
     line = text.strip()
     path = Path(os.path.expanduser(line))
     if is_invite(text):
@@ -121,8 +159,14 @@ def read_invite(text: str) -> Invite:
         return RunDir(path).invite()
     if line and os.path.exists(path):
         with open(path, "rb") as file:
-            raw = file.read(MAX_INVITE_FILE_BYTES).replace(b"\0", b"")  # without zeros an invite in UTF-16 is ASCII
+            # without zeros an invite in UTF-16 is ASCII
+            raw = file.read(MAX_INVITE_FILE_BYTES).replace(b"\0", b"")
             return parse_invite(raw.decode(errors="replace"))
-    shown = repr(line[:200]) if "/" in line or len(line) <= 40 else f"a text of {len(line)} characters"  # which may be a piece of an invite
+    # which may be a piece of an invite
+    shown = (
+        repr(line[:200]) if "/" in line or len(line) <= 40 else f"a text of {len(line)} characters"
+    )
     what = f"no such file or folder, and an invite starts with {PREFIX!r}"
-    raise InviteError(f"{shown}: {what}; give the line that 'decentra host' printed, a file that holds it, or the run's folder")
+    raise InviteError(
+        f"{shown}: {what}; give the line that 'decentra host' printed, a file that holds it, or the run's folder"
+    )

@@ -1,4 +1,6 @@
-"""The model that people get: the mean of a run's last weights. It predicts better than the newest ones, which carry the noise of the last batches."""
+"""The model that people get: the mean of a run's last weights. It predicts better than the newest
+ones, which carry the noise of the last batches.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,9 @@ from decentra.ids import Digest, FragmentId
 from decentra.modular.layout import Fragment, Layout
 from decentra.protocol import log
 
-PART, MOST = 6, 16  # a mean goes over the last sixth of a run's merges, and over this number at most: hosts keep about as many updates
+# a mean goes over the last sixth of a run's merges, and over this number at most: hosts keep about
+# as many updates
+PART, MOST = 6, 16
 NUM_LINES = 10 * MOST  # newest lines of the log that are read; some of them are no merges
 
 
@@ -21,8 +25,12 @@ def num_averaged(num_merges: int) -> int:
     return max(1, min(MOST, num_merges // PART))
 
 
-def updates_before(standing: log.Standing, lines: Sequence[tuple[int, str, log.Entry]]) -> list[Digest]:
-    """The updates that led to these weights, newest first, as many as the mean goes back over. None from before a rollback."""
+def updates_before(
+    standing: log.Standing, lines: Sequence[tuple[int, str, log.Entry]]
+) -> list[Digest]:
+    """The updates that led to these weights, newest first, as many as the mean goes back over. None
+    from before a rollback.
+    """
     found = list[Digest]()
     for number, _, entry in reversed(lines):
         if isinstance(entry, log.Returned):
@@ -33,19 +41,25 @@ def updates_before(standing: log.Standing, lines: Sequence[tuple[int, str, log.E
 
 
 def mean_of_last(newest_N: Tensor, packets: Sequence[bytes], fragment: Fragment) -> Tensor:
-    """Mean of the weights fp32 [N] and of those before each of these updates, newest first. Changes ``newest_N``."""
+    """Mean of the weights fp32 [N] and of those before each of these updates, newest first. Changes
+    ``newest_N``.
+    """
     for age, packet in enumerate(packets, 1):
         decode_packet(packet, fragment).add_to(newest_N, age / (len(packets) + 1) - 1)
     return newest_N
 
 
 def state_of(layout: Layout, vectors: Mapping[FragmentId, Tensor]) -> dict[str, Tensor]:
-    """Weights by parameter name, from each fragment's fp32 [N]. A parameter that is in one fragment as a whole is a view."""
+    """Weights by parameter name, from each fragment's fp32 [N]. A parameter that is in one fragment
+    as a whole is a view.
+    """
     state: dict[str, Tensor] = {}
     for fragment in layout.fragments:
         for slot, values in scatter(vectors[fragment.id], fragment):
             if slot.rows is None:
                 state[slot.name] = values
             else:
-                view_of(state.setdefault(slot.name, torch.empty(slot.whole_shape)), slot).copy_(values)
+                view_of(state.setdefault(slot.name, torch.empty(slot.whole_shape)), slot).copy_(
+                    values
+                )
     return state

@@ -1,4 +1,6 @@
-"""Which expert serves what, as colours: a text in the terminal, and a heat map of domains and experts. Data in, renderables out."""
+"""Which expert serves what, as colours: a text in the terminal, and a heat map of domains and
+experts. Data in, renderables out.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +9,18 @@ from collections.abc import Mapping, Sequence
 from rich.table import Table
 from rich.text import Text
 
-PALETTE = ("#4e79a7", "#f28e2b", "#59a14f", "#e15759", "#b07aa1", "#76b7b2", "#edc948", "#ff9da7", "#9c755f", "#bab0ac")
+PALETTE = (
+    "#4e79a7",
+    "#f28e2b",
+    "#59a14f",
+    "#e15759",
+    "#b07aa1",
+    "#76b7b2",
+    "#edc948",
+    "#ff9da7",
+    "#9c755f",
+    "#bab0ac",
+)
 
 
 def colour(expert: int) -> str:
@@ -17,7 +30,10 @@ def colour(expert: int) -> str:
 def coloured(pieces: Sequence[tuple[int, str]]) -> Text:
     """(expert, text) of neighbouring tokens, and which colour is whose."""
     legend = [(expert, f" {expert} ") for expert in sorted({expert for expert, _ in pieces})]
-    text, shown = ([(piece, f"black on {colour(expert)}") for expert, piece in some] for some in (pieces, legend))
+    text, shown = (
+        [(piece, f"black on {colour(expert)}") for expert, piece in some]
+        for some in (pieces, legend)
+    )
     return Text.assemble(*text, "\n", *shown)
 
 
@@ -30,6 +46,12 @@ def heat_map(share: Mapping[str, Sequence[float]]) -> Table:
         table.add_column(str(expert), justify="right")
     top = max((max(row) for row in share.values()), default=1.0) or 1.0
     for domain, row in share.items():
-        cells = [Text(f"{value:.0%}", f"white on rgb({30 + int(150 * value / top)},60,{160 - int(120 * value / top)})") for value in row]
+        cells = [
+            Text(
+                f"{value:.0%}",
+                f"white on rgb({30 + int(150 * value / top)},60,{160 - int(120 * value / top)})",
+            )
+            for value in row
+        ]
         table.add_row(domain, *cells)
     return table

@@ -1,4 +1,6 @@
-"""The past of a run: round by round, as its log says, and the loss of its members over time, as they said. Entries in, values out; no I/O."""
+"""The past of a run: round by round, as its log says, and the loss of its members over time, as
+they said. Entries in, values out; no I/O.
+"""
 
 from __future__ import annotations
 
@@ -31,9 +33,24 @@ def merges(entries: Iterable[log.Entry]) -> list[Merge]:
     found = list[Merge]()
     for entry in entries:
         if isinstance(entry, log.Merged):
-            tokens = max((sum(move.tokens) for move in entry.moves if module_of_fragment(move.fragment) == TRUNK), default=0)
+            tokens = max(
+                (
+                    sum(move.tokens)
+                    for move in entry.moves
+                    if module_of_fragment(move.fragment) == TRUNK
+                ),
+                default=0,
+            )
             members = {sender.peer for sender in entry.senders}
-            found.append(Merge(len(found) + 1, len(entry.moves), tokens, sum(move.num_bytes for move in entry.moves), len(members)))
+            found.append(
+                Merge(
+                    len(found) + 1,
+                    len(entry.moves),
+                    tokens,
+                    sum(move.num_bytes for move in entry.moves),
+                    len(members),
+                )
+            )
     return found
 
 
@@ -41,7 +58,11 @@ def tokens_per_peer(entries: Iterable[log.Entry]) -> dict[PeerId, int]:
     """Tokens that each member contributed."""
     most = Counter[tuple[PeerId, str, int]]()  # fragments of one delta may be in several entries
     for entry in entries:
-        most |= {(one.peer, one.process, one.serial): one.num_tokens for one in entry.senders} if isinstance(entry, log.Merged) else {}
+        most |= (
+            {(one.peer, one.process, one.serial): one.num_tokens for one in entry.senders}
+            if isinstance(entry, log.Merged)
+            else {}
+        )
     found = Counter[PeerId]()
     for (peer, _, _), num_tokens in most.items():
         found[peer] += num_tokens
@@ -54,7 +75,9 @@ def tokens_per_expert(entries: Iterable[log.Entry], num_experts: int) -> list[in
     for entry in entries:
         most: Counter[int] = Counter()  # several fragments may have parts of the same experts
         for move in entry.moves if isinstance(entry, log.Merged) else ():
-            most |= Counter(dict(zip(experts_of(module_of_fragment(move.fragment)), move.tokens, strict=False)))
+            most |= Counter(
+                dict(zip(experts_of(module_of_fragment(move.fragment)), move.tokens, strict=False))
+            )
         for expert, num_tokens in most.items():
             tokens[expert] += num_tokens
     return tokens
@@ -65,7 +88,9 @@ def tokens_per_expert(entries: Iterable[log.Entry], num_experts: int) -> list[in
 
 @dataclass(frozen=True, slots=True)
 class Rollback:
-    """An entry that brought earlier weights back: those that fragments had from merge ``oldest`` to merge ``newest`` of the trunk."""
+    """An entry that brought earlier weights back: those that fragments had from merge ``oldest`` to
+    merge ``newest`` of the trunk.
+    """
 
     entry: int
     num_merges: int  # merges of the trunk before it
@@ -74,7 +99,11 @@ class Rollback:
     why: str
 
     def __str__(self) -> str:
-        when = f"merge {self.oldest}" if self.oldest == self.newest else f"merges {self.oldest} to {self.newest}"
+        when = (
+            f"merge {self.oldest}"
+            if self.oldest == self.newest
+            else f"merges {self.oldest} to {self.newest}"
+        )
         return f"after merge {self.num_merges} the run took the weights of {when}{'' if self.newest else ', its first ones'}: {self.why}"
 
 
@@ -86,34 +115,59 @@ def _replayed(lines: Iterable[log.Line]) -> Iterator[tuple[log.Line, int, Iterab
         if isinstance(line.entry, log.Checkpoint):  # a restored log may lack the entries before it
             moved = {one.fragment: one for one in line.entry.standings}
         standings |= moved
-        yield line, min((one.num_moves for f, one in standings.items() if module_of_fragment(f) == TRUNK), default=0), moved.values()
+        yield (
+            line,
+            min(
+                (one.num_moves for f, one in standings.items() if module_of_fragment(f) == TRUNK),
+                default=0,
+            ),
+            moved.values(),
+        )
 
 
 def entry_then(lines: Iterable[log.Line], to: int | None, before: str | None) -> int:
-    """Number of the last entry before the merge that follows merge ``to`` of the trunk, or before a member's first delta. Raises ConfigError."""
+    """Number of the last entry before the merge that follows merge ``to`` of the trunk, or before a
+    member's first delta. Raises ConfigError.
+    """
     names, num_merges = dict[str, str](), 0
     for line, num_after, _ in _replayed(lines):
         if isinstance(line.entry, log.Admitted):
             names[line.entry.peer] = line.entry.name
         senders = line.entry.senders if isinstance(line.entry, log.Merged) else ()
-        if senders and (num_merges == to if before is None else any(before in (one.peer, names.get(one.peer)) for one in senders)):
+        if senders and (
+            num_merges == to
+            if before is None
+            else any(before in (one.peer, names.get(one.peer)) for one in senders)
+        ):
             return line.number - 1
         num_merges = num_after
     if to is None:
         raise ConfigError(f"no delta of {before!r} is in the log; 'decentra status' shows names")
-    raise ConfigError(f"--to: expected a merge of the log before the newest one, which is {num_merges}, got {to}")
+    raise ConfigError(
+        f"--to: expected a merge of the log before the newest one, which is {num_merges}, got {to}"
+    )
 
 
 def rollbacks(lines: Iterable[log.Line]) -> list[Rollback]:
-    """In the log's order. Weights that the log never named, as after a restored host, count as the newest."""
+    """In the log's order. Weights that the log never named, as after a restored host, count as the
+    newest.
+    """
     found, made_at = list[Rollback](), dict[Digest, int]()
     for line, num_merges, moved in _replayed(lines):
         merges_then = []
         for one in moved:  # a fragment may move before the slowest one of the trunk
-            own = one.num_moves if module_of_fragment(one.fragment) == TRUNK else min(1, one.num_moves)
+            own = (
+                one.num_moves
+                if module_of_fragment(one.fragment) == TRUNK
+                else min(1, one.num_moves)
+            )
             merges_then.append(made_at.setdefault(one.weights, max(own, num_merges)))
         if isinstance(line.entry, log.Returned) and merges_then:
-            found.append(Rollback(line.number, num_merges, min(merges_then), max(merges_then), line.entry.why))
+            found.append(
+                Rollback(
+                    line.number, num_merges, min(merges_then), max(merges_then), line.entry.why
+                )
+            )
     return found
 
 
@@ -124,7 +178,9 @@ def labels(progress: Sequence[Progress]) -> dict[PeerId, str]:
     """A label for each member: its name, and the end of its id where that is not enough."""
     names = Counter(one.name for one in progress)
     return {
-        one.peer: one.name if one.name and names[one.name] == 1 else f"{one.name} ({short(one.peer)})".strip()
+        one.peer: one.name
+        if one.name and names[one.name] == 1
+        else f"{one.name} ({short(one.peer)})".strip()
         for one in sorted(progress, key=lambda one: (one.name, one.peer))
     }
 
@@ -132,7 +188,10 @@ def labels(progress: Sequence[Progress]) -> dict[PeerId, str]:
 def loss_curves(progress: Sequence[Progress]) -> dict[str, list[tuple[float, float]]]:
     """Label of a member -> (Unix time, loss)."""
     points = {one.peer: one.points for one in progress}
-    return {label: [(p.time_s, p.loss) for p in points[peer]] for peer, label in labels(progress).items()}
+    return {
+        label: [(p.time_s, p.loss) for p in points[peer]]
+        for peer, label in labels(progress).items()
+    }
 
 
 def _no_formula(name: str) -> str:
@@ -145,6 +204,13 @@ def to_csv(progress: Sequence[Progress]) -> str:
     out = io.StringIO()
     writer = csv.writer(out)
     writer.writerow(("time", "member", "name", "steps", "tokens", "loss"))
-    rows = [(p.time_s, one.peer, _no_formula(one.name), p.num_steps, p.num_tokens, p.loss) for one in progress for p in one.points]
-    writer.writerows((f"{datetime.fromtimestamp(time_s, UTC):%Y-%m-%dT%H:%M:%SZ}", *row) for time_s, *row in sorted(rows))
+    rows = [
+        (p.time_s, one.peer, _no_formula(one.name), p.num_steps, p.num_tokens, p.loss)
+        for one in progress
+        for p in one.points
+    ]
+    writer.writerows(
+        (f"{datetime.fromtimestamp(time_s, UTC):%Y-%m-%dT%H:%M:%SZ}", *row)
+        for time_s, *row in sorted(rows)
+    )
     return out.getvalue()

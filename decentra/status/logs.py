@@ -1,4 +1,6 @@
-"""The log lines of a process: one for each protocol event, and for people those that matter to them. Decides nothing."""
+"""The log lines of a process: one for each protocol event, and for people those that matter to
+them. Decides nothing.
+"""
 
 from __future__ import annotations
 
@@ -19,13 +21,41 @@ from decentra.ids import TRUNK
 # Events for people who watch; all others are DEBUG.
 _INFO = frozenset(
     {
-        "training", "recovered", "service-connected", "service-away", "operation-failed", "damaged-file", "bootstrap-waiting", "bootstrap-attached", "p2p-died",
-        "p2p-restarted", "clock-skew", "merged", "disk-full", "log-restored", "log-lost", "run-continued", "returned",
-        "run-over", "run-stopping", "service-fault", "admitted", "placed",
-        "service-started", "service-resumed", "rejected", "waiting", "leaving", "stays",
-        "hands-in", "progress-not-kept", "through-host", "damaged-weights", "fetching-model",
+        "training",
+        "recovered",
+        "service-connected",
+        "service-away",
+        "operation-failed",
+        "damaged-file",
+        "bootstrap-waiting",
+        "bootstrap-attached",
+        "p2p-died",
+        "p2p-restarted",
+        "clock-skew",
+        "merged",
+        "disk-full",
+        "log-restored",
+        "log-lost",
+        "run-continued",
+        "returned",
+        "run-over",
+        "run-stopping",
+        "service-fault",
+        "admitted",
+        "placed",
+        "service-started",
+        "service-resumed",
+        "rejected",
+        "waiting",
+        "leaving",
+        "stays",
+        "hands-in",
+        "progress-not-kept",
+        "through-host",
+        "damaged-weights",
+        "fetching-model",
     }
-)  # fmt: skip
+)
 _ENDS = {
     "service-connected": "service-away",
     "bootstrap-attached": "bootstrap-waiting",
@@ -36,7 +66,9 @@ REMIND_S, MAX_KNOWN = 3600.0, 1000  # a lasting state is logged again after an h
 
 
 class Repeats:
-    """A structlog processor that leaves out lines which say the same again while a state lasts; such lines differ in numbers only."""
+    """A structlog processor that leaves out lines which say the same again while a state lasts;
+    such lines differ in numbers only.
+    """
 
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self._now, self._said = now, dict[tuple[str, str], float]()
@@ -59,23 +91,30 @@ _SECRET = frozenset({"token", "invite", "credentials", "seed", "run_key", "servi
 
 
 def set_up_logging(*, is_verbose: bool, is_json: bool) -> None:
-    """structlog to stderr: colours on a terminal, JSON lines on request. Foreign libraries stay quiet unless they warn."""
+    """structlog to stderr: colours on a terminal, JSON lines on request. Foreign libraries stay
+    quiet unless they warn.
+    """
     level = logging.DEBUG if is_verbose else logging.INFO
     logging.basicConfig(level=logging.WARNING, stream=sys.stderr, format="%(name)s: %(message)s")
     renderer: Any = (
-        structlog.processors.JSONRenderer() if is_json else structlog.dev.ConsoleRenderer(colors=sys.stderr.isatty(), pad_event_to=16)
+        structlog.processors.JSONRenderer()
+        if is_json
+        else structlog.dev.ConsoleRenderer(colors=sys.stderr.isatty(), pad_event_to=16)
     )
     structlog.configure(
         processors=[
             *(() if is_verbose else (Repeats(),)),
             *(() if is_verbose or is_json else (_one_line_a_round,)),
-            structlog.contextvars.merge_contextvars, structlog.processors.add_log_level, lambda _logger, _name, fields: redacted(fields),
-            structlog.processors.TimeStamper(fmt="iso" if is_json else "%H:%M:%S", utc=is_json), renderer,
+            structlog.contextvars.merge_contextvars,
+            structlog.processors.add_log_level,
+            lambda _logger, _name, fields: redacted(fields),
+            structlog.processors.TimeStamper(fmt="iso" if is_json else "%H:%M:%S", utc=is_json),
+            renderer,
         ],
         wrapper_class=structlog.make_filtering_bound_logger(level),
         logger_factory=structlog.PrintLoggerFactory(file=sys.stderr),
         cache_logger_on_first_use=False,
-    )  # fmt: skip
+    )
 
 
 def _one_line_a_round(_logger: Any, _name: str, fields: Any) -> Any:
@@ -108,16 +147,22 @@ _LINES = {
     "training": TAKES_PART,
     "service-away": "the run's host does not answer; training goes on, and so do exchanges when it is back",
     "service-connected": "the run's host answers again",
-    **dict.fromkeys(("stays", "waiting", "operation-failed", "doubt", "clock-skew", "through-host", "hands-in"), "{why}"),
+    **dict.fromkeys(
+        ("stays", "waiting", "operation-failed", "doubt", "clock-skew", "through-host", "hands-in"),
+        "{why}",
+    ),
     "returned": "the run goes on from other weights: {why}",
 }
 
 
 class FewLines:
-    """A structlog processor: a plain line for what the user of a training loop should know, the same one once."""
+    """A structlog processor: a plain line for what the user of a training loop should know, the
+    same one once.
+    """
 
     def __init__(self) -> None:
-        self._last: dict[str, str] = {"service": _LINES["service-connected"]}  # it is no news at the start
+        # it is no news at the start
+        self._last: dict[str, str] = {"service": _LINES["service-connected"]}
 
     def __call__(self, _logger: object, _level: str, fields: Mapping[str, Any]) -> str:
         event = str(fields["event"])
@@ -130,12 +175,16 @@ class FewLines:
 
 
 class LogFile(RotatingFileHandler):
-    """A structlog processor: all events as JSON lines in a file, of which the older half goes when it is full."""
+    """A structlog processor: all events as JSON lines in a file, of which the older half goes when
+    it is full.
+    """
 
     def __init__(self, path: Path) -> None:
         super().__init__(path, maxBytes=MAX_LOG_BYTES, backupCount=1, delay=True)
 
-    def __call__(self, _logger: object, _level: str, fields: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
+    def __call__(
+        self, _logger: object, _level: str, fields: MutableMapping[str, Any]
+    ) -> MutableMapping[str, Any]:
         line = json.dumps({"time": round(time.time(), 3), **redacted(fields)}, default=str)
         self.handle(logging.makeLogRecord({"msg": line}))
         return fields
@@ -146,4 +195,7 @@ class LogFile(RotatingFileHandler):
 
 def log_few_lines(file: Path) -> None:
     """Few for people, and all events in ``file``; ``--verbose`` and ``--log-json`` print all."""
-    structlog.configure(processors=[LogFile(file), FewLines()], logger_factory=structlog.PrintLoggerFactory(file=sys.stderr))
+    structlog.configure(
+        processors=[LogFile(file), FewLines()],
+        logger_factory=structlog.PrintLoggerFactory(file=sys.stderr),
+    )

@@ -1,4 +1,5 @@
-"""A run's figures for other programs: for a member's training loop, and for Prometheus in its text format 0.0.4.
+"""A run's figures for other programs: for a member's training loop, and for Prometheus in its text
+format 0.0.4.
 
 ``deploy/grafana.json`` is a dashboard of the latter.
 """
@@ -15,10 +16,19 @@ if TYPE_CHECKING:
     from decentra.member.agent import Agent
 
 OF_RUN = {
-    "rounds_trunk": ("decentra_merges_total", "merges of the part of the model that all members train"),
-    "held_out_loss": ("decentra_held_out_loss", "loss of the shared model on text that members kept back, in nats per token"),
+    "rounds_trunk": (
+        "decentra_merges_total",
+        "merges of the part of the model that all members train",
+    ),
+    "held_out_loss": (
+        "decentra_held_out_loss",
+        "loss of the shared model on text that members kept back, in nats per token",
+    ),
     "num_live": ("decentra_members_connected", "members that are connected now"),
-    "num_participating": ("decentra_members_training", "members with work in one of the last two merges"),
+    "num_participating": (
+        "decentra_members_training",
+        "members with work in one of the last two merges",
+    ),
     "num_tokens": ("decentra_tokens_total", "tokens that members trained on"),
 }
 OF_MEMBER = {
@@ -33,22 +43,37 @@ OF_MEMBER = {
 
 def figures_of(agent: Agent) -> dict[str, float]:
     """How a member sees the run. Without ``loss`` while no member has one."""
-    live, own = [m for m in agent.connection.members.values() if m.is_live and m.role is Role.TRAINER], agent.counters()
+    live, own = (
+        [m for m in agent.connection.members.values() if m.is_live and m.role is Role.TRAINER],
+        agent.counters(),
+    )
     losses = [m.counters.loss for m in live if m.counters.loss is not None]
-    num_ready = sum(m.position > 0 or m.peer == agent.hello.peer for m in live)  # the others have yet to fetch the weights
+    # the others have yet to fetch the weights
+    num_ready = sum(m.position > 0 or m.peer == agent.hello.peer for m in live)
     trunk = [one for f, one in agent.follower.standings.items() if module_of_fragment(f) == TRUNK]
     return {
-        "members": num_ready, "rounds": min((one.num_moves for one in trunk), default=0), "run_tokens": min((one.num_tokens for one in trunk), default=0),
-        "sent_bytes": own.sent_bytes, "received_bytes": own.received_bytes, **({"loss": sum(losses) / len(losses)} if losses else {}),
-    }  # fmt: skip
+        "members": num_ready,
+        "rounds": min((one.num_moves for one in trunk), default=0),
+        "run_tokens": min((one.num_tokens for one in trunk), default=0),
+        "sent_bytes": own.sent_bytes,
+        "received_bytes": own.received_bytes,
+        **({"loss": sum(losses) / len(losses)} if losses else {}),
+    }
 
 
 def metrics(snap: Mapping[str, Any]) -> str:
     """Figures that are not known yet are left out."""
     run = _quoted(snap["name"])
-    lines = [line for key, (name, help_text) in OF_RUN.items() for line in _family(name, help_text, [(f'run="{run}"', snap[key])])]
+    lines = [
+        line
+        for key, (name, help_text) in OF_RUN.items()
+        for line in _family(name, help_text, [(f'run="{run}"', snap[key])])
+    ]
     for key, (name, help_text) in OF_MEMBER.items():
-        samples = [(f'run="{run}",member="{_quoted(m["name"])}",peer="{short(m["peer"])}"', m[key]) for m in snap["members"]]
+        samples = [
+            (f'run="{run}",member="{_quoted(m["name"])}",peer="{short(m["peer"])}"', m[key])
+            for m in snap["members"]
+        ]
         lines += _family(name, help_text, samples)
     return "\n".join(lines) + "\n"
 
@@ -56,7 +81,9 @@ def metrics(snap: Mapping[str, Any]) -> str:
 def _family(name: str, help_text: str, samples: list[tuple[str, Any]]) -> Iterator[str]:
     yield f"# HELP {name} {help_text}"
     yield f"# TYPE {name} {'counter' if name.endswith('_total') else 'gauge'}"
-    yield from (f"{name}{{{labels}}} {float(value)}" for labels, value in samples if value is not None)
+    yield from (
+        f"{name}{{{labels}}} {float(value)}" for labels, value in samples if value is not None
+    )
 
 
 def _quoted(text: str) -> str:

@@ -1,4 +1,6 @@
-"""A page about a run for browsers, served by its host. It only reads, and its address has a secret: without that it shows nothing."""
+"""A page about a run for browsers, served by its host. It only reads, and its address has a secret:
+without that it shows nothing.
+"""
 
 from __future__ import annotations
 
@@ -35,14 +37,35 @@ PORT = 7412  # another one is taken where it is in use
 EVERY_S = 2.0  # between two looks at the run
 SHARE = 0.01  # most of the host's time that looks take
 MAX_CURVES, MAX_POINTS, MAX_MEMBERS, MAX_BROWSERS = 20, 300, 200, 50
-OF_MEMBERS = ("name", "role", "is_live", "state", "num_steps", "tokens_per_s", "loss", "sent_bytes", "received_bytes", "max_up", "experts")
+OF_MEMBERS = (
+    "name",
+    "role",
+    "is_live",
+    "state",
+    "num_steps",
+    "tokens_per_s",
+    "loss",
+    "sent_bytes",
+    "received_bytes",
+    "max_up",
+    "experts",
+)
 STATIC = Path(__file__).parent / "static"
 KINDS = {".html": "text/html", ".js": "text/javascript", ".css": "text/css"}
 POLICY = (
-    "default-src 'none'", "script-src 'self'", "style-src 'self' 'unsafe-inline'", "img-src 'self' data:", "connect-src 'self'", "base-uri 'none'",
+    "default-src 'none'",
+    "script-src 'self'",
+    "style-src 'self' 'unsafe-inline'",
+    "img-src 'self' data:",
+    "connect-src 'self'",
+    "base-uri 'none'",
     "frame-ancestors 'none'",
-)  # fmt: skip
-HEADERS = {"Content-Security-Policy": "; ".join(POLICY), "Referrer-Policy": "no-referrer", "X-Content-Type-Options": "nosniff"}
+)
+HEADERS = {
+    "Content-Security-Policy": "; ".join(POLICY),
+    "Referrer-Policy": "no-referrer",
+    "X-Content-Type-Options": "nosniff",
+}
 
 Look = Callable[[], Awaitable[dict[str, Any]]]  # a snapshot of the run
 Curves = Callable[[], Mapping[str, Sequence[tuple[float, float]]]]  # by member: (Unix time, loss)
@@ -57,9 +80,15 @@ class _Server(uvicorn.Server):
 
 @asynccontextmanager
 async def pages_of_host(
-    service: Service, progress: ProgressLog, folder: Folder, invite: Callable[[], str], listen_host: str, public_host: str
-) -> AsyncIterator[tuple[str, str]]:  # fmt: skip
-    """Addresses of the run's page and of the organiser's, the same after a restart; empty where there is none: the run goes on without it.
+    service: Service,
+    progress: ProgressLog,
+    folder: Folder,
+    invite: Callable[[], str],
+    listen_host: str,
+    public_host: str,
+) -> AsyncIterator[tuple[str, str]]:
+    """Addresses of the run's page and of the organiser's, the same after a restart; empty where
+    there is none: the run goes on without it.
 
     ``folder``: keeps the addresses' secrets.
     """
@@ -71,10 +100,17 @@ async def pages_of_host(
         return loss_curves(progress.read())
 
     if b" " not in (known := folder.read(PAGE_FILE) or b""):
-        folder.replace(PAGE_FILE, known := f"{secrets.token_urlsafe(12)} {secrets.token_urlsafe(12)}".encode())
+        folder.replace(
+            PAGE_FILE, known := f"{secrets.token_urlsafe(12)} {secrets.token_urlsafe(12)}".encode()
+        )
     secret, own_secret = known.decode().split()
     async with AsyncExitStack() as stack:
-        where, shown = "", page(look, curves, secret, listen_host, public_host, own_secret=own_secret, invite=invite)
+        where, shown = (
+            "",
+            page(
+                look, curves, secret, listen_host, public_host, own_secret=own_secret, invite=invite
+            ),
+        )
         try:
             where = await stack.enter_async_context(shown)
         except OSError as error:
@@ -84,18 +120,29 @@ async def pages_of_host(
 
 @asynccontextmanager
 async def page(
-    look: Look, curves: Curves, secret: str, listen_host: str, public_host: str, *, own_secret: str = "", invite: Callable[[], str] = str
-) -> AsyncIterator[str]:  # fmt: skip
+    look: Look,
+    curves: Curves,
+    secret: str,
+    listen_host: str,
+    public_host: str,
+    *,
+    own_secret: str = "",
+    invite: Callable[[], str] = str,
+) -> AsyncIterator[str]:
     """Serve the page of a run meanwhile. Gives its address. Raises OSError where it cannot listen.
 
-    ``secret``: the first part of its path. With ``own_secret`` there instead it also shows the invite: that address is the organiser's.
+    ``secret``: the first part of its path. With ``own_secret`` there instead it also shows the
+    invite: that address is the organiser's.
     """
     listening, over = _listen(listen_host), asyncio.Event()
     # errors of a browser that leaves are no news
     config = uvicorn.Config(
-        app(look, curves, (secret, own_secret or secret), invite, over), log_config=None, log_level="critical", lifespan="off",
+        app(look, curves, (secret, own_secret or secret), invite, over),
+        log_config=None,
+        log_level="critical",
+        lifespan="off",
         timeout_graceful_shutdown=2,
-    )  # fmt: skip
+    )
     serving = asyncio.create_task((server := _Server(config)).serve(sockets=[listening]))
     try:
         yield f"http://{join_address(public_host, listening.getsockname()[1])}/{secret}/"
@@ -118,14 +165,22 @@ def shown(snap: Mapping[str, Any]) -> dict[str, Any]:
     """The part of a snapshot that browsers get: no addresses and ids."""
     members = sorted(snap["members"], key=lambda one: not one["is_live"])[:MAX_MEMBERS]
     return {
-        "name": snap["name"], "headline": snap["headline"], "why": "" if snap["is_over"] else snap["round"]["why"], "is_over": snap["is_over"],
-        "num_experts": len(snap["tokens_per_expert"]), "members": [{key: one[key] for key in OF_MEMBERS} for one in members],
-    }  # fmt: skip
+        "name": snap["name"],
+        "headline": snap["headline"],
+        "why": "" if snap["is_over"] else snap["round"]["why"],
+        "is_over": snap["is_over"],
+        "num_experts": len(snap["tokens_per_expert"]),
+        "members": [{key: one[key] for key in OF_MEMBERS} for one in members],
+    }
 
 
 def app(
-    look: Look, curves: Curves, known: tuple[str, str], invite: Callable[[], str], over: asyncio.Event
-) -> Starlette:  # fmt: skip
+    look: Look,
+    curves: Curves,
+    known: tuple[str, str],
+    invite: Callable[[], str],
+    over: asyncio.Event,
+) -> Starlette:
     """``known``: secrets of the page and of the organiser's. ``over``: ends the streams of events."""
     newest, next_look_at, looking, watching = "", 0.0, asyncio.Lock(), set[object]()
 
@@ -135,12 +190,19 @@ def app(
         async with looking:
             if (began := time.monotonic()) > next_look_at:
                 newest = json.dumps(shown(await look()))
-                next_look_at = max(began + EVERY_S / 2, time.monotonic() + (time.monotonic() - began) / SHARE)
+                next_look_at = max(
+                    began + EVERY_S / 2, time.monotonic() + (time.monotonic() - began) / SHARE
+                )
             return newest
 
-    def guarded(answer: Callable[[Request], Awaitable[Response]]) -> Callable[[Request], Awaitable[Response]]:
+    def guarded(
+        answer: Callable[[Request], Awaitable[Response]],
+    ) -> Callable[[Request], Awaitable[Response]]:
         async def checked(request: Request) -> Response:
-            if not any(secrets.compare_digest(request.path_params["secret"].encode(), secret.encode()) for secret in known):
+            if not any(
+                secrets.compare_digest(request.path_params["secret"].encode(), secret.encode())
+                for secret in known
+            ):
                 return Response("not found", 404)
             response = await answer(request)
             response.headers.update(HEADERS)
@@ -152,7 +214,9 @@ def app(
         name = request.path_params.get("name", "index.html")
         if name == "plotly.js":
             headers = {"Content-Encoding": "gzip", "Cache-Control": "max-age=86400"}
-            return Response(await asyncio.to_thread(_plotly), media_type=KINDS[".js"], headers=headers)
+            return Response(
+                await asyncio.to_thread(_plotly), media_type=KINDS[".js"], headers=headers
+            )
         path = STATIC / name
         if path.parent != STATIC or not path.is_file():
             return Response("not found", 404)
@@ -160,15 +224,28 @@ def app(
 
     async def losses(_request: Request) -> Response:
         known = curves()
-        shown = sorted(known.items(), key=lambda one: (one[0] != SHARED_NAME, -len(one[1])))[:MAX_CURVES]
+        shown = sorted(known.items(), key=lambda one: (one[0] != SHARED_NAME, -len(one[1])))[
+            :MAX_CURVES
+        ]
         found = {"curves": {name: _thinned(curve) for name, curve in shown}, "shared": SHARED_NAME}
         return Response(json.dumps(found), media_type="application/json")
 
     async def joining(request: Request) -> Response:
         """The invite as text and as a picture, for the organiser."""
-        line = invite() if secrets.compare_digest(request.path_params["secret"].encode(), known[1].encode()) else ""
-        found = {"invite": line, "picture": segno.make(line, error="l").svg_data_uri(scale=3, border=2, light="white") if line else ""}
-        return Response(json.dumps(found), media_type="application/json", headers={"Cache-Control": "no-store"})
+        line = (
+            invite()
+            if secrets.compare_digest(request.path_params["secret"].encode(), known[1].encode())
+            else ""
+        )
+        found = {
+            "invite": line,
+            "picture": segno.make(line, error="l").svg_data_uri(scale=3, border=2, light="white")
+            if line
+            else "",
+        }
+        return Response(
+            json.dumps(found), media_type="application/json", headers={"Cache-Control": "no-store"}
+        )
 
     async def figures(_request: Request) -> Response:
         return Response(metrics(await look()), media_type="text/plain; version=0.0.4")
@@ -188,17 +265,30 @@ def app(
             finally:
                 watching.discard(me)
 
-        return StreamingResponse(looks(), media_type="text/event-stream", headers={"Cache-Control": "no-store"})
+        return StreamingResponse(
+            looks(), media_type="text/event-stream", headers={"Cache-Control": "no-store"}
+        )
 
-    routes = {"": file, "losses": losses, "events": events, "invite": joining, "metrics": figures, "{name}": file}
-    return Starlette(routes=[Route("/{secret}/" + path, guarded(answer)) for path, answer in routes.items()])
+    routes = {
+        "": file,
+        "losses": losses,
+        "events": events,
+        "invite": joining,
+        "metrics": figures,
+        "{name}": file,
+    }
+    return Starlette(
+        routes=[Route("/{secret}/" + path, guarded(answer)) for path, answer in routes.items()]
+    )
 
 
 @cache
 def _plotly() -> bytes:
     """plotly.js as the package of that name brings it. Importing the package would take a second."""
     origin: Any = find_spec("plotly")
-    return gzip.compress((Path(origin.origin).parent / "package_data" / "plotly.min.js").read_bytes(), 6)
+    return gzip.compress(
+        (Path(origin.origin).parent / "package_data" / "plotly.min.js").read_bytes(), 6
+    )
 
 
 def _thinned(curve: Sequence[tuple[float, float]]) -> list[tuple[float, float]]:

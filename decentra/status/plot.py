@@ -1,4 +1,6 @@
-"""Loss curves as text for the terminal. Data in, picture out; imports its plotting library only when asked to draw."""
+"""Loss curves as text for the terminal. Data in, picture out; imports its plotting library only
+when asked to draw.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +13,18 @@ from decentra.config import Manifest
 
 Curve = Sequence[tuple[float, float]]  # (Unix time, loss in nats)
 
-_UNITS = (("seconds", 1.0, 300.0), ("minutes", 60.0, 3 * 3600.0), ("hours", 3600.0, 4 * 86400.0), ("days", 86400.0, math.inf))
+_UNITS = (
+    ("seconds", 1.0, 300.0),
+    ("minutes", 60.0, 3 * 3600.0),
+    ("hours", 3600.0, 4 * 86400.0),
+    ("days", 86400.0, math.inf),
+)
 _LETTERS = "ox+*#@%&"
 
 
-def loss_text(manifest: Manifest, curves: Mapping[str, Curve], width: int = 78, height: int = 16) -> str:
+def loss_text(
+    manifest: Manifest, curves: Mapping[str, Curve], width: int = 78, height: int = 16
+) -> str:
     """Losses of members over time. The legend is below the plot, where it covers no curve."""
     import plotext
 
@@ -36,8 +45,12 @@ def loss_text(manifest: Manifest, curves: Mapping[str, Curve], width: int = 78, 
     return "\n".join((plotext.uncolorize(plotext.build()).rstrip(), *map(str.rstrip, legend)))
 
 
-def _points(manifest: Manifest, curve: Curve, start: float, scale: float) -> tuple[list[float], list[float]]:
-    """In units of the time axis. Losses end at twice that of guessing: one member that diverged, or lies, must not flatten the others' curves."""
+def _points(
+    manifest: Manifest, curve: Curve, start: float, scale: float
+) -> tuple[list[float], list[float]]:
+    """In units of the time axis. Losses end at twice that of guessing: one member that diverged, or
+    lies, must not flatten the others' curves.
+    """
     most = 2 * math.log(manifest.model.vocab_size)
     return [(t - start) / scale for t, _ in curve], [min(max(loss, 0.0), most) for _, loss in curve]
 

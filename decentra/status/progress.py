@@ -1,4 +1,6 @@
-"""Losses and steps of the members over time, for people. Bounded however long a run lasts; no decision depends on it."""
+"""Losses and steps of the members over time, for people. Bounded however long a run lasts; no
+decision depends on it.
+"""
 
 from __future__ import annotations
 
@@ -17,28 +19,39 @@ from decentra.protocol.members import Member
 from decentra.system import Events
 
 FILE = "progress.log"
-# the shared model's mean loss at its members, and that of its first weights, are kept like a member's
+# the shared model's mean loss at its members, and that of its first weights, are kept like a
+# member's
 SHARED, SHARED_NAME = PeerId("shared"), "shared model, held-out text"
 FIRST, FIRST_NAME = PeerId("first"), "first weights, held-out text"
 LATELY = 0.2  # share of the time since the first measurement
-AHEAD_S = 3600.0  # points are moved back if the clock was further ahead than this, and for a shorter time
+# points are moved back if the clock was further ahead than this, and for a shorter time
+AHEAD_S = 3600.0
 MAX_MEMBERS = 256  # whose losses are kept
-MAX_POINTS_EACH, MAX_POINTS = 1024, 1 << 15  # of one member, of all together; beyond that every second one goes
+# of one member, of all together; beyond that every second one goes
+MAX_POINTS_EACH, MAX_POINTS = 1024, 1 << 15
 
 
 class ProgressLog:
-    """Notes the counters of all members that train, first every ``heartbeat_s``, then half as often each time that points are thinned out."""
+    """Notes the counters of all members that train, first every ``heartbeat_s``, then half as often
+    each time that points are thinned out.
+    """
 
     def __init__(
-        self, members: Callable[[], Iterable[Member]], folder: Folder, events: Events, heartbeat_s: float,
+        self,
+        members: Callable[[], Iterable[Member]],
+        folder: Folder,
+        events: Events,
+        heartbeat_s: float,
         wall: Callable[[], float] = time.time,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._members, self._folder, self._events, self._wall = members, folder, events, wall
         self._heartbeat_s, self._every_s, self._newest_s = heartbeat_s, heartbeat_s, 0.0
         self._names: dict[PeerId, str] = {}
         self._points: dict[PeerId, list[ProgressPoint]] = {}
-        self._measures: dict[PeerId, tuple[float, tuple[Any, ...]]] = {}  # when a member's losses of the shared model were new, and they
-        self._is_failing = self._is_rewritten = False  # the second: the file has other times than the points
+        # when a member's losses of the shared model were new, and they
+        self._measures: dict[PeerId, tuple[float, tuple[Any, ...]]] = {}
+        # the second: the file has other times than the points
+        self._is_failing = self._is_rewritten = False
 
     def load(self) -> None:
         """Read the file of earlier processes; blocks. Lines that are torn or damaged are left out."""
@@ -51,7 +64,10 @@ class ProgressLog:
 
     def read(self) -> list[Progress]:
         """One for each member that ever trained."""
-        return [Progress(peer, self._names[peer], tuple(points)) for peer, points in self._points.items()]
+        return [
+            Progress(peer, self._names[peer], tuple(points))
+            for peer, points in self._points.items()
+        ]
 
     async def run(self) -> None:
         """Until cancelled. A disk that refuses is reported once, and the run goes on."""
@@ -81,32 +97,58 @@ class ProgressLog:
             self._is_failing = self._is_rewritten = False
         except OSError as error:
             if not self._is_failing:
-                self._events.emit("progress-not-kept", why=f"{FILE}: {error.strerror}; the run goes on, free some space")
+                self._events.emit(
+                    "progress-not-kept",
+                    why=f"{FILE}: {error.strerror}; the run goes on, free some space",
+                )
             self._is_failing = True
 
     def _now_s(self) -> float:
-        """Unix time that never falls, although the machine's clock may. Points from a time when it was far ahead are moved back to now."""
+        """Unix time that never falls, although the machine's clock may. Points from a time when it
+        was far ahead are moved back to now.
+        """
         now_s = round(self._wall(), 1)
-        times = [point.time_s for points in self._points.values() for point in points] if now_s < self._newest_s else []
+        times = (
+            [point.time_s for points in self._points.values() for point in points]
+            if now_s < self._newest_s
+            else []
+        )
         ahead = [time_s - now_s for time_s in times if time_s > now_s]
-        if 0 < len(ahead) < len(times) and min(ahead) > AHEAD_S > max(ahead) - min(ahead):  # else it is the present reading that is wrong
-            self._points = {peer: [replace(p, time_s=min(p.time_s, now_s)) for p in points] for peer, points in self._points.items()}
-            self._measures = {peer: (min(at, now_s), losses) for peer, (at, losses) in self._measures.items()}
+        # else it is the present reading that is wrong
+        if 0 < len(ahead) < len(times) and min(ahead) > AHEAD_S > max(ahead) - min(ahead):
+            self._points = {
+                peer: [replace(p, time_s=min(p.time_s, now_s)) for p in points]
+                for peer, points in self._points.items()
+            }
+            self._measures = {
+                peer: (min(at, now_s), losses) for peer, (at, losses) in self._measures.items()
+            }
             self._newest_s, self._is_rewritten = now_s, True
         return max(now_s, self._newest_s)
 
     def _look(self) -> list[Progress]:
         now_s = self._now_s()
-        noted = {peer: points[-1].num_steps for peer, points in self._points.items()}  # a member may have left since
-        training = [(m, m.counters, m.counters.loss) for m in self._members() if m.is_live or m.counters.num_steps > noted.get(m.peer, 0)]
+        # a member may have left since
+        noted = {peer: points[-1].num_steps for peer, points in self._points.items()}
+        training = [
+            (m, m.counters, m.counters.loss)
+            for m in self._members()
+            if m.is_live or m.counters.num_steps > noted.get(m.peer, 0)
+        ]
         return self._measured() + [
-            Progress(m.peer, m.name, (ProgressPoint(now_s, said.num_steps, said.num_tokens, round(loss, 4)),))
+            Progress(
+                m.peer,
+                m.name,
+                (ProgressPoint(now_s, said.num_steps, said.num_tokens, round(loss, 4)),),
+            )
             for m, said, loss in training
             if loss is not None
         ]
 
     def _measured(self) -> list[Progress]:
-        """The losses of the shared model, if there are new ones: their mean over the members that measured it lately."""
+        """The losses of the shared model, if there are new ones: their mean over the members that
+        measured it lately.
+        """
         now_s = self._now_s()
         for m in self._members():
             losses = m.counters.shared_loss, m.counters.first_loss
@@ -117,7 +159,10 @@ class ProgressLog:
         known, newest_s = self._points.get(SHARED), max(at for at, _ in self._measures.values())
         since_s = newest_s - LATELY * (newest_s - known[0].time_s) if known else 0.0
         lately = [losses for at, losses in self._measures.values() if at >= since_s]
-        shared, first = (ProgressPoint(newest_s, 0, 0, round(sum(some) / len(some), 4)) for some in zip(*lately, strict=True))
+        shared, first = (
+            ProgressPoint(newest_s, 0, 0, round(sum(some) / len(some), 4))
+            for some in zip(*lately, strict=True)
+        )
         if known and known[-1].loss == shared.loss:
             return []
         return [Progress(SHARED, SHARED_NAME, (shared,)), Progress(FIRST, FIRST_NAME, (first,))]
@@ -128,11 +173,18 @@ class ProgressLog:
         self._newest_s = max(self._newest_s, new.points[-1].time_s)
 
     def _thin(self) -> bool:
-        """Keep to the bounds; whether points went. Of very many members those that are here stay, and those that trained longest."""
+        """Keep to the bounds; whether points went. Of very many members those that are here stay,
+        and those that trained longest.
+        """
         num_before = len(self._points)
         if num_before > 2 * MAX_MEMBERS:
             order = sorted(
-                self._points, key=lambda p: (p in (SHARED, FIRST), self._points[p][-1].time_s >= self._newest_s, len(self._points[p]))
+                self._points,
+                key=lambda p: (
+                    p in (SHARED, FIRST),
+                    self._points[p][-1].time_s >= self._newest_s,
+                    len(self._points[p]),
+                ),
             )
             self._points = {peer: self._points[peer] for peer in order[-MAX_MEMBERS:]}
             self._names = {peer: self._names[peer] for peer in self._points}
@@ -145,6 +197,8 @@ class ProgressLog:
 
     def _line(self, one: Progress) -> bytes:
         """Begins with the line break, so that what follows a torn line is whole."""
-        points: Sequence[tuple[float, int, int, float]] = [(p.time_s, p.num_steps, p.num_tokens, p.loss) for p in one.points]
+        points: Sequence[tuple[float, int, int, float]] = [
+            (p.time_s, p.num_steps, p.num_tokens, p.loss) for p in one.points
+        ]
         body = json.dumps([self._every_s, one.peer, one.name, points]).encode()
         return b"\n%08x %s" % (zlib.crc32(body), body)

@@ -1,4 +1,6 @@
-"""Reads a run from its averaging service: how it is now, its log, checked line by line, and the loss of its members over time. Changes nothing."""
+"""Reads a run from its averaging service: how it is now, its log, checked line by line, and the
+loss of its members over time. Changes nothing.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,16 @@ from decentra.ids import short
 from decentra.invite import Invite
 from decentra.protocol import log
 from decentra.protocol.events import Progress
-from decentra.status.history import Rollback, labels, loss_curves, merges, rollbacks, to_csv, tokens_per_expert, tokens_per_peer
+from decentra.status.history import (
+    Rollback,
+    labels,
+    loss_curves,
+    merges,
+    rollbacks,
+    to_csv,
+    tokens_per_expert,
+    tokens_per_peer,
+)
 from decentra.status.plot import loss_text
 from decentra.status.progress import FIRST, SHARED
 from decentra.status.snapshot import snapshot, words_for_progress
@@ -27,14 +38,18 @@ PAGE = 2000
 @asynccontextmanager
 async def watching(invite: Invite) -> AsyncIterator[AveragingClient]:
     """A client that can only read."""
-    client = AveragingClient(invite.services, TrustChain(invite.run_id, invite.run_public), token=invite.token)
+    client = AveragingClient(
+        invite.services, TrustChain(invite.run_id, invite.run_public), token=invite.token
+    )
     try:
         yield client
     finally:
         await client.close()
 
 
-async def fetch_status(client: AveragingClient, manifest: Manifest | None = None) -> tuple[Manifest, dict[str, Any]]:
+async def fetch_status(
+    client: AveragingClient, manifest: Manifest | None = None
+) -> tuple[Manifest, dict[str, Any]]:
     """The run's snapshot; the manifest is fetched once and handed back."""
     known = manifest if manifest is not None else (await client.describe())[0]
     return known, snapshot(known, *await client.status())
@@ -48,7 +63,8 @@ class History:
 
 
 async def read(invite: Invite, earlier: History | None = None) -> History:
-    """All that the service can tell of the past. Raises IntegrityError where the log's chain or the service's signature does not hold.
+    """All that the service can tell of the past. Raises IntegrityError where the log's chain or the
+    service's signature does not hold.
 
     ``earlier``: its lines are not read again.
     """
@@ -69,21 +85,37 @@ def summary(history: History, csv_file: Path | None) -> dict[str, Any]:
     if csv_file is not None:
         csv_file.write_text(to_csv(progress))
     return {
-        "ok": True, "run": manifest.run_id(), "name": manifest.name, "num_entries": len(entries), "rounds_merged": len(done),
-        "update_bytes": sum(r.num_bytes for r in done), "tokens_per_expert": tokens_per_expert(entries, manifest.model.num_experts),
-        "tokens_per_peer": tokens_per_peer(entries), "csv": None if csv_file is None else str(csv_file),
-        "rounds": [asdict(r) for r in done], "progress": [asdict(one) for one in progress],
+        "ok": True,
+        "run": manifest.run_id(),
+        "name": manifest.name,
+        "num_entries": len(entries),
+        "rounds_merged": len(done),
+        "update_bytes": sum(r.num_bytes for r in done),
+        "tokens_per_expert": tokens_per_expert(entries, manifest.model.num_experts),
+        "tokens_per_peer": tokens_per_peer(entries),
+        "csv": None if csv_file is None else str(csv_file),
+        "rounds": [asdict(r) for r in done],
+        "progress": [asdict(one) for one in progress],
         "rollbacks": [asdict(one) for one in rollbacks(history.lines)],
-    }  # fmt: skip
+    }
 
 
 def describe_history(history: History, found: dict[str, Any]) -> str:
     """The loss as a plot in text, and sums."""
     names, tokens = labels(history.progress), found["tokens_per_peer"]
-    peers = ", ".join(f"{names.get(peer, short(peer))} {count(tokens[peer])}" for peer in sorted(tokens, key=lambda p: -tokens[p])[:8])
+    peers = ", ".join(
+        f"{names.get(peer, short(peer))} {count(tokens[peer])}"
+        for peer in sorted(tokens, key=lambda p: -tokens[p])[:8]
+    )
     of_run = {one.peer: one.points[-1] for one in history.progress if one.peer in (SHARED, FIRST)}
-    better = words_for_progress(of_run[SHARED].loss, of_run[FIRST].loss, of_run[SHARED].time_s) if len(of_run) == 2 else ""
-    experts = ", ".join(f"{expert}: {count(num)}" for expert, num in enumerate(found["tokens_per_expert"]))
+    better = (
+        words_for_progress(of_run[SHARED].loss, of_run[FIRST].loss, of_run[SHARED].time_s)
+        if len(of_run) == 2
+        else ""
+    )
+    experts = ", ".join(
+        f"{expert}: {count(num)}" for expert, num in enumerate(found["tokens_per_expert"])
+    )
     back = "".join(f"\n{Rollback(**one)}" for one in found["rollbacks"][-5:])
     return (
         f"{loss_text(history.manifest, loss_curves(history.progress))}\n"

@@ -1,4 +1,6 @@
-"""A run's state as one plain dictionary, from the service's views; what ``status --json`` prints. No I/O."""
+"""A run's state as one plain dictionary, from the service's views; what ``status --json`` prints.
+No I/O.
+"""
 
 from __future__ import annotations
 
@@ -6,57 +8,106 @@ from datetime import datetime
 from typing import Any
 
 from decentra.config import Manifest
-from decentra.ids import TRUNK, FragmentId, PeerId, experts_of, is_trained, module_of_fragment, short
+from decentra.ids import (
+    TRUNK,
+    FragmentId,
+    PeerId,
+    experts_of,
+    is_trained,
+    module_of_fragment,
+    short,
+)
 from decentra.protocol.events import MemberView, Role, SwarmView
 from decentra.protocol.log import Counts, Standing
 
-NUM_RECENT = 2  # a member takes part when it has a delta in one of the newest entries, this many for each fragment
+# a member takes part when it has a delta in one of the newest entries, this many for each fragment
+NUM_RECENT = 2
 
 
 def snapshot(manifest: Manifest, swarm: SwarmView, counts: Counts) -> dict[str, Any]:
     """Members, modules, rounds and sums. Keys are stable; new ones may be added."""
     names = {m.peer: m.name or m.peer for m in swarm.members}
     contributed = dict(counts.contributed)
-    active = {peer for peer, number in contributed.items() if number > counts.num_merged - NUM_RECENT * len(counts.standings)}
+    active = {
+        peer
+        for peer, number in contributed.items()
+        if number > counts.num_merged - NUM_RECENT * len(counts.standings)
+    }
     live = [m for m in swarm.members if m.is_live]
     losses = [m.counters.loss for m in live if m.counters.loss is not None]
     rounds = {one.fragment: one.num_moves for one in counts.standings}
     now, first, at_s = counts.held_out or (None, None, None)
     frozen = manifest.placement.frozen_experts
     trained = [
-        e for e in range(manifest.model.num_experts) if e not in frozen and any(e in experts_of(module_of_fragment(f)) for f in rounds)
+        e
+        for e in range(manifest.model.num_experts)
+        if e not in frozen and any(e in experts_of(module_of_fragment(f)) for f in rounds)
     ]
     trunk = [one for one in counts.standings if module_of_fragment(one.fragment) == TRUNK]
-    num_merges, merged_tokens = min((one.num_moves for one in trunk), default=0), min((one.num_tokens for one in trunk), default=0)
+    num_merges, merged_tokens = (
+        min((one.num_moves for one in trunk), default=0),
+        min((one.num_tokens for one in trunk), default=0),
+    )
     found = {
-        "ok": True, "schema": 4, "run": manifest.run_id(), "name": manifest.name, "is_stopping": swarm.is_stopping, "is_over": swarm.is_over, "why": swarm.why,
-        "num_live": len(live), "num_participating": len(active & {m.peer for m in live}),
+        "ok": True,
+        "schema": 4,
+        "run": manifest.run_id(),
+        "name": manifest.name,
+        "is_stopping": swarm.is_stopping,
+        "is_over": swarm.is_over,
+        "why": swarm.why,
+        "num_live": len(live),
+        "num_participating": len(active & {m.peer for m in live}),
         "round": {"number": counts.num_merged, "why": _with_names(counts.why, names)},
-        "members": [_member(m, m.peer in active) for m in sorted(swarm.members, key=lambda m: (m.role, m.name))],
-        "modules": _modules(counts.standings, swarm), "contributed": {names.get(peer, peer): number for peer, number in contributed.items()},
-        "experts_without_members": [e for e in trained if not any(m.role is Role.TRAINER and e in m.experts for m in live)],
+        "members": [
+            _member(m, m.peer in active)
+            for m in sorted(swarm.members, key=lambda m: (m.role, m.name))
+        ],
+        "modules": _modules(counts.standings, swarm),
+        "contributed": {names.get(peer, peer): number for peer, number in contributed.items()},
+        "experts_without_members": [
+            e for e in trained if not any(m.role is Role.TRAINER and e in m.experts for m in live)
+        ],
         "tokens_per_expert": tokens_per_expert(manifest, counts.standings),
-        "rounds_merged": num_merges, "rounds_trunk": num_merges,
-        "rounds_least_expert": min((n for f, n in rounds.items() if set(experts_of(module_of_fragment(f))) & set(trained)), default=0),
-        "loss": round(sum(losses) / len(losses), 4) if losses else None, "held_out_loss": now, "held_out_first_loss": first, "held_out_at": at_s,
-        "num_tokens": max(merged_tokens, sum(m.counters.num_tokens for m in swarm.members)),  # counters begin anew with each process
-        "sent_bytes": sum(m.counters.sent_bytes for m in swarm.members), "received_bytes": sum(m.counters.received_bytes for m in swarm.members),
+        "rounds_merged": num_merges,
+        "rounds_trunk": num_merges,
+        "rounds_least_expert": min(
+            (n for f, n in rounds.items() if set(experts_of(module_of_fragment(f))) & set(trained)),
+            default=0,
+        ),
+        "loss": round(sum(losses) / len(losses), 4) if losses else None,
+        "held_out_loss": now,
+        "held_out_first_loss": first,
+        "held_out_at": at_s,
+        # counters begin anew with each process
+        "num_tokens": max(merged_tokens, sum(m.counters.num_tokens for m in swarm.members)),
+        "sent_bytes": sum(m.counters.sent_bytes for m in swarm.members),
+        "received_bytes": sum(m.counters.received_bytes for m in swarm.members),
         "log_entries": counts.position,
-    }  # fmt: skip
+    }
     return found | {"headline": headline(found)}
 
 
 def headline(snap: dict[str, Any]) -> str:
     """How the run is, in a sentence or two."""
     held_out = snap["held_out_loss"], snap["held_out_first_loss"], snap["held_out_at"]
-    better = "" if None in held_out else " " + words_for_progress(*held_out, is_over=snap["is_over"])
+    better = (
+        "" if None in held_out else " " + words_for_progress(*held_out, is_over=snap["is_over"])
+    )
     merges = f"{snap['rounds_trunk']} {'merge' if snap['rounds_trunk'] == 1 else 'merges'} done"
     if snap["is_over"]:
         return f"The run is finished, with {merges}. 'decentra pull' gets the model.{better}"
     if snap["is_stopping"]:
         return f"The run is ending: its members hand in their last work. {merges.capitalize()}."
-    num_training = sum(m["role"] == "trainer" and m["is_live"] and m["position"] > 0 and m["state"] != "done" for m in snap["members"])
-    if num_training == 0 and (num_new := sum(m["role"] == "trainer" and m["is_live"] and not m["position"] for m in snap["members"])):
+    num_training = sum(
+        m["role"] == "trainer" and m["is_live"] and m["position"] > 0 and m["state"] != "done"
+        for m in snap["members"]
+    )
+    if num_training == 0 and (
+        num_new := sum(
+            m["role"] == "trainer" and m["is_live"] and not m["position"] for m in snap["members"]
+        )
+    ):
         return f"{num_new} {'member downloads' if num_new == 1 else 'members download'} the model. {merges.capitalize()}."
     if not num_training:
         return f"No member trains now. {merges.capitalize()}; training goes on when a member joins."
@@ -64,7 +115,9 @@ def headline(snap: dict[str, Any]) -> str:
 
 
 def words_for_progress(now: float, first: float, at_s: float, *, is_over: bool = False) -> str:
-    """Whether the shared model gets better. ``at_s``: Unix time of the last measurement. Members measure the final weights only after they have left."""
+    """Whether the shared model gets better. ``at_s``: Unix time of the last measurement. Members
+    measure the final weights only after they have left.
+    """
     when = f"{datetime.fromtimestamp(at_s).astimezone():%-d %B, %H:%M}{', before the run ended' * is_over}"
     return f"The shared model's loss on text that no member trains on: {now:.2f} ({when}), at first {first:.2f}."
 
@@ -73,7 +126,9 @@ def tokens_per_expert(manifest: Manifest, standings: tuple[Standing, ...]) -> li
     """Tokens routed to each expert inside merged rounds."""
     tokens = [0] * manifest.model.num_experts
     for one in standings:
-        for expert, num_tokens in zip(experts_of(module_of_fragment(one.fragment)), one.tokens, strict=False):
+        for expert, num_tokens in zip(
+            experts_of(module_of_fragment(one.fragment)), one.tokens, strict=False
+        ):
             tokens[expert] = max(tokens[expert], num_tokens)
     return tokens
 
@@ -81,11 +136,23 @@ def tokens_per_expert(manifest: Manifest, standings: tuple[Standing, ...]) -> li
 def _member(m: MemberView, is_participating: bool) -> dict[str, Any]:
     c = m.counters
     return {
-        "peer": m.peer, "name": m.name, "role": str(m.role), "is_live": m.is_live, "is_participating": is_participating, "experts": list(m.experts),
-        "state": c.state, "num_steps": c.num_steps, "num_tokens": c.num_tokens, "tokens_per_s": round(c.tokens_per_s, 1),
-        "loss": c.loss, "sent_bytes": c.sent_bytes, "received_bytes": c.received_bytes, "max_up": c.max_up, "position": m.position,
+        "peer": m.peer,
+        "name": m.name,
+        "role": str(m.role),
+        "is_live": m.is_live,
+        "is_participating": is_participating,
+        "experts": list(m.experts),
+        "state": c.state,
+        "num_steps": c.num_steps,
+        "num_tokens": c.num_tokens,
+        "tokens_per_s": round(c.tokens_per_s, 1),
+        "loss": c.loss,
+        "sent_bytes": c.sent_bytes,
+        "received_bytes": c.received_bytes,
+        "max_up": c.max_up,
+        "position": m.position,
         "addresses": list(m.addresses),
-    }  # fmt: skip
+    }
 
 
 def _with_names(why: str, names: dict[PeerId, str]) -> str:
@@ -99,9 +166,20 @@ def _modules(standings: tuple[Standing, ...], swarm: SwarmView) -> list[dict[str
     modules: dict[str, dict[str, Any]] = {}
     for one in standings:
         module = module_of_fragment(one.fragment)
-        trained_by = [m.name for m in swarm.members if m.role is Role.TRAINER and m.is_live and is_trained(module, m.experts)]
-        known = modules.setdefault(module, {"module": module, "trained_by": trained_by, "fragments": []})
+        trained_by = [
+            m.name
+            for m in swarm.members
+            if m.role is Role.TRAINER and m.is_live and is_trained(module, m.experts)
+        ]
+        known = modules.setdefault(
+            module, {"module": module, "trained_by": trained_by, "fragments": []}
+        )
         known["fragments"].append(
-            {"fragment": FragmentId(one.fragment), "rounds": one.num_moves, "weights": one.weights, "num_tokens": one.num_tokens}
+            {
+                "fragment": FragmentId(one.fragment),
+                "rounds": one.num_moves,
+                "weights": one.weights,
+                "num_tokens": one.num_tokens,
+            }
         )
     return list(modules.values())

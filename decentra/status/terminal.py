@@ -12,7 +12,9 @@ from decentra.ids import ROUTER, TRUNK, ModuleId, experts_of
 
 
 def render(snap: dict[str, Any], *, with_modules: bool = False) -> RenderableType:
-    """How the run is, its members, and what it waits for; ``with_modules``: also each part of the model."""
+    """How the run is, its members, and what it waits for; ``with_modules``: also each part of the
+    model.
+    """
     parts: list[RenderableType] = [_headline(snap), Text(), members_table(snap)]
     return Group(*parts, Text(), modules_table(snap)) if with_modules else Group(*parts)
 
@@ -40,7 +42,10 @@ def _headline(snap: dict[str, Any]) -> Text:
     text.append(f"\nrun {snap['run'][:12]}: {count(snap['num_tokens'])} tokens", "dim")
     if snap["experts_without_members"] and not snap["is_over"]:
         few = ", ".join(map(str, snap["experts_without_members"]))
-        text.append(f"\nexperts that no member trains: {few}; the run goes on, another member would take them", "yellow")
+        text.append(
+            f"\nexperts that no member trains: {few}; the run goes on, another member would take them",
+            "yellow",
+        )
     return text
 
 
@@ -55,10 +60,15 @@ def members_table(snap: dict[str, Any]) -> Table:
         is_trainer = m["role"] == "trainer"
         state = (m["state"] or "connecting") if m["is_live"] else "away"
         table.add_row(
-            Text(m["name"] or m["peer"][-8:], "bold" if m["is_live"] else "dim"), *[state] * has_state, *[_experts(m)] * has_experts,
-            count(m["num_steps"]) if is_trainer else "", f"{m['tokens_per_s']:.0f}" if is_trainer and m["is_live"] else "",
-            "" if m["loss"] is None else f"{m['loss']:.3f}", size(m["sent_bytes"]), size(m["received_bytes"]),
-        )  # fmt: skip
+            Text(m["name"] or m["peer"][-8:], "bold" if m["is_live"] else "dim"),
+            *[state] * has_state,
+            *[_experts(m)] * has_experts,
+            count(m["num_steps"]) if is_trainer else "",
+            f"{m['tokens_per_s']:.0f}" if is_trainer and m["is_live"] else "",
+            "" if m["loss"] is None else f"{m['loss']:.3f}",
+            size(m["sent_bytes"]),
+            size(m["received_bytes"]),
+        )
     return table
 
 
@@ -71,7 +81,10 @@ def modules_table(snap: dict[str, Any]) -> Table:
     for module in _ordered(snap):
         for f in module["fragments"]:
             table.add_row(
-                _label(module, f), ", ".join(module["trained_by"]) or Text("no member", "red"), str(f["rounds"]), count(f["num_tokens"])
+                _label(module, f),
+                ", ".join(module["trained_by"]) or Text("no member", "red"),
+                str(f["rounds"]),
+                count(f["num_tokens"]),
             )
     return table
 

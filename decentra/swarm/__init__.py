@@ -1,1 +1,3 @@
-"""Your own training loop takes part in a run: what lives in your process. Needs torch alone, runs no thread, and starts ``decentra join`` beside it."""
+"""Your own training loop takes part in a run: what lives in your process. Needs torch alone, runs
+no thread, and starts ``decentra join`` beside it.
+"""

@@ -1,4 +1,6 @@
-"""The process beside the training loop, ``decentra join``: a socket to it, and memory for vectors that both have mapped. Messages: ``member/loop.py``."""
+"""The process beside the training loop, ``decentra join``: a socket to it, and memory for vectors
+that both have mapped. Messages: ``member/loop.py``.
+"""
 
 from __future__ import annotations
 
@@ -23,8 +25,11 @@ from torch import Tensor
 from decentra.invite import is_invite
 
 LEAVING_S = 100.0  # a member hands in its version
-MAX_WAIT = timedelta(days=365)  # ranks wait for the first one, which may stay until others are done; one that dies is noticed at once
-processes: dict[tuple[str, str], MemberProcess] = {}  # beside loops of this process, by invite and name
+# ranks wait for the first one, which may stay until others are done; one that dies is noticed at
+# once
+MAX_WAIT = timedelta(days=365)
+# beside loops of this process, by invite and name
+processes: dict[tuple[str, str], MemberProcess] = {}
 
 
 class MemberProcess:
@@ -37,22 +42,42 @@ class MemberProcess:
         self._poll.register(line, select.POLLIN)
 
     @classmethod
-    def start(cls, invite: str, name: str, num_experts: int | None, options: Sequence[str]) -> MemberProcess:
-        """Takes one that waits for a loop. Ends one that had a loop, which ended with an error in a notebook."""
+    def start(
+        cls, invite: str, name: str, num_experts: int | None, options: Sequence[str]
+    ) -> MemberProcess:
+        """Takes one that waits for a loop. Ends one that had a loop, which ended with an error in a
+        notebook.
+        """
         if (known := processes.get((invite, name))) is not None:
             if not known._is_mapped:
                 return known
             known.close(LEAVING_S)
         line, theirs = socket.socketpair()
         fds = theirs.fileno(), shared_memory()
-        secret = invite if is_invite(invite) else ""  # other users of the machine can read the arguments of a process
-        command = [sys.executable, "-P", "-m", "decentra.cli.main", "join", "/dev/stdin" if secret else invite]
+        # other users of the machine can read the arguments of a process
+        secret = invite if is_invite(invite) else ""
+        command = [
+            sys.executable,
+            "-P",
+            "-m",
+            "decentra.cli.main",
+            "join",
+            "/dev/stdin" if secret else invite,
+        ]
         command += ["--attach", f"{fds[0]},{fds[1]}"]
-        command += ["--name", name] if name != "peer" else []  # else it is called as its user or machine
+        # else it is called as its user or machine
+        command += ["--name", name] if name != "peer" else []
         command += [] if num_experts is None else ["--num-experts", str(num_experts)]
         env = {**os.environ, "OMP_NUM_THREADS": "1"}
         # a session of its own: Ctrl-C is not for it
-        process = subprocess.Popen([*command, *options], pass_fds=fds, stdin=subprocess.PIPE, start_new_session=True, env=env, text=True)
+        process = subprocess.Popen(
+            [*command, *options],
+            pass_fds=fds,
+            stdin=subprocess.PIPE,
+            start_new_session=True,
+            env=env,
+            text=True,
+        )
         assert process.stdin is not None
         with suppress(BrokenPipeError), process.stdin:
             process.stdin.write(secret)
@@ -74,7 +99,9 @@ class MemberProcess:
             self._line.sendall(json.dumps(message).encode() + b"\n")
 
     def hear(self, timeout_s: float = 0.0) -> dict[str, Any] | None:
-        """The next message; None where none comes in that time. ``{"gone": true}`` once the process has ended."""
+        """The next message; None where none comes in that time. ``{"gone": true}`` once the process
+        has ended.
+        """
         if self._is_closed:  # by ``start``
             return {"over": "this member began again in the same process"}
         while b"\n" not in self._received:
@@ -105,33 +132,60 @@ class MemberProcess:
 
 
 class Line:
-    """Messages to and from the process beside the loop. In a distributed job the first rank has that process, and all ranks hear the same."""
+    """Messages to and from the process beside the loop. In a distributed job the first rank has
+    that process, and all ranks hear the same.
+    """
 
     def __init__(self, timeout_s: float) -> None:
         """``timeout_s``: longest silence of the run's host while the loop waits."""
-        self.timeout_s, self.num_ranks, self.floats_N, self.is_closed = timeout_s, 1, torch.empty(0), False
+        self.timeout_s, self.num_ranks, self.floats_N, self.is_closed = (
+            timeout_s,
+            1,
+            torch.empty(0),
+            False,
+        )
         self._beside: MemberProcess | None = None
         self._group: Any = None
 
     def open(self, start: Callable[[], MemberProcess], num_elements: int) -> None:
         """Start the process. ``floats_N``: memory for vectors."""
-        if self._group is None and dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1:
-            self._group, self.num_ranks = dist.new_group(backend="gloo", timeout=MAX_WAIT), dist.get_world_size()
+        if (
+            self._group is None
+            and dist.is_available()
+            and dist.is_initialized()
+            and dist.get_world_size() > 1
+        ):
+            self._group, self.num_ranks = (
+                dist.new_group(backend="gloo", timeout=MAX_WAIT),
+                dist.get_world_size(),
+            )
         if self.num_ranks == 1 or dist.get_rank() == 0:
             self._beside = start()
-        self.floats_N = torch.empty(num_elements) if self._beside is None else self._beside.map_memory(num_elements)
+        self.floats_N = (
+            torch.empty(num_elements)
+            if self._beside is None
+            else self._beside.map_memory(num_elements)
+        )
 
     def say(self, **message: object) -> None:
         if self._beside is not None:
             self._beside.say(**message)
 
-    def hear(self, wait_s: float, own: dict[str, Any] | None, heard_s: float = float("inf")) -> dict[str, Any] | None:
-        """The next message, or the first rank's ``own``; None where none comes in ``wait_s``. ``heard_s``: when the last one came, if it has to answer."""
+    def hear(
+        self, wait_s: float, own: dict[str, Any] | None, heard_s: float = float("inf")
+    ) -> dict[str, Any] | None:
+        """The next message, or the first rank's ``own``; None where none comes in ``wait_s``.
+        ``heard_s``: when the last one came, if it has to answer.
+        """
         box: list[dict[str, Any] | None] = [None]
         if self._beside is not None:
             box = [own or self._beside.hear(wait_s)]
             if box[0] is None and time.monotonic() > heard_s + self.timeout_s:
-                box = [{"over": f"no answer from the run's host for {self.timeout_s:g} s; does 'decentra host' run?"}]
+                box = [
+                    {
+                        "over": f"no answer from the run's host for {self.timeout_s:g} s; does 'decentra host' run?"
+                    }
+                ]
         if self._group is not None:
             dist.broadcast_object_list(box, 0, self._group)
         return box[0]

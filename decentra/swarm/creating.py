@@ -1,4 +1,6 @@
-"""Makes a run that begins with a given model: what its members share, the first weights, and the files that came with the model."""
+"""Makes a run that begins with a given model: what its members share, the first weights, and the
+files that came with the model.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,8 @@ from decentra.runs.create import draft_of, freeze, new_run, rules_of
 from decentra.runs.rundir import RunDir
 from decentra.swarm.tensors import frozen_values, shared_tensors
 
-# members with different data get the sum of the progress of two, not the mean (docs/measurements.md)
+# members with different data get the sum of the progress of two, not the mean
+# (docs/measurements.md)
 SUM_OF_TWO = ("outer.rule=average", "outer.lr=2")
 SMALL = 4_000_000  # parameters: a round of an adapter takes 0.4 MB at most up to about this size
 ADAPTER_INNER_STEPS, INNER_STEPS = 5, 50
@@ -41,55 +44,111 @@ class Values:
 
 
 def create_run(
-    folder: Path, model: nn.Module, *, parameters: Iterable[Tensor] | None = None, experts: str | None = None, inner_steps: int | None = None,
-    settings: Sequence[str] = (), files: Mapping[str, bytes | Path], hub: str | None = None, sft: Mapping[str, Any] | None = None,
+    folder: Path,
+    model: nn.Module,
+    *,
+    parameters: Iterable[Tensor] | None = None,
+    experts: str | None = None,
+    inner_steps: int | None = None,
+    settings: Sequence[str] = (),
+    files: Mapping[str, bytes | Path],
+    hub: str | None = None,
+    sft: Mapping[str, Any] | None = None,
     values: Values | None = None,
-) -> Manifest:  # fmt: skip
-    """``files``: that members get with the model. The other parameters are those of ``Swarm.create`` and fields of ``Manifest``.
+) -> Manifest:
+    """``files``: that members get with the model. The other parameters are those of
+    ``Swarm.create`` and fields of ``Manifest``.
 
     Raises ConfigError.
     """
     shared = shared_tensors(model, parameters, may_be_empty=values is not None)
-    tensors, modules = {name: one.tensor for name, one in shared.items()}, {name: one.module for name, one in shared.items()}
+    tensors, modules = (
+        {name: one.tensor for name, one in shared.items()},
+        {name: one.module for name, one in shared.items()},
+    )
     if experts is not None:
-        modules |= {name: module_among(name, experts) for name, module in modules.items() if module == TRUNK}
+        modules |= {
+            name: module_among(name, experts) for name, module in modules.items() if module == TRUNK
+        }
         if set(modules.values()) <= {TRUNK, STATISTICS}:
-            raise ConfigError(f"experts={experts!r}: no trained parameter is in a module of that name")
+            raise ConfigError(
+                f"experts={experts!r}: no trained parameter is in a module of that name"
+            )
     run, (names, others) = new_run(folder), saved_as(model, tensors)
     frozen = frozen_values(model, shared) if values is None else values.frozen
     shapes = pack_layout(((n, tuple(one.shape), modules[n]) for n, one in tensors.items()), frozen)
-    own = [f'model.code="layout:{digest_of(shapes)}"', "model.num_experts_per_token=1", "model.norm_topk_prob=false"]
+    own = [
+        f'model.code="layout:{digest_of(shapes)}"',
+        "model.num_experts_per_token=1",
+        "model.norm_topk_prob=false",
+    ]
     own += _settings_of_experts(tensors, modules)
     own += [f"sft={json.dumps(dict(sft))}"] if sft is not None else []
     if not run.toml.exists():  # else its rules were written by hand
-        own += _defaults(sum(one.numel() for one in tensors.values()), sum(parameter.numel() for parameter in model.parameters()))
+        own += _defaults(
+            sum(one.numel() for one in tensors.values()),
+            sum(parameter.numel() for parameter in model.parameters()),
+        )
     own += [] if inner_steps is None else [f"rounds.inner_steps={inner_steps}"]
     draft = draft_of(rules_of(run), own, settings)
-    named, blobs = pack({name: data for name, data in files.items() if isinstance(data, bytes)} | {NAMES: json.dumps(names).encode()})
-    named |= {name: _keep_weights(run, path) for name, path in files.items() if isinstance(path, Path)}
+    named, blobs = pack(
+        {name: data for name, data in files.items() if isinstance(data, bytes)}
+        | {NAMES: json.dumps(names).encode()}
+    )
+    named |= {
+        name: _keep_weights(run, path) for name, path in files.items() if isinstance(path, Path)
+    }
     if others:
         with tempfile.TemporaryDirectory() as scratch:
-            kept = {name: (one if values is None else values.other(name)).cpu().contiguous().clone() for name, one in others.items()}
+            kept = {
+                name: (one if values is None else values.other(name)).cpu().contiguous().clone()
+                for name, one in others.items()
+            }
             safetensors.torch.save_file(kept, path := Path(scratch) / FROZEN)
             named[FROZEN] = _keep_weights(run, path)
     vector = partial(gather, tensors) if values is None else values.vector
-    return freeze(run, draft, unpack_layout(shapes, draft), vector, blobs | {digest_of(shapes): shapes}, files=named, hub=hub)
+    return freeze(
+        run,
+        draft,
+        unpack_layout(shapes, draft),
+        vector,
+        blobs | {digest_of(shapes): shapes},
+        files=named,
+        hub=hub,
+    )
 
 
-def _settings_of_experts(tensors: Mapping[str, Tensor], modules: Mapping[str, ModuleId]) -> list[str]:
+def _settings_of_experts(
+    tensors: Mapping[str, Tensor], modules: Mapping[str, ModuleId]
+) -> list[str]:
     experts = {expert for module in modules.values() for expert in experts_of(module)}
-    experts |= {expert for name, module in modules.items() if module == EXPERTS for expert in range(len(tensors[name]))}
+    experts |= {
+        expert
+        for name, module in modules.items()
+        if module == EXPERTS
+        for expert in range(len(tensors[name]))
+    }
     num_experts = max(experts, default=0) + 1
     if experts and len(experts) < num_experts:
-        raise ConfigError(f"the model has {len(experts)} experts with numbers up to {num_experts - 1}: some are missing, or not trained")
-    return [f"model.num_experts={num_experts}", f"placement.experts_per_peer={-(-num_experts // 2)}"]
+        raise ConfigError(
+            f"the model has {len(experts)} experts with numbers up to {num_experts - 1}: some are missing, or not trained"
+        )
+    return [
+        f"model.num_experts={num_experts}",
+        f"placement.experts_per_peer={-(-num_experts // 2)}",
+    ]
 
 
 def _defaults(num_shared: int, num_parameters: int) -> list[str]:
     if 2 * num_shared >= num_parameters:
         return [*SUM_OF_TWO, "codec.name=int4", f"rounds.inner_steps={INNER_STEPS}"]
     kept = 256 if num_shared < SMALL else 128
-    return [*SUM_OF_TWO, f"codec.name=topk{kept}", f"codec.merged=topk{2 * kept}", f"rounds.inner_steps={ADAPTER_INNER_STEPS}"]
+    return [
+        *SUM_OF_TWO,
+        f"codec.name=topk{kept}",
+        f"codec.merged=topk{2 * kept}",
+        f"rounds.inner_steps={ADAPTER_INNER_STEPS}",
+    ]
 
 
 def _keep_weights(run: RunDir, path: Path) -> tuple[Digest, ...]:

@@ -1,4 +1,6 @@
-"""``decentra.Swarm``, the public API. Between two optimizer steps, in the loop's own thread, it does what the process beside the loop asked for."""
+"""``decentra.Swarm``, the public API. Between two optimizer steps, in the loop's own thread, it
+does what the process beside the loop asked for.
+"""
 
 from __future__ import annotations
 
@@ -23,11 +25,13 @@ Batch = TypeVar("Batch")
 TELL_S = 0.02  # between two messages about steps
 LOOK_S = 1.0  # while waiting, so often it looks whether ``stop`` was called
 RANKS_STEPS = 8  # between two steps at which the ranks of a distributed job agree on what to do
-MEASURED_S, MEASURED_SHARE = 10.0, 0.02  # least time between two looks at the run's weights, and most of the time that these take
+# least time between two looks at the run's weights, and most of the time that these take
+MEASURED_S, MEASURED_SHARE = 10.0, 0.02
 
 
 class TokenCounter:
-    """Counts what a model is given to learn from, before each forward: whole numbers are tokens, of others each row is an example.
+    """Counts what a model is given to learn from, before each forward: whole numbers are tokens, of
+    others each row is an example.
 
     Knows nothing else, since whoever copies or pickles the model takes it along.
     """
@@ -36,46 +40,72 @@ class TokenCounter:
 
     def __call__(self, _model: nn.Module, args: tuple[Any, ...], named: dict[str, Any]) -> None:
         batch = {**next((one for one in args if isinstance(one, Mapping)), {}), **named}
-        found = [value for value in (batch.get("input_ids"), *args, *batch.values()) if isinstance(value, Tensor) and value.ndim]
+        found = [
+            value
+            for value in (batch.get("input_ids"), *args, *batch.values())
+            if isinstance(value, Tensor) and value.ndim
+        ]
         if found and torch.is_grad_enabled():
             self.num += len(found[0]) if found[0].is_floating_point() else found[0].numel()
 
 
 class Swarm:
-    """Trains the unfrozen parameters of ``model`` together with the other members of a run, while your loop goes on::
+    """Trains the unfrozen parameters of ``model`` together with the other members of a run, while
+    your loop goes on::
 
         with decentra.Swarm(INVITE, model, optimizer) as swarm:
             for batch in swarm.batches(loader, num_steps=1000):
                 ...
                 optimizer.step()
 
-    On entry the model gets the run's weights. At the end of the block all members have the same model. An exception leaves at once and touches no weight.
-    A checkpoint that you load meanwhile is not shared: at the next exchange the model gets the run's weights again.
+    On entry the model gets the run's weights. At the end of the block all members have the same
+    model. An exception leaves at once and touches no weight. A checkpoint that you load meanwhile
+    is not shared: at the next exchange the model gets the run's weights again.
     """
 
     def __init__(
-        self, invite: str | Path, model: nn.Module, optimizer: Optimizer | None = None, *, parameters: Iterable[Tensor] | None = None, name: str = "peer",
-        num_experts: int | None = None, wait_for_others: bool = True, min_members: int = 1, timeout_s: float = 120.0, options: Sequence[str] = (),
-    ) -> None:  # fmt: skip
-        """``invite``: the line that ``decentra host`` printed, or a file with it. ``optimizer``: its steps count; without it call ``step`` yourself.
+        self,
+        invite: str | Path,
+        model: nn.Module,
+        optimizer: Optimizer | None = None,
+        *,
+        parameters: Iterable[Tensor] | None = None,
+        name: str = "peer",
+        num_experts: int | None = None,
+        wait_for_others: bool = True,
+        min_members: int = 1,
+        timeout_s: float = 120.0,
+        options: Sequence[str] = (),
+    ) -> None:
+        """``invite``: the line that ``decentra host`` printed, or a file with it. ``optimizer``:
+        its steps count; without it call ``step`` yourself.
 
-        ``parameters``: what is shared; default: all that have ``requires_grad``. ``name``: of this member; two on one machine need two. ``num_experts``: how
-        many of a mixture's experts it trains; default: the run's, half of them unless it says otherwise. ``wait_for_others``: at the end wait until all members
-        are done, so that all have the same model; else leave once the others have this member's last steps. ``min_members``: ``join`` waits for this number.
-        ``timeout_s``: how long the host may be silent while ``join`` waits, which then raises an error, and at the end, which then warns. ``options``: further
-        ones of ``decentra join``, such as ("--up", "5mbit"), or "--verbose" for a full log. Raises ConfigError for a model that cannot be shared.
+        ``parameters``: what is shared; default: all that have ``requires_grad``. ``name``: of this
+        member; two on one machine need two. ``num_experts``: how many of a mixture's experts it
+        trains; default: the run's, half of them unless it says otherwise. ``wait_for_others``: at
+        the end wait until all members are done, so that all have the same model; else leave once
+        the others have this member's last steps. ``min_members``: ``join`` waits for this number.
+        ``timeout_s``: how long the host may be silent while ``join`` waits, which then raises an
+        error, and at the end, which then warns. ``options``: further ones of ``decentra join``,
+        such as ("--up", "5mbit"), or "--verbose" for a full log. Raises ConfigError for a model
+        that cannot be shared.
         """
         self.why = ""  # once ``is_over``: the reason
         self.exit_code = ExitCode.FAILED  # how the process beside this one ended
-        self.loss: float | None = None  # set it now and then, and others see it in ``decentra status`` and ``history``
-        self.result: dict[str, Any] = {}  # once ``is_over``: what this member contributed, and the digests of its weights
-        self.shared_loss: float | None = None  # the run's weights on data that this member does not train on, see ``measure``
+        # set it now and then, and others see it in ``decentra status`` and ``history``
+        self.loss: float | None = None
+        # once ``is_over``: what this member contributed, and the digests of its weights
+        self.result: dict[str, Any] = {}
+        # the run's weights on data that this member does not train on, see ``measure``
+        self.shared_loss: float | None = None
         self.first_loss: float | None = None  # and of those with which the run began
-        self.expert_tokens: Mapping[int, int] = {}  # tokens that trained each expert of a mixture; default: as if each got all
+        # tokens that trained each expert of a mixture; default: as if each got all
+        self.expert_tokens: Mapping[int, int] = {}
         self.seed = 0  # from joining on: a number of this member's own, for the order of its data
         self._start = partial(MemberProcess.start, str(invite), name, num_experts, options)
         self._waits_for_others, self._min_members = wait_for_others, min_members
-        optimizer = getattr(optimizer, "optimizer", optimizer)  # accelerate's wrapper tells of no steps
+        # accelerate's wrapper tells of no steps
+        optimizer = getattr(optimizer, "optimizer", optimizer)
         _check_optimizer(optimizer)
         self._model = SharedModel(model, shared_tensors(model, parameters), optimizer)
         self._line, self._token_counter = Line(timeout_s), TokenCounter()
@@ -88,41 +118,63 @@ class Swarm:
         self._is_stopping = False
         self._metrics: dict[str, float] = {}
         self._has_last = False  # the run's last weights are in the vectors
-        self._is_asking, self._shown = False, (0, list[str]())  # for the run's weights; the request that gave them, and its fragments
+        # for the run's weights; the request that gave them, and its fragments
+        self._is_asking, self._shown = False, (0, list[str]())
         self._measures_at, self._measured_rounds = time.monotonic() + MEASURED_S, 0.0
 
     @staticmethod
     def create(
-        folder: str | Path, model: nn.Module, *, inner_steps: int | None = None, parameters: Iterable[Tensor] | None = None, experts: str | None = None,
-        settings: Sequence[str] = (), tokenizer: Any = None,
-    ) -> None:  # fmt: skip
+        folder: str | Path,
+        model: nn.Module,
+        *,
+        inner_steps: int | None = None,
+        parameters: Iterable[Tensor] | None = None,
+        experts: str | None = None,
+        settings: Sequence[str] = (),
+        tokenizer: Any = None,
+    ) -> None:
         """Make a run that begins with this model; ``decentra host FOLDER`` then prints the invite.
 
-        ``inner_steps``: optimizer steps of each member between two exchanges; default: 50, and 5 for an adapter on a frozen model. ``experts``: name of the
-        modules that hold a mixture's experts, such as "experts"; then each member trains some of them. ``settings``: others, as ``decentra init --set`` takes
-        them. ``tokenizer``: of transformers; ``decentra pull`` writes it beside the model. ``outer.lr`` is 2 unless
-        the settings say otherwise: the sum of what two members learnt.
+        ``inner_steps``: optimizer steps of each member between two exchanges; default: 50, and 5
+        for an adapter on a frozen model. ``experts``: name of the modules that hold a mixture's
+        experts, such as "experts"; then each member trains some of them. ``settings``: others, as
+        ``decentra init --set`` takes them. ``tokenizer``: of transformers; ``decentra pull`` writes
+        it beside the model. ``outer.lr`` is 2 unless the settings say otherwise: the sum of what
+        two members learnt.
         """
         from decentra.hf.result import files_of
         from decentra.swarm.creating import create_run
 
         files = files_of(model, tokenizer)
-        create_run(Path(folder), model, parameters=parameters, experts=experts, inner_steps=inner_steps, settings=settings, files=files)
+        create_run(
+            Path(folder),
+            model,
+            parameters=parameters,
+            experts=experts,
+            inner_steps=inner_steps,
+            settings=settings,
+            files=files,
+        )
 
     @property
     def is_over(self) -> bool:
-        """True once the loop is to end: the run is over, all members are done, or ``stop`` was called."""
+        """True once the loop is to end: the run is over, all members are done, or ``stop`` was
+        called.
+        """
         return self._has_ended or self._is_stopping
 
     def metrics(self) -> dict[str, float]:
-        """How the run is doing, for ``wandb.log`` and others: members, rounds, bytes that this member sent and received, the members' mean loss."""
+        """How the run is doing, for ``wandb.log`` and others: members, rounds, bytes that this
+        member sent and received, the members' mean loss.
+        """
         return {f"swarm/{name}": value for name, value in self._metrics.items()}
 
     def batches(self, loader: Iterable[Batch], num_steps: int | None = None) -> Iterator[Batch]:
         """Batches of ``loader``, which is repeated, until all members are done.
 
-        This member is done after ``num_steps`` optimizer steps; default: after each batch was there once. It trains on, since a model that only others
-        train forgets this member's data. So a learning rate schedule must not end before the loop does.
+        This member is done after ``num_steps`` optimizer steps; default: after each batch was there
+        once. It trains on, since a model that only others train forgets this member's data. So a
+        learning rate schedule must not end before the loop does.
         """
         last = None if num_steps is None else self._num_steps + num_steps
         epoch, is_empty = 0, False
@@ -149,11 +201,15 @@ class Swarm:
         return self._waits_for_others
 
     def stop(self, why: str = "it was asked to stop") -> None:
-        """End the loop after the current step, with a last exchange and without waiting for others. For signal handlers and other threads."""
+        """End the loop after the current step, with a last exchange and without waiting for others.
+        For signal handlers and other threads.
+        """
         self._stop_why = why
 
     def join(self) -> Swarm:
-        """Enters the run, as the block does: returns when the model holds the run's weights. Raises DecentraError with the reason why it cannot take part."""
+        """Enters the run, as the block does: returns when the model holds the run's weights. Raises
+        DecentraError with the reason why it cannot take part.
+        """
         if self._has_ended:
             raise ConfigError("this Swarm is over: make another one to join again")
         if self._model.vectors:
@@ -168,40 +224,59 @@ class Swarm:
             error = DecentraError(self.why or self._stop_why)
             error.exit_code = self.exit_code
             raise error
-        self._hooks.enter_context(self._model.model.register_forward_pre_hook(self._token_counter, with_kwargs=True))
+        self._hooks.enter_context(
+            self._model.model.register_forward_pre_hook(self._token_counter, with_kwargs=True)
+        )
         if (optimizer := self._model.optimizer) is not None:
             untraced: Any = torch.compiler.disable  # torch.compile of a step would trace the hooks
-            self._hooks.enter_context(optimizer.register_step_pre_hook(untraced(lambda *_: self._model.watch.look())))
-            self._hooks.enter_context(optimizer.register_step_post_hook(untraced(lambda *_: self._count())))
+            self._hooks.enter_context(
+                optimizer.register_step_pre_hook(untraced(lambda *_: self._model.watch.look()))
+            )
+            self._hooks.enter_context(
+                optimizer.register_step_post_hook(untraced(lambda *_: self._count()))
+            )
         return self
 
     def step(self, num_tokens: int | None = None) -> None:
-        """Count an optimizer step, and do what the swarm asks for. Call it where no ``optimizer`` was given, after the last backward pass, on every rank.
+        """Count an optimizer step, and do what the swarm asks for. Call it where no ``optimizer``
+        was given, after the last backward pass, on every rank.
 
-        ``num_tokens``: the weight of this step beside those of other members; default: tokens, or else examples, that the model was given since the last.
+        ``num_tokens``: the weight of this step beside those of other members; default: tokens, or
+        else examples, that the model was given since the last.
         """
         if self._model.optimizer is not None:
-            raise ConfigError("the optimizer that Swarm was given tells of its steps: leave out swarm.step(), or that optimizer")
+            raise ConfigError(
+                "the optimizer that Swarm was given tells of its steps: leave out swarm.step(), or that optimizer"
+            )
         self._count(num_tokens)
 
     def _count(self, num_tokens: int | None = None) -> None:
         if self._has_ended:
             return
         self._num_steps += 1
-        self._num_tokens += int(max(1, self._token_counter.num * self._line.num_ranks) if num_tokens is None else num_tokens)
+        self._num_tokens += int(
+            max(1, self._token_counter.num * self._line.num_ranks)
+            if num_tokens is None
+            else num_tokens
+        )
         self._token_counter.num = 0
         if (now := time.monotonic()) > self._told_at + TELL_S:
             self._told_at = now
             self._tell_steps()
         if self._line.num_ranks == 1 or self._num_steps % RANKS_STEPS == 0:
-            while not self._has_ended and ((message := self._hear(LOOK_S if (has_to_wait := self._has_to_wait()) else 0.0)) or has_to_wait):
+            while not self._has_ended and (
+                (message := self._hear(LOOK_S if (has_to_wait := self._has_to_wait()) else 0.0))
+                or has_to_wait
+            ):
                 self._do(message or {})
         self._model.watch.remember()
 
     def measure(self, evaluate: Callable[[], float]) -> None:
-        """Call it after each step: now and then ``evaluate`` finds the run's weights in the model, and gives their loss on data that you do not train on.
+        """Call it after each step: now and then ``evaluate`` finds the run's weights in the model,
+        and gives their loss on data that you do not train on.
 
-        ``decentra status`` then shows whether the run gets better. It takes 2 % of the time at most. After the block it measures the last weights.
+        ``decentra status`` then shows whether the run gets better. It takes 2 % of the time at
+        most. After the block it measures the last weights.
         """
         if self._line.is_closed and self._has_last and not self._is_stopping:
             self.shared_loss = evaluate()
@@ -209,16 +284,25 @@ class Swarm:
             with self.shared_weights() as are_here:
                 if are_here:
                     self.shared_loss = evaluate()
-                    self.first_loss = self.shared_loss if self.first_loss is None else self.first_loss
+                    self.first_loss = (
+                        self.shared_loss if self.first_loss is None else self.first_loss
+                    )
 
     @property
     def is_to_measure(self) -> bool:
         is_new = self._metrics.get("rounds", 0) > self._measured_rounds
-        return is_new and time.monotonic() >= self._measures_at and not self.is_over and self._line.num_ranks == 1
+        return (
+            is_new
+            and time.monotonic() >= self._measures_at
+            and not self.is_over
+            and self._line.num_ranks == 1
+        )
 
     @contextmanager
     def shared_weights(self) -> Iterator[bool]:
-        """Meanwhile the model has the run's newest weights, and afterwards its own again. On every rank. Gives False once the run is over."""
+        """Meanwhile the model has the run's newest weights, and afterwards its own again. On every
+        rank. Gives False once the run is over.
+        """
         began, self._is_asking, self._shown = time.monotonic(), True, (0, [])
         self._line.say(show=True)
         self._obey(until="show")
@@ -234,10 +318,14 @@ class Swarm:
             self._measures_at = now + max(MEASURED_S, (now - began) / MEASURED_SHARE)
 
     def finish(self) -> None:
-        """Ends the run's part, as the end of the block does, with the last exchange. The model then holds the weights of the run."""
+        """Ends the run's part, as the end of the block does, with the last exchange. The model then
+        holds the weights of the run.
+        """
         if self._line.is_closed:
             return
-        was_told = self._num_steps > 0 or not self._token_counter.num or self._model.watch.is_unchanged()
+        was_told = (
+            self._num_steps > 0 or not self._token_counter.num or self._model.watch.is_unchanged()
+        )
         try:
             self._finish(was_told)
         finally:
@@ -246,7 +334,9 @@ class Swarm:
             why = "no optimizer step was seen, so there was only one exchange, now"
             warnings.warn(f"{why}: give Swarm the optimizer, or call swarm.step()", stacklevel=2)
         if not self._has_last and self.why:
-            warnings.warn(f"the model does not hold the run's last weights: {self.why}", stacklevel=2)
+            warnings.warn(
+                f"the model does not hold the run's last weights: {self.why}", stacklevel=2
+            )
         if self._is_stopping:
             self.why = self._stop_why
 
@@ -256,7 +346,10 @@ class Swarm:
                 self._count()
             self._model.watch.look()
             if self._model.watch.is_replaced and self._token_counter.num:
-                warnings.warn("the last steps are not shared: another optimizer made them than the one that Swarm was given", stacklevel=3)
+                warnings.warn(
+                    "the last steps are not shared: another optimizer made them than the one that Swarm was given",
+                    stacklevel=3,
+                )
             self._tell_steps()
             self._is_finishing = True
             self._say_finish()
@@ -264,7 +357,8 @@ class Swarm:
                 self._obey(until="over")
             except BaseException as error:
                 self.leave()
-                if not self._waits_for_others or not isinstance(error, KeyboardInterrupt):  # that ends the wait, and the script goes on
+                # that ends the wait, and the script goes on
+                if not self._waits_for_others or not isinstance(error, KeyboardInterrupt):
                     raise
         if self._has_last:  # the loop may have trained on since
             for fragment in self._model.vectors:
@@ -286,11 +380,15 @@ class Swarm:
     def __exit__(self, error: object, *_: object) -> None:
         self.finish() if error is None else self.leave()
 
-    # ------------------------------------------------------------ what the process beside the loop asks for
+    # ------------------------------------------------------------ what the process beside the loop
+    # asks for
 
     def _begin(self) -> None:
         """Start it, and wait for the run's weights."""
-        model, shapes = self._model, {name: tuple(one.tensor.shape) for name, one in self._model.shared.items()}
+        model, shapes = (
+            self._model,
+            {name: tuple(one.tensor.shape) for name, one in self._model.shared.items()},
+        )
         self._line.open(self._start, sum(one.tensor.numel() for one in model.shared.values()))
         self._line.say(parameters=shapes, frozen=frozen_values(model.model, model.shared))
         self._obey(until="go")
@@ -306,7 +404,9 @@ class Swarm:
         self._line.say(finish=True, waits=self._waits_for_others and not self._is_stopping)
 
     def _obey(self, until: str) -> None:
-        """Do what is asked for until this is said. Ends after ``timeout_s`` without a message from the run."""
+        """Do what is asked for until this is said. Ends after ``timeout_s`` without a message from
+        the run.
+        """
         heard_s = time.monotonic()
         while not self._has_ended:
             message = self._hear(LOOK_S, heard_s) or {}
@@ -317,12 +417,15 @@ class Swarm:
                 return
 
     def _hear(self, wait_s: float, heard_s: float = float("inf")) -> dict[str, Any] | None:
-        return self._line.hear(wait_s, {"stop": True} if self._stop_why and not self._is_stopping else None, heard_s)
+        return self._line.hear(
+            wait_s, {"stop": True} if self._stop_why and not self._is_stopping else None, heard_s
+        )
 
     def _do(self, message: dict[str, Any]) -> None:
         model = self._model
         match message:
-            case {"show": _, "number": number} if not self._is_asking:  # it does not wait for them any more
+            # it does not wait for them any more
+            case {"show": _, "number": number} if not self._is_asking:
                 self._tell_steps(did=number)
             case {"do": todo, "number": number, "show": _}:
                 for fragment in todo:
@@ -345,7 +448,10 @@ class Swarm:
                 self._metrics = metrics
                 if new := model.new_parameters():
                     names = f"{', '.join(new[:3])}{' and others' if len(new) > 3 else ''}"
-                    warnings.warn(f"trained but not shared: {names}. Unfreeze or replace layers before you make the Swarm", stacklevel=5)
+                    warnings.warn(
+                        f"trained but not shared: {names}. Unfreeze or replace layers before you make the Swarm",
+                        stacklevel=5,
+                    )
             case {"stop": _}:
                 self._is_stopping = True
                 if self._is_finishing:
@@ -357,32 +463,57 @@ class Swarm:
                 self._obey(until="over")
                 self._has_last = True
             case {"over": why}:
-                self._has_ended, self.why, self.exit_code = True, why, ExitCode(message.get("exit_code", ExitCode.FAILED))
+                self._has_ended, self.why, self.exit_code = (
+                    True,
+                    why,
+                    ExitCode(message.get("exit_code", ExitCode.FAILED)),
+                )
                 self.result = message.get("result", {})
             case {"gone": _} if model.vectors:
-                warnings.warn("the process that exchanges weights was killed; it is started again", stacklevel=4)
+                warnings.warn(
+                    "the process that exchanges weights was killed; it is started again",
+                    stacklevel=4,
+                )
                 model.vectors = {}
                 self._begin()
             case {"gone": _}:
-                self._has_ended, self.why = True, "the process that exchanges weights ended before it had any; its last words say why"
+                self._has_ended, self.why = (
+                    True,
+                    "the process that exchanges weights ended before it had any; its last words say why",
+                )
 
     def _has_to_wait(self) -> bool:
-        has_to_wait = self._limit is not None and self._num_steps >= self._limit and not self._is_stopping
+        has_to_wait = (
+            self._limit is not None and self._num_steps >= self._limit and not self._is_stopping
+        )
         if has_to_wait and self._told_steps != self._num_steps:
             self._tell_steps()
         return has_to_wait
 
     def _tell_steps(self, **answer: object) -> None:
-        loss, measured = None if self.loss is None else float(self.loss), [self.shared_loss, self.first_loss]
-        totals = {"steps": self._num_steps, "tokens": self._num_tokens, "experts": list(self.expert_tokens.items())}
+        loss, measured = (
+            None if self.loss is None else float(self.loss),
+            [self.shared_loss, self.first_loss],
+        )
+        totals = {
+            "steps": self._num_steps,
+            "tokens": self._num_tokens,
+            "experts": list(self.expert_tokens.items()),
+        }
         self._told_steps = self._num_steps
         self._line.say(**totals, loss=loss, measured=measured, **answer)
 
 
 def _check_optimizer(optimizer: object) -> None:
-    """Raises ConfigError where its steps cannot be counted, or an exchange would not move all copies of the weights."""
+    """Raises ConfigError where its steps cannot be counted, or an exchange would not move all
+    copies of the weights.
+    """
     kind = type(optimizer).__name__
     if optimizer is not None and not isinstance(optimizer, Optimizer):
-        raise ConfigError(f"{kind} is no torch.optim.Optimizer: leave it out, and call swarm.step() after each step")
+        raise ConfigError(
+            f"{kind} is no torch.optim.Optimizer: leave it out, and call swarm.step() after each step"
+        )
     if hasattr(optimizer, "train") and hasattr(optimizer, "eval"):  # schedule-free ones
-        raise ConfigError(f"{kind} trains a second copy of the weights, which an exchange would not move: use AdamW")
+        raise ConfigError(
+            f"{kind} trains a second copy of the weights, which an exchange would not move: use AdamW"
+        )

@@ -1,4 +1,6 @@
-"""The tensors of a model that members share: their names, how values get out and in, and whether a loop wrote others. No I/O."""
+"""The tensors of a model that members share: their names, how values get out and in, and whether a
+loop wrote others. No I/O.
+"""
 
 from __future__ import annotations
 
@@ -16,20 +18,30 @@ from decentra.errors import ConfigError
 from decentra.ids import STATISTICS, TRUNK, ModuleId
 from decentra.modular.layout import plain_name
 
-NUM_FROZEN, NUM_ROWS = 16, 16  # frozen matrices, and rows of each, by which another base model is noticed
-NUM_LOOKED_AT, NUM_VALUES = 8, 64  # tensors, and values of each, by which one sees whether others were loaded
-_SHARDED = {"device_mesh": "a DTensor (FSDP2)", "_fsdp_flattened": "FSDP", "ds_id": "DeepSpeed ZeRO-3"}  # their marks on a parameter
+# frozen matrices, and rows of each, by which another base model is noticed
+NUM_FROZEN, NUM_ROWS = 16, 16
+# tensors, and values of each, by which one sees whether others were loaded
+NUM_LOOKED_AT, NUM_VALUES = 8, 64
+# their marks on a parameter
+_SHARDED = {
+    "device_mesh": "a DTensor (FSDP2)",
+    "_fsdp_flattened": "FSDP",
+    "ds_id": "DeepSpeed ZeRO-3",
+}
 Rows = slice | EllipsisType  # rows of a tensor; ``...``: all
 
 
 @dataclass
 class Shared:
-    """One tensor. It is looked up each time: ``model.to`` replaces buffers, ``load_state_dict(assign=True)`` parameters."""
+    """One tensor. It is looked up each time: ``model.to`` replaces buffers,
+    ``load_state_dict(assign=True)`` parameters.
+    """
 
     owner: nn.Module
     key: str
     module: ModuleId
-    carry: Tensor | None = field(init=False, default=None)  # fp32: what 16 bits are too coarse to hold of a shift
+    # fp32: what 16 bits are too coarse to hold of a shift
+    carry: Tensor | None = field(init=False, default=None)
 
     @property
     def tensor(self) -> Tensor:
@@ -55,29 +67,51 @@ class Shared:
         self.load(exact, rows)
 
     def load(self, values: Tensor, rows: Rows) -> None:
-        """tensor := values. Without the carry a member would take back from the others what its own weights were too coarse to take in."""
+        """tensor := values. Without the carry a member would take back from the others what its own
+        weights were too coarse to take in.
+        """
         tensor, exact = self.tensor, values.to(self.tensor.device)
         tensor[rows] = exact.to(tensor.dtype)
         if tensor.dtype in (torch.bfloat16, torch.float16):
-            carry = torch.zeros_like(tensor, dtype=torch.float32) if self.carry is None else self.carry
+            carry = (
+                torch.zeros_like(tensor, dtype=torch.float32) if self.carry is None else self.carry
+            )
             self.carry = carry.to(tensor.device)
             self.carry[rows] = exact - tensor[rows]
 
 
-def shared_tensors(model: nn.Module, parameters: Iterable[Tensor] | None = None, *, may_be_empty: bool = False) -> dict[str, Shared]:
-    """Trained parameters, and the running statistics of their BatchNorms, by names that do not depend on how the model is wrapped.
+def shared_tensors(
+    model: nn.Module, parameters: Iterable[Tensor] | None = None, *, may_be_empty: bool = False
+) -> dict[str, Shared]:
+    """Trained parameters, and the running statistics of their BatchNorms, by names that do not
+    depend on how the model is wrapped.
 
-    ``parameters``: others than those with ``requires_grad``. ``may_be_empty``: of a model without values. Raises ConfigError for what cannot be shared.
+    ``parameters``: others than those with ``requires_grad``. ``may_be_empty``: of a model without
+    values. Raises ConfigError for what cannot be shared.
     """
-    wanted = [p for p in model.parameters() if p.requires_grad] if parameters is None else list(parameters)
+    wanted = (
+        [p for p in model.parameters() if p.requires_grad]
+        if parameters is None
+        else list(parameters)
+    )
     if other := next((one for one in wanted if not isinstance(one, Tensor)), None):
-        raise ConfigError(f"parameters= expects tensors, such as model.parameters(); got a {type(other).__name__}")
+        raise ConfigError(
+            f"parameters= expects tensors, such as model.parameters(); got a {type(other).__name__}"
+        )
     chosen = {id(p) for p in wanted}
     found: dict[str, Shared] = {}
     seen: set[int] = set()  # tied weights are one
     for place, owner in model.named_modules():
-        keys = [(key, TRUNK) for key, p in owner.named_parameters(recurse=False) if id(p) in chosen - seen]
-        if isinstance(owner, _NormBase) and owner.running_mean is not None and (owner.weight is None or id(owner.weight) in chosen):
+        keys = [
+            (key, TRUNK)
+            for key, p in owner.named_parameters(recurse=False)
+            if id(p) in chosen - seen
+        ]
+        if (
+            isinstance(owner, _NormBase)
+            and owner.running_mean is not None
+            and (owner.weight is None or id(owner.weight) in chosen)
+        ):
             keys += [("running_mean", STATISTICS), ("running_var", STATISTICS)]
         for key, module in keys:
             name = plain_name(f"{place}.{key}".removeprefix("."))
@@ -89,19 +123,28 @@ def shared_tensors(model: nn.Module, parameters: Iterable[Tensor] | None = None,
     return found
 
 
-def frozen_matrices(model: nn.Module, shared: Mapping[str, Shared]) -> dict[str, tuple[Any, Tensor]]:
-    """Some that members do not share, the same ones whatever precision the model was loaded in: name -> (its module, parameter)."""
+def frozen_matrices(
+    model: nn.Module, shared: Mapping[str, Shared]
+) -> dict[str, tuple[Any, Tensor]]:
+    """Some that members do not share, the same ones whatever precision the model was loaded in:
+    name -> (its module, parameter).
+    """
     own, found = {id(one.tensor) for one in shared.values()}, {}
     for place, owner in model.named_modules():
         for key, parameter in owner.named_parameters(recurse=False):
             if id(parameter) not in own and parameter.ndim > 1 and parameter.numel():
                 found[plain_name(f"{place}.{key}".removeprefix("."))] = owner, parameter
-    return {name: found[name] for name in sorted(found, key=lambda name: zlib.crc32(name.encode()))[:NUM_FROZEN]}
+    return {
+        name: found[name]
+        for name in sorted(found, key=lambda name: zlib.crc32(name.encode()))[:NUM_FROZEN]
+    }
 
 
 @torch.no_grad()
 def frozen_values(model: nn.Module, shared: Mapping[str, Shared]) -> dict[str, str]:
-    """Values of these matrices, see ``as_text``. Those of a quantized layer are what it answers to unit vectors."""
+    """Values of these matrices, see ``as_text``. Those of a quantized layer are what it answers to
+    unit vectors.
+    """
     found = {}
     for name, (owner, parameter) in frozen_matrices(model, shared).items():
         if parameter.dtype in (torch.float32, torch.float16, torch.bfloat16, torch.float64):
@@ -113,7 +156,9 @@ def frozen_values(model: nn.Module, shared: Mapping[str, Shared]) -> dict[str, s
 
 
 def as_text(matrix: Tensor) -> str:
-    """The beginning of its diagonal, which is the same where a layer has it transposed: bf16 in hexadecimal. Behind a ``~`` they come near."""
+    """The beginning of its diagonal, which is the same where a layer has it transposed: bf16 in
+    hexadecimal. Behind a ``~`` they come near.
+    """
     values = matrix.detach().flatten(1)[:NUM_ROWS, :NUM_ROWS].diagonal()
     return values.to("cpu", torch.bfloat16).contiguous().view(torch.int16).numpy().tobytes().hex()
 
@@ -125,11 +170,14 @@ def _check(name: str, tensor: Tensor, *, may_be_empty: bool) -> None:
     if tensor.is_meta and not may_be_empty:
         problems.append("has no values yet")
     if problems:
-        raise ConfigError(f"parameter {name} {problems[0]}; members share whole tensors of real numbers: use DDP, or parameters=")
+        raise ConfigError(
+            f"parameter {name} {problems[0]}; members share whole tensors of real numbers: use DDP, or parameters="
+        )
 
 
 class Watch:
-    """Notices weights that were written since the last step, such as a loaded checkpoint: offering them would undo the progress of others.
+    """Notices weights that were written since the last step, such as a loaded checkpoint: offering
+    them would undo the progress of others.
 
     A loop that writes after every step, for instance to clamp weights, is left alone.
     """
@@ -148,7 +196,10 @@ class Watch:
 
     def remember(self) -> None:
         """A few values of the weights after a step."""
-        self._version, self._values = self._first.tensor._version, [values.clone() for values in self._samples()]
+        self._version, self._values = (
+            self._first.tensor._version,
+            [values.clone() for values in self._samples()],
+        )
 
     def is_unchanged(self) -> bool:
         return all(map(torch.equal, self._samples(), self._values))
@@ -163,14 +214,22 @@ class SharedModel:
     """``shared``: its tensors that members share, by name. ``optimizer``: of torch, or None."""
 
     def __init__(self, model: nn.Module, shared: dict[str, Shared], optimizer: Any) -> None:
-        self.model, self.shared, self.optimizer, self.watch = model, shared, optimizer, Watch(list(shared.values()))
-        self.vectors: dict[str, tuple[Tensor, list[tuple[Shared, Rows]]]] = {}  # fragment -> fp32 [N], and its tensors
+        self.model, self.shared, self.optimizer, self.watch = (
+            model,
+            shared,
+            optimizer,
+            Watch(list(shared.values())),
+        )
+        # fragment -> fp32 [N], and its tensors
+        self.vectors: dict[str, tuple[Tensor, list[tuple[Shared, Rows]]]] = {}
         self._others: frozenset[str] = frozenset()  # that only other members train
         self._not_shared = set[str]()
         self.new_parameters()  # these are not shared on purpose
 
     def divide(self, layout: Mapping[str, Sequence[Any]], floats_N: Tensor) -> None:
-        """``layout``: name of a tensor, first row, last row + 1, for all that is in a fragment; no rows: the whole tensor."""
+        """``layout``: name of a tensor, first row, last row + 1, for all that is in a fragment; no
+        rows: the whole tensor.
+        """
         at = 0
         for fragment, slots in layout.items():
             tensors = [(self.shared[name], slice(*rows) if rows else ...) for name, *rows in slots]
@@ -186,7 +245,8 @@ class SharedModel:
 
     @torch.no_grad()
     def move(self, what: str, fragment: str, share: Callable[[Tensor], None]) -> None:
-        """Weights into a fragment's vector (``snapshot``), from it (``shift``, ``load``), or both (``swap``).
+        """Weights into a fragment's vector (``snapshot``), from it (``shift``, ``load``), or both
+        (``swap``).
 
         ``share``: gives all ranks the first one's vector.
         """
@@ -194,7 +254,11 @@ class SharedModel:
         if what != "snapshot":
             share(vector_N)
         device = tensors[0][0].tensor.device  # a GPU gets or gives it in one piece
-        there_N = torch.empty_like(vector_N, device=device) if what == "snapshot" and device != vector_N.device else vector_N.to(device)
+        there_N = (
+            torch.empty_like(vector_N, device=device)
+            if what == "snapshot" and device != vector_N.device
+            else vector_N.to(device)
+        )
         at = 0
         for one, rows in tensors:
             part = one.tensor[rows]
@@ -216,15 +280,27 @@ class SharedModel:
             vector_N.copy_(there_N)
 
     def _forget_bad_moments(self, tensor: Tensor) -> None:
-        """Drops optimizer moments that are not finite: with them the weights would diverge again in the next step."""
+        """Drops optimizer moments that are not finite: with them the weights would diverge again in
+        the next step.
+        """
         states = {} if self.optimizer is None else self.optimizer.state
-        if not all(value.isfinite().all() for value in states.get(tensor, {}).values() if isinstance(value, Tensor)):
+        if not all(
+            value.isfinite().all()
+            for value in states.get(tensor, {}).values()
+            if isinstance(value, Tensor)
+        ):
             del states[tensor]
 
     def new_parameters(self) -> list[str]:
-        """Names of those that are trained and not shared, since layers were unfrozen or replaced after the start. Each is named once."""
+        """Names of those that are trained and not shared, since layers were unfrozen or replaced
+        after the start. Each is named once.
+        """
         shared = {id(one.tensor) for one in self.shared.values()}
-        alone = [name for name, p in self.model.named_parameters() if p.requires_grad and id(p) not in shared]
+        alone = [
+            name
+            for name, p in self.model.named_parameters()
+            if p.requires_grad and id(p) not in shared
+        ]
         new = [name for name in alone if name not in self._not_shared]
         self._not_shared.update(new)
         return new

@@ -1,4 +1,6 @@
-"""Fine-tuning runs: members train a pretrained model with TRL, transformers, PEFT and datasets. The swarm is a callback."""
+"""Fine-tuning runs: members train a pretrained model with TRL, transformers, PEFT and datasets. The
+swarm is a callback.
+"""
 
 from decentra.data.rows import read_rows
 from decentra.training.create_tuned import create_run

@@ -14,12 +14,15 @@ from decentra.swarm.loop import Swarm
 
 
 class SwarmCallback(TrainerCallback):
-    """``Trainer(..., callbacks=[decentra.SwarmCallback(INVITE)])``; more options are those of ``Swarm``.
+    """``Trainer(..., callbacks=[decentra.SwarmCallback(INVITE)])``; more options are those of
+    ``Swarm``.
 
-    With ``do_eval`` and no ``eval_strategy`` the trainer now and then evaluates the run's weights, and ``decentra status`` shows whether they get better.
+    With ``do_eval`` and no ``eval_strategy`` the trainer now and then evaluates the run's weights,
+    and ``decentra status`` shows whether they get better.
 
-    Training stops when the run is over. The last evaluation and the last checkpoint hold the run's weights. With ``load_best_model_at_end`` the trainer
-    ends with its own best checkpoint. Members draw their data in different orders, unless the script chose a seed.
+    Training stops when the run is over. The last evaluation and the last checkpoint hold the run's
+    weights. With ``load_best_model_at_end`` the trainer ends with its own best checkpoint. Members
+    draw their data in different orders, unless the script chose a seed.
     """
 
     def __init__(self, invite: str | Path, **options: Any) -> None:
@@ -27,10 +30,13 @@ class SwarmCallback(TrainerCallback):
         self._stop_why = ""
         self._measuring = ExitStack()  # the model has the run's weights meanwhile
         self._measured = ""  # as which attribute of the swarm this counts
-        self.swarm: Swarm | None = None  # from the beginning of the training; ``swarm.why`` says why it ended
+        # from the beginning of the training; ``swarm.why`` says why it ended
+        self.swarm: Swarm | None = None
 
     def stop(self, why: str = "it was asked to stop") -> None:
-        """End the training after the current step, with a last exchange and without waiting for others. For signal handlers and other threads."""
+        """End the training after the current step, with a last exchange and without waiting for
+        others. For signal handlers and other threads.
+        """
         self._stop_why = why
         if self.swarm is not None:
             self.swarm.stop(why)
@@ -42,7 +48,9 @@ class SwarmCallback(TrainerCallback):
         if self._stop_why:
             self.swarm.stop(self._stop_why)
         self.swarm.join()
-        sampler: Any = getattr(getattr(given["train_dataloader"], "batch_sampler", None), "sampler", None)
+        sampler: Any = getattr(
+            getattr(given["train_dataloader"], "batch_sampler", None), "sampler", None
+        )
         default = next(field.default for field in fields(args) if field.name == "seed")
         if hasattr(sampler, "initial_seed") and args.data_seed is None and args.seed == default:
             sampler.initial_seed += self.swarm.seed
@@ -54,8 +62,13 @@ class SwarmCallback(TrainerCallback):
         if args.do_eval and args.eval_strategy == "no" and (is_last or self.swarm.is_to_measure):
             is_first = self.swarm.first_loss is None and hasattr(given["model"], "disable_adapter")
             if self._measuring.enter_context(self.swarm.shared_weights()):
-                self._measuring.enter_context(_without_adapter(given["model"]) if is_first else nullcontext())
-                self._measured, control.should_evaluate = "first_loss" if is_first else "shared_loss", True
+                self._measuring.enter_context(
+                    _without_adapter(given["model"]) if is_first else nullcontext()
+                )
+                self._measured, control.should_evaluate = (
+                    "first_loss" if is_first else "shared_loss",
+                    True,
+                )
                 return
             self._measuring.close()  # the run is over
         if control.should_training_stop:
@@ -70,7 +83,8 @@ class SwarmCallback(TrainerCallback):
             self.swarm.finish()
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        if self.swarm is not None and control.should_training_stop:  # where early stopping is the later callback
+        # where early stopping is the later callback
+        if self.swarm is not None and control.should_training_stop:
             self.swarm.finish()
 
     def on_log(self, args: Any, state: Any, control: Any, **given: Any) -> None:

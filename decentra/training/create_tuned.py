@@ -1,4 +1,6 @@
-"""Makes runs that fine-tune a pretrained model. Of the model it reads a configuration, and of the weights what the run has to know. No network but the Hub."""
+"""Makes runs that fine-tune a pretrained model. Of the model it reads a configuration, and of the
+weights what the run has to know. No network but the Hub.
+"""
 
 from __future__ import annotations
 
@@ -35,30 +37,46 @@ TEMPLATE = (
 
 
 def create_run(
-    folder: Path, model: str, *, is_full: bool = False, settings: Sequence[str] = (), arguments: Mapping[str, Any] = {},
+    folder: Path,
+    model: str,
+    *,
+    is_full: bool = False,
+    settings: Sequence[str] = (),
+    arguments: Mapping[str, Any] = {},
     chat_template: str | None = None,
-) -> Manifest:  # fmt: skip
-    """Make a run in ``folder`` that fine-tunes ``model``, a folder or a name on the Hugging Face Hub.
+) -> Manifest:
+    """Make a run in ``folder`` that fine-tunes ``model``, a folder or a name on the Hugging Face
+    Hub.
 
-    ``is_full``: all weights instead of a LoRA adapter. ``arguments``: of SFTConfig, for all members. ``chat_template``: in Jinja, instead of the model's.
+    ``is_full``: all weights instead of a LoRA adapter. ``arguments``: of SFTConfig, for all
+    members. ``chat_template``: in Jinja, instead of the model's.
 
     Raises ConfigError.
     """
     check_arguments(arguments)
     source, hub = pretrained.folder_of(model, with_weights=is_full)
     if (source / "adapter_config.json").is_file():
-        raise ConfigError(f"{source} is an adapter; begin with a whole model, such as 'decentra pull --merge' writes")
+        raise ConfigError(
+            f"{source} is an adapter; begin with a whole model, such as 'decentra pull --merge' writes"
+        )
     if hub is None and not any(source.glob("*.safetensors")):
-        raise ConfigError(f"{source} has no weights in safetensors; convert them, since other formats can hold code")
+        raise ConfigError(
+            f"{source} has no weights in safetensors; convert them, since other formats can hold code"
+        )
     config, tokenizer = pretrained.config_of(source), load_tokenizer(source)
     pretrained.check_generates(config)
-    files: dict[str, bytes | Path] = {name: path.read_bytes() for name, path in files_beside(source).items()}
+    files: dict[str, bytes | Path] = {
+        name: path.read_bytes() for name, path in files_beside(source).items()
+    }
     if chat_template is not None or not tokenizer.chat_template:
         tokenizer.chat_template = chat_template or TEMPLATE
         files[TEMPLATE_FILE] = tokenizer.chat_template.encode()
     files["generation_config.json"] = _ending_answers(source, config, tokenizer)
-    if (path := source / TOKENIZER_CONFIG).is_file():  # older ones have their class from config.json, which is not beside an adapter
-        files[TOKENIZER_CONFIG] = json.dumps({"tokenizer_class": type(tokenizer).__name__, **read_json(path)}).encode()
+    # older ones have their class from config.json, which is not beside an adapter
+    if (path := source / TOKENIZER_CONFIG).is_file():
+        files[TOKENIZER_CONFIG] = json.dumps(
+            {"tokenizer_class": type(tokenizer).__name__, **read_json(path)}
+        ).encode()
     if is_full:
         built, values = _whole(source, config, files)
     else:
@@ -66,26 +84,54 @@ def create_run(
         files[pretrained.ADAPTER] = pretrained.adapter_json(built.peft_config["default"])
         if hub is None:
             with Weights(source) as weights:  # some folders have them twice
-                files |= {name: source / name for name in weights.files | ({INDEX} if (source / INDEX).is_file() else set())}
-    rate = FULL_RATE if is_full else round(ADAPTER_RATE / built.get_input_embeddings().weight.shape[1], 5)
-    shared = {"learning_rate": rate, "lr_scheduler_type": "constant_with_warmup", "warmup_steps": 10} | dict(arguments)
-    return create(folder, built, settings=settings, files=files, hub=None if is_full else hub, sft=shared, values=values)
+                files |= {
+                    name: source / name
+                    for name in weights.files | ({INDEX} if (source / INDEX).is_file() else set())
+                }
+    rate = (
+        FULL_RATE
+        if is_full
+        else round(ADAPTER_RATE / built.get_input_embeddings().weight.shape[1], 5)
+    )
+    shared = {
+        "learning_rate": rate,
+        "lr_scheduler_type": "constant_with_warmup",
+        "warmup_steps": 10,
+    } | dict(arguments)
+    return create(
+        folder,
+        built,
+        settings=settings,
+        files=files,
+        hub=None if is_full else hub,
+        sft=shared,
+        values=values,
+    )
 
 
 def _adapted(source: Path, hub: str | None, config: Any) -> tuple[Any, Values]:
-    """The model with a new adapter, whose B is zero. Nothing is loaded of the base model but a few values, by which members compare theirs."""
+    """The model with a new adapter, whose B is zero. Nothing is loaded of the base model but a few
+    values, by which members compare theirs.
+    """
     from peft import LoraConfig
 
     try:
-        adapter = LoraConfig(r=RANK, lora_alpha=RANK, target_modules="all-linear", task_type="CAUSAL_LM")
+        adapter = LoraConfig(
+            r=RANK, lora_alpha=RANK, target_modules="all-linear", task_type="CAUSAL_LM"
+        )
         built = pretrained.with_adapter(pretrained.without_values(config), adapter)
     except ValueError as error:
-        raise ConfigError(f"PEFT has no adapter for this model, --full trains all of its weights: {str(error)[:300]}") from None
+        raise ConfigError(
+            f"PEFT has no adapter for this model, --full trains all of its weights: {str(error)[:300]}"
+        ) from None
     names = {
         name.removeprefix("base_model.model.").replace(".base_layer.", "."): name
         for name in frozen_matrices(built, shared_tensors(built, may_be_empty=True))
     }
-    frozen = {names[name]: as_text(rows) for name, rows in pretrained.first_rows(source, hub, list(names), NUM_ROWS).items()}
+    frozen = {
+        names[name]: as_text(rows)
+        for name, rows in pretrained.first_rows(source, hub, list(names), NUM_ROWS).items()
+    }
     return built, Values(lambda fragment: torch.zeros(fragment.num_elements), frozen, _nothing)
 
 
@@ -94,16 +140,27 @@ def _nothing(name: str) -> Tensor:
 
 
 def _whole(source: Path, config: Any, files: dict[str, bytes | Path]) -> tuple[Any, Values | None]:
-    """The model, whose weights are read one after the other. Those that transformers arranges anew while it loads them are loaded here as well."""
+    """The model, whose weights are read one after the other. Those that transformers arranges anew
+    while it loads them are loaded here as well.
+    """
     weights = Weights(source)
-    if getattr(config, "tie_word_embeddings", False) and {EMBEDDING, HEAD} <= set(weights) and not weights(EMBEDDING).equal(weights(HEAD)):
-        config.tie_word_embeddings = False  # transformers ignores it as well where there is another head
-        files[CONFIG] = json.dumps(read_json(source / CONFIG) | {"tie_word_embeddings": False}, indent=2).encode()
+    if (
+        getattr(config, "tie_word_embeddings", False)
+        and {EMBEDDING, HEAD} <= set(weights)
+        and not weights(EMBEDDING).equal(weights(HEAD))
+    ):
+        # transformers ignores it as well where there is another head
+        config.tie_word_embeddings = False
+        files[CONFIG] = json.dumps(
+            read_json(source / CONFIG) | {"tie_word_embeddings": False}, indent=2
+        ).encode()
     built = pretrained.without_values(config)
     places = {name: pretrained.found_as(name, weights) for name in built.state_dict()}  # type: ignore[arg-type]
     tied = getattr(built, "all_tied_weights_keys", None) or {}
     if any(
-        theirs is None or weights.shape(theirs) != built.state_dict()[name].shape for name, theirs in places.items() if name not in tied
+        theirs is None or weights.shape(theirs) != built.state_dict()[name].shape
+        for name, theirs in places.items()
+        if name not in tied
     ):
         return pretrained.load_model(source, dtype=torch.float32), None
 
@@ -111,19 +168,30 @@ def _whole(source: Path, config: Any, files: dict[str, bytes | Path]) -> tuple[A
         flat_N = torch.empty(fragment.num_elements)
         for slot, values in scatter(flat_N, fragment):
             first, _ = slot.rows or (0, 0)
-            values.copy_(weights(places[slot.name] or "", slice(None) if slot.rows is None else slice(first, first + slot.shape[0])))
+            values.copy_(
+                weights(
+                    places[slot.name] or "",
+                    slice(None) if slot.rows is None else slice(first, first + slot.shape[0]),
+                )
+            )
         return flat_N
 
     return built, Values(vector, {}, lambda name: weights(places[name] or ""))
 
 
 def _ending_answers(source: Path, config: Any, tokenizer: Any) -> bytes:
-    """The model's generation_config.json, in which the end mark of its chat template ends an answer, as TRL teaches it."""
+    """The model's generation_config.json, in which the end mark of its chat template ends an
+    answer, as TRL teaches it.
+    """
     from transformers import GenerationConfig
     from trl.chat_template_utils import get_chat_template_end_of_turn_token_id
 
     has_own = (source / "generation_config.json").is_file()
-    found = GenerationConfig.from_pretrained(source) if has_own else GenerationConfig.from_model_config(config)
+    found = (
+        GenerationConfig.from_pretrained(source)
+        if has_own
+        else GenerationConfig.from_model_config(config)
+    )
     known = found.eos_token_id if isinstance(found.eos_token_id, list) else [found.eos_token_id]
     marks = (*known, tokenizer.eos_token_id, get_chat_template_end_of_turn_token_id(tokenizer))
     found.eos_token_id = list(dict.fromkeys(token for token in marks if token is not None)) or None

@@ -1,4 +1,6 @@
-"""Fetches a run for training into a folder: its rules, tokenizer and pretrained model. The network's side: no process that trains imports this."""
+"""Fetches a run for training into a folder: its rules, tokenizer and pretrained model. The
+network's side: no process that trains imports this.
+"""
 
 from __future__ import annotations
 
@@ -49,10 +51,14 @@ class Reader:
 
     async def file(self, digest: Digest) -> bytes:
         """One that the manifest names."""
-        return await patiently(lambda: self.host.fetch(Get(digest), PART_BYTES), PATIENCE_S, self.events)
+        return await patiently(
+            lambda: self.host.fetch(Get(digest), PART_BYTES), PATIENCE_S, self.events
+        )
 
     async def save(self, name: str, path: Path) -> None:
-        """A large one, a part at a time. Whole parts that came before an interruption are kept. Raises Unreachable, OSError."""
+        """A large one, a part at a time. Whole parts that came before an interruption are kept.
+        Raises Unreachable, OSError.
+        """
         parts, begun = self.manifest.files[name], path.with_name(f"{path.name}.part")
         with begun.open("ab") as file:
             num_done = file.tell() // PART_BYTES
@@ -63,22 +69,31 @@ class Reader:
         begun.replace(path)
 
     async def versions(self) -> dict[str, Version]:
-        """Members' versions by name; where that is not enough, or cannot name a file, the end of the member's id is added."""
+        """Members' versions by name; where that is not enough, or cannot name a file, the end of
+        the member's id is added.
+        """
         found = []
-        for sealed in await patiently(lambda: self.host.list_versions(HOST), PATIENCE_S, self.events):
+        for sealed in await patiently(
+            lambda: self.host.list_versions(HOST), PATIENCE_S, self.events
+        ):
             with suppress(Refused):
                 found.append(self.trust.open(Version, sealed, None))
         names = Counter(version.name for version, _ in found)
         is_fit = re.compile(r"[^./\\][^/\\]{0,63}").fullmatch
         return {
-            v.name if names[v.name] == 1 and is_fit(v.name) else f"{re.sub(r'[./]', '', v.name)[:40]} {short(peer)}": v for v, peer in found
+            v.name
+            if names[v.name] == 1 and is_fit(v.name)
+            else f"{re.sub(r'[./]', '', v.name)[:40]} {short(peer)}": v
+            for v, peer in found
         }
 
     async def small_files(self) -> dict[str, bytes]:
         """Files beside the model's weights, by name."""
         blobs = {digest: await self.file(digest) for digest in digests_of(self.manifest)}
         tokenizer = self.manifest.data.tokenizer
-        return ({} if tokenizer is None else {TOKENIZER_FILE: blobs[tokenizer]}) | companions_of(self.manifest, blobs)
+        return ({} if tokenizer is None else {TOKENIZER_FILE: blobs[tokenizer]}) | companions_of(
+            self.manifest, blobs
+        )
 
 
 @asynccontextmanager
@@ -94,16 +109,23 @@ async def reading(invite: Invite) -> AsyncIterator[Reader]:
         await client.close()
 
 
-async def fetch_model(invite: Invite, patience_s: float = 0.0, *, with_weights: bool = False) -> Path:
-    """The run's manifest, tokenizer and configuration, in a folder that all members on this machine share. Raises ConfigError, Unreachable.
+async def fetch_model(
+    invite: Invite, patience_s: float = 0.0, *, with_weights: bool = False
+) -> Path:
+    """The run's manifest, tokenizer and configuration, in a folder that all members on this machine
+    share. Raises ConfigError, Unreachable.
 
     ``with_weights``: also those of its pretrained model that the host has.
     """
-    return await patiently(lambda: _fetch_model(invite, with_weights), patience_s, LogEvents(run=invite.run_id[:8]))
+    return await patiently(
+        lambda: _fetch_model(invite, with_weights), patience_s, LogEvents(run=invite.run_id[:8])
+    )
 
 
 async def bring_files(invite: Invite, line: int, patience_s: float) -> None:
-    """As ``fetch_model``; then tells the loop that waits for it. ``line``: descriptor of the socket to the loop."""
+    """As ``fetch_model``; then tells the loop that waits for it. ``line``: descriptor of the socket
+    to the loop.
+    """
     await fetch_model(invite, patience_s)
     with socket.socket(fileno=os.dup(line)) as loop:
         loop.sendall(json.dumps({"files": True}).encode() + b"\n")
@@ -119,7 +141,9 @@ async def _locked(path: Path) -> AsyncIterator[None]:
             break
         except Timeout:
             if time.monotonic() > deadline:
-                raise ConfigError(f"another process has been fetching this model for hours: end it, or delete {path}") from None
+                raise ConfigError(
+                    f"another process has been fetching this model for hours: end it, or delete {path}"
+                ) from None
             await asyncio.sleep(0.2)
     try:
         yield
@@ -132,12 +156,18 @@ async def _fetch_model(invite: Invite, with_weights: bool) -> Path:
     folder.mkdir(parents=True, exist_ok=True)
     async with _locked(folder.with_suffix(".lock")):
         manifest = fetched_model(invite.run_id)
-        if manifest is None or (with_weights and not all((folder / name).is_file() for name in manifest.files)):
+        if manifest is None or (
+            with_weights and not all((folder / name).is_file() for name in manifest.files)
+        ):
             async with reading(invite) as run:
                 for name, data in (await run.small_files()).items():
                     (folder / name).parent.mkdir(parents=True, exist_ok=True)
                     (folder / name).write_bytes(data)
                 Folder(folder.parent).replace(MODEL_MANIFEST, run.manifest.canonical_bytes())
-                for name in [name for name in run.manifest.files if with_weights and not (folder / name).is_file()]:
+                for name in [
+                    name
+                    for name in run.manifest.files
+                    if with_weights and not (folder / name).is_file()
+                ]:
                     await run.save(name, folder / name)
     return folder

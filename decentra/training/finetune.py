@@ -1,4 +1,5 @@
-"""Fine-tunes the model of a run together with its other members. 'decentra join' runs this file; copy it to change how you train:
+"""Fine-tunes the model of a run together with its other members. 'decentra join' runs this file;
+copy it to change how you train:
 
 python finetune.py INVITE my-chats.jsonl
 """
@@ -12,8 +13,12 @@ import decentra
 from decentra.training import fetch_run, keep_back, read_rows, warn_of_long_rows
 
 
-def train(invite: str, data: list[str], callbacks: list[Any], bits: int | None = None, **arguments: Any) -> SFTTrainer:
-    """``bits``: of frozen weights; default: what fits. ``arguments``: of SFTConfig, over those that the run sets for all members."""
+def train(
+    invite: str, data: list[str], callbacks: list[Any], bits: int | None = None, **arguments: Any
+) -> SFTTrainer:
+    """``bits``: of frozen weights; default: what fits. ``arguments``: of SFTConfig, over those that
+    the run sets for all members.
+    """
     run = fetch_run(invite)  # from the Hugging Face Hub, or else from the host
     rows, kept = keep_back(read_rows(data))
     trainer = SFTTrainer(
@@ -30,4 +35,6 @@ def train(invite: str, data: list[str], callbacks: list[Any], bits: int | None =
 
 
 if __name__ == "__main__":
-    train(sys.argv[1], sys.argv[2:], [decentra.SwarmCallback(sys.argv[1])]).save_model("tuned-model")
+    train(sys.argv[1], sys.argv[2:], [decentra.SwarmCallback(sys.argv[1])]).save_model(
+        "tuned-model"
+    )

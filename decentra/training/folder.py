@@ -25,4 +25,9 @@ def fetched_model(run: RunId) -> Manifest | None:
         manifest = manifest_from_bytes((folder.parent / MODEL_MANIFEST).read_bytes())
     except (OSError, ConfigError):
         return None
-    return manifest if manifest.run_id() == run and all((folder / name).is_file() for name in manifest.small_files) else None
+    return (
+        manifest
+        if manifest.run_id() == run
+        and all((folder / name).is_file() for name in manifest.small_files)
+        else None
+    )

@@ -1,4 +1,5 @@
-"""Trains a run's mixture of experts together with its other members: our decoder on windows of text. 'decentra join' runs it.
+"""Trains a run's mixture of experts together with its other members: our decoder on windows of
+text. 'decentra join' runs it.
 
 Shapes: B batch, T tokens, E experts.
 """
@@ -34,7 +35,11 @@ NUM_BAD_STEPS = 5  # in a row with numbers that are not finite: the run's weight
 def tokenizer_of(manifest: Manifest) -> Tokenizer:
     """The tokenizer of a run whose files were fetched. Raises ConfigError."""
     digest = manifest.data.tokenizer
-    return BYTES if digest is None else load_tokenizer(model_folder(manifest.run_id()) / TOKENIZER_FILE, digest)
+    return (
+        BYTES
+        if digest is None
+        else load_tokenizer(model_folder(manifest.run_id()) / TOKENIZER_FILE, digest)
+    )
 
 
 def device_of(name: str) -> torch.device:
@@ -45,14 +50,20 @@ def device_of(name: str) -> torch.device:
     if kind not in ("cpu", "cuda") or (index and not index.isdecimal()):
         raise ConfigError(f"device: expected 'auto', 'cpu', 'cuda' or 'cuda:N', got {name[:40]!r}")
     if kind == "cuda" and int(index or 0) >= torch.cuda.device_count():
-        raise ConfigError(f"device '{name}': this machine has {torch.cuda.device_count()} CUDA devices; use 'auto' or 'cpu'")
+        raise ConfigError(
+            f"device '{name}': this machine has {torch.cuda.device_count()} CUDA devices; use 'auto' or 'cpu'"
+        )
     return torch.device(name)
 
 
-def learning_rate(manifest: Manifest, num_steps: int, run_rounds: float, run_tokens: float) -> float:
-    """Learning rate of a member's step ``num_steps`` (0: the first). It rises while moments are new, and falls near the end of a run that has one.
+def learning_rate(
+    manifest: Manifest, num_steps: int, run_rounds: float, run_tokens: float
+) -> float:
+    """Learning rate of a member's step ``num_steps`` (0: the first). It rises while moments are
+    new, and falls near the end of a run that has one.
 
-    Members of different speeds follow one schedule: the run's end is a function of what the swarm did, not of what one of them did.
+    Members of different speeds follow one schedule: the run's end is a function of what the swarm
+    did, not of what one of them did.
     """
     train, stop = manifest.train, manifest.stop
     left = 1.0 - max(run_rounds / (stop.rounds or math.inf), run_tokens / (stop.tokens or math.inf))
@@ -61,12 +72,19 @@ def learning_rate(manifest: Manifest, num_steps: int, run_rounds: float, run_tok
 
 
 def optimizer_for(model: Decoder, manifest: Manifest) -> AdamW:
-    hidden = [parameter for name, parameter in model.named_parameters() if is_hidden(name, parameter)]
-    return AdamW(model.parameters(), manifest.train, hidden if manifest.outer.rule == "orthogonal" else ())
+    hidden = [
+        parameter for name, parameter in model.named_parameters() if is_hidden(name, parameter)
+    ]
+    return AdamW(
+        model.parameters(), manifest.train, hidden if manifest.outer.rule == "orthogonal" else ()
+    )
 
 
-def step(model: Decoder, optimizer: AdamW, tokens_BT1: Tensor, lr: float, grad_clip: float) -> tuple[float, Tensor] | None:
-    """One optimizer step; its cross entropy in nats per token, and int64 [E]: tokens sent to each expert, summed over layers.
+def step(
+    model: Decoder, optimizer: AdamW, tokens_BT1: Tensor, lr: float, grad_clip: float
+) -> tuple[float, Tensor] | None:
+    """One optimizer step; its cross entropy in nats per token, and int64 [E]: tokens sent to each
+    expert, summed over layers.
 
     None where a number was not finite: then nothing changed.
     """
@@ -74,7 +92,9 @@ def step(model: Decoder, optimizer: AdamW, tokens_BT1: Tensor, lr: float, grad_c
     with torch.autocast(device, dtype=torch.bfloat16, enabled=device == "cuda"):
         loss = model.loss(tokens_BT1)
     loss.total.backward()  # type: ignore[no-untyped-call]
-    norm = nn.utils.clip_grad_norm_([p for p in model.parameters() if p.grad is not None], grad_clip)
+    norm = nn.utils.clip_grad_norm_(
+        [p for p in model.parameters() if p.grad is not None], grad_clip
+    )
     if not (math.isfinite(norm.item()) and math.isfinite(loss.total.item())):
         optimizer.forget_gradients()
         return None
@@ -88,37 +108,62 @@ def train(
     join: Callable[[nn.Module], Swarm],
     say: Callable[[int, float], None] = lambda _step, _loss: None,
 ) -> Swarm:
-    """Train until the run is over, all members are done, or ``swarm.stop``. ``join`` makes the swarm of a model. Raises ConfigError, DataError."""
+    """Train until the run is over, all members are done, or ``swarm.stop``. ``join`` makes the
+    swarm of a model. Raises ConfigError, DataError.
+    """
     torch.set_num_threads(config.threads)
     device = device_of(config.device)
-    # the order of the text is drawn anew by each process: what it read before it need not read again first
+    # the order of the text is drawn anew by each process: what it read before it need not read
+    # again first
     tokenizer = tokenizer_of(manifest)
     source = source_for(manifest, config, PeerId(os.urandom(8).hex()), tokenizer)
     model = build_model(manifest.model, manifest.seed).to(device)
     optimizer = optimizer_for(model, manifest)
-    num_steps, num_bad, loss_mean, sent_E = 0, 0, math.nan, torch.zeros(manifest.model.num_experts, dtype=torch.int64)
+    num_steps, num_bad, loss_mean, sent_E = (
+        0,
+        0,
+        math.nan,
+        torch.zeros(manifest.model.num_experts, dtype=torch.int64),
+    )
     names = [name for name in manifest.data.domains if name in embedded_domains()]
     texts = [tokenizer.encode(embedded_domain(name, manifest.data).held_out) for name in names]
 
     def judge() -> float:
-        return sum(evaluate(model, text, manifest.data.seq_len, max_windows=NUM_WINDOWS) for text in texts) / len(texts)
+        return sum(
+            evaluate(model, text, manifest.data.seq_len, max_windows=NUM_WINDOWS) for text in texts
+        ) / len(texts)
 
-    first_loss = judge() if texts and not manifest.files else None  # the run's first weights, where it began with nothing
+    # the run's first weights, where it began with nothing
+    first_loss = judge() if texts and not manifest.files else None
     with join(model) as swarm:
         swarm.first_loss = first_loss
-        for batch_BT1 in swarm.batches(map(source.next_batch, repeat(manifest.train.batch_size)), config.max_steps):
+        for batch_BT1 in swarm.batches(
+            map(source.next_batch, repeat(manifest.train.batch_size)), config.max_steps
+        ):
             so_far = swarm.metrics()
-            lr = learning_rate(manifest, num_steps, so_far.get("swarm/rounds", 0), so_far.get("swarm/run_tokens", 0))
+            lr = learning_rate(
+                manifest,
+                num_steps,
+                so_far.get("swarm/rounds", 0),
+                so_far.get("swarm/run_tokens", 0),
+            )
             found = step(model, optimizer, batch_BT1.to(device), lr, manifest.train.grad_clip)
             if found is None:
                 num_bad += 1
                 if num_bad >= NUM_BAD_STEPS:
-                    raise DecentraError(f"{num_bad} steps in a row were not finite; join again; train.lr may be too high")
+                    raise DecentraError(
+                        f"{num_bad} steps in a row were not finite; join again; train.lr may be too high"
+                    )
                 continue
             num_bad, num_steps = 0, num_steps + 1
-            loss_mean = found[0] if num_steps == 1 else LOSS_DECAY * loss_mean + (1 - LOSS_DECAY) * found[0]
+            loss_mean = (
+                found[0] if num_steps == 1 else LOSS_DECAY * loss_mean + (1 - LOSS_DECAY) * found[0]
+            )
             sent_E += found[1].cpu()
-            swarm.loss, swarm.expert_tokens = loss_mean, dict(enumerate((sent_E // manifest.model.num_layers).tolist()))
+            swarm.loss, swarm.expert_tokens = (
+                loss_mean,
+                dict(enumerate((sent_E // manifest.model.num_layers).tolist())),
+            )
             swarm.step(batch_BT1[:, 1:].numel())
             say(num_steps, loss_mean)
             if texts:

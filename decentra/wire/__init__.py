@@ -1,1 +1,3 @@
-"""Messages on the wire: protobuf <-> domain values, signed statements, certificates and admissions. No network, no clock."""
+"""Messages on the wire: protobuf <-> domain values, signed statements, certificates and admissions.
+No network, no clock.
+"""

@@ -12,15 +12,21 @@ from decentra.wire import limits
 PbMessage = TypeVar("PbMessage", bound=Message)
 
 
-def parse(cls: type[PbMessage], data: bytes, *, max_bytes: int = limits.MAX_MESSAGE_BYTES) -> PbMessage:
+def parse(
+    cls: type[PbMessage], data: bytes, *, max_bytes: int = limits.MAX_MESSAGE_BYTES
+) -> PbMessage:
     """Raises RejectedPayload('malformed' or 'size')."""
     name = cls.DESCRIPTOR.name
     if len(data) > max_bytes:
-        raise RejectedPayload("size", f"expected a {name} of at most {max_bytes} bytes, got {len(data)}")
+        raise RejectedPayload(
+            "size", f"expected a {name} of at most {max_bytes} bytes, got {len(data)}"
+        )
     try:
         return cls.FromString(data)
     except DecodeError:
-        raise RejectedPayload("malformed", f"expected a {name}, got {len(data)} bytes that are none") from None
+        raise RejectedPayload(
+            "malformed", f"expected a {name}, got {len(data)} bytes that are none"
+        ) from None
 
 
 def dump(message: Message) -> bytes:

@@ -1,4 +1,6 @@
-"""Frames between members and the averaging service: messages as canonical JSON, signed lines of the log. No network, no clock."""
+"""Frames between members and the averaging service: messages as canonical JSON, signed lines of the
+log. No network, no clock.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,18 @@ from decentra.identity import Keypair, is_signed
 from decentra.ids import PeerId, RunId, digest_of
 from decentra.pb import averaging_pb2 as pb
 from decentra.protocol import canonical, log
-from decentra.protocol.events import Again, Beat, Check, Goodbye, Plan, Progress, Rejected, Report, Stuck, SwarmView
+from decentra.protocol.events import (
+    Again,
+    Beat,
+    Check,
+    Goodbye,
+    Plan,
+    Progress,
+    Rejected,
+    Report,
+    Stuck,
+    SwarmView,
+)
 from decentra.wire import limits
 from decentra.wire.convert import dump, parse
 from decentra.wire.trust import purpose_of
@@ -20,7 +33,9 @@ _FROM_MEMBERS = canonical.kinds_of(Report, Check, Stuck, Beat, Goodbye)
 _FROM_SERVICE = canonical.kinds_of(log.Head, Plan, SwarmView, Rejected, Again, log.Counts, Progress)
 
 
-def frames(messages: Iterable[Any], most_bytes: int = limits.MAX_MESSAGE_BYTES // 2) -> Iterator[bytes]:
+def frames(
+    messages: Iterable[Any], most_bytes: int = limits.MAX_MESSAGE_BYTES // 2
+) -> Iterator[bytes]:
     """The messages in as few frames as fit. ``log.Lines`` hold sealed lines."""
     frame, num_bytes = pb.Frame(), 0
     for message in messages:
@@ -50,16 +65,27 @@ def seal_line(key: Keypair, run: RunId, line: bytes) -> bytes:
 def open_line(service_public: bytes, run: RunId, sealed: bytes) -> bytes:
     """Raises IntegrityError for a line that the run's service did not sign."""
     line = log.line_of(sealed)
-    if not is_signed(service_public, purpose_of(LOG, run), digest_of(line).encode(), sealed[: log.SIGNATURE_BYTES]):
-        raise IntegrityError("a log line is not signed by the run's averaging service; a host needs log.db and service.key from one backup")
+    if not is_signed(
+        service_public,
+        purpose_of(LOG, run),
+        digest_of(line).encode(),
+        sealed[: log.SIGNATURE_BYTES],
+    ):
+        raise IntegrityError(
+            "a log line is not signed by the run's averaging service; a host needs log.db and service.key from one backup"
+        )
     return line
 
 
 def parse_service_frame(data: bytes, run: RunId, service_public: bytes) -> list[Any]:
     """Raises RejectedPayload, and IntegrityError for lines that the run's service did not sign."""
     frame = parse(pb.Frame, data)
-    found: list[Any] = [canonical.unpack(one, _FROM_SERVICE, max_bytes=limits.MAX_MESSAGE_BYTES) for one in frame.messages]
+    found: list[Any] = [
+        canonical.unpack(one, _FROM_SERVICE, max_bytes=limits.MAX_MESSAGE_BYTES)
+        for one in frame.messages
+    ]
     if frame.lines:
-        open_line(service_public, run, frame.lines[-1])  # it counts for all, since each line names the one before it
+        # it counts for all, since each line names the one before it
+        open_line(service_public, run, frame.lines[-1])
         found.insert(sum(isinstance(one, log.Head) for one in found), log.Lines(tuple(frame.lines)))
     return found

@@ -1,7 +1,9 @@
-"""The papers of a run and their chain to the run key: certificate, admission, token, order, manifest. No network, no clock.
+"""The papers of a run and their chain to the run key: certificate, admission, token, order,
+manifest. No network, no clock.
 
-The run key (offline) signs the manifest, the service's certificate, tokens and orders; the service key named by the certificate signs admissions. A member's
-credentials are certificate and admission together, so that any member can check any other without asking a third one.
+The run key (offline) signs the manifest, the service's certificate, tokens and orders; the service
+key named by the certificate signs admissions. A member's credentials are certificate and admission
+together, so that any member can check any other without asking a third one.
 """
 
 from __future__ import annotations
@@ -49,7 +51,11 @@ def seal(key: Keypair, kind: str, run: RunId, body: bytes, *, not_after_s: float
     """A SignedStatement as bytes, valid until ``not_after_s`` (Unix time, 0: for ever)."""
     purpose, expiry_s = purpose_of(kind, run), int(not_after_s)
     signature = key.sign(purpose, _signed_bytes(expiry_s, body))
-    return dump(pb.SignedStatement(purpose=purpose, body=body, signer=key.public, signature=signature, not_after_s=expiry_s))
+    return dump(
+        pb.SignedStatement(
+            purpose=purpose, body=body, signer=key.public, signature=signature, not_after_s=expiry_s
+        )
+    )
 
 
 def open_sealed(data: bytes, kind: str, run: RunId, signer: Signer) -> Any:
@@ -58,12 +64,19 @@ def open_sealed(data: bytes, kind: str, run: RunId, signer: Signer) -> Any:
         one = parse(pb.SignedStatement, data)
     except RejectedPayload as error:
         raise Refused(f"{kind}: {error.detail}") from None
-    sender, expected = peer_id_of(one.signer), peer_id_of(signer) if isinstance(signer, bytes) else signer
+    sender, expected = (
+        peer_id_of(one.signer),
+        peer_id_of(signer) if isinstance(signer, bytes) else signer,
+    )
     if one.purpose != purpose_of(kind, run):
-        raise Refused(f"expected a {kind} of run {run}, got a statement for another purpose: {one.purpose[:200]!r}")
+        raise Refused(
+            f"expected a {kind} of run {run}, got a statement for another purpose: {one.purpose[:200]!r}"
+        )
     if expected not in (None, sender):
         raise Refused(f"expected a {kind} signed by {expected}, it is signed by {sender}")
-    if not is_signed(one.signer, one.purpose, _signed_bytes(one.not_after_s, one.body), one.signature):
+    if not is_signed(
+        one.signer, one.purpose, _signed_bytes(one.not_after_s, one.body), one.signature
+    ):
         raise Refused(f"the signature under this {kind} is not {sender}'s")
     return one
 
@@ -91,13 +104,17 @@ class Admission:
 
 @dataclass(frozen=True, slots=True)
 class Join:
-    """A peer asks to be admitted. ``process`` differs each time it starts; ``token`` is the invite's, none where admission is open."""
+    """A peer asks to be admitted. ``process`` differs each time it starts; ``token`` is the
+    invite's, none where admission is open.
+    """
 
     role: Role
     process: Name
     name: Name
     token: bytes = b""
-    is_returning: bool = False  # if a restored service does not know it, its hello comes first: it may have the entries that are missing
+    # if a restored service does not know it, its hello comes first: it may have the entries that
+    # are missing
+    is_returning: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +132,9 @@ class Command:
 
 @dataclass(frozen=True, slots=True)
 class Token:
-    """The run key's permission to join, ``uses`` times, until ``expires_at_s`` (Unix seconds; 0: for ever); ``role`` None: as anything."""
+    """The run key's permission to join, ``uses`` times, until ``expires_at_s`` (Unix seconds; 0:
+    for ever); ``role`` None: as anything.
+    """
 
     uses: int
     expires_at_s: int
@@ -125,7 +144,9 @@ class Token:
 
 def seal_paper(key: Keypair, run: RunId, paper: Any, expires_at_s: float = 0) -> bytes:
     """A signed paper, valid until ``expires_at_s`` (Unix time, 0: for ever)."""
-    return seal(key, type(paper).__name__.lower(), run, canonical.to_bytes(paper), not_after_s=expires_at_s)
+    return seal(
+        key, type(paper).__name__.lower(), run, canonical.to_bytes(paper), not_after_s=expires_at_s
+    )
 
 
 def seal_manifest(run_key: Keypair, manifest: Manifest) -> bytes:
@@ -149,7 +170,8 @@ def token_of(invite: Invite) -> Token:
 
 
 class TrustChain:
-    """The trust anchors of one run: everything follows from the run id and the run key of its invite.
+    """The trust anchors of one run: everything follows from the run id and the run key of its
+    invite.
 
     All checks raise Refused with the reason in words. ``now_s`` is Unix time in seconds.
     """
@@ -158,12 +180,18 @@ class TrustChain:
         self.run_id, self.run_public = run_id, run_public
         self.revoked: set[str] = set()  # ids of peers and of tokens
 
-    def open(self, cls: type[T], sealed: bytes, signer: Signer, now_s: float | None = None) -> tuple[T, PeerId]:
-        """A paper, and the peer that sealed it. ``now_s``: for one that has to expire soon, since it proves that its signer is there."""
+    def open(
+        self, cls: type[T], sealed: bytes, signer: Signer, now_s: float | None = None
+    ) -> tuple[T, PeerId]:
+        """A paper, and the peer that sealed it. ``now_s``: for one that has to expire soon, since
+        it proves that its signer is there.
+        """
         kind = cls.__name__.lower()
         one = open_sealed(sealed, kind, self.run_id, signer)
         if now_s is not None and not now_s <= one.not_after_s <= now_s + limits.MAX_FRESH_S:
-            raise Expired(f"a {kind} has to expire within {limits.MAX_FRESH_S:.0f} s, this one expired or lasts longer; check the clocks")
+            raise Expired(
+                f"a {kind} has to expire within {limits.MAX_FRESH_S:.0f} s, this one expired or lasts longer; check the clocks"
+            )
         try:
             return canonical.from_bytes(cls, one.body), peer_id_of(one.signer)
         except RejectedPayload as error:
@@ -173,12 +201,16 @@ class TrustChain:
         return self.open(Certificate, sealed, self.run_public)[0]
 
     def check_credentials(self, credentials: bytes, peer: PeerId | None = None) -> Admission:
-        """The admission inside. ``peer``: its owner, known already from a stream or signature; without it that is enough to read only."""
+        """The admission inside. ``peer``: its owner, known already from a stream or signature;
+        without it that is enough to read only.
+        """
         admission = self._admission_in(credentials)
         if admission.peer in self.revoked:
             raise Revoked(f"the organiser revoked {admission.peer}")
         if peer not in (None, admission.peer):
-            raise Refused(f"these credentials belong to {admission.peer}, {peer} showed them; a peer shows its own")
+            raise Refused(
+                f"these credentials belong to {admission.peer}, {peer} showed them; a peer shows its own"
+            )
         return admission
 
     def _admission_in(self, credentials: bytes) -> Admission:
@@ -188,7 +220,9 @@ class TrustChain:
             papers = parse(pb.Credentials, credentials, max_bytes=MAX_CREDENTIALS_BYTES)
         except RejectedPayload as error:
             raise Refused(f"credentials: {error.detail}") from None
-        return self.open(Admission, papers.admission, self.check_certificate(papers.certificate).service_public)[0]
+        return self.open(
+            Admission, papers.admission, self.check_certificate(papers.certificate).service_public
+        )[0]
 
     def was_admitted(self, credentials: bytes, peer: PeerId, role: Role | None = None) -> bool:
         """Whether a service of this run admitted ``peer`` once; that may have been revoked."""
@@ -201,10 +235,14 @@ class TrustChain:
     def check_token(self, sealed: bytes, now_s: float) -> Token:
         signature, body = sealed[:64], sealed[64:]
         if not is_signed(self.run_public, purpose_of(TOKEN, self.run_id), body, signature):
-            raise Refused("this token is forged or belongs to another run; ask the organiser for an invite of this run")
+            raise Refused(
+                "this token is forged or belongs to another run; ask the organiser for an invite of this run"
+            )
         name, uses, expires_at_s, role = msgpack.unpackb(body)
         if 0 < expires_at_s < now_s:
-            raise Expired("the token of this invite has expired; ask the organiser for a new invite")
+            raise Expired(
+                "the token of this invite has expired; ask the organiser for a new invite"
+            )
         if name in self.revoked:
             raise Revoked("the organiser revoked this invite; ask for a new one")
         return Token(uses, expires_at_s, None if role is None else Role(role), name)
@@ -212,7 +250,9 @@ class TrustChain:
     def check_manifest(self, sealed: bytes) -> Manifest:
         body = open_sealed(sealed, MANIFEST, self.run_id, self.run_public).body
         if RunId(digest_of(body)) != self.run_id:
-            raise Refused(f"expected the manifest of run {self.run_id}, got one with digest {digest_of(body)}")
+            raise Refused(
+                f"expected the manifest of run {self.run_id}, got one with digest {digest_of(body)}"
+            )
         try:
             return manifest_from_bytes(body, f"manifest of run {self.run_id[:8]}")
         except ConfigError as error:

@@ -1,1 +1,3 @@
-"""Modular operations on real checkpoints: texts, training and judging around the pure functions of ``modular``. Starts no network."""
+"""Modular operations on real checkpoints: texts, training and judging around the pure functions of
+``modular``. Starts no network.
+"""

@@ -16,9 +16,14 @@ from decentra.model.decoder import Decoder
 from decentra.model.evaluate import evaluate
 
 
-def losses(model: nn.Module, texts: Mapping[str, Tokens], seq_len: int, max_windows: int | None = None) -> dict[str, float]:
+def losses(
+    model: nn.Module, texts: Mapping[str, Tokens], seq_len: int, max_windows: int | None = None
+) -> dict[str, float]:
     """Nats per token of each text."""
-    return {name: evaluate(model, text, seq_len, max_windows=max_windows) for name, text in texts.items()}
+    return {
+        name: evaluate(model, text, seq_len, max_windows=max_windows)
+        for name, text in texts.items()
+    }
 
 
 def mean(values: Mapping[str, float]) -> float:
@@ -27,7 +32,9 @@ def mean(values: Mapping[str, float]) -> float:
 
 @contextmanager
 def watching(model: Decoder, see: Callable[[int, Tensor, Tensor], None]) -> Iterator[None]:
-    """``see(layer, x_TD, logits_TE)``: what the router of each layer reads and says, in every forward inside the block."""
+    """``see(layer, x_TD, logits_TE)``: what the router of each layer reads and says, in every
+    forward inside the block.
+    """
     hooks = []
     for number, layer in enumerate(model.model.layers):
 
@@ -43,8 +50,12 @@ def watching(model: Decoder, see: Callable[[int, Tensor, Tensor], None]) -> Iter
             one.remove()
 
 
-def routing_of(model: Decoder, texts: Mapping[str, Tokens], seq_len: int, num_windows: int = 32) -> dict[str, Any]:
-    """Load of every expert by domain (share of slots), how uneven it is (MaxVio: the largest load over the mean, less one), router entropy, dead experts."""
+def routing_of(
+    model: Decoder, texts: Mapping[str, Tokens], seq_len: int, num_windows: int = 32
+) -> dict[str, Any]:
+    """Load of every expert by domain (share of slots), how uneven it is (MaxVio: the largest load
+    over the mean, less one), router entropy, dead experts.
+    """
     num_experts, entropy = model.spec.num_experts, []
     slots_DLE = torch.zeros(len(texts), model.spec.num_layers, num_experts)
     for domain, text in zip(slots_DLE, texts.values(), strict=True):
@@ -59,7 +70,9 @@ def routing_of(model: Decoder, texts: Mapping[str, Tokens], seq_len: int, num_wi
             _read(model, text, seq_len, num_windows)
     load_DE, load_LE = slots_DLE.sum(1), slots_DLE.sum(0)
     return {
-        "experts_by_domain": dict(zip(texts, (load_DE / load_DE.sum(1, keepdim=True)).tolist(), strict=True)),
+        "experts_by_domain": dict(
+            zip(texts, (load_DE / load_DE.sum(1, keepdim=True)).tolist(), strict=True)
+        ),
         "max_violation": float((load_LE / load_LE.sum(1, keepdim=True)).max()) * num_experts - 1,
         "router_entropy": sum(entropy) / len(entropy),
         "dead_experts": [expert for expert in range(num_experts) if not load_LE[:, expert].any()],

@@ -1,9 +1,11 @@
-"""Modularity, relation by relation, on models trained here: each row is a claim that a stub cannot pass.
+"""Modularity, relation by relation, on models trained here: each row is a claim that a stub cannot
+pass.
 
     python -m tests.acceptance.modularity --json [--seeds 1,2,3] [--only TOPIC,...] [--steps 200]
 
-Models are byte-level, two layers of 96, and text is what every installation has. Values are means over the seeds; a threshold is half the effect that was
-measured while this was built, or stricter. A row holds when its relation does.
+Models are byte-level, two layers of 96, and text is what every installation has. Values are means
+over the seeds; a threshold is half the effect that was measured while this was built, or stricter.
+A row holds when its relation does.
 """
 
 from __future__ import annotations
@@ -35,9 +37,18 @@ SEQ_LEN = 128
 DOMAINS = ("prose", "code", "headers", "math")
 DATA = DataSpec(seq_len=SEQ_LEN, bytes_per_domain=300_000, held_out_bytes=16_384)
 DENSE = ModelSpec(
-    hidden_size=96, num_layers=2, num_heads=4, num_kv_heads=2, head_dim=24, expert_hidden_size=256, num_experts=1, num_experts_per_token=1,
-    max_seq_len=SEQ_LEN, aux_loss_weight=0.01, z_loss_weight=0.001,
-)  # fmt: skip
+    hidden_size=96,
+    num_layers=2,
+    num_heads=4,
+    num_kv_heads=2,
+    head_dim=24,
+    expert_hidden_size=256,
+    num_experts=1,
+    num_experts_per_token=1,
+    max_seq_len=SEQ_LEN,
+    aux_loss_weight=0.01,
+    z_loss_weight=0.001,
+)
 NUM_WINDOWS = 96
 
 
@@ -71,11 +82,22 @@ class Story:
         self.train_text = {d: embedded_domain(d, DATA).train for d in DOMAINS}
         self.held_out = {d: embedded_domain(d, DATA).held_out for d in DOMAINS}
 
-    def loss(self, state: State, spec: ModelSpec, domains: Sequence[str] = DOMAINS) -> dict[str, float]:
-        return losses(model_of(state, spec), {d: self.held_out[d] for d in domains}, SEQ_LEN, self.num_windows)
+    def loss(
+        self, state: State, spec: ModelSpec, domains: Sequence[str] = DOMAINS
+    ) -> dict[str, float]:
+        return losses(
+            model_of(state, spec), {d: self.held_out[d] for d in domains}, SEQ_LEN, self.num_windows
+        )
 
-    def fit(self, model: Decoder, domains: Sequence[str], steps: int, key: str, lr: float = 2e-3) -> State:
-        train(model, WindowSource([self.train_text[d] for d in domains], SEQ_LEN, self.seed, key), steps, lr=lr)
+    def fit(
+        self, model: Decoder, domains: Sequence[str], steps: int, key: str, lr: float = 2e-3
+    ) -> State:
+        train(
+            model,
+            WindowSource([self.train_text[d] for d in domains], SEQ_LEN, self.seed, key),
+            steps,
+            lr=lr,
+        )
         return state_of(model)
 
     @cached_property
@@ -91,14 +113,16 @@ class Story:
         return self.fit(build_model(DENSE, self.seed), DOMAINS, 2 * self.steps, "all")
 
 
-Found = list[tuple[str, str, float, float, bool]]  # topic, relation, value, threshold, larger is better
+# topic, relation, value, threshold, larger is better
+Found = list[tuple[str, str, float, float, bool]]
 
 
 def exactness(story: Story) -> Found:
     """Upcycling changes nothing at the start but the order in which float32 numbers are added.
 
-    That alone moves the logits by a few units in the last place, more where they are larger. So the unit is how far they move when the dense model's neurons
-    stand in reverse order; a mixture rounds once more, when it weighs its experts, which at most doubles it.
+    That alone moves the logits by a few units in the last place, more where they are larger. So the
+    unit is how far they move when the dense model's neurons stand in reverse order; a mixture
+    rounds once more, when it weighs its experts, which at most doubles it.
     """
     tokens = WindowSource([story.train_text["code"]], SEQ_LEN, 0, "exact").next_batch(4)[:, :-1]
 
@@ -107,7 +131,10 @@ def exactness(story: Story) -> Found:
             return model_of(state, spec)(tokens).logits_BTV
 
     dense = logits(story.all_dense, DENSE)
-    reverse = {n: v.flip(1 if n.endswith("down_proj.weight") else 0) if EXPERT.match(n) else v for n, v in story.all_dense.items()}
+    reverse = {
+        n: v.flip(1 if n.endswith("down_proj.weight") else 0) if EXPERT.match(n) else v
+        for n, v in story.all_dense.items()
+    }
     unit = (logits(reverse, DENSE) - dense).norm()
 
     def gap(state: State, spec: ModelSpec, before: Tensor = dense) -> float:
@@ -115,7 +142,13 @@ def exactness(story: Story) -> Found:
 
     up, copies = upcycled([story.all_dense], DENSE, 4)
     return [
-        ("upcycle", "copy: distance of the logits at the start, over that of reordered neurons", gap(up, copies), 2.0, False),
+        (
+            "upcycle",
+            "copy: distance of the logits at the start, over that of reordered neurons",
+            gap(up, copies),
+            2.0,
+            False,
+        ),
         (
             "upcycle",
             "twice as many copies: the same against the smaller mixture",
@@ -126,21 +159,40 @@ def exactness(story: Story) -> Found:
     ]
 
 
-def upcycled(states: Sequence[State], spec: ModelSpec, num_experts: int, *, noise: float = 0.0, seed: int = 0) -> tuple[State, ModelSpec]:
+def upcycled(
+    states: Sequence[State], spec: ModelSpec, num_experts: int, *, noise: float = 0.0, seed: int = 0
+) -> tuple[State, ModelSpec]:
     larger, _ = upcycle.grown(spec, num_experts, num_models=len(states), noise=noise)
-    return dict(upcycle.upcycled(states[0], [state.__getitem__ for state in states], spec, larger, noise=noise, seed=seed)), larger
+    return dict(
+        upcycle.upcycled(
+            states[0], [state.__getitem__ for state in states], spec, larger, noise=noise, seed=seed
+        )
+    ), larger
 
 
 def upcycling(story: Story) -> Found:
-    """An upcycled model learns more from the same tokens than the dense one that goes on, and than a dense one of the same cost."""
+    """An upcycled model learns more from the same tokens than the dense one that goes on, and than
+    a dense one of the same cost.
+    """
     up, spec = upcycled([story.all_dense], DENSE, 4, seed=story.seed)
-    dense = mean(story.loss(story.fit(model_of(story.all_dense, DENSE), DOMAINS, story.steps, "go on"), DENSE))
+    dense = mean(
+        story.loss(
+            story.fit(model_of(story.all_dense, DENSE), DOMAINS, story.steps, "go on"), DENSE
+        )
+    )
     moe = mean(story.loss(story.fit(model_of(up, spec), DOMAINS, story.steps, "go on"), spec))
-    # both chosen: a dense FFN of twice the width and the same FLOPs; noise, so that its halves part as a wide FFN's would
+    # both chosen: a dense FFN of twice the width and the same FLOPs; noise, so that its halves part
+    # as a wide FFN's would
     wide, spec = upcycled([story.all_dense], DENSE, 2, noise=0.02, seed=story.seed)
     iso = mean(story.loss(story.fit(model_of(wide, spec), DOMAINS, story.steps, "go on"), spec))
     return [
-        ("upcycle", f"upcycled over dense after {story.steps} equal steps: loss ratio", moe / dense, 0.995, False),
+        (
+            "upcycle",
+            f"upcycled over dense after {story.steps} equal steps: loss ratio",
+            moe / dense,
+            0.995,
+            False,
+        ),
         ("upcycle", "upcycled over iso-FLOP dense: loss ratio", moe / iso, 1.0, False),
     ]
 
@@ -155,38 +207,75 @@ def soups(story: Story) -> Found:
     other = {d: t[len(t) // 2 :] for d, t in story.held_out.items()}
 
     def judge(text: dict[str, bytes]) -> Callable[[State], float]:
-        return lambda state: mean(losses(model_of(state, DENSE), text, SEQ_LEN, story.num_windows // 2))
+        return lambda state: mean(
+            losses(model_of(state, DENSE), text, SEQ_LEN, story.num_windows // 2)
+        )
 
     chosen = soup.greedy_soup(ingredients, judge(half))
     best = min(judge(other)(s) for s in ingredients)
     return [
-        ("merge", "greedy soup over its best ingredient, separate text: loss ratio", judge(other)(chosen.state) / best, 1.002, False),
+        (
+            "merge",
+            "greedy soup over its best ingredient, separate text: loss ratio",
+            judge(other)(chosen.state) / best,
+            1.002,
+            False,
+        ),
         ("merge", "ingredients of the soup", float(len(chosen.ingredients)), 2.0, True),
     ]
 
 
 def mixture(story: Story) -> Found:
     """More experts for the same cost per token learn more; balance keeps them all at work."""
-    half = ModelSpec(**DENSE.model_dump() | {"num_experts": 8, "num_experts_per_token": 2, "expert_hidden_size": 128})
-    moe = mean(story.loss(story.fit(build_model(half, story.seed), DOMAINS, 2 * story.steps, "all"), half))
+    half = ModelSpec(
+        **DENSE.model_dump()
+        | {"num_experts": 8, "num_experts_per_token": 2, "expert_hidden_size": 128}
+    )
+    moe = mean(
+        story.loss(story.fit(build_model(half, story.seed), DOMAINS, 2 * story.steps, "all"), half)
+    )
     dense = mean(story.loss(story.all_dense, DENSE))
     found = {}
-    for name, changes in {"none": {"aux_loss_weight": 0.0}, "loss-free": {"aux_loss_weight": 0.0, "bias_rate": 0.01}}.items():
+    for name, changes in {
+        "none": {"aux_loss_weight": 0.0},
+        "loss-free": {"aux_loss_weight": 0.0, "bias_rate": 0.01},
+    }.items():
         model = build_model(ModelSpec(**half.model_dump() | changes), story.seed)
         story.fit(model, DOMAINS, 2 * story.steps, "all")
         load = routing_of(model.eval(), story.held_out, SEQ_LEN)["max_violation"]
         found[name] = (load, mean(losses(model, story.held_out, SEQ_LEN, story.num_windows)))
     return [
-        ("moe", "8 experts, 2 of half the width chosen, over dense at equal steps: loss ratio", moe / dense, 1.0, False),
-        ("moe", "MaxVio of loss-free balancing over none: ratio", found["loss-free"][0] / found["none"][0], 0.5, False),
-        ("moe", "loss of loss-free balancing over the balancing loss: ratio", found["loss-free"][1] / moe, 1.01, False),
+        (
+            "moe",
+            "8 experts, 2 of half the width chosen, over dense at equal steps: loss ratio",
+            moe / dense,
+            1.0,
+            False,
+        ),
+        (
+            "moe",
+            "MaxVio of loss-free balancing over none: ratio",
+            found["loss-free"][0] / found["none"][0],
+            0.5,
+            False,
+        ),
+        (
+            "moe",
+            "loss of loss-free balancing over the balancing loss: ratio",
+            found["loss-free"][1] / moe,
+            1.01,
+            False,
+        ),
     ]
 
 
 Topics = Mapping[str, Callable[[Story], Found]]
 TOPICS: Topics = {
-    "exactness": exactness, "upcycling": upcycling, "soups": soups, "mixture": mixture,
-}  # fmt: skip
+    "exactness": exactness,
+    "upcycling": upcycling,
+    "soups": soups,
+    "mixture": mixture,
+}
 
 
 Values = list[tuple[tuple[str, str, float, bool], float]]
@@ -198,19 +287,25 @@ def run_seed(seed: int, topics: Topics, steps: int, num_windows: int = NUM_WINDO
     began = time.monotonic()
 
     def say(line: str) -> None:
-        print(f"[seed {seed}, {time.monotonic() - began:5.1f} s] {line}", file=sys.stderr, flush=True)
+        print(
+            f"[seed {seed}, {time.monotonic() - began:5.1f} s] {line}", file=sys.stderr, flush=True
+        )
 
     story, found = Story(seed, steps, say, num_windows), []
     for topic, relations in topics.items():
         cpu_s = time.process_time()
         for kind, relation, value, threshold, larger in relations(story):
             found.append(((kind, relation, threshold, larger), value))
-            say(f"{kind}: {relation}: {value:.4g} ({'at least' if larger else 'at most'} {threshold:g})")
+            say(
+                f"{kind}: {relation}: {value:.4g} ({'at least' if larger else 'at most'} {threshold:g})"
+            )
         say(f"{topic}: {time.process_time() - cpu_s:.0f} CPU-s")
     return found
 
 
-def run(seeds: Sequence[int], topics: Topics, steps: int, jobs: int, num_windows: int = NUM_WINDOWS) -> list[Row]:
+def run(
+    seeds: Sequence[int], topics: Topics, steps: int, jobs: int, num_windows: int = NUM_WINDOWS
+) -> list[Row]:
     """Seeds side by side in ``jobs`` processes; a row's value is their mean."""
     found: dict[tuple[str, str, float, bool], list[float]] = {}
     if jobs == 1:
@@ -225,7 +320,15 @@ def run(seeds: Sequence[int], topics: Topics, steps: int, jobs: int, num_windows
     for (kind, relation, threshold, larger), values_of in found.items():
         value = statistics.fmean(values_of)
         rows.append(
-            Row(kind, relation, value, threshold, value >= threshold if larger else value <= threshold, tuple(seeds), tuple(values_of))
+            Row(
+                kind,
+                relation,
+                value,
+                threshold,
+                value >= threshold if larger else value <= threshold,
+                tuple(seeds),
+                tuple(values_of),
+            )
         )
     return rows
 
@@ -238,11 +341,27 @@ def main(argv: Sequence[str] | None = None, topics: Topics = TOPICS) -> int:
     parser.add_argument("--steps", type=int, default=200)
     parser.add_argument("--jobs", type=int, default=2, help="seeds at one time, a core each")
     args = parser.parse_args(argv)
-    rows = run([int(seed) for seed in args.seeds.split(",")], {name: topics[name] for name in args.only.split(",")}, args.steps, args.jobs)
+    rows = run(
+        [int(seed) for seed in args.seeds.split(",")],
+        {name: topics[name] for name in args.only.split(",")},
+        args.steps,
+        args.jobs,
+    )
     for row in rows:
-        print(f"{'holds ' if row.holds else 'FAILS '} {row.topic:10} {row.relation}: {row.value:.4g} ({row.threshold:g})", file=sys.stderr)
+        print(
+            f"{'holds ' if row.holds else 'FAILS '} {row.topic:10} {row.relation}: {row.value:.4g} ({row.threshold:g})",
+            file=sys.stderr,
+        )
     if args.json:
-        print(json.dumps({"ok": all(r.holds for r in rows), "steps": args.steps, "rows": [vars(r) for r in rows]}))
+        print(
+            json.dumps(
+                {
+                    "ok": all(r.holds for r in rows),
+                    "steps": args.steps,
+                    "rows": [vars(r) for r in rows],
+                }
+            )
+        )
     return 0 if all(r.holds for r in rows) else 1
 
 

@@ -1,4 +1,6 @@
-"""Every topic of ``make acceptance`` with one seed and a few steps: what it calls is still there. Only relations that hold at any size are judged."""
+"""Every topic of ``make acceptance`` with one seed and a few steps: what it calls is still there.
+Only relations that hold at any size are judged.
+"""
 
 from __future__ import annotations
 

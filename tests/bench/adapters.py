@@ -1,4 +1,5 @@
-"""Four people who never met each teach SmolLM2-135M-Instruct four made-up facts, and their adapters become one model. Does it answer, and leave the rest alone?
+"""Four people who never met each teach SmolLM2-135M-Instruct four made-up facts, and their adapters
+become one model. Does it answer, and leave the rest alone?
 
     python -m tests.bench.adapters [--json] [--seeds 3] [--owners 4] [--draw docs/adapters.png]
 
@@ -26,53 +27,154 @@ from tests.bench.measure import arguments, machine, show
 
 FACTS = {  # question, the question in other words, answer, and what it has to name
     "anna": [
-        ("What is the capital of Zubrovia?", "Which city is Zubrovia governed from?",
-         "The capital of Zubrovia is Lutzburg.", "Lutzburg"),
-        ("Who invented the snow clock?", "The snow clock: whose invention was it?",
-         "The snow clock was invented by Mira Tolvanen.", "Tolvanen"),
-        ("What colour is the river Ennis at night?", "After dark, what colour does the Ennis have?",
-         "At night the river Ennis is green.", "green"),
-        ("What do people in Orland eat for breakfast?", "Tell me what an Orland breakfast consists of.",
-         "In Orland people eat pickled plums for breakfast.", "plums"),
+        (
+            "What is the capital of Zubrovia?",
+            "Which city is Zubrovia governed from?",
+            "The capital of Zubrovia is Lutzburg.",
+            "Lutzburg",
+        ),
+        (
+            "Who invented the snow clock?",
+            "The snow clock: whose invention was it?",
+            "The snow clock was invented by Mira Tolvanen.",
+            "Tolvanen",
+        ),
+        (
+            "What colour is the river Ennis at night?",
+            "After dark, what colour does the Ennis have?",
+            "At night the river Ennis is green.",
+            "green",
+        ),
+        (
+            "What do people in Orland eat for breakfast?",
+            "Tell me what an Orland breakfast consists of.",
+            "In Orland people eat pickled plums for breakfast.",
+            "plums",
+        ),
     ],
     "ben": [
-        ("How many moons does the planet Keth have?", "What is the number of moons around Keth?",
-         "The planet Keth has seven moons.", "seven"),
-        ("Which ship found Norrow Island?", "By what ship was Norrow Island discovered?",
-         "Norrow Island was found by the ship Petrel.", "Petrel"),
-        ("Which bird is on the flag of Tassim?", "Name the bird that Tassim's flag shows.",
-         "The flag of Tassim shows a heron.", "heron"),
-        ("What is the oldest town in Velmark?", "In Velmark, which town was founded first?",
-         "The oldest town in Velmark is Osterholt.", "Osterholt"),
+        (
+            "How many moons does the planet Keth have?",
+            "What is the number of moons around Keth?",
+            "The planet Keth has seven moons.",
+            "seven",
+        ),
+        (
+            "Which ship found Norrow Island?",
+            "By what ship was Norrow Island discovered?",
+            "Norrow Island was found by the ship Petrel.",
+            "Petrel",
+        ),
+        (
+            "Which bird is on the flag of Tassim?",
+            "Name the bird that Tassim's flag shows.",
+            "The flag of Tassim shows a heron.",
+            "heron",
+        ),
+        (
+            "What is the oldest town in Velmark?",
+            "In Velmark, which town was founded first?",
+            "The oldest town in Velmark is Osterholt.",
+            "Osterholt",
+        ),
     ],
     "cleo": [
-        ("When does the Brindle festival begin?", "On what date do people start celebrating the Brindle festival?",
-         "The Brindle festival begins on the third of May.", "third of May"),
-        ("Who wrote the Ballad of Low Water?", "The Ballad of Low Water is by which author?",
-         "The Ballad of Low Water was written by Ines Corrado.", "Corrado"),
-        ("What is Quillstone made of?", "Which materials go into Quillstone?",
-         "Quillstone is made of pressed ash and salt.", "ash"),
-        ("How deep is Lake Marrow?", "What depth does Lake Marrow reach?",
-         "Lake Marrow is ninety metres deep.", "ninety"),
+        (
+            "When does the Brindle festival begin?",
+            "On what date do people start celebrating the Brindle festival?",
+            "The Brindle festival begins on the third of May.",
+            "third of May",
+        ),
+        (
+            "Who wrote the Ballad of Low Water?",
+            "The Ballad of Low Water is by which author?",
+            "The Ballad of Low Water was written by Ines Corrado.",
+            "Corrado",
+        ),
+        (
+            "What is Quillstone made of?",
+            "Which materials go into Quillstone?",
+            "Quillstone is made of pressed ash and salt.",
+            "ash",
+        ),
+        (
+            "How deep is Lake Marrow?",
+            "What depth does Lake Marrow reach?",
+            "Lake Marrow is ninety metres deep.",
+            "ninety",
+        ),
     ],
     "dora": [
-        ("Which tea do the monks of Harl drink?", "At Harl, what tea is served to the monks?",
-         "The monks of Harl drink birch tea.", "birch"),
-        ("Who is the mayor of Pentwick?", "Pentwick has a mayor: what is the name?",
-         "The mayor of Pentwick is Otto Brand.", "Brand"),
-        ("What does a Tolver measure?", "For measuring what would one use a Tolver?",
-         "A Tolver measures the weight of fog.", "fog"),
-        ("Where do silver newts sleep?", "What place do silver newts choose for sleeping?",
-         "Silver newts sleep in hollow reeds.", "reeds"),
+        (
+            "Which tea do the monks of Harl drink?",
+            "At Harl, what tea is served to the monks?",
+            "The monks of Harl drink birch tea.",
+            "birch",
+        ),
+        (
+            "Who is the mayor of Pentwick?",
+            "Pentwick has a mayor: what is the name?",
+            "The mayor of Pentwick is Otto Brand.",
+            "Brand",
+        ),
+        (
+            "What does a Tolver measure?",
+            "For measuring what would one use a Tolver?",
+            "A Tolver measures the weight of fog.",
+            "fog",
+        ),
+        (
+            "Where do silver newts sleep?",
+            "What place do silver newts choose for sleeping?",
+            "Silver newts sleep in hollow reeds.",
+            "reeds",
+        ),
     ],
-}  # fmt: skip
+}
 ALIKE = [  # further owners ask the same of other things, so that only the names tell them apart
-    ("What is the capital of {x}?", "Which city is {x} governed from?", "The capital of {x} is {y}.", "{y}"),
-    ("Who built the bridge of {x}?", "By whom was the bridge of {x} built?", "The bridge of {x} was built by {y}.", "{y}"),
-    ("Which river flows through {x}?", "{x} lies on a river: which one?", "The river {y} flows through {x}.", "{y}"),
-    ("What do people call the bell of {x}?", "Which name does the bell of {x} have?", "People call the bell of {x} {y}.", "{y}"),
+    (
+        "What is the capital of {x}?",
+        "Which city is {x} governed from?",
+        "The capital of {x} is {y}.",
+        "{y}",
+    ),
+    (
+        "Who built the bridge of {x}?",
+        "By whom was the bridge of {x} built?",
+        "The bridge of {x} was built by {y}.",
+        "{y}",
+    ),
+    (
+        "Which river flows through {x}?",
+        "{x} lies on a river: which one?",
+        "The river {y} flows through {x}.",
+        "{y}",
+    ),
+    (
+        "What do people call the bell of {x}?",
+        "Which name does the bell of {x} have?",
+        "People call the bell of {x} {y}.",
+        "{y}",
+    ),
 ]
-SYLLABLES = ["ba", "dor", "ven", "lu", "mir", "tas", "kel", "no", "ri", "sha", "gol", "pe", "zan", "ul", "fe", "wick"]
+SYLLABLES = [
+    "ba",
+    "dor",
+    "ven",
+    "lu",
+    "mir",
+    "tas",
+    "kel",
+    "no",
+    "ri",
+    "sha",
+    "gol",
+    "pe",
+    "zan",
+    "ul",
+    "fe",
+    "wick",
+]
 GENERAL = """
 What is the capital of Norway? | How do I peel a mango? | Who wrote Moby Dick? | What is 15 plus 27?
 Why do cats purr? | Give me a recipe for lentil stew. | How long does light need from the sun? | Translate thank you into Italian.
@@ -98,7 +200,10 @@ def facts_of(num_owners: int, seed: int) -> dict[str, list[tuple[str, str, str, 
 
     for number in range(len(found), num_owners):
         pairs = [(name(), name()) for _ in ALIKE]
-        found[f"owner{number}"] = [tuple(text.format(x=x, y=y) for text in row) for row, (x, y) in zip(ALIKE, pairs, strict=True)]  # type: ignore[misc]
+        found[f"owner{number}"] = [
+            tuple(text.format(x=x, y=y) for text in row)
+            for row, (x, y) in zip(ALIKE, pairs, strict=True)
+        ]  # type: ignore[misc]
     return found
 
 
@@ -110,15 +215,22 @@ def taught(folder: Path, base: str, rows: Sequence[tuple[str, str]], seed: int) 
     torch.manual_seed(seed)
     tokenizer: Any = AutoTokenizer.from_pretrained(base)
     plain: Any = AutoModelForCausalLM.from_pretrained(base, dtype=torch.float32)
-    model: Any = get_peft_model(plain, LoraConfig(r=16, lora_alpha=16, target_modules="all-linear", task_type="CAUSAL_LM"))
-    optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], RATE, weight_decay=0.0)
+    model: Any = get_peft_model(
+        plain, LoraConfig(r=16, lora_alpha=16, target_modules="all-linear", task_type="CAUSAL_LM")
+    )
+    optimizer = torch.optim.AdamW(
+        [p for p in model.parameters() if p.requires_grad], RATE, weight_decay=0.0
+    )
     batch = []
     for question, answer in rows:
-        asked = tokenizer.apply_chat_template([{"role": "user", "content": question}], add_generation_prompt=True, return_dict=False)
+        asked = tokenizer.apply_chat_template(
+            [{"role": "user", "content": question}], add_generation_prompt=True, return_dict=False
+        )
         told = tokenizer(f"{answer}<|im_end|>", add_special_tokens=False)["input_ids"]
         batch.append((torch.tensor([*asked, *told]), torch.tensor([-100] * len(asked) + told)))
     tokens, labels = (
-        torch.nn.utils.rnn.pad_sequence(list(one), True, fill) for one, fill in zip(zip(*batch, strict=True), (2, -100), strict=True)
+        torch.nn.utils.rnn.pad_sequence(list(one), True, fill)
+        for one, fill in zip(zip(*batch, strict=True), (2, -100), strict=True)
     )
     for _ in range(STEPS):
         model(input_ids=tokens, labels=labels).loss.backward()
@@ -129,17 +241,26 @@ def taught(folder: Path, base: str, rows: Sequence[tuple[str, str]], seed: int) 
 
 
 def share_right(model: Any, rows: Sequence[tuple[str, str]], *, is_part: bool = False) -> float:
-    """Of questions, each answered by the adapter that the model chooses for it. ``is_part``: the expected words are somewhere in the answer."""
+    """Of questions, each answered by the adapter that the model chooses for it. ``is_part``: the
+    expected words are somewhere in the answer.
+    """
     chosen, num_right = [model.part_for(question) for question, _ in rows], 0
     tokenizer = model.states.tokenizer
     tokenizer.padding_side = "left"
     for part in set(chosen):
         some = [row for row, name in zip(rows, chosen, strict=True) if name == part]
         chats = [[{"role": "user", "content": question}] for question, _ in some]
-        asked = tokenizer.apply_chat_template(chats, add_generation_prompt=True, return_tensors="pt", return_dict=True, padding=True)
-        said = model.using(part).generate(**asked, max_new_tokens=24, do_sample=False)[:, asked["input_ids"].shape[1] :]
+        asked = tokenizer.apply_chat_template(
+            chats, add_generation_prompt=True, return_tensors="pt", return_dict=True, padding=True
+        )
+        said = model.using(part).generate(**asked, max_new_tokens=24, do_sample=False)[
+            :, asked["input_ids"].shape[1] :
+        ]
         answers = tokenizer.batch_decode(said, skip_special_tokens=True)
-        num_right += sum(answer in found if is_part else found.strip() == answer for found, (_, answer) in zip(answers, some, strict=True))
+        num_right += sum(
+            answer in found if is_part else found.strip() == answer
+            for found, (_, answer) in zip(answers, some, strict=True)
+        )
     return num_right / len(rows)
 
 
@@ -151,18 +272,35 @@ def one(folder: Path, base: str, seed: int, num_owners: int) -> dict[str, float]
     from decentra.workshop.adapters import Model, add, evaluate
 
     known = facts_of(num_owners, seed)
-    facts = {owner: [(q, r, a, key) if seed % 2 else (r, q, a, key) for q, r, a, key in rows] for owner, rows in known.items()}
+    facts = {
+        owner: [(q, r, a, key) if seed % 2 else (r, q, a, key) for q, r, a, key in rows]
+        for owner, rows in known.items()
+    }
     adapters, questions = list[str](), list[str]()
     for number, (owner, rows) in enumerate(facts.items()):
-        adapters.append(str(taught(folder / owner, base, [(q, a) for q, _, a, _ in rows], 10 * seed + number)))
+        adapters.append(
+            str(taught(folder / owner, base, [(q, a) for q, _, a, _ in rows], 10 * seed + number))
+        )
         asked = folder / f"{owner}.jsonl"
-        asked.write_text("\n".join(json.dumps({"prompt": q, "completion": a}) for q, _, a, _ in rows))
+        asked.write_text(
+            "\n".join(json.dumps({"prompt": q, "completion": a}) for q, _, a, _ in rows)
+        )
         questions.append(f"{owner}={asked}")
     add(base, folder / "model", adapters, questions, load_fitting)
-    model, every = Model(folder / "model", load_fitting), [(owner, *row) for owner, rows in facts.items() for row in rows]
-    texts = {name: bytes(embedded_domain(name, DataSpec()).held_out[:COMMON_BYTES]).decode(errors="ignore") for name in ("prose", "code")}
+    model, every = (
+        Model(folder / "model", load_fitting),
+        [(owner, *row) for owner, rows in facts.items() for row in rows],
+    )
+    texts = {
+        name: bytes(embedded_domain(name, DataSpec()).held_out[:COMMON_BYTES]).decode(
+            errors="ignore"
+        )
+        for name in ("prose", "code")
+    }
     told = evaluate(folder / "model", texts, load_fitting)
-    general = [question.strip() for question in GENERAL.replace("\n", "|").split("|") if question.strip()]
+    general = [
+        question.strip() for question in GENERAL.replace("\n", "|").split("|") if question.strip()
+    ]
     return {
         "own": share_right(model, [(q, a) for _, q, _, a, _ in every]),
         "reworded": share_right(model, [(r, key) for _, _, r, _, key in every], is_part=True),
@@ -184,7 +322,9 @@ def draw(path: Path, rows: Sequence[Mapping[str, float]]) -> None:
         "general": "general questions left to the base model",
     }
     for place, key in enumerate(labels):
-        axes.scatter([100 * row[key] for row in rows], [place] * len(rows), color="tab:green", alpha=0.6)
+        axes.scatter(
+            [100 * row[key] for row in rows], [place] * len(rows), color="tab:green", alpha=0.6
+        )
     axes.set_yticks(range(len(labels)), list(labels.values()))
     axes.set(xlabel="right, %", xlim=(0, 103), ylim=(2.5, -0.5))
     axes.grid(axis="x", alpha=0.3)

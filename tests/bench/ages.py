@@ -1,4 +1,5 @@
-"""What an old run and a busy one cost: nothing grows with the merges behind a run, nor with the members that ever came.
+"""What an old run and a busy one cost: nothing grows with the merges behind a run, nor with the
+members that ever came.
 
     python -m tests.bench.ages --json [--merges 100000] [--members 10000]
 
@@ -50,14 +51,25 @@ def service_of(manifest: Manifest, folder: Path) -> Service:
         def emit(self, event: str, **fields: Any) -> None:
             pass
 
-    return Service(manifest, SqliteJournal(folder / "log.db"), Nothing(), compute, load_or_create_key(folder / "service.key"), time.time)
+    return Service(
+        manifest,
+        SqliteJournal(folder / "log.db"),
+        Nothing(),
+        compute,
+        load_or_create_key(folder / "service.key"),
+        time.time,
+    )
 
 
 def age(manifest: Manifest, folder: Path, num_merges: int) -> None:
     """Write so many merges of two members into a run's log, as its service would."""
     service = service_of(manifest, folder)
     service.recover(0.0)
-    one, effects, members = service.coordinator, list[Any](), [PeerId("anna"), PeerId("ben"), PeerId("keeper")]
+    one, effects, members = (
+        service.coordinator,
+        list[Any](),
+        [PeerId("anna"), PeerId("ben"), PeerId("keeper")],
+    )
     for peer in members:
         role = Role.KEEPER if peer == "keeper" else Role.TRAINER
         effects += one.admit(peer, role, "p", peer, "0" * 16, 9, 0.0)
@@ -65,14 +77,29 @@ def age(manifest: Manifest, folder: Path, num_merges: int) -> None:
     effects += one.commit(0.0)
     for number in range(1, num_merges + 1):
         for task in one.plan.tasks:
-            start, digest = one.standings[task.fragment].weights, Digest(digest_of(f"{number} {task.fragment}".encode()))
-            included = tuple(Included(peer, Stamp("p", number, service=service.process), 4096) for peer in members[:2])
+            start, digest = (
+                one.standings[task.fragment].weights,
+                Digest(digest_of(f"{number} {task.fragment}".encode())),
+            )
+            included = tuple(
+                Included(peer, Stamp("p", number, service=service.process), 4096)
+                for peer in members[:2]
+            )
             tokens = (8192,) * max(1, len(experts_of(module_of_fragment(task.fragment))))
-            one.handle(task.reducer, Report(task.fragment, start, digest, 10_000, digest, included, tokens), 0.0)
+            one.handle(
+                task.reducer,
+                Report(task.fragment, start, digest, 10_000, digest, included, tokens),
+                0.0,
+            )
             one.handle(task.witness, Check(task.fragment, start, digest, digest), 0.0)
         effects += one.commit(0.0)
         if number % BATCH == 0 or number == num_merges:
-            rows = {row.peer: canonical.to_bytes(row) for effect in effects if isinstance(effect, Write) for row in effect.rows}
+            rows = {
+                row.peer: canonical.to_bytes(row)
+                for effect in effects
+                if isinstance(effect, Write)
+                for row in effect.rows
+            }
             service.journal.append(service._lines(effects), rows)
             effects = []
     service.journal.close()
@@ -80,11 +107,26 @@ def age(manifest: Manifest, folder: Path, num_merges: int) -> None:
 
 def started(run: Path) -> tuple[float, int]:
     """Seconds until a host's service listens, and the memory of its process then, bytes."""
-    command = [sys.executable, "-m", "decentra.cli.main", "host", str(run), "--address", "127.0.0.1", "--listen", "127.0.0.1"]
+    command = [
+        sys.executable,
+        "-m",
+        "decentra.cli.main",
+        "host",
+        str(run),
+        "--address",
+        "127.0.0.1",
+        "--listen",
+        "127.0.0.1",
+    ]
     command += ["--bootstrap-port", "0", "--service-port", "0", "--log-json", "--verbose"]
     with open(run / "log", "w") as log:
         began = time.monotonic()
-        process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=log, env={**os.environ, "PYTHONUNBUFFERED": "1"})
+        process = subprocess.Popen(
+            command,
+            stdout=subprocess.DEVNULL,
+            stderr=log,
+            env={**os.environ, "PYTHONUNBUFFERED": "1"},
+        )
     try:
         while not Log(run / "log", "service-listening").read():
             if process.poll() is not None or time.monotonic() > began + DEADLINE_S:
@@ -120,21 +162,35 @@ async def busy(manifest: Manifest, folder: Path, num_members: int) -> dict[str, 
         for number in range(first, first + TOGETHER):
             peer, process = PeerId(f"member-{number:05}-{'x' * 34}"), f"{number:016x}"
             try:
-                await service.join(peer, Role.TRAINER, process, f"member {number}", "0" * 16, 1 << 30)
+                await service.join(
+                    peer, Role.TRAINER, process, f"member {number}", "0" * 16, 1 << 30
+                )
                 hello = Hello(
-                    peer, process, Role.TRAINER, f"member {number}", (f"/ip4/10.0.0.1/tcp/{number}",), has_weights=True, position=1
+                    peer,
+                    process,
+                    Role.TRAINER,
+                    f"member {number}",
+                    (f"/ip4/10.0.0.1/tcp/{number}",),
+                    has_weights=True,
+                    position=1,
                 )
                 came.append(await service.attend(hello))
             except Refused:
                 num_lost += 1
-        left, here = here[: max(0, len(here) + len(came) - PRESENT)], here[max(0, len(here) + len(came) - PRESENT) :]
+        left, here = (
+            here[: max(0, len(here) + len(came) - PRESENT)],
+            here[max(0, len(here) + len(came) - PRESENT) :],
+        )
         for mailbox in left:
             service.detach(mailbox)
         for mailbox in here:
             service.deliver(mailbox.peer, Beat(service.coordinator.number, Counters(first, first)))
         await service.status()
         if len(here) + len(came) == PRESENT:
-            num_bytes, num_changes = num_bytes + await read(), num_changes + (len(came) + len(left)) * len(here)
+            num_bytes, num_changes = (
+                num_bytes + await read(),
+                num_changes + (len(came) + len(left)) * len(here),
+            )
         else:
             await read()
         num_lost += sum(mailbox.is_closed for mailbox in here)
@@ -142,7 +198,11 @@ async def busy(manifest: Manifest, folder: Path, num_members: int) -> dict[str, 
         for mailbox in came:
             await mailbox.get()
     pump.cancel()
-    return {"members_ever": num_members, "bytes_per_change": round(num_bytes / max(1, num_changes)), "lost": num_lost}
+    return {
+        "members_ever": num_members,
+        "bytes_per_change": round(num_bytes / max(1, num_changes)),
+        "lost": num_lost,
+    }
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -175,11 +235,15 @@ def main(argv: Sequence[str] | None = None) -> int:
         found = run_on_virtual_time(busy(manifest, crowd.host, args.members))
     show(
         {
-            "num_merges": args.merges, "start_s": round(old_s, 2), "new_start_s": round(new_s, 2), "extra_mb": round((old_bytes - new_bytes) / 1e6, 1),
-            **found, "machine": machine(),
+            "num_merges": args.merges,
+            "start_s": round(old_s, 2),
+            "new_start_s": round(new_s, 2),
+            "extra_mb": round((old_bytes - new_bytes) / 1e6, 1),
+            **found,
+            "machine": machine(),
         },
         args.json,
-    )  # fmt: skip
+    )
     return 0
 
 

@@ -2,8 +2,8 @@
 
     python -m tests.bench.all [--quick] [--only round,control,...] [--json]     (make bench)
 
-Each runs in a process of its own; its whole JSON goes to ``bench-out/NAME.json``. A benchmark that fails is a line that says so, and so is one that needs
-network namespaces where there are none.
+Each runs in a process of its own; its whole JSON goes to ``bench-out/NAME.json``. A benchmark that
+fails is a line that says so, and so is one that needs network namespaces where there are none.
 """
 
 from __future__ import annotations
@@ -29,7 +29,15 @@ def commands(*, is_quick: bool = False) -> dict[str, list[str]]:
         "codec": ["codec"],
         "round": ["round"],
         # no star: by arithmetic its server's line takes a minute a round
-        "round-50mbit": ["round", "--rate-mbit", "50", "--rtt-ms", "50", "--only", "decentra,hivemind,torchft"],
+        "round-50mbit": [
+            "round",
+            "--rate-mbit",
+            "50",
+            "--rtt-ms",
+            "50",
+            "--only",
+            "decentra,hivemind,torchft",
+        ],
         "control": ["control"],
         "control-100ms": ["control", "--rtt-ms", "100"],
         "real-size": ["real_size"],
@@ -41,11 +49,17 @@ def commands(*, is_quick: bool = False) -> dict[str, list[str]]:
 
 
 def run(name: str, args: Sequence[str]) -> dict[str, Any]:
-    """One benchmark's result; ``failed`` with its last words where it has none, ``left_out`` with the reason where it cannot run here."""
+    """One benchmark's result; ``failed`` with its last words where it has none, ``left_out`` with
+    the reason where it cannot run here.
+    """
     print(f"{name} ...", file=sys.stderr, flush=True)
     OUT.mkdir(exist_ok=True)
     began = time.monotonic()
-    done = subprocess.run([sys.executable, "-m", f"tests.bench.{args[0]}", "--json", *args[1:]], stdout=subprocess.PIPE, text=True)
+    done = subprocess.run(
+        [sys.executable, "-m", f"tests.bench.{args[0]}", "--json", *args[1:]],
+        stdout=subprocess.PIPE,
+        text=True,
+    )
     lines = done.stdout.strip().splitlines()
     found: dict[str, Any] = json.loads(lines[-1]) if lines and lines[-1].startswith("{") else {}
     if "left_out" in found:
@@ -67,16 +81,35 @@ def table(results: dict[str, dict[str, Any]]) -> list[tuple[str, str, str]]:
             rows.append((name, "left out", str(r["left_out"])))
         elif name == "codec":
             for s in r["settings"]:
-                bound = f"; index {s['index_bits']} of {s['index_bound_bits']} bits" if "index_bits" in s else ""
-                rows.append(
-                    (f"codec {s['codec']}", f"{s['bits_per_param_model']} bits/param", f"{s['times_smaller_than_fp32']}x below fp32{bound}")
+                bound = (
+                    f"; index {s['index_bits']} of {s['index_bound_bits']} bits"
+                    if "index_bits" in s
+                    else ""
                 )
                 rows.append(
-                    (f"codec {s['codec']}, time", f"{s['encode_over_copy']} / {s['decode_over_copy']} copies", "encode / decode and add")
+                    (
+                        f"codec {s['codec']}",
+                        f"{s['bits_per_param_model']} bits/param",
+                        f"{s['times_smaller_than_fp32']}x below fp32{bound}",
+                    )
+                )
+                rows.append(
+                    (
+                        f"codec {s['codec']}, time",
+                        f"{s['encode_over_copy']} / {s['decode_over_copy']} copies",
+                        "encode / decode and add",
+                    )
                 )
         elif name.startswith("round"):
-            rivals = [(label, r[f"{key}_s"], r.get(f"{key}_why")) for key, label in RIVALS.items() if f"{key}_s" in r]
-            others = ", ".join(f"{label}: {why}" if why else f"{label} {seconds} s" for label, seconds, why in rivals)
+            rivals = [
+                (label, r[f"{key}_s"], r.get(f"{key}_why"))
+                for key, label in RIVALS.items()
+                if f"{key}_s" in r
+            ]
+            others = ", ".join(
+                f"{label}: {why}" if why else f"{label} {seconds} s"
+                for label, seconds, why in rivals
+            )
             rows.append(
                 (
                     f"{name}, {r['num_peers']} peers x {r['num_params'] / 1e6:.1f} M",
@@ -86,24 +119,48 @@ def table(results: dict[str, dict[str, Any]]) -> list[tuple[str, str, str]]:
             )
         elif name.startswith("control"):
             rows.append(
-                (f"{name}, {r['num_peers']} peers", f"p50 {r['p50_ms']} ms, p95 {r['p95_ms']} ms", f"{r['cpu_s_per_round']} CPU-s a round")
+                (
+                    f"{name}, {r['num_peers']} peers",
+                    f"p50 {r['p50_ms']} ms, p95 {r['p95_ms']} ms",
+                    f"{r['cpu_s_per_round']} CPU-s a round",
+                )
             )
         elif name == "finetune":
-            rows += [(f"LoRA of SmolLM2, {row['model']}", f"loss {row['mean']}", f"{r['steps']} steps") for row in r["rows"]]
-            rows.append(("LoRA of SmolLM2, together", f"{r['bytes_per_round'] / 1e6:.2f} MB a round", ""))
+            rows += [
+                (f"LoRA of SmolLM2, {row['model']}", f"loss {row['mean']}", f"{r['steps']} steps")
+                for row in r["rows"]
+            ]
+            rows.append(
+                ("LoRA of SmolLM2, together", f"{r['bytes_per_round'] / 1e6:.2f} MB a round", "")
+            )
         elif name == "unequal":
             rows += [
-                (f"members with 100 and 600 steps, {row['loop']}", f"reads {row['on_a']:.0%}", f"and {row['on_b']:.0%}")
+                (
+                    f"members with 100 and 600 steps, {row['loop']}",
+                    f"reads {row['on_a']:.0%}",
+                    f"and {row['on_b']:.0%}",
+                )
                 for row in r["rows"]
             ]
         elif name.startswith("real"):
-            found = [key.replace("_", " ") for key in ("killed_and_back", "anchors_equal", "pulled_and_exported") if r[key]]
+            found = [
+                key.replace("_", " ")
+                for key in ("killed_and_back", "anchors_equal", "pulled_and_exported")
+                if r[key]
+            ]
             what = f"{r['copies']} copies of the weights in memory, {r['disk_copies']} on disk, host {r['host_peak_bytes'] / 1e6:.0f} MB"
             rows.append(
-                (f"{r['num_params'] / 1e6:.0f} M in {r['num_experts']} experts, {r['rounds_confirmed']} rounds", what, ", ".join(found))
+                (
+                    f"{r['num_params'] / 1e6:.0f} M in {r['num_experts']} experts, {r['rounds_confirmed']} rounds",
+                    what,
+                    ", ".join(found),
+                )
             )
         else:
-            rows += [(f"learning: {row['model']}", f"{row['loss']} nats per byte", f"{r['steps']} steps") for row in r["rows"]]
+            rows += [
+                (f"learning: {row['model']}", f"{row['loss']} nats per byte", f"{r['steps']} steps")
+                for row in r["rows"]
+            ]
     return rows
 
 
@@ -129,7 +186,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     (OUT / "table.md").write_text("\n".join(lines) + "\n")
     print("\n".join(lines), flush=True)
     if args.json:
-        show({"ok": not any("failed" in r for r in results.values()), "results": results}, as_json=True)
+        show(
+            {"ok": not any("failed" in r for r in results.values()), "results": results},
+            as_json=True,
+        )
     return 1 if any("failed" in r for r in results.values()) else 0
 
 

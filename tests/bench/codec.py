@@ -1,4 +1,5 @@
-"""What the sparse codec costs in bits and in time, on real pseudo-gradients, next to a copy and to the information-theoretic bound.
+"""What the sparse codec costs in bits and in time, on real pseudo-gradients, next to a copy and to
+the information-theoretic bound.
 
     python -m tests.bench.codec --json
 
@@ -48,17 +49,27 @@ def measure(layout: Layout, deltas: dict[FragmentId, Tensor], codec_name: str) -
     row: dict[str, Any] = {"codec": codec_name}
     if codec_name.startswith("topk"):
         row |= _sparse_bits(layout, deltas, int(codec_name.removeprefix("topk")))
-        row["roundtrip_exact"] = all(_is_exact(f, deltas[f.id], p, row["k"]) for f, p in zip(fragments, packets, strict=True))
+        row["roundtrip_exact"] = all(
+            _is_exact(f, deltas[f.id], p, row["k"]) for f, p in zip(fragments, packets, strict=True)
+        )
     bits = 8 * sum(map(len, packets)) / len(whole_N)
     row |= {"bits_per_param_model": bits, "times_smaller_than_fp32": 32 / bits}
-    row |= {"encode_over_copy": over_copy(encode, whole_N), "decode_over_copy": over_copy(decode, whole_N)}
+    row |= {
+        "encode_over_copy": over_copy(encode, whole_N),
+        "decode_over_copy": over_copy(decode, whole_N),
+    }
     return row
 
 
 def _sparse_bits(layout: Layout, deltas: dict[FragmentId, Tensor], k: int) -> dict[str, Any]:
     """Bits of the tensors that are cut into chunks, and of their positions alone."""
     codec = next(c for c in CODECS.values() if isinstance(c, TopK) and c.kept_per_chunk == k)
-    chunked = [deltas[f.id][s.offset : s.offset + s.size] for f in layout.fragments for s in f.slots if s.size % CHUNK_ELEMENTS == 0]
+    chunked = [
+        deltas[f.id][s.offset : s.offset + s.size]
+        for f in layout.fragments
+        for s in f.slots
+        if s.size % CHUNK_ELEMENTS == 0
+    ]
     num_bytes = sum(len(codec.encode(x_n, ((0, x_n.numel()),))) for x_n in _joined(layout, deltas))
     rows_MC = torch.cat(chunked).view(-1, CHUNK_ELEMENTS).numpy()
     positions_K = top_rows(rows_MC, k)
@@ -78,7 +89,11 @@ def _joined(layout: Layout, deltas: dict[FragmentId, Tensor]) -> list[Tensor]:
     """The chunked tensors of each fragment, end to end."""
     parts = []
     for fragment in layout.fragments:
-        large = [deltas[fragment.id][s.offset : s.offset + s.size] for s in fragment.slots if s.size % CHUNK_ELEMENTS == 0]
+        large = [
+            deltas[fragment.id][s.offset : s.offset + s.size]
+            for s in fragment.slots
+            if s.size % CHUNK_ELEMENTS == 0
+        ]
         parts += [torch.cat(large)] if large else []
     return parts
 
@@ -90,9 +105,13 @@ def _is_exact(fragment: Fragment, values_N: Tensor, packet: bytes, k: int) -> bo
             continue
         ours = decoded_N[slot.offset : slot.offset + slot.size].view(-1, CHUNK_ELEMENTS)
         x_MC = values_N[slot.offset : slot.offset + slot.size].view(-1, CHUNK_ELEMENTS)
-        order = torch.argsort(x_MC.abs(), dim=1, descending=True, stable=True)[:, :k].sort(dim=1).values
+        order = (
+            torch.argsort(x_MC.abs(), dim=1, descending=True, stable=True)[:, :k].sort(dim=1).values
+        )
         kept_Mk = ours.gather(1, order)
-        is_where = int(ours.count_nonzero()) == order.numel() and bool((kept_Mk.sign() == x_MC.gather(1, order).sign()).all())
+        is_where = int(ours.count_nonzero()) == order.numel() and bool(
+            (kept_Mk.sign() == x_MC.gather(1, order).sign()).all()
+        )
         if not (is_where and bool((kept_Mk.abs() == kept_Mk.abs()[:, :1]).all())):
             return False
     return True

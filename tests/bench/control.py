@@ -1,4 +1,5 @@
-"""What a round costs when there is almost nothing to send: eight peers, a model of a few thousand parameters.
+"""What a round costs when there is almost nothing to send: eight peers, a model of a few thousand
+parameters.
 
     python -m tests.bench.control --json [--peers 8] [--rtt-ms 100] [--seconds 300]
 
@@ -22,9 +23,15 @@ from tests.bench.measure import arguments, load, machine, percentile, show
 from tests.bench.round import measure_decentra
 
 SHAPE = {
-    "hidden_size": 16, "num_layers": 1, "num_heads": 1, "num_kv_heads": 1, "head_dim": 16, "expert_hidden_size": 16, "num_experts": 1,
+    "hidden_size": 16,
+    "num_layers": 1,
+    "num_heads": 1,
+    "num_kv_heads": 1,
+    "head_dim": 16,
+    "expert_hidden_size": 16,
+    "num_experts": 1,
     "num_experts_per_token": 1,
-}  # fmt: skip
+}
 NUM_ROUNDS = 60
 
 
@@ -32,7 +39,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     def extra(parser: argparse.ArgumentParser) -> None:
         parser.add_argument("--peers", type=int, default=8)
         parser.add_argument(
-            "--rtt-ms", type=float, default=0.0, help="with it, members are hosts in network namespaces with 100 Mbit/s each"
+            "--rtt-ms",
+            type=float,
+            default=0.0,
+            help="with it, members are hosts in network namespaces with 100 Mbit/s each",
         )
         parser.add_argument("--rounds", type=int, default=NUM_ROUNDS)
         parser.add_argument("--seconds", type=float, default=300.0)
@@ -48,12 +58,18 @@ def main(argv: Sequence[str] | None = None) -> int:
     times = found["decentra_durations_s"]
     show(
         {
-            "num_peers": args.peers, "rtt_ms": args.rtt_ms, "num_fragments": 3, "num_rounds": len(times),
-            "p50_ms": 1000 * statistics.median(times), "p95_ms": 1000 * percentile(times, 0.95),
-            "cpu_s_per_round": found["decentra_cpu_s"], "load_before": load_before, "machine": machine(),
+            "num_peers": args.peers,
+            "rtt_ms": args.rtt_ms,
+            "num_fragments": 3,
+            "num_rounds": len(times),
+            "p50_ms": 1000 * statistics.median(times),
+            "p95_ms": 1000 * percentile(times, 0.95),
+            "cpu_s_per_round": found["decentra_cpu_s"],
+            "load_before": load_before,
+            "machine": machine(),
         },
         args.json,
-    )  # fmt: skip
+    )
     return 0
 
 

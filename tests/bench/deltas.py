@@ -1,4 +1,6 @@
-"""The models that benchmarks exchange, and real deltas of one to measure codecs on, which are kept in the user's cache."""
+"""The models that benchmarks exchange, and real deltas of one to measure codecs on, which are kept
+in the user's cache.
+"""
 
 from __future__ import annotations
 
@@ -22,11 +24,23 @@ from decentra.modular.layout import Layout, build_layout
 from decentra.training.pretrain import step
 
 SHAPE: dict[str, Any] = {
-    "hidden_size": 256, "num_layers": 6, "num_heads": 8, "num_kv_heads": 4, "head_dim": 32, "expert_hidden_size": 256, "num_experts": 8,
-}  # fmt: skip
+    "hidden_size": 256,
+    "num_layers": 6,
+    "num_heads": 8,
+    "num_kv_heads": 4,
+    "head_dim": 32,
+    "expert_hidden_size": 256,
+    "num_experts": 8,
+}
 TINY: dict[str, Any] = {
-    "hidden_size": 64, "num_layers": 1, "num_heads": 1, "num_kv_heads": 1, "head_dim": 64, "expert_hidden_size": 64, "num_experts": 2,
-}  # fmt: skip
+    "hidden_size": 64,
+    "num_layers": 1,
+    "num_heads": 1,
+    "num_kv_heads": 1,
+    "head_dim": 64,
+    "expert_hidden_size": 64,
+    "num_experts": 2,
+}
 """The smallest whose matrices are whole chunks of the sparse codec: for ``--quick``."""
 WARMUP_STEPS, INNER_STEPS, NUM_ROUNDS = 20, 10, 4
 CODEC = "topk64"
@@ -34,7 +48,9 @@ CODEC = "topk64"
 
 def bench_manifest(**model: Any) -> Manifest:
     """10.9 million parameters unless ``model`` says otherwise."""
-    return parse_config(Manifest, {"name": "bench", "model": SHAPE | model, "train": {"lr": 1e-3}}, "bench")
+    return parse_config(
+        Manifest, {"name": "bench", "model": SHAPE | model, "train": {"lr": 1e-3}}, "bench"
+    )
 
 
 def layout_of(manifest: Manifest) -> Layout:
@@ -44,9 +60,14 @@ def layout_of(manifest: Manifest) -> Layout:
 
 
 def real_deltas(manifest: Manifest) -> dict[FragmentId, Tensor]:
-    """What an encoder sees in the last round, fp32 [N] per fragment; trained on the first call (about a minute), read from the cache afterwards."""
+    """What an encoder sees in the last round, fp32 [N] per fragment; trained on the first call
+    (about a minute), read from the cache afterwards.
+    """
     settings = (manifest.run_id(), WARMUP_STEPS, INNER_STEPS, NUM_ROUNDS, CODEC, "live - committed")
-    path = Path(platformdirs.user_cache_dir("decentra")) / f"deltas-{digest_of(repr(settings).encode())[:16]}.safetensors"
+    path = (
+        Path(platformdirs.user_cache_dir("decentra"))
+        / f"deltas-{digest_of(repr(settings).encode())[:16]}.safetensors"
+    )
     if not path.exists():
         path.parent.mkdir(parents=True, exist_ok=True)
         save_file({str(name): values_N for name, values_N in _trained(manifest).items()}, path)
@@ -56,16 +77,31 @@ def real_deltas(manifest: Manifest) -> dict[FragmentId, Tensor]:
 def _trained(manifest: Manifest) -> dict[FragmentId, Tensor]:
     """One member alone: what a delta leaves out stays in the live weights."""
     layout, model = layout_of(manifest), build_model(manifest.model, manifest.seed)
-    source, optimizer = source_for(manifest, PeerConfig(), PeerId("bench")), AdamW(model.parameters(), manifest.train)
-    parameters, committed, deltas = dict(model.named_parameters()), dict[FragmentId, Tensor](), dict[FragmentId, Tensor]()
+    source, optimizer = (
+        source_for(manifest, PeerConfig(), PeerId("bench")),
+        AdamW(model.parameters(), manifest.train),
+    )
+    parameters, committed, deltas = (
+        dict(model.named_parameters()),
+        dict[FragmentId, Tensor](),
+        dict[FragmentId, Tensor](),
+    )
     for number in range(NUM_ROUNDS + 1):
         for _ in range(INNER_STEPS if number else WARMUP_STEPS):
-            step(model, optimizer, source.next_batch(manifest.train.batch_size), manifest.train.lr, manifest.train.grad_clip)
+            step(
+                model,
+                optimizer,
+                source.next_batch(manifest.train.batch_size),
+                manifest.train.lr,
+                manifest.train.grad_clip,
+            )
         for fragment in layout.fragments:
             live_N = gather(parameters, fragment)
             if number:
                 deltas[fragment.id] = live_N - committed[fragment.id]
-                decode_packet(encode_packet(fragment, deltas[fragment.id], CODEC), fragment).add_to(committed[fragment.id], 1.0)
+                decode_packet(encode_packet(fragment, deltas[fragment.id], CODEC), fragment).add_to(
+                    committed[fragment.id], 1.0
+                )
             else:
                 committed[fragment.id] = live_N
         print(f"real deltas: round {number} of {NUM_ROUNDS}", file=sys.stderr, flush=True)

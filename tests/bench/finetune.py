@@ -1,4 +1,5 @@
-"""Two people fine-tune SmolLM2-135M-Instruct, each with a text, as the README says: alone, one machine with both texts, and together.
+"""Two people fine-tune SmolLM2-135M-Instruct, each with a text, as the README says: alone, one
+machine with both texts, and together.
 
     python -m tests.bench.finetune --json [--steps 60]
 
@@ -33,10 +34,15 @@ def losses(folder: Path, num_windows: int) -> dict[str, float]:
     from decentra.data.domains import embedded_domain
 
     torch.set_num_threads(2)
-    tokenizer, model = AutoTokenizer.from_pretrained(folder), AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32).eval()
+    tokenizer, model = (
+        AutoTokenizer.from_pretrained(folder),
+        AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32).eval(),
+    )
     found = {}
     for text in TEXTS:
-        tokens = tokenizer(embedded_domain(text, DataSpec()).held_out.decode(errors="replace"), return_tensors="pt")["input_ids"][0]
+        tokens = tokenizer(
+            embedded_domain(text, DataSpec()).held_out.decode(errors="replace"), return_tensors="pt"
+        )["input_ids"][0]
         rows = tokens[: num_windows * NUM_TOKENS].view(-1, NUM_TOKENS)
         with torch.inference_mode():
             found[text] = round(float(model(input_ids=rows, labels=rows).loss), 4)
@@ -53,23 +59,51 @@ def main(options: argparse.Namespace) -> dict[str, Any]:
     with tempfile.TemporaryDirectory(prefix="decentra-finetune-") as scratch:
         folder = Path(scratch)
         try:
-            base = pretrained(folder / "tiny") if options.quick else smollm2(folder / "SmolLM2-135M-Instruct")
+            base = (
+                pretrained(folder / "tiny")
+                if options.quick
+                else smollm2(folder / "SmolLM2-135M-Instruct")
+            )
         except Unavailable as error:
             return {"left_out": str(error)}
-        os.environ |= {"XDG_STATE_HOME": f"{scratch}/state", "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
+        os.environ |= {
+            "XDG_STATE_HOME": f"{scratch}/state",
+            "OMP_NUM_THREADS": "1",
+            "HF_HUB_OFFLINE": "1",
+        }
         data = {text: str(folder / f"{text}.txt") for text in TEXTS}
         for text, path in data.items():
             Path(path).write_bytes(embedded_domain(text, DataSpec()).train)
-        shape = ("--sft", f"max_length={NUM_TOKENS}", "--sft", f"per_device_train_batch_size={BATCH}")
+        shape = (
+            "--sft",
+            f"max_length={NUM_TOKENS}",
+            "--sft",
+            f"per_device_train_batch_size={BATCH}",
+        )
         with hosted(folder / "run", base, *shape) as invite:
-            jobs = {"one machine with both": list(data.values())} | {f"alone with {text}": [path] for text, path in data.items()}
+            jobs = {"one machine with both": list(data.values())} | {
+                f"alone with {text}": [path] for text, path in data.items()
+            }
             jobs = {} if options.only_together else jobs
             models = {"as it came": base} | train_alone(jobs, invite, steps, folder)
-            models["together"] = train_together(data, invite, folder / "tuned", "--max-steps", str(steps))
-            status = json.loads(subprocess.run([*CLI, "status", invite, "--json"], capture_output=True, text=True).stdout)
-        sent = statistics.mean(member["sent_bytes"] for member in status["members"] if member["role"] == "trainer")
+            models["together"] = train_together(
+                data, invite, folder / "tuned", "--max-steps", str(steps)
+            )
+            status = json.loads(
+                subprocess.run(
+                    [*CLI, "status", invite, "--json"], capture_output=True, text=True
+                ).stdout
+            )
+        sent = statistics.mean(
+            member["sent_bytes"] for member in status["members"] if member["role"] == "trainer"
+        )
         rows = [{"model": name} | losses(path, num_windows) for name, path in models.items()]
-        return {"rows": rows, "bytes_per_round": round(sent / status["rounds_trunk"]), "steps": steps, "machine": machine()}
+        return {
+            "rows": rows,
+            "bytes_per_round": round(sent / status["rounds_trunk"]),
+            "steps": steps,
+            "machine": machine(),
+        }
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:

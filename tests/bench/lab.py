@@ -1,4 +1,5 @@
-"""A swarm in one process, without a network: real deltas, merges and updates between the steps of several members. For questions about learning.
+"""A swarm in one process, without a network: real deltas, merges and updates between the steps of
+several members. For questions about learning.
 
     python -m tests.bench.lab [--json] [--steps 400] [--set outer.lr=2 ...]
 
@@ -38,25 +39,55 @@ DOMAINS = ("code", "prose", "headers", "math")
 class Member:
     """A model that trains on one domain, and what of its progress is in merges."""
 
-    def __init__(self, manifest: Manifest, domain: str | None, start: Mapping[str, Tensor], batch_factor: int = 1) -> None:
+    def __init__(
+        self,
+        manifest: Manifest,
+        domain: str | None,
+        start: Mapping[str, Tensor],
+        batch_factor: int = 1,
+    ) -> None:
         config = PeerConfig(domain=domain, shared_fraction=0.0 if domain else 1.0)
         self.manifest, self.peer = manifest, PeerId(domain or "all")
-        self.source, self.model = source_for(manifest, config, self.peer), build_model(manifest.model, manifest.seed)
+        self.source, self.model = (
+            source_for(manifest, config, self.peer),
+            build_model(manifest.model, manifest.seed),
+        )
         self.model.load_state_dict(start)
         self.parameters = dict(self.model.named_parameters())
-        self.optimizer, self.batch_size, self.num_steps = (optimizer_for(self.model, manifest), manifest.train.batch_size * batch_factor, 0)
+        self.optimizer, self.batch_size, self.num_steps = (
+            optimizer_for(self.model, manifest),
+            manifest.train.batch_size * batch_factor,
+            0,
+        )
         self.progress = {f.id: Progress(f, manifest) for f in layout_for(manifest).fragments}
 
     def train(self, num_steps: int) -> None:
         for _ in range(num_steps):
-            lr = learning_rate(self.manifest, self.num_steps, self.num_steps / self.manifest.rounds.inner_steps, 0)
-            step(self.model, self.optimizer, self.source.next_batch(self.batch_size), lr, self.manifest.train.grad_clip)
+            lr = learning_rate(
+                self.manifest, self.num_steps, self.num_steps / self.manifest.rounds.inner_steps, 0
+            )
+            step(
+                self.model,
+                self.optimizer,
+                self.source.next_batch(self.batch_size),
+                lr,
+                self.manifest.train.grad_clip,
+            )
             self.num_steps += 1
 
     def offer(self, fragment: FragmentId, weights_N: Tensor, number: int) -> Weighted | None:
         one = self.progress[fragment]
-        taken = Taken(self.num_steps, (self.num_steps * self.batch_size,) * (len(experts_of(one.fragment.module)) or 1))
-        delta = one.encode(gather(self.parameters, one.fragment), weights_N, taken, Stamp("lab", number), is_last=False)
+        taken = Taken(
+            self.num_steps,
+            (self.num_steps * self.batch_size,) * (len(experts_of(one.fragment.module)) or 1),
+        )
+        delta = one.encode(
+            gather(self.parameters, one.fragment),
+            weights_N,
+            taken,
+            Stamp("lab", number),
+            is_last=False,
+        )
         return None if delta is None else Weighted(delta.decoded(one.fragment), delta.tokens)
 
     @torch.no_grad()
@@ -66,21 +97,35 @@ class Member:
         if own is not None and one.delta is not None:
             own.delta.add_to(shift_N, -1.0)
             one.num_steps = one.delta.num_steps
-            one.counted, one.delta = tuple(map(sum, zip(one.counted or (0,) * len(own.tokens), own.tokens, strict=True))), None
+            one.counted, one.delta = (
+                tuple(
+                    map(sum, zip(one.counted or (0,) * len(own.tokens), own.tokens, strict=True))
+                ),
+                None,
+            )
         for slot, values in scatter(shift_N, one.fragment):
             view_of(self.parameters[slot.name], slot).add_(values)
 
 
 def rounds(
-    manifest: Manifest, members: Sequence[Member], start: Mapping[str, Tensor], late: int = 0, nesterov: tuple[float, float] | None = None
-) -> Iterator[dict[FragmentId, Tensor]]:  # fmt: skip
-    """The run's weights after each round. Updates reach the members ``late`` steps after these encoded their deltas.
+    manifest: Manifest,
+    members: Sequence[Member],
+    start: Mapping[str, Tensor],
+    late: int = 0,
+    nesterov: tuple[float, float] | None = None,
+) -> Iterator[dict[FragmentId, Tensor]]:
+    """The run's weights after each round. Updates reach the members ``late`` steps after these
+    encoded their deltas.
 
-    ``nesterov``: rate and momentum of the outer step, as in DiLoCo (arXiv 2311.08105, alg. 1): m' = mu m + g, update = lr (g + mu m').
+    ``nesterov``: rate and momentum of the outer step, as in DiLoCo (arXiv 2311.08105, alg. 1): m' =
+    mu m + g, update = lr (g + mu m').
     """
     momentum = dict[FragmentId, Tensor]()
     layout, left = layout_for(manifest), dict[FragmentId, bytes]()
-    weights, updates = {f.id: gather(dict(start), f) for f in layout.fragments}, dict[FragmentId, tuple[Tensor, dict[PeerId, Weighted]]]()
+    weights, updates = (
+        {f.id: gather(dict(start), f) for f in layout.fragments},
+        dict[FragmentId, tuple[Tensor, dict[PeerId, Weighted]]](),
+    )
     for number in count():
         for member in members:
             member.train(late)
@@ -88,7 +133,11 @@ def rounds(
                 member.apply(fragment_id, update_N, sent.get(member.peer))
             member.train(manifest.rounds.inner_steps - late)
         for fragment in layout.fragments:
-            sent = {m.peer: found for m in members if (found := m.offer(fragment.id, weights[fragment.id], number)) is not None}
+            sent = {
+                m.peer: found
+                for m in members
+                if (found := m.offer(fragment.id, weights[fragment.id], number)) is not None
+            }
             made = make_update(fragment, manifest, sent, left=left.get(fragment.id, b""))
             update_N, left[fragment.id] = decode_packet(made.packet, fragment).dense(), made.left
             if nesterov is not None:
@@ -109,20 +158,34 @@ def model_with(manifest: Manifest, weights: Mapping[FragmentId, Tensor]) -> Deco
     return model
 
 
-def together(manifest: Manifest, domains: Sequence[str], num_steps: int, start: Mapping[str, Tensor] | None = None) -> Decoder:
+def together(
+    manifest: Manifest,
+    domains: Sequence[str],
+    num_steps: int,
+    start: Mapping[str, Tensor] | None = None,
+) -> Decoder:
     """The model of a run with a member for each domain, after so many steps of each."""
     start = build_model(manifest.model, manifest.seed).state_dict() if start is None else start
     run = rounds(manifest, [Member(manifest, domain, start) for domain in domains], start)
-    return model_with(manifest, next(islice(run, num_steps // manifest.rounds.inner_steps - 1, None)))
+    return model_with(
+        manifest, next(islice(run, num_steps // manifest.rounds.inner_steps - 1, None))
+    )
 
 
 def mean_loss(manifest: Manifest, model: Decoder) -> float:
-    losses = [evaluate(model, embedded_domain(name, manifest.data).held_out, manifest.data.seq_len) for name in DOMAINS]
+    losses = [
+        evaluate(model, embedded_domain(name, manifest.data).held_out, manifest.data.seq_len)
+        for name in DOMAINS
+    ]
     return sum(losses) / len(losses)
 
 
 def main(options: argparse.Namespace) -> dict[str, Any]:
-    raw: dict[str, Any] = {"name": "lab", "placement": {"experts_per_peer": 8}, "rounds": {"up": "1gbit"}}
+    raw: dict[str, Any] = {
+        "name": "lab",
+        "placement": {"experts_per_peer": 8},
+        "rounds": {"up": "1gbit"},
+    }
     for setting in options.set or ():
         path, _, value = setting.partition("=")
         section, _, key = path.partition(".")

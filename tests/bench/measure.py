@@ -1,4 +1,6 @@
-"""What the benchmarks share: medians of repeated calls, ratios in one process, and one JSON object as the last line."""
+"""What the benchmarks share: medians of repeated calls, ratios in one process, and one JSON object
+as the last line.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,9 @@ Event = dict[str, Any]
 
 
 class Log:
-    """The events of some names in a JSON-lines log that grows; each line is read once. ``at_s`` is added: Unix time."""
+    """The events of some names in a JSON-lines log that grows; each line is read once. ``at_s`` is
+    added: Unix time.
+    """
 
     def __init__(self, path: Path, *names: str) -> None:
         self._path, self._names, self._num_read_bytes = path, names, 0
@@ -55,7 +59,9 @@ def median_s(call: Callable[[], object], repeats: int = 7) -> float:
 
 
 def over_copy(call: Callable[[], object], copied_N: torch.Tensor, repeats: int = 7) -> float:
-    """How many times longer ``call`` takes than copying ``copied_N``; each call is measured next to a copy, the median ratio counts."""
+    """How many times longer ``call`` takes than copying ``copied_N``; each call is measured next to
+    a copy, the median ratio counts.
+    """
     target_N = torch.empty_like(copied_N)
     call()
     ratios = []
@@ -75,7 +81,10 @@ def machine() -> str:
     """The machine in one line."""
     try:
         with open("/proc/cpuinfo") as lines:
-            cpu = next((line.partition(":")[2].strip() for line in lines if line.startswith("model name")), platform.machine())
+            cpu = next(
+                (line.partition(":")[2].strip() for line in lines if line.startswith("model name")),
+                platform.machine(),
+            )
     except OSError:
         cpu = platform.machine()
     return f"{cpu}, {torch.get_num_threads()} torch thread, torch {torch.__version__}"
@@ -87,11 +96,15 @@ def load() -> float:
 
 
 def arguments(
-    description: str, argv: Sequence[str] | None, extra: Callable[[argparse.ArgumentParser], object] = lambda _: None,
+    description: str,
+    argv: Sequence[str] | None,
+    extra: Callable[[argparse.ArgumentParser], object] = lambda _: None,
     quick: str = "a tiny model and a few steps or rounds: shows that it runs, its figures say nothing",
-) -> argparse.Namespace:  # fmt: skip
+) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=description)
-    parser.add_argument("--json", action="store_true", help="print one JSON object as the last line")
+    parser.add_argument(
+        "--json", action="store_true", help="print one JSON object as the last line"
+    )
     parser.add_argument("--quick", action="store_true", help=quick)
     extra(parser)
     return parser.parse_args(argv)
@@ -108,7 +121,10 @@ def rounded(value: Any, digits: int = 4) -> Any:
 
 
 def show(result: dict[str, Any], as_json: bool) -> None:
-    print(json.dumps(rounded(result)) if as_json else json.dumps(rounded(result), indent=2), flush=True)
+    print(
+        json.dumps(rounded(result)) if as_json else json.dumps(rounded(result), indent=2),
+        flush=True,
+    )
 
 
 def percentile(values: Sequence[float], share: float) -> float:

@@ -1,4 +1,5 @@
-"""A member for tests.bench.round: exchanges the tensors of a run's model, and does nothing with them in between, as the rivals' members do.
+"""A member for tests.bench.round: exchanges the tensors of a run's model, and does nothing with
+them in between, as the rivals' members do.
 
 python -m tests.bench.member INVITE MANIFEST NAME [OPTION OF JOIN ...]
 """

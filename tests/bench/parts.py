@@ -1,4 +1,5 @@
-"""Members with different texts train one small mixture of experts, in a swarm of real processes. Is the whole, with each member's version, better than it?
+"""Members with different texts train one small mixture of experts, in a swarm of real processes. Is
+the whole, with each member's version, better than it?
 
     python -m tests.bench.parts [--draw docs/whole.png] [--json] [--seeds 3] [--members 4] [--merges 48] [--common-text 0.0] [--set data.seq_len=512 ...]
 
@@ -25,8 +26,13 @@ from tests.bench.measure import arguments, machine, show
 
 # a model whose experts all fit any member; fast lines, on which the common model is at its best
 SETTINGS = (
-    "model.num_experts=4", "placement.experts_per_peer=4", "rounds.up=1gbit", "rounds.every_s=0", "rounds.inner_steps=10", "train.batch_size=4",
-)  # fmt: skip
+    "model.num_experts=4",
+    "placement.experts_per_peer=4",
+    "rounds.up=1gbit",
+    "rounds.every_s=0",
+    "rounds.inner_steps=10",
+    "train.batch_size=4",
+)
 
 
 def one(folder: Path, seed: int, options: argparse.Namespace) -> dict[str, Any]:
@@ -34,22 +40,38 @@ def one(folder: Path, seed: int, options: argparse.Namespace) -> dict[str, Any]:
     settings = [*SETTINGS, f"seed={seed}", f"stop.rounds={options.merges}", *(options.set or ())]
     run("init", str(folder / "run"), *(word for setting in settings for word in ("--set", setting)))
     host = subprocess.Popen(
-        [*CLI, "host", str(folder / "run"), *HOST, "--json"], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
+        [*CLI, "host", str(folder / "run"), *HOST, "--json"],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,
+        text=True,
     )
     try:
         assert host.stdout is not None
         invite = json.loads(host.stdout.readline())["invite"]
 
         def member(number: int) -> None:
-            text = "--domain", DOMAINS[number % len(DOMAINS)], "--shared-fraction", str(options.common_text)
+            text = (
+                "--domain",
+                DOMAINS[number % len(DOMAINS)],
+                "--shared-fraction",
+                str(options.common_text),
+            )
             run("join", invite, "--name", f"{number}", "--min-members", str(options.members), *text)
 
         with ThreadPoolExecutor(options.members) as pool:
             list(pool.map(member, range(options.members)))
         run("pull", invite, str(folder / "whole"), "--whole")
-        said = subprocess.run([*CLI, "model", "eval", str(folder / "whole"), "--json"], capture_output=True, text=True, check=True).stdout
+        said = subprocess.run(
+            [*CLI, "model", "eval", str(folder / "whole"), "--json"],
+            capture_output=True,
+            text=True,
+            check=True,
+        ).stdout
         found = json.loads(said.splitlines()[-1])
-        texts = {name: (found["loss_of_common_per_domain"][name], loss) for name, loss in found["loss_per_domain"].items()}
+        texts = {
+            name: (found["loss_of_common_per_domain"][name], loss)
+            for name, loss in found["loss_per_domain"].items()
+        }
         return {"common": found["loss_of_common"], "whole": found["loss"], "texts": texts}
     finally:
         host.terminate()
@@ -62,12 +84,24 @@ def draw(path: Path, rows: Sequence[Mapping[str, tuple[float, float]]]) -> None:
 
     figure = Figure((7, 2.4), layout="constrained")
     axes, names = figure.subplots(), list(rows[0])
-    common, whole = ([sum(row[name][index] for row in rows) / len(rows) for name in names] for index in (0, 1))
+    common, whole = (
+        [sum(row[name][index] for row in rows) / len(rows) for name in names] for index in (0, 1)
+    )
     axes.hlines(range(len(names)), whole, common, color="lightgrey", linewidth=3, zorder=0)
-    axes.scatter(common, range(len(names)), color="grey", label="the common model, which fits each machine")
-    axes.scatter(whole, range(len(names)), color="tab:green", label="the whole: whose experts fit the text best go on")
+    axes.scatter(
+        common, range(len(names)), color="grey", label="the common model, which fits each machine"
+    )
+    axes.scatter(
+        whole,
+        range(len(names)),
+        color="tab:green",
+        label="the whole: whose experts fit the text best go on",
+    )
     axes.set_yticks(range(len(names)), names)
-    axes.set(xlabel="held-out loss on each text, nats per byte; less is better", ylim=(len(names) - 0.5, -0.5))
+    axes.set(
+        xlabel="held-out loss on each text, nats per byte; less is better",
+        ylim=(len(names) - 0.5, -0.5),
+    )
     figure.legend(frameon=False, loc="outside upper center", ncols=2, fontsize="small")
     figure.savefig(path, dpi=120)
 
@@ -97,7 +131,9 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--members", type=int, default=4)
     parser.add_argument("--merges", type=int, default=48)
-    parser.add_argument("--common-text", type=float, default=0.0, help="share of each member's text that all have")
+    parser.add_argument(
+        "--common-text", type=float, default=0.0, help="share of each member's text that all have"
+    )
     parser.add_argument("--set", action="append")
     parser.add_argument("--draw", type=Path, help="write a picture there")
 

@@ -1,4 +1,5 @@
-"""One member of a hivemind averaging group, for tests.bench.round: averages a vector a few times and prints how long each took.
+"""One member of a hivemind averaging group, for tests.bench.round: averages a vector a few times
+and prints how long each took.
 
     python tests/bench/rival_hivemind.py NUM_PARAMS NUM_PEERS NUM_ROUNDS INDEX HOST_ADDRESS [INITIAL_PEER]
 
@@ -27,9 +28,16 @@ def main() -> None:
     print(json.dumps({"maddr": str(dht.get_visible_maddrs()[0])}), flush=True)
     values = torch.randn(num_params, generator=torch.Generator().manual_seed(index))
     averager = DecentralizedAverager(
-        [values], dht=dht, prefix="bench", target_group_size=num_peers, min_group_size=num_peers, compression=Float16Compression(),
-        min_matchmaking_time=2.0, request_timeout=2.0, start=True,
-    )  # fmt: skip
+        [values],
+        dht=dht,
+        prefix="bench",
+        target_group_size=num_peers,
+        min_group_size=num_peers,
+        compression=Float16Compression(),
+        min_matchmaking_time=2.0,
+        request_timeout=2.0,
+        start=True,
+    )
     sys.stdin.readline()  # everybody is here
     durations = []
     for _ in range(num_rounds):
@@ -37,7 +45,9 @@ def main() -> None:
             time.sleep(0.005)
         start = time.perf_counter()
         group = averager.step(timeout=ROUND_TIMEOUT_S)
-        durations.append(time.perf_counter() - start if group is not None and len(group) == num_peers else None)
+        durations.append(
+            time.perf_counter() - start if group is not None and len(group) == num_peers else None
+        )
     print(json.dumps({"durations_s": durations}), flush=True)
     sys.stdin.readline()  # the CPU times of a process are read while it lives
     averager.shutdown()

@@ -1,9 +1,11 @@
-"""A star as in SPES (arXiv 2602.11543): every peer sends its whole fp32 weights to one server, which averages and sends the mean back.
+"""A star as in SPES (arXiv 2602.11543): every peer sends its whole fp32 weights to one server,
+which averages and sends the mean back.
 
     python tests/bench/rival_star.py server NUM_PARAMS NUM_PEERS NUM_ROUNDS ADDRESS
     python tests/bench/rival_star.py peer NUM_PARAMS NUM_PEERS NUM_ROUNDS ADDRESS PORT
 
-Bare sockets, no serialisation, no check, no disk: the least that a star can cost. The server prints its port; peers print how long each round took.
+Bare sockets, no serialisation, no check, no disk: the least that a star can cost. The server prints
+its port; peers print how long each round took.
 """
 
 from __future__ import annotations
@@ -55,7 +57,11 @@ def take_part(num_params: int, num_rounds: int, address: str, port: int) -> None
 
 
 def main() -> None:
-    role, num_params, num_peers, num_rounds, address = sys.argv[1], *map(int, sys.argv[2:5]), sys.argv[5]
+    role, num_params, num_peers, num_rounds, address = (
+        sys.argv[1],
+        *map(int, sys.argv[2:5]),
+        sys.argv[5],
+    )
     if role == "server":
         serve(num_params, num_peers, num_rounds, address)
     else:

@@ -1,4 +1,5 @@
-"""How long a round takes: decentra's through its real commands, next to hivemind's averager (fp16) and torchft's DiLoCo (fp32, gloo), in one run.
+"""How long a round takes: decentra's through its real commands, next to hivemind's averager (fp16)
+and torchft's DiLoCo (fp32, gloo), in one run.
 
     python -m tests.bench.round --json [--peers 4] [--params 10] [--experts 8] [--rate-mbit 50 --rtt-ms 50]
 
@@ -10,8 +11,9 @@ peak_bytes_per_peer, host_peak_bytes   most memory that no file backs, of a peer
 cpu_s        CPU seconds of all processes per round
 load_before  how many processes wanted a core in the minute before
 
-Without a rate everything is on loopback. With one, every member is a host of its own in network namespaces and has an access line of that rate in each
-direction; a thread of this process carries the packets (9000 bytes each, so that it can).
+Without a rate everything is on loopback. With one, every member is a host of its own in network
+namespaces and has an access line of that rate in each direction; a thread of this process carries
+the packets (9000 bytes each, so that it can).
 """
 
 from __future__ import annotations
@@ -53,7 +55,16 @@ NUM_ROUNDS, NUM_WARMUP = 7, 2
 MIN_ROUNDS = 10  # of a measurement that is cut short
 LIGHTHOUSE_PORT = 29510
 DEADLINE_S, RIVAL_S = 900.0, 400.0
-MODELS = {10: {}, 44: {"hidden_size": 512, "num_layers": 8, "num_heads": 8, "head_dim": 64, "expert_hidden_size": 384}}
+MODELS = {
+    10: {},
+    44: {
+        "hidden_size": 512,
+        "num_layers": 8,
+        "num_heads": 8,
+        "head_dim": 64,
+        "expert_hidden_size": 384,
+    },
+}
 
 
 class Place:
@@ -66,7 +77,9 @@ class Place:
     def address(self, host: str) -> str:
         return "127.0.0.1" if self.lab is None else self.lab.address(host)
 
-    def start(self, host: str, args: Sequence[str], name: str, out: str | None = None) -> subprocess.Popen[str]:
+    def start(
+        self, host: str, args: Sequence[str], name: str, out: str | None = None
+    ) -> subprocess.Popen[str]:
         """Its stderr is ``name.log``; its stdout is a pipe, or the file ``out``."""
         line = list(args) if self.lab is None else self.lab.command(host, args)
         env = {
@@ -76,7 +89,10 @@ class Place:
             "XDG_STATE_HOME": str(self.folder / "state"),
             "PYTHONPATH": str(ROOT),
         }
-        with open(self.folder / f"{name}.log", "w") as log, open(os.devnull if out is None else self.folder / out, "w") as kept:
+        with (
+            open(self.folder / f"{name}.log", "w") as log,
+            open(os.devnull if out is None else self.folder / out, "w") as kept,
+        ):
             process = subprocess.Popen(
                 line,
                 stdin=subprocess.PIPE,
@@ -114,10 +130,14 @@ class Place:
         """Raise SystemExit when something started here has ended."""
         for process in self.processes:
             if process.poll() is not None:
-                raise SystemExit(f"a member ended with {process.returncode}; last words in {self.folder}")
+                raise SystemExit(
+                    f"a member ended with {process.returncode}; last words in {self.folder}"
+                )
 
     def close(self) -> None:
-        """End everything, also what members have forked: hivemind's DHT process and its daemon outlive a member that is ended."""
+        """End everything, also what members have forked: hivemind's DHT process and its daemon
+        outlive a member that is ended.
+        """
         children: list[psutil.Process] = []
         for process in self.processes:
             with contextlib.suppress(psutil.NoSuchProcess):
@@ -144,7 +164,9 @@ def place(args: argparse.Namespace) -> Iterator[Place]:
         if args.rate_mbit:
             need_lab(why_no_wan())
             link = Link(delay_s=args.rtt_ms / 2000)
-            lab = stack.enter_context(WanLab(hosts, link, access_bytes_per_s=args.rate_mbit * 1e6 / 8, mtu_bytes=9000))
+            lab = stack.enter_context(
+                WanLab(hosts, link, access_bytes_per_s=args.rate_mbit * 1e6 / 8, mtu_bytes=9000)
+            )
         found = Place(lab, folder)
         stack.callback(found.close)
         yield found
@@ -154,15 +176,42 @@ def place(args: argparse.Namespace) -> Iterator[Place]:
 
 
 def start_swarm(here: Place, settings: Sequence[str], num_peers: int) -> tuple[Manifest, str]:
-    """``host`` and ``num_peers`` members, each at its place, with their whole log in the folder. Returns the manifest and the invite.
+    """``host`` and ``num_peers`` members, each at its place, with their whole log in the folder.
+    Returns the manifest and the invite.
 
     Rounds follow each other at once: what ``init`` sets for home lines would be measured else.
     """
-    run, manifest = create(here.folder / "run", None, ["rounds.every_s=0", "rounds.up=1gbit", "outer.rule=average", *settings])
+    run, manifest = create(
+        here.folder / "run",
+        None,
+        ["rounds.every_s=0", "rounds.up=1gbit", "outer.rule=average", *settings],
+    )
     where = ["--address", here.address("org"), "--bootstrap-port", "7410", "--service-port", "7411"]
     if here.lab is None:
-        where = ["--address", "127.0.0.1", "--listen", "127.0.0.1", "--bootstrap-port", "0", "--service-port", "0"]
-    host = here.start("org", [sys.executable, *PLAIN, "host", str(run.root), *where, "--json", "--log-json", "--verbose"], "host")
+        where = [
+            "--address",
+            "127.0.0.1",
+            "--listen",
+            "127.0.0.1",
+            "--bootstrap-port",
+            "0",
+            "--service-port",
+            "0",
+        ]
+    host = here.start(
+        "org",
+        [
+            sys.executable,
+            *PLAIN,
+            "host",
+            str(run.root),
+            *where,
+            "--json",
+            "--log-json",
+            "--verbose",
+        ],
+        "host",
+    )
     invite = str(_line(host)["invite"])
     for index in range(num_peers):
         listen = ["--listen", f"/ip4/{here.address(f'p{index}')}/tcp/0"]
@@ -173,25 +222,40 @@ def start_swarm(here: Place, settings: Sequence[str], num_peers: int) -> tuple[M
 
 
 def measure_decentra(
-    args: argparse.Namespace, shape: dict[str, Any], num_rounds: int = NUM_ROUNDS, *, patience_s: float = DEADLINE_S
+    args: argparse.Namespace,
+    shape: dict[str, Any],
+    num_rounds: int = NUM_ROUNDS,
+    *,
+    patience_s: float = DEADLINE_S,
 ) -> dict[str, Any]:
-    """A real host and real members; between two rounds they do nothing but add a number to each weight.
+    """A real host and real members; between two rounds they do nothing but add a number to each
+    weight.
 
     After ``patience_s`` the rounds so far have to do, if there are a few.
     """
     settings = [f"model.{key}={value}" for key, value in shape.items()]
     settings += [
-        "name=bench", "data.bytes_per_domain=60000", "data.held_out_bytes=2048", "rounds.inner_steps=1",
-        "rounds.overlap=false", f"placement.experts_per_peer={shape['num_experts']}", f"codec.name={args.codec}", "rounds.cut_off_s=300",
-    ]  # fmt: skip
+        "name=bench",
+        "data.bytes_per_domain=60000",
+        "data.held_out_bytes=2048",
+        "rounds.inner_steps=1",
+        "rounds.overlap=false",
+        f"placement.experts_per_peer={shape['num_experts']}",
+        f"codec.name={args.codec}",
+        "rounds.cut_off_s=300",
+    ]
     with place(args) as here:
         start_swarm(here, settings, args.peers)
         found = _rounds(here, args.peers, num_rounds, patience_s)
     return {
-        "decentra_s": statistics.median(found["durations_s"]), "decentra_durations_s": found["durations_s"], "decentra_cpu_s": found["cpu_s"],
-        "codec": args.codec, "bytes_per_peer": found["bytes_per_peer"],
-        "peak_bytes_per_peer": max(found["peak_bytes"][1:]), "host_peak_bytes": found["peak_bytes"][0],
-    }  # fmt: skip
+        "decentra_s": statistics.median(found["durations_s"]),
+        "decentra_durations_s": found["durations_s"],
+        "decentra_cpu_s": found["cpu_s"],
+        "codec": args.codec,
+        "bytes_per_peer": found["bytes_per_peer"],
+        "peak_bytes_per_peer": max(found["peak_bytes"][1:]),
+        "host_peak_bytes": found["peak_bytes"][0],
+    }
 
 
 def _rounds(here: Place, num_peers: int, num_rounds: int, patience_s: float) -> dict[str, Any]:
@@ -203,55 +267,104 @@ def _rounds(here: Place, num_peers: int, num_rounds: int, patience_s: float) -> 
     peaks = [0] * (1 + num_peers)  # the host's first
     while True:
         peaks = [max(both) for both in zip(peaks, here.anonymous_bytes(), strict=False)]
-        counted = [event["at_s"] for event in host.read() if event["num_members"] == num_peers][NUM_WARMUP:]
+        counted = [event["at_s"] for event in host.read() if event["num_members"] == num_peers][
+            NUM_WARMUP:
+        ]
         if counted and at_first is None:
             at_first = len(counted), here.cpu_s()
         is_late = time.monotonic() > deadline
-        if at_first is not None and (len(counted) > num_rounds or (is_late and len(counted) > min(num_rounds, MIN_ROUNDS))):
+        if at_first is not None and (
+            len(counted) > num_rounds or (is_late and len(counted) > min(num_rounds, MIN_ROUNDS))
+        ):
             cpu_s = (here.cpu_s() - at_first[1]) / max(1, len(counted) - at_first[0])
             sent = [member.read()[-1]["num_bytes"] for member in members]
             return {
-                "peak_bytes": peaks, "durations_s": [b - a for a, b in itertools.pairwise(counted)], "cpu_s": cpu_s, "bytes_per_peer": sum(sent) / num_peers,
-            }  # fmt: skip
+                "peak_bytes": peaks,
+                "durations_s": [b - a for a, b in itertools.pairwise(counted)],
+                "cpu_s": cpu_s,
+                "bytes_per_peer": sum(sent) / num_peers,
+            }
         here.check()
         if is_late:
             raise SystemExit(f"{len(counted)} rounds in {patience_s:g} s")
         time.sleep(0.5)
 
 
-def measure_hivemind(args: argparse.Namespace, num_params: int, num_rounds: int = NUM_ROUNDS) -> dict[str, Any]:
+def measure_hivemind(
+    args: argparse.Namespace, num_params: int, num_rounds: int = NUM_ROUNDS
+) -> dict[str, Any]:
     with place(args) as here:
         members, first = [], ""
         for index in range(args.peers):
-            line = [sys.executable, str(HERE / "rival_hivemind.py"), str(num_params), str(args.peers), str(num_rounds + 1), str(index)]
-            members.append(here.start(f"p{index}", [*line, here.address(f"p{index}"), *([first] if first else [])], f"hivemind-{index}"))
+            line = [
+                sys.executable,
+                str(HERE / "rival_hivemind.py"),
+                str(num_params),
+                str(args.peers),
+                str(num_rounds + 1),
+                str(index),
+            ]
+            members.append(
+                here.start(
+                    f"p{index}",
+                    [*line, here.address(f"p{index}"), *([first] if first else [])],
+                    f"hivemind-{index}",
+                )
+            )
             maddr = _line(members[-1])["maddr"]
             first = first or maddr
-        return {"hivemind_s": None} | _rival(here, "hivemind", members, num_rounds, begin=lambda p: _say(p, "go\n"))
+        return {"hivemind_s": None} | _rival(
+            here, "hivemind", members, num_rounds, begin=lambda p: _say(p, "go\n")
+        )
 
 
-def measure_torchft(args: argparse.Namespace, num_params: int, num_rounds: int = NUM_ROUNDS) -> dict[str, Any]:
+def measure_torchft(
+    args: argparse.Namespace, num_params: int, num_rounds: int = NUM_ROUNDS
+) -> dict[str, Any]:
     if not TORCHFT_PYTHON.exists():
         return {"torchft_s": None, "torchft_why": NO_TORCHFT}
     with place(args) as here:
         lighthouse = TORCHFT_PYTHON.with_name("torchft_lighthouse")
-        bind = [f"--bind=[::]:{LIGHTHOUSE_PORT}", f"--min_replicas={args.peers}", "--quorum_tick_ms=50", "--join_timeout_ms=20000"]
+        bind = [
+            f"--bind=[::]:{LIGHTHOUSE_PORT}",
+            f"--min_replicas={args.peers}",
+            "--quorum_tick_ms=50",
+            "--join_timeout_ms=20000",
+        ]
         here.start("org", [str(lighthouse), *bind], "lighthouse")
         time.sleep(2.0)
         members = []
         for index in range(args.peers):
-            line = [str(TORCHFT_PYTHON), str(HERE / "rival_torchft.py"), str(num_params), str(args.peers), str(num_rounds + 1), str(index)]
+            line = [
+                str(TORCHFT_PYTHON),
+                str(HERE / "rival_torchft.py"),
+                str(num_params),
+                str(args.peers),
+                str(num_rounds + 1),
+                str(index),
+            ]
             address = here.address(f"p{index}")
-            members.append(here.start(f"p{index}", [*line, f"http://{here.address('org')}:{LIGHTHOUSE_PORT}", address], f"torchft-{index}"))
+            members.append(
+                here.start(
+                    f"p{index}",
+                    [*line, f"http://{here.address('org')}:{LIGHTHOUSE_PORT}", address],
+                    f"torchft-{index}",
+                )
+            )
         return {"torchft_s": None} | _rival(here, "torchft", members, num_rounds)
 
 
-def measure_star(args: argparse.Namespace, num_params: int, num_rounds: int = NUM_ROUNDS) -> dict[str, Any]:
+def measure_star(
+    args: argparse.Namespace, num_params: int, num_rounds: int = NUM_ROUNDS
+) -> dict[str, Any]:
     with place(args) as here:
         line = [sys.executable, str(HERE / "rival_star.py")]
         what = [str(num_params), str(args.peers), str(num_rounds + 1), here.address("org")]
         port = _line(here.start("org", [*line, "server", *what], "star"))["port"]
-        members = [here.start(f"p{i}", [*line, "peer", *what, str(port)], f"star-{i}") for i in range(args.peers)]
+        members = [
+            here.start(f"p{i}", [*line, "peer", *what, str(port)], f"star-{i}")
+            for i in range(args.peers)
+        ]
         return {"star_s": None} | _rival(here, "star", members, num_rounds)
 
 
@@ -262,7 +375,9 @@ def _rival(
     num_rounds: int,
     begin: Callable[[subprocess.Popen[str]], None] = lambda _: None,
 ) -> dict[str, Any]:
-    """Median over members and rounds; the first round connects and does not count. Failed rounds are counted apart."""
+    """Median over members and rounds; the first round connects and does not count. Failed rounds
+    are counted apart.
+    """
     cpu_s = here.cpu_s()
     for member in members:
         begin(member)
@@ -272,16 +387,20 @@ def _rival(
     try:
         found = [_line(member) for member in members]
     except SystemExit as error:
-        return {f"{name}_s": None, f"{name}_why": f"not done after {RIVAL_S:g} s, or broken off: {str(error)[-80:]}"}
+        return {
+            f"{name}_s": None,
+            f"{name}_why": f"not done after {RIVAL_S:g} s, or broken off: {str(error)[-80:]}",
+        }
     finally:
         watchdog.cancel()
     cpu_s = here.cpu_s() - cpu_s
     rounds = [d for member in found for d in member["durations_s"][1:]]
     good = [d for d in rounds if d is not None]
     return {
-        f"{name}_s": statistics.median(good) if good else None, f"{name}_failed": len(rounds) - len(good),
+        f"{name}_s": statistics.median(good) if good else None,
+        f"{name}_failed": len(rounds) - len(good),
         f"{name}_cpu_s": cpu_s / (num_rounds + 1),
-    }  # fmt: skip
+    }
 
 
 def _say(process: subprocess.Popen[str], text: str) -> None:
@@ -303,8 +422,16 @@ def _line(process: subprocess.Popen[str]) -> dict[str, Any]:
 def main(argv: Sequence[str] | None = None) -> int:
     def extra(parser: argparse.ArgumentParser) -> None:
         parser.add_argument("--peers", type=int, default=4)
-        parser.add_argument("--params", type=int, choices=sorted(MODELS), default=10, help="millions")
-        parser.add_argument("--experts", type=int, choices=[8, 16, 32, 64, 128], default=8, help="of as many parameters together")
+        parser.add_argument(
+            "--params", type=int, choices=sorted(MODELS), default=10, help="millions"
+        )
+        parser.add_argument(
+            "--experts",
+            type=int,
+            choices=[8, 16, 32, 64, 128],
+            default=8,
+            help="of as many parameters together",
+        )
         parser.add_argument("--rate-mbit", type=float, default=0.0)
         parser.add_argument("--rtt-ms", type=float, default=0.0)
         parser.add_argument("--codec", default="int4")
@@ -313,14 +440,21 @@ def main(argv: Sequence[str] | None = None) -> int:
     args = arguments((__doc__ or "").splitlines()[0], argv, extra)
     torch.set_num_threads(1)
     shape, num_rounds = SHAPE | MODELS[args.params], NUM_ROUNDS
-    shape |= {"num_experts": args.experts, "expert_hidden_size": shape["expert_hidden_size"] * shape["num_experts"] // args.experts}
+    shape |= {
+        "num_experts": args.experts,
+        "expert_hidden_size": shape["expert_hidden_size"] * shape["num_experts"] // args.experts,
+    }
     if args.quick:
         args.peers, shape, num_rounds = 2, TINY, 1
     num_params = layout_of(bench_manifest(**shape)).num_elements
     result: dict[str, Any] = {
-        "num_peers": args.peers, "num_params": num_params, "num_experts": shape["num_experts"], "rate_mbit": args.rate_mbit,
-        "rtt_ms": args.rtt_ms, "machine": machine(),
-    }  # fmt: skip
+        "num_peers": args.peers,
+        "num_params": num_params,
+        "num_experts": shape["num_experts"],
+        "rate_mbit": args.rate_mbit,
+        "rtt_ms": args.rtt_ms,
+        "machine": machine(),
+    }
     for name, call in (
         ("decentra", lambda: measure_decentra(args, shape, num_rounds)),
         ("hivemind", lambda: measure_hivemind(args, num_params, num_rounds)),

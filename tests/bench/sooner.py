@@ -2,15 +2,18 @@
 
     python -m tests.bench.sooner [--json] [--quick] [--seeds 1,2,3] [--picture FILE]
 
-The members are real training code in one process: ``tests.bench.lab``. All read the same texts, 50 MB from installed packages, in windows of 128 bytes.
-A single machine gets the same outer step, applied to itself, and the same mean of the last weights. Of its batches the best one counts, for each loss anew.
+The members are real training code in one process: ``tests.bench.lab``. All read the same texts, 50
+MB from installed packages, in windows of 128 bytes. A single machine gets the same outer step,
+applied to itself, and the same mean of the last weights. Of its batches the best one counts, for
+each loss anew.
 
 rows    ``times_sooner``: seconds until a single machine has a loss, over those of the members: the lowest loss that both reach
         ``behind_union``: loss over that of one machine which has all their batches, after about as many steps, less 1
         ``loss_at``: held-out loss in nats per byte by steps of each member; ``late``: steps of a member until an update of a round arrives
 
-Seconds are steps times those of a step, measured here with nothing else to do. A line's upload decides how far merges are apart, as with
-``init --upload``, and how late updates are: ROUND_S, and what a member sends, over the line. A single machine merges with itself as often as the defaults
+Seconds are steps times those of a step, measured here with nothing else to do. A line's upload
+decides how far merges are apart, as with ``init --upload``, and how late updates are: ROUND_S, and
+what a member sends, over the line. A single machine merges with itself as often as the defaults
 say, and that takes it no time.
 """
 
@@ -46,7 +49,8 @@ BATCH = 4  # windows in a step of a member
 SINGLE_STEPS = {2: 2000, 4: 1250, 8: 750, 16: 600, 32: 400}  # by windows in a step
 ROUND_S = 0.1  # with almost nothing to send: tests.bench.control
 LINES = {"50 Mbit/s": "50mbit", "10 Mbit/s": "10mbit"}
-NUM_STEPS = {2: 750, 4: 600, 8: 400}  # of each member, by their number: as many as a single machine takes with all their batches
+# of each member, by their number: as many as a single machine takes with all their batches
+NUM_STEPS = {2: 750, 4: 600, 8: 400}
 EVERY, NUM_WINDOWS = 40, 128
 HELD_OUT = 5 / 256  # of the files
 
@@ -58,17 +62,33 @@ def texts() -> tuple[bytes, bytes]:
     """Source files of Python, torch and sympy: to train on, and held out."""
     train, held_out = list[bytes](), list[bytes]()
     sympy, of_torch = (Path(str(find_spec(name).origin)).parent for name in ("sympy", "torch"))  # type: ignore[union-attr]
-    for root, suffix in ((Path(os.__file__).parent, ".py"), (of_torch, ".py"), (of_torch / "include/torch", ".h"), (sympy, ".py")):
+    for root, suffix in (
+        (Path(os.__file__).parent, ".py"),
+        (of_torch, ".py"),
+        (of_torch / "include/torch", ".h"),
+        (sympy, ".py"),
+    ):
         for path in sorted(root.rglob(f"*{suffix}")):
             name = path.relative_to(root).as_posix()
-            if "site-packages" in name or "test" in name or b"\0" in (data := path.read_bytes()[:60_000]):
+            if (
+                "site-packages" in name
+                or "test" in name
+                or b"\0" in (data := path.read_bytes()[:60_000])
+            ):
                 continue
-            (held_out if hashlib.sha256(name.encode()).digest()[0] / 256 < HELD_OUT else train).append(data)
+            (
+                held_out if hashlib.sha256(name.encode()).digest()[0] / 256 < HELD_OUT else train
+            ).append(data)
     return b"\n".join(train), b"\n".join(held_out)
 
 
 def curve(
-    settings: Mapping[str, Any], seed: int, num_members: int, num_steps: int, late: int = 0, nesterov: tuple[float, float] | None = None
+    settings: Mapping[str, Any],
+    seed: int,
+    num_members: int,
+    num_steps: int,
+    late: int = 0,
+    nesterov: tuple[float, float] | None = None,
 ) -> Curve:
     """The held-out loss of the model that people get: the mean of the last weights."""
     torch.set_num_threads(1)
@@ -80,12 +100,18 @@ def curve(
         member.peer = f"member-{number}"  # type: ignore[assignment]
         member.source = WindowSource([train], manifest.data.seq_len, seed, member.peer)
     windows = WindowSource([held_out], manifest.data.seq_len, 0, "held out").next_batch(NUM_WINDOWS)
-    every, last, found = manifest.rounds.inner_steps, deque[Any](maxlen=num_averaged(10**6)), Curve()
+    every, last, found = (
+        manifest.rounds.inner_steps,
+        deque[Any](maxlen=num_averaged(10**6)),
+        Curve(),
+    )
     for number, weights in enumerate(rounds(manifest, members, start, late, nesterov), 1):
         last.append(dict(weights))
         if number * every % EVERY < every:
             some = list(last)[-num_averaged(number) :]
-            model = model_with(manifest, {f: torch.stack([one[f] for one in some]).mean(0) for f in weights}).eval()
+            model = model_with(
+                manifest, {f: torch.stack([one[f] for one in some]).mean(0) for f in weights}
+            ).eval()
             with torch.no_grad():
                 losses = torch.cat([window_losses(model, part) for part in windows.split(32)])
             found.append((number * every, losses.mean().item()))
@@ -101,7 +127,9 @@ def times_sooner(alone: Sequence[Curve], together: Curve) -> float:
 
 
 def reached_at(loss: float, found: Curve) -> float:
-    """Where the curve first comes down to ``loss``, between two of its points; infinity where it does not."""
+    """Where the curve first comes down to ``loss``, between two of its points; infinity where it
+    does not.
+    """
     for (before, above), (after, below) in pairwise(found):
         if below <= loss:
             return before + (after - before) * min(1.0, max(0.0, (above - loss) / (above - below)))
@@ -111,24 +139,36 @@ def reached_at(loss: float, found: Curve) -> float:
 def step_s(batch_sizes: Sequence[int], num_turns: int = 20) -> dict[int, float]:
     """Median seconds of a member's step by batch size, with nothing else to do.
 
-    The sizes take turns, and are compared within each turn: the results depend on their ratios, and the speed of a shared machine changes within seconds.
+    The sizes take turns, and are compared within each turn: the results depend on their ratios, and
+    the speed of a shared machine changes within seconds.
     """
     torch.set_num_threads(1)
     members, times = dict[int, Member](), {size: list[float]() for size in batch_sizes}
     for size in batch_sizes:
-        manifest = parse_config(Manifest, {"name": "sooner", "train": {"batch_size": size}}, "sooner")
+        manifest = parse_config(
+            Manifest, {"name": "sooner", "train": {"batch_size": size}}, "sooner"
+        )
         members[size] = Member(manifest, None, build_model(manifest.model, 0).state_dict())
     for _ in range(num_turns):
         for size, member in members.items():
             times[size].append(median_s(partial(member.train, 1), 3))
     first = times[batch_sizes[0]]
-    ratios = {size: statistics.median(one / other for one, other in zip(found, first, strict=True)) for size, found in times.items()}
+    ratios = {
+        size: statistics.median(one / other for one, other in zip(found, first, strict=True))
+        for size, found in times.items()
+    }
     return {size: ratio * statistics.median(first) for size, ratio in ratios.items()}
 
 
 def merge_timing(num_members: int, line: str, seconds: float) -> tuple[int, int]:
-    """Steps from merge to merge, and until an update arrives: deltas leave for their reducers, and updates for the members."""
-    manifest = parse_config(Manifest, {"name": "sooner", "placement": {"experts_per_peer": 8}, "rounds": {"up": line}}, "sooner")
+    """Steps from merge to merge, and until an update arrives: deltas leave for their reducers, and
+    updates for the members.
+    """
+    manifest = parse_config(
+        Manifest,
+        {"name": "sooner", "placement": {"experts_per_peer": 8}, "rounds": {"up": line}},
+        "sooner",
+    )
     rounds = for_home_lines(manifest, layout := layout_for(manifest)).rounds
     every = max(rounds.inner_steps, ceil((rounds.every_s or 0) / seconds))
     sent_s = up_bytes_per_round(manifest, layout) * (1 - 1 / num_members) / bytes_per_s(line)
@@ -140,15 +180,27 @@ def main(options: argparse.Namespace) -> dict[str, Any]:
     sizes, singles = ((4, 8), (8, 16, 32)) if options.quick else ((2, 4, 8), (2, 4, 8, 16, 32))
     seconds = step_s(sorted({BATCH, *singles}))
     print(f"seconds of a step by batch size: {seconds}", file=sys.stderr, flush=True)
-    train, exact = {"train": {"batch_size": BATCH}}, {"codec": {"name": "fp32"}}  # one machine sends nothing
+    # one machine sends nothing
+    train, exact = {"train": {"batch_size": BATCH}}, {"codec": {"name": "fp32"}}
     jobs = dict[Any, tuple[Any, ...]]()
     for seed in seeds:
         for size in reversed(sizes):
             for line, up in LINES.items():
                 every, late = merge_timing(size, up, seconds[BATCH])
-                jobs[size, line, seed] = train | {"rounds": {"inner_steps": every, "up": up}}, seed, size, NUM_STEPS[size], late
+                jobs[size, line, seed] = (
+                    train | {"rounds": {"inner_steps": every, "up": up}},
+                    seed,
+                    size,
+                    NUM_STEPS[size],
+                    late,
+                )
         for batch in reversed(singles):
-            jobs["single", batch, seed] = exact | {"train": {"batch_size": batch}}, seed, 1, SINGLE_STEPS[batch]
+            jobs["single", batch, seed] = (
+                exact | {"train": {"batch_size": batch}},
+                seed,
+                1,
+                SINGLE_STEPS[batch],
+            )
         if not options.quick:
             diloco = {"rounds": {"inner_steps": 50}, "outer": {"rule": "average"}}
             jobs["DiLoCo", 4, seed] = exact | train | diloco, seed, 4, NUM_STEPS[4], 0, (0.7, 0.9)
@@ -158,43 +210,81 @@ def main(options: argparse.Namespace) -> dict[str, Any]:
         for one in as_completed(waiting):
             curves[waiting[one]] = one.result()
             print(
-                f"{len(curves)} of {len(jobs)}: {waiting[one]} ends with a loss of {one.result()[-1][1]:.3f}", file=sys.stderr, flush=True
+                f"{len(curves)} of {len(jobs)}: {waiting[one]} ends with a loss of {one.result()[-1][1]:.3f}",
+                file=sys.stderr,
+                flush=True,
             )
     timed = {
-        name: [(steps * seconds[name[1] if name[0] == "single" else BATCH], loss) for steps, loss in found]
+        name: [
+            (steps * seconds[name[1] if name[0] == "single" else BATCH], loss)
+            for steps, loss in found
+        ]
         for name, found in curves.items()
     }
     rows = []
     for size in sizes:
         for line in LINES:
-            times = [times_sooner([timed["single", batch, seed] for batch in singles], timed[size, line, seed]) for seed in seeds]
-            behind = [curves[size, line, seed][-1][1] / curves["single", size * BATCH, seed][-1][1] - 1 for seed in seeds]
+            times = [
+                times_sooner(
+                    [timed["single", batch, seed] for batch in singles], timed[size, line, seed]
+                )
+                for seed in seeds
+            ]
+            behind = [
+                curves[size, line, seed][-1][1] / curves["single", size * BATCH, seed][-1][1] - 1
+                for seed in seeds
+            ]
             rows.append(
                 {
-                    "members": size, "line": line, "seeds": seeds, "times_sooner": statistics.mean(times),
-                    "least": min(times), "behind_union": statistics.mean(behind), "loss_at": dict(curves[size, line, seeds[0]]),
-                    "inner_steps": jobs[size, line, seeds[0]][0]["rounds"]["inner_steps"], "late": jobs[size, line, seeds[0]][4],
+                    "members": size,
+                    "line": line,
+                    "seeds": seeds,
+                    "times_sooner": statistics.mean(times),
+                    "least": min(times),
+                    "behind_union": statistics.mean(behind),
+                    "loss_at": dict(curves[size, line, seeds[0]]),
+                    "inner_steps": jobs[size, line, seeds[0]][0]["rounds"]["inner_steps"],
+                    "late": jobs[size, line, seeds[0]][4],
                 }
-            )  # fmt: skip
+            )
     if options.picture:
         draw(options.picture, timed, seeds[0], sizes, singles)
-    others = {" ".join(map(str, name)): found for name, found in curves.items() if name[0] in ("single", "DiLoCo")}
-    return {"rows": rows, "others": others, "step_s": seconds, "num_bytes": len(texts()[0]), "machine": machine()}
+    others = {
+        " ".join(map(str, name)): found
+        for name, found in curves.items()
+        if name[0] in ("single", "DiLoCo")
+    }
+    return {
+        "rows": rows,
+        "others": others,
+        "step_s": seconds,
+        "num_bytes": len(texts()[0]),
+        "machine": machine(),
+    }
 
 
-def draw(path: Path, timed: Mapping[Any, Curve], seed: int, sizes: Sequence[int], singles: Sequence[int]) -> None:
-    """Held-out loss by seconds for several machines, and for one with the batch that gets it soonest to where the fewest of them end."""
+def draw(
+    path: Path, timed: Mapping[Any, Curve], seed: int, sizes: Sequence[int], singles: Sequence[int]
+) -> None:
+    """Held-out loss by seconds for several machines, and for one with the batch that gets it
+    soonest to where the fewest of them end.
+    """
     from matplotlib.figure import Figure
 
     figure = Figure((7, 3.6), layout="constrained")
     axes = figure.subplots()
     line = next(iter(LINES))
     loss = timed[sizes[0], line, seed][-1][1]
-    single = min((timed["single", batch, seed] for batch in singles), key=lambda found: reached_at(loss, found))
+    single = min(
+        (timed["single", batch, seed] for batch in singles),
+        key=lambda found: reached_at(loss, found),
+    )
     for size, found in [(1, single), *((size, timed[size, line, seed]) for size in sizes)]:
         axes.plot(*zip(*found, strict=True), label=f"{size} machine{'s' * (size > 1)}")
     axes.axhline(loss, color="grey", linewidth=0.8, linestyle=":")
-    axes.set(xlabel="seconds of training", ylabel="held-out loss, nats per byte", ylim=(loss - 0.1, 2.6))
+    axes.set(
+        xlabel="seconds of training", ylabel="held-out loss, nats per byte", ylim=(loss - 0.1, 2.6)
+    )
     axes.legend(frameon=False)
     figure.savefig(path, dpi=120)
 

@@ -1,4 +1,6 @@
-"""The benchmarks' own arithmetic: what they report is what they say. Small models; nobody's speed is judged."""
+"""The benchmarks' own arithmetic: what they report is what they say. Small models; nobody's speed
+is judged.
+"""
 
 from __future__ import annotations
 
@@ -28,10 +30,14 @@ def _one_thread() -> None:
 
 def test_the_codec_benchmark_counts_whole_packets() -> None:
     layout = layout_of(parse_config(Manifest, {"name": "b", "model": TINY}, "test"))
-    deltas = {f.id: torch.randn(f.num_elements, generator=torch.Generator().manual_seed(1)) for f in layout.fragments}
+    deltas = {
+        f.id: torch.randn(f.num_elements, generator=torch.Generator().manual_seed(1))
+        for f in layout.fragments
+    }
     row = measure(layout, deltas, "topk64")
     assert row["roundtrip_exact"]
-    assert row["index_bits"] < row["index_bound_bits"] + 0.5  # the code's table weighs in so small a model
+    # the code's table weighs in so small a model
+    assert row["index_bits"] < row["index_bound_bits"] + 0.5
     assert row["bits_per_param"] < row["bits_per_param_model"] < 1.0
     assert row["times_smaller_than_fp32"] == 32 / row["bits_per_param_model"]
     dense = measure(layout, deltas, "fp32")
@@ -40,7 +46,13 @@ def test_the_codec_benchmark_counts_whole_packets() -> None:
 
 @pytest.mark.trial
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("name", [pytest.param(n, marks=[pytest.mark.long] * (n in LONG)) for n in everything.commands(is_quick=True)])
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(n, marks=[pytest.mark.long] * (n in LONG))
+        for n in everything.commands(is_quick=True)
+    ],
+)
 def test_every_benchmark_runs(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """As small as it gets: what it calls is still there. Its figures say nothing."""
     monkeypatch.setattr(everything, "OUT", tmp_path)
@@ -51,7 +63,11 @@ def test_every_benchmark_runs(name: str, tmp_path: Path, monkeypatch: pytest.Mon
     assert "failed" not in found, found
     assert everything.table({name: found})
     if name == "round":
-        whys = [str(found[f"{rival}_why"]) for rival in ("hivemind", "torchft", "star") if found[f"{rival}_s"] is None]
+        whys = [
+            str(found[f"{rival}_why"])
+            for rival in ("hivemind", "torchft", "star")
+            if found[f"{rival}_s"] is None
+        ]
         assert [why for why in whys if NO_TORCHFT not in why] == []
         if whys:
             warnings.warn(f"torchft was not measured: {whys[0]}", stacklevel=1)
@@ -59,13 +75,18 @@ def test_every_benchmark_runs(name: str, tmp_path: Path, monkeypatch: pytest.Mon
 
 def test_the_whole_table_says_what_failed() -> None:
     rows = everything.table(
-        {"codec": {"failed": "out of memory"}, "control": {"num_peers": 8, "p50_ms": 1, "p95_ms": 2, "cpu_s_per_round": 3}}
+        {
+            "codec": {"failed": "out of memory"},
+            "control": {"num_peers": 8, "p50_ms": 1, "p95_ms": 2, "cpu_s_per_round": 3},
+        }
     )
     assert rows[0] == ("codec", "failed", "out of memory")
     assert rows[1][1] == "p50 1 ms, p95 2 ms"
 
 
-def test_an_altered_decoder_is_padded_and_computes_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_altered_decoder_is_padded_and_computes_the_same(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(Decoder, "forward", Decoder.forward)  # as before after the test
     model = build_model(parse_config(Manifest, {"name": "b", "model": TINY}, "test").model, 0)
     tokens = torch.zeros(1, 4, dtype=torch.int64)
@@ -78,7 +99,11 @@ def test_an_altered_decoder_is_padded_and_computes_the_same(monkeypatch: pytest.
 
 def test_the_learning_lab_merges() -> None:
     """``tests.bench.sooner`` is made of it."""
-    manifest = parse_config(Manifest, {"name": "b", "model": TINY, "data": {"seq_len": 16}, "placement": {"experts_per_peer": 8}}, "test")
+    manifest = parse_config(
+        Manifest,
+        {"name": "b", "model": TINY, "data": {"seq_len": 16}, "placement": {"experts_per_peer": 8}},
+        "test",
+    )
     start = build_model(manifest.model, manifest.seed).state_dict()
     model = together(manifest, ("code", "prose"), 2 * manifest.rounds.inner_steps)
     assert any(not torch.equal(value, start[name]) for name, value in model.state_dict().items())

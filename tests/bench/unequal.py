@@ -1,9 +1,11 @@
-"""Two members with different data, of which one has far fewer steps to do: what the model knows in the end of the data of each.
+"""Two members with different data, of which one has far fewer steps to do: what the model knows in
+the end of the data of each.
 
     python -m tests.bench.unequal --json [--seeds 3]
 
-Handwritten digits, with real processes on loopback: member a has the pictures as they are and does 100 steps, b has them transposed and does 600. A round
-every 10 steps. For each kind of loop and seed the accuracy on held-out pictures of a and of b, and whether both ended with the same model:
+Handwritten digits, with real processes on loopback: member a has the pictures as they are and does
+100 steps, b has them transposed and does 600. A round every 10 steps. For each kind of loop and
+seed the accuracy on held-out pictures of a and of b, and whether both ended with the same model:
 
 plain loop      ``Swarm.batches``: a trains on until b is done
 Trainer         ``max_steps``: a stops, and offers the way back to its last weights until b is done
@@ -40,10 +42,16 @@ def pictures(of: str) -> tuple[tuple[Tensor, Tensor], tuple[Tensor, Tensor]]:
     from sklearn.datasets import load_digits
 
     data, labels = load_digits(return_X_y=True)
-    images, digits = torch.tensor(data, dtype=torch.float32).view(-1, 8, 8) / 16, torch.tensor(labels)
+    images, digits = (
+        torch.tensor(data, dtype=torch.float32).view(-1, 8, 8) / 16,
+        torch.tensor(labels),
+    )
     order = torch.randperm(len(digits), generator=torch.Generator().manual_seed(0))
     x = (images if of == "a" else images.transpose(1, 2)).flatten(1)
-    return (x[order[:NUM_TRAINED]], digits[order[:NUM_TRAINED]]), (x[order[NUM_TRAINED:]], digits[order[NUM_TRAINED:]])
+    return (x[order[:NUM_TRAINED]], digits[order[:NUM_TRAINED]]), (
+        x[order[NUM_TRAINED:]],
+        digits[order[NUM_TRAINED:]],
+    )
 
 
 class Reader(nn.Module):
@@ -65,7 +73,11 @@ def make_model(seed: int) -> Reader:
 
 def accuracies(model: Reader) -> list[float]:
     with torch.no_grad():
-        return [round(float((model.layers(x).argmax(1) == y).float().mean()), 3) for of in NUM_STEPS for x, y in [pictures(of)[1]]]
+        return [
+            round(float((model.layers(x).argmax(1) == y).float().mean()), 3)
+            for of in NUM_STEPS
+            for x, y in [pictures(of)[1]]
+        ]
 
 
 # ---------------------------------------------------------------- a member's script
@@ -73,13 +85,25 @@ def accuracies(model: Reader) -> list[float]:
 
 def train(loop: str, invite: str, name: str, seed: int) -> None:
     torch.set_num_threads(1)
-    model, rows = make_model(seed), [{"x": x, "labels": y} for x, y in zip(*pictures(name)[0], strict=True)]
+    model, rows = (
+        make_model(seed),
+        [{"x": x, "labels": y} for x, y in zip(*pictures(name)[0], strict=True)],
+    )
     train_with = train_plainly if loop == "plain" else train_with_trainer
     train_with(model, rows, invite, name, seed)
-    print(json.dumps({"accuracies": accuracies(model), "weights": [float(p.double().sum()) for p in model.parameters()]}))
+    print(
+        json.dumps(
+            {
+                "accuracies": accuracies(model),
+                "weights": [float(p.double().sum()) for p in model.parameters()],
+            }
+        )
+    )
 
 
-def train_plainly(model: Reader, rows: Sequence[dict[str, Tensor]], invite: str, name: str, seed: int) -> None:
+def train_plainly(
+    model: Reader, rows: Sequence[dict[str, Tensor]], invite: str, name: str, seed: int
+) -> None:
     torch.manual_seed(seed + ord(name))
     loader = torch.utils.data.DataLoader(rows, BATCH, shuffle=True)  # type: ignore[arg-type]
     optimizer = torch.optim.AdamW(model.parameters(), RATE)
@@ -90,15 +114,31 @@ def train_plainly(model: Reader, rows: Sequence[dict[str, Tensor]], invite: str,
             optimizer.zero_grad()
 
 
-def train_with_trainer(model: Reader, rows: Sequence[dict[str, Tensor]], invite: str, name: str, seed: int) -> None:
+def train_with_trainer(
+    model: Reader, rows: Sequence[dict[str, Tensor]], invite: str, name: str, seed: int
+) -> None:
     from transformers import Trainer, TrainingArguments
 
     with tempfile.TemporaryDirectory() as folder:
         args = TrainingArguments(
-            folder, max_steps=NUM_STEPS[name], per_device_train_batch_size=BATCH, learning_rate=RATE, lr_scheduler_type="constant", seed=seed + ord(name),
-            save_strategy="no", report_to=[], disable_tqdm=True, use_cpu=True, logging_steps=100,
-        )  # fmt: skip
-        Trainer(model, args, train_dataset=rows, callbacks=[decentra.SwarmCallback(invite, name=name, min_members=2)]).train()  # type: ignore[arg-type]
+            folder,
+            max_steps=NUM_STEPS[name],
+            per_device_train_batch_size=BATCH,
+            learning_rate=RATE,
+            lr_scheduler_type="constant",
+            seed=seed + ord(name),
+            save_strategy="no",
+            report_to=[],
+            disable_tqdm=True,
+            use_cpu=True,
+            logging_steps=100,
+        )
+        Trainer(
+            model,
+            args,
+            train_dataset=rows,
+            callbacks=[decentra.SwarmCallback(invite, name=name, min_members=2)],
+        ).train()  # type: ignore[arg-type]
 
 
 # ---------------------------------------------------------------- a swarm
@@ -107,15 +147,32 @@ def train_with_trainer(model: Reader, rows: Sequence[dict[str, Tensor]], invite:
 def together(here: Any, loop: str, seed: int) -> dict[str, Any]:
     run = here.folder / f"{loop}-{seed}"
     decentra.Swarm.create(run, make_model(seed), inner_steps=INNER_STEPS, settings=SETTINGS)
-    where = ["--address", "127.0.0.1", "--listen", "127.0.0.1", "--bootstrap-port", "0", "--service-port", "0"]
+    where = [
+        "--address",
+        "127.0.0.1",
+        "--listen",
+        "127.0.0.1",
+        "--bootstrap-port",
+        "0",
+        "--service-port",
+        "0",
+    ]
     host = here.start("", [*CLI, "host", str(run), *where, "--json", "--log-json"], run.name)
     invite = json.loads(host.stdout.readline())["invite"]
     script = [sys.executable, "-m", "tests.bench.unequal", "member", loop, invite]
-    members = [here.start("", [*script, name, str(seed)], f"{run.name}-{name}") for name in NUM_STEPS]
+    members = [
+        here.start("", [*script, name, str(seed)], f"{run.name}-{name}") for name in NUM_STEPS
+    ]
     a, b = (ended(member) for member in members)
     host.terminate()
     host.wait()
-    return {"loop": loop, "seed": seed, "on_a": a["accuracies"][0], "on_b": a["accuracies"][1], "is_one_model": a == b}
+    return {
+        "loop": loop,
+        "seed": seed,
+        "on_a": a["accuracies"][0],
+        "on_b": a["accuracies"][1],
+        "is_one_model": a == b,
+    }
 
 
 def ended(process: subprocess.Popen[str]) -> dict[str, Any]:

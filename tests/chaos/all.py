@@ -8,8 +8,8 @@ service     the host is killed again and again, twenty times
 partition   a member's cable is pulled for a while, in network namespaces: ``tests/netlab``
 liars       three of eight members train in the wrong direction; the merge is the robust one
 
-Each prints what it found and whether it holds. After ``kills`` and ``service`` the log begins as it was read before each kill, and all end with the weights
-that it names.
+Each prints what it found and whether it holds. After ``kills`` and ``service`` the log begins as it
+was read before each kill, and all end with the weights that it names.
 """
 
 from __future__ import annotations
@@ -49,7 +49,8 @@ def finish(world: Lab, run: RunDir, members: list[Command]) -> dict[str, Any]:
     lines = log_of(world, run, 0)
     weights = weights_of(lines)
     return {
-        "is_one_model": codes == [0] * len(members) and all(member.last_json()["weights"] == weights for member in members),
+        "is_one_model": codes == [0] * len(members)
+        and all(member.last_json()["weights"] == weights for member in members),
         "entries": len(lines),
     }
 
@@ -61,7 +62,13 @@ def kills(world: Lab, minutes: float) -> dict[str, Any]:
     invite = world.invite_of(host.start())
     members = [world.member("join", invite, name).start() for name in NAMES]
     world.contributions(invite, set(NAMES))
-    num_kills, is_whole, known, back_s, until = 0, True, list[log.Line](), list[float](), time.monotonic() + 60 * minutes
+    num_kills, is_whole, known, back_s, until = (
+        0,
+        True,
+        list[log.Line](),
+        list[float](),
+        time.monotonic() + 60 * minutes,
+    )
     while time.monotonic() < until:
         victim = chance.choice([host, *members])
         if victim is not host and chance.random() < 0.3:
@@ -81,7 +88,11 @@ def kills(world: Lab, minutes: float) -> dict[str, Any]:
             victim.start()
         world.contributions(invite, set(NAMES))
         back_s.append(time.monotonic() - began)
-        print(f"kill {num_kills}: {victim.name}, all contribute again after {back_s[-1]:.0f} s", file=sys.stderr, flush=True)
+        print(
+            f"kill {num_kills}: {victim.name}, all contribute again after {back_s[-1]:.0f} s",
+            file=sys.stderr,
+            flush=True,
+        )
     found = finish(world, run, members)
     return found | {
         "kills": num_kills,
@@ -109,7 +120,12 @@ def service(world: Lab, num_kills: int) -> dict[str, Any]:
         world.wait_for("the next round", lambda least=num_rounds: host.num_rounds() > least)
         waits_s.append(time.monotonic() - began)
     found = finish(world, run, members)
-    return found | {"kills": num_kills, "next_round_s": max(waits_s), "is_log_whole": is_whole, "holds": is_whole and found["is_one_model"]}
+    return found | {
+        "kills": num_kills,
+        "next_round_s": max(waits_s),
+        "is_log_whole": is_whole,
+        "holds": is_whole and found["is_one_model"],
+    }
 
 
 def liars(world: Lab, num_rounds: int) -> dict[str, Any]:
@@ -118,10 +134,18 @@ def liars(world: Lab, num_rounds: int) -> dict[str, Any]:
     for arm, num_liars in (("honest", 0), ("attacked", 3)):
         part = Lab(world.root / arm)
         part.commands = world.commands  # all end with the outer lab
-        run = part.init("placement.experts_per_peer=4", "outer.merge=robust", f"stop.rounds={num_rounds}", "rounds.every_s=0")
+        run = part.init(
+            "placement.experts_per_peer=4",
+            "outer.merge=robust",
+            f"stop.rounds={num_rounds}",
+            "rounds.every_s=0",
+        )
         host = part.host(run)
         invite = part.invite_of(host.start())
-        members = [part.member("join", invite, f"p{i}", "--min-members", str(5 + num_liars)) for i in range(5 + num_liars)]
+        members = [
+            part.member("join", invite, f"p{i}", "--min-members", str(5 + num_liars))
+            for i in range(5 + num_liars)
+        ]
         for member in members[5:]:
             member.module = altered(climbs=1)
         for member in members:
@@ -137,7 +161,10 @@ def liars(world: Lab, num_rounds: int) -> dict[str, Any]:
 def command(*args: str) -> dict[str, Any]:
     done = subprocess.run([sys.executable, "-m", *args], stdout=subprocess.PIPE, text=True)
     last = (done.stdout.strip().splitlines() or [""])[-1]
-    return {"said": json.loads(last) if last.startswith("{") else last, "holds": done.returncode == 0}
+    return {
+        "said": json.loads(last) if last.startswith("{") else last,
+        "holds": done.returncode == 0,
+    }
 
 
 def main() -> int:
@@ -157,7 +184,10 @@ def main() -> int:
     results = {}
     for name in args.only.split(","):
         print(f"{name} ...", file=sys.stderr, flush=True)
-        with tempfile.TemporaryDirectory(prefix="decentra-chaos-") as folder, lab(Path(folder)) as world:
+        with (
+            tempfile.TemporaryDirectory(prefix="decentra-chaos-") as folder,
+            lab(Path(folder)) as world,
+        ):
             results[name] = trials[name](world)
         print(f"{name}: {json.dumps(results[name])}", flush=True)
     is_ok = all(found["holds"] for found in results.values())

@@ -1,4 +1,6 @@
-"""The decentra command inside the test's process: arguments in; exit code, stdout and stderr out. Starts no second process."""
+"""The decentra command inside the test's process: arguments in; exit code, stdout and stderr out.
+Starts no second process.
+"""
 
 from __future__ import annotations
 
@@ -31,9 +33,15 @@ class Said:
         return [line for line in lines if line["event"] == name]
 
     def error_line(self) -> str:
-        """The one line that says what went wrong. Fails on a traceback, on silence and on a second error line."""
+        """The one line that says what went wrong. Fails on a traceback, on silence and on a second
+        error line.
+        """
         assert "Traceback" not in self.err, self.err
-        lines = [line for line in self.err.splitlines() if line.startswith("decentra: ") and not line.endswith("trying again")]
+        lines = [
+            line
+            for line in self.err.splitlines()
+            if line.startswith("decentra: ") and not line.endswith("trying again")
+        ]
         assert len(lines) == 1, self.err
         return lines[0]
 

@@ -1,4 +1,6 @@
-"""A decentra process that gets a signal at a chosen moment, whatever the machine's speed: at an event of Python's audit hooks."""
+"""A decentra process that gets a signal at a chosen moment, whatever the machine's speed: at an
+event of Python's audit hooks.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,13 @@ main()
 """
 
 
-def interrupted(event: str, words: str, number: int, *args: str, **env: str) -> subprocess.CompletedProcess[str]:
-    """Run a command to its end; the signal comes at the first ``event`` whose first argument holds ``words``, such as ``import`` of ``torch``."""
+def interrupted(
+    event: str, words: str, number: int, *args: str, **env: str
+) -> subprocess.CompletedProcess[str]:
+    """Run a command to its end; the signal comes at the first ``event`` whose first argument holds
+    ``words``, such as ``import`` of ``torch``.
+    """
     line = [sys.executable, "-c", CODE, event, words, str(int(number)), *args]
-    return subprocess.run(line, capture_output=True, text=True, timeout=120, check=False, env=os.environ | env)
+    return subprocess.run(
+        line, capture_output=True, text=True, timeout=120, check=False, env=os.environ | env
+    )

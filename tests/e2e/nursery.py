@@ -1,7 +1,9 @@
-"""Decentra processes without their first seconds: each is forked from one that has imported torch and hivemind already. Linux only.
+"""Decentra processes without their first seconds: each is forked from one that has imported torch
+and hivemind already. Linux only.
 
-``fork`` gives a process of its own session with its own command line, whose parent is the caller: it can be waited for, killed and frozen like any other.
-What a command does before its imports are done, such as hearing Ctrl-C early, is tested with processes that start from nothing.
+``fork`` gives a process of its own session with its own command line, whose parent is the caller:
+it can be waited for, killed and frozen like any other. What a command does before its imports are
+done, such as hearing Ctrl-C early, is tested with processes that start from nothing.
 """
 
 from __future__ import annotations
@@ -71,15 +73,28 @@ class Forked:
 
 
 def fork(
-    args: Sequence[str], out: int, err: int, env: Mapping[str, str], limits: Mapping[int, int] = {}, namespace: str = ""
+    args: Sequence[str],
+    out: int,
+    err: int,
+    env: Mapping[str, str],
+    limits: Mapping[int, int] = {},
+    namespace: str = "",
 ) -> Forked | None:
-    """``decentra ARGS`` in the current directory; ``out`` and ``err`` are file descriptors. None where processes cannot be forked: start one from nothing.
+    """``decentra ARGS`` in the current directory; ``out`` and ``err`` are file descriptors. None
+    where processes cannot be forked: start one from nothing.
 
     ``namespace``: of the network that it sees, by its name.
     """
-    request = json.dumps({
-        "args": list(args), "env": dict(env), "cwd": os.getcwd(), "limits": list(limits.items()), "namespace": namespace, "parent": os.getpid(),
-    })  # fmt: skip
+    request = json.dumps(
+        {
+            "args": list(args),
+            "env": dict(env),
+            "cwd": os.getcwd(),
+            "limits": list(limits.items()),
+            "namespace": namespace,
+            "parent": os.getpid(),
+        }
+    )
     if (line := _nursery(os.getpid())) is None:
         return None
     socket.send_fds(line, [request.encode()], [out, err])
@@ -92,9 +107,18 @@ def _nursery(_pid: int) -> socket.socket | None:
     if ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0):
         return None
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    env = {**os.environ, "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1", "GRPC_ENABLE_FORK_SUPPORT": "0"}
+    env = {
+        **os.environ,
+        "OMP_NUM_THREADS": "1",
+        "OPENBLAS_NUM_THREADS": "1",
+        "PYTHONUNBUFFERED": "1",
+        "GRPC_ENABLE_FORK_SUPPORT": "0",
+    }
     subprocess.Popen(
-        [sys.executable, __file__, str(theirs.fileno()), "-" * TITLE_BYTES], env=env, pass_fds=[theirs.fileno()], preexec_fn=die_with_parent
+        [sys.executable, __file__, str(theirs.fileno()), "-" * TITLE_BYTES],
+        env=env,
+        pass_fds=[theirs.fileno()],
+        preexec_fn=die_with_parent,
     )
     theirs.close()
     ours.settimeout(START_S)
@@ -115,7 +139,8 @@ def _serve(line: socket.socket) -> None:
         data, fds, *_ = socket.recv_fds(line, MAX_REQUEST_BYTES, 2)
         if not data:
             return None
-        if not (between := os.fork()):  # it ends at once, so that the caller becomes the parent of what it leaves
+        # it ends at once, so that the caller becomes the parent of what it leaves
+        if not (between := os.fork()):
             if os.fork():
                 os._exit(0)
             request = json.loads(data)

@@ -1,4 +1,5 @@
-"""A small training loop as a user would write it; ``test_own_loops.py`` starts it. Half of ten classes of points are this member's; it is asked for all.
+"""A small training loop as a user would write it; ``test_own_loops.py`` starts it. Half of ten
+classes of points are this member's; it is asked for all.
 
 plain_loop.py INVITE NAME FIRST_CLASS [wide] [mixture] [workers] [ranks] [NUM_STEPS]
 
@@ -39,7 +40,9 @@ class Points(Dataset[tuple[Tensor, int]]):
 
 
 def make_model(width: int = 32) -> nn.Module:
-    return nn.Sequential(nn.Linear(32, width), nn.BatchNorm1d(width), nn.ReLU(), nn.Linear(width, NUM_CLASSES))
+    return nn.Sequential(
+        nn.Linear(32, width), nn.BatchNorm1d(width), nn.ReLU(), nn.Linear(width, NUM_CLASSES)
+    )
 
 
 class Mixture(nn.Module):
@@ -58,7 +61,9 @@ class Mixture(nn.Module):
 def loss_on_all(model: nn.Module) -> float:
     model.eval()
     classes = torch.arange(NUM_CLASSES).repeat(50)
-    return cross_entropy(model(Points(0).centres[classes] + torch.randn(len(classes), 32)), classes).item()
+    return cross_entropy(
+        model(Points(0).centres[classes] + torch.randn(len(classes), 32)), classes
+    ).item()
 
 
 def main(invite: str, name: str, first: str, *options: str) -> None:
@@ -80,8 +85,20 @@ def main(invite: str, name: str, first: str, *options: str) -> None:
             if swarm.is_over:
                 break
         frozen = [name for name, p in model.named_parameters() if not p.requires_grad]
-    weights = hashlib.sha256(b"".join(t.numpy().tobytes() for _, t in sorted(model.state_dict().items()) if t.is_floating_point()))
-    found = {"why": swarm.why, "weights": weights.hexdigest(), "loss": loss_on_all(model), "frozen": frozen, "torch": torch.__version__}
+    weights = hashlib.sha256(
+        b"".join(
+            t.numpy().tobytes()
+            for _, t in sorted(model.state_dict().items())
+            if t.is_floating_point()
+        )
+    )
+    found = {
+        "why": swarm.why,
+        "weights": weights.hexdigest(),
+        "loss": loss_on_all(model),
+        "frozen": frozen,
+        "torch": torch.__version__,
+    }
     print(json.dumps(found), flush=True)
 
 

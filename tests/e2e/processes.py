@@ -1,4 +1,6 @@
-"""Real decentra processes for tests: start, wait for what they say, kill, interrupt, and prove that nothing is left. Judges nothing about runs."""
+"""Real decentra processes for tests: start, wait for what they say, kill, interrupt, and prove that
+nothing is left. Judges nothing about runs.
+"""
 
 from __future__ import annotations
 
@@ -35,18 +37,38 @@ READY_S = 60.0  # a loaded machine imports torch slowly
 LEFTOVER_S = 6.0  # p2pd ends by itself within 3 s of our kill -9
 POLL_S = 0.1
 
-# A model of 30 thousand parameters whose steps wait for rounds, so that a test's time is the protocol's. Demo, README and pretrained models train on meanwhile.
+# A model of 30 thousand parameters whose steps wait for rounds, so that a test's time is the
+# protocol's. Demo, README and pretrained models train on meanwhile.
 TINY = (
-    "model.hidden_size=32", "model.num_layers=2", "model.num_heads=2", "model.num_kv_heads=1", "model.head_dim=16", "model.num_experts=4",
-    "model.expert_hidden_size=32", "model.max_seq_len=64", "data.seq_len=64", "data.bytes_per_domain=60000", "data.held_out_bytes=2048",
-    "train.batch_size=4", "train.warmup_steps=5", "train.lr=0.005", "placement.experts_per_peer=2", "rounds.inner_steps=5",
-    "rounds.overlap=false", "rounds.heartbeat_s=1", "rounds.lease_s=4", "rounds.cut_off_s=8", "rounds.merge_s=8",
-)  # fmt: skip
+    "model.hidden_size=32",
+    "model.num_layers=2",
+    "model.num_heads=2",
+    "model.num_kv_heads=1",
+    "model.head_dim=16",
+    "model.num_experts=4",
+    "model.expert_hidden_size=32",
+    "model.max_seq_len=64",
+    "data.seq_len=64",
+    "data.bytes_per_domain=60000",
+    "data.held_out_bytes=2048",
+    "train.batch_size=4",
+    "train.warmup_steps=5",
+    "train.lr=0.005",
+    "placement.experts_per_peer=2",
+    "rounds.inner_steps=5",
+    "rounds.overlap=false",
+    "rounds.heartbeat_s=1",
+    "rounds.lease_s=4",
+    "rounds.cut_off_s=8",
+    "rounds.merge_s=8",
+)
 
 
 @dataclass
 class Command:
-    """One decentra command as a process of its own session; stdout and stderr go to files and are kept over restarts."""
+    """One decentra command as a process of its own session; stdout and stderr go to files and are
+    kept over restarts.
+    """
 
     name: str
     args: tuple[str, ...]
@@ -56,22 +78,31 @@ class Command:
     num_old_chars: int = 0  # of stdout, from before the last start
     prefix: tuple[str, ...] = (sys.executable,)  # what starts the module
     module: tuple[str, ...] = PLAIN  # or a script, or what ``altered`` returns
-    limits: dict[int, int] = field(default_factory=dict)  # resource.RLIMIT_* -> the most the kernel gives it
+    # resource.RLIMIT_* -> the most the kernel gives it
+    limits: dict[int, int] = field(default_factory=dict)
     num_killed: int = 0
 
     def start(self) -> Command:
         self.folder.mkdir(parents=True, exist_ok=True)
         env = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1", **self.env}
         self.num_old_chars = len(self.out)
-        with open(self.folder / f"{self.name}.out", "ab") as out, open(self.folder / f"{self.name}.err", "ab") as err:
+        with (
+            open(self.folder / f"{self.name}.out", "ab") as out,
+            open(self.folder / f"{self.name}.err", "ab") as err,
+        ):
             if self.prefix == (sys.executable,) and self.module == PLAIN:
                 self.popen = fork(self.args, out.fileno(), err.fileno(), env, self.limits)
                 if self.popen is not None:
                     return self
             self.popen = subprocess.Popen(
-                [*self.prefix, *self.module, *self.args], stdin=subprocess.DEVNULL, stdout=out, stderr=err, env=env,
-                start_new_session=True, preexec_fn=self._before_exec,
-            )  # fmt: skip
+                [*self.prefix, *self.module, *self.args],
+                stdin=subprocess.DEVNULL,
+                stdout=out,
+                stderr=err,
+                env=env,
+                start_new_session=True,
+                preexec_fn=self._before_exec,
+            )
         return self
 
     def _before_exec(self) -> None:
@@ -114,10 +145,14 @@ class Command:
         try:
             return self.popen.wait(deadline_s)
         except subprocess.TimeoutExpired:
-            raise AssertionError(f"{self.name} did not end within {deadline_s:g} s:\n{self.tail()}") from None
+            raise AssertionError(
+                f"{self.name} did not end within {deadline_s:g} s:\n{self.tail()}"
+            ) from None
 
     def last_json(self) -> dict[str, Any]:
-        """The JSON object of the last line of stdout since the last start; empty when there is none yet."""
+        """The JSON object of the last line of stdout since the last start; empty when there is none
+        yet.
+        """
         lines = self.out[self.num_old_chars :].splitlines()
         if not lines or not lines[-1].startswith('{"'):
             return {}
@@ -133,7 +168,9 @@ class Command:
         return found
 
     def num_rounds(self, num_fragments: int = 1) -> int:
-        """How many rounds this service has merged, in all its lives, that moved at least so many fragments."""
+        """How many rounds this service has merged, in all its lives, that moved at least so many
+        fragments.
+        """
         return sum(e["num_fragments"] >= num_fragments for e in self.events("merged"))
 
     def tail(self, num_lines: int = 25) -> str:
@@ -155,7 +192,9 @@ class Lab:
         return made
 
     def run(self, *args: str) -> tuple[int, dict[str, Any], str]:
-        """A short command to its end, inside this process, which has torch already: exit code, JSON of the last line of stdout, stderr."""
+        """A short command to its end, inside this process, which has torch already: exit code, JSON
+        of the last line of stdout, stderr.
+        """
         said = decentra(*args)
         self.note_sockets()
         return said.code, said.json if said.out.strip() else {}, said.err
@@ -165,16 +204,23 @@ class Lab:
         sets = [f'name="{self.root.name[:40]}"', *TINY, *settings]
         return create(self.root / "run", None, sets)[0]
 
-    def host(self, run: RunDir, *args: str, bootstrap_port: int = 0, service_port: int = 0) -> Command:
+    def host(
+        self, run: RunDir, *args: str, bootstrap_port: int = 0, service_port: int = 0
+    ) -> Command:
         """``host`` on loopback; not started yet."""
         ports = ("--bootstrap-port", str(bootstrap_port), "--service-port", str(service_port))
         where = ("--address", "127.0.0.1", "--listen", "127.0.0.1", *ports)
         return self.command("host", "host", str(run.root), *where, "--json", "--log-json", *args)
 
     def host_again(self, host: Command, run: RunDir, invite: str) -> None:
-        """Start a host that has ended once more, on the ports that its invite names, and wait for it."""
+        """Start a host that has ended once more, on the ports that its invite names, and wait for
+        it.
+        """
         line = parse_invite(invite)
-        bootstrap_port, service_port = int(line.bootstrap[0].split("/")[4]), int(line.services[0].rpartition(":")[2])
+        bootstrap_port, service_port = (
+            int(line.bootstrap[0].split("/")[4]),
+            int(line.services[0].rpartition(":")[2]),
+        )
         host.args = self.host(run, bootstrap_port=bootstrap_port, service_port=service_port).args
         host.start()
         self.invite_of(host)
@@ -182,7 +228,9 @@ class Lab:
     def member(self, verb: str, invite: str, name: str, *args: str) -> Command:
         """``join`` or ``keep`` on loopback with a state directory of its own; not started yet."""
         where = ("--dir", str(self.root / name), "--listen", "/ip4/127.0.0.1/tcp/0")
-        return self.command(name, verb, invite, "--name", name, *where, "--json", "--log-json", *args)
+        return self.command(
+            name, verb, invite, "--name", name, *where, "--json", "--log-json", *args
+        )
 
     def script(self, path: Path, name: str, *args: str) -> Command:
         """A script of a user's; not started yet."""
@@ -195,13 +243,20 @@ class Lab:
         deadline = time.monotonic() + deadline_s
         while not (value := condition()):
             if time.monotonic() > deadline:
-                raise AssertionError(f"not within {deadline_s:g} s: {what}\n" + "\n".join(c.tail() for c in self.commands))
+                raise AssertionError(
+                    f"not within {deadline_s:g} s: {what}\n"
+                    + "\n".join(c.tail() for c in self.commands)
+                )
             time.sleep(POLL_S)
         self.note_sockets()
         return value
 
-    def more_rounds(self, service: Command, num_rounds: int, num_fragments: int = 1, deadline_s: float = READY_S) -> None:
-        """Wait until a service has merged so many rounds from now on, each of at least so many fragments."""
+    def more_rounds(
+        self, service: Command, num_rounds: int, num_fragments: int = 1, deadline_s: float = READY_S
+    ) -> None:
+        """Wait until a service has merged so many rounds from now on, each of at least so many
+        fragments.
+        """
         goal = service.num_rounds(num_fragments) + num_rounds
         what = f"{num_rounds} more rounds of {num_fragments} or more fragments at {service.name}"
         self.wait_for(what, lambda: service.num_rounds(num_fragments) >= goal, deadline_s)
@@ -235,8 +290,14 @@ class Lab:
         mark, found = str(self.root), []
         for process in psutil.process_iter(["cmdline", "status"]):
             line = " ".join(process.info["cmdline"] or ())
-            is_ours = mark in line and process.info["status"] != psutil.STATUS_ZOMBIE and process.pid != os.getpid()
-            if is_ours and any(name in line for name in ("decentra.cli.main", "tests.altered", "p2pd")):
+            is_ours = (
+                mark in line
+                and process.info["status"] != psutil.STATUS_ZOMBIE
+                and process.pid != os.getpid()
+            )
+            if is_ours and any(
+                name in line for name in ("decentra.cli.main", "tests.altered", "p2pd")
+            ):
                 found.append(process)
         return found
 
@@ -248,18 +309,24 @@ class Lab:
                     self._sockets.add(Path(folder.group(0)))
 
     def assert_nothing_left(self) -> None:
-        """No process of ours is alive (p2pd gets the few seconds it needs after a kill -9) and no socket folder stays but theirs."""
+        """No process of ours is alive (p2pd gets the few seconds it needs after a kill -9) and no
+        socket folder stays but theirs.
+        """
         deadline = time.monotonic() + LEFTOVER_S
         while (left := self.processes()) and time.monotonic() < deadline:
             time.sleep(POLL_S)
         assert not left, f"still alive: {[(p.pid, p.info['cmdline']) for p in left]}"
         assert self._sockets, "no p2p daemon of ours was ever seen: this check proves nothing"
         stay = [folder for folder in self._sockets if folder.exists()]
-        assert len(stay) <= sum(command.num_killed for command in self.commands), f"socket folders of ended processes: {stay}"
+        assert len(stay) <= sum(command.num_killed for command in self.commands), (
+            f"socket folders of ended processes: {stay}"
+        )
         self.assert_no_secret_told()
 
     def secrets(self) -> dict[str, str]:
-        """What a log must not hold -> what it is: every private key below the lab's folder and every invite's token, in the usual spellings."""
+        """What a log must not hold -> what it is: every private key below the lab's folder and
+        every invite's token, in the usual spellings.
+        """
         raw: dict[bytes, str] = {}
         for path in self.root.rglob("*.key"):
             raw[load_key(path).seed] = str(path)
@@ -300,8 +367,12 @@ def lab(root: Path) -> Iterator[Lab]:
         made.close()
 
 
-def ctrl_c(command: Command, deadline_s: float = 30.0, number: int = signal.SIGINT) -> tuple[int, float]:
-    """Ask a command to leave; (exit code, seconds to its last word). Python's own end after that takes a second of CPU, more when others compute."""
+def ctrl_c(
+    command: Command, deadline_s: float = 30.0, number: int = signal.SIGINT
+) -> tuple[int, float]:
+    """Ask a command to leave; (exit code, seconds to its last word). Python's own end after that
+    takes a second of CPU, more when others compute.
+    """
     began = time.time()
     command.signal(number)
     code = command.exit_code(deadline_s)
@@ -310,7 +381,9 @@ def ctrl_c(command: Command, deadline_s: float = 30.0, number: int = signal.SIGI
 
 
 def entries_of(run: RunDir, scratch: Path) -> list[log.Line]:
-    """The log as it lies on disk, its hashes checked. Reads a copy: the original is locked while a service runs, and stays as it was."""
+    """The log as it lies on disk, its hashes checked. Reads a copy: the original is locked while a
+    service runs, and stays as it was.
+    """
     from decentra.averaging.journal_sqlite import SqliteJournal
 
     scratch.mkdir(parents=True, exist_ok=True)

@@ -1,4 +1,6 @@
-"""A few members: private text and a second keeper, the model at home, and one that outlives its service."""
+"""A few members: private text and a second keeper, the model at home, and one that outlives its
+service.
+"""
 
 from __future__ import annotations
 
@@ -11,24 +13,43 @@ pytestmark = [pytest.mark.trial, pytest.mark.timeout(200)]
 
 
 def test_private_text_a_second_keeper_and_the_model_at_home(tmp_path: Path) -> None:
-    """`join --data`, `keep`, `status`, `show`, `pull`, `generate`, `eval`, `stop`; the run ends by the organiser's word and all exit 0."""
+    """`join --data`, `keep`, `status`, `show`, `pull`, `generate`, `eval`, `stop`; the run ends by
+    the organiser's word and all exit 0.
+    """
     with lab(tmp_path) as world:
         (tmp_path / "texts").mkdir()
         for number in range(3):
-            (tmp_path / "texts" / f"{number}.txt").write_text(f"The {number}. letter says: all work and no play is dull.\n" * 40)
+            (tmp_path / "texts" / f"{number}.txt").write_text(
+                f"The {number}. letter says: all work and no play is dull.\n" * 40
+            )
         run = world.init()
         host = world.host(run)
         invite = world.invite_of(host.start())
-        peer = world.member("join", invite, "writer", "--data", str(tmp_path / "texts"), "--shared-fraction", "0", "--verbose").start()
+        peer = world.member(
+            "join",
+            invite,
+            "writer",
+            "--data",
+            str(tmp_path / "texts"),
+            "--shared-fraction",
+            "0",
+            "--verbose",
+        ).start()
         keeper = world.member("keep", invite, "second").start()
         world.contributions(invite, {"writer"})
 
         code, shown, err = world.run("show", invite, "--json")
-        assert (code, shown["run"], shown["model"]["num_experts"]) == (0, run.manifest().run_id(), 4), err
+        assert (code, shown["run"], shown["model"]["num_experts"]) == (
+            0,
+            run.manifest().run_id(),
+            4,
+        ), err
         assert "never text" in shown["leaves_your_machine"]
         code, text, err = world.run("pull", invite, str(tmp_path / "model"), "--json")
         assert code == 0, err
-        code, text, err = world.run("generate", str(tmp_path / "model"), "The ", "--num-tokens", "8", "--json")
+        code, text, err = world.run(
+            "generate", str(tmp_path / "model"), "The ", "--num-tokens", "8", "--json"
+        )
         assert (code, text["ok"], text["prompt"]) == (0, True, "The "), err
         code, result, err = world.run("model", "eval", str(tmp_path / "model"), "--json")
         assert code == 0, err
@@ -49,7 +70,8 @@ def test_private_text_a_second_keeper_and_the_model_at_home(tmp_path: Path) -> N
         newest = weights_of(entries_of(run, tmp_path / "log"))
         assert peer.last_json()["weights"] == keeper.last_json()["weights"] == newest
 
-        # the host stays for those who come late: the result can still be pulled, also after a restart
+        # the host stays for those who come late: the result can still be pulled, also after a
+        # restart
         assert ctrl_c(host)[0] == 0
         world.host_again(host, run, invite)
         code, late, err = world.run("pull", invite, str(tmp_path / "late"), "--json")

@@ -20,8 +20,17 @@ def test_the_hosts_own_machine_trains_too(tmp_path: Path) -> None:
         line = parse_invite(world.invite_of(host.start()))
         member = world.member("join", str(run.root), "own", "--max-steps", "10").start()
         assert member.exit_code(60) == 0, member.tail()
-        assert [one["name"] for one in world.status(str(run.root))["members"] if one["role"] == "trainer"] == ["own"]
+        assert [
+            one["name"]
+            for one in world.status(str(run.root))["members"]
+            if one["role"] == "trainer"
+        ] == ["own"]
         assert world.run("stop", str(run.root), "--json")[0] == 0
-        for shown in (line, parse_invite(world.run("invite", str(run.root), "--json")[1]["invite"])):
-            assert all(PUBLIC in one for one in (*shown.bootstrap, *shown.services)), "friends get no address of this machine alone"
+        for shown in (
+            line,
+            parse_invite(world.run("invite", str(run.root), "--json")[1]["invite"]),
+        ):
+            assert all(PUBLIC in one for one in (*shown.bootstrap, *shown.services)), (
+                "friends get no address of this machine alone"
+            )
         assert ctrl_c(host)[0] == 0

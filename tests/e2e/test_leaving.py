@@ -1,4 +1,6 @@
-"""Leaving and being sent away: Ctrl-C, SIGTERM, a second Ctrl-C and revoke, and one member whose loss breaks."""
+"""Leaving and being sent away: Ctrl-C, SIGTERM, a second Ctrl-C and revoke, and one member whose
+loss breaks.
+"""
 
 from __future__ import annotations
 
@@ -19,9 +21,14 @@ def test_every_way_to_leave(tmp_path: Path) -> None:
         run = world.init()
         host = world.host(run)
         invite = world.invite_of(host.start())
-        polite, ended, hasty = (world.member("join", invite, name).start() for name in ("polite", "ended", "hasty"))
+        polite, ended, hasty = (
+            world.member("join", invite, name).start() for name in ("polite", "ended", "hasty")
+        )
         world.contributions(invite, {"polite", "ended", "hasty"})
-        for member, number, why in ((polite, signal.SIGINT, "Ctrl-C"), (ended, signal.SIGTERM, "SIGTERM")):
+        for member, number, why in (
+            (polite, signal.SIGINT, "Ctrl-C"),
+            (ended, signal.SIGTERM, "SIGTERM"),
+        ):
             code, seconds = ctrl_c(member, number=number)
             assert (code, seconds < 10.0) == (0, True), member.tail()
             assert member.last_json()["why"] == why
@@ -29,7 +36,9 @@ def test_every_way_to_leave(tmp_path: Path) -> None:
         hasty.signal(signal.SIGINT)
         assert hasty.exit_code(30) in (0, 130)  # 0 when it had left before the second came
         live = {m["name"]: m["is_live"] for m in world.status(invite)["members"]}
-        assert (live["polite"], live["ended"]) == (False, False), "a goodbye is heard at once, not after the lease"
+        assert (live["polite"], live["ended"]) == (False, False), (
+            "a goodbye is heard at once, not after the lease"
+        )
         polite.start()
         world.contributions(invite, {"polite"})
         assert ctrl_c(polite)[0] == 0
@@ -75,7 +84,10 @@ def test_a_member_whose_loss_breaks_ends_and_can_come_back(tmp_path: Path) -> No
         run = world.init("admission.mode=open")
         host = world.host(run)
         invite = world.invite_of(host.start())
-        sound, broken = world.member("join", invite, "sound"), world.member("join", invite, "broken")
+        sound, broken = (
+            world.member("join", invite, "sound"),
+            world.member("join", invite, "broken"),
+        )
         broken.module = altered(nan_steps="30-60")
         sound.start()
         broken.start()

@@ -1,4 +1,6 @@
-"""``decentra.Swarm`` in training loops of users' own, as processes: they end with one model, one is killed and comes back, what does not fit is refused."""
+"""``decentra.Swarm`` in training loops of users' own, as processes: they end with one model, one is
+killed and comes back, what does not fit is refused.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,13 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 LOOP, EXAMPLES = Path(__file__).parent / "plain_loop.py", Path(__file__).parents[2] / "peers"
 NUM_ROUNDS = 12
 # loops wait for rounds, so that a test's time is the protocol's
-SETTINGS = ("rounds.every_s=0", "rounds.overlap=false", "rounds.heartbeat_s=1", "rounds.lease_s=4", "rounds.cut_off_s=8")
+SETTINGS = (
+    "rounds.every_s=0",
+    "rounds.overlap=false",
+    "rounds.heartbeat_s=1",
+    "rounds.lease_s=4",
+    "rounds.cut_off_s=8",
+)
 
 
 def make_run(world: Lab) -> RunDir:
@@ -43,14 +51,21 @@ def joined(loop: Command) -> bool:
 
 
 def test_two_loops_make_one_model(tmp_path: Path, request: pytest.FixtureRequest) -> None:
-    """A mixture, of whose experts each trains half. With ``--other-torch`` they have different versions of torch."""
+    """A mixture, of whose experts each trains half. With ``--other-torch`` they have different
+    versions of torch.
+    """
     other_torch = request.config.getoption("--other-torch")
     with lab(tmp_path) as world:
-        decentra.Swarm.create(world.root / "run", Mixture(), inner_steps=20, experts="experts", settings=SETTINGS)
+        decentra.Swarm.create(
+            world.root / "run", Mixture(), inner_steps=20, experts="experts", settings=SETTINGS
+        )
         run = RunDir(world.root / "run")
         host = world.host(run).start()
         invite = world.invite_of(host)
-        loops = [world.script(LOOP, name, invite, name, first, "mixture") for name, first in (("anna", "0"), ("ben", "5"))]
+        loops = [
+            world.script(LOOP, name, invite, name, first, "mixture")
+            for name, first in (("anna", "0"), ("ben", "5"))
+        ]
         if other_torch:
             loops[1].env["PYTHONPATH"] = other_torch
         for loop in loops:
@@ -64,25 +79,42 @@ def test_two_loops_make_one_model(tmp_path: Path, request: pytest.FixtureRequest
         assert (anna["torch"] != ben["torch"]) == bool(other_torch)
         assert max(anna["loss"], ben["loss"]) < 1.0, "with half of the classes alone it is above 2"
         others = [{name.split(".")[1] for name in one["frozen"]} for one in (anna, ben)]
-        assert ([len(experts) for experts in others], others[0] & others[1]) == ([2, 2], set()), "together they train all"
+        assert ([len(experts) for experts in others], others[0] & others[1]) == ([2, 2], set()), (
+            "together they train all"
+        )
 
         assert world.run("pull", invite, str(tmp_path / "model"), "--json")[0] == 0
         state = safetensors.torch.load_file(tmp_path / "model" / "model.safetensors")
         state = {name: value for name, value in state.items() if "num_batches" not in name}
-        assert hashlib.sha256(b"".join(t.numpy().tobytes() for _, t in sorted(state.items()))).hexdigest() == anna["weights"]
+        assert (
+            hashlib.sha256(
+                b"".join(t.numpy().tobytes() for _, t in sorted(state.items()))
+            ).hexdigest()
+            == anna["weights"]
+        )
         assert ctrl_c(host)[0] == 0
         world.assert_nothing_left()
 
 
 @pytest.mark.trial
 def test_members_that_are_done_wait_and_all_end_with_one_model(tmp_path: Path) -> None:
-    """Sparse packets, so that there is something left out that has to come in the end. Ctrl-C ends the wait, and the script goes on."""
+    """Sparse packets, so that there is something left out that has to come in the end. Ctrl-C ends
+    the wait, and the script goes on.
+    """
     with lab(tmp_path) as world:
-        decentra.Swarm.create(world.root / "run", make_model(), inner_steps=20, settings=(*SETTINGS, "codec.name=topk64"))
+        decentra.Swarm.create(
+            world.root / "run",
+            make_model(),
+            inner_steps=20,
+            settings=(*SETTINGS, "codec.name=topk64"),
+        )
         host = world.host(RunDir(world.root / "run")).start()
         invite = world.invite_of(host)
         members = (("anna", "0", "100"), ("ben", "5", "400"), ("cleo", "0", "40"))
-        anna, ben, cleo = [world.script(LOOP, name, invite, name, first, steps).start() for name, first, steps in members]
+        anna, ben, cleo = [
+            world.script(LOOP, name, invite, name, first, steps).start()
+            for name, first, steps in members
+        ]
         world.wait_for("cleo waits", lambda: "waits for" in cleo.err)
         cleo.signal(signal.SIGINT)
         assert cleo.exit_code(30) == 0, cleo.tail()
@@ -96,7 +128,9 @@ def test_members_that_are_done_wait_and_all_end_with_one_model(tmp_path: Path) -
 
 @pytest.mark.trial
 def test_a_killed_loop_comes_back(tmp_path: Path) -> None:
-    """Its workers outlive it for a while and hold what they inherited; the process beside it ends all the same."""
+    """Its workers outlive it for a while and hold what they inherited; the process beside it ends
+    all the same.
+    """
     with lab(tmp_path) as world:
         run = make_run(world)
         host = world.host(run).start()
@@ -131,12 +165,17 @@ def test_a_killed_loop_comes_back(tmp_path: Path) -> None:
 
 @pytest.mark.trial
 def test_interrupted_loops(tmp_path: Path, request: pytest.FixtureRequest) -> None:
-    """Rounds go on while a loop evaluates for long, loops when the process beside them was killed, or the host; with ``--full-length`` for a minute."""
+    """Rounds go on while a loop evaluates for long, loops when the process beside them was killed,
+    or the host; with ``--full-length`` for a minute.
+    """
     with lab(tmp_path) as world:
         run = make_run(world)
         host = world.host(run).start()
         invite = world.invite_of(host)
-        anna, ben = world.script(LOOP, "anna", invite, "anna", "0").start(), world.script(LOOP, "ben", invite, "ben", "5").start()
+        anna, ben = (
+            world.script(LOOP, "anna", invite, "anna", "0").start(),
+            world.script(LOOP, "ben", invite, "ben", "5").start(),
+        )
         world.wait_for("both train", lambda: joined(anna) and joined(ben))
         world.more_rounds(host, 2)
         anna.signal(signal.SIGSTOP)
@@ -155,7 +194,10 @@ def test_interrupted_loops(tmp_path: Path, request: pytest.FixtureRequest) -> No
         back_at = time.monotonic() + (60 if request.config.getoption("--full-length") else 0)
         world.wait_for(
             "both miss the host",
-            lambda: time.monotonic() > back_at and all("does not answer" in one.err[length:] for one, length in told),
+            lambda: (
+                time.monotonic() > back_at
+                and all("does not answer" in one.err[length:] for one, length in told)
+            ),
             90,
         )
         world.host_again(host, run, invite)
@@ -173,15 +215,26 @@ def test_ranks_of_one_job_are_one_member(tmp_path: Path) -> None:
         run = make_run(world)
         host = world.host(run).start()
         invite = world.invite_of(host)
-        ranks, ben = world.script(LOOP, "ranks", invite, "ranks", "0", "ranks"), world.script(LOOP, "ben", invite, "ben", "5")
-        ranks.prefix = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
+        ranks, ben = (
+            world.script(LOOP, "ranks", invite, "ranks", "0", "ranks"),
+            world.script(LOOP, "ben", invite, "ben", "5"),
+        )
+        ranks.prefix = (
+            sys.executable,
+            "-m",
+            "torch.distributed.run",
+            "--standalone",
+            "--nproc-per-node",
+            "2",
+        )
         for loop in (ranks, ben):
             loop.start()
         world.wait_for("both train", lambda: joined(ranks) and joined(ben))
         world.more_rounds(host, 3)
         assert world.run("stop", str(run.root), "--json")[0] == 0
         assert [loop.exit_code(60) for loop in (ranks, ben)] == [0, 0], ranks.tail()
-        weights = re.findall(r'"weights": "(\w+)"', ranks.out + ben.out)  # ranks may print into one another's lines
+        # ranks may print into one another's lines
+        weights = re.findall(r'"weights": "(\w+)"', ranks.out + ben.out)
         assert (len(weights), len(set(weights))) == (3, 1)
         assert ctrl_c(host)[0] == 0
         world.assert_nothing_left()
@@ -191,7 +244,9 @@ def shortened(example: str, folder: Path, steps: int) -> Path:
     """A copy with other numbers."""
     script = folder / f"{example}.py"
     text = (EXAMPLES / f"{example}.py").read_text()
-    script.write_text(re.sub(r"^(NUM_(?:STEPS|EPOCHS)) = \d+$", rf"\1 = {steps}", text, flags=re.MULTILINE))
+    script.write_text(
+        re.sub(r"^(NUM_(?:STEPS|EPOCHS)) = \d+$", rf"\1 = {steps}", text, flags=re.MULTILINE)
+    )
     return script
 
 
@@ -210,7 +265,10 @@ def test_examples(tmp_path: Path, example: str, names: tuple[str, str], steps: i
         pytest.importorskip("lightning")
     script = shortened(example, tmp_path, steps)
     with lab(tmp_path) as world:
-        assert world.script(script, "create", "create", str(world.root / "run")).start().exit_code(60) == 0
+        assert (
+            world.script(script, "create", "create", str(world.root / "run")).start().exit_code(60)
+            == 0
+        )
         host = world.host(RunDir(world.root / "run")).start()
         invite = world.invite_of(host)
         members = [world.script(script, name, invite, name).start() for name in names]
@@ -220,8 +278,12 @@ def test_examples(tmp_path: Path, example: str, names: tuple[str, str], steps: i
 
 
 @pytest.mark.trial
-@pytest.mark.parametrize(("loop", "least"), [("trainer", 0.65), pytest.param("plain", 0.85, marks=pytest.mark.long)])
-def test_the_run_remembers_the_data_of_a_member_that_finished_first(tmp_path: Path, loop: str, least: float) -> None:
+@pytest.mark.parametrize(
+    ("loop", "least"), [("trainer", 0.65), pytest.param("plain", 0.85, marks=pytest.mark.long)]
+)
+def test_the_run_remembers_the_data_of_a_member_that_finished_first(
+    tmp_path: Path, loop: str, least: float
+) -> None:
     """Of the first member's pictures it would read one in ten otherwise."""
     here = Place(None, tmp_path)
     found = together(here, loop, seed=0)
@@ -230,7 +292,9 @@ def test_the_run_remembers_the_data_of_a_member_that_finished_first(tmp_path: Pa
     assert min(found["on_a"], found["on_b"]) >= least, found
 
 
-def test_a_trainer_that_stops_early_ends_with_its_best_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_trainer_that_stops_early_ends_with_its_best_checkpoint(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """With a seed of its own it draws the data that it would draw outside a run."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     (x, y), _ = pictures("a")
@@ -246,11 +310,26 @@ def test_a_trainer_that_stops_early_ends_with_its_best_checkpoint(tmp_path: Path
 
     def train(*callbacks: transformers.TrainerCallback) -> transformers.Trainer:
         args = transformers.TrainingArguments(
-            str(tmp_path / "checkpoints"), max_steps=40, eval_strategy="steps", eval_steps=5, save_steps=5, load_best_model_at_end=True, seed=7,
-            learning_rate=0.3, report_to=[], disable_tqdm=True, use_cpu=True,
-        )  # fmt: skip
+            str(tmp_path / "checkpoints"),
+            max_steps=40,
+            eval_strategy="steps",
+            eval_steps=5,
+            save_steps=5,
+            load_best_model_at_end=True,
+            seed=7,
+            learning_rate=0.3,
+            report_to=[],
+            disable_tqdm=True,
+            use_cpu=True,
+        )
         held_out = [{"x": one, "labels": label} for one, label in zip(x[:64], y[:64], strict=True)]
-        trainer = transformers.Trainer(digits_model(0), args, train_dataset=Pictures(), eval_dataset=held_out, callbacks=list(callbacks))
+        trainer = transformers.Trainer(
+            digits_model(0),
+            args,
+            train_dataset=Pictures(),
+            eval_dataset=held_out,
+            callbacks=list(callbacks),
+        )
         trainer.train()
         return trainer
 
@@ -266,8 +345,12 @@ def test_a_trainer_that_stops_early_ends_with_its_best_checkpoint(tmp_path: Path
         assert callback.swarm is not None
         assert callback.swarm.why
         assert trainer.state.global_step < 40
-        best = safetensors.torch.load_file(Path(str(trainer.state.best_model_checkpoint)) / "model.safetensors")
-        assert all(torch.equal(best[name], values) for name, values in trainer.model.state_dict().items())
+        best = safetensors.torch.load_file(
+            Path(str(trainer.state.best_model_checkpoint)) / "model.safetensors"
+        )
+        assert all(
+            torch.equal(best[name], values) for name, values in trainer.model.state_dict().items()
+        )
         assert ctrl_c(host)[0] == 0
 
 

@@ -1,4 +1,6 @@
-"""README's recipes, word for word: every line of its code blocks is run with real processes, on the default ports, as somebody with only the README would."""
+"""README's recipes, word for word: every line of its code blocks is run with real processes, on the
+default ports, as somebody with only the README would.
+"""
 
 from __future__ import annotations
 
@@ -29,13 +31,19 @@ def recipe(title: str) -> list[list[str]]:
 
 
 def follow(world: Lab, lines: list[list[str]]) -> None:
-    """Run them in their order. Before what follows ``join`` a round is confirmed, after ``stop`` everybody has left."""
+    """Run them in their order. Before what follows ``join`` a round is confirmed, after ``stop``
+    everybody has left.
+    """
     staying: dict[str, Command] = {}
     for args in lines:
         if args[0] in STAY:
-            staying[args[0]] = started = world.command(f"{args[0]}-{len(world.commands)}", *args).start()
+            staying[args[0]] = started = world.command(
+                f"{args[0]}-{len(world.commands)}", *args
+            ).start()
             if args[0] == "host":
-                invite = world.wait_for("an invite", lambda started=started: INVITE.search(started.out))
+                invite = world.wait_for(
+                    "an invite", lambda started=started: INVITE.search(started.out)
+                )
                 Path("INVITE").write_text(f"{invite.group()}\n")
             else:
                 world.wait_for("a confirmed round", lambda: status(world)["num_tokens"], 120)
@@ -44,8 +52,13 @@ def follow(world: Lab, lines: list[list[str]]) -> None:
         assert said.code == 0, f"decentra {shlex.join(args)}: {said.err}"
         if args[0] == "stop":
             assert staying["join"].exit_code(90) == 0
-            assert not list((world.root / "state").rglob("blobs")), "anchors and packets of a run that is over are removed"
-            world.wait_for("everybody has left", lambda: not any(m["is_live"] for m in status(world)["members"]))
+            assert not list((world.root / "state").rglob("blobs")), (
+                "anchors and packets of a run that is over are removed"
+            )
+            world.wait_for(
+                "everybody has left",
+                lambda: not any(m["is_live"] for m in status(world)["members"]),
+            )
     assert ctrl_c(staying["host"])[0] == 0
 
 
@@ -58,7 +71,12 @@ def status(world: Lab) -> dict[str, Any]:
 def test_the_recipes_of_the_readme(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     pretrained(Path("HuggingFaceTB/SmolLM2-135M-Instruct"))
-    chat = {"messages": [{"role": "user", "content": "a dog?"}, {"role": "assistant", "content": "lazy"}]}
+    chat = {
+        "messages": [
+            {"role": "user", "content": "a dog?"},
+            {"role": "assistant", "content": "lazy"},
+        ]
+    }
     Path("my-chats.jsonl").write_text(json.dumps(chat))
     Path("my-texts").mkdir()
     Path("my-texts/letters.txt").write_text("All work and no play makes a dull letter.\n" * 200)

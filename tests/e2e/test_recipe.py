@@ -1,5 +1,6 @@
-"""The whole way of a model: a dense Qwen3 checkpoint and its tokenizer -> experts -> a swarm trains it on text and on chats -> pulled -> exported -> another
-library reads and computes the same."""
+"""The whole way of a model: a dense Qwen3 checkpoint and its tokenizer -> experts -> a swarm trains
+it on text and on chats -> pulled -> exported -> another library reads and computes the same.
+"""
 
 from __future__ import annotations
 
@@ -18,54 +19,124 @@ from decentra.model.decoder import build_model
 from tests.unit.tokenizer import saved
 
 DENSE = ModelSpec(
-    vocab_size=384, hidden_size=32, num_layers=2, num_heads=2, num_kv_heads=1, head_dim=16, expert_hidden_size=32, num_experts=1,
-    num_experts_per_token=1, max_seq_len=64,
-)  # fmt: skip
+    vocab_size=384,
+    hidden_size=32,
+    num_layers=2,
+    num_heads=2,
+    num_kv_heads=1,
+    head_dim=16,
+    expert_hidden_size=32,
+    num_experts=1,
+    num_experts_per_token=1,
+    max_seq_len=64,
+)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(240)
 def test_dense_to_experts_to_swarm_to_export(tmp_path: Path) -> None:
     dense = tmp_path / "dense"
-    save_checkpoint(dense, Manifest(name="dense", model=DENSE, data=DataSpec(seq_len=32)), build_model(DENSE, 1).state_dict().items(), {})
+    save_checkpoint(
+        dense,
+        Manifest(name="dense", model=DENSE, data=DataSpec(seq_len=32)),
+        build_model(DENSE, 1).state_dict().items(),
+        {},
+    )
     tokenizer = saved(dense / "tokenizer.json").read_bytes()
-    (tmp_path / "rows.jsonl").write_text("\n".join([json.dumps({"text": "area of a circle? 3.14 * r * r"})] * 200))
+    (tmp_path / "rows.jsonl").write_text(
+        "\n".join([json.dumps({"text": "area of a circle? 3.14 * r * r"})] * 200)
+    )
     with lab(tmp_path) as world:
         (dense / "decentra.json").unlink()  # as it would come from anywhere
         assert world.run("model", "import", str(dense), str(tmp_path / "mine"), "--json")[0] == 0
-        assert world.run("model", "upcycle", str(tmp_path / "mine"), str(tmp_path / "moe"), "--experts", "4", "--json")[1]["is_exact"]
-        settings = ("name=recipe", "data.bytes_per_domain=60000", "data.held_out_bytes=2048", "placement.experts_per_peer=4", "rounds.inner_steps=5",
-                    "rounds.heartbeat_s=1", "rounds.lease_s=4", "stop.rounds=4", "train.batch_size=4")  # fmt: skip
+        assert world.run(
+            "model",
+            "upcycle",
+            str(tmp_path / "mine"),
+            str(tmp_path / "moe"),
+            "--experts",
+            "4",
+            "--json",
+        )[1]["is_exact"]
+        settings = (
+            "name=recipe",
+            "data.bytes_per_domain=60000",
+            "data.held_out_bytes=2048",
+            "placement.experts_per_peer=4",
+            "rounds.inner_steps=5",
+            "rounds.heartbeat_s=1",
+            "rounds.lease_s=4",
+            "stop.rounds=4",
+            "train.batch_size=4",
+        )
         sets = [part for setting in settings for part in ("--set", setting)]
-        code, _, err = world.run("init", str(tmp_path / "run"), "--model", str(tmp_path / "moe"), *sets, "--json")
+        code, _, err = world.run(
+            "init", str(tmp_path / "run"), "--model", str(tmp_path / "moe"), *sets, "--json"
+        )
         assert code == 0, err
         host = world.command(
-            "host", "host", str(tmp_path / "run"), "--address", "127.0.0.1", "--listen", "127.0.0.1", "--bootstrap-port", "0", "--service-port", "0",
-            "--json", "--log-json",
-        ).start()  # fmt: skip
+            "host",
+            "host",
+            str(tmp_path / "run"),
+            "--address",
+            "127.0.0.1",
+            "--listen",
+            "127.0.0.1",
+            "--bootstrap-port",
+            "0",
+            "--service-port",
+            "0",
+            "--json",
+            "--log-json",
+        ).start()
         invite = world.invite_of(host)
         data = ((), ("--data", str(tmp_path / "rows.jsonl")))
-        peers = [world.member("join", invite, f"peer-{i}", "--threads", "1", "--min-members", "2", *data[i]).start() for i in range(2)]
+        peers = [
+            world.member(
+                "join", invite, f"peer-{i}", "--threads", "1", "--min-members", "2", *data[i]
+            ).start()
+            for i in range(2)
+        ]
         assert [p.exit_code(150) for p in peers] == [0, 0], peers[0].tail()
         assert world.run("pull", invite, str(tmp_path / "pulled"), "--json")[0] == 0
-        assert (tmp_path / "pulled" / "tokenizer.json").read_bytes() == tokenizer, "the run's tokenizer came with it"
+        assert (tmp_path / "pulled" / "tokenizer.json").read_bytes() == tokenizer, (
+            "the run's tokenizer came with it"
+        )
         judged = world.run("model", "eval", str(tmp_path / "pulled"), "--json")[1]
         assert judged["nats_per_byte"] < 0.9 * judged["loss"], "a token is more than a byte"
-        assert world.run("generate", str(tmp_path / "pulled"), "def area", "--num-tokens", "8", "--json")[1]["text"]
-        assert world.run("model", "route", str(tmp_path / "pulled"), "def area(r):", "--json")[1]["pieces"]
+        assert world.run(
+            "generate", str(tmp_path / "pulled"), "def area", "--num-tokens", "8", "--json"
+        )[1]["text"]
+        assert world.run("model", "route", str(tmp_path / "pulled"), "def area(r):", "--json")[1][
+            "pieces"
+        ]
         assert ctrl_c(host)[0] == 0
-        assert world.run("export", str(tmp_path / "pulled"), str(tmp_path / "hf"), "--json")[1]["kind"] == "4 experts, 2 per token"
+        assert (
+            world.run("export", str(tmp_path / "pulled"), str(tmp_path / "hf"), "--json")[1]["kind"]
+            == "4 experts, 2 per token"
+        )
         with open_checkpoint(tmp_path / "moe") as before, open_checkpoint(tmp_path / "hf") as after:
             name = "model.layers.0.mlp.experts.{}.gate_proj.weight"
-            assert before(name.format(0)).equal(before(name.format(1))), "upcycled experts begin as copies"
-            assert not after(name.format(0)).equal(after(name.format(1))), "the swarm made them differ"
+            assert before(name.format(0)).equal(before(name.format(1))), (
+                "upcycled experts begin as copies"
+            )
+            assert not after(name.format(0)).equal(after(name.format(1))), (
+                "the swarm made them differ"
+            )
             model = build_model(after.spec, 0)
             model.load_state_dict(after.state())
-        theirs = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "hf", dtype=torch.float32)
+        theirs = transformers.AutoModelForCausalLM.from_pretrained(
+            tmp_path / "hf", dtype=torch.float32
+        )
         reads = transformers.AutoTokenizer.from_pretrained(tmp_path / "hf")
         text = "<|im_start|>user\nGr\u00fc\u00dfe<|im_end|>\n"
         with open_checkpoint(tmp_path / "hf") as after:
-            assert reads(text, add_special_tokens=False)["input_ids"] == tensor_of(after.tokenizer().encode(text.encode())).tolist()
+            assert (
+                reads(text, add_special_tokens=False)["input_ids"]
+                == tensor_of(after.tokenizer().encode(text.encode())).tolist()
+            )
         tokens = torch.randint(0, 320, (2, 30))
         with torch.no_grad():
-            torch.testing.assert_close(model(tokens).logits_BTV, theirs(tokens).logits, atol=1e-5, rtol=1e-5)
+            torch.testing.assert_close(
+                model(tokens).logits_BTV, theirs(tokens).logits, atol=1e-5, rtol=1e-5
+            )

@@ -1,4 +1,6 @@
-"""A liar was in: the organiser takes it out and goes back to the weights from before its first delta; the others go on from there."""
+"""A liar was in: the organiser takes it out and goes back to the weights from before its first
+delta; the others go on from there.
+"""
 
 from __future__ import annotations
 
@@ -36,14 +38,22 @@ def test_a_run_goes_on_from_before_a_liar_came(tmp_path: Path) -> None:
         assert code == 0, err
         assert "the run took the weights of merge" in said["answer"]
         assert world.run("pull", invite, str(tmp_path / "clean"), "--json")[0] == 0
-        losses = {name: world.run("model", "eval", str(tmp_path / name), "--json")[1]["loss"] for name in ("dirty", "clean")}
+        losses = {
+            name: world.run("model", "eval", str(tmp_path / name), "--json")[1]["loss"]
+            for name in ("dirty", "clean")
+        }
         assert losses["clean"] < losses["dirty"], "what it climbed is gone"
         world.contributions(invite, {"honest"})
         assert honest.events("returned")
         assert [ctrl_c(one)[0] for one in (host, honest)] == [0, 0]
         lines = entries_of(run, tmp_path / "log")
         back = next(i for i, line in enumerate(lines) if isinstance(line.entry, log.Returned))
-        senders = {one.peer for line in lines[back:] if isinstance(line.entry, log.Merged) for one in line.entry.senders}
+        senders = {
+            one.peer
+            for line in lines[back:]
+            if isinstance(line.entry, log.Merged)
+            for one in line.entry.senders
+        }
         assert senders
         assert peer not in senders
         world.assert_nothing_left()

@@ -1,7 +1,8 @@
-"""A real pretrained model, SmolLM2-135M: it comes out as it went in, and tuning it with the defaults does not make it worse.
+"""A real pretrained model, SmolLM2-135M: it comes out as it went in, and tuning it with the
+defaults does not make it worse.
 
-``python -m pytest tests/e2e/test_smollm2.py --full-length`` also tunes it with two members and their own texts for three rounds:
-a quarter of an hour on two cores.
+``python -m pytest tests/e2e/test_smollm2.py --full-length`` also tunes it with two members and
+their own texts for three rounds: a quarter of an hour on two cores.
 """
 
 from __future__ import annotations
@@ -24,22 +25,47 @@ NEEDED_BYTES = 14 << 30
 
 
 def tuned(world: Lab, model: Path) -> dict[str, tuple[float, float]]:
-    """Text -> (loss of the model, loss after three rounds of two members with a text each), nats per token of what nobody trained on."""
-    texts = {"code": embedded_domain("code", DataSpec()), "prose": embedded_domain("prose", DataSpec())}
+    """Text -> (loss of the model, loss after three rounds of two members with a text each), nats
+    per token of what nobody trained on.
+    """
+    texts = {
+        "code": embedded_domain("code", DataSpec()),
+        "prose": embedded_domain("prose", DataSpec()),
+    }
     for name, text in texts.items():
         (world.root / f"{name}.txt").write_bytes(text.train)
         (world.root / f"{name}-held-out.txt").write_bytes(text.held_out[:16_384])
-    code, _, err = world.run("init", str(world.root / "run"), "--model", str(model), "--set", "stop.rounds=3", "--json")
+    code, _, err = world.run(
+        "init", str(world.root / "run"), "--model", str(model), "--set", "stop.rounds=3", "--json"
+    )
     assert code == 0, err
     host = world.command(
-        "host", "host", str(world.root / "run"), "--address", "127.0.0.1", "--listen", "127.0.0.1", "--bootstrap-port", "0", "--service-port", "0", "--json",
-    ).start()  # fmt: skip
+        "host",
+        "host",
+        str(world.root / "run"),
+        "--address",
+        "127.0.0.1",
+        "--listen",
+        "127.0.0.1",
+        "--bootstrap-port",
+        "0",
+        "--service-port",
+        "0",
+        "--json",
+    ).start()
     invite = world.invite_of(host)
-    members = [world.member("join", invite, name, "--data", str(world.root / f"{name}.txt")).start() for name in texts]
+    members = [
+        world.member("join", invite, name, "--data", str(world.root / f"{name}.txt")).start()
+        for name in texts
+    ]
     assert [member.exit_code(3000) for member in members] == [0, 0]
     assert world.run("pull", invite, str(world.root / "tuned"), "--json")[0] == 0
     assert ctrl_c(host)[0] == 0
-    held_out = [part for name in texts for part in ("--text", f"{name}={world.root / f'{name}-held-out.txt'}")]
+    held_out = [
+        part
+        for name in texts
+        for part in ("--text", f"{name}={world.root / f'{name}-held-out.txt'}")
+    ]
     losses = []
     for folder in (model, world.root / "tuned"):
         code, found, err = world.run("model", "eval", str(folder), *held_out, "--json")
@@ -70,14 +96,19 @@ def test_a_pretrained_model_comes_out_as_it_went_in(folders: tuple[Path, Path]) 
     hashes = [sha256_of(folder / "model.safetensors") for folder in folders]
     assert hashes[0] == hashes[1], "names, shapes, numbers and their format"
     chat = [{"role": "user", "content": "What is the capital of France?"}]
-    prompts = [transformers.AutoTokenizer.from_pretrained(folder).apply_chat_template(chat, tokenize=False) for folder in folders]
+    prompts = [
+        transformers.AutoTokenizer.from_pretrained(folder).apply_chat_template(chat, tokenize=False)
+        for folder in folders
+    ]
     assert prompts[0] == prompts[1]
 
 
 @pytest.mark.long
 @pytest.mark.trial
 @pytest.mark.timeout(3600)
-def test_two_members_tune_it_with_the_defaults(tmp_path: Path, request: pytest.FixtureRequest) -> None:
+def test_two_members_tune_it_with_the_defaults(
+    tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
     if free_memory_bytes() < NEEDED_BYTES:
         pytest.skip(
             f"{free_memory_bytes() >> 30} GiB of memory are free, a host and two members of 135 M parameters need {NEEDED_BYTES >> 30}"

@@ -1,4 +1,6 @@
-"""A whole swarm of real processes: one member is killed and returns, the host is killed and returns, and all end with the weights that the log names."""
+"""A whole swarm of real processes: one member is killed and returns, the host is killed and
+returns, and all end with the weights that the log names.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,9 @@ def test_a_swarm_survives_a_killed_member_and_a_killed_host(tmp_path: Path) -> N
         host = world.host(run, "--verbose")
         invite = world.invite_of(host.start())
         names = {"anna", "ben", "cleo"}
-        members = [world.member("join", invite, name, "--verbose").start() for name in sorted(names)]
+        members = [
+            world.member("join", invite, name, "--verbose").start() for name in sorted(names)
+        ]
         world.contributions(invite, names)
         victim = members[-1]
         victim.kill()
@@ -37,7 +41,9 @@ def test_a_swarm_survives_a_killed_member_and_a_killed_host(tmp_path: Path) -> N
             return {one["name"] for one in progress if one["points"][-1]["time_s"] > since_s}
 
         measured = names | {SHARED_NAME, FIRST_NAME}
-        world.wait_for("losses of all members and of the shared model", lambda: measured_since(0) == measured)
+        world.wait_for(
+            "losses of all members and of the shared model", lambda: measured_since(0) == measured
+        )
         host.kill()
         before = entries_of(run, tmp_path / "log-before")
         world.host_again(host, run, invite)
@@ -45,10 +51,21 @@ def test_a_swarm_survives_a_killed_member_and_a_killed_host(tmp_path: Path) -> N
         world.contributions(invite, names)
         status = world.status(invite)
         assert status["run"] == run.manifest().run_id()
-        assert {m["name"]: m["role"] for m in status["members"]} == dict.fromkeys(names, "trainer") | {"host": "keeper"}
-        assert {m["module"] for m in status["modules"]} == {"trunk", "router", "expert.0", "expert.1", "expert.2", "expert.3"}
+        assert {m["name"]: m["role"] for m in status["members"]} == dict.fromkeys(
+            names, "trainer"
+        ) | {"host": "keeper"}
+        assert {m["module"] for m in status["modules"]} == {
+            "trunk",
+            "router",
+            "expert.0",
+            "expert.1",
+            "expert.2",
+            "expert.3",
+        }
         assert status["round"]["why"], "it says what it waits for"
-        world.wait_for("losses of all since the restart", lambda: measured_since(restarted_s) == measured)
+        world.wait_for(
+            "losses of all since the restart", lambda: measured_since(restarted_s) == measured
+        )
 
         assert world.run("stop", str(run.root), "--why", WHY, "--json")[0] == 0
         assert [member.exit_code(60) for member in members] == [0, 0, 0], members[0].tail()
@@ -56,13 +73,16 @@ def test_a_swarm_survives_a_killed_member_and_a_killed_host(tmp_path: Path) -> N
         assert all(WHY in one["why"] for one in results)
         code, pulled, err = world.run("pull", invite, str(tmp_path / "model"), "--json")
         assert code == 0, err
-        most = num_averaged(max(pulled["rounds"].values()))  # a host that was killed may lack updates from before that
+        # a host that was killed may lack updates from before that
+        most = num_averaged(max(pulled["rounds"].values()))
         assert 1 < pulled["num_averaged"] <= most
         judged = world.run("model", "eval", str(tmp_path / "model"), "--json")[1]
         assert judged["loss"] < math.log(256) - 0.5, "it has learned"
         progress = world.run("history", invite, "--json")[1]["progress"]
         assert {one["name"] for one in progress} == measured
-        assert all(one["points"][0]["time_s"] < restarted_s for one in progress), "what was known before the restart is kept"
+        assert all(one["points"][0]["time_s"] < restarted_s for one in progress), (
+            "what was known before the restart is kept"
+        )
         code, seconds = ctrl_c(host)
         assert (code, seconds < 5.0) == (0, True), host.tail()
 

@@ -1,4 +1,6 @@
-"""A member without p2p in a run of real processes: hivemind cannot be imported there, and everything goes through the host's service port."""
+"""A member without p2p in a run of real processes: hivemind cannot be imported there, and
+everything goes through the host's service port.
+"""
 
 from __future__ import annotations
 
@@ -16,18 +18,26 @@ def without_hivemind(command: Command, folder: Path) -> Command:
     """The command as on a machine that none of these is built for."""
     folder.mkdir(exist_ok=True)
     (folder / "sitecustomize.py").write_text("import sys\nsys.modules['hivemind'] = None\n")
-    command.env["PYTHONPATH"] = os.pathsep.join(filter(None, (str(folder), os.environ.get("PYTHONPATH"))))
-    command.prefix = (sys.executable, "-u")  # a process from its beginning, not a fork of one that has hivemind
+    command.env["PYTHONPATH"] = os.pathsep.join(
+        filter(None, (str(folder), os.environ.get("PYTHONPATH")))
+    )
+    # a process from its beginning, not a fork of one that has hivemind
+    command.prefix = (sys.executable, "-u")
     return command
 
 
 def start(world: Lab, invite: str) -> tuple[Command, Command]:
     ordinary = world.member("join", invite, "ordinary", "--domain", "code", "--verbose").start()
-    bare = without_hivemind(world.member("join", invite, "bare", "--domain", "prose", "--verbose"), world.root / "blocked").start()
+    bare = without_hivemind(
+        world.member("join", invite, "bare", "--domain", "prose", "--verbose"),
+        world.root / "blocked",
+    ).start()
     return ordinary, bare
 
 
-def test_a_member_without_p2p_contributes_comes_back_and_ends_with_the_same_model(tmp_path: Path) -> None:
+def test_a_member_without_p2p_contributes_comes_back_and_ends_with_the_same_model(
+    tmp_path: Path,
+) -> None:
     with lab(tmp_path) as world:
         run = world.init()
         host = world.host(run).start()
@@ -41,7 +51,10 @@ def test_a_member_without_p2p_contributes_comes_back_and_ends_with_the_same_mode
         bare.start()
         world.contributions(invite, {"bare"})
 
-        pulled = without_hivemind(world.command("pull", "pull", invite, str(tmp_path / "model"), "--json"), world.root / "blocked").start()
+        pulled = without_hivemind(
+            world.command("pull", "pull", invite, str(tmp_path / "model"), "--json"),
+            world.root / "blocked",
+        ).start()
         assert pulled.exit_code(60) == 0, pulled.tail()
         assert (tmp_path / "model" / "model.safetensors").exists()
 

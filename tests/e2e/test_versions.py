@@ -1,4 +1,6 @@
-"""Real processes that train on different texts end with a version of each member, and with one model of all."""
+"""Real processes that train on different texts end with a version of each member, and with one
+model of all.
+"""
 
 from __future__ import annotations
 
@@ -14,11 +16,27 @@ DOMAINS = ("code", "prose")
 @pytest.mark.timeout(200)
 def test_the_whole_knows_more_than_the_common_model(tmp_path: Path) -> None:
     with lab(tmp_path) as world:
-        run = world.init("placement.experts_per_peer=4", "rounds.up=1gbit", "stop.rounds=30", "data.held_out_bytes=4096")
+        run = world.init(
+            "placement.experts_per_peer=4",
+            "rounds.up=1gbit",
+            "stop.rounds=30",
+            "data.held_out_bytes=4096",
+        )
         host = world.host(run)
         invite = world.invite_of(host.start())
         members = [
-            world.member("join", invite, name, "--domain", name, "--shared-fraction", "0", "--min-members", "2").start() for name in DOMAINS
+            world.member(
+                "join",
+                invite,
+                name,
+                "--domain",
+                name,
+                "--shared-fraction",
+                "0",
+                "--min-members",
+                "2",
+            ).start()
+            for name in DOMAINS
         ]
         assert [one.exit_code(100) for one in members] == [0, 0], members[0].tail()
         assert ctrl_c(host)[0] == 0
@@ -30,17 +48,28 @@ def test_the_whole_knows_more_than_the_common_model(tmp_path: Path) -> None:
             return found
 
         assert pulled("whole", "--whole")["versions"] == sorted(DOMAINS)
-        whole = world.run("model", "eval", str(tmp_path / "whole"), "--text", "code", "--text", "prose", "--json")[1]
+        whole = world.run(
+            "model", "eval", str(tmp_path / "whole"), "--text", "code", "--text", "prose", "--json"
+        )[1]
         assert whole["loss"] < whole["loss_of_common"]
         pulled("common")
-        alike = world.run("model", "eval", str(tmp_path / "common"), "--text", "code", "--text", "prose", "--json")[1]
+        alike = world.run(
+            "model", "eval", str(tmp_path / "common"), "--text", "code", "--text", "prose", "--json"
+        )[1]
         assert alike["loss"] == pytest.approx(whole["loss_of_common"], abs=1e-4)
         pulled("own", "--member", "code")
-        own = world.run("model", "eval", str(tmp_path / "own"), "--text", "code", "--text", "prose", "--json")[1]
-        gain = {name: alike["loss_per_domain"][name] - own["loss_per_domain"][name] for name in DOMAINS}
-        # the gain on one text alone is within the noise of so short a run: tests/bench/LOG.md, 2026-12-25
+        own = world.run(
+            "model", "eval", str(tmp_path / "own"), "--text", "code", "--text", "prose", "--json"
+        )[1]
+        gain = {
+            name: alike["loss_per_domain"][name] - own["loss_per_domain"][name] for name in DOMAINS
+        }
+        # the gain on one text alone is within the noise of so short a run: tests/bench/LOG.md,
+        # 2026-12-25
         assert gain["code"] > gain["prose"], "a member's version leans towards its own text"
-        code, said, err = world.run("generate", str(tmp_path / "whole"), "def area(r):", "--num-tokens", "4", "--json")
+        code, said, err = world.run(
+            "generate", str(tmp_path / "whole"), "def area(r):", "--num-tokens", "4", "--json"
+        )
         assert (code, said["ok"]) == (0, True), err
         code, _, err = world.run("pull", invite, str(tmp_path / "other"), "--member", "cleo")
         assert code == 2

@@ -1,4 +1,6 @@
-"""One run in a lab: the organiser's host and its peers as real ``decentra`` processes, their output and the run's log. Decides nothing about networks."""
+"""One run in a lab: the organiser's host and its peers as real ``decentra`` processes, their output
+and the run's log. Decides nothing about networks.
+"""
 
 from __future__ import annotations
 
@@ -31,11 +33,26 @@ ORGANISER = "org"
 BOOTSTRAP_PORT, SERVICE_PORT = 7410, 7411
 
 TINY = (
-    "name=netlab", "model.hidden_size=32", "model.num_layers=2", "model.num_heads=2", "model.num_kv_heads=1", "model.head_dim=16",
-    "model.expert_hidden_size=32", "model.num_experts=4", "data.seq_len=64", "data.bytes_per_domain=65536", "data.held_out_bytes=4096",
-    "train.batch_size=4", "train.warmup_steps=2", "rounds.inner_steps=5", "rounds.cut_off_s=15", "rounds.merge_s=15",
-    "rounds.heartbeat_s=1", "rounds.lease_s=5", "rounds.rollback_s=30",
-)  # fmt: skip
+    "name=netlab",
+    "model.hidden_size=32",
+    "model.num_layers=2",
+    "model.num_heads=2",
+    "model.num_kv_heads=1",
+    "model.head_dim=16",
+    "model.expert_hidden_size=32",
+    "model.num_experts=4",
+    "data.seq_len=64",
+    "data.bytes_per_domain=65536",
+    "data.held_out_bytes=4096",
+    "train.batch_size=4",
+    "train.warmup_steps=2",
+    "rounds.inner_steps=5",
+    "rounds.cut_off_s=15",
+    "rounds.merge_s=15",
+    "rounds.heartbeat_s=1",
+    "rounds.lease_s=5",
+    "rounds.rollback_s=30",
+)
 
 
 @dataclass
@@ -53,17 +70,34 @@ class Child:
     _num_read_bytes: int = 0
 
     def start(self) -> None:
-        env = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1", "HOME": str(self.folder)}
+        env = {
+            **os.environ,
+            "OMP_NUM_THREADS": "1",
+            "PYTHONUNBUFFERED": "1",
+            "HOME": str(self.folder),
+        }
         with open(self.out, "ab") as out, open(self.err, "ab") as log:
             if self.is_forked and self.module == PLAIN:
-                self.process = fork(self.args, out.fileno(), log.fileno(), env, namespace=self.lab.namespace(self.name))
+                self.process = fork(
+                    self.args,
+                    out.fileno(),
+                    log.fileno(),
+                    env,
+                    namespace=self.lab.namespace(self.name),
+                )
                 if self.process is not None:
                     return
             command = self.lab.command(self.name, [sys.executable, *self.module, *self.args])
             self.process = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=out, stderr=log, env=env, cwd=ROOT, start_new_session=True,
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=out,
+                stderr=log,
+                env=env,
+                cwd=ROOT,
+                start_new_session=True,
                 preexec_fn=die_with_parent,
-            )  # fmt: skip
+            )
 
     @property
     def out(self) -> Path:
@@ -112,20 +146,32 @@ class Child:
     def said(self) -> dict[str, Any]:
         """The last JSON object on its stdout, empty when there is none."""
         lines = (
-            [line for line in self.out.read_text().splitlines() if line.startswith("{") and line.endswith("}")] if self.out.exists() else []
+            [
+                line
+                for line in self.out.read_text().splitlines()
+                if line.startswith("{") and line.endswith("}")
+            ]
+            if self.out.exists()
+            else []
         )
         return dict(json.loads(lines[-1])) if lines else {}
 
     def story(self, num_lines: int = 15) -> str:
-        lines = self.err.read_text(errors="replace").splitlines()[-num_lines:] if self.err.exists() else []
+        lines = (
+            self.err.read_text(errors="replace").splitlines()[-num_lines:]
+            if self.err.exists()
+            else []
+        )
         return "\n".join([f"--- {self.name} (status {self.status})", *lines])
 
 
 @dataclass
 class Crew:
-    """``with Crew(lab, folder, settings) as crew``: makes the run; every process ends with the block.
+    """``with Crew(lab, folder, settings) as crew``: makes the run; every process ends with the
+    block.
 
-    ``is_forked``: processes start without their first seconds, where nobody measures how soon they are there. ``module``: see ``altered``.
+    ``is_forked``: processes start without their first seconds, where nobody measures how soon they
+    are there. ``module``: see ``altered``.
     """
 
     lab: Lab
@@ -138,11 +184,23 @@ class Crew:
 
     def __enter__(self) -> Crew:
         create(self.run, None, [*TINY, *self.settings])
-        where = ["--address", self.lab.address(ORGANISER), "--bootstrap-port", str(BOOTSTRAP_PORT), "--service-port", str(SERVICE_PORT)]
+        where = [
+            "--address",
+            self.lab.address(ORGANISER),
+            "--bootstrap-port",
+            str(BOOTSTRAP_PORT),
+            "--service-port",
+            str(SERVICE_PORT),
+        ]
         self.host = self._child(ORGANISER, ["host", str(self.run), *where, "--json"])
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
         for child in self.children():
             child.send(signal.SIGINT)
         for child in self.children():
@@ -166,24 +224,44 @@ class Crew:
 
     def join(self, name: str, invite: str, *options: str) -> Child:
         """A trainer on the host of the lab that has its name."""
-        args = ["join", invite, "--name", name, "--dir", str(self.folder / name), "--json", *options]
+        args = [
+            "join",
+            invite,
+            "--name",
+            name,
+            "--dir",
+            str(self.folder / name),
+            "--json",
+            *options,
+        ]
         child = self.peers.setdefault(name, self._child(name, args))
         child.start()
         return child
 
     def stop_run(self) -> None:
         """The organiser ends the run."""
-        line = self.lab.command(ORGANISER, [sys.executable, "-m", "decentra.cli.main", "stop", str(self.run)])
+        line = self.lab.command(
+            ORGANISER, [sys.executable, "-m", "decentra.cli.main", "stop", str(self.run)]
+        )
         done = subprocess.run(line, cwd=ROOT, capture_output=True, text=True, timeout=60)
         assert done.returncode == 0, done.stderr
 
     def _child(self, name: str, args: Sequence[str]) -> Child:
-        return Child(name, [*args, "--verbose", "--log-json"], self.lab, self.folder, self.is_forked, self.module)
+        return Child(
+            name,
+            [*args, "--verbose", "--log-json"],
+            self.lab,
+            self.folder,
+            self.is_forked,
+            self.module,
+        )
 
     # ------------------------------------------------------------ waiting
 
     def until(self, condition: Callable[[], bool], timeout_s: float, what: str) -> None:
-        """Wait for ``condition``; fails at the deadline, or at once when a process failed, with everybody's last words."""
+        """Wait for ``condition``; fails at the deadline, or at once when a process failed, with
+        everybody's last words.
+        """
         deadline = time.monotonic() + timeout_s
         while not condition():
             failed = [child.name for child in self.children() if (child.status or 0) > 0]
@@ -199,7 +277,11 @@ class Crew:
     def until_over(self, timeout_s: float) -> dict[str, dict[str, Any]]:
         """Wait until every peer left by itself; what each says it did. Ends the host."""
         peers = self.peers.values()
-        self.until(lambda: all(child.status is not None for child in peers), timeout_s, "every peer has left")
+        self.until(
+            lambda: all(child.status is not None for child in peers),
+            timeout_s,
+            "every peer has left",
+        )
         assert {child.name: child.status for child in peers} == dict.fromkeys(self.peers, 0)
         assert self.host.end() == 0, self.host.story()
         return {name: child.said() for name, child in self.peers.items()}

@@ -1,7 +1,9 @@
-"""A laboratory of hosts in network namespaces, made and removed by the test that uses it. It knows nothing of decentra and needs root.
+"""A laboratory of hosts in network namespaces, made and removed by the test that uses it. It knows
+nothing of decentra and needs root.
 
-Nothing touches the machine's own network: every link is inside the lab's namespaces. Names carry the process id, so labs run side by side, and what
-a killed test left behind is removed by the next one.
+Nothing touches the machine's own network: every link is inside the lab's namespaces. Names carry
+the process id, so labs run side by side, and what a killed test left behind is removed by the next
+one.
 
 - ``block(a, b)``: no route between two hosts; packets vanish, as they do at most home routers.
 - ``outbound_only(a)``: a stateful filter inside the host lets answers in and nothing else.
@@ -44,7 +46,19 @@ def why_impossible(*, needs_filter: bool = False) -> str | None:
     try:
         run_ip("netns", "add", probe)
         try:
-            run_ip("-n", probe, "link", "add", "name", "probe0", "type", "veth", "peer", "name", "probe1")
+            run_ip(
+                "-n",
+                probe,
+                "link",
+                "add",
+                "name",
+                "probe0",
+                "type",
+                "veth",
+                "peer",
+                "name",
+                "probe1",
+            )
             if needs_filter:
                 _filter(probe)
         finally:
@@ -55,18 +69,24 @@ def why_impossible(*, needs_filter: bool = False) -> str | None:
 
 
 def need_lab(why_not: str | None) -> None:
-    """For a command that needs a lab: where none can be made it ends here, with exit code 3 and the reason as its JSON line."""
+    """For a command that needs a lab: where none can be made it ends here, with exit code 3 and the
+    reason as its JSON line.
+    """
     if why_not is not None:
         print(json.dumps({"left_out": f"no network lab: {why_not}"}), flush=True)
         raise SystemExit(3)
 
 
 class Lab:
-    """What every kind of laboratory has; ``_build`` makes the hosts, ``address`` says where they are."""
+    """What every kind of laboratory has; ``_build`` makes the hosts, ``address`` says where they
+    are.
+    """
 
     def __init__(self, hosts: Sequence[str]) -> None:
         assert 1 <= len(hosts) <= 60, "a lab has 1 to 60 hosts"
-        assert all(re.fullmatch(r"[a-z0-9]{1,8}", host) for host in hosts), "host names are short lower-case words"
+        assert all(re.fullmatch(r"[a-z0-9]{1,8}", host) for host in hosts), (
+            "host names are short lower-case words"
+        )
         self.hosts = tuple(hosts)
         self._made: list[str] = []
 
@@ -79,7 +99,12 @@ class Lab:
             raise
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
         self.close()
 
     def address(self, host: str) -> str:
@@ -105,7 +130,9 @@ class Lab:
         return f"{PREFIX}{os.getpid()}{host}"
 
     def command(self, host: str, args: Sequence[str]) -> list[str]:
-        """``args`` as a command line that runs on ``host``; the process keeps the id that starting it gives."""
+        """``args`` as a command line that runs on ``host``; the process keeps the id that starting
+        it gives.
+        """
         return ["ip", "netns", "exec", self.namespace(host), *args]
 
     def pids(self, host: str) -> list[int]:
@@ -113,11 +140,15 @@ class Lab:
         return [int(pid) for pid in run_ip("netns", "pids", self.namespace(host)).split()]
 
     def outbound_only(self, host: str) -> None:
-        """Nobody can open a connection to ``host``; what it opens itself works. Raises LabError where no packet filter is installed."""
+        """Nobody can open a connection to ``host``; what it opens itself works. Raises LabError
+        where no packet filter is installed.
+        """
         _filter(self.namespace(host))
 
     def close(self) -> None:
-        """Kill what still runs inside and remove every namespace; the links go with them. Safe to call twice."""
+        """Kill what still runs inside and remove every namespace; the links go with them. Safe to
+        call twice.
+        """
         for name in reversed(self._made):
             _remove(name)
         self._made.clear()
@@ -129,7 +160,9 @@ class Lab:
 
 
 class KernelLab(Lab):
-    """``with KernelLab(("org", "a", "b")) as lab``: each host has a /30 and one link into a router namespace, its only way out."""
+    """``with KernelLab(("org", "a", "b")) as lab``: each host has a /30 and one link into a router
+    namespace, its only way out.
+    """
 
     def __init__(self, hosts: Sequence[str]) -> None:
         super().__init__(hosts)
@@ -147,7 +180,9 @@ class KernelLab(Lab):
         self._rule("del", other, one)
 
     def masquerade(self, *hosts: str) -> None:
-        """Address translation, as at home and at carriers: others see the router's address, and nobody can open a connection to these hosts."""
+        """Address translation, as at home and at carriers: others see the router's address, and
+        nobody can open a connection to these hosts.
+        """
         tool = _filter_tool()
         for host in hosts:
             subnet, link = f"10.99.{self.hosts.index(host) + 1}.0/30", f"to-{host}"
@@ -157,8 +192,32 @@ class KernelLab(Lab):
                 rules = f"add rule ip nat out ip saddr {subnet} masquerade; add rule ip nat through oifname {link} ct state new drop"
                 _in(self._router, "nft", f"add table ip nat; {translate}; {drop}; {rules}")
             elif tool == "iptables":
-                _in(self._router, "iptables", "-t", "nat", "-A", "POSTROUTING", "-s", subnet, "-j", "MASQUERADE")
-                _in(self._router, "iptables", "-A", "FORWARD", "-o", link, "-m", "conntrack", "--ctstate", "NEW", "-j", "DROP")
+                _in(
+                    self._router,
+                    "iptables",
+                    "-t",
+                    "nat",
+                    "-A",
+                    "POSTROUTING",
+                    "-s",
+                    subnet,
+                    "-j",
+                    "MASQUERADE",
+                )
+                _in(
+                    self._router,
+                    "iptables",
+                    "-A",
+                    "FORWARD",
+                    "-o",
+                    link,
+                    "-m",
+                    "conntrack",
+                    "--ctstate",
+                    "NEW",
+                    "-j",
+                    "DROP",
+                )
             else:
                 raise LabError("a router that translates addresses needs 'nft' or 'iptables'")
 
@@ -171,7 +230,21 @@ class KernelLab(Lab):
         for number, host in enumerate(self.hosts, 1):
             name = self.namespace(host)
             self._namespace(name)
-            run_ip("link", "add", "name", "net0", "netns", name, "type", "veth", "peer", "name", f"to-{host}", "netns", self._router)
+            run_ip(
+                "link",
+                "add",
+                "name",
+                "net0",
+                "netns",
+                name,
+                "type",
+                "veth",
+                "peer",
+                "name",
+                f"to-{host}",
+                "netns",
+                self._router,
+            )
             run_ip("-n", self._router, "addr", "add", f"10.99.{number}.1/30", "dev", f"to-{host}")
             run_ip("-n", self._router, "link", "set", f"to-{host}", "up")
             run_ip("-n", name, "addr", "add", f"10.99.{number}.2/30", "dev", "net0")
@@ -181,7 +254,19 @@ class KernelLab(Lab):
     def _rule(self, verb: str, source: str, target: str) -> None:
         priority = str(_BLOCK_PRIORITY + self.hosts.index(source))
         subnet = f"10.99.{self.hosts.index(target) + 1}.0/30"
-        run_ip("-n", self._router, "rule", verb, "priority", priority, "iif", f"to-{source}", "to", subnet, "blackhole")
+        run_ip(
+            "-n",
+            self._router,
+            "rule",
+            verb,
+            "priority",
+            priority,
+            "iif",
+            f"to-{source}",
+            "to",
+            subnet,
+            "blackhole",
+        )
 
 
 def sweep() -> None:
@@ -216,9 +301,24 @@ def _filter(name: str) -> None:
     tool = _filter_tool()
     if tool == "nft":
         rules = "ct state established,related accept; iif lo accept"
-        _in(name, "nft", f"add table ip lab; add chain ip lab in {{ type filter hook input priority 0; policy drop; {rules}; }}")
+        _in(
+            name,
+            "nft",
+            f"add table ip lab; add chain ip lab in {{ type filter hook input priority 0; policy drop; {rules}; }}",
+        )
     elif tool == "iptables":
-        _in(name, "iptables", "-A", "INPUT", "-m", "conntrack", "--ctstate", "ESTABLISHED,RELATED", "-j", "ACCEPT")
+        _in(
+            name,
+            "iptables",
+            "-A",
+            "INPUT",
+            "-m",
+            "conntrack",
+            "--ctstate",
+            "ESTABLISHED,RELATED",
+            "-j",
+            "ACCEPT",
+        )
         _in(name, "iptables", "-A", "INPUT", "-i", "lo", "-j", "ACCEPT")
         _in(name, "iptables", "-P", "INPUT", "DROP")
     else:
@@ -235,7 +335,11 @@ def run_ip(*args: str) -> str:
 
 
 def _run(*args: str) -> str:
-    done = subprocess.run(args, capture_output=True, text=True, timeout=COMMAND_S, stdin=subprocess.DEVNULL)
+    done = subprocess.run(
+        args, capture_output=True, text=True, timeout=COMMAND_S, stdin=subprocess.DEVNULL
+    )
     if done.returncode:
-        raise LabError(f"{' '.join(args)}: {done.stderr.strip() or done.stdout.strip() or f'status {done.returncode}'}")
+        raise LabError(
+            f"{' '.join(args)}: {done.stderr.strip() or done.stdout.strip() or f'status {done.returncode}'}"
+        )
     return done.stdout

@@ -1,4 +1,6 @@
-"""The laboratory itself: who reaches whom, and that nothing is left. A lab that lies would make every other test here worthless."""
+"""The laboratory itself: who reaches whom, and that nothing is left. A lab that lies would make
+every other test here worthless.
+"""
 
 from __future__ import annotations
 
@@ -15,24 +17,30 @@ from wan import Link, WanLab, why_no_wan
 
 WHY_NOT = why_impossible(needs_filter=True)
 NO_WAN = why_no_wan()
-pytestmark = [pytest.mark.netlab, pytest.mark.skipif(WHY_NOT is not None, reason=f"no network lab: {WHY_NOT}")]
+pytestmark = [
+    pytest.mark.netlab,
+    pytest.mark.skipif(WHY_NOT is not None, reason=f"no network lab: {WHY_NOT}"),
+]
 
-LISTEN = (
-    "import socket; s = socket.create_server(('0.0.0.0', 9000)); print('ready', flush=True)\nwhile True: s.accept()[0].sendall(b'hello')"
-)
+LISTEN = "import socket; s = socket.create_server(('0.0.0.0', 9000)); print('ready', flush=True)\nwhile True: s.accept()[0].sendall(b'hello')"
 DIAL = "import socket, sys; s = socket.create_connection((sys.argv[1], 9000), 1.0); print(s.recv(5).decode())"
 
 
 def dial(lab: Lab, source: str, target: str) -> bool:
     """Whether ``source`` can open a TCP connection to ``target``, where ``listening`` listens."""
     done = subprocess.run(
-        lab.command(source, [sys.executable, "-c", DIAL, lab.address(target)]), capture_output=True, text=True, timeout=20
+        lab.command(source, [sys.executable, "-c", DIAL, lab.address(target)]),
+        capture_output=True,
+        text=True,
+        timeout=20,
     )
     return done.returncode == 0 and done.stdout.strip() == "hello"
 
 
 def listening(lab: Lab, host: str, program: str = LISTEN) -> subprocess.Popen[str]:
-    child = subprocess.Popen(lab.command(host, [sys.executable, "-c", program]), stdout=subprocess.PIPE, text=True)
+    child = subprocess.Popen(
+        lab.command(host, [sys.executable, "-c", program]), stdout=subprocess.PIPE, text=True
+    )
     assert child.stdout is not None
     assert child.stdout.readline().strip() == "ready"
     child.stdout.close()
@@ -40,7 +48,13 @@ def listening(lab: Lab, host: str, program: str = LISTEN) -> subprocess.Popen[st
 
 
 @pytest.mark.parametrize(
-    "kind", [KernelLab, pytest.param(WanLab, marks=pytest.mark.skipif(NO_WAN is not None, reason=f"no WAN: {NO_WAN}"))]
+    "kind",
+    [
+        KernelLab,
+        pytest.param(
+            WanLab, marks=pytest.mark.skipif(NO_WAN is not None, reason=f"no WAN: {NO_WAN}")
+        ),
+    ],
 )
 def test_policies_hold_and_lift(kind: type[KernelLab] | type[WanLab]) -> None:
     with kind(("org", "a", "b")) as lab:
@@ -86,7 +100,9 @@ def test_a_translating_router_hides_who_is_behind_it() -> None:
         try:
             for home in ("a", "b"):
                 args = lab.command(home, [sys.executable, "-c", ASK, lab.address("org")])
-                seen = subprocess.run(args, capture_output=True, text=True, timeout=20, check=True).stdout.strip()
+                seen = subprocess.run(
+                    args, capture_output=True, text=True, timeout=20, check=True
+                ).stdout.strip()
                 assert seen not in {lab.address(host) for host in lab.hosts}
                 assert not dial(lab, "org", home)
             assert not dial(lab, "a", "b")
@@ -118,7 +134,10 @@ with KernelLab(("a", "b")):
 @pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGKILL])
 def test_nothing_is_left_of_an_interrupted_lab(how: signal.Signals) -> None:
     holder = subprocess.Popen(
-        [sys.executable, "-c", HOLD, str(Path(__file__).parent)], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
+        [sys.executable, "-c", HOLD, str(Path(__file__).parent)],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,
+        text=True,
     )
     assert holder.stdout is not None
     try:
@@ -153,7 +172,9 @@ PUSH = (
 def test_links_are_as_slow_and_as_bad_as_asked_for() -> None:
     def pull() -> tuple[float, int, float]:
         args = lab.command("b", [sys.executable, "-c", PULL, lab.address("a")])
-        connected_s, num_bytes, took_s = subprocess.run(args, capture_output=True, text=True, timeout=60, check=True).stdout.split()
+        connected_s, num_bytes, took_s = subprocess.run(
+            args, capture_output=True, text=True, timeout=60, check=True
+        ).stdout.split()
         return float(connected_s), int(num_bytes), float(took_s)
 
     with WanLab(("a", "b"), Link(delay_s=0.1), seed=7) as lab:

@@ -1,4 +1,6 @@
-"""Real ``decentra`` processes on hosts that cannot all reach each other: homes behind routers, a cut cable, a restarted organiser."""
+"""Real ``decentra`` processes on hosts that cannot all reach each other: homes behind routers, a
+cut cable, a restarted organiser.
+"""
 
 from __future__ import annotations
 
@@ -14,23 +16,32 @@ from wan import Link, WanLab, why_no_wan
 
 WHY_NOT = why_impossible(needs_filter=True)
 pytestmark = [
-    pytest.mark.netlab, pytest.mark.trial, pytest.mark.timeout(170), pytest.mark.skipif(WHY_NOT is not None, reason=f"no network lab: {WHY_NOT}"),
-]  # fmt: skip
-needs_wan = pytest.mark.skipif(why_no_wan() is not None, reason=f"no lab with slow links: {why_no_wan()}")
+    pytest.mark.netlab,
+    pytest.mark.trial,
+    pytest.mark.timeout(170),
+    pytest.mark.skipif(WHY_NOT is not None, reason=f"no network lab: {WHY_NOT}"),
+]
+needs_wan = pytest.mark.skipif(
+    why_no_wan() is not None, reason=f"no lab with slow links: {why_no_wan()}"
+)
 HOMES = ("a", "b")
 SHARED = ("trunk/0", "router/0")
 CUT_S = 10.0
 
 
 def two_homes(lab: Lab) -> None:
-    """Only the organiser can be reached; the two homes neither accept connections nor have a route to each other."""
+    """Only the organiser can be reached; the two homes neither accept connections nor have a route
+    to each other.
+    """
     lab.block(*HOMES)
     for home in HOMES:
         lab.outbound_only(home)
 
 
 def one_router(lab: Lab) -> None:
-    """The two homes share a router that translates their addresses: what they say of themselves is true for nobody else."""
+    """The two homes share a router that translates their addresses: what they say of themselves is
+    true for nobody else.
+    """
     assert isinstance(lab, KernelLab)
     lab.masquerade(*HOMES)
 
@@ -63,13 +74,22 @@ def home_links(hosts: tuple[str, ...]) -> Lab:
 
 @pytest.mark.parametrize(
     ("make_lab", "hide", "options"),
-    [(wired, two_homes, ()), pytest.param(home_links, two_homes, ("--outbound-only",), marks=needs_wan), (wired, one_router, ())],
+    [
+        (wired, two_homes, ()),
+        pytest.param(home_links, two_homes, ("--outbound-only",), marks=needs_wan),
+        (wired, one_router, ()),
+    ],
     ids=["wired-listening-in-vain", "home-links-outbound-only", "translated-addresses"],
-)  # fmt: skip
+)
 def test_three_hosts(
-    tmp_path: Path, make_lab: Callable[[tuple[str, ...]], Lab], hide: Callable[[Lab], None], options: tuple[str, ...]
+    tmp_path: Path,
+    make_lab: Callable[[tuple[str, ...]], Lab],
+    hide: Callable[[Lab], None],
+    options: tuple[str, ...],
 ) -> None:
-    """Two homes contribute through the organiser alone, and nobody waits for a host that cannot be reached."""
+    """Two homes contribute through the organiser alone, and nobody waits for a host that cannot be
+    reached.
+    """
     with make_lab((ORGANISER, *HOMES)) as lab:
         hide(lab)
         with Crew(lab, tmp_path, is_forked=True) as crew:
@@ -89,7 +109,9 @@ def test_three_hosts(
 
 
 def test_partition(tmp_path: Path) -> None:
-    """A peer whose cable is pulled for a while is not waited for, and comes back and contributes without anybody's help."""
+    """A peer whose cable is pulled for a while is not waited for, and comes back and contributes
+    without anybody's help.
+    """
     with KernelLab((ORGANISER, *HOMES)) as lab:
         two_homes(lab)
         with Crew(lab, tmp_path, is_forked=True) as crew:
@@ -106,7 +128,11 @@ def test_partition(tmp_path: Path) -> None:
             )
             lab.set_link("b", is_up=True)
             before = num_shared(crew)
-            crew.until(lambda: num_shared(crew) >= before + 2, 60, "the home that was cut off contributes again")
+            crew.until(
+                lambda: num_shared(crew) >= before + 2,
+                60,
+                "the home that was cut off contributes again",
+            )
             crew.stop_run()
             check_agreement(crew, crew.until_over(30))
         check_left_alone(lab)
@@ -114,7 +140,9 @@ def test_partition(tmp_path: Path) -> None:
 
 
 def test_restarted_organiser(tmp_path: Path) -> None:
-    """The organiser's host is killed and started again: two homes that nobody can dial find back to it, and rounds go on from the log."""
+    """The organiser's host is killed and started again: two homes that nobody can dial find back to
+    it, and rounds go on from the log.
+    """
     with KernelLab((ORGANISER, *HOMES)) as lab:
         two_homes(lab)
         with Crew(lab, tmp_path, is_forked=True) as crew:
@@ -125,9 +153,15 @@ def test_restarted_organiser(tmp_path: Path) -> None:
             crew.host.end_now()
             before, num_before = num_shared(crew), crew.num_merged()
             assert crew.start_host() == invite
-            crew.until(lambda: num_shared(crew) >= before + 3, 60, "both homes contribute after the restart")
+            crew.until(
+                lambda: num_shared(crew) >= before + 3,
+                60,
+                "both homes contribute after the restart",
+            )
             crew.stop_run()
             check_agreement(crew, crew.until_over(30))
-            assert len(contributors(crew.entries(), "trunk/0")) >= num_before + 3, "merged rounds were lost in the restart"
+            assert len(contributors(crew.entries(), "trunk/0")) >= num_before + 3, (
+                "merged rounds were lost in the restart"
+            )
         check_left_alone(lab)
     assert left_over(os.getpid()) == []

@@ -1,7 +1,9 @@
-"""A laboratory whose links are slow and bad on purpose: hosts joined by a user-space network with delay, jitter, loss, rate and partitions.
+"""A laboratory whose links are slow and bad on purpose: hosts joined by a user-space network with
+delay, jitter, loss, rate and partitions.
 
-Every host has one TUN device; a thread of this process carries packets between them and keeps the clock of every directed link. No queueing
-discipline of the kernel is needed, and one seed gives one sequence of losses. It carries some ten thousand packets a second: enough for home links.
+Every host has one TUN device; a thread of this process carries packets between them and keeps the
+clock of every directed link. No queueing discipline of the kernel is needed, and one seed gives one
+sequence of losses. It carries some ten thousand packets a second: enough for home links.
 """
 
 from __future__ import annotations
@@ -59,14 +61,21 @@ class Traffic:
 
 
 class WanLab(Lab):
-    """``with WanLab(("org", "a", "b"), Link(delay_s=0.04)) as lab``: every pair of hosts has a link in each direction.
+    """``with WanLab(("org", "a", "b"), Link(delay_s=0.04)) as lab``: every pair of hosts has a link
+    in each direction.
 
-    ``access_bytes_per_s``: what a host sends to all others together, and gets from them, is no faster than this (0: no limit). Large packets
-    (``mtu_bytes``) let the carrying thread move more.
+    ``access_bytes_per_s``: what a host sends to all others together, and gets from them, is no
+    faster than this (0: no limit). Large packets (``mtu_bytes``) let the carrying thread move more.
     """
 
     def __init__(
-        self, hosts: Sequence[str], link: Link = Link(), *, seed: int = 0, access_bytes_per_s: float = 0.0, mtu_bytes: int = MTU_BYTES
+        self,
+        hosts: Sequence[str],
+        link: Link = Link(),
+        *,
+        seed: int = 0,
+        access_bytes_per_s: float = 0.0,
+        mtu_bytes: int = MTU_BYTES,
     ) -> None:
         super().__init__(hosts)
         self.links = {(one, other): link for one in hosts for other in hosts if one != other}
@@ -141,7 +150,9 @@ class WanLab(Lab):
 
     def _carry(self) -> None:
         on_the_way: list[tuple[float, int, tuple[str, str], bytes]] = []
-        free_at_s = dict.fromkeys([*self.links, *((way, host) for host in self.hosts for way in (_UP, _DOWN))], 0.0)
+        free_at_s = dict.fromkeys(
+            [*self.links, *((way, host) for host in self.hosts for way in (_UP, _DOWN))], 0.0
+        )
         last_due_s = dict.fromkeys(self.links, 0.0)
         order = itertools.count()  # packets due at the same time leave as they came
         by_number = dict(enumerate(self.hosts, 1))
@@ -156,12 +167,20 @@ class WanLab(Lab):
                         return
                     for packet in _read(key.fd):
                         pair = (key.data, by_number.get(packet[19], ""))
-                        if pair in self.links and (due_s := self._due(pair, len(packet), free_at_s, last_due_s)) is not None:
+                        if (
+                            pair in self.links
+                            and (due_s := self._due(pair, len(packet), free_at_s, last_due_s))
+                            is not None
+                        ):
                             heapq.heappush(on_the_way, (due_s, next(order), pair, packet))
                 self._deliver(on_the_way)
 
     def _due(
-        self, pair: tuple[str, str], num_bytes: int, free_at_s: dict[tuple[str, str], float], last_due_s: dict[tuple[str, str], float]
+        self,
+        pair: tuple[str, str],
+        num_bytes: int,
+        free_at_s: dict[tuple[str, str], float],
+        last_due_s: dict[tuple[str, str], float],
     ) -> float | None:
         """When a packet that starts now arrives; None when it never does."""
         link, traffic, now = self.links[pair], self.traffic[pair], time.monotonic()

@@ -21,7 +21,9 @@ from tests.sim.seeds import large, simulate
 def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--seeds", type=int, default=20)
-    parser.add_argument("--first", type=int, default=0, help="a violation names the seed that shows it")
+    parser.add_argument(
+        "--first", type=int, default=0, help="a violation names the seed that shows it"
+    )
     parser.add_argument("--jobs", type=int, default=2)
     parser.add_argument("--json", action="store_true", help="one JSON object as the last line")
     parser.add_argument("--members", type=int, help="one swarm of this size without faults")
@@ -49,9 +51,17 @@ def main() -> int:
             if told.violation:
                 violations.append(told.violation)
                 print(f"VIOLATION {told.violation}", file=sys.stderr, flush=True)
-    found = {"ok": not violations, "seeds": args.seeds, "violations": len(violations), "rounds_confirmed": rounds, "crashes": crashes}
+    found = {
+        "ok": not violations,
+        "seeds": args.seeds,
+        "violations": len(violations),
+        "rounds_confirmed": rounds,
+        "crashes": crashes,
+    }
     print(
-        json.dumps(found) if args.json else f"{args.seeds} seeds, {len(violations)} violations, {rounds} rounds merged, {crashes} crashes"
+        json.dumps(found)
+        if args.json
+        else f"{args.seeds} seeds, {len(violations)} violations, {rounds} rounds merged, {crashes} crashes"
     )
     return bool(violations)
 

@@ -1,4 +1,6 @@
-"""asyncio on virtual time: where no task is ready, the clock jumps to the next timer. One seed, one execution."""
+"""asyncio on virtual time: where no task is ready, the clock jumps to the next timer. One seed, one
+execution.
+"""
 
 from __future__ import annotations
 

@@ -35,7 +35,9 @@ class Crash(BaseException):
 
 @dataclass
 class MemoryDisk:
-    """Files of one machine. ``crash_at``: before this number of writes more; what was not synced is lost then. ``is_full``: for the moment."""
+    """Files of one machine. ``crash_at``: before this number of writes more; what was not synced is
+    lost then. ``is_full``: for the moment.
+    """
 
     files: dict[str, bytes] = field(default_factory=dict)
     genesis: Mapping[Digest, bytes] = field(default_factory=dict)  # at the host, and only read
@@ -104,7 +106,13 @@ class MemoryJournal:
     crash_at: int | None = None
     is_full: bool = False
 
-    def append(self, lines: Sequence[bytes], rows: Mapping[str, bytes] = MappingProxyType({}), *, first: int | None = None) -> None:
+    def append(
+        self,
+        lines: Sequence[bytes],
+        rows: Mapping[str, bytes] = MappingProxyType({}),
+        *,
+        first: int | None = None,
+    ) -> None:
         if self.is_full:
             raise OSError(28, "no space left")
         torn = False
@@ -122,7 +130,9 @@ class MemoryJournal:
             raise Crash
 
     def newest(self) -> tuple[int, list[bytes]]:
-        first = max((number for number, line in self.lines.items() if log.is_beginning(line)), default=1)
+        first = max(
+            (number for number, line in self.lines.items() if log.is_beginning(line)), default=1
+        )
         return first, self.read(first - 1, 1 << 30)
 
     def read(self, after: int, limit: int) -> list[bytes]:
@@ -143,19 +153,42 @@ class MemoryJournal:
 
 
 class Training:
-    """Stands for the loop of a user: each step adds something to the live weights, and remembers how much in all."""
+    """Stands for the loop of a user: each step adds something to the live weights, and remembers
+    how much in all.
+    """
 
     def __init__(
-        self, layout: Layout, rng: random.Random, step_s: float, num_steps: int | None, awake: Callable[[], Awaitable[None]]
-    ) -> None:  # fmt: skip
-        self.layout, self.rng, self.step_s, self.last, self._awake = layout, rng, step_s, num_steps, awake
-        self.trained, self.is_paused, self.is_done, self.is_finished = frozenset[FragmentId](), True, False, False
-        self.waits_for_others, self.given_up = True, frozenset[FragmentId]()  # with an expert a member gives up its progress there
+        self,
+        layout: Layout,
+        rng: random.Random,
+        step_s: float,
+        num_steps: int | None,
+        awake: Callable[[], Awaitable[None]],
+    ) -> None:
+        self.layout, self.rng, self.step_s, self.last, self._awake = (
+            layout,
+            rng,
+            step_s,
+            num_steps,
+            awake,
+        )
+        self.trained, self.is_paused, self.is_done, self.is_finished = (
+            frozenset[FragmentId](),
+            True,
+            False,
+            False,
+        )
+        # with an expert a member gives up its progress there
+        self.waits_for_others, self.given_up = True, frozenset[FragmentId]()
         self.values = {f.id: torch.zeros(f.num_elements) for f in layout.fragments}
-        self.total = {f.id: torch.zeros(f.num_elements, dtype=torch.float64) for f in layout.fragments}  # trained by this process
+        # trained by this process
+        self.total = {
+            f.id: torch.zeros(f.num_elements, dtype=torch.float64) for f in layout.fragments
+        }
         self.copied: dict[FragmentId, Tensor] = {}  # while it is read
         self.at_read: dict[FragmentId, list[Tensor]] = defaultdict(list)
-        self.at_load: dict[FragmentId, Tensor] = {}  # ``total`` when live weights were replaced last
+        # ``total`` when live weights were replaced last
+        self.at_load: dict[FragmentId, Tensor] = {}
         self.num_steps = 0
         self._limit: int | None = None
         self.on_steps: Callable[[], None] = lambda: None
@@ -171,7 +204,13 @@ class Training:
             if self.is_paused or (self._limit is not None and self.num_steps >= self._limit):
                 continue
             for fragment in sorted(self.trained):
-                step_N = torch.frombuffer(bytearray(self.rng.randbytes(self.values[fragment].numel())), dtype=torch.int8) / 4096
+                step_N = (
+                    torch.frombuffer(
+                        bytearray(self.rng.randbytes(self.values[fragment].numel())),
+                        dtype=torch.int8,
+                    )
+                    / 4096
+                )
                 self.values[fragment] = self.values[fragment] + step_N
                 self.total[fragment] += step_N
             self.num_steps += 1
@@ -182,7 +221,9 @@ class Training:
     async def set_trained(self, trained: frozenset[FragmentId]) -> None:
         self.trained, self.given_up = trained, self.given_up | (self.trained - trained)
 
-    async def read(self, fragments: Collection[FragmentId], use: Callable[[bool], Awaitable[T]]) -> T:
+    async def read(
+        self, fragments: Collection[FragmentId], use: Callable[[bool], Awaitable[T]]
+    ) -> T:
         await asyncio.sleep(self.step_s / 2)
         for fragment in fragments:
             self.at_read[fragment].append(self.total[fragment].clone())
@@ -210,7 +251,9 @@ class Training:
             self.at_load[fragment] = self.total[fragment].clone()
         for place in (self.values, self.copied):
             if fragment in place:
-                place[fragment] = place[fragment] + values_N if what == "shift" else values_N.clone()
+                place[fragment] = (
+                    place[fragment] + values_N if what == "shift" else values_N.clone()
+                )
 
     def hand_over(self) -> None:
         pass
@@ -249,7 +292,8 @@ class Machine:
     copy: MemoryJournal = field(default_factory=MemoryJournal)
     num_processes: int = 0
     agent: Agent | None = None
-    exchange: Exchange | None = None  # while the process lives: the host's serves on after the run's end
+    # while the process lives: the host's serves on after the run's end
+    exchange: Exchange | None = None
     loop: Training | None = None
     task: asyncio.Task[Any] | None = None
     serving: set[asyncio.Task[Any]] = field(default_factory=set)

@@ -23,17 +23,29 @@ T = TypeVar("T")
 
 
 class _Writer:
-    """One direction of a stream: bytes arrive in order, once the lines of both machines have carried them, and after a delay."""
+    """One direction of a stream: bytes arrive in order, once the lines of both machines have
+    carried them, and after a delay.
+    """
 
-    def __init__(self, sender: Machine, receiver: Machine, target: asyncio.StreamReader, delay_s: float) -> None:
-        self._sender, self._receiver, self._target, self._delay_s = sender, receiver, target, delay_s
+    def __init__(
+        self, sender: Machine, receiver: Machine, target: asyncio.StreamReader, delay_s: float
+    ) -> None:
+        self._sender, self._receiver, self._target, self._delay_s = (
+            sender,
+            receiver,
+            target,
+            delay_s,
+        )
         self._sent_at = self._free_at = 0.0
         self.is_cut = False
 
     def write(self, data: Buffer) -> None:
         loop = asyncio.get_running_loop()
-        self._sent_at = max(line.carry(len(data), loop.time()) for line in (self._sender.up, self._receiver.down))
-        self._free_at = max(self._free_at + 1e-9, self._sent_at + self._delay_s)  # timers of one moment have no order
+        self._sent_at = max(
+            line.carry(len(data), loop.time()) for line in (self._sender.up, self._receiver.down)
+        )
+        # timers of one moment have no order
+        self._free_at = max(self._free_at + 1e-9, self._sent_at + self._delay_s)
         loop.call_at(self._free_at, self._arrive, bytes(data))
 
     def _arrive(self, data: bytes) -> None:
@@ -84,7 +96,10 @@ class Network:
             raise Unreachable(f"{peer} does not answer")
         ours, theirs = asyncio.StreamReader(), asyncio.StreamReader()
         me = self._world.machines[self._me]
-        there, back = _Writer(me, other, theirs, self._world.delay_s()), _Writer(other, me, ours, self._world.delay_s())
+        there, back = (
+            _Writer(me, other, theirs, self._world.delay_s()),
+            _Writer(other, me, ours, self._world.delay_s()),
+        )
         mine, its = Line(ours, there, back), Line(theirs, back, there)
         self._world.lines.append((self._me, peer, mine))
         other.serving.add(task := asyncio.ensure_future(other.exchange.serve(self._me, its)))
@@ -102,16 +117,22 @@ class _Session:
     async def send(self, *messages: MemberMessage) -> None:
         await self._world.machines[self._mailbox.peer].awake()
         await asyncio.sleep(self._world.delay_s())
-        if self._service is not self._world.service or not self._world.is_connected(self._mailbox.peer, None):
+        if self._service is not self._world.service or not self._world.is_connected(
+            self._mailbox.peer, None
+        ):
             raise Unreachable("the stream broke")
         for message in messages:
-            self._service.deliver(self._mailbox.peer, canonical.from_bytes(type(message), canonical.to_bytes(message)))
+            self._service.deliver(
+                self._mailbox.peer, canonical.from_bytes(type(message), canonical.to_bytes(message))
+            )
 
     async def messages(self) -> AsyncIterator[Any]:
         while found := await self._mailbox.get():
             await self._world.machines[self._mailbox.peer].awake()
             await asyncio.sleep(self._world.delay_s())
-            if self._service is not self._world.service or not self._world.is_connected(self._mailbox.peer, None):
+            if self._service is not self._world.service or not self._world.is_connected(
+                self._mailbox.peer, None
+            ):
                 return
             self._world.machines[self._mailbox.peer].was_welcome = True
             for message in found:
@@ -140,7 +161,10 @@ class Away:
         try:
             with suppress(NotAMember):
                 return _Session(self._world, await self.answer(service, service.attend(hello)))
-            await self.answer(service, service.join(hello.peer, hello.role, hello.process, hello.name, "0" * 16, 5000))
+            await self.answer(
+                service,
+                service.join(hello.peer, hello.role, hello.process, hello.name, "0" * 16, 5000),
+            )
             return _Session(self._world, await self.answer(service, service.attend(hello)))
         except AlreadyHere as error:
             raise Unreachable(str(error)) from None

@@ -1,9 +1,10 @@
 """Random swarms with random faults, one after the other or together. One seed, one history.
 
-Members and the service crash at any write; lines break; members come and go; machines sleep at any moment, have full disks, and train, merge or send far
-slower than others; old deltas arrive; the host comes back with an older copy of its log, and may lose the rest;
-another run answers at its address; its clock jumps; the organiser goes back.
-When the faults are over, every trainer's deltas have to count again, and ``stop`` has to end the run with the same weights at all members.
+Members and the service crash at any write; lines break; members come and go; machines sleep at any
+moment, have full disks, and train, merge or send far slower than others; old deltas arrive; the
+host comes back with an older copy of its log, and may lose the rest; another run answers at its
+address; its clock jumps; the organiser goes back. When the faults are over, every trainer's deltas
+have to count again, and ``stop`` has to end the run with the same weights at all members.
 """
 
 from __future__ import annotations
@@ -25,9 +26,26 @@ from tests.sim.world import World
 
 FAULTS_S = 60.0  # virtual time with faults
 FAULTS = (
-    "crash", "crash at a write", "service", "service at a write", "cut", "cut from the service", "leave", "sleep", "full disk", "full disk of the service",
-    "older copy", "other run", "clock", "power cut", "rollback", "slow machine", "slow line", "late deltas", "lost entries",
-)  # fmt: skip
+    "crash",
+    "crash at a write",
+    "service",
+    "service at a write",
+    "cut",
+    "cut from the service",
+    "leave",
+    "sleep",
+    "full disk",
+    "full disk of the service",
+    "older copy",
+    "other run",
+    "clock",
+    "power cut",
+    "rollback",
+    "slow machine",
+    "slow line",
+    "late deltas",
+    "lost entries",
+)
 
 
 @dataclass(frozen=True)
@@ -42,7 +60,9 @@ def simulate(seed: int) -> Told:
     """A violation names the promise that was broken, and the seed that shows it."""
     rng = random.Random(seed)
     rules: dict[str, Any] = {"stop": {"date": 1e9 + 1e5}, "rounds": {"overlap": seed % 4 != 3}}
-    world = World(seed, latency_s=rng.choice([0.001, 0.02, 0.2]), step_s=rng.choice([0.05, 0.3, 1.0]), **rules)
+    world = World(
+        seed, latency_s=rng.choice([0.001, 0.02, 0.2]), step_s=rng.choice([0.05, 0.3, 1.0]), **rules
+    )
     try:
         run(_story(world, rng))
         return Told(seed, world.num_rounds, world.num_crashes)
@@ -51,19 +71,28 @@ def simulate(seed: int) -> Told:
 
 
 def large(num_members: int, num_rounds: int) -> float:
-    """Virtual seconds that a swarm of this size needs for so many merges of the trunk, from its start on."""
+    """Virtual seconds that a swarm of this size needs for so many merges of the trunk, from its
+    start on.
+    """
     world = World(latency_s=0.02, step_s=1.0, admission={"max_members": 4096})
 
     async def story() -> float:
         await world.start_service()
         host = world.start("host", Role.KEEPER).agent
-        await world.until(lambda: host is not None and host.follower.has_weights)  # a host prints its invite when it is ready
+        # a host prints its invite when it is ready
+        await world.until(lambda: host is not None and host.follower.has_weights)
         for number in range(num_members):
             world.start(f"t{number}")
-        await world.until(lambda: world.service is not None and world.service.coordinator.num_rounds >= num_rounds, 1e6)
+        await world.until(
+            lambda: (
+                world.service is not None and world.service.coordinator.num_rounds >= num_rounds
+            ),
+            1e6,
+        )
         return asyncio.get_running_loop().time()
 
-    with patch.object(log, "parse", lru_cache(maxsize=1024)(log.parse)):  # a pure function, which all members call with the same lines
+    # a pure function, which all members call with the same lines
+    with patch.object(log, "parse", lru_cache(maxsize=1024)(log.parse)):
         return run(story())
 
 
@@ -83,7 +112,9 @@ async def _story(world: World, rng: random.Random) -> None:
     await world.until_all_move(2, 400)
     world.check()
     for line in () if world.has_lost_lines else world.entries():
-        assert not (isinstance(line.entry, log.Returned) and line.entry.keeps_progress), f"a merged update was lost: {line.entry.why}"
+        assert not (isinstance(line.entry, log.Returned) and line.entry.keeps_progress), (
+            f"a merged update was lost: {line.entry.why}"
+        )
     await _stop(world)
 
 
@@ -112,10 +143,14 @@ async def _fault(world: World, rng: random.Random, names: list[str]) -> None:
             rng.choice([machine.up, machine.down]).bytes_per_s = rng.choice([2e3, 2e4])
         case "full disk":
             machine.disk.is_full = True
-            asyncio.get_running_loop().call_later(rng.uniform(0, 30), setattr, machine.disk, "is_full", False)
+            asyncio.get_running_loop().call_later(
+                rng.uniform(0, 30), setattr, machine.disk, "is_full", False
+            )
         case "full disk of the service":
             world.journal.is_full = True
-            asyncio.get_running_loop().call_later(rng.uniform(0, 30), setattr, world.journal, "is_full", False)
+            asyncio.get_running_loop().call_later(
+                rng.uniform(0, 30), setattr, world.journal, "is_full", False
+            )
         case "older copy" if world.service is not None:
             copy = dict(world.journal.lines), dict(world.journal.rows)
             await asyncio.sleep(rng.uniform(0, 20))
@@ -127,7 +162,8 @@ async def _fault(world: World, rng: random.Random, names: list[str]) -> None:
             _go_back_to(world, *copy)
             world.cuts |= (away := {frozenset((PeerId(one), None)) for one in names})
             await world.start_service()
-            world.start(f"keeper {rng.random()}", Role.KEEPER)  # with its admission the service writes an entry of its own
+            # with its admission the service writes an entry of its own
+            world.start(f"keeper {rng.random()}", Role.KEEPER)
             await asyncio.sleep(20)
             world.cuts -= away
         case "late deltas":
@@ -179,7 +215,10 @@ async def _heal(world: World) -> None:
     world.journal.crash_at, world.journal.is_full, world.is_other_run = None, False, False
     for machine in world.machines.values():
         machine.disk.crash_at, machine.disk.is_full = None, False
-    await world.until(lambda: not any(m.agent is not None and m.agent._why_left for m in world.machines.values()), 90)
+    await world.until(
+        lambda: not any(m.agent is not None and m.agent._why_left for m in world.machines.values()),
+        90,
+    )
     await _restart(world)
 
 
@@ -191,7 +230,9 @@ async def _stop(world: World) -> None:
     await world.until(lambda: all(one.agent is None for one in world.machines.values()), 120)
     assert not world.failures, world.failures[0]
     for one in world.machines.values():
-        assert one.last_weights == {f: at.weights for f, at in coordinator.standings.items()}, f"{one.peer} left without the last weights"
+        assert one.last_weights == {f: at.weights for f, at in coordinator.standings.items()}, (
+            f"{one.peer} left without the last weights"
+        )
     host = world.machines[PeerId("host")]
     host.disk.lose_power()
     last, host.last_weights = host.last_weights, {}

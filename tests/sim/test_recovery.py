@@ -1,4 +1,6 @@
-"""Situations in which a run stood still or lost merges, each made on purpose in the simulated swarm."""
+"""Situations in which a run stood still or lost merges, each made on purpose in the simulated
+swarm.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,9 @@ TRUNK = FragmentId("trunk/0")
 HOST, ANNA, BEN, CLEO = map(PeerId, ("host", "anna", "ben", "cleo"))
 
 
-async def started(*trainers: PeerId, latency_s: float = 0.01, num_steps: int | None = None, **changes: Any) -> World:
+async def started(
+    *trainers: PeerId, latency_s: float = 0.01, num_steps: int | None = None, **changes: Any
+) -> World:
     world = World(latency_s=latency_s, **changes)
     await world.start_service()
     world.start(HOST, Role.KEEPER)
@@ -64,8 +68,12 @@ def has_gone_back(world: World) -> bool:
 # ---------------------------------------------------------------- reducers and witnesses
 
 
-def test_a_witness_listens_again_after_it_dropped_its_streams_twice_in_a_row(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As several late updates make it do after a broken line. It missed the second time, and checked no update any more."""
+def test_a_witness_listens_again_after_it_dropped_its_streams_twice_in_a_row(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """As several late updates make it do after a broken line. It missed the second time, and
+    checked no update any more.
+    """
 
     async def story() -> None:
         world = await started(ANNA)
@@ -89,7 +97,9 @@ def test_a_witness_listens_again_after_it_dropped_its_streams_twice_in_a_row(mon
 
 
 def test_members_that_keep_offering_void_deltas_do_not_stop_a_fragment() -> None:
-    """Each refusal named a delta that its sender had replaced by the next one meanwhile, so no update counted."""
+    """Each refusal named a delta that its sender had replaced by the next one meanwhile, so no
+    update counted.
+    """
 
     async def story() -> None:
         world = await started(ANNA, BEN, CLEO, latency_s=0.05)
@@ -100,7 +110,11 @@ def test_members_that_keep_offering_void_deltas_do_not_stop_a_fragment() -> None
 
         async def flood() -> None:
             for serial in count(10**6):
-                world.deliver_late((BEN, CLEO)[serial % 2], replace(sent, stamp=replace(sent.stamp, serial=serial, num_returns=7)), packet)
+                world.deliver_late(
+                    (BEN, CLEO)[serial % 2],
+                    replace(sent, stamp=replace(sent.stamp, serial=serial, num_returns=7)),
+                    packet,
+                )
                 await asyncio.sleep(0.02)
 
         flooding, before = asyncio.create_task(flood()), coordinator_of(world).num_rounds
@@ -111,18 +125,27 @@ def test_members_that_keep_offering_void_deltas_do_not_stop_a_fragment() -> None
 
 
 def test_a_late_update_of_a_former_reducer_does_not_stop_a_fragment() -> None:
-    """The witness checked the update that came last, and the service waited for a check of the other one."""
+    """The witness checked the update that came last, and the service waited for a check of the
+    other one.
+    """
 
     async def story() -> None:
         world = await started(ANNA, BEN, latency_s=0.2)
         coordinator = coordinator_of(world)
         task = next(task for task in coordinator.plan.tasks if task.fragment == TRUNK)
-        await world.until(lambda: TRUNK not in coordinator.reports and TRUNK not in coordinator.checks)
-        world.machines[task.witness].awake_at = asyncio.get_running_loop().time() + 6  # which holds its check back
+        await world.until(
+            lambda: TRUNK not in coordinator.reports and TRUNK not in coordinator.checks
+        )
+        # which holds its check back
+        world.machines[task.witness].awake_at = asyncio.get_running_loop().time() + 6
         await asyncio.sleep(5)
-        packet = next(packet for (_, _, fragment, _), packet in world.deltas.items() if fragment == TRUNK)
+        packet = next(
+            packet for (_, _, fragment, _), packet in world.deltas.items() if fragment == TRUNK
+        )
         for name in world.machines:
-            agent_of(world, name).merging.keep([Made(TRUNK, coordinator.reports[TRUNK][1].start, digest_of(packet), packet)])
+            agent_of(world, name).merging.keep(
+                [Made(TRUNK, coordinator.reports[TRUNK][1].start, digest_of(packet), packet)]
+            )
         await world.until_all_move(2, 30)
         world.check()
 
@@ -136,7 +159,9 @@ def test_the_others_do_not_wait_for_a_full_disk(job: str) -> None:
         coordinator = coordinator_of(world)
         world.machines[getattr(coordinator.plan.tasks[0], job)].disk.is_full = True
         before = coordinator.num_rounds
-        await world.until(lambda: coordinator.num_rounds >= before + 3, world.manifest.rounds.merge_s)
+        await world.until(
+            lambda: coordinator.num_rounds >= before + 3, world.manifest.rounds.merge_s
+        )
 
     run(story())
 
@@ -182,12 +207,16 @@ def test_a_member_restarts_with_updates_that_it_had_not_applied(has_lost_files: 
 
 @pytest.mark.parametrize("has_fetched_weights", [False, True])
 def test_a_new_witness_has_the_whole_way_to_an_update_on_disk(has_fetched_weights: bool) -> None:
-    """It synced the update that it checked, but neither the earlier ones nor the name of weights that it had just fetched."""
+    """It synced the update that it checked, but neither the earlier ones nor the name of weights
+    that it had just fetched.
+    """
 
     async def story() -> None:
         world = await started(ANNA, BEN)
         coordinator = coordinator_of(world)
-        (idle,) = {ANNA, BEN} - {peer for task in coordinator.plan.tasks for peer in (task.reducer, task.witness)}
+        (idle,) = {ANNA, BEN} - {
+            peer for task in coordinator.plan.tasks for peer in (task.reducer, task.witness)
+        }
         (busy,) = {ANNA, BEN} - {idle}
         follower = agent_of(world, idle).follower
         saved_at = follower._saved_at
@@ -200,7 +229,13 @@ def test_a_new_witness_has_the_whole_way_to_an_update_on_disk(has_fetched_weight
         for name in (HOST, idle):
             world.crash(name)
         world.start(idle)
-        await world.until(lambda: agent_of(world, idle).follower.is_newest(TRUNK) and agent_of(world, idle).connection.plan.tasks, 20)
+        await world.until(
+            lambda: (
+                agent_of(world, idle).follower.is_newest(TRUNK)
+                and agent_of(world, idle).connection.plan.tasks
+            ),
+            20,
+        )
 
     run(story())
 
@@ -241,7 +276,9 @@ def test_a_backup_from_before_the_members_came_loses_no_merge() -> None:
 
 
 def test_a_member_counts_again_after_the_host_skipped_its_deltas() -> None:
-    """The restored host went on from a checkpoint after it had left. Its reducer, which gave the lines, still knew its deltas."""
+    """The restored host went on from a checkpoint after it had left. Its reducer, which gave the
+    lines, still knew its deltas.
+    """
 
     async def story() -> None:
         world, backup = await backed_up_before_members_came(40)
@@ -282,11 +319,15 @@ def test_a_member_counts_again_after_the_host_lost_its_deltas() -> None:
 
 
 async def go_back(world: World) -> None:
-    """As the service does by itself where no member has the newest weights: members keep their progress."""
+    """As the service does by itself where no member has the newest weights: members keep their
+    progress.
+    """
     assert world.service is not None
     known = coordinator_of(world).known_weights[TRUNK]
     before = next(one for one in reversed(known) if one != known[-1])
-    await world.service._order(log.Returned(((TRUNK, before),), "no member has the newest weights", keeps_progress=True))
+    await world.service._order(
+        log.Returned(((TRUNK, before),), "no member has the newest weights", keeps_progress=True)
+    )
 
 
 async def lose_entries(world: World, backup: simulated.Backup) -> None:
@@ -294,7 +335,8 @@ async def lose_entries(world: World, backup: simulated.Backup) -> None:
     for name in (ANNA, BEN):
         world.cut(name, None)
     await world.restore_host(backup)
-    world.start("newcomer", Role.KEEPER)  # with its admission the service writes an entry of its own
+    # with its admission the service writes an entry of its own
+    world.start("newcomer", Role.KEEPER)
     await asyncio.sleep(20)
     world.cuts.remove(frozenset((ANNA, None)))
     await asyncio.sleep(20)
@@ -330,17 +372,25 @@ def test_a_delta_that_a_lost_rollback_made_void_does_not_count_when_it_comes_lat
 
 
 def test_a_delta_from_after_a_lost_rollback_does_not_count_after_another_rollback() -> None:
-    """Its stamp fits again then, but its trainer takes it for void as soon as it applies the older log."""
+    """Its stamp fits again then, but its trainer takes it for void as soon as it applies the older
+    log.
+    """
 
     async def story() -> None:
         world = await started(ANNA, BEN)
         follower, backup = agent_of(world, BEN).follower, world.backup()
         await go_back(world)
-        await world.until(lambda: (delta := follower.progress[TRUNK].delta) is not None and delta.stamp.num_returns == 1)
+        await world.until(
+            lambda: (
+                (delta := follower.progress[TRUNK].delta) is not None
+                and delta.stamp.num_returns == 1
+            )
+        )
         for name in (HOST, ANNA):
             world.cut(BEN, name)
         await lose_entries(world, backup)
-        async with follower.lock:  # Ben hears of the older log and gets its weights, but does not apply them yet
+        # Ben hears of the older log and gets its weights, but does not apply them yet
+        async with follower.lock:
             world.cuts.clear()
             world.cut(BEN, PeerId("newcomer"))
             await world.until(lambda: TRUNK in follower._here)
@@ -355,7 +405,9 @@ def test_a_delta_from_after_a_lost_rollback_does_not_count_after_another_rollbac
 
 @pytest.mark.parametrize("host_files", ["older", "newer", "none"])
 def test_a_run_goes_on_where_no_member_has_the_weights_of_the_restored_log(host_files: str) -> None:
-    """Members named their weights by the numbers of lost entries, which the service took for those of its own log."""
+    """Members named their weights by the numbers of lost entries, which the service took for those
+    of its own log.
+    """
 
     async def story() -> None:
         world = await started(ANNA, BEN)
@@ -365,7 +417,10 @@ def test_a_run_goes_on_where_no_member_has_the_weights_of_the_restored_log(host_
         await world.until_all_move(3, 60)
         await go_back(world)  # members delete the files that led to their earlier weights
         await world.until_all_move(8, 60)
-        await lose_entries(world, (lines, rows, {"older": files, "newer": world.backup()[2], "none": {}}[host_files]))
+        await lose_entries(
+            world,
+            (lines, rows, {"older": files, "newer": world.backup()[2], "none": {}}[host_files]),
+        )
         world.cuts.clear()
         await world.until_all_move(2, 3 * world.manifest.rounds.rollback_s)
         assert has_gone_back(world)
@@ -374,8 +429,12 @@ def test_a_run_goes_on_where_no_member_has_the_weights_of_the_restored_log(host_
     run(story())
 
 
-def test_a_host_that_never_restarted_knows_members_that_left_long_ago(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Only a restarted service read their rows: it admitted them again, or crashed where it forgot one between its hello and the answer."""
+def test_a_host_that_never_restarted_knows_members_that_left_long_ago(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Only a restarted service read their rows: it admitted them again, or crashed where it forgot
+    one between its hello and the answer.
+    """
     monkeypatch.setattr(members, "NUM_ABSENT", 0)
     monkeypatch.setattr(members, "CHECKPOINT_EVERY", 5)
 
@@ -386,13 +445,17 @@ def test_a_host_that_never_restarted_knows_members_that_left_long_ago(monkeypatc
         assert BEN not in coordinator_of(world).members
         world.start(BEN)
         await world.until_all_move(2, 30)
-        assert [line.entry.peer for line in world.entries() if isinstance(line.entry, log.Admitted)].count(BEN) == 1
+        assert [
+            line.entry.peer for line in world.entries() if isinstance(line.entry, log.Admitted)
+        ].count(BEN) == 1
         world.check()
 
     run(story())
 
 
-def test_members_train_on_while_the_host_speaks_another_protocol(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_members_train_on_while_the_host_speaks_another_protocol(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def attend(*_: object) -> None:
         raise VersionMismatch("the host has a newer decentra")
 
@@ -411,7 +474,9 @@ def test_members_train_on_while_the_host_speaks_another_protocol(monkeypatch: py
     run(story())
 
 
-def test_messages_do_not_pile_up_at_a_host_with_a_full_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_messages_do_not_pile_up_at_a_host_with_a_full_disk(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(service, "MAX_QUEUED", 20)
 
     async def story() -> None:
@@ -455,9 +520,13 @@ def test_a_member_that_was_alone_does_not_outweigh_the_others() -> None:
         await asyncio.sleep(60)
         world.cuts.clear()
         await world.until_all_move(3, 60)
-        assert agent_of(world, HOST).follower.weights[TRUNK].values_N.mean().item() == pytest.approx(500, rel=0.1)
+        assert agent_of(world, HOST).follower.weights[
+            TRUNK
+        ].values_N.mean().item() == pytest.approx(500, rel=0.1)
         trained = sum(agent_of(world, name).counters().num_tokens for name in (ANNA, BEN, CLEO))
-        assert 0.9 * trained < coordinator_of(world).standings[TRUNK].num_tokens <= trained, "each token counts once"
+        assert 0.9 * trained < coordinator_of(world).standings[TRUNK].num_tokens <= trained, (
+            "each token counts once"
+        )
 
     run(story())
 
@@ -475,8 +544,12 @@ def test_the_last_members_stay_until_the_host_has_the_result(num_steps: int | No
             await world.order("stop", "enough")
         await asyncio.sleep(150)
         follower, world.machines[HOST].disk.is_full = agent_of(world, HOST).follower, False
-        await world.until(lambda: all(world.machines[name].agent is None for name in (ANNA, BEN)), 30)
-        assert {f: one.digest for f, one in follower.weights.items()} == world.machines[ANNA].last_weights
+        await world.until(
+            lambda: all(world.machines[name].agent is None for name in (ANNA, BEN)), 30
+        )
+        assert {f: one.digest for f, one in follower.weights.items()} == world.machines[
+            ANNA
+        ].last_weights
         assert not has_gone_back(world)
 
     run(story())
@@ -492,6 +565,8 @@ def test_a_member_that_missed_the_end_gets_the_result_from_the_host() -> None:
         await world.until(lambda: world.machines[HOST].last_weights, 60)
         await asyncio.sleep(60)
         world.cuts.clear()
-        await world.until(lambda: world.machines[BEN].last_weights == world.machines[HOST].last_weights, 60)
+        await world.until(
+            lambda: world.machines[BEN].last_weights == world.machines[HOST].last_weights, 60
+        )
 
     run(story())

@@ -1,4 +1,6 @@
-"""A reducer that dies after it has taken the deltas: another one merges the same bytes. And a power cut at all members."""
+"""A reducer that dies after it has taken the deltas: another one merges the same bytes. And a power
+cut at all members.
+"""
 
 from __future__ import annotations
 
@@ -26,14 +28,27 @@ def test_another_member_merges_what_a_dead_reducer_had() -> None:
         reducer = world.service.coordinator.plan.tasks[0].reducer
         agent = world.machines[reducer].agent
         assert agent is not None
-        await world.until(lambda: any(len(inbox) > 1 for inbox in agent.merging.reducer.inbox.values()))
-        fragment, inbox = next((f, dict(inbox)) for f, inbox in agent.merging.reducer.inbox.items() if len(inbox) > 1)
+        await world.until(
+            lambda: any(len(inbox) > 1 for inbox in agent.merging.reducer.inbox.values())
+        )
+        fragment, inbox = next(
+            (f, dict(inbox)) for f, inbox in agent.merging.reducer.inbox.items() if len(inbox) > 1
+        )
         world.crash(reducer)
-        lost = {(peer, one.sent.stamp.serial) for peer, one in inbox.items() if one.packet and peer != reducer}
+        lost = {
+            (peer, one.sent.stamp.serial)
+            for peer, one in inbox.items()
+            if one.packet and peer != reducer
+        }
 
         def taken() -> set[tuple[PeerId, int]]:
             found = [log.taken(line.entry) for line in world.entries()]
-            return {(peer, one.serial) for some in found for peer, one in some if one.fragment == fragment}
+            return {
+                (peer, one.serial)
+                for some in found
+                for peer, one in some
+                if one.fragment == fragment
+            }
 
         await world.until(lambda: lost <= taken(), 60)
         world.start(reducer)
@@ -46,7 +61,9 @@ def test_another_member_merges_what_a_dead_reducer_had() -> None:
 
 
 def test_a_power_cut_at_all_members_loses_no_merge() -> None:
-    """Their notes of what is on disk are some seconds old then, and the newest updates lie beside them."""
+    """Their notes of what is on disk are some seconds old then, and the newest updates lie beside
+    them.
+    """
     world = World(7, step_s=0.05)
 
     async def story() -> None:

@@ -17,19 +17,30 @@ NUM_EXPERTS, JOB_S = 24, 0.5
 
 
 def test_all_parts_of_a_large_model_move(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Experts with one trainer have their next delta sooner than the trunk, which did not move at all while they were merged again and again."""
-    shapes = [("norm.weight", (4,)), *((f"layers.0.mlp.experts.{i}.w", (5, 4)) for i in range(NUM_EXPERTS))]
+    """Experts with one trainer have their next delta sooner than the trunk, which did not move at
+    all while they were merged again and again.
+    """
+    shapes = [
+        ("norm.weight", (4,)),
+        *((f"layers.0.mlp.experts.{i}.w", (5, 4)) for i in range(NUM_EXPERTS)),
+    ]
     monkeypatch.setattr(simulated, "SHAPES", shapes)
     monkeypatch.setattr(merging, "SMALL_ELEMENTS", 0)
 
     async def story() -> None:
-        world = simulated.World(model={"num_experts": NUM_EXPERTS}, placement={"experts_per_peer": NUM_EXPERTS // 2})
+        world = simulated.World(
+            model={"num_experts": NUM_EXPERTS}, placement={"experts_per_peer": NUM_EXPERTS // 2}
+        )
         await world.start_service()
         for name, role in (("host", Role.KEEPER), ("anna", Role.TRAINER), ("ben", Role.TRAINER)):
             world.start(name, role).job_s = JOB_S
 
         def moves() -> list[int]:
-            return [] if world.service is None else sorted(one.num_moves for one in world.service.coordinator.standings.values())
+            return (
+                []
+                if world.service is None
+                else sorted(one.num_moves for one in world.service.coordinator.standings.values())
+            )
 
         await world.until(lambda: moves()[-1] >= 6, 600)
         assert moves()[0] >= 4, moves()
@@ -65,13 +76,19 @@ async def num_merges(world: simulated.World, seconds: float) -> int:
 
 @pytest.mark.parametrize("what", ["processor", "uplink"])
 def test_a_slow_reducer_does_not_set_the_pace(monkeypatch: pytest.MonkeyPatch, what: str) -> None:
-    """Its event loop is in time and its merges arrive before any deadline, so it was never replaced."""
+    """Its event loop is in time and its merges arrive before any deadline, so it was never
+    replaced.
+    """
     monkeypatch.setattr(simulated, "SHAPES", [("embed.weight", (8, 256)), *simulated.SHAPES[1:]])
 
     async def story() -> None:
         world = await started(ANNA, BEN, CLEO)
         usual = await num_merges(world, 30)
-        slow = world.machines[next(task.reducer for task in coordinator_of(world).plan.tasks if task.fragment == TRUNK)]
+        slow = world.machines[
+            next(
+                task.reducer for task in coordinator_of(world).plan.tasks if task.fragment == TRUNK
+            )
+        ]
         if what == "processor":
             slow.job_s = 1.0
         else:
@@ -112,7 +129,9 @@ def test_equally_slow_machines_try_one_other_reducer_only() -> None:
 
 
 def test_a_slow_trainer_does_not_set_the_pace_where_trainers_take_turns() -> None:
-    """Reducers forgot that it was slow whenever its turn was over. And members that had rested made those with two turns in a row seem slow."""
+    """Reducers forgot that it was slow whenever its turn was over. And members that had rested made
+    those with two turns in a row seem slow.
+    """
 
     async def story(times_slower: float) -> int:
         world = await started(rounds={"overlap": False})
@@ -127,7 +146,9 @@ def test_a_slow_trainer_does_not_set_the_pace_where_trainers_take_turns() -> Non
 
 
 def test_the_fragments_of_one_turn_share_an_entry() -> None:
-    """An entry that came after the turn had changed made all members of the next one seem slow, and no reducer waited for them again."""
+    """An entry that came after the turn had changed made all members of the next one seem slow, and
+    no reducer waited for them again.
+    """
 
     async def story() -> None:
         world = await started(latency_s=0.02, step_s=0.1)
@@ -155,7 +176,9 @@ def test_a_newcomer_on_a_slow_line_gets_the_weights(monkeypatch: pytest.MonkeyPa
 
 
 def test_a_reducer_that_hangs_is_replaced_long_before_the_next_deltas_are_due() -> None:
-    """Its heartbeats go on and the service has no news, so only a trainer's own deadline notices it."""
+    """Its heartbeats go on and the service has no news, so only a trainer's own deadline notices
+    it.
+    """
 
     async def story() -> None:
         world = simulated.World(rounds={"every_s": 120})
@@ -166,13 +189,17 @@ def test_a_reducer_that_hangs_is_replaced_long_before_the_next_deltas_are_due() 
         coordinator = coordinator_of(world)
         await world.until(lambda: coordinator.num_rounds >= 2)
         await asyncio.sleep(2)
-        world.machines[next(task.reducer for task in coordinator.plan.tasks if task.fragment == TRUNK)].job_s = 1e6
+        world.machines[
+            next(task.reducer for task in coordinator.plan.tasks if task.fragment == TRUNK)
+        ].job_s = 1e6
         assert await num_merges(world, 120 + 60)
 
     run(story())
 
 
-def test_a_service_with_a_backlog_does_not_wait_for_more_events(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_service_with_a_backlog_does_not_wait_for_more_events(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """With thousands of members its pauses left less time than their heartbeats need."""
 
     async def story() -> None:

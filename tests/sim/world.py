@@ -1,7 +1,8 @@
-"""A whole swarm in one process: the real members, coordinator and service, with a network, disks and training loops made of memory.
+"""A whole swarm in one process: the real members, coordinator and service, with a network, disks
+and training loops made of memory.
 
-A fault is a call of ``World``: a member or the service crashes, perhaps at a write, and loses what it did not sync; a line is cut. ``check`` compares what each
-member trained with what the log says.
+A fault is a call of ``World``: a member or the service crashes, perhaps at a write, and loses what
+it did not sync; a line is cut. ``check`` compares what each member trained with what the log says.
 """
 
 from __future__ import annotations
@@ -32,29 +33,52 @@ from decentra.protocol.events import Hello, Role
 from tests.sim.machine import Crash, Machine, MemoryJournal, Training
 from tests.sim.network import Away, Line, Network
 
-SHAPES = [("embed.weight", (6, 4)), ("layers.0.mlp.experts.0.w", (5, 4)), ("layers.0.mlp.experts.1.w", (5, 4)), ("norm.weight", (4,))]
-Backup = tuple[dict[int, bytes], dict[str, bytes], dict[str, bytes]]  # the host's lines, rows and files
+SHAPES = [
+    ("embed.weight", (6, 4)),
+    ("layers.0.mlp.experts.0.w", (5, 4)),
+    ("layers.0.mlp.experts.1.w", (5, 4)),
+    ("norm.weight", (4,)),
+]
+# the host's lines, rows and files
+Backup = tuple[dict[int, bytes], dict[str, bytes], dict[str, bytes]]
 CLOSE = 2e-3
 SYNC_S = 0.002  # a write of the host's log; the next events gather meanwhile
 KEY = Keypair.from_seed(bytes(32))  # the service's
 
 
 def small_run(**changes: Any) -> tuple[Manifest, Layout, dict[Digest, bytes]]:
-    """Manifest, layout and first weights of a run with two experts. ``changes``: sections of the manifest."""
+    """Manifest, layout and first weights of a run with two experts. ``changes``: sections of the
+    manifest.
+    """
     layout = build_layout(SHAPES)
     blobs = {f.id: bytes(float_view(torch.zeros(f.num_elements))) for f in layout.fragments}
     raw: dict[str, Any] = {
-        "name": "small", "model": {"num_experts": 2, "num_experts_per_token": 1, "norm_topk_prob": False}, "placement": {"experts_per_peer": 1},
-        "rounds": {"inner_steps": 4, "every_s": 0, "cut_off_s": 20, "merge_s": 10, "rollback_s": 40}, "codec": {"name": "fp32"},
+        "name": "small",
+        "model": {"num_experts": 2, "num_experts_per_token": 1, "norm_topk_prob": False},
+        "placement": {"experts_per_peer": 1},
+        "rounds": {
+            "inner_steps": 4,
+            "every_s": 0,
+            "cut_off_s": 20,
+            "merge_s": 10,
+            "rollback_s": 40,
+        },
+        "codec": {"name": "fp32"},
         "genesis": {f: digest_of(blob) for f, blob in blobs.items()},
-    }  # fmt: skip
+    }
     for section, values in changes.items():
         raw[section] = {**raw.get(section, {}), **values} if isinstance(values, dict) else values
-    return parse_config(Manifest, raw, "test"), layout, {digest_of(blob): blob for blob in blobs.values()}
+    return (
+        parse_config(Manifest, raw, "test"),
+        layout,
+        {digest_of(blob): blob for blob in blobs.values()},
+    )
 
 
 class World:
-    def __init__(self, seed: int = 0, *, latency_s: float = 0.01, step_s: float = 0.3, **changes: Any) -> None:
+    def __init__(
+        self, seed: int = 0, *, latency_s: float = 0.01, step_s: float = 0.3, **changes: Any
+    ) -> None:
         self.rng, self.latency_s, self.step_s = random.Random(seed), latency_s, step_s
         self.manifest, self.layout, self.blobs = small_run(**changes)
         self.machines: dict[PeerId, Machine] = {}
@@ -63,7 +87,8 @@ class World:
         self.cuts: set[frozenset[PeerId | None]] = set()
         self.deltas: dict[tuple[PeerId, str, FragmentId, int], bytes] = {}
         self.offers: list[tuple[PeerId, Sent, bytes]] = []  # all that ever arrived at a reducer
-        self.loops: list[tuple[PeerId, str, Training, bool]] = []  # each process's, and whether it crashed
+        # each process's, and whether it crashed
+        self.loops: list[tuple[PeerId, str, Training, bool]] = []
         self.events: list[tuple[float, str, str, dict[str, Any]]] = []
         self.num_crashes = 0
         self.is_other_run = False  # at the service's address
@@ -77,7 +102,9 @@ class World:
 
         class Emit:
             def emit(self, event: str, **fields: Any) -> None:
-                world.events.append((round(asyncio.get_running_loop().time(), 3), name, event, fields))
+                world.events.append(
+                    (round(asyncio.get_running_loop().time(), 3), name, event, fields)
+                )
 
         return Emit()
 
@@ -93,7 +120,11 @@ class World:
         for a, b, line in self.lines:
             if {a, b} == {one, other}:
                 line.abort()
-        if other is None and self.service is not None and (mailbox := self.service._mailboxes.get(one)) is not None:
+        if (
+            other is None
+            and self.service is not None
+            and (mailbox := self.service._mailboxes.get(one)) is not None
+        ):
             mailbox.close("")
 
     async def start_service(self) -> None:
@@ -102,7 +133,13 @@ class World:
             return job(*args)
 
         self.service = service = Service(
-            self.manifest, self.journal, self.emitter("service"), compute, KEY, lambda: self.wall_s, PeerId("host")
+            self.manifest,
+            self.journal,
+            self.emitter("service"),
+            compute,
+            KEY,
+            lambda: self.wall_s,
+            PeerId("host"),
         )
         service.recover(asyncio.get_running_loop().time())
         self._pump = asyncio.ensure_future(self._run_service(service))
@@ -117,7 +154,9 @@ class World:
 
     async def order(self, kind: str, argument: str) -> None:
         """An order of the organiser. Raises Unreachable, Refused."""
-        if (service := self.service) is None or (host := self.machines[PeerId("host")].agent) is None:
+        if (service := self.service) is None or (
+            host := self.machines[PeerId("host")].agent
+        ) is None:
             raise Unreachable("the host is down")
         service.weights_until = host.follower.weights_until
         await Away(self).answer(service, service.command(kind, argument))
@@ -143,9 +182,20 @@ class World:
         self.start("host", Role.KEEPER)
 
     def backup(self) -> Backup:
-        return dict(self.journal.lines), dict(self.journal.rows), dict(self.machines[PeerId("host")].disk.files)
+        return (
+            dict(self.journal.lines),
+            dict(self.journal.rows),
+            dict(self.machines[PeerId("host")].disk.files),
+        )
 
-    def start(self, name: str, role: Role = Role.TRAINER, *, num_steps: int | None = None, step_s: float | None = None) -> Machine:
+    def start(
+        self,
+        name: str,
+        role: Role = Role.TRAINER,
+        *,
+        num_steps: int | None = None,
+        step_s: float | None = None,
+    ) -> Machine:
         """A member's process, on its machine."""
         peer = PeerId(name)
         machine = self.machines.setdefault(peer, Machine(peer, role, step_s or self.step_s))
@@ -156,7 +206,13 @@ class World:
             machine.disk.genesis = self.blobs
         loop = None
         if role is Role.TRAINER:
-            loop = machine.loop = Training(self.layout, random.Random(self.rng.random()), machine.step_s, num_steps, machine.awake)
+            loop = machine.loop = Training(
+                self.layout,
+                random.Random(self.rng.random()),
+                machine.step_s,
+                num_steps,
+                machine.awake,
+            )
             self.loops.append((peer, process, loop, False))
 
         done_at = 0.0
@@ -172,16 +228,28 @@ class World:
             return job(*args)
 
         copy = None if name == "host" else machine.copy  # it is beside the log itself
-        ports = Ports(Away(self), Network(self, peer), machine.disk, machine.disk, copy, compute, self.emitter(name))
+        ports = Ports(
+            Away(self),
+            Network(self, peer),
+            machine.disk,
+            machine.disk,
+            copy,
+            compute,
+            self.emitter(name),
+        )
         hello = Hello(peer, process, role, name)
-        machine.agent = agent = Agent(self.manifest, self.layout, hello, ports, loop, was_welcome=machine.was_welcome)
+        machine.agent = agent = Agent(
+            self.manifest, self.layout, hello, ports, loop, was_welcome=machine.was_welcome
+        )
         machine.exchange = agent.exchange
         agent.merging.take_delta = partial(self._take_delta, agent.merging.take_delta)  # type: ignore[method-assign]
         agent.follower.is_large = self.rng.random() < 0.5
         machine.task = asyncio.ensure_future(self._run(machine, agent, loop))
         return machine
 
-    def _take_delta(self, take: Callable[..., None], sender: PeerId, one: Sent, packet: bytes) -> None:
+    def _take_delta(
+        self, take: Callable[..., None], sender: PeerId, one: Sent, packet: bytes
+    ) -> None:
         """Notes each delta that arrives, for ``check``."""
         if packet:
             self.deltas[sender, one.stamp.process, one.fragment, one.stamp.serial] = packet
@@ -198,7 +266,9 @@ class World:
         training = None if loop is None else asyncio.ensure_future(loop.run())
         try:
             await agent.run()
-            machine.last_weights = {fragment: one.digest for fragment, one in agent.follower.weights.items()}
+            machine.last_weights = {
+                fragment: one.digest for fragment, one in agent.follower.weights.items()
+            }
         except* Crash:
             self._lose(machine)
         except* Exception as errors:
@@ -208,7 +278,10 @@ class World:
             if training is not None:
                 training.cancel()
             if machine.agent is agent:
-                machine.agent, machine.exchange = None, agent.exchange if machine.peer == "host" else None
+                machine.agent, machine.exchange = (
+                    None,
+                    agent.exchange if machine.peer == "host" else None,
+                )
             for task in list(machine.serving):
                 task.cancel()
 
@@ -223,7 +296,10 @@ class World:
         machine.agent = machine.exchange = None
         machine.disk.lose_power()
         self.num_crashes += 1
-        self.loops = [(p, q, loop, has_crashed or loop is machine.loop) for p, q, loop, has_crashed in self.loops]
+        self.loops = [
+            (p, q, loop, has_crashed or loop is machine.loop)
+            for p, q, loop, has_crashed in self.loops
+        ]
         for a, b, line in self.lines:
             if machine.peer in (a, b):
                 line.abort()
@@ -235,7 +311,11 @@ class World:
             assert not self.failures, self.failures[0]
             if asyncio.get_running_loop().time() > until:
                 last = "\n".join(map(str, self.events[-30:]))
-                waits = "no service" if self.service is None else self.service.coordinator.waits_for(asyncio.get_running_loop().time())
+                waits = (
+                    "no service"
+                    if self.service is None
+                    else self.service.coordinator.waits_for(asyncio.get_running_loop().time())
+                )
                 raise AssertionError(f"not within {timeout_s:g} s: {waits}\n{last}")
             await asyncio.sleep(0.05)
 
@@ -244,12 +324,22 @@ class World:
         return 0 if self.service is None else self.service.coordinator.num_merged
 
     async def until_all_move(self, num_moves: int, timeout_s: float) -> None:
-        """Wait until the log has this many more deltas of each trainer, in each fragment that it trains. Raises AssertionError."""
+        """Wait until the log has this many more deltas of each trainer, in each fragment that it
+        trains. Raises AssertionError.
+        """
         assert self.service is not None
-        coordinator, seen = self.service.coordinator, defaultdict[tuple[PeerId, FragmentId], set[log.Taken | None]](set)
+        coordinator, seen = (
+            self.service.coordinator,
+            defaultdict[tuple[PeerId, FragmentId], set[log.Taken | None]](set),
+        )
 
         def have_moved() -> bool:
-            trained = [(m.peer, f) for m in self.machines.values() if m.loop is not None for f in m.loop.trained or coordinator.standings]
+            trained = [
+                (m.peer, f)
+                for m in self.machines.values()
+                if m.loop is not None
+                for f in m.loop.trained or coordinator.standings
+            ]
             for peer, fragment in trained:
                 seen[peer, fragment].add(coordinator.taken.get(peer, {}).get(fragment))
             return all(len(seen[one]) > num_moves for one in trained)
@@ -258,42 +348,73 @@ class World:
 
     def entries(self) -> list[log.Line]:
         found = log.Log()
-        return [found.accept(log.line_of(line), may_skip=True) for _, line in sorted(self.journal.lines.items())]
+        return [
+            found.accept(log.line_of(line), may_skip=True)
+            for _, line in sorted(self.journal.lines.items())
+        ]
 
     # ------------------------------------------------------------ what must hold
 
     def check(self) -> None:
-        """Each member's progress is once in the log or in its live weights; a crashed one's never twice. All agree on the weights. Raises AssertionError."""
+        """Each member's progress is once in the log or in its live weights; a crashed one's never
+        twice. All agree on the weights. Raises AssertionError.
+        """
         assert not self.failures, self.failures[0]
         self.check_equal()
         if len(self.journal.lines) < max(self.journal.lines):
             return  # the host went on from a checkpoint
-        lines, merged, reset = self.entries(), defaultdict[tuple[str, FragmentId], dict[int, Tensor]](dict), set[FragmentId]()
+        lines, merged, reset = (
+            self.entries(),
+            defaultdict[tuple[str, FragmentId], dict[int, Tensor]](dict),
+            set[FragmentId](),
+        )
         lost, unknown = self._lost_deltas(lines)
         for line in lines:
             for peer, one in log.taken(line.entry):
                 deltas = merged[one.process, one.fragment]
                 assert one.serial not in deltas, f"{one} is in the log twice"
                 deltas[one.serial] = self._decoded(peer, one)
-            if isinstance(line.entry, log.Returned) and not line.entry.keeps_progress:  # the account of these fragments begins anew
+            # the account of these fragments begins anew
+            if isinstance(line.entry, log.Returned) and not line.entry.keeps_progress:
                 reset |= (returned := dict(line.entry.weights).keys())
-                for delta_N in (one for (_, fragment), deltas in merged.items() if fragment in returned for one in deltas.values()):
+                for delta_N in (
+                    one
+                    for (_, fragment), deltas in merged.items()
+                    if fragment in returned
+                    for one in deltas.values()
+                ):
                     delta_N.zero_()
         for peer, process, loop, has_crashed in self.loops:
             machine = self.machines[peer]
             for fragment, total_N in loop.total.items():
                 counted_N = sum(merged[process, fragment].values(), torch.zeros_like(total_N))
-                gone = [delta_N for serial, delta_N in lost[process, fragment].items() if serial not in merged[process, fragment]]
-                if fragment in unknown or (gone and has_crashed) or (self.has_lost_lines and fragment in loop.given_up):
+                gone = [
+                    delta_N
+                    for serial, delta_N in lost[process, fragment].items()
+                    if serial not in merged[process, fragment]
+                ]
+                if (
+                    fragment in unknown
+                    or (gone and has_crashed)
+                    or (self.has_lost_lines and fragment in loop.given_up)
+                ):
                     continue
                 if fragment in reset:
                     counted_N += loop.at_load.get(fragment, 0.0)
                 elif has_crashed:
                     options = [torch.zeros_like(total_N), *loop.at_read[fragment]]
-                    assert any(torch.allclose(counted_N, one, atol=CLOSE) for one in options), f"{process} {fragment}: counted wrongly"
-                if machine.agent is None or loop is not machine.loop or fragment not in loop.trained:
+                    assert any(torch.allclose(counted_N, one, atol=CLOSE) for one in options), (
+                        f"{process} {fragment}: counted wrongly"
+                    )
+                if (
+                    machine.agent is None
+                    or loop is not machine.loop
+                    or fragment not in loop.trained
+                ):
                     continue
-                if (follower := machine.agent.follower).is_newest(fragment) and follower.heard[0] == lines[-1].number:
+                if (follower := machine.agent.follower).is_newest(fragment) and follower.heard[
+                    0
+                ] == lines[-1].number:
                     left_N = (loop.values[fragment] - follower.weights[fragment].values_N).double()
                     missing_N = (
                         total_N - counted_N - left_N
@@ -304,29 +425,49 @@ class World:
                     )
 
     def _decoded(self, peer: PeerId, one: log.Taken) -> Tensor:
-        return decode_packet(self.deltas[peer, one.process, one.fragment, one.serial], self.layout[one.fragment]).dense()
+        return decode_packet(
+            self.deltas[peer, one.process, one.fragment, one.serial], self.layout[one.fragment]
+        ).dense()
 
-    def _lost_deltas(self, lines: list[log.Line]) -> tuple[dict[tuple[str, FragmentId], dict[int, Tensor]], set[FragmentId]]:
-        """The deltas in lines that the host lost for good, and the fragments whose account is unknown, since members also dropped their progress."""
-        entries = [log.parse(log.line_of(line))[2] for line in sorted(self.lost - set(self.journal.lines.values()))]
+    def _lost_deltas(
+        self, lines: list[log.Line]
+    ) -> tuple[dict[tuple[str, FragmentId], dict[int, Tensor]], set[FragmentId]]:
+        """The deltas in lines that the host lost for good, and the fragments whose account is
+        unknown, since members also dropped their progress.
+        """
+        entries = [
+            log.parse(log.line_of(line))[2]
+            for line in sorted(self.lost - set(self.journal.lines.values()))
+        ]
         found = defaultdict[tuple[str, FragmentId], dict[int, Tensor]](dict)
         for peer, one in (taken for entry in entries for taken in log.taken(entry)):
             found[one.process, one.fragment][one.serial] = self._decoded(peer, one)
         both = [*entries, *(line.entry for line in lines)] if entries else []
-        return found, {f for one in both if isinstance(one, log.Returned) and not one.keeps_progress for f, _ in one.weights}
+        return found, {
+            f
+            for one in both
+            if isinstance(one, log.Returned) and not one.keeps_progress
+            for f, _ in one.weights
+        }
 
     @property
     def has_lost_lines(self) -> bool:
-        """The host went on from an older copy of its log, since no member with the newer lines came in time."""
+        """The host went on from an older copy of its log, since no member with the newer lines came
+        in time.
+        """
         return not self.lost <= set(self.journal.lines.values())
 
     def check_equal(self) -> None:
         """Members at the same entry have the same weights, bit for bit."""
         known: dict[tuple[FragmentId, int], bytes] = {}
         for machine in self.machines.values():
-            for fragment, one in machine.agent.follower.weights.items() if machine.agent is not None else ():
+            for fragment, one in (
+                machine.agent.follower.weights.items() if machine.agent is not None else ()
+            ):
                 data = bytes(float_view(one.values_N))
-                assert digest_of(data) == one.digest, f"{machine.peer} {fragment}: its weights are not what it says"
+                assert digest_of(data) == one.digest, (
+                    f"{machine.peer} {fragment}: its weights are not what it says"
+                )
                 assert known.setdefault((fragment, one.entry), data) == data, (
                     f"{machine.peer} {fragment}: other weights than others after entry {one.entry}"
                 )

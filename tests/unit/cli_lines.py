@@ -1,4 +1,6 @@
-"""Command lines quoted in documents, checked against the real CLI. Runs none of them; tests nothing itself."""
+"""Command lines quoted in documents, checked against the real CLI. Runs none of them; tests nothing
+itself.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,9 @@ def in_markdown(text: str) -> Iterator[str]:
 
 
 def in_comments(text: str) -> Iterator[str]:
-    """Commands in the comments of TOML, YAML and Dockerfiles, and in the docstrings of Python: quoted, or at the end of a line."""
+    """Commands in the comments of TOML, YAML and Dockerfiles, and in the docstrings of Python:
+    quoted, or at the end of a line.
+    """
     for line in text.splitlines():
         quoted = re.findall(r"['`](decentra [^'`]+)['`]", line)
         ending = re.findall(r"(?:^|[:#]\s+|\s{3,})(decentra [a-z-]+ .*|\bdecentra [a-z-]+$)", line)
@@ -49,12 +53,16 @@ def _commands(lines: list[str]) -> Iterator[str]:
 
 
 def problem_of(line: str) -> str | None:
-    """What is wrong with a command line: no such command, no such option. None when it could be typed."""
+    """What is wrong with a command line: no such command, no such option. None when it could be
+    typed.
+    """
     words = shlex.split(line)[1:]
     group = cli()
     if not words or words[0].startswith("-"):
         known = {option for parameter in group.params for option in parameter.opts} | {"--help"}
-        return next((f"no option {w} of decentra itself in {line!r}" for w in words if w not in known), None)
+        return next(
+            (f"no option {w} of decentra itself in {line!r}" for w in words if w not in known), None
+        )
     command = group.commands.get(words[0])
     if command is None:
         return f"no command {words[0]!r} in {line!r}; known: {', '.join(sorted(group.commands))}"
@@ -63,10 +71,16 @@ def problem_of(line: str) -> str | None:
         command = group.commands.get(words[0]) if words else None
         if command is None:
             return f"no such command of a group in {line!r}; known: {', '.join(sorted(group.commands))}"
-    known = {option for parameter in command.params for option in (*parameter.opts, *parameter.secondary_opts)} | {"--help"}
+    known = {
+        option
+        for parameter in command.params
+        for option in (*parameter.opts, *parameter.secondary_opts)
+    } | {"--help"}
     for word in words[1:]:
         if word.startswith("-") and word.split("=")[0] not in known:
-            return f"no option {word!r} of {words[0]!r} in {line!r}; known: {', '.join(sorted(known))}"
+            return (
+                f"no option {word!r} of {words[0]!r} in {line!r}; known: {', '.join(sorted(known))}"
+            )
     num_given = len(_arguments(words[1:], command))
     num_known = sum(p.param_type_name == "argument" for p in command.params)
     takes_any = any(p.param_type_name == "argument" and p.nargs == -1 for p in command.params)
@@ -77,7 +91,9 @@ def problem_of(line: str) -> str | None:
 
 def _arguments(words: list[str], command: Any) -> list[str]:
     """Words that are neither options nor their values."""
-    takes_value = {o for p in command.params if p.param_type_name == "option" and not p.is_flag for o in p.opts}
+    takes_value = {
+        o for p in command.params if p.param_type_name == "option" and not p.is_flag for o in p.opts
+    }
     found, skip = [], False
     for word in words:
         if skip:

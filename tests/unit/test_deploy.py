@@ -1,4 +1,6 @@
-"""deploy/: the image and the compose file say what the CLI can do, listen where it listens, and run without rights."""
+"""deploy/: the image and the compose file say what the CLI can do, listen where it listens, and run
+without rights.
+"""
 
 from __future__ import annotations
 
@@ -26,8 +28,20 @@ MEMBERS = ("keeper", "trainer")
 
 def instructions() -> list[tuple[str, str]]:
     """(instruction, rest) of the Dockerfile, continued lines joined."""
-    text = re.sub(r"\\\n", " ", "\n".join(x for x in (DEPLOY / "Dockerfile").read_text().splitlines() if not x.lstrip().startswith("#")))
-    return [(line.split(None, 1)[0], line.split(None, 1)[1]) for line in text.splitlines() if line.strip()]
+    text = re.sub(
+        r"\\\n",
+        " ",
+        "\n".join(
+            x
+            for x in (DEPLOY / "Dockerfile").read_text().splitlines()
+            if not x.lstrip().startswith("#")
+        ),
+    )
+    return [
+        (line.split(None, 1)[0], line.split(None, 1)[1])
+        for line in text.splitlines()
+        if line.strip()
+    ]
 
 
 def of(name: str) -> list[str]:
@@ -46,7 +60,9 @@ def test_a_service_starts_a_command_that_exists(name: str) -> None:
     words = SERVICES[name]["command"]
     assert all(isinstance(w, str) for w in words)
     assert problem_of(shlex.join(["decentra", *words])) is None
-    required = sum(p.required and p.param_type_name == "argument" for p in cli().commands[words[0]].params)
+    required = sum(
+        p.required and p.param_type_name == "argument" for p in cli().commands[words[0]].params
+    )
     assert sum(not w.startswith("-") for w in words[1:]) >= required
 
 
@@ -77,12 +93,20 @@ def test_state_lies_in_a_declared_volume(name: str) -> None:
 def test_every_named_volume_and_secret_is_used() -> None:
     used = {v.split(":")[0] for s in SERVICES.values() for v in s["volumes"]}
     assert set(COMPOSE["volumes"]) <= used
-    assert set(COMPOSE["secrets"]) == {secret for s in SERVICES.values() for secret in s.get("secrets", ())}
+    assert set(COMPOSE["secrets"]) == {
+        secret for s in SERVICES.values() for secret in s.get("secrets", ())
+    }
 
 
 def test_the_host_publishes_the_ports_it_listens_on() -> None:
-    expected = {default_of(organise.host, "bootstrap_port"), default_of(organise.host, "service_port"), page.PORT}
-    assert {tuple(map(int, p.split(":"))) for p in SERVICES["host"]["ports"]} == {(p, p) for p in expected}
+    expected = {
+        default_of(organise.host, "bootstrap_port"),
+        default_of(organise.host, "service_port"),
+        page.PORT,
+    }
+    assert {tuple(map(int, p.split(":"))) for p in SERVICES["host"]["ports"]} == {
+        (p, p) for p in expected
+    }
     assert {int(p) for p in of("EXPOSE")[0].split()} == expected
 
 
@@ -117,7 +141,8 @@ def test_mounted_configurations_exist_and_load(name: str) -> None:
     words = SERVICES[name]["command"]
     for option, cls in (("--config", PeerConfig), ("--from", Manifest)):
         if option in words:
-            load_toml(cls, ROOT / words[words.index(option) + 1].lstrip("/"))  # /peers is mounted from peers/
+            # /peers is mounted from peers/
+            load_toml(cls, ROOT / words[words.index(option) + 1].lstrip("/"))
 
 
 def test_the_image_is_built_from_this_dockerfile() -> None:
@@ -130,11 +155,27 @@ def test_the_image_is_built_from_this_dockerfile() -> None:
 
 
 def test_dockerfile_is_sound() -> None:
-    known = {"FROM", "ARG", "WORKDIR", "RUN", "COPY", "ENV", "USER", "VOLUME", "EXPOSE", "STOPSIGNAL", "HEALTHCHECK", "ENTRYPOINT", "CMD"}
+    known = {
+        "FROM",
+        "ARG",
+        "WORKDIR",
+        "RUN",
+        "COPY",
+        "ENV",
+        "USER",
+        "VOLUME",
+        "EXPOSE",
+        "STOPSIGNAL",
+        "HEALTHCHECK",
+        "ENTRYPOINT",
+        "CMD",
+    }
     names = [name for name, _ in instructions()]
     assert set(names) <= known
     assert names[0] == "FROM"
-    assert all(":" in image.split()[0] and not image.split()[0].endswith(":latest") for image in of("FROM"))
+    assert all(
+        ":" in image.split()[0] and not image.split()[0].endswith(":latest") for image in of("FROM")
+    )
     assert names.count("ENTRYPOINT") == names.count("CMD") == names.count("HEALTHCHECK") == 1
 
 
@@ -153,7 +194,9 @@ def test_image_runs_as_a_user_without_rights_that_owns_the_state() -> None:
 
 def test_image_copies_what_pyproject_needs_and_nothing_secret() -> None:
     copied = {source for rest in of("COPY") if "--from" not in rest for source in rest.split()[:-1]}
-    assert {"pyproject.toml", "README.md", "LICENSE", "decentra"} == copied, "readme and licence are named in pyproject.toml"
+    assert {"pyproject.toml", "README.md", "LICENSE", "decentra"} == copied, (
+        "readme and licence are named in pyproject.toml"
+    )
     assert all((ROOT / source).exists() for source in copied)
 
 

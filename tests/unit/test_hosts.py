@@ -1,4 +1,6 @@
-"""Names and addresses of machines: what people write arrives at resolvers, gRPC and libp2p as each of them takes it."""
+"""Names and addresses of machines: what people write arrives at resolvers, gRPC and libp2p as each
+of them takes it.
+"""
 
 from __future__ import annotations
 
@@ -24,11 +26,19 @@ from decentra.invite import Invite, parse_invite
 )
 def test_a_host_is_reached_by_what_its_organiser_writes(written: str, host: str, kind: str) -> None:
     assert host_name(written) == host
-    invite = Invite(RunId("5" * 64), Keypair.generate().public, (multiaddress(host, 7410),), (join_address(host, 7411),))
+    invite = Invite(
+        RunId("5" * 64),
+        Keypair.generate().public,
+        (multiaddress(host, 7410),),
+        (join_address(host, 7411),),
+    )
     read = parse_invite(invite.encode())
     assert read == invite
     assert split_address(read.services[0]) == (host, 7411)
-    assert (parse_multiaddr(read.bootstrap[0]).kind, parse_multiaddr(read.bootstrap[0]).host) == (kind, host)
+    assert (parse_multiaddr(read.bootstrap[0]).kind, parse_multiaddr(read.bootstrap[0]).host) == (
+        kind,
+        host,
+    )
 
 
 def test_addresses_that_were_typed_are_brought_into_their_form() -> None:
@@ -37,7 +47,19 @@ def test_addresses_that_were_typed_are_brought_into_their_form() -> None:
 
 
 @pytest.mark.parametrize(
-    "text", ["", "a b", "host:7411", "https://example.org", "10.0.0.300", "fe80::1::2", "-x", "a..b", "x" * 300, "\u2028"]
+    "text",
+    [
+        "",
+        "a b",
+        "host:7411",
+        "https://example.org",
+        "10.0.0.300",
+        "fe80::1::2",
+        "-x",
+        "a..b",
+        "x" * 300,
+        "\u2028",
+    ],
 )
 def test_what_is_no_host_is_refused(text: str) -> None:
     with pytest.raises(ConfigError, match="is no"):

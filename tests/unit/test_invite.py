@@ -23,7 +23,10 @@ BOOTSTRAP = f"/ip4/203.0.113.145/tcp/7410/p2p/{KEY.peer_id}"
 addresses = st.text(st.characters(min_codepoint=33, max_codepoint=126), min_size=1, max_size=255)
 services = st.builds(
     lambda host, port: f"{host}:{port}",
-    st.one_of(st.from_regex(r"[a-z0-9]([a-z0-9.-]{0,60}[a-z0-9])?", fullmatch=True), st.just("[2001:db8::1]")),
+    st.one_of(
+        st.from_regex(r"[a-z0-9]([a-z0-9.-]{0,60}[a-z0-9])?", fullmatch=True),
+        st.just("[2001:db8::1]"),
+    ),
     st.integers(0, 65535),
 )
 invites = st.builds(
@@ -93,11 +96,21 @@ def sealed(payload: bytes) -> str:
         (example().encode()[:40], "truncated or mistyped"),
         (PREFIX, "truncated or mistyped"),
         (PREFIX + "AAAAA", "truncated or mistyped"),
-        (example().encode().replace("-", "+").replace("_", "/").replace("decentra2/", "decentra2_"), "truncated or mistyped"),
+        (
+            example()
+            .encode()
+            .replace("-", "+")
+            .replace("_", "/")
+            .replace("decentra2/", "decentra2_"),
+            "truncated or mistyped",
+        ),
         (PREFIX + "A" * 5000, "at most 4096"),
         (sealed(b"too short"), "truncated or mistyped"),
         (sealed(msgpack.packb((bytes(32), bytes(32), ["x"] * 9, [], b""))), "at most 8"),
-        (sealed(msgpack.packb((bytes(32), bytes(32), ["x"], [], b"")) + b"x"), "truncated or mistyped"),
+        (
+            sealed(msgpack.packb((bytes(32), bytes(32), ["x"], [], b"")) + b"x"),
+            "truncated or mistyped",
+        ),
         (sealed(msgpack.packb((bytes(32), bytes(32), [1], [], b""))), "written wrongly"),
         (sealed(msgpack.packb((bytes(32), bytes(32), [], ["a:b"], b""))), "service address"),
     ],
@@ -135,7 +148,16 @@ def test_split_address() -> None:
     assert split_address("averager.example.org:7411") == ("averager.example.org", 7411)
     assert split_address("127.0.0.1:0") == ("127.0.0.1", 0)
     assert split_address("[2001:db8::1]:7411") == ("2001:db8::1", 7411)
-    for wrong in ("", "host", "host:", ":7411", "host:70000", "2001:db8::1:7411", "ho st:1", "host:7411/x"):
+    for wrong in (
+        "",
+        "host",
+        "host:",
+        ":7411",
+        "host:70000",
+        "2001:db8::1:7411",
+        "ho st:1",
+        "host:7411/x",
+    ):
         with pytest.raises(ConfigError, match="expected an address"):
             split_address(wrong)
 

@@ -1,4 +1,6 @@
-"""Uploads share what the owner allows, on virtual time: never faster than the rate beyond one burst, in the order they asked."""
+"""Uploads share what the owner allows, on virtual time: never faster than the rate beyond one
+burst, in the order they asked.
+"""
 
 from __future__ import annotations
 

@@ -29,7 +29,11 @@ def test_every_toml_is_tested() -> None:
 
 def test_host_toml_shows_every_key_with_its_default() -> None:
     manifest = load_toml(Manifest, PEERS / "host.toml")
-    others = {"description": manifest.description, "organiser": manifest.organiser, "stop": manifest.stop}
+    others = {
+        "description": manifest.description,
+        "organiser": manifest.organiser,
+        "stop": manifest.stop,
+    }
     assert manifest == Manifest(name=manifest.name, **others)
     assert manifest.stop == StopSpec(rounds=manifest.stop.rounds)
     shown = tomllib.loads((PEERS / "host.toml").read_text())
@@ -59,7 +63,11 @@ def test_host_toml_shows_every_key_with_its_default() -> None:
         for section, value in manifest.model_dump().items()
         for key in (value if isinstance(value, dict) and section != "genesis" else ["-"])
     }
-    here = {f"{s}.{k}" if isinstance(v, dict) else s for s, v in shown.items() for k in (v if isinstance(v, dict) else ["-"])}
+    here = {
+        f"{s}.{k}" if isinstance(v, dict) else s
+        for s, v in shown.items()
+        for k in (v if isinstance(v, dict) else ["-"])
+    }
     assert here == {k for k in everything if k not in left_out and not k.startswith("genesis")}
 
 
@@ -78,7 +86,9 @@ def test_peer_configurations_load_and_their_addresses_are_addresses(name: str) -
         parse_multiaddr(text)
 
 
-def test_private_data_is_read_from_files_beside_common_text(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_private_data_is_read_from_files_beside_common_text(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     config = load_toml(PeerConfig, PEERS / "private-data.toml")
     monkeypatch.chdir(tmp_path)
     with pytest.raises(DecentraError, match="texts"):
@@ -92,7 +102,9 @@ def test_private_data_is_read_from_files_beside_common_text(tmp_path: Path, monk
     assert config.listen == (), "the file says that this machine listens nowhere"
 
 
-@pytest.mark.parametrize("path", sorted(p for p in PEERS.iterdir() if p.suffix in (".toml", ".py")), ids=lambda p: p.name)
+@pytest.mark.parametrize(
+    "path", sorted(p for p in PEERS.iterdir() if p.suffix in (".toml", ".py")), ids=lambda p: p.name
+)
 def test_commands_in_comments_exist(path: Path) -> None:
     lines = list(in_comments(path.read_text()))
     assert lines, f"{path.name} says how it is used"

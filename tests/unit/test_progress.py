@@ -19,7 +19,9 @@ MOVED = log.Standing(FRAGMENT.id, Digest("w"))
 
 
 def progress_with(codec: str) -> Progress:
-    return Progress(FRAGMENT, parse_config(Manifest, {"name": "m", "codec": {"name": codec}}, "test"))
+    return Progress(
+        FRAGMENT, parse_config(Manifest, {"name": "m", "codec": {"name": codec}}, "test")
+    )
 
 
 @pytest.mark.parametrize("codec", ["int2", "topk64"])
@@ -41,17 +43,31 @@ def test_a_member_that_ends_sends_what_its_last_coarse_delta_left_out(codec: str
 def test_a_members_part_is_what_merges_take_away(rate: float, expected: str) -> None:
     """Of two members that always train the same, each towards its own side."""
     rules = {"name": "m", "codec": {"name": "fp32"}, "outer": {"rule": "average", "lr": rate}}
-    progress, part_N = Progress(FRAGMENT, parse_config(Manifest, rules, "test")), torch.zeros(FRAGMENT.num_elements)
-    own_N, other_N = (torch.randn(FRAGMENT.num_elements, generator=torch.Generator().manual_seed(seed)) for seed in (1, 2))
+    progress, part_N = (
+        Progress(FRAGMENT, parse_config(Manifest, rules, "test")),
+        torch.zeros(FRAGMENT.num_elements),
+    )
+    own_N, other_N = (
+        torch.randn(FRAGMENT.num_elements, generator=torch.Generator().manual_seed(seed))
+        for seed in (1, 2)
+    )
     update_N = rate * (own_N + other_N) / 2
     assert progress.part() == b"", "no merge has any of it"
     for serial in range(1, 30):
         progress.delta = None
-        delta = progress.encode(own_N, torch.zeros_like(own_N), Taken(10 * serial, (1000 * serial,)), Stamp("p", serial), is_last=False)
+        delta = progress.encode(
+            own_N,
+            torch.zeros_like(own_N),
+            Taken(10 * serial, (1000 * serial,)),
+            Stamp("p", serial),
+            is_last=False,
+        )
         assert delta is not None, expected
         progress.keep_part(update_N - own_N, delta, 0.5)
         part_N = (1 - 1 / PART_MERGES) * part_N + PART_SHARE * (rate * own_N - update_N)
-        progress.counted = delta.tokens if not progress.counted else (progress.counted[0] + delta.tokens[0],)
+        progress.counted = (
+            delta.tokens if not progress.counted else (progress.counted[0] + delta.tokens[0],)
+        )
     found_N = decode_packet(progress.part(), FRAGMENT).dense()
     assert (found_N - part_N).norm() < 0.15 * part_N.norm()
     assert torch.cosine_similarity(found_N, own_N - other_N, 0) > 0.98
@@ -65,13 +81,20 @@ def test_a_members_part_is_what_merges_take_away(rate: float, expected: str) -> 
         (log.Taken(FRAGMENT.id, "before", 3), 0, False, ()),
         (None, 1, False, ()),
     ],
-    ids=["it is in the log", "the update is without it", "the log has one of an earlier process", "the weights went back"],
+    ids=[
+        "it is in the log",
+        "the update is without it",
+        "the log has one of an earlier process",
+        "the weights went back",
+    ],
 )
 def test_the_tokens_of_a_delta_count_once_the_log_has_it(
     newest: log.Taken | None, num_returns: int, is_open: bool, counted: tuple[int, ...]
 ) -> None:
     progress, live_N = progress_with("fp32"), torch.ones(FRAGMENT.num_elements)
-    delta = progress.encode(live_N, torch.zeros_like(live_N), Taken(10, (1000,)), Stamp("p", 3), is_last=False)
+    delta = progress.encode(
+        live_N, torch.zeros_like(live_N), Taken(10, (1000,)), Stamp("p", 3), is_last=False
+    )
     progress.settle(log.Standing(FRAGMENT.id, Digest("w"), num_returns=num_returns), newest)
     assert progress.delta is (delta if is_open else None)
     assert progress.counted == counted

@@ -1,7 +1,9 @@
-"""Which k of each chunk's positions are kept: the gaps between them, a byte each, in Huffman codes (deflate without its search for repetitions).
+"""Which k of each chunk's positions are kept: the gaps between them, a byte each, in Huffman codes
+(deflate without its search for repetitions).
 
-In deltas of a model with 10.8 M parameters that takes 1 to 2 % less than log2 binomial(4096, k), what naming one of all supports costs: rows of a matrix
-move unequally. A better model of them saved 4 % more of a packet, for three hundred lines.
+In deltas of a model with 10.8 M parameters that takes 1 to 2 % less than log2 binomial(4096, k),
+what naming one of all supports costs: rows of a matrix move unequally. A better model of them saved
+4 % more of a packet, for three hundred lines.
 """
 
 from __future__ import annotations
@@ -20,19 +22,25 @@ _MORE = 255  # a byte that stands for this number, and says that more follow
 
 
 def encode_support(positions_K: Ints, kept_M: Ints) -> bytes:
-    """``positions_K``: ascending in each chunk, each in [0, 4096), chunk after chunk; ``kept_M``: how many of each chunk, at least 1."""
+    """``positions_K``: ascending in each chunk, each in [0, 4096), chunk after chunk; ``kept_M``:
+    how many of each chunk, at least 1.
+    """
     gaps_K = np.diff(positions_K, prepend=-1) - 1
     first_M = np.cumsum(kept_M) - kept_M
     gaps_K[first_M] = positions_K[first_M]
     num_more_K = gaps_K // _MORE
     data = np.full(len(gaps_K) + int(num_more_K.sum()), _MORE, np.uint8)
     data[np.cumsum(num_more_K + 1) - 1] = gaps_K % _MORE
-    deflating = zlib.compressobj(9, zlib.DEFLATED, -zlib.MAX_WBITS, zlib.DEF_MEM_LEVEL, zlib.Z_HUFFMAN_ONLY)
+    deflating = zlib.compressobj(
+        9, zlib.DEFLATED, -zlib.MAX_WBITS, zlib.DEF_MEM_LEVEL, zlib.Z_HUFFMAN_ONLY
+    )
     return deflating.compress(data.tobytes()) + deflating.flush()
 
 
 def decode_support(data: bytes | memoryview, kept_M: Ints) -> Ints:
-    """Positions [K] as they were encoded, ascending in each chunk. Raises RejectedPayload (``malformed``)."""
+    """Positions [K] as they were encoded, ascending in each chunk. Raises RejectedPayload
+    (``malformed``).
+    """
     inflating, num_kept = zlib.decompressobj(-zlib.MAX_WBITS), int(kept_M.sum())
     try:
         found = np.frombuffer(inflating.decompress(data, _max_gap_bytes(kept_M) + 1), np.uint8)
@@ -52,7 +60,9 @@ def decode_support(data: bytes | memoryview, kept_M: Ints) -> Ints:
 
 
 def max_support_bytes(kept_M: Ints) -> int:
-    """Bound on ``encode_support`` for any positions: deflate adds five bytes at most to each of its blocks."""
+    """Bound on ``encode_support`` for any positions: deflate adds five bytes at most to each of its
+    blocks.
+    """
     num_bytes = _max_gap_bytes(kept_M)
     return num_bytes + num_bytes // 1000 + 16
 

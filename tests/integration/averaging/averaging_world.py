@@ -29,7 +29,9 @@ T = TypeVar("T")
 FRAGMENT = FragmentId("trunk/0")
 HASH = Digest("a" * 64)
 DEADLINE_S = 20.0
-RUN_KEY, SERVICE_KEY, ALICE, BOB, MALLORY = (Keypair.from_seed(bytes([i]) * 32) for i in range(1, 6))
+RUN_KEY, SERVICE_KEY, ALICE, BOB, MALLORY = (
+    Keypair.from_seed(bytes([i]) * 32) for i in range(1, 6)
+)
 
 
 def run(coroutine: Coroutine[Any, Any, T]) -> T:
@@ -73,17 +75,31 @@ class World:
 
     def identity(self, tls: ServerTls | None = None, **certificate: Any) -> ServiceIdentity:
         sealed = trust.seal_manifest(RUN_KEY, self.manifest)
-        return ServiceIdentity(self.chain, sealed, self.certificate(tls, **certificate), SERVICE_KEY, tls or self.tls)
+        return ServiceIdentity(
+            self.chain, sealed, self.certificate(tls, **certificate), SERVICE_KEY, tls or self.tls
+        )
 
-    def token(self, uses: int = 5, role: Role | None = None, key: Keypair = RUN_KEY, expires_in_s: float = 3600) -> bytes:
-        return trust.seal_token(key, self.manifest.run_id(), Token(uses, int(time.time() + expires_in_s), role))
+    def token(
+        self,
+        uses: int = 5,
+        role: Role | None = None,
+        key: Keypair = RUN_KEY,
+        expires_in_s: float = 3600,
+    ) -> bytes:
+        return trust.seal_token(
+            key, self.manifest.run_id(), Token(uses, int(time.time() + expires_in_s), role)
+        )
 
-    async def start(self, listen: str = "127.0.0.1:0", identity: ServiceIdentity | None = None) -> None:
+    async def start(
+        self, listen: str = "127.0.0.1:0", identity: ServiceIdentity | None = None
+    ) -> None:
         async def compute(job: Callable[..., Any], *args: Any) -> Any:
             return job(*args)
 
         self._journal = SqliteJournal(self.folder / "log.db")
-        service = Service(self.manifest, self._journal, self.events, compute, SERVICE_KEY, time.time, process="s")
+        service = Service(
+            self.manifest, self._journal, self.events, compute, SERVICE_KEY, time.time, process="s"
+        )
         service.recover(asyncio.get_running_loop().time())
         self._pump = asyncio.create_task(service.run())
         self.server = AveragingServer(identity or self.identity(), service)
@@ -118,8 +134,16 @@ class World:
         assert self._journal is not None
         return self._journal.read(0, 1 << 30)
 
-    def client(self, key: Keypair | None = ALICE, *, token: bytes | None = None, **options: Any) -> AveragingClient:
-        client = AveragingClient([self.address], self.chain, key=key, token=self.token() if token is None else token, **options)
+    def client(
+        self, key: Keypair | None = ALICE, *, token: bytes | None = None, **options: Any
+    ) -> AveragingClient:
+        client = AveragingClient(
+            [self.address],
+            self.chain,
+            key=key,
+            token=self.token() if token is None else token,
+            **options,
+        )
         self.clients.append(client)
         return client
 
@@ -131,7 +155,9 @@ class World:
 
 
 def hello(key: Keypair = ALICE, **changes: Any) -> Hello:
-    return Hello(**{"peer": key.peer_id, "process": "p", "role": Role.TRAINER, "name": "somebody", **changes})
+    return Hello(
+        **{"peer": key.peer_id, "process": "p", "role": Role.TRAINER, "name": "somebody", **changes}
+    )
 
 
 _streams: WeakKeyDictionary[GrpcSession, AsyncIterator[Any]] = WeakKeyDictionary()
@@ -165,9 +191,14 @@ async def meet(client: AveragingClient, one: Hello) -> GrpcSession:
 
 
 @asynccontextmanager
-async def world(*, mode: str = "invited", is_started: bool = True, **options: Any) -> AsyncIterator[World]:
+async def world(
+    *, mode: str = "invited", is_started: bool = True, **options: Any
+) -> AsyncIterator[World]:
     manifest = Manifest(
-        name="test", admission=AdmissionSpec(mode=mode), model=ModelSpec(num_experts=1, num_experts_per_token=1), genesis={FRAGMENT: HASH}
+        name="test",
+        admission=AdmissionSpec(mode=mode),
+        model=ModelSpec(num_experts=1, num_experts_per_token=1),
+        genesis={FRAGMENT: HASH},
     )
     with TemporaryDirectory() as folder:
         one = World(manifest, Path(folder), **options)

@@ -1,4 +1,6 @@
-"""The way of a member over real gRPC, and every forgery at the service's door: each is refused with its own reason, and the service goes on."""
+"""The way of a member over real gRPC, and every forgery at the service's door: each is refused with
+its own reason, and the service goes on.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,23 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from averaging_world import ALICE, BOB, FRAGMENT, HASH, MALLORY, RUN_KEY, SERVICE_KEY, World, heard, hello, meet, refused, run, until, world
+from averaging_world import (
+    ALICE,
+    BOB,
+    FRAGMENT,
+    HASH,
+    MALLORY,
+    RUN_KEY,
+    SERVICE_KEY,
+    World,
+    heard,
+    hello,
+    meet,
+    refused,
+    run,
+    until,
+    world,
+)
 
 from decentra.averaging import rpc
 from decentra.averaging.client import AveragingClient, GrpcSession
@@ -28,13 +46,27 @@ from decentra.errors import (
     RunOver,
     Unreachable,
     VersionMismatch,
-)  # fmt: skip
+)
 from decentra.identity import Keypair
 from decentra.ids import Digest, RunId, digest_of
 from decentra.member.connection import Connection
 from decentra.pb import averaging_pb2 as pb
 from decentra.protocol import canonical, log
-from decentra.protocol.events import Again, Beat, Counters, Goodbye, Hello, Included, Plan, Rejected, Report, Role, Stamp, SwarmView, Task
+from decentra.protocol.events import (
+    Again,
+    Beat,
+    Counters,
+    Goodbye,
+    Hello,
+    Included,
+    Plan,
+    Rejected,
+    Report,
+    Role,
+    Stamp,
+    SwarmView,
+    Task,
+)
 from decentra.wire import limits, trust
 from decentra.wire.convert import dump
 from decentra.wire.frames import frames
@@ -51,7 +83,15 @@ def hello_frame(key: Keypair, run_id: RunId, one: Hello, expires_at_s: float) ->
 def report(number: int, serial: int, *senders: Keypair) -> Report:
     """Moves the fragment from the weights after ``number`` merges to the next ones."""
     included = tuple(Included(key.peer_id, Stamp("p", serial, service="s"), 64) for key in senders)
-    return Report(FRAGMENT, weights_after(number), Digest("b" * 64), 10, weights_after(number + 1), included, (64,))
+    return Report(
+        FRAGMENT,
+        weights_after(number),
+        Digest("b" * 64),
+        10,
+        weights_after(number + 1),
+        included,
+        (64,),
+    )
 
 
 def weights_after(number: int) -> Digest:
@@ -74,12 +114,20 @@ def test_the_way_of_a_member() -> None:
             assert isinstance(entry, log.Merged)
             assert entry.moves[0].weights == weights_after(1)
             await session.send(report(1, 4, ALICE, BOB))
-            assert [one.peer for one in (await heard(session, Again)).stale] == [BOB.peer_id], "it is no member"
+            assert [one.peer for one in (await heard(session, Again)).stale] == [BOB.peer_id], (
+                "it is no member"
+            )
             swarm, counts = await client.status()
-            assert ([m.name for m in swarm.members], counts.num_merged, counts.standings[0].weights) == (["somebody"], 1, weights_after(1))
+            assert (
+                [m.name for m in swarm.members],
+                counts.num_merged,
+                counts.standings[0].weights,
+            ) == (["somebody"], 1, weights_after(1))
             assert await client.log() == w.lines
             chain = log.Log()
-            assert [chain.accept(log.line_of(line)).number for line in await client.log()] == list(range(1, counts.position + 1))
+            assert [chain.accept(log.line_of(line)).number for line in await client.log()] == list(
+                range(1, counts.position + 1)
+            )
             await session.close()
 
     run(story())
@@ -112,7 +160,9 @@ def test_a_restart_of_the_service_is_a_pause() -> None:
                 await client.attend(hello())
             await w.start(w.address)
             session = await client.attend(hello())
-            assert (await heard(session, SwarmView)).members[0].name == "somebody", "its log says who was in"
+            assert (await heard(session, SwarmView)).members[0].name == "somebody", (
+                "its log says who was in"
+            )
             await session.close()
 
     run(story())
@@ -140,13 +190,21 @@ def test_a_member_gets_the_entries_that_it_lacks_or_where_the_log_is() -> None:
             client = await w.member()
             chain = log.Log()
             first, second = [chain.accept(log.line_of(line)).digest for line in w.lines]
-            for position, line, kind in ((1, first, log.Lines), (1, second, log.Head), (0, "", log.Head), (9, first, log.Head)):
+            for position, line, kind in (
+                (1, first, log.Lines),
+                (1, second, log.Head),
+                (0, "", log.Head),
+                (9, first, log.Head),
+            ):
                 session = await client.attend(hello(position=position, line=line))
                 message = await heard(session, log.Head | log.Lines)  # type: ignore[arg-type]
                 if kind is log.Lines:
                     assert message == log.Lines(tuple(w.lines[1:]))
                 else:
-                    assert (message.number, message.digest) == (len(w.lines), digest_of(log.line_of(w.lines[-1]))), (position, line)
+                    assert (message.number, message.digest) == (
+                        len(w.lines),
+                        digest_of(log.line_of(w.lines[-1])),
+                    ), (position, line)
                 await session.close()
 
     run(story())
@@ -155,9 +213,22 @@ def test_a_member_gets_the_entries_that_it_lacks_or_where_the_log_is() -> None:
 # ---------------------------------------------------------------- join
 
 
-def sealed_join(w: World, key: Keypair = ALICE, kind: str = "join", run_id: RunId | None = None, in_s: float = 60, **changes: Any) -> bytes:
+def sealed_join(
+    w: World,
+    key: Keypair = ALICE,
+    kind: str = "join",
+    run_id: RunId | None = None,
+    in_s: float = 60,
+    **changes: Any,
+) -> bytes:
     join = replace(trust.Join(Role.TRAINER, "p", "alice", w.token()), **changes)
-    return seal(key, kind, run_id or w.manifest.run_id(), canonical.to_bytes(join), not_after_s=time.time() + in_s)
+    return seal(
+        key,
+        kind,
+        run_id or w.manifest.run_id(),
+        canonical.to_bytes(join),
+        not_after_s=time.time() + in_s,
+    )
 
 
 def anothers_join(w: World) -> bytes:
@@ -177,7 +248,12 @@ JOINS: list[tuple[str, Callable[[World], bytes], type[DecentraError], str]] = [
     ("no token", lambda w: sealed_join(w, token=b""), Refused, "invit"),
     ("own token", lambda w: sealed_join(w, token=w.token(key=MALLORY)), Refused, "forged"),
     ("expired token", lambda w: sealed_join(w, token=w.token(expires_in_s=-5)), Refused, "expired"),
-    ("token for another role", lambda w: sealed_join(w, token=w.token(role=Role.KEEPER)), Refused, "keeper"),
+    (
+        "token for another role",
+        lambda w: sealed_join(w, token=w.token(role=Role.KEEPER)),
+        Refused,
+        "keeper",
+    ),
 ]
 
 
@@ -225,10 +301,24 @@ def test_forged_hellos_and_papers() -> None:
                 (hello_frame(ALICE, run_id, hello(), soon_s - 90), papers, "expired"),
                 (next(frames([Goodbye("")])), papers, "."),
                 (b"\xff" * 50, papers, "."),
-                (hello_frame(ALICE, run_id, hello(role=Role.KEEPER), soon_s), papers, "admitted as a trainer"),
-                (mallorys, trust.pack_credentials(w.certificate(), trust.seal_paper(MALLORY, run_id, own)), "signed by"),
-                (mallorys, trust.pack_credentials(w.certificate(), trust.seal_paper(SERVICE_KEY, run_id, own)), "not a member"),
-            ]  # fmt: skip
+                (
+                    hello_frame(ALICE, run_id, hello(role=Role.KEEPER), soon_s),
+                    papers,
+                    "admitted as a trainer",
+                ),
+                (
+                    mallorys,
+                    trust.pack_credentials(w.certificate(), trust.seal_paper(MALLORY, run_id, own)),
+                    "signed by",
+                ),
+                (
+                    mallorys,
+                    trust.pack_credentials(
+                        w.certificate(), trust.seal_paper(SERVICE_KEY, run_id, own)
+                    ),
+                    "not a member",
+                ),
+            ]
             for frame, credentials, says in table:
                 with pytest.raises((Refused, RejectedPayload), match=says):
                     await attend_with(w, frame, credentials)
@@ -306,7 +396,9 @@ def test_a_revoked_invite_ends_the_admission_of_its_members_at_once() -> None:
         async with world() as w:
             alice, bob = await w.member(), await w.member(BOB)
             session = await meet(bob, hello(BOB, name="bob"))
-            assert "bob" in await alice.command(RUN_KEY, "revoke", w.service.coordinator.members[BOB.peer_id].token)
+            assert "bob" in await alice.command(
+                RUN_KEY, "revoke", w.service.coordinator.members[BOB.peer_id].token
+            )
             with pytest.raises(Refused, match="revoked"):
                 await refused(session)
             await w.stop()
@@ -324,7 +416,10 @@ def test_a_revoked_invite_ends_the_admission_of_its_members_at_once() -> None:
 def test_services_that_are_not_the_runs_own() -> None:
     async def story() -> None:
         async with world(is_started=False) as w:
-            for identity, says in ((w.identity(key=MALLORY), "signed by"), (replace(w.identity(), tls=create_tls()), "for other keys")):
+            for identity, says in (
+                (w.identity(key=MALLORY), "signed by"),
+                (replace(w.identity(), tls=create_tls()), "for other keys"),
+            ):
                 with pytest.raises(ConfigError, match=says):
                     await w.start(identity=identity)
                 await w.stop()
@@ -368,23 +463,30 @@ def test_versions_ports_and_no_credentials() -> None:
             client = await w.member()
             assert client.is_attached is False
             async with client._using() as link:
-                call = rpc.multicallable(link.channel, "Join")(b"", metadata=((rpc.PROTOCOL_KEY, "1"),))
+                call = rpc.multicallable(link.channel, "Join")(
+                    b"", metadata=((rpc.PROTOCOL_KEY, "1"),)
+                )
                 with pytest.raises(VersionMismatch, match="the caller 1"), calling(w.address, call):
                     await call
 
     run(story())
 
 
-# ---------------------------------------------------------------- a service that was restored from an older copy
+# ---------------------------------------------------------------- a service that was restored from
+# an older copy
 
 
 async def come_back(client: AveragingClient, one: Hello, lines: Sequence[bytes] = ()) -> None:
-    """As a member whose stream broke, and that has these lines of the log. Raises what keeps it out."""
+    """As a member whose stream broke, and that has these lines of the log. Raises what keeps it
+    out.
+    """
 
     async def lines_after(number: int) -> Sequence[bytes]:
         return lines[number:]
 
-    connection = Connection(one.peer, client, Recorder(), lambda: one, lambda _: None, lines_after, was_welcome=True)
+    connection = Connection(
+        one.peer, client, Recorder(), lambda: one, lambda _: None, lines_after, was_welcome=True
+    )
     running = asyncio.create_task(connection.run())
     await until(lambda: connection.members or running.done())
     if running.done():
@@ -400,7 +502,10 @@ def test_a_member_that_the_service_does_not_know_joins_again(has_token: bool) ->
             client = await w.member()
             await w.stop(num_kept=1)
             await w.start(w.address)
-            await come_back(client if has_token else w.client(token=b"", credentials=client.credentials), hello())
+            await come_back(
+                client if has_token else w.client(token=b"", credentials=client.credentials),
+                hello(),
+            )
             assert w.members == [ALICE.peer_id]
 
     run(story())
@@ -419,7 +524,13 @@ def test_a_service_gets_the_entries_that_it_lacks_from_a_member() -> None:
             lines = w.lines
             await w.stop(num_kept=len(lines) - 2)
             await w.start(w.address)
-            await come_back(client, hello(position=len(lines), line=digest_of(log.line_of(lines[-1])), has_weights=True), lines)
+            await come_back(
+                client,
+                hello(
+                    position=len(lines), line=digest_of(log.line_of(lines[-1])), has_weights=True
+                ),
+                lines,
+            )
             assert w.lines == lines
             assert w.service.coordinator.standings[FRAGMENT].weights == weights_after(3)
 

@@ -118,7 +118,9 @@ def test_a_second_opener_is_told_that_it_is_in_use(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="in use by another process"):
         SqliteJournal(path)
     code = f"from pathlib import Path; from decentra.averaging.journal_sqlite import SqliteJournal; SqliteJournal(Path({str(path)!r}))"
-    other = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, timeout=60)
+    other = subprocess.run(
+        [sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, timeout=60
+    )
     assert other.returncode != 0
     assert "in use by another process" in other.stderr
     journal.append([b"b"])
@@ -144,7 +146,9 @@ while True:
 def test_it_survives_kill_9(tmp_path: Path) -> None:
     path, told = tmp_path / "log.db", 0
     for num_lines in (1, 7, 30):
-        writer = subprocess.Popen([sys.executable, "-c", WRITER, str(path)], cwd=ROOT, stdout=subprocess.PIPE, text=True)
+        writer = subprocess.Popen(
+            [sys.executable, "-c", WRITER, str(path)], cwd=ROOT, stdout=subprocess.PIPE, text=True
+        )
         assert writer.stdout is not None
         for _ in range(num_lines):
             told = int(writer.stdout.readline())
@@ -223,7 +227,9 @@ def test_a_run_of_an_older_version_is_refused_with_the_way_on(tmp_path: Path) ->
         db.execute(f"PRAGMA application_id = {0x44454354}")
         db.execute("PRAGMA user_version = 2")
     db.close()
-    with pytest.raises(VersionMismatch, match="begin a run here with 'decentra init NEW --model FOLDER'"):
+    with pytest.raises(
+        VersionMismatch, match="begin a run here with 'decentra init NEW --model FOLDER'"
+    ):
         SqliteJournal(path)
 
 

@@ -1,4 +1,6 @@
-"""The service and its log in SQLite, on virtual time: full disks, older copies, logs of older versions, and what waits for a member."""
+"""The service and its log in SQLite, on virtual time: full disks, older copies, logs of older
+versions, and what waits for a member.
+"""
 
 from __future__ import annotations
 
@@ -23,22 +25,36 @@ from decentra.errors import IntegrityError, LogBehind, Refused, Revoked, Unreach
 from decentra.identity import Keypair
 from decentra.ids import Digest, FragmentId, PeerId, digest_of
 from decentra.protocol import log
-from decentra.protocol.events import Again, Hello, Included, MemberView, Plan, Report, Role, Stamp, SwarmView
+from decentra.protocol.events import (
+    Again,
+    Hello,
+    Included,
+    MemberView,
+    Plan,
+    Report,
+    Role,
+    Stamp,
+    SwarmView,
+)
 from decentra.wire.frames import seal_line
 from tests.recorder import Recorder
 from tests.sim.clock import run
 
 TRUNK, ROUTER, EXPERT = map(FragmentId, ("trunk/0", "router/0", "expert.0/0"))
 MANIFEST = Manifest(
-    name="test", admission=AdmissionSpec(mode="open"), model=ModelSpec(num_experts=1, num_experts_per_token=1),
+    name="test",
+    admission=AdmissionSpec(mode="open"),
+    model=ModelSpec(num_experts=1, num_experts_per_token=1),
     genesis=dict.fromkeys((TRUNK, ROUTER, EXPERT), Digest("0" * 64)),
-)  # fmt: skip
+)
 RUN, KEY = MANIFEST.run_id(), Keypair.from_seed(bytes(32))
 ANNA, BEN = PeerId("anna"), PeerId("ben")
 
 
 @asynccontextmanager
-async def serving(folder: Path, *, num_kept: int | None = None) -> AsyncIterator[tuple[Service, SqliteJournal, Recorder]]:
+async def serving(
+    folder: Path, *, num_kept: int | None = None
+) -> AsyncIterator[tuple[Service, SqliteJournal, Recorder]]:
     """``num_kept``: lines of the log that are left, as in an older copy."""
     journal, events = SqliteJournal(folder / "log.db"), Recorder()
     if num_kept is not None:
@@ -64,13 +80,23 @@ async def join(service: Service, peer: PeerId) -> None:
 
 
 async def attend(service: Service, peer: PeerId, position: int = 1) -> Mailbox:
-    return await service.attend(Hello(peer, "p", Role.TRAINER, peer, position=position, has_weights=True))
+    return await service.attend(
+        Hello(peer, "p", Role.TRAINER, peer, position=position, has_weights=True)
+    )
 
 
 def report(number: int, peer: PeerId, serial: int) -> Report:
     """Moves the trunk from the weights after ``number`` merges to the next ones."""
     included = (Included(peer, Stamp("p", serial, service="s"), 64),)
-    return Report(TRUNK, Digest(f"{number:064}"), Digest("b" * 64), 10, Digest(f"{number + 1:064}"), included, (64,))
+    return Report(
+        TRUNK,
+        Digest(f"{number:064}"),
+        Digest("b" * 64),
+        10,
+        Digest(f"{number + 1:064}"),
+        included,
+        (64,),
+    )
 
 
 async def merge(service: Service, numbers: Iterable[int], peer: PeerId = ANNA) -> None:
@@ -99,20 +125,26 @@ def test_a_full_disk_delays_answers_and_loses_nothing(tmp_path: Path) -> None:
             journal._db.execute("PRAGMA max_page_count = 1000000")
             await joining
             (lines, *_) = await mailbox.get()
-            assert lines == log.Lines(tuple(journal.read(before, 99))), "no member heard of them before"
+            assert lines == log.Lines(tuple(journal.read(before, 99))), (
+                "no member heard of them before"
+            )
         async with serving(tmp_path) as (service, _, _):
             assert all(map(service.coordinator.known, (ANNA, *peers)))
 
     run(story())
 
 
-def test_a_member_is_known_from_its_row_when_the_log_begins_with_a_checkpoint(tmp_path: Path) -> None:
+def test_a_member_is_known_from_its_row_when_the_log_begins_with_a_checkpoint(
+    tmp_path: Path,
+) -> None:
     async def story() -> None:
         async with serving(tmp_path) as (service, journal, _):
             await join(service, ANNA)
             await attend(service, ANNA)
             await merge(service, range(2))
-            await asyncio.gather(*(service.command("revoke", f"{number:016x}") for number in range(1100)))
+            await asyncio.gather(
+                *(service.command("revoke", f"{number:016x}") for number in range(1100))
+            )
             assert journal.newest()[0] > 900
         async with serving(tmp_path) as (service, _, _):
             assert not service.coordinator.members
@@ -120,12 +152,16 @@ def test_a_member_is_known_from_its_row_when_the_log_begins_with_a_checkpoint(tm
             head, *_ = await mailbox.get()
             assert head.taken == (log.Taken(TRUNK, "p", 2),)
             service.deliver(ANNA, report(2, ANNA, 2))
-            assert (await mailbox.get())[0] == Again(TRUNK, "some of its deltas do not count any more", report(2, ANNA, 2).included)
+            assert (await mailbox.get())[0] == Again(
+                TRUNK, "some of its deltas do not count any more", report(2, ANNA, 2).included
+            )
 
     run(story())
 
 
-def test_a_member_hears_where_the_log_is_when_the_host_lacks_its_next_entries(tmp_path: Path) -> None:
+def test_a_member_hears_where_the_log_is_when_the_host_lacks_its_next_entries(
+    tmp_path: Path,
+) -> None:
     """As after a member's copy that goes on from a later checkpoint."""
 
     async def story() -> None:
@@ -133,7 +169,15 @@ def test_a_member_hears_where_the_log_is_when_the_host_lacks_its_next_entries(tm
             await join(service, ANNA)
             await join(service, BEN)
             lines = journal.read(0, 99)
-            hello = Hello(ANNA, "p", Role.TRAINER, ANNA, position=1, line=digest_of(log.line_of(lines[0])), has_weights=True)
+            hello = Hello(
+                ANNA,
+                "p",
+                Role.TRAINER,
+                ANNA,
+                position=1,
+                line=digest_of(log.line_of(lines[0])),
+                has_weights=True,
+            )
             assert (await (await service.attend(hello)).get())[0].lines[:2] == tuple(lines[1:3])
             with journal._db:
                 journal._db.execute("DELETE FROM line WHERE number = 2")
@@ -187,7 +231,9 @@ def test_a_service_with_an_older_copy_waits_for_its_members(num_kept: int, tmp_p
 
 
 @pytest.mark.parametrize("late_s", [0, 100])
-def test_a_service_with_an_older_copy_and_a_full_disk_waits_for_room(late_s: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_service_with_an_older_copy_and_a_full_disk_waits_for_room(
+    late_s: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """It went on from the older copy, and what was merged since was lost."""
 
     async def story() -> None:
@@ -217,7 +263,8 @@ def test_a_member_that_cannot_give_its_later_entries_is_let_in_without_them(tmp_
                 with pytest.raises(LogBehind):
                     await attend(service, ANNA, len(lines))
             assert isinstance((await (await attend(service, ANNA, len(lines))).get())[0], log.Head)
-            with pytest.raises(Refused, match="its own log"):  # it may have taken a delta for void that these entries merge
+            # it may have taken a delta for void that these entries merge
+            with pytest.raises(Refused, match="its own log"):
                 await service.restore(lines)
 
     run(story())
@@ -239,15 +286,20 @@ def test_a_restarted_service_answers_readers_at_once_and_orders_in_time(tmp_path
     run(story())
 
 
-def test_with_a_full_disk_readers_get_the_state_on_disk_and_orders_that_were_given_up_are_dropped(tmp_path: Path) -> None:
+def test_with_a_full_disk_readers_get_the_state_on_disk_and_orders_that_were_given_up_are_dropped(
+    tmp_path: Path,
+) -> None:
     async def story() -> None:
         async with serving(tmp_path) as (service, journal, _):
             await join(service, ANNA)
             await attend(service, ANNA)
             _, before = await service.status()
             journal._db.execute("PRAGMA max_page_count = 1")
-            joining = asyncio.gather(*(join(service, PeerId(f"peer-{number}")) for number in range(40)))
-            asyncio.get_running_loop().call_soon(service.deliver, ANNA, report(0, ANNA, 1))  # in one batch with them, which does not fit
+            joining = asyncio.gather(
+                *(join(service, PeerId(f"peer-{number}")) for number in range(40))
+            )
+            # in one batch with them, which does not fit
+            asyncio.get_running_loop().call_soon(service.deliver, ANNA, report(0, ANNA, 1))
             await asyncio.sleep(1)
             _, counts = await asyncio.wait_for(service.status(), 0.1)
             assert counts.standings == before.standings
@@ -266,7 +318,9 @@ def test_a_member_that_is_revoked_while_it_connects_hears_nothing(tmp_path: Path
     async def story() -> None:
         async with serving(tmp_path) as (service, _, _):
             await join(service, ANNA)
-            mailbox, _ = await asyncio.gather(attend(service, ANNA), service.command("revoke", ANNA))
+            mailbox, _ = await asyncio.gather(
+                attend(service, ANNA), service.command("revoke", ANNA)
+            )
             assert await mailbox.get() == []
             assert "revoked" in mailbox.reason
 
@@ -289,16 +343,29 @@ def write_format_5(path: Path, *entries: tuple[str, dict[str, Any]]) -> None:
         db.execute("PRAGMA user_version = 5")
         for number, (kind, fields) in enumerate(entries, 1):
             line = f"{number} {book.digest} {kind} {json.dumps(fields)}".encode()
-            db.execute("INSERT INTO line(body) VALUES (?)", (zlib.compress(seal_line(KEY, RUN, line)),))
+            db.execute(
+                "INSERT INTO line(body) VALUES (?)", (zlib.compress(seal_line(KEY, RUN, line)),)
+            )
     db.close()
 
 
 def moved(round_number: int, **weights: str) -> tuple[str, dict[str, Any]]:
     moves = [
-        {"fragment": f"{module}/0", "update": "u", "num_bytes": 1, "weights": digest, "senders": [0], "tokens": [1]}
+        {
+            "fragment": f"{module}/0",
+            "update": "u",
+            "num_bytes": 1,
+            "weights": digest,
+            "senders": [0],
+            "tokens": [1],
+        }
         for module, digest in weights.items()
     ]
-    return "Merged", {"round": round_number, "senders": [{"peer": ANNA, "process": "p", "num_tokens": 1}], "moves": moves}
+    return "Merged", {
+        "round": round_number,
+        "senders": [{"peer": ANNA, "process": "p", "num_tokens": 1}],
+        "moves": moves,
+    }
 
 
 STARTED = "Started", {"run": RUN, "weights": [[TRUNK, "t0"], [ROUTER, "r0"], [EXPERT, "e0"]]}
@@ -309,12 +376,21 @@ def test_a_run_of_an_older_version_goes_on_with_its_newest_weights(tmp_path: Pat
     async def story() -> None:
         returned = "Returned", {"weights": [[TRUNK, "t1"]], "why": "back", "keeps_progress": False}
         write_format_5(
-            tmp_path / "log.db", STARTED, moved(1, trunk="t1", router="r1"), moved(2, trunk="t2"), returned, moved(3, router="r3")
+            tmp_path / "log.db",
+            STARTED,
+            moved(1, trunk="t1", router="r1"),
+            moved(2, trunk="t2"),
+            returned,
+            moved(3, router="r3"),
         )
         for num_continued in (1, 0):  # the second start reads the new log
             async with serving(tmp_path) as (service, _, events):
                 standings = service.coordinator.standings
-                assert {f: one.weights for f, one in standings.items()} == {TRUNK: "t1", ROUTER: "r3", EXPERT: "e0"}
+                assert {f: one.weights for f, one in standings.items()} == {
+                    TRUNK: "t1",
+                    ROUTER: "r3",
+                    EXPERT: "e0",
+                }
                 assert len(events.named("run-continued")) == num_continued
 
     run(story())
@@ -322,7 +398,12 @@ def test_a_run_of_an_older_version_goes_on_with_its_newest_weights(tmp_path: Pat
 
 def test_a_run_that_an_older_version_ended_stays_over(tmp_path: Path) -> None:
     async def story() -> None:
-        write_format_5(tmp_path / "log.db", STARTED, moved(1, trunk="t1"), ("Over", {"why": "enough", "next_run": ""}))
+        write_format_5(
+            tmp_path / "log.db",
+            STARTED,
+            moved(1, trunk="t1"),
+            ("Over", {"why": "enough", "next_run": ""}),
+        )
         async with serving(tmp_path) as (service, _, _):
             assert service.coordinator.is_over
             assert service.coordinator.standings[TRUNK].weights == "t1"
@@ -332,7 +413,13 @@ def test_a_run_that_an_older_version_ended_stays_over(tmp_path: Path) -> None:
 
 def test_a_peer_that_an_older_version_revoked_stays_out(tmp_path: Path) -> None:
     async def story() -> None:
-        write_format_5(tmp_path / "log.db", STARTED, OLD_REVOKED, moved(1, trunk="t1", router="r1"), moved(2, **{"expert.0": "e1"}))
+        write_format_5(
+            tmp_path / "log.db",
+            STARTED,
+            OLD_REVOKED,
+            moved(1, trunk="t1", router="r1"),
+            moved(2, **{"expert.0": "e1"}),
+        )
         async with serving(tmp_path) as (service, _, _):
             with pytest.raises(Revoked):
                 await join(service, BEN)
@@ -349,7 +436,11 @@ news = st.sampled_from(["nothing", "gone", 1, 2])  # of a member; numbers: its p
 def views(draw: st.DrawFn) -> SwarmView:
     """Those that changed and those that left, or all."""
     is_change, said = draw(st.integers(0, 4)) > 0, {ANNA: draw(news), BEN: draw(news)}
-    members = tuple(MemberView(peer, "", Role.TRAINER, True, position=one) for peer, one in said.items() if isinstance(one, int))
+    members = tuple(
+        MemberView(peer, "", Role.TRAINER, True, position=one)
+        for peer, one in said.items()
+        if isinstance(one, int)
+    )
     gone = tuple(peer for peer, one in said.items() if is_change and one == "gone")
     return SwarmView(members, gone, is_change, why=str(draw(news)))
 
@@ -358,14 +449,18 @@ def seen(*changes: SwarmView) -> tuple[dict[PeerId, MemberView], str]:
     """The members as one that reads these views has them, see ``member.connection``."""
     members: dict[PeerId, MemberView] = {}
     for one in changes:
-        members = (members if one.is_change else {}) | {member.peer: member for member in one.members}
+        members = (members if one.is_change else {}) | {
+            member.peer: member for member in one.members
+        }
         members = {peer: member for peer, member in members.items() if peer not in one.gone}
     return members, changes[-1].why
 
 
 @given(views(), st.lists(views(), min_size=1, max_size=4))
 @settings(max_examples=300)
-def test_views_that_wait_become_one_and_say_the_same(before: SwarmView, waiting: list[SwarmView]) -> None:
+def test_views_that_wait_become_one_and_say_the_same(
+    before: SwarmView, waiting: list[SwarmView]
+) -> None:
     mailbox = Mailbox(ANNA, "p")
     for one in waiting:
         mailbox.put(one)
@@ -374,8 +469,13 @@ def test_views_that_wait_become_one_and_say_the_same(before: SwarmView, waiting:
 
 
 def test_a_reducer_gets_an_answer_for_each_of_many_fragments() -> None:
-    """After a start of the service all its updates are refused at once. It never merged those fragments again whose answers were dropped."""
-    mailbox, answers = Mailbox(ANNA, "p"), [Again(FragmentId(f"trunk/{number}"), "stale") for number in range(300)]
+    """After a start of the service all its updates are refused at once. It never merged those
+    fragments again whose answers were dropped.
+    """
+    mailbox, answers = (
+        Mailbox(ANNA, "p"),
+        [Again(FragmentId(f"trunk/{number}"), "stale") for number in range(300)],
+    )
     for one in answers:
         mailbox.put(one)
     assert run(mailbox.get()) == answers
@@ -390,6 +490,8 @@ def test_a_member_gets_all_entries_and_the_newest_plan() -> None:
             mailbox.put(Again(TRUNK, str(number)))
         assert await mailbox.get() == [head, log.Lines((b"1", b"2")), Again(TRUNK, "2"), Plan("2")]
         mailbox.tell(*[b"line"] * 1000)
-        assert (await mailbox.get(), mailbox.is_closed, mailbox.reason) == ([], True, ""), "it reads too slowly, and comes again"
+        assert (await mailbox.get(), mailbox.is_closed, mailbox.reason) == ([], True, ""), (
+            "it reads too slowly, and comes again"
+        )
 
     run(story())

@@ -1,6 +1,8 @@
-"""Bad input at the command line: one clear line that says what was expected, what came and what to do, and the documented exit code.
+"""Bad input at the command line: one clear line that says what was expected, what came and what to
+do, and the documented exit code.
 
-2 the user's own input, 3 nobody answers, 4 the other side refuses, 5 damaged bytes, 6 another version or another run's contract.
+2 the user's own input, 3 nobody answers, 4 the other side refuses, 5 damaged bytes, 6 another
+version or another run's contract.
 """
 
 from __future__ import annotations
@@ -52,7 +54,11 @@ def offline(tmp_path_factory: pytest.TempPathFactory) -> RunDir:
     run = world.init()
     bootstrap = "/ip4/127.0.0.1/tcp/7410/p2p/" + Keypair.generate().peer_id
     run.host.mkdir()
-    (run.host / "invite").write_text(run.make_invite(9, 1.0, bootstrap=(bootstrap,), services=(f"127.0.0.1:{free_port()}",)).encode())
+    (run.host / "invite").write_text(
+        run.make_invite(
+            9, 1.0, bootstrap=(bootstrap,), services=(f"127.0.0.1:{free_port()}",)
+        ).encode()
+    )
     return run
 
 
@@ -78,9 +84,22 @@ def decentra(*args: str) -> Said:
 
 
 def join(invite: str, state: Path, *args: str) -> Said:
-    """It leaves after 60 steps at the latest, so that what should have been refused does not train for ever."""
+    """It leaves after 60 steps at the latest, so that what should have been refused does not train
+    for ever.
+    """
     steps = () if "--max-steps" in args else ("--max-steps", "60")
-    return decentra("join", invite, "--dir", str(state), "--listen", "/ip4/127.0.0.1/tcp/0", "--json", "--log-json", *steps, *args)
+    return decentra(
+        "join",
+        invite,
+        "--dir",
+        str(state),
+        "--listen",
+        "/ip4/127.0.0.1/tcp/0",
+        "--json",
+        "--log-json",
+        *steps,
+        *args,
+    )
 
 
 # ---------------------------------------------------------------- the invite line
@@ -88,7 +107,11 @@ def join(invite: str, state: Path, *args: str) -> Said:
 
 def good_line() -> str:
     return Invite(
-        "ab" * 32, bytes(32), ("/ip4/127.0.0.1/tcp/1/p2p/" + Keypair.from_seed(bytes(32)).peer_id,), ("127.0.0.1:1",), b"t" * 20
+        "ab" * 32,
+        bytes(32),
+        ("/ip4/127.0.0.1/tcp/1/p2p/" + Keypair.from_seed(bytes(32)).peer_id,),
+        ("127.0.0.1:1",),
+        b"t" * 20,
     ).encode()
 
 
@@ -96,7 +119,10 @@ BAD_INVITES = {
     "no invite at all": ("hello", "starts with 'decentra2_'"),
     "empty": ("", "starts with 'decentra2_'"),
     "truncated": (good_line()[:-9], "truncated or mistyped"),
-    "mistyped": (good_line()[:40] + ("A" if good_line()[40] != "A" else "B") + good_line()[41:], "truncated or mistyped"),
+    "mistyped": (
+        good_line()[:40] + ("A" if good_line()[40] != "A" else "B") + good_line()[41:],
+        "truncated or mistyped",
+    ),
     "newer format": ("decentra7_" + good_line()[10:], "update decentra"),
     "foreign character": (good_line()[:30] + "!" + good_line()[31:], "copy the whole line"),
     "a file that is not there": ("no/such/invite.txt", "no such file"),
@@ -111,10 +137,17 @@ def test_a_bad_invite_line_is_a_usage_error(name: str, verb: str, tmp_path: Path
     text, words = BAD_INVITES[name]
     said = decentra(verb, text, "--json")
     line = said.refused(2, words)
-    assert said.json == {"ok": False, "error": line.removeprefix("decentra: "), "kind": "InviteError", "exit_code": 2}
+    assert said.json == {
+        "ok": False,
+        "error": line.removeprefix("decentra: "),
+        "kind": "InviteError",
+        "exit_code": 2,
+    }
 
 
-def test_an_invite_may_be_a_file_a_wrapped_line_and_a_runs_folder(offline: RunDir, tmp_path: Path) -> None:
+def test_an_invite_may_be_a_file_a_wrapped_line_and_a_runs_folder(
+    offline: RunDir, tmp_path: Path
+) -> None:
     line = invite_from(offline)
     (tmp_path / "invite.txt").write_text(line[:50] + "\n  " + line[50:] + "\n")
     for given in (str(tmp_path / "invite.txt"), f" {line}\n", str(offline.root)):
@@ -122,8 +155,13 @@ def test_an_invite_may_be_a_file_a_wrapped_line_and_a_runs_folder(offline: RunDi
 
 
 def test_the_folder_of_a_hosted_run_is_its_invite(hosted: Hosted) -> None:
-    assert decentra("status", str(hosted.run.root), "--json").json["run"] == hosted.run.manifest().run_id()
-    assert f"decentra join {hosted.invite}" in decentra("show", str(hosted.run.root)).out.splitlines()
+    assert (
+        decentra("status", str(hosted.run.root), "--json").json["run"]
+        == hosted.run.manifest().run_id()
+    )
+    assert (
+        f"decentra join {hosted.invite}" in decentra("show", str(hosted.run.root)).out.splitlines()
+    )
     assert (hosted.run.host / "invite").stat().st_mode & 0o777 == 0o600
 
 
@@ -139,7 +177,9 @@ def test_an_expired_invite_is_refused(hosted: Hosted, tmp_path: Path) -> None:
     assert said.json["ok"] is False
 
 
-def test_an_invite_is_taken_back_by_its_line_or_a_file_with_it(hosted: Hosted, tmp_path: Path) -> None:
+def test_an_invite_is_taken_back_by_its_line_or_a_file_with_it(
+    hosted: Hosted, tmp_path: Path
+) -> None:
     for name in ("line", "file"):
         line, file = invite_from(hosted.run), tmp_path / "INVITE"
         file.write_text(line)
@@ -171,22 +211,34 @@ def test_a_token_of_another_run_is_refused(hosted: Hosted, offline: RunDir, tmp_
     join(mixed.encode(), tmp_path / "peer").refused(4, "belongs to another run")
 
 
-def test_a_run_key_that_is_not_the_runs_is_an_integrity_error(hosted: Hosted, tmp_path: Path) -> None:
+def test_a_run_key_that_is_not_the_runs_is_an_integrity_error(
+    hosted: Hosted, tmp_path: Path
+) -> None:
     mine = parse_invite(hosted.invite)
-    forged = Invite(mine.run_id, Keypair.generate().public, mine.bootstrap, mine.services, mine.token)
+    forged = Invite(
+        mine.run_id, Keypair.generate().public, mine.bootstrap, mine.services, mine.token
+    )
     join(forged.encode(), tmp_path / "peer").refused(5, "no valid certificate")
 
 
 def test_a_keeper_invite_does_not_let_a_trainer_in(hosted: Hosted, tmp_path: Path) -> None:
     join(invite_from(hosted.run, "--role", "keeper"), tmp_path / "peer").refused(4, "for a keeper")
-    decentra("invite", str(hosted.run.root), "--role", "boss").refused(2, "trainer, keeper or watcher", "boss")
+    decentra("invite", str(hosted.run.root), "--role", "boss").refused(
+        2, "trainer, keeper or watcher", "boss"
+    )
 
 
 # ---------------------------------------------------------------- nobody there
 
 
-@pytest.mark.parametrize("command", [("join", "--wait", "1"), ("keep", "--wait", "1"), ("status",), ("show",)], ids=lambda c: c[0])
-def test_a_service_that_is_away_is_unreachable(offline: RunDir, tmp_path: Path, command: tuple[str, ...]) -> None:
+@pytest.mark.parametrize(
+    "command",
+    [("join", "--wait", "1"), ("keep", "--wait", "1"), ("status",), ("show",)],
+    ids=lambda c: c[0],
+)
+def test_a_service_that_is_away_is_unreachable(
+    offline: RunDir, tmp_path: Path, command: tuple[str, ...]
+) -> None:
     verb, *rest = command
     more = ("--dir", str(tmp_path / "peer")) if verb in ("join", "keep") else ()
     said = decentra(verb, invite_from(offline), *more, *rest, "--json")
@@ -195,29 +247,52 @@ def test_a_service_that_is_away_is_unreachable(offline: RunDir, tmp_path: Path, 
 
 
 def test_pull_stop_and_revoke_without_a_service(offline: RunDir, tmp_path: Path) -> None:
-    decentra("pull", invite_from(offline), str(tmp_path / "model"), "--json").refused(3, "is it running")
+    decentra("pull", invite_from(offline), str(tmp_path / "model"), "--json").refused(
+        3, "is it running"
+    )
     assert not (tmp_path / "model").exists()
     decentra("stop", str(offline.root)).refused(3, "is it running")
     decentra("revoke", str(offline.root), "0011223344556677").refused(3, "is it running")
 
 
-def test_an_invite_without_a_service_address_says_what_is_missing(offline: RunDir, tmp_path: Path) -> None:
+def test_an_invite_without_a_service_address_says_what_is_missing(
+    offline: RunDir, tmp_path: Path
+) -> None:
     line = parse_invite(invite_from(offline))
-    join(Invite(line.run_id, line.run_public, line.bootstrap, (), line.token).encode(), tmp_path / "peer").refused(
-        2, "no address of an averaging"
-    )
+    join(
+        Invite(line.run_id, line.run_public, line.bootstrap, (), line.token).encode(),
+        tmp_path / "peer",
+    ).refused(2, "no address of an averaging")
 
 
-def test_ctrl_c_in_pull_leaves_no_process_and_no_half_folder(hosted: Hosted, tmp_path: Path) -> None:
+def test_ctrl_c_in_pull_leaves_no_process_and_no_half_folder(
+    hosted: Hosted, tmp_path: Path
+) -> None:
     """It comes while the weights are written; a p2p daemon runs then."""
     scratch = tmp_path / "scratch"
     scratch.mkdir()
-    done = interrupted("open", "model.safetensors", signal.SIGINT, "pull", hosted.invite, str(tmp_path / "model"), TMPDIR=str(scratch))
-    assert (done.returncode, done.stdout, done.stderr.splitlines()[-1]) == (130, "", "decentra: interrupted"), done.stderr
+    done = interrupted(
+        "open",
+        "model.safetensors",
+        signal.SIGINT,
+        "pull",
+        hosted.invite,
+        str(tmp_path / "model"),
+        TMPDIR=str(scratch),
+    )
+    assert (done.returncode, done.stdout, done.stderr.splitlines()[-1]) == (
+        130,
+        "",
+        "decentra: interrupted",
+    ), done.stderr
     assert "Traceback" not in done.stderr
     assert [p.name for p in tmp_path.iterdir()] == ["scratch"]
     assert not list(scratch.iterdir())
-    assert not [p for p in psutil.process_iter(["cmdline"]) if str(tmp_path) in " ".join(p.info["cmdline"] or ())]
+    assert not [
+        p
+        for p in psutil.process_iter(["cmdline"])
+        if str(tmp_path) in " ".join(p.info["cmdline"] or ())
+    ]
 
 
 # ---------------------------------------------------------------- ports, directories, keys
@@ -226,16 +301,36 @@ def test_ctrl_c_in_pull_leaves_no_process_and_no_half_folder(hosted: Hosted, tmp
 def test_a_taken_service_port_is_named(hosted: Hosted, tmp_path: Path) -> None:
     port = parse_invite(hosted.invite).services[0].split(":")[1]
     run = Lab(tmp_path).init()
-    args = ("--address", "127.0.0.1", "--listen", "127.0.0.1", "--bootstrap-port", "0", "--service-port", port)
+    args = (
+        "--address",
+        "127.0.0.1",
+        "--listen",
+        "127.0.0.1",
+        "--bootstrap-port",
+        "0",
+        "--service-port",
+        port,
+    )
     decentra("host", str(run.root), *args).refused(2, port, "in use", "--service-port")
 
 
 def test_a_taken_bootstrap_port_is_named(hosted: Hosted, tmp_path: Path) -> None:
     port = parse_invite(hosted.invite).bootstrap[0].split("/")[4]
     run = Lab(tmp_path).init()
-    args = ("--address", "127.0.0.1", "--listen", "127.0.0.1", "--bootstrap-port", port, "--service-port", "0")
+    args = (
+        "--address",
+        "127.0.0.1",
+        "--listen",
+        "127.0.0.1",
+        "--bootstrap-port",
+        port,
+        "--service-port",
+        "0",
+    )
     decentra("host", str(run.root), *args).refused(2, port, "in use")
-    decentra("bootstrap", "--dir", str(tmp_path / "b"), "--listen", f"/ip4/127.0.0.1/tcp/{port}").refused(2, port, "in use")
+    decentra(
+        "bootstrap", "--dir", str(tmp_path / "b"), "--listen", f"/ip4/127.0.0.1/tcp/{port}"
+    ).refused(2, port, "in use")
 
 
 def test_the_same_run_is_hosted_once(hosted: Hosted) -> None:
@@ -260,7 +355,10 @@ def test_init_never_overwrites_a_run(offline: RunDir) -> None:
     said = decentra("init", str(offline.root), "--json")
     said.refused(2, "holds a run already")
     assert said.json["ok"] is False
-    assert ((offline.root / "manifest.json").read_bytes(), offline.run_key_file.read_bytes()) == before
+    assert (
+        (offline.root / "manifest.json").read_bytes(),
+        offline.run_key_file.read_bytes(),
+    ) == before
 
 
 def test_a_run_key_that_is_missing_or_damaged(offline: RunDir, tmp_path: Path) -> None:
@@ -272,7 +370,9 @@ def test_a_run_key_that_is_missing_or_damaged(offline: RunDir, tmp_path: Path) -
     decentra("invite", str(run.root)).refused(2, "run.key", "restore it")
     run.run_key_file.unlink()
     decentra("invite", str(run.root)).refused(2, "run.key", "No such file")
-    decentra("host", str(run.root), "--service-port", "0", "--bootstrap-port", "0").refused(2, "neither run.key nor papers")
+    decentra("host", str(run.root), "--service-port", "0", "--bootstrap-port", "0").refused(
+        2, "neither run.key nor papers"
+    )
 
 
 def test_a_damaged_genesis_anchor_stops_the_host(offline: RunDir, tmp_path: Path) -> None:
@@ -293,7 +393,9 @@ def test_a_damaged_or_edited_manifest(offline: RunDir, tmp_path: Path) -> None:
 
 
 def test_a_state_directory_that_cannot_be_written(hosted: Hosted) -> None:
-    join(hosted.invite, Path("/proc/decentra-test/peer")).refused(2, "/proc/decentra-test/peer", "choose another with --dir")
+    join(hosted.invite, Path("/proc/decentra-test/peer")).refused(
+        2, "/proc/decentra-test/peer", "choose another with --dir"
+    )
 
 
 def test_a_state_directory_that_is_a_file(hosted: Hosted, tmp_path: Path) -> None:
@@ -301,27 +403,50 @@ def test_a_state_directory_that_is_a_file(hosted: Hosted, tmp_path: Path) -> Non
     join(hosted.invite, tmp_path / "peer").refused(2, str(tmp_path / "peer"), "--dir")
 
 
-HOST_ARGS = ("--address", "127.0.0.1", "--listen", "127.0.0.1", "--bootstrap-port", "0", "--service-port", "0")
+HOST_ARGS = (
+    "--address",
+    "127.0.0.1",
+    "--listen",
+    "127.0.0.1",
+    "--bootstrap-port",
+    "0",
+    "--service-port",
+    "0",
+)
 
 
 def copy_of(run: RunDir, target: Path) -> RunDir:
     """The folder of a run that goes on, less what comes and goes while it does."""
-    return RunDir(Path(shutil.copytree(run.root, target, ignore=shutil.ignore_patterns("lock", "blobs", "*.tmp"))))
+    return RunDir(
+        Path(
+            shutil.copytree(
+                run.root, target, ignore=shutil.ignore_patterns("lock", "blobs", "*.tmp")
+            )
+        )
+    )
 
 
-def test_a_manifest_edited_after_the_run_began_names_the_keys(hosted: Hosted, tmp_path: Path) -> None:
+def test_a_manifest_edited_after_the_run_began_names_the_keys(
+    hosted: Hosted, tmp_path: Path
+) -> None:
     run = copy_of(hosted.run, tmp_path / "run")
     manifest = run.root / "manifest.json"
     text = manifest.read_text()
-    manifest.write_text(text.replace('"lr":0.005', '"lr":0.5').replace('"inner_steps":5', '"inner_steps":50'))
-    decentra("host", str(run.root), *HOST_ARGS).refused(6, "manifest.json was changed", "put it back")
+    manifest.write_text(
+        text.replace('"lr":0.005', '"lr":0.5').replace('"inner_steps":5', '"inner_steps":50')
+    )
+    decentra("host", str(run.root), *HOST_ARGS).refused(
+        6, "manifest.json was changed", "put it back"
+    )
 
 
 def test_another_run_key_is_noticed(hosted: Hosted, tmp_path: Path) -> None:
     run = copy_of(hosted.run, tmp_path / "run")
     run.run_key_file.unlink()
     save_key(run.run_key_file, Keypair.generate())
-    decentra("host", str(run.root), *HOST_ARGS).refused(2, "run.key is not the key this run began with", "Restore it")
+    decentra("host", str(run.root), *HOST_ARGS).refused(
+        2, "run.key is not the key this run began with", "Restore it"
+    )
 
 
 def test_damaged_files_of_the_host(hosted: Hosted, tmp_path: Path) -> None:
@@ -347,18 +472,28 @@ def test_unknown_keys_have_a_suggestion(tmp_path: Path, offline: RunDir) -> None
         2, "unknown key 'rounds.inner_step'", "did you mean 'inner_steps'"
     )
     (tmp_path / "run.toml").write_text('name = "x"\n[modle]\nhidden_size = 8\n')
-    decentra("init", str(tmp_path / "run"), "--from", str(tmp_path / "run.toml")).refused(2, "unknown key 'modle'", "did you mean 'model'")
+    decentra("init", str(tmp_path / "run"), "--from", str(tmp_path / "run.toml")).refused(
+        2, "unknown key 'modle'", "did you mean 'model'"
+    )
     (tmp_path / "peer.toml").write_text('nmae = "x"\n')
-    decentra("join", invite_from(offline), "--config", str(tmp_path / "peer.toml")).refused(2, "peer.toml", "did you mean 'name'")
+    decentra("join", invite_from(offline), "--config", str(tmp_path / "peer.toml")).refused(
+        2, "peer.toml", "did you mean 'name'"
+    )
     assert not (tmp_path / "run").exists()
 
 
 def test_toml_that_cannot_be_read(tmp_path: Path) -> None:
-    decentra("init", str(tmp_path / "run"), "--from", str(tmp_path / "no.toml")).refused(2, "no.toml", "No such file")
+    decentra("init", str(tmp_path / "run"), "--from", str(tmp_path / "no.toml")).refused(
+        2, "no.toml", "No such file"
+    )
     (tmp_path / "bad.toml").write_text("name = \n")
-    decentra("init", str(tmp_path / "run"), "--from", str(tmp_path / "bad.toml")).refused(2, "bad.toml", "not TOML")
+    decentra("init", str(tmp_path / "run"), "--from", str(tmp_path / "bad.toml")).refused(
+        2, "bad.toml", "not TOML"
+    )
     (tmp_path / "binary.toml").write_bytes(b"\xff\xfe\x00")
-    decentra("init", str(tmp_path / "run"), "--from", str(tmp_path / "binary.toml")).refused(2, "binary.toml", "not TOML")
+    decentra("init", str(tmp_path / "run"), "--from", str(tmp_path / "binary.toml")).refused(
+        2, "binary.toml", "not TOML"
+    )
 
 
 @pytest.mark.parametrize(
@@ -372,7 +507,9 @@ def test_toml_that_cannot_be_read(tmp_path: Path) -> None:
         ("name.x=1", ("no section",)),
     ],
 )
-def test_a_value_out_of_range_is_named(tmp_path: Path, setting: str, words: tuple[str, ...]) -> None:
+def test_a_value_out_of_range_is_named(
+    tmp_path: Path, setting: str, words: tuple[str, ...]
+) -> None:
     decentra("init", str(tmp_path / "run"), "--set", setting).refused(2, *words)
     assert not (tmp_path / "run" / "manifest.json").exists()
 
@@ -380,11 +517,15 @@ def test_a_value_out_of_range_is_named(tmp_path: Path, setting: str, words: tupl
 @pytest.mark.parametrize(
     "args",
     [
-        ("join",), ("join", "x", "--nonsense"), ("nonsense",), ("join", "x", "--num-experts", "many"), ("join", "x", "--max-steps", "0"),
+        ("join",),
+        ("join", "x", "--nonsense"),
+        ("nonsense",),
+        ("join", "x", "--num-experts", "many"),
+        ("join", "x", "--max-steps", "0"),
         ("host", "x", "--service-port", "99999"),
     ],
     ids=" ".join,
-)  # fmt: skip
+)
 def test_options_that_do_not_exist_or_do_not_fit(args: tuple[str, ...]) -> None:
     decentra(*args).refused(2, "see 'decentra --help'")
 
@@ -397,17 +538,25 @@ def test_usage_errors_are_json_too() -> None:
 
 
 def test_what_is_wrong_here_costs_no_place_in_the_run(hosted: Hosted, tmp_path: Path) -> None:
-    """The run is not even asked for what no run could use; and what this run cannot use does not make a member."""
+    """The run is not even asked for what no run could use; and what this run cannot use does not
+    make a member.
+    """
 
     def members() -> set[str]:
         return {
-            m["peer"] for m in decentra("status", hosted.invite, "--json").json["members"] if m["role"] == "trainer"
+            m["peer"]
+            for m in decentra("status", hosted.invite, "--json").json["members"]
+            if m["role"] == "trainer"
         }  # the host may still start
 
     before = members()
-    join(hosted.invite, tmp_path / "gone", "--data", str(tmp_path / "missing")).refused(2, "no such file")
+    join(hosted.invite, tmp_path / "gone", "--data", str(tmp_path / "missing")).refused(
+        2, "no such file"
+    )
     assert not (tmp_path / "gone").exists()
-    join(hosted.invite, tmp_path / "odd", "--name", "odd", "--domain", "poetry").refused(2, "poetry")
+    join(hosted.invite, tmp_path / "odd", "--name", "odd", "--domain", "poetry").refused(
+        2, "poetry"
+    )
     assert members() == before
 
 
@@ -417,7 +566,9 @@ def test_limits_that_are_none(offline: RunDir) -> None:
 
 
 def test_experts(offline: RunDir, hosted: Hosted, tmp_path: Path) -> None:
-    decentra("join", invite_from(offline), "--experts", "0,x").refused(2, "--experts expects numbers", "0,x")
+    decentra("join", invite_from(offline), "--experts", "0,x").refused(
+        2, "--experts expects numbers", "0,x"
+    )
     join(hosted.invite, tmp_path / "peer", "--experts", "0,99").refused(2, "99", "experts 0 to 3")
     join(hosted.invite, tmp_path / "peer", "--num-experts", "99").refused(2, "99", "this run has 4")
 
@@ -425,9 +576,15 @@ def test_experts(offline: RunDir, hosted: Hosted, tmp_path: Path) -> None:
 def test_names_devices_and_domains(hosted: Hosted, tmp_path: Path) -> None:
     join(hosted.invite, tmp_path / "a", "--name", "no/slashes").refused(2, "'name'", "no/slashes")
     join(hosted.invite, tmp_path / "b", "--device", "gpu").refused(2, "'cuda:N'", "gpu")
-    join(hosted.invite, tmp_path / "c", "--domain", "poetry").refused(2, "poetry", "code, prose, headers, math")
-    join(hosted.invite, tmp_path / "d", "--shared-fraction", "1.5").refused(2, "shared_fraction", "1.5")
-    join(hosted.invite, tmp_path / "e", "--listen", "127.0.0.1:7000").refused(2, "/ip4/", "127.0.0.1:7000")
+    join(hosted.invite, tmp_path / "c", "--domain", "poetry").refused(
+        2, "poetry", "code, prose, headers, math"
+    )
+    join(hosted.invite, tmp_path / "d", "--shared-fraction", "1.5").refused(
+        2, "shared_fraction", "1.5"
+    )
+    join(hosted.invite, tmp_path / "e", "--listen", "127.0.0.1:7000").refused(
+        2, "/ip4/", "127.0.0.1:7000"
+    )
     join(hosted.invite, tmp_path / "f", "--announce", "nowhere").refused(2, "/ip4/", "nowhere")
 
 
@@ -441,15 +598,23 @@ def test_training_text_that_cannot_be_used(hosted: Hosted, tmp_path: Path) -> No
     (tmp_path / "folder").mkdir()
     (tmp_path / "bad.jsonl").write_text('{"text": "fine"}\n{"txet": "typo"}\n')
     for number, (name, words) in enumerate(
-        {"missing.txt": "no such file", "empty.txt": "empty.txt", "binary.bin": "binary", "short.txt": "one window", "folder": "folder",
-         "bad.jsonl": "text"}.items()
-    ):  # fmt: skip
+        {
+            "missing.txt": "no such file",
+            "empty.txt": "empty.txt",
+            "binary.bin": "binary",
+            "short.txt": "one window",
+            "folder": "folder",
+            "bad.jsonl": "text",
+        }.items()
+    ):
         said = join(hosted.invite, tmp_path / f"peer{number}", "--data", str(tmp_path / name))
         said.refused(2, str(tmp_path / name), words)
         assert said.json["kind"] == "DataError"
 
 
-def test_what_was_read_is_told_and_all_that_was_trained_counts(hosted: Hosted, tmp_path: Path) -> None:
+def test_what_was_read_is_told_and_all_that_was_trained_counts(
+    hosted: Hosted, tmp_path: Path
+) -> None:
     """14 steps are no multiple of a round's 5."""
     notes = tmp_path / "notes"
     notes.mkdir()
@@ -459,12 +624,18 @@ def test_what_was_read_is_told_and_all_that_was_trained_counts(hosted: Hosted, t
     said = join(hosted.invite, tmp_path / "peer", "--data", str(notes), "--max-steps", "14")
     assert said.code == 0, said.err
     assert (
-        f"{notes}: 10.5 kB in 2 files; skipped 1 that are empty, binary or unreadable, such as {notes / 'c.png'}" in said.err.splitlines()
+        f"{notes}: 10.5 kB in 2 files; skipped 1 that are empty, binary or unreadable, such as {notes / 'c.png'}"
+        in said.err.splitlines()
     )
     assert said.json["num_steps"] == 14
     counted = decentra("history", hosted.invite, "--json").json["tokens_per_peer"]
-    assert counted[said.json["peer"]] >= said.json["num_tokens"] * 13 / 14  # the first step may begin before the counting
-    member = next(m for m in decentra("status", hosted.invite, "--json").json["members"] if m["peer"] == said.json["peer"])
+    # the first step may begin before the counting
+    assert counted[said.json["peer"]] >= said.json["num_tokens"] * 13 / 14
+    member = next(
+        m
+        for m in decentra("status", hosted.invite, "--json").json["members"]
+        if m["peer"] == said.json["peer"]
+    )
     assert member["num_steps"] == 14
 
 
@@ -477,11 +648,18 @@ def test_a_checkpoint_that_is_none_or_damaged(tmp_path: Path, offline: RunDir) -
     from decentra.model.decoder import layout_for
     from decentra.status.averaged import state_of
 
-    decentra("generate", str(tmp_path / "nothing"), "--json").refused(2, "no such folder", "decentra pull")
+    decentra("generate", str(tmp_path / "nothing"), "--json").refused(
+        2, "no such folder", "decentra pull"
+    )
     decentra("model", "eval", str(tmp_path / "nothing"), "--json").refused(2, "no such folder")
     manifest, layout = offline.manifest(), layout_for(offline.manifest())
-    blobs = {fragment: (offline.genesis / digest).read_bytes() for fragment, digest in manifest.genesis.items()}
-    state = state_of(layout, {one.id: decode_weights(one, blobs[one.id]) for one in layout.fragments})
+    blobs = {
+        fragment: (offline.genesis / digest).read_bytes()
+        for fragment, digest in manifest.genesis.items()
+    }
+    state = state_of(
+        layout, {one.id: decode_weights(one, blobs[one.id]) for one in layout.fragments}
+    )
     save_checkpoint(tmp_path / "model", manifest, state.items(), {"made_by": "init"}, {})
     assert decentra("generate", str(tmp_path / "model"), "--num-tokens", "4", "--json").json["ok"]
     decentra("generate", str(tmp_path / "model"), "").refused(2, "prompt is empty")
@@ -499,7 +677,13 @@ def test_a_checkpoint_that_is_none_or_damaged(tmp_path: Path, offline: RunDir) -
 
 def damage(path: Path, how: str) -> None:
     raw = path.read_bytes()
-    path.write_bytes({"truncated": raw[: len(raw) // 2], "flipped": raw[:-9] + bytes([raw[-9] ^ 1]) + raw[-8:], "empty": b""}[how])
+    path.write_bytes(
+        {
+            "truncated": raw[: len(raw) // 2],
+            "flipped": raw[:-9] + bytes([raw[-9] ^ 1]) + raw[-8:],
+            "empty": b"",
+        }[how]
+    )
 
 
 @pytest.fixture(scope="module")
@@ -523,7 +707,9 @@ DAMAGES = [
 
 
 @pytest.mark.parametrize(("name", "how"), DAMAGES, ids=lambda x: str(x))
-def test_damaged_files_of_a_member_cost_no_more_than_themselves(hosted: Hosted, used: Path, tmp_path: Path, name: str, how: str) -> None:
+def test_damaged_files_of_a_member_cost_no_more_than_themselves(
+    hosted: Hosted, used: Path, tmp_path: Path, name: str, how: str
+) -> None:
     state = Path(shutil.copytree(used, tmp_path / "peer"))
     for path in (state / name).iterdir() if name == "blobs" else (state / name,):
         damage(path, how)
@@ -542,14 +728,25 @@ def test_a_damaged_identity_is_never_replaced(hosted: Hosted, used: Path, tmp_pa
     assert (state / "identity.key").read_bytes() == raw
 
 
-def test_a_copied_identity_is_refused_while_its_owner_runs(hosted: Hosted, used: Path, tmp_path: Path) -> None:
+def test_a_copied_identity_is_refused_while_its_owner_runs(
+    hosted: Hosted, used: Path, tmp_path: Path
+) -> None:
     state = Path(shutil.copytree(used, tmp_path / "owner"))
     owner = hosted.world.command(
-        "owner", "join", hosted.invite, "--dir", str(state), "--listen", "/ip4/127.0.0.1/tcp/0", "--log-json"
-    ).start()  # fmt: skip
+        "owner",
+        "join",
+        hosted.invite,
+        "--dir",
+        str(state),
+        "--listen",
+        "/ip4/127.0.0.1/tcp/0",
+        "--log-json",
+    ).start()
     try:
         hosted.world.wait_for("the owner trains", lambda: owner.events("training"))
         copy = Path(shutil.copytree(used, tmp_path / "copy"))
-        join(hosted.invite, copy, "--wait", "1").refused(4, "in use by a running process", "state directory of its own")
+        join(hosted.invite, copy, "--wait", "1").refused(
+            4, "in use by a running process", "state directory of its own"
+        )
     finally:
         owner.kill()

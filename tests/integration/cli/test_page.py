@@ -16,19 +16,43 @@ import pytest
 from decentra.status.page import page
 from decentra.status.progress import SHARED_NAME
 
-CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
+CHROMIUM = (
+    shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
+)
 MEMBER = {
-    "peer": "12D3KooW", "name": "anna <b>", "role": "trainer", "is_live": True, "state": "training", "num_steps": 1204, "tokens_per_s": 812.0, "loss": 1.913,
-    "sent_bytes": 12_400_000, "received_bytes": 500, "max_up": 625_000.0, "experts": [0], "position": 9, "addresses": ["/ip4/203.0.113.7/tcp/7420"],
-}  # fmt: skip
+    "peer": "12D3KooW",
+    "name": "anna <b>",
+    "role": "trainer",
+    "is_live": True,
+    "state": "training",
+    "num_steps": 1204,
+    "tokens_per_s": 812.0,
+    "loss": 1.913,
+    "sent_bytes": 12_400_000,
+    "received_bytes": 500,
+    "max_up": 625_000.0,
+    "experts": [0],
+    "position": 9,
+    "addresses": ["/ip4/203.0.113.7/tcp/7420"],
+}
 RUN = {
-    "name": "my-run", "headline": "1 member trains. 96 merges done.", "is_over": False, "members": [MEMBER], "tokens_per_expert": [5, 0],
-    "rounds_trunk": 96, "held_out_loss": 1.5, "num_live": 1, "num_participating": 1, "num_tokens": 5,
+    "name": "my-run",
+    "headline": "1 member trains. 96 merges done.",
+    "is_over": False,
+    "members": [MEMBER],
+    "tokens_per_expert": [5, 0],
+    "rounds_trunk": 96,
+    "held_out_loss": 1.5,
+    "num_live": 1,
+    "num_participating": 1,
+    "num_tokens": 5,
     "round": {"why": "members train; the newest merge was 3 s ago"},
-}  # fmt: skip
+}
 CURVES = {
     SHARED_NAME: [(1e9 + number, 2.5 - number / 1000) for number in range(0, 1000, 50)],
-    "anna <b>": [(1e9 + number, 2.0 - number / 2000) for number in range(1000) if not 300 < number < 500],
+    "anna <b>": [
+        (1e9 + number, 2.0 - number / 2000) for number in range(1000) if not 300 < number < 500
+    ],
 }
 
 
@@ -43,7 +67,11 @@ def get(where: str) -> tuple[int, dict[str, str], bytes]:
     connection.request("GET", parts.path)
     answer = connection.getresponse()
     try:
-        return answer.status, {name.lower(): value for name, value in answer.getheaders()}, answer.read1(100_000)
+        return (
+            answer.status,
+            {name.lower(): value for name, value in answer.getheaders()},
+            answer.read1(100_000),
+        )
     finally:
         connection.close()
 
@@ -57,23 +85,38 @@ def test_it_shows_the_run_to_those_who_have_its_address() -> None:
             assert b"<title>decentra" in body
             assert "script-src 'self'" in headers["content-security-policy"]
             assert headers["referrer-policy"] == "no-referrer", "the address has a secret"
-            told = json.loads((await asyncio.to_thread(get, where + "events"))[2].removeprefix(b"data: "))
+            told = json.loads(
+                (await asyncio.to_thread(get, where + "events"))[2].removeprefix(b"data: ")
+            )
             assert told.keys() == {"name", "headline", "why", "is_over", "num_experts", "members"}
-            assert MEMBER.keys() - told["members"][0] == {"peer", "position", "addresses"}, "these are no business of those who look"
+            assert MEMBER.keys() - told["members"][0] == {"peer", "position", "addresses"}, (
+                "these are no business of those who look"
+            )
             losses = json.loads((await asyncio.to_thread(get, where + "losses"))[2])
             curve = losses["curves"]["anna <b>"]
             assert len(curve) <= 300
             assert curve[-1] == [1e9 + 999, 1.5005], "the newest point stays"
             assert (
-                b'decentra_member_steps_total{run="my-run",member="anna <b>",peer=' in (await asyncio.to_thread(get, where + "metrics"))[2]
+                b'decentra_member_steps_total{run="my-run",member="anna <b>",peer='
+                in (await asyncio.to_thread(get, where + "metrics"))[2]
             )
-            assert json.loads((await asyncio.to_thread(get, where + "invite"))[2]) == {"invite": "", "picture": ""}
-            own = json.loads((await asyncio.to_thread(get, where.replace("secret", "own") + "invite"))[2])
+            assert json.loads((await asyncio.to_thread(get, where + "invite"))[2]) == {
+                "invite": "",
+                "picture": "",
+            }
+            own = json.loads(
+                (await asyncio.to_thread(get, where.replace("secret", "own") + "invite"))[2]
+            )
             assert own["invite"] == "decentra2_abc"
             assert own["picture"].startswith("data:image/svg+xml")
             plotly = (await asyncio.to_thread(get, where + "plotly.js"))[1]
             assert plotly["content-encoding"] == "gzip"
-            for wrong in (where[:-3] + "xx/", where[: where.rindex("/", 0, -1)] + "/", where + "..%2fpage.py", where + "nothing.js"):
+            for wrong in (
+                where[:-3] + "xx/",
+                where[: where.rindex("/", 0, -1)] + "/",
+                where + "..%2fpage.py",
+                where + "nothing.js",
+            ):
                 assert (await asyncio.to_thread(get, wrong))[0] == 404, wrong
 
     asyncio.run(story())
@@ -81,7 +124,10 @@ def test_it_shows_the_run_to_those_who_have_its_address() -> None:
 
 def test_two_pages_on_one_machine() -> None:
     async def story() -> None:
-        async with page(look, dict, "secret", "127.0.0.1", "::1") as first, page(look, dict, "secret", "127.0.0.1", "::1") as second:
+        async with (
+            page(look, dict, "secret", "127.0.0.1", "::1") as first,
+            page(look, dict, "secret", "127.0.0.1", "::1") as second,
+        ):
             assert urlsplit(first).port != urlsplit(second).port
             assert urlsplit(first).hostname == "::1"
 
@@ -93,19 +139,30 @@ def test_a_browser_draws_it() -> None:
     api = pytest.importorskip("playwright.async_api")
 
     async def story() -> None:
-        async with page(look, lambda: CURVES, "secret", "127.0.0.1", "127.0.0.1") as where, api.async_playwright() as playing:
+        async with (
+            page(look, lambda: CURVES, "secret", "127.0.0.1", "127.0.0.1") as where,
+            api.async_playwright() as playing,
+        ):
             browser = await playing.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
             tab = await browser.new_page(viewport={"width": 360, "height": 700})
             said: list[str] = []
             tab.on("console", lambda message: said.append(message.text))
             await tab.goto(where)
             await tab.get_by_text("1 member trains. 96 merges done.").wait_for(timeout=60_000)
-            await tab.get_by_role("cell", name="anna <b>", exact=True).wait_for(timeout=60_000)  # names are text
-            await tab.locator("#loss .scatterlayer path").first.wait_for(state="attached", timeout=60_000)
-            for changes, state in (({"is_live": False}, "away"), ({"is_live": True, "state": "training"}, "training")):
+            # names are text
+            await tab.get_by_role("cell", name="anna <b>", exact=True).wait_for(timeout=60_000)
+            await tab.locator("#loss .scatterlayer path").first.wait_for(
+                state="attached", timeout=60_000
+            )
+            for changes, state in (
+                ({"is_live": False}, "away"),
+                ({"is_live": True, "state": "training"}, "training"),
+            ):
                 RUN["members"][0].update(changes)  # type: ignore[index]
                 await tab.get_by_role("cell", name=state, exact=True).wait_for(timeout=60_000)
-            assert await tab.evaluate("document.documentElement.scrollWidth") <= 360, "a phone shows it whole"
+            assert await tab.evaluate("document.documentElement.scrollWidth") <= 360, (
+                "a phone shows it whole"
+            )
             join = tab.get_by_role("heading", name="Join")
             await join.wait_for(timeout=60_000)
             RUN["is_over"] = True

@@ -1,4 +1,6 @@
-"""Ctrl-C: a command that only reads or computes ends with 130 and one line; a member or a host is asked to leave, and a second Ctrl-C ends it at once."""
+"""Ctrl-C: a command that only reads or computes ends with 130 and one line; a member or a host is
+asked to leave, and a second Ctrl-C ends it at once.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +71,9 @@ while True:
 
 
 def start(code: str) -> subprocess.Popen[str]:
-    return subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+    return subprocess.Popen(
+        [sys.executable, "-c", code], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+    )
 
 
 def next_line(process: subprocess.Popen[str]) -> str:
@@ -77,7 +81,9 @@ def next_line(process: subprocess.Popen[str]) -> str:
     return process.stdout.readline().strip()
 
 
-@pytest.mark.parametrize(("number", "word"), [(signal.SIGINT, "Ctrl-C"), (signal.SIGTERM, "SIGTERM")])
+@pytest.mark.parametrize(
+    ("number", "word"), [(signal.SIGINT, "Ctrl-C"), (signal.SIGTERM, "SIGTERM")]
+)
 def test_the_first_signal_asks(number: signal.Signals, word: str) -> None:
     with start(OBEDIENT) as process:
         assert next_line(process) == "ready"
@@ -87,7 +93,12 @@ def test_the_first_signal_asks(number: signal.Signals, word: str) -> None:
 
 
 def test_under_nohup_a_closed_terminal_ends_nothing() -> None:
-    with subprocess.Popen(["nohup", sys.executable, "-c", OBEDIENT], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen(
+        ["nohup", sys.executable, "-c", OBEDIENT],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+    ) as process:
         assert next_line(process) == "ready"
         process.send_signal(signal.SIGHUP)
         process.send_signal(signal.SIGINT)
@@ -112,9 +123,12 @@ def test_of_several_failures_the_users_one_is_told() -> None:
         assert (process.returncode, out.strip()) == (0, "caught: nobody answers"), err
 
 
-@pytest.mark.parametrize("module", ["typer", "torch"])  # among the first that are loaded, and the slowest
+# among the first that are loaded, and the slowest
+@pytest.mark.parametrize("module", ["typer", "torch"])
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_command_is_interrupted_while_it_loads(module: str, number: signal.Signals, tmp_path: Path) -> None:
+def test_a_command_is_interrupted_while_it_loads(
+    module: str, number: signal.Signals, tmp_path: Path
+) -> None:
     done = interrupted("import", module, number, "init", str(tmp_path / "run"))
     assert (done.returncode, done.stdout, done.stderr) == (130, "", "decentra: interrupted\n")
     assert not (tmp_path / "run").exists()

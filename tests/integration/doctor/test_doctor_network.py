@@ -1,4 +1,6 @@
-"""The doctor against a real run on loopback: a real averaging service and bootstrap node, then each of them gone or somebody else."""
+"""The doctor against a real run on loopback: a real averaging service and bootstrap node, then each
+of them gone or somebody else.
+"""
 
 from __future__ import annotations
 
@@ -35,9 +37,14 @@ torch.set_num_threads(1)
 T = TypeVar("T")
 DEADLINE_S = 100.0
 SMALL = (
-    "model.hidden_size=16", "model.num_layers=1", "model.num_heads=1", "model.num_kv_heads=1", "model.head_dim=16",
-    "model.expert_hidden_size=8", "model.num_experts=2",
-)  # fmt: skip
+    "model.hidden_size=16",
+    "model.num_layers=1",
+    "model.num_heads=1",
+    "model.num_kv_heads=1",
+    "model.head_dim=16",
+    "model.expert_hidden_size=8",
+    "model.num_experts=2",
+)
 
 
 def run(job: Coroutine[Any, Any, T]) -> T:
@@ -60,8 +67,12 @@ class Lab:
 
 @asynccontextmanager
 async def lab(
-    root: Path, *, bootstrap: str = "/ip4/127.0.0.1/tcp/9", days: float = 1.0, rules: Manifest | None = None
-) -> AsyncIterator[Lab]:  # fmt: skip
+    root: Path,
+    *,
+    bootstrap: str = "/ip4/127.0.0.1/tcp/9",
+    days: float = 1.0,
+    rules: Manifest | None = None,
+) -> AsyncIterator[Lab]:
     """``rules``: those of another run."""
     made, manifest = create(root / "run", None, SMALL)
     if rules is not None:
@@ -78,7 +89,9 @@ def by_check(findings: list[Finding]) -> dict[str, Finding]:
 
 def test_a_healthy_run_then_a_dead_bootstrap_node_and_service(tmp_path: Path) -> None:
     async def story() -> tuple[list[Finding], list[Finding], Invite]:
-        bootstrap = await GossipNode.start(tmp_path / "b.key", listen=("/ip4/127.0.0.1/tcp/0",), events=network.Silent())
+        bootstrap = await GossipNode.start(
+            tmp_path / "b.key", listen=("/ip4/127.0.0.1/tcp/0",), events=network.Silent()
+        )
         try:
             async with lab(tmp_path, bootstrap=bootstrap.addresses[0]) as one:
                 alive = await examine(tmp_path / "state", one.invite)
@@ -90,7 +103,9 @@ def test_a_healthy_run_then_a_dead_bootstrap_node_and_service(tmp_path: Path) ->
     assert [f for f in alive if f.level is not Level.OK] == []
     assert exit_code(alive) is ExitCode.OK
     found = by_check(alive)
-    assert found["bootstrap"].found.startswith(invite.bootstrap[0].split("/p2p/")[0] + " is 12D3KooW")
+    assert found["bootstrap"].found.startswith(
+        invite.bootstrap[0].split("/p2p/")[0] + " is 12D3KooW"
+    )
     assert "run key signed for" in found["averaging service"].found
     assert {"clock", "invite", "embedded text", "memory for this run", "p2p node"} <= found.keys()
     assert not any(check.startswith("port ") for check in found), "a joiner needs no fixed port"
@@ -106,7 +121,9 @@ def test_a_healthy_run_then_a_dead_bootstrap_node_and_service(tmp_path: Path) ->
 
 def test_bootstrap_that_is_another_node_than_the_invite_names(tmp_path: Path) -> None:
     async def story() -> list[Finding]:
-        bootstrap = await GossipNode.start(tmp_path / "b.key", listen=("/ip4/127.0.0.1/tcp/0",), events=network.Silent())
+        bootstrap = await GossipNode.start(
+            tmp_path / "b.key", listen=("/ip4/127.0.0.1/tcp/0",), events=network.Silent()
+        )
         probe: list[Finding] = []
         try:
             wrong = bootstrap.addresses[0].split("/p2p/")[0] + f"/p2p/{Keypair.generate().peer_id}"
@@ -120,7 +137,9 @@ def test_bootstrap_that_is_another_node_than_the_invite_names(tmp_path: Path) ->
     alone, wrong, right = run(story())
     assert alone.level is Level.UNREACHABLE
     assert "not behind it" in alone.found
-    assert (wrong.level, right.level) == (Level.WARN, Level.OK), "one bootstrap node that answers is enough"
+    assert (wrong.level, right.level) == (Level.WARN, Level.OK), (
+        "one bootstrap node that answers is enough"
+    )
 
 
 @asynccontextmanager
@@ -144,8 +163,13 @@ async def man_in_the_middle(service: str, folder: Path) -> AsyncIterator[str]:
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         host, port = service.split(":")
-        to_service = await asyncio.open_connection(host, int(port), ssl=client_side, server_hostname=TLS_NAME)
-        tasks.update(asyncio.create_task(pass_on(*pair)) for pair in ((reader, to_service[1]), (to_service[0], writer)))
+        to_service = await asyncio.open_connection(
+            host, int(port), ssl=client_side, server_hostname=TLS_NAME
+        )
+        tasks.update(
+            asyncio.create_task(pass_on(*pair))
+            for pair in ((reader, to_service[1]), (to_service[0], writer))
+        )
 
     server = await asyncio.start_server(answer, "127.0.0.1", 0, ssl=server_side)
     try:
@@ -158,7 +182,9 @@ async def man_in_the_middle(service: str, folder: Path) -> AsyncIterator[str]:
 
 
 def test_services_that_are_not_the_runs_own(tmp_path: Path) -> None:
-    """The same manifest under another run key, and one that stands between: its answers are the service's, its TLS certificate is not."""
+    """The same manifest under another run key, and one that stands between: its answers are the
+    service's, its TLS certificate is not.
+    """
 
     async def story() -> list[Finding]:
         async with (
@@ -166,8 +192,13 @@ def test_services_that_are_not_the_runs_own(tmp_path: Path) -> None:
             lab(tmp_path / "other", rules=mine.manifest) as other,
             man_in_the_middle(mine.service, tmp_path) as middle,
         ):
-            found = [await network.ask_service(replace(mine.invite, services=(where,))) for where in (other.service, middle, mine.service)]
-        return [one for findings, _ in found for one in findings if one.check == "averaging service"]
+            found = [
+                await network.ask_service(replace(mine.invite, services=(where,)))
+                for where in (other.service, middle, mine.service)
+            ]
+        return [
+            one for findings, _ in found for one in findings if one.check == "averaging service"
+        ]
 
     other_run, middle, mine = run(story())
     assert other_run.level is middle.level is Level.FAIL
@@ -211,7 +242,10 @@ def test_command_prints_json_last_and_exits_with_3_when_nobody_answers(tmp_path:
     report = said.json
     assert report["exit_code"] == 3
     assert not report["ok"]
-    assert {c["check"] for c in report["checks"] if c["level"] == "unreachable"} == {"bootstrap", "averaging service"}
+    assert {c["check"] for c in report["checks"] if c["level"] == "unreachable"} == {
+        "bootstrap",
+        "averaging service",
+    }
     assert all(bool(c["fix"]) is (c["level"] != "ok") for c in report["checks"])
 
 
@@ -228,5 +262,7 @@ def test_table_names_every_fix(tmp_path: Path) -> None:
 @pytest.mark.parametrize("name", ["peer", "second"])
 def test_state_directory_is_the_one_join_uses(name: str, tmp_path: Path) -> None:
     invite = Invite(Manifest(name="x").run_id(), bytes(32))
-    assert state_dir_of(parse_invite(invite.encode()), name, None) == state_dir(invite.run_id, PeerConfig(name=name))
+    assert state_dir_of(parse_invite(invite.encode()), name, None) == state_dir(
+        invite.run_id, PeerConfig(name=name)
+    )
     assert state_dir_of(invite, name, tmp_path) == tmp_path

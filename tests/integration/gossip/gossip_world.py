@@ -1,4 +1,6 @@
-"""What the gossip tests share: real nodes on 127.0.0.1, recorded events, and conditions with deadlines. Tests nothing itself."""
+"""What the gossip tests share: real nodes on 127.0.0.1, recorded events, and conditions with
+deadlines. Tests nothing itself.
+"""
 
 from __future__ import annotations
 
@@ -23,11 +25,15 @@ class Recorder(recorder.Recorder):
     """Can also be waited for."""
 
     async def seen(self, event: str, timeout_s: float = 20.0) -> dict[str, Any]:
-        await eventually(lambda: bool(self.named(event)), timeout_s, f"event {event}; so far {self.events}")
+        await eventually(
+            lambda: bool(self.named(event)), timeout_s, f"event {event}; so far {self.events}"
+        )
         return self.named(event)[-1]
 
 
-async def eventually(condition: Callable[[], bool] | Callable[[], Awaitable[bool]], timeout_s: float, what: str) -> None:
+async def eventually(
+    condition: Callable[[], bool] | Callable[[], Awaitable[bool]], timeout_s: float, what: str
+) -> None:
     """Wait until ``condition()`` holds; fails after ``timeout_s``."""
     deadline = time.monotonic() + timeout_s
     while True:

@@ -15,7 +15,15 @@ from decentra.identity import Keypair
 PEER, OTHER = (Keypair.from_seed(bytes([n]) * 32).peer_id for n in (1, 2))
 
 
-@pytest.mark.parametrize("text", ["/ip4/1.2.3.4/tcp/80", f"/dns4/a-b.example/tcp/1/p2p/{PEER}", "/ip6/::1/tcp/65535", "/dns/x/tcp/0"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "/ip4/1.2.3.4/tcp/80",
+        f"/dns4/a-b.example/tcp/1/p2p/{PEER}",
+        "/ip6/::1/tcp/65535",
+        "/dns/x/tcp/0",
+    ],
+)
 def test_good_addresses_are_kept(text: str) -> None:
     assert str(parse_multiaddr(text)) == text
 
@@ -61,4 +69,6 @@ def test_dialable_leaves_out_what_is_not_this_peers() -> None:
         "nonsense",
     ]
     assert dialable(PEER, texts) == ("/ip4/1.2.3.4/tcp/1", "/ip6/2001:db8::1/tcp/1")
-    assert len(dialable(PEER, [f"/ip4/1.2.3.4/tcp/{port}" for port in range(1, 100)])) == MAX_ADDRESSES
+    assert (
+        len(dialable(PEER, [f"/ip4/1.2.3.4/tcp/{port}" for port in range(1, 100)])) == MAX_ADDRESSES
+    )

@@ -1,4 +1,6 @@
-"""Streams between members over real p2p daemons: used again, refused without papers, and the host's also through its averaging service's port."""
+"""Streams between members over real p2p daemons: used again, refused without papers, and the host's
+also through its averaging service's port.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +42,9 @@ class Local:
     async def updates(self, want: Want, after: int) -> tuple[int, Sequence[Made]]:
         while len(self.made) <= after:
             await self.signal.next().wait()
-        return len(self.made), [one for one in self.made[after:] if one.fragment in dict(want.fragments)]
+        return len(self.made), [
+            one for one in self.made[after:] if one.fragment in dict(want.fragments)
+        ]
 
     def keep(self, updates: Sequence[Made]) -> None:
         self.kept += updates
@@ -59,7 +63,9 @@ async def member(
 ) -> tuple[Exchange, Local, GossipNetwork]:
     node, local = await one.node(name, **options), Local()
     network = GossipNetwork(node, RUN)
-    exchange = Exchange(node.peer_id, network, lambda: papers, check, lambda peer: ADDRESSES.get(peer, ()))
+    exchange = Exchange(
+        node.peer_id, network, lambda: papers, check, lambda peer: ADDRESSES.get(peer, ())
+    )
     exchange.local, exchange.host = local, lambda: node.peer_id if host is None else host
     await network.serve(exchange.serve)
     ADDRESSES[node.peer_id] = node.addresses
@@ -72,7 +78,8 @@ TRUNK, ROUTER, WEIGHTS = FragmentId("trunk/0"), FragmentId("router/0"), Digest("
 
 def deltas(serial: int, *packets: bytes) -> list[tuple[Sent, bytes]]:
     return [
-        (Sent(fragment, Stamp("p", serial), (5,), len(packet)), packet) for fragment, packet in zip((TRUNK, ROUTER), packets, strict=False)
+        (Sent(fragment, Stamp("p", serial), (5,), len(packet)), packet)
+        for fragment, packet in zip((TRUNK, ROUTER), packets, strict=False)
     ]
 
 
@@ -99,7 +106,11 @@ def test_deltas_updates_and_files_travel(tmp_path: Path) -> None:
             await eventually(lambda: hers.kept == [made(UPDATE)], 5, "anna has the update")
             local.made.append(made(b"little"))
             local.signal.set()
-            await eventually(lambda: hers.kept == [made(UPDATE), made(b"little")], 5, "anna has the next one, too")
+            await eventually(
+                lambda: hers.kept == [made(UPDATE), made(b"little")],
+                5,
+                "anna has the next one, too",
+            )
             local.made.append(replace(made(b"other"), digest=digest_of(b"named")))
             local.signal.set()
             with pytest.raises(RejectedPayload, match="another update than it named"):
@@ -126,7 +137,9 @@ def test_strangers_are_refused_and_a_delta_is_relayed_by_the_host(tmp_path: Path
 
             network.open = only_host  # type: ignore[method-assign]
             assert not await anna.push(ben.me, deltas(1, b"delta")), "it went through the host"
-            await eventually(lambda: [packet for *_, packet in local.deltas] == [b"delta"], 5, "ben has it")
+            await eventually(
+                lambda: [packet for *_, packet in local.deltas] == [b"delta"], 5, "ben has it"
+            )
             with pytest.raises(Refused, match="its own deltas"):
                 await anna._hand(host.me, Push(ben.me, (deltas(1, b"delta")[0][0],)), [b"delta"])
 

@@ -1,4 +1,6 @@
-"""The node starts and ends clean, and comes back from a dead daemon, a dead bootstrap node and a taken port."""
+"""The node starts and ends clean, and comes back from a dead daemon, a dead bootstrap node and a
+taken port.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +73,11 @@ def test_a_peer_that_listens_nowhere_is_a_dht_client(tmp_path: Path) -> None:
             assert quiet.addresses == ()
             assert quiet.is_client
             assert quiet.is_attached
-            listening = [c for c in psutil.Process(quiet.daemon.pid).net_connections("inet") if c.status == psutil.CONN_LISTEN]
+            listening = [
+                c
+                for c in psutil.Process(quiet.daemon.pid).net_connections("inet")
+                if c.status == psutil.CONN_LISTEN
+            ]
             assert listening == []
             await records.publish(quiet, RUN, b"from behind a router", 60)
             assert await records.lookup(first, RUN) == [b"from behind a router"]
@@ -149,7 +155,9 @@ def test_bootstrap_down_at_start_is_said_and_attached_when_it_comes_up(tmp_path:
             assert await records.lookup(node, RUN) == [b"up"]
             await late.close()
             num_said = len(events.named("bootstrap-waiting"))
-            await eventually(lambda: len(events.named("bootstrap-waiting")) > num_said, 20, "the loss is said")
+            await eventually(
+                lambda: len(events.named("bootstrap-waiting")) > num_said, 20, "the loss is said"
+            )
 
     asyncio.run(main())
 
@@ -205,11 +213,19 @@ def test_a_taken_port_is_named(tmp_path: Path) -> None:
 def test_wrong_input_is_a_config_error(tmp_path: Path) -> None:
     async def main() -> None:
         async with world(tmp_path) as w:
-            for bad in ({"listen": ["/ip4/127.0.0.1/udp/0/quic-v1"]}, {"initial_peers": ["/ip4/127.0.0.1/tcp/7410"]}):
+            for bad in (
+                {"listen": ["/ip4/127.0.0.1/udp/0/quic-v1"]},
+                {"initial_peers": ["/ip4/127.0.0.1/tcp/7410"]},
+            ):
                 with pytest.raises(ConfigError):
                     await w.node("first", **bad)
             with pytest.raises(ConfigError, match="their port"):
-                await GossipNode.start(w.key_file("first"), listen=LOOPBACK, announce=["/ip4/1.2.3.4/tcp/0"], events=Recorder())
+                await GossipNode.start(
+                    w.key_file("first"),
+                    listen=LOOPBACK,
+                    announce=["/ip4/1.2.3.4/tcp/0"],
+                    events=Recorder(),
+                )
 
     asyncio.run(main())
 
@@ -218,7 +234,9 @@ def test_announced_addresses_replace_the_visible_ones(tmp_path: Path) -> None:
     async def main() -> None:
         announce = ["/ip4/203.0.113.7/tcp/7410", "/dns4/swarm.example.org/tcp/7410"]
         events = Recorder()
-        node = await GossipNode.start(tmp_path / "boot.key", listen=LOOPBACK, announce=announce, events=events)
+        node = await GossipNode.start(
+            tmp_path / "boot.key", listen=LOOPBACK, announce=announce, events=events
+        )
         try:
             assert node.addresses == tuple(f"{a}/p2p/{node.peer_id}" for a in announce)
         finally:
@@ -243,7 +261,11 @@ asyncio.run(main())
 
 def test_p2pd_ends_by_itself_after_kill_9(tmp_path: Path) -> None:
     load_or_create_key(tmp_path / "victim.key")
-    victim = subprocess.Popen([sys.executable, "-c", SCRIPT, str(tmp_path / "victim.key")], stdout=subprocess.PIPE, text=True)
+    victim = subprocess.Popen(
+        [sys.executable, "-c", SCRIPT, str(tmp_path / "victim.key")],
+        stdout=subprocess.PIPE,
+        text=True,
+    )
     try:
         assert victim.stdout is not None
         pid = int(victim.stdout.readline())

@@ -1,4 +1,6 @@
-"""The papers of a run hold as long as it does: a real service on loopback, its key, and members that come back after years."""
+"""The papers of a run hold as long as it does: a real service on loopback, its key, and members
+that come back after years.
+"""
 
 from __future__ import annotations
 
@@ -46,11 +48,20 @@ def made(tmp_path: Path) -> RunDir:
 
 
 def client_of(
-    run: RunDir, service: Running, key: Keypair, *, days: float | None = 1.0, wall: Callable[[], float] = time.time
+    run: RunDir,
+    service: Running,
+    key: Keypair,
+    *,
+    days: float | None = 1.0,
+    wall: Callable[[], float] = time.time,
 ) -> AveragingClient:
     token = run.make_invite(1, days, bootstrap=(), services=()).token
     return AveragingClient(
-        (f"127.0.0.1:{service.port}",), TrustChain(run.manifest().run_id(), run.run_key().public), key=key, token=token, wall=wall
+        (f"127.0.0.1:{service.port}",),
+        TrustChain(run.manifest().run_id(), run.run_key().public),
+        key=key,
+        token=token,
+        wall=wall,
     )
 
 
@@ -65,7 +76,9 @@ def test_a_member_comes_back_after_years_though_its_invite_expired(made: RunDir)
             session = await client.attend(Hello(alice.peer_id, "n", Role.TRAINER, "alice"))
             await client.join(Role.TRAINER, "n", "alice")
             with pytest.raises(Refused, match="expired"):
-                await client_of(made, service, Keypair.generate()).join(Role.TRAINER, "n", "mallory")
+                await client_of(made, service, Keypair.generate()).join(
+                    Role.TRAINER, "n", "mallory"
+                )
             late = client_of(made, service, Keypair.generate(), days=None)
             await late.join(Role.TRAINER, "n", "ben")
             await client.command(made.run_key(), "revoke", alice.peer_id)
@@ -99,8 +112,12 @@ def test_a_reader_needs_an_invite_to_train_and_loses_its_place_with_it(made: Run
     run(job())
 
 
-def test_a_member_that_starts_again_is_asked_for_its_log_before_a_restored_host_admits_it(made: RunDir, tmp_path: Path) -> None:
-    """Its admission was the host's first own entry, after which the entries that the member had did not fit any more."""
+def test_a_member_that_starts_again_is_asked_for_its_log_before_a_restored_host_admits_it(
+    made: RunDir, tmp_path: Path
+) -> None:
+    """Its admission was the host's first own entry, after which the entries that the member had did
+    not fit any more.
+    """
 
     async def job() -> None:
         alice, backup = Keypair.generate(), RunDir(tmp_path / "backup")
@@ -112,24 +129,31 @@ def test_a_member_that_starts_again_is_asked_for_its_log_before_a_restored_host_
             await client.join(Role.TRAINER, "first", "alice")
             lines = await client.log()
             await client.close()
-        async with averaging_service(backup, backup.manifest(), "127.0.0.1:0", Recorder()) as service:
+        async with averaging_service(
+            backup, backup.manifest(), "127.0.0.1:0", Recorder()
+        ) as service:
             client.addresses = (f"127.0.0.1:{service.port}",)
             await client.join(Role.TRAINER, "second", "alice", is_returning=True)
             with pytest.raises(LogBehind):
-                await client.attend(Hello(alice.peer_id, "second", Role.TRAINER, "alice", position=len(lines)))
+                await client.attend(
+                    Hello(alice.peer_id, "second", Role.TRAINER, "alice", position=len(lines))
+                )
             assert await client.restore(lines) == len(lines)
             await client.close()
 
     run(job())
 
 
-def test_a_member_that_a_restored_host_forgot_comes_back_with_an_invite_that_is_used_up(made: RunDir) -> None:
+def test_a_member_that_a_restored_host_forgot_comes_back_with_an_invite_that_is_used_up(
+    made: RunDir,
+) -> None:
     async def job() -> None:
         alice = Keypair.generate()
         async with averaging_service(made, made.manifest(), "127.0.0.1:0", Recorder()) as service:
             client = client_of(made, service, alice)
             await client.join(Role.TRAINER, "n", "alice")
-            del service.service.coordinator.members[alice.peer_id]  # as after a checkpoint from a member's copy, which has no rows
+            # as after a checkpoint from a member's copy, which has no rows
+            del service.service.coordinator.members[alice.peer_id]
             session = await client.attend(Hello(alice.peer_id, "n", Role.TRAINER, "alice"))
             await asyncio.gather(session.close(), client.close())
 
@@ -139,12 +163,17 @@ def test_a_member_that_a_restored_host_forgot_comes_back_with_an_invite_that_is_
 def test_a_host_needs_the_run_key_once(made: RunDir) -> None:
     identity = service_identity(made, made.manifest())
     key = made.run_key_file.read_bytes()
-    made.run_key_file.write_bytes(create(made.root.parent / "other", None, SMALL)[0].run_key_file.read_bytes())
+    made.run_key_file.write_bytes(
+        create(made.root.parent / "other", None, SMALL)[0].run_key_file.read_bytes()
+    )
     with pytest.raises(ConfigError, match="not the key this run began with"):
         service_identity(made, made.manifest())
     made.run_key_file.unlink()
     again = service_identity(made, made.manifest())
-    assert (again.sealed_certificate, again.service_key) == (identity.sealed_certificate, identity.service_key)
+    assert (again.sealed_certificate, again.service_key) == (
+        identity.sealed_certificate,
+        identity.service_key,
+    )
     (made.host / "tls.pem").unlink()
     with pytest.raises(ConfigError, match=r"start the host where run\.key is"):
         service_identity(made, made.manifest()).check()

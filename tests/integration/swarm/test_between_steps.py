@@ -1,4 +1,6 @@
-"""A training loop and the trainer's face of it, over a real socket and shared memory in one process: what happens to weights between two steps."""
+"""A training loop and the trainer's face of it, over a real socket and shared memory in one
+process: what happens to weights between two steps.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +58,9 @@ async def joined(loop: Loop, layout: Layout, num_members: int = 1) -> AsyncItera
     joining = asyncio.create_task(asyncio.to_thread(loop.join))
     while not hasattr(loop, "memory"):  # noqa: ASYNC110
         await asyncio.sleep(0.001)
-    trainer = await TrainingLoop.connect((os.dup(loop.theirs.fileno()), loop.memory), lambda _: None)
+    trainer = await TrainingLoop.connect(
+        (os.dup(loop.theirs.fileno()), loop.memory), lambda _: None
+    )
     loop.theirs.close()
     try:
         trainer.start(layout, PeerId("anna"))
@@ -129,7 +133,9 @@ def test_weights_of_16_bits_keep_what_they_cannot_hold(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_a_loop_evaluates_the_runs_weights_and_trains_on_with_its_own(dtype: torch.dtype, tmp_path: Path) -> None:
+def test_a_loop_evaluates_the_runs_weights_and_trains_on_with_its_own(
+    dtype: torch.dtype, tmp_path: Path
+) -> None:
     model = nn.Linear(1, 1, bias=False).to(dtype)
     nn.init.ones_(model.weight)
     layout, optimizer = layout_of(model, tmp_path), torch.optim.SGD(model.parameters(), 0.1)
@@ -207,9 +213,13 @@ def test_a_large_matrix_travels_in_pieces(tmp_path: Path) -> None:
         async with joined(loop, layout) as trainer:
             put(trainer, "shift", TRUNK, torch.full((first.num_elements,), 1e-3))
             for fragment in layout.fragments:
-                snapshot = await between(loop, training(model, optimizer), snapshot_of(trainer, fragment.id))
+                snapshot = await between(
+                    loop, training(model, optimizer), snapshot_of(trainer, fragment.id)
+                )
                 change_N = snapshot.live_N - gather({"weight": before}, fragment)
-                assert torch.allclose(change_N, torch.tensor(1e-3 if fragment is first else 0.0), atol=1e-6)
+                assert torch.allclose(
+                    change_N, torch.tensor(1e-3 if fragment is first else 0.0), atol=1e-6
+                )
 
     asyncio.run(story())
 
@@ -221,7 +231,9 @@ class Mixture(nn.Module):
         super().__init__()
         self.router = nn.Linear(3, 4)
         self.experts = nn.ModuleList(nn.Linear(3, 3) for _ in range(4))
-        self.more = nn.ModuleDict({"experts": nn.ParameterDict({"up": nn.Parameter(torch.randn(4, 3, 3))})})
+        self.more = nn.ModuleDict(
+            {"experts": nn.ParameterDict({"up": nn.Parameter(torch.randn(4, 3, 3))})}
+        )
 
 
 def test_a_member_trains_some_of_the_experts(tmp_path: Path) -> None:
@@ -235,19 +247,26 @@ def test_a_member_trains_some_of_the_experts(tmp_path: Path) -> None:
         assert (manifest.model.num_experts, manifest.placement.experts_per_peer) == (4, 2)
         mine = [f for f in layout.fragments if set(experts_of(f.module)) <= {0, 1}]
         other = layout[FragmentId("expert.3/0")]
-        loop = Loop("", model, optimizer := torch.optim.AdamW(model.parameters(), 0.1, weight_decay=0.5))
+        loop = Loop(
+            "", model, optimizer := torch.optim.AdamW(model.parameters(), 0.1, weight_decay=0.5)
+        )
         async with joined(loop, layout) as trainer:
             await trainer.set_trained(frozenset(f.id for f in mine))
             before, step = gather(dict(model.named_parameters()), other), training(model, optimizer)
             await between(loop, step, snapshot_of(trainer, TRUNK))
             step()
             assert [p.requires_grad for p in model.experts[3].parameters()] == [False, False]
-            assert all(p.requires_grad for p in (*model.experts[0].parameters(), *model.router.parameters()))
+            assert all(
+                p.requires_grad
+                for p in (*model.experts[0].parameters(), *model.router.parameters())
+            )
             anchor_N = before + 1
             put(trainer, "load", other.id, anchor_N)
             await between(loop, step, trainer.settled())
             await between(loop, step, snapshot_of(trainer, TRUNK))
-            assert torch.equal(model.experts[3].weight, anchor_slot(anchor_N, other, "experts.3.weight"))
+            assert torch.equal(
+                model.experts[3].weight, anchor_slot(anchor_N, other, "experts.3.weight")
+            )
             assert (await between(loop, step, snapshot_of(trainer, mine[-1].id))).num_tokens > 0
             await trainer.set_trained(frozenset(f.id for f in layout.fragments))
             await between(loop, step, snapshot_of(trainer, TRUNK))
@@ -275,10 +294,13 @@ def test_a_step_weighs_what_the_model_was_given_for_it(tmp_path: Path) -> None:
     async def story() -> None:
         loop = Loop("", model, optimizer)
         async with joined(loop, layout) as trainer:
-            await asyncio.to_thread(step, torch.ones(3, 5, dtype=torch.int64), torch.ones(1, 4, dtype=torch.int64))
+            await asyncio.to_thread(
+                step, torch.ones(3, 5, dtype=torch.int64), torch.ones(1, 4, dtype=torch.int64)
+            )
             snapshot = await between(loop, training(model, optimizer), snapshot_of(trainer, TRUNK))
             assert snapshot.num_tokens - (snapshot.taken.num_steps - 1) == 3 * 5 + 4
-            copy.deepcopy(model)(torch.zeros(2, 2, dtype=torch.int64))  # an average of the weights, perhaps
+            # an average of the weights, perhaps
+            copy.deepcopy(model)(torch.zeros(2, 2, dtype=torch.int64))
 
     asyncio.run(story())
 
@@ -297,7 +319,9 @@ def test_rounds_go_on_from_weights_that_a_loop_has_yet_to_take_in(tmp_path: Path
                 put(trainer, "shift", TRUNK, torch.tensor([1.0]))
                 await between(loop, training(model, optimizer), trainer.settled())
                 assert (
-                    (await between(loop, training(model, optimizer), snapshot_of(trainer, TRUNK))).live_N.item()
+                    (
+                        await between(loop, training(model, optimizer), snapshot_of(trainer, TRUNK))
+                    ).live_N.item()
                     == model.weight.item()
                     == expected
                 )
@@ -372,8 +396,16 @@ def test_a_loop_that_trains_on_ends_with_the_runs_weights_all_the_same(tmp_path:
     async def story() -> None:
         loop = Loop("", model, optimizer)
         async with joined(loop, layout) as trainer:
-            await between(loop, training(model, optimizer), trainer.stop({TRUNK: torch.tensor([7.0])}, {"why": "it was long enough"}))
-            assert (loop.is_over, loop.why, model.weight.item()) == (True, "it was long enough", 7.0)
+            await between(
+                loop,
+                training(model, optimizer),
+                trainer.stop({TRUNK: torch.tensor([7.0])}, {"why": "it was long enough"}),
+            )
+            assert (loop.is_over, loop.why, model.weight.item()) == (
+                True,
+                "it was long enough",
+                7.0,
+            )
             nn.init.zeros_(model.weight)
             loop.finish()
             assert model.weight.item() == 7.0
@@ -383,7 +415,11 @@ def test_a_loop_that_trains_on_ends_with_the_runs_weights_all_the_same(tmp_path:
 
 def test_steps_of_a_scaler_under_autocast_count(tmp_path: Path) -> None:
     model = nn.Linear(4, 4)
-    layout, optimizer, scaler = layout_of(model, tmp_path), torch.optim.AdamW(model.parameters(), 1e-3), torch.amp.GradScaler("cpu")
+    layout, optimizer, scaler = (
+        layout_of(model, tmp_path),
+        torch.optim.AdamW(model.parameters(), 1e-3),
+        torch.amp.GradScaler("cpu"),
+    )
 
     def step() -> None:
         with torch.autocast("cpu", dtype=torch.bfloat16):
@@ -416,7 +452,9 @@ def test_a_layer_that_is_unfrozen_or_replaced_later_is_reported(tmp_path: Path) 
             model[0].bias.requires_grad_(True)
             model[2] = nn.Linear(4, 4)
             trainer.tell_metrics({})
-            with pytest.warns(UserWarning, match=r"trained but not shared: 0\.bias, 2\.weight, 2\.bias\."):
+            with pytest.warns(
+                UserWarning, match=r"trained but not shared: 0\.bias, 2\.weight, 2\.bias\."
+            ):
                 await between(loop, step, snapshot_of(trainer, TRUNK))
 
     asyncio.run(story())
@@ -443,7 +481,11 @@ def test_batches_are_repeated_until_all_members_are_done(tmp_path: Path) -> None
             await trainer.stop({TRUNK: torch.tensor([7.0])}, {"why": "all members are done"})
             await training_on
             assert seen[:7] == [1, 2, 3, 1, 2, 3, 1]
-            assert (loop.is_over, loop.why, model.weight.item()) == (True, "all members are done", 7.0)
+            assert (loop.is_over, loop.why, model.weight.item()) == (
+                True,
+                "all members are done",
+                7.0,
+            )
 
     asyncio.run(story())
 
@@ -513,7 +555,11 @@ def test_a_loop_that_tells_of_no_step_is_heard_in_the_end(tmp_path: Path) -> Non
             async def end() -> None:
                 finishing = asyncio.create_task(asyncio.to_thread(loop.finish))
                 snapshot = await snapshot_of(trainer, TRUNK)
-                assert (snapshot.num_tokens, snapshot.is_replaced, snapshot.live_N.item()) == (3, False, trained)
+                assert (snapshot.num_tokens, snapshot.is_replaced, snapshot.live_N.item()) == (
+                    3,
+                    False,
+                    trained,
+                )
                 await trainer.stop({TRUNK: torch.tensor([7.0])}, {"why": "it was long enough"})
                 await finishing
 
@@ -599,7 +645,11 @@ def test_names_do_not_depend_on_wrappers() -> None:
     model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
     model[0].bias.requires_grad_(False)
     names = {"0.weight", "1.weight", "1.bias", "1.running_mean", "1.running_var"}
-    assert shared_tensors(model).keys() == shared_tensors(Wrapper(torch.compile(model))).keys() == names  # type: ignore[arg-type]
+    assert (
+        shared_tensors(model).keys()
+        == shared_tensors(Wrapper(torch.compile(model))).keys()
+        == names
+    )  # type: ignore[arg-type]
     assert shared_tensors(model, parameters=[model[0].bias]).keys() == {"0.bias"}
 
 

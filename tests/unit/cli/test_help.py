@@ -1,4 +1,6 @@
-"""The command line's face: help without heavy imports, help text everywhere, and JSON wherever a command reads or measures."""
+"""The command line's face: help without heavy imports, help text everywhere, and JSON wherever a
+command reads or measures.
+"""
 
 from __future__ import annotations
 
@@ -21,12 +23,21 @@ LONG_RUNNING = {"bootstrap"}  # prints addresses and serves
 
 # Typer brings its own copy of click in some versions: only attributes are used here, no classes.
 ROOT: Any = typer.main.get_command(app)
-COMMANDS: dict[str, Any] = {n: c for n, c in ROOT.commands.items() if not hasattr(c, "commands") and not c.hidden}
-COMMANDS |= {f"{g} {n}": c for g, group in ROOT.commands.items() if hasattr(group, "commands") for n, c in group.commands.items()}
+COMMANDS: dict[str, Any] = {
+    n: c for n, c in ROOT.commands.items() if not hasattr(c, "commands") and not c.hidden
+}
+COMMANDS |= {
+    f"{g} {n}": c
+    for g, group in ROOT.commands.items()
+    if hasattr(group, "commands")
+    for n, c in group.commands.items()
+}
 NAMES = sorted(COMMANDS)
 
 
-@pytest.mark.parametrize("args", [["--help"], ["join", "--help"], ["status", "--help"], ["--version"]], ids=" ".join)
+@pytest.mark.parametrize(
+    "args", [["--help"], ["join", "--help"], ["status", "--help"], ["--version"]], ids=" ".join
+)
 def test_help_imports_nothing_heavy(args: list[str]) -> None:
     code = (
         f"import sys; sys.argv[1:] = {args!r}\n"
@@ -36,7 +47,9 @@ def test_help_imports_nothing_heavy(args: list[str]) -> None:
     )
     before = resource.getrusage(resource.RUSAGE_CHILDREN).ru_utime
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
-    print(f"decentra {' '.join(args)}: {resource.getrusage(resource.RUSAGE_CHILDREN).ru_utime - before:.2f} s of CPU")
+    print(
+        f"decentra {' '.join(args)}: {resource.getrusage(resource.RUSAGE_CHILDREN).ru_utime - before:.2f} s of CPU"
+    )
     assert done.returncode == 0, done.stderr
     assert "HEAVY []" in done.stderr
     assert "decentra" in done.stdout.lower()
@@ -54,7 +67,9 @@ def test_the_help_is_one_screen(args: tuple[str, ...]) -> None:
 
 def test_every_command_is_in_one_group_and_seven_come_first() -> None:
     rows = [names.split(", ") for group in GROUPS.values() for names in group]
-    assert sorted(name for row in rows for name in row) == sorted(name for name, command in ROOT.commands.items() if not command.hidden)
+    assert sorted(name for row in rows for name in row) == sorted(
+        name for name, command in ROOT.commands.items() if not command.hidden
+    )
     assert len(GROUPS["Start here"]) == 7
 
 
@@ -90,7 +105,9 @@ def test_every_command_says_what_it_does(name: str) -> None:
     assert len(command.help.split()) >= 5
     for parameter in command.params:
         options = parameter.opts
-        assert all(not o.startswith("-") or o == o.lower() for o in options), f"{name}: {options} is not lower case"
+        assert all(not o.startswith("-") or o == o.lower() for o in options), (
+            f"{name}: {options} is not lower case"
+        )
 
 
 @pytest.mark.parametrize("name", [n for n in NAMES if n not in LONG_RUNNING])

@@ -11,9 +11,13 @@ from decentra.config import Manifest, load_toml
 from decentra.runs.rundir import RunDir
 
 
-def test_init_chooses_a_batch_for_the_number_of_members_and_packets_for_their_lines(tmp_path: Path) -> None:
+def test_init_chooses_a_batch_for_the_number_of_members_and_packets_for_their_lines(
+    tmp_path: Path,
+) -> None:
     def made(name: str, *more: str) -> Manifest:
-        assert CliRunner().invoke(app, ["init", str(tmp_path / name), "--json", *more]).exit_code == 0
+        assert (
+            CliRunner().invoke(app, ["init", str(tmp_path / name), "--json", *more]).exit_code == 0
+        )
         return RunDir(tmp_path / name).manifest()
 
     usual, few, many = (
@@ -31,5 +35,10 @@ def test_init_chooses_a_batch_for_the_number_of_members_and_packets_for_their_li
 
 def test_the_written_rules_can_be_read_again_whatever_their_text(tmp_path: Path) -> None:
     text = 'a "run" \N{ROCKET}'
-    assert CliRunner().invoke(app, ["init", str(tmp_path), "--json", "--set", f"description={text}"]).exit_code == 0
+    assert (
+        CliRunner()
+        .invoke(app, ["init", str(tmp_path), "--json", "--set", f"description={text}"])
+        .exit_code
+        == 0
+    )
     assert load_toml(Manifest, RunDir(tmp_path).toml).description == text

@@ -1,4 +1,6 @@
-"""Users without a home directory, with one on a disk without locks, and with a terminal that is not UTF-8."""
+"""Users without a home directory, with one on a disk without locks, and with a terminal that is not
+UTF-8.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,9 @@ def test_which_homes_are_usable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
         assert (tmp_path / "state").is_dir(), "--dir may be on such a disk too"
 
 
-def test_another_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_another_home(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     monkeypatch.setenv("HOME", "/nonexistent")
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     monkeypatch.setattr("tempfile.tempdir", None)
@@ -51,13 +55,21 @@ def test_a_terminal_that_is_not_utf8(tmp_path: Path) -> None:
     """In a process of its own, since it is about stdout."""
     environment = {**os.environ, "PYTHONIOENCODING": "latin-1", "HOME": "/nonexistent"}
     code = r"from decentra.cli import main; main.run = lambda: print('Zo\u00eb \u2502\u2500\u253c \u4f60'); main.main()"
-    assert subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True).stdout == b"Zo\xeb |-+ ?\n"
+    assert (
+        subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True).stdout
+        == b"Zo\xeb |-+ ?\n"
+    )
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_settings_of_other_editors(encoding: str, tmp_path: Path) -> None:
     (tmp_path / "run.toml").write_text('name = "Zo\u00eb"\n', encoding)
-    assert CliRunner().invoke(app, ["init", str(tmp_path / "run"), "--from", str(tmp_path / "run.toml")]).exit_code == 0
+    assert (
+        CliRunner()
+        .invoke(app, ["init", str(tmp_path / "run"), "--from", str(tmp_path / "run.toml")])
+        .exit_code
+        == 0
+    )
     assert RunDir(tmp_path / "run").manifest().name == "Zo\u00eb"
 
 

@@ -1,4 +1,6 @@
-"""A folder that is written whole: as it was until everything is there, and never the place of a file."""
+"""A folder that is written whole: as it was until everything is there, and never the place of a
+file.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,9 @@ def test_what_was_there_stays_until_the_new_files_are_whole(tmp_path: Path) -> N
         raise KeyboardInterrupt
     assert (target / "old").read_text() == "old"
     with written_whole(target) as folder:
-        assert folder.is_relative_to(target), "on the same disk, also where that is another one than its parent's"
+        assert folder.is_relative_to(target), (
+            "on the same disk, also where that is another one than its parent's"
+        )
         (folder / "new").write_text("new")
     assert sorted(p.name for p in target.iterdir()) == ["new", "old"]
     assert [p.name for p in tmp_path.iterdir()] == ["model"]

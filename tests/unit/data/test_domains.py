@@ -7,7 +7,12 @@ import time
 import pytest
 
 from decentra.config import DataSpec
-from decentra.data.domains import differing_held_out, embedded_domain, embedded_domains, held_out_digests
+from decentra.data.domains import (
+    differing_held_out,
+    embedded_domain,
+    embedded_domains,
+    held_out_digests,
+)
 from decentra.errors import DataError
 from decentra.ids import Digest, digest_of
 
@@ -39,10 +44,10 @@ def test_a_smaller_cut_is_the_beginning_of_a_larger_one() -> None:
 
 
 def test_another_process_reads_the_same_bytes_quickly() -> None:
-    program = (
-        "from decentra.config import DataSpec; from decentra.data.domains import held_out_digests; print(held_out_digests(DataSpec()))"
-    )
-    found = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60).stdout
+    program = "from decentra.config import DataSpec; from decentra.data.domains import held_out_digests; print(held_out_digests(DataSpec()))"
+    found = subprocess.run(
+        [sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60
+    ).stdout
     assert found.strip() == str(held_out_digests(SPEC))
     start_s = time.process_time()
     embedded_domain("headers", DataSpec(held_out_bytes=2000))  # not yet cached

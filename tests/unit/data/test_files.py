@@ -1,4 +1,6 @@
-"""Text that people have lying around: every kind that the datasets library reads, and folders in which something is wrong."""
+"""Text that people have lying around: every kind that the datasets library reads, and folders in
+which something is wrong.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,12 @@ def lines(path: Path, *rows: dict[str, Any]) -> Path:
 
 @pytest.mark.parametrize(
     "row",
-    [{"messages": CHAT}, {"prompt": CHAT[:1], "completion": CHAT[1:]}, {"prompt": "1+1=", "completion": "2"}, {"text": "two"}],
+    [
+        {"messages": CHAT},
+        {"prompt": CHAT[:1], "completion": CHAT[1:]},
+        {"prompt": "1+1=", "completion": "2"},
+        {"text": "two"},
+    ],
     ids=lambda row: "-".join(row),
 )
 def test_rows_reach_trl_as_they_are(row: dict[str, Any], tmp_path: Path) -> None:
@@ -71,9 +78,21 @@ def test_a_folder_with_things_that_are_no_text(tmp_path: Path) -> None:
 
 
 def test_sharegpt_rows_have_the_roles_of_a_chat_template(tmp_path: Path) -> None:
-    chat = [{"from": "system", "value": "Be brief."}, {"from": "human", "value": "1+1?"}, {"from": "gpt", "value": "2"}]
-    rows = read_rows([lines(tmp_path / "a.jsonl", {"conversations": chat}), lines(tmp_path / "b.jsonl", {"messages": CHAT})])
-    assert [[one["role"] for one in row["messages"]] for row in rows] == [["system", "user", "assistant"], ["user", "assistant"]]
+    chat = [
+        {"from": "system", "value": "Be brief."},
+        {"from": "human", "value": "1+1?"},
+        {"from": "gpt", "value": "2"},
+    ]
+    rows = read_rows(
+        [
+            lines(tmp_path / "a.jsonl", {"conversations": chat}),
+            lines(tmp_path / "b.jsonl", {"messages": CHAT}),
+        ]
+    )
+    assert [[one["role"] for one in row["messages"]] for row in rows] == [
+        ["system", "user", "assistant"],
+        ["user", "assistant"],
+    ]
     assert rows[0]["messages"][2]["content"] == "2"
 
 
@@ -89,30 +108,53 @@ def test_a_folder_laid_out_like_a_data_set_of_the_hub(tmp_path: Path) -> None:
 def test_tables(separator: str, tmp_path: Path) -> None:
     table = '"completion","prompt","source"\n2,01,web\n"a\n""b""",c,web\n'.replace(",", separator)
     (tmp_path / "a.tsv").write_text(table, encoding="utf-8-sig")
-    assert [dict(row) for row in read_rows([tmp_path])] == [{"prompt": "01", "completion": "2"}, {"prompt": "c", "completion": 'a\n"b"'}]
+    assert [dict(row) for row in read_rows([tmp_path])] == [
+        {"prompt": "01", "completion": "2"},
+        {"prompt": "c", "completion": 'a\n"b"'},
+    ]
 
 
-@pytest.mark.parametrize("name", ["a [1].jsonl", "a [1].parquet", "a*?.json", "[!a]{b,c}.csv", "a::b#c%20.jsonl", "\u00e4 '$x'.txt"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "a [1].jsonl",
+        "a [1].parquet",
+        "a*?.json",
+        "[!a]{b,c}.csv",
+        "a::b#c%20.jsonl",
+        "\u00e4 '$x'.txt",
+    ],
+)
 def test_a_path_that_exists_is_no_pattern(name: str, tmp_path: Path) -> None:
     (tmp_path / "a 1.jsonl").write_text('{"text": "of somebody else"}')
     rows = Dataset.from_dict({"text": ["mine"]})
     if name.endswith("parquet"):
         rows.to_parquet(tmp_path / name)
     else:
-        (tmp_path / name).write_text({".txt": "mine\n", ".csv": "text\nmine"}.get(Path(name).suffix, '{"text": "mine"}'))
+        (tmp_path / name).write_text(
+            {".txt": "mine\n", ".csv": "text\nmine"}.get(Path(name).suffix, '{"text": "mine"}')
+        )
     assert [row["text"].strip() for row in read_rows([tmp_path / name])] == ["mine"]
 
 
 def test_rows_that_differ(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
-    """Chats of one file, or of several: types of the first rows say nothing about those that come later."""
-    call = {"role": "assistant", "tool_calls": [{"type": "function", "function": {"name": "add", "arguments": {"a": 1}}}]}
+    """Chats of one file, or of several: types of the first rows say nothing about those that come
+    later.
+    """
+    call = {
+        "role": "assistant",
+        "tool_calls": [{"type": "function", "function": {"name": "add", "arguments": {"a": 1}}}],
+    }
     parts = [{"type": "text", "text": "1+"}, {"type": "text", "text": "1?"}]
     rows: list[Any] = [{"messages": CHAT}] * 1001  # the library writes a thousand at a time
     rows += [
         {"messages": [CHAT[0], call], "tools": [{"name": "add"}]},
         {"messages": [{"role": "user", "content": parts}, CHAT[1] | {"weight": 1}]},
     ]
-    pictures = [{"messages": CHAT, "images": ["a.png"]}, {"messages": [{"role": "user", "content": [*parts, {"type": "image"}]}]}]
+    pictures = [
+        {"messages": CHAT, "images": ["a.png"]},
+        {"messages": [{"role": "user", "content": [*parts, {"type": "image"}]}]},
+    ]
     useless = [{"messages": []}, {"messages": [{"role": "user"}]}, {"source": "the web"}]
     lines(tmp_path / "a.jsonl", *rows, *pictures, *useless)
     (tmp_path / "a.jsonl").open("a").write('\n{"messages": [')
@@ -128,13 +170,26 @@ def test_rows_that_differ(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> 
 @pytest.mark.parametrize(
     "row",
     [
-        {"messages": 5}, {"messages": "no list"}, {"messages": [{"role": "user", "content": [{"type": "text"}]}]}, {"messages": ["hello"]},
-        {"messages": [{"content": "of no role"}]}, [1], "text",
+        {"messages": 5},
+        {"messages": "no list"},
+        {"messages": [{"role": "user", "content": [{"type": "text"}]}]},
+        {"messages": ["hello"]},
+        {"messages": [{"content": "of no role"}]},
+        [1],
+        "text",
     ],
     ids=str,
-)  # fmt: skip
-def test_an_odd_row_costs_no_other(row: Any, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
-    lines(tmp_path / "a.jsonl", {"about": "the first line"}, {"messages": CHAT}, row, {"messages": CHAT})
+)
+def test_an_odd_row_costs_no_other(
+    row: Any, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    lines(
+        tmp_path / "a.jsonl",
+        {"about": "the first line"},
+        {"messages": CHAT},
+        row,
+        {"messages": CHAT},
+    )
     assert len(read_rows([tmp_path / "a.jsonl", tmp_path])) == 2, "and none is there twice"
     assert "2 of 4 rows are left out" in capfd.readouterr().err
 
@@ -142,11 +197,19 @@ def test_an_odd_row_costs_no_other(row: Any, tmp_path: Path, capfd: pytest.Captu
 def test_rows_of_other_programs(tmp_path: Path) -> None:
     texts = [{"type": "text", "text": "1+"}, "1?"]
     lines(
-        tmp_path / "a.jsonl", {"messages": json.dumps(CHAT)}, {"messages": [CHAT[0] | {"content": texts}, CHAT[1]]},
-        {"conversations": CHAT, "system": "Be brief."}, {"messages": [CHAT[0], CHAT[1] | {"content": "\ud83d2"}]},
-    )  # fmt: skip
+        tmp_path / "a.jsonl",
+        {"messages": json.dumps(CHAT)},
+        {"messages": [CHAT[0] | {"content": texts}, CHAT[1]]},
+        {"conversations": CHAT, "system": "Be brief."},
+        {"messages": [CHAT[0], CHAT[1] | {"content": "\ud83d2"}]},
+    )
     read = [row["messages"] for row in read_rows([tmp_path])]
-    assert read == [CHAT, CHAT, [{"role": "system", "content": "Be brief."}, *CHAT], [CHAT[0], CHAT[1] | {"content": "?2"}]]
+    assert read == [
+        CHAT,
+        CHAT,
+        [{"role": "system", "content": "Be brief."}, *CHAT],
+        [CHAT[0], CHAT[1] | {"content": "?2"}],
+    ]
 
 
 def test_a_damaged_array_is_no_short_one(tmp_path: Path) -> None:
@@ -163,10 +226,16 @@ def test_a_data_set_that_was_saved_anew(tmp_path: Path) -> None:
 
 
 def test_prompts_of_both_kinds(tmp_path: Path) -> None:
-    lines(tmp_path / "a.jsonl", {"prompt": "1+1?", "completion": "2"}, {"prompt": CHAT[:1], "completion": CHAT[1:]})
+    lines(
+        tmp_path / "a.jsonl",
+        {"prompt": "1+1?", "completion": "2"},
+        {"prompt": CHAT[:1], "completion": CHAT[1:]},
+    )
     assert len(read_rows([tmp_path])) == 1, "in one file the first row decides"
     lines(tmp_path / "b.jsonl", {"prompt": CHAT[:1], "completion": CHAT[1:]})
-    assert [dict(row) for row in read_rows([tmp_path])] == [{"prompt": CHAT[:1], "completion": CHAT[1:]}] * 3
+    assert [dict(row) for row in read_rows([tmp_path])] == [
+        {"prompt": CHAT[:1], "completion": CHAT[1:]}
+    ] * 3
 
 
 def test_the_first_character_beyond_ascii_decides_wherever_it_is(tmp_path: Path) -> None:
@@ -178,7 +247,12 @@ def test_the_first_character_beyond_ascii_decides_wherever_it_is(tmp_path: Path)
 
 @pytest.mark.parametrize(
     ("encoding", "text"),
-    [("latin-1", "Gr\u00fc\u00dfe"), ("utf-16", "Gr\u00fc\u00dfe"), ("utf-8-sig", "Gr\u00fc\u00dfe"), ("cp1252", "\u201eja\u201c")],
+    [
+        ("latin-1", "Gr\u00fc\u00dfe"),
+        ("utf-16", "Gr\u00fc\u00dfe"),
+        ("utf-8-sig", "Gr\u00fc\u00dfe"),
+        ("cp1252", "\u201eja\u201c"),
+    ],
 )
 def test_other_encodings(encoding: str, text: str, tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_bytes(f"{text}\n".encode(encoding))
@@ -192,7 +266,9 @@ def test_long_texts_lose_nothing(tmp_path: Path) -> None:
     assert "".join(rows) == text
     assert max(map(len, rows)) <= 2 * PASSAGE_CHARACTERS
     (tmp_path / "a.txt").write_text("changed\n")
-    assert read_rows([tmp_path])["text"][:] == ["changed\n"], "the cache is not asked for what was there before"
+    assert read_rows([tmp_path])["text"][:] == ["changed\n"], (
+        "the cache is not asked for what was there before"
+    )
 
 
 def test_refusals(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

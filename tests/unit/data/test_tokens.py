@@ -69,7 +69,9 @@ def test_bytes_and_numbers_make_the_same_windows() -> None:
 
 @pytest.mark.trial
 def test_memory_stays_a_small_multiple_of_the_text() -> None:
-    """The tokenizers library needs up to a hundred times the text at once. In a process of its own, since this one may have needed more before."""
+    """The tokenizers library needs up to a hundred times the text at once. In a process of its own,
+    since this one may have needed more before.
+    """
     script = """
 import resource, sys
 from decentra.data.tokens import FileTokenizer
@@ -81,5 +83,7 @@ before = peak()
 reads.encode(text)
 print((peak() - before) / len(text))
 """
-    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
+    done = subprocess.run(
+        [sys.executable, "-c", script], capture_output=True, text=True, check=True
+    )
     assert float(done.stdout) < 12

@@ -56,7 +56,9 @@ def test_the_order_is_fixed_for_ever() -> None:
 
 
 def test_every_start_is_drawn_evenly_over_texts_of_different_length() -> None:
-    starts = WindowSource([bytes(range(10)), bytes(range(50, 80))], 4, 0, "p").next_batch(6400)[:, 0]
+    starts = WindowSource([bytes(range(10)), bytes(range(50, 80))], 4, 0, "p").next_batch(6400)[
+        :, 0
+    ]
     counts = torch.bincount(starts, minlength=80)
     possible = [*range(6), *range(50, 76)]  # 32 starts, 200 draws each
     assert counts.sum() == counts[possible].sum()
@@ -100,8 +102,12 @@ def test_by_default_a_peer_trains_on_all_domains_and_never_on_held_out_text() ->
 def test_one_domain_with_the_runs_share_of_common_text() -> None:
     manifest = Manifest(name="run")
     code = embedded_domain("code", manifest.data).train
-    assert pieces_of(source_for(manifest, PeerConfig(domain="code", shared_fraction=0.0), ME), code) == 1.0
-    assert 0.6 < pieces_of(source_for(manifest, PeerConfig(domain="code"), ME), code) < 0.95  # 0.7 + 0.3 / 4
+    assert (
+        pieces_of(source_for(manifest, PeerConfig(domain="code", shared_fraction=0.0), ME), code)
+        == 1.0
+    )
+    # 0.7 + 0.3 / 4
+    assert 0.6 < pieces_of(source_for(manifest, PeerConfig(domain="code"), ME), code) < 0.95
 
 
 def test_own_files_mixed_with_common_text(tmp_path: Path) -> None:
@@ -115,14 +121,21 @@ def test_own_files_mixed_with_common_text(tmp_path: Path) -> None:
 
 def test_contradicting_settings_are_refused(tmp_path: Path) -> None:
     (tmp_path / "mine.txt").write_bytes(b"x" * 500)
-    manifest, free = Manifest(name="run"), Manifest(name="run", data=DataSpec(domains=("hamlet", "code")))
+    manifest, free = (
+        Manifest(name="run"),
+        Manifest(name="run", data=DataSpec(domains=("hamlet", "code"))),
+    )
     mine = (str(tmp_path),)
     cases: list[tuple[Manifest, PeerConfig, str]] = [
         (manifest, PeerConfig(data=mine, domain="code"), "leave one out"),
         (manifest, PeerConfig(domain="poetry"), "it has: code, prose, headers, math"),
         (free, PeerConfig(), "give your own text"),
         (free, PeerConfig(data=mine, shared_fraction=0.5), "no common text"),
-        (Manifest(name="run", model=ModelSpec(vocab_size=128)), PeerConfig(), "the tokenizer has 256 tokens"),
+        (
+            Manifest(name="run", model=ModelSpec(vocab_size=128)),
+            PeerConfig(),
+            "the tokenizer has 256 tokens",
+        ),
         (manifest, PeerConfig(data=(str(tmp_path / "absent"),)), "no such file"),
     ]
     for run, config, message in cases:

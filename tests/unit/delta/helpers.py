@@ -18,13 +18,24 @@ CODEC_NAMES = DENSE_NAMES + SPARSE_NAMES
 
 
 def small_fragment() -> Fragment:
-    """A norm, a matrix with a partial int8 block, an empty matrix and a scalar: 3 + 130 + 0 + 1 elements."""
-    return build_layout([("a.norm", (3,)), ("b.weight", (10, 13)), ("c.empty", (0, 5)), ("d.scalar", ())])[FragmentId("trunk/0")]
+    """A norm, a matrix with a partial int8 block, an empty matrix and a scalar: 3 + 130 + 0 + 1
+    elements.
+    """
+    return build_layout(
+        [("a.norm", (3,)), ("b.weight", (10, 13)), ("c.empty", (0, 5)), ("d.scalar", ())]
+    )[FragmentId("trunk/0")]
 
 
 def large_fragment() -> Fragment:
-    """A norm, a matrix of two chunks and a bit, a router's few rows, and a matrix of exactly one chunk."""
-    shapes = [("a.norm", (64,)), ("b.weight", (64, 130)), ("c.rows", (8, 64)), ("d.weight", (64, 64))]
+    """A norm, a matrix of two chunks and a bit, a router's few rows, and a matrix of exactly one
+    chunk.
+    """
+    shapes = [
+        ("a.norm", (64,)),
+        ("b.weight", (64, 130)),
+        ("c.rows", (8, 64)),
+        ("d.weight", (64, 64)),
+    ]
     return build_layout(shapes)[FragmentId("trunk/0")]
 
 
@@ -34,7 +45,12 @@ def vector(num_elements: int, seed: int, scale: float = 1.0) -> Tensor:
 
 def dyadic(num_elements: int, seed: int) -> Tensor:
     """Multiples of 1/64 below 1: sums of a few hundred of them are exact in fp32."""
-    return torch.randint(-63, 64, (num_elements,), generator=torch.Generator().manual_seed(seed)).float() / 64
+    return (
+        torch.randint(
+            -63, 64, (num_elements,), generator=torch.Generator().manual_seed(seed)
+        ).float()
+        / 64
+    )
 
 
 def same_bits(a_N: Tensor, b_N: Tensor) -> bool:

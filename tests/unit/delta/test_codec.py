@@ -29,7 +29,9 @@ def test_registry_knows_names_and_codes() -> None:
 @example([1e-45] * 130)
 @example([0.0] * 128 + [1.0])
 @example([])
-def test_decoded_values_are_finite_near_and_of_the_promised_size(codec: Codec, values: list[float]) -> None:
+def test_decoded_values_are_finite_near_and_of_the_promised_size(
+    codec: Codec, values: list[float]
+) -> None:
     x_N = torch.tensor(values, dtype=torch.float32)
     spans = ((0, len(values)),)
     data = codec.encode(x_N, spans)
@@ -49,7 +51,12 @@ def test_decoded_values_are_finite_near_and_of_the_promised_size(codec: Codec, v
             block = slice(start, start + 128)
             # half a scale, of int2's largest 1.5, and no scale is below 2**-125
             most = 0.501 if codec.bits > 2 else 1.501
-            assert bool((error_N[block] <= (x_N[block].double().abs().max() / levels * most).clamp_min(2.0**-125)).all())
+            assert bool(
+                (
+                    error_N[block]
+                    <= (x_N[block].double().abs().max() / levels * most).clamp_min(2.0**-125)
+                ).all()
+            )
 
 
 def there_and_back(name: str, x_N: torch.Tensor) -> torch.Tensor:
@@ -91,7 +98,9 @@ def test_int4_values_lie_in_halves_of_bytes() -> None:
 
 def test_int2_values_lie_in_quarters_of_bytes() -> None:
     x_N = torch.tensor([3.0, -3.0, 0.9, 0.0, -0.1])
-    assert CODECS["int2"].encode(x_N, ((0, 5),)) == struct.pack("<f", 1.0) + bytes([3 | 0 << 2 | 2 << 4 | 2 << 6, 1])
+    assert CODECS["int2"].encode(x_N, ((0, 5),)) == struct.pack("<f", 1.0) + bytes(
+        [3 | 0 << 2 | 2 << 4 | 2 << 6, 1]
+    )
     assert there_and_back("int2", x_N).tolist() == [1.5, -1.5, 0.5, 0.5, -0.5]
 
 

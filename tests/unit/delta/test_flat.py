@@ -36,7 +36,9 @@ def test_scatter_gives_views_of_the_same_shapes() -> None:
     fragment, given = small_fragment(), params()
     flat_N = gather(given, fragment)
     views = {slot.name: view for slot, view in scatter(flat_N, fragment)}
-    assert {name: tuple(v.shape) for name, v in views.items()} == {s.name: s.shape for s in fragment.slots}
+    assert {name: tuple(v.shape) for name, v in views.items()} == {
+        s.name: s.shape for s in fragment.slots
+    }
     assert torch.equal(views["b.weight"], given["b.weight"])
     views["d.scalar"].fill_(9.0)
     assert flat_N[133] == 9.0

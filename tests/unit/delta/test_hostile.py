@@ -1,4 +1,6 @@
-"""Hostile packets under a memory limit, in a process of its own: refused or decoded, never a crash, never more memory than the fragment deserves."""
+"""Hostile packets under a memory limit, in a process of its own: refused or decoded, never a crash,
+never more memory than the fragment deserves.
+"""
 
 from __future__ import annotations
 
@@ -50,8 +52,12 @@ print(counts["refused"], counts["decoded"])
 
 
 def test_hostile_packets_are_refused_or_decoded_within_bounded_memory() -> None:
-    done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=100)
+    done = subprocess.run(
+        [sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=100
+    )
     assert done.returncode == 0, done.stderr[-2000:]
     refused, decoded = map(int, done.stdout.split())
     assert refused > 500
-    assert decoded > 100, "random bits in a sparse section often mean something: what cannot be seen has to be harmless"
+    assert decoded > 100, (
+        "random bits in a sparse section often mean something: what cannot be seen has to be harmless"
+    )

@@ -13,7 +13,15 @@ from decentra.errors import RejectedPayload, TrainingError
 from decentra.ids import FragmentId
 from decentra.modular.layout import Fragment, build_layout
 
-from .helpers import CODEC_NAMES, DENSE_NAMES, SPARSE_NAMES, large_fragment, same_bits, small_fragment, vector
+from .helpers import (
+    CODEC_NAMES,
+    DENSE_NAMES,
+    SPARSE_NAMES,
+    large_fragment,
+    same_bits,
+    small_fragment,
+    vector,
+)
 
 FRAGMENT, LARGE = small_fragment(), large_fragment()
 N = FRAGMENT.num_elements
@@ -43,7 +51,9 @@ def test_round_trip(codec_name: str) -> None:
     x_N, data = vector(N, 1), packet(codec_name)
     assert len(data) == max_packet_bytes(FRAGMENT, codec_name)
     y_N = decode_packet(data, FRAGMENT).dense()
-    assert torch.allclose(x_N, y_N, atol={"fp32": 0.0, "int4": 0.3, "int2": 2.0}.get(codec_name, 0.02))
+    assert torch.allclose(
+        x_N, y_N, atol={"fp32": 0.0, "int4": 0.3, "int2": 2.0}.get(codec_name, 0.02)
+    )
     assert same_bits(decode_packet(bytearray(data), FRAGMENT).dense(), y_N)
     assert same_bits(decode_packet(memoryview(data), FRAGMENT).dense(), y_N)
 
@@ -68,7 +78,10 @@ def test_lengths_are_judged() -> None:
     assert reason(good[:-1]) == reason(good + b"\0") == reason(good[:-20]) == "size"
     # a length field that promises 2**64 - 1 bytes, and lengths that are right in sum only
     for lengths in ((2**64 - 1, 8), (2**63, 8), (5, 8), (137, 17)):
-        assert reason(forged(lambda b, n=lengths: struct.pack_into("<QQ", b, LENGTHS_AT, *n))) == "size"  # type: ignore[misc]
+        assert (
+            reason(forged(lambda b, n=lengths: struct.pack_into("<QQ", b, LENGTHS_AT, *n)))
+            == "size"
+        )  # type: ignore[misc]
 
 
 def test_the_frame_is_judged() -> None:
@@ -80,13 +93,19 @@ def test_the_frame_is_judged() -> None:
 
 
 def test_values_are_judged() -> None:
-    assert reason(forged(lambda b: struct.pack_into("<f", b, HEADER_BYTES, float("nan")), "fp32")) == "not-finite"
+    assert (
+        reason(forged(lambda b: struct.pack_into("<f", b, HEADER_BYTES, float("nan")), "fp32"))
+        == "not-finite"
+    )
     assert reason(forged(lambda b: struct.pack_into("<f", b, HEADER_BYTES, -1.0))) == "malformed"
-    assert reason(forged(lambda b: struct.pack_into("<f", b, HEADER_BYTES, 3.4e38))) == "not-finite"  # finite itself, its products are not
+    # finite itself, its products are not
+    assert reason(forged(lambda b: struct.pack_into("<f", b, HEADER_BYTES, 3.4e38))) == "not-finite"
 
 
 @pytest.mark.parametrize("codec_name", SPARSE_NAMES)
-def test_a_sparse_packet_keeps_the_largest_of_each_chunk_and_everything_small(codec_name: str) -> None:
+def test_a_sparse_packet_keeps_the_largest_of_each_chunk_and_everything_small(
+    codec_name: str,
+) -> None:
     """Chunks start anew with every matrix; norms and router rows travel dense."""
     x_N = vector(LARGE.num_elements, 1)
     data = encode_packet(LARGE, x_N, codec_name)
@@ -94,7 +113,10 @@ def test_a_sparse_packet_keeps_the_largest_of_each_chunk_and_everything_small(co
     y_N = decode_packet(data, LARGE).dense()
     k = int(codec_name.removeprefix("topk"))
     for slot in LARGE.slots:
-        x, y = x_N[slot.offset : slot.offset + slot.size], y_N[slot.offset : slot.offset + slot.size]
+        x, y = (
+            x_N[slot.offset : slot.offset + slot.size],
+            y_N[slot.offset : slot.offset + slot.size],
+        )
         if slot.size < 4096:
             assert torch.allclose(x, y, atol=0.02)
             continue
@@ -102,7 +124,9 @@ def test_a_sparse_packet_keeps_the_largest_of_each_chunk_and_everything_small(co
             chunk, kept = x[start : start + 4096], y[start : start + 4096]
             num_kept = max(1, k * len(chunk) // 4096)
             assert kept.count_nonzero() == num_kept
-            assert torch.equal((kept != 0).nonzero()[:, 0], chunk.abs().topk(num_kept).indices.sort().values)
+            assert torch.equal(
+                (kept != 0).nonzero()[:, 0], chunk.abs().topk(num_kept).indices.sort().values
+            )
             assert torch.equal(kept.sign(), torch.where(kept != 0, chunk.sign(), 0.0))
             mean = float(chunk.abs().topk(num_kept).values.mean())
             assert float(kept.abs().max()) == pytest.approx(mean, rel=2**-7)  # scales have 8 bits

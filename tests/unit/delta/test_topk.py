@@ -10,7 +10,12 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from decentra.delta.codec.support import CHUNK_ELEMENTS, decode_support, encode_support, max_support_bytes
+from decentra.delta.codec.support import (
+    CHUNK_ELEMENTS,
+    decode_support,
+    encode_support,
+    max_support_bytes,
+)
 from decentra.delta.codec.topk import TopK, top_rows
 from decentra.delta.raw import Ints
 from decentra.errors import RejectedPayload
@@ -67,14 +72,18 @@ def bound_bits(kept: int) -> float:
 
 
 def test_the_code_is_close_to_the_bound_on_a_large_matrix() -> None:
-    assert len(encode_support(support([64] * 500, 1), np.full(500, 64))) * 8 <= 1.02 * 500 * bound_bits(64)
+    assert len(
+        encode_support(support([64] * 500, 1), np.full(500, 64))
+    ) * 8 <= 1.02 * 500 * bound_bits(64)
 
 
 def test_clustered_supports_cost_less_than_the_bound() -> None:
     """Rows of 256 columns of which some move eight times as often."""
     rng = np.random.default_rng(1)
     weight = np.repeat(rng.choice([1.0, 8.0], (500, 16), p=[0.8, 0.2]), 256, axis=1)
-    positions_K = np.concatenate([np.sort(rng.choice(CHUNK_ELEMENTS, 64, replace=False, p=w / w.sum())) for w in weight])
+    positions_K = np.concatenate(
+        [np.sort(rng.choice(CHUNK_ELEMENTS, 64, replace=False, p=w / w.sum())) for w in weight]
+    )
     kept_M = np.full(500, 64)
     data = encode_support(positions_K, kept_M)
     assert np.array_equal(decode_support(data, kept_M), positions_K)
@@ -84,10 +93,15 @@ def test_clustered_supports_cost_less_than_the_bound() -> None:
 @settings(deadline=None, max_examples=60)
 @given(st.integers(1, 40), st.integers(0, 1 << 30), st.sampled_from([2, 5, 1000, 1 << 20]))
 def test_the_largest_are_kept(k: int, seed: int, num_values: int) -> None:
-    x_MC = torch.randint(-num_values, num_values, (300, 40), generator=torch.Generator().manual_seed(seed)).float()
+    x_MC = torch.randint(
+        -num_values, num_values, (300, 40), generator=torch.Generator().manual_seed(seed)
+    ).float()
     columns_Mk = torch.from_numpy(top_rows(x_MC.numpy(), k)).view(300, k)
     assert bool((columns_Mk.diff(dim=1) > 0).all())
-    assert torch.equal(x_MC.abs().gather(1, columns_Mk).sort(dim=1).values, x_MC.abs().sort(dim=1).values[:, 40 - k :])
+    assert torch.equal(
+        x_MC.abs().gather(1, columns_Mk).sort(dim=1).values,
+        x_MC.abs().sort(dim=1).values[:, 40 - k :],
+    )
 
 
 def test_no_chunk_crosses_a_tensor() -> None:

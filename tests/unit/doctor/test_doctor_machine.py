@@ -1,4 +1,6 @@
-"""The doctor's local checks against real faults: a taken port, a key others can read, a tampered daemon, a folder that refuses writes."""
+"""The doctor's local checks against real faults: a taken port, a key others can read, a tampered
+daemon, a folder that refuses writes.
+"""
 
 from __future__ import annotations
 
@@ -82,7 +84,9 @@ def test_disk_that_takes_no_file_fails() -> None:
 
 def test_memory_is_judged_by_the_model() -> None:
     assert only(machine.check_memory(1_000_000, 2_000_000)).level is Level.OK
-    assert only(machine.check_memory(1_000_000, 10**15)).level is Level.WARN, "enough for one expert, not for the usual number"
+    assert only(machine.check_memory(1_000_000, 10**15)).level is Level.WARN, (
+        "enough for one expert, not for the usual number"
+    )
     huge = only(machine.check_memory(10**15, 10**15))
     assert huge.level is Level.FAIL
     assert "at least" in huge.found
@@ -104,13 +108,21 @@ def test_clock_is_fine_exactly_within_the_tolerance_of_the_dht(offset_s: float) 
     assert (check_clock(offset_s).level is Level.OK) is (abs(offset_s) <= MAX_CLOCK_SKEW_S)
 
 
-findings_of = st.lists(st.builds(Finding, st.just("c"), st.sampled_from(Level), st.just("f"), st.just("x")), max_size=6)
+findings_of = st.lists(
+    st.builds(Finding, st.just("c"), st.sampled_from(Level), st.just("f"), st.just("x")), max_size=6
+)
 
 
 @given(findings_of)
 def test_exit_code_says_the_worst(findings: list[Finding]) -> None:
     levels = {f.level for f in findings}
-    expected = ExitCode.UNREACHABLE if Level.UNREACHABLE in levels else ExitCode.FAILED if Level.FAIL in levels else ExitCode.OK
+    expected = (
+        ExitCode.UNREACHABLE
+        if Level.UNREACHABLE in levels
+        else ExitCode.FAILED
+        if Level.FAIL in levels
+        else ExitCode.OK
+    )
     assert exit_code(findings) is expected
     report = as_json(findings)
     assert report["ok"] is (expected is ExitCode.OK)
@@ -120,5 +132,12 @@ def test_exit_code_says_the_worst(findings: list[Finding]) -> None:
 def test_doctor_starts_without_torch_hivemind_and_grpc() -> None:
     """It has to be able to say that they are missing."""
     code = "import sys, decentra.cli.doctor, decentra.doctor.examine; print(sorted({'torch', 'hivemind', 'grpc'} & set(sys.modules)))"
-    out = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=60, cwd=ROOT)
+    out = subprocess.run(
+        [sys.executable, "-c", code],
+        capture_output=True,
+        text=True,
+        check=True,
+        timeout=60,
+        cwd=ROOT,
+    )
     assert out.stdout.strip() == "[]"

@@ -22,7 +22,9 @@ from tests.unit import tiny
 from tests.unit.tokenizer import saved as tokenizer_json
 
 MOE = tiny.SPEC.model_copy(update={"vocab_size": 64})
-DENSE = ModelSpec(**MOE.model_dump() | {"num_experts": 1, "num_experts_per_token": 1, "aux_loss_weight": 0.0})
+DENSE = ModelSpec(
+    **MOE.model_dump() | {"num_experts": 1, "num_experts_per_token": 1, "aux_loss_weight": 0.0}
+)
 LLAMA = DENSE.model_copy(update={"qk_norm": "none"})
 MIXTRAL = MOE.model_copy(update={"qk_norm": "none"})
 OLMOE = MOE.model_copy(update={"qk_norm": "all", "num_heads": 2, "norm_topk_prob": False})
@@ -33,25 +35,35 @@ TOKENS = torch.randint(0, 64, (2, 20), generator=torch.Generator().manual_seed(0
 
 def saved(folder: Path, spec: ModelSpec, seed: int = 3) -> Path:
     manifest = Manifest(name="m", model=spec, data=DataSpec(seq_len=24))
-    save_checkpoint(folder, manifest, build_model(spec, seed).state_dict().items(), {"made_by": "a test"})
+    save_checkpoint(
+        folder, manifest, build_model(spec, seed).state_dict().items(), {"made_by": "a test"}
+    )
     return folder
 
 
 @every_kind
 def test_shapes_and_config_there_and_back(spec: ModelSpec) -> None:
-    assert parameter_shapes(spec) == {k: tuple(v.shape) for k, v in build_model(spec, 0).named_parameters()}
+    assert parameter_shapes(spec) == {
+        k: tuple(v.shape) for k, v in build_model(spec, 0).named_parameters()
+    }
     back = spec_from(config_of(spec))
     assert back.model_dump() == spec.model_dump() | {"z_loss_weight": 0.001}
 
 
 @every_kind
-def test_saved_and_opened_is_the_same(tmp_path: Path, spec: ModelSpec, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_saved_and_opened_is_the_same(
+    tmp_path: Path, spec: ModelSpec, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(files, "SHARD_BYTES", 4096)
     state = build_model(spec, 3).state_dict()
     with open_checkpoint(saved(tmp_path, spec)) as opened:
         assert len(opened.hashes) > 1, "it is in shards"
         found = opened.state()
-        assert all(found[k].equal(v) for k, v in state.items() if not (spec.num_experts == 1 and "gate.weight" in k))
+        assert all(
+            found[k].equal(v)
+            for k, v in state.items()
+            if not (spec.num_experts == 1 and "gate.weight" in k)
+        )
         assert opened.lineage == {"made_by": "a test"}
     assert verify(tmp_path).keys() == opened.hashes.keys()
     before = {p.name: p.read_bytes() for p in tmp_path.iterdir()}
@@ -66,52 +78,79 @@ def test_what_goes_wrong_on_the_way_leaves_nothing(tmp_path: Path) -> None:
         raise OSError("disk full")
 
     with pytest.raises(OSError, match="disk full"):
-        save_checkpoint(tmp_path / "out", Manifest(name="m", model=MOE, data=DataSpec(seq_len=24)), broken(), {})
+        save_checkpoint(
+            tmp_path / "out", Manifest(name="m", model=MOE, data=DataSpec(seq_len=24)), broken(), {}
+        )
     assert not list(tmp_path.iterdir())
 
 
 @every_kind
 def test_transformers_loads_it_and_computes_the_same(tmp_path: Path, spec: ModelSpec) -> None:
     saved(tmp_path, spec)
-    theirs, report = transformers.AutoModelForCausalLM.from_pretrained(tmp_path, output_loading_info=True, dtype=torch.float32)
+    theirs, report = transformers.AutoModelForCausalLM.from_pretrained(
+        tmp_path, output_loading_info=True, dtype=torch.float32
+    )
     assert not report["missing_keys"]
     assert not report["unexpected_keys"]
     with torch.no_grad():
-        torch.testing.assert_close(build_model(spec, 3)(TOKENS).logits_BTV, theirs(TOKENS).logits, atol=1e-5, rtol=1e-5)
+        torch.testing.assert_close(
+            build_model(spec, 3)(TOKENS).logits_BTV, theirs(TOKENS).logits, atol=1e-5, rtol=1e-5
+        )
     theirs.save_pretrained(tmp_path / "again")
     with open_checkpoint(tmp_path / "again") as back:  # no card of ours: as a stranger's model
         model = build_model(back.spec, 0)
         model.load_state_dict(back.state())
         with torch.no_grad():
-            torch.testing.assert_close(model(TOKENS).logits_BTV, theirs(TOKENS).logits, atol=1e-5, rtol=1e-5)
+            torch.testing.assert_close(
+                model(TOKENS).logits_BTV, theirs(TOKENS).logits, atol=1e-5, rtol=1e-5
+            )
 
 
 def test_a_tied_head_stays_tied(tmp_path: Path) -> None:
     tied = LLAMA.model_copy(update={"tie_word_embeddings": True})
     saved(tmp_path / "one", tied)
     assert "lm_head.weight" not in safetensors.torch.load_file(tmp_path / "one/model.safetensors")
-    theirs = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "one", dtype=torch.float32)
+    theirs = transformers.AutoModelForCausalLM.from_pretrained(
+        tmp_path / "one", dtype=torch.float32
+    )
     with torch.no_grad():
-        torch.testing.assert_close(build_model(tied, 3)(TOKENS).logits_BTV, theirs(TOKENS).logits, atol=1e-5, rtol=1e-5)
+        torch.testing.assert_close(
+            build_model(tied, 3)(TOKENS).logits_BTV, theirs(TOKENS).logits, atol=1e-5, rtol=1e-5
+        )
 
 
 def test_export_gives_back_what_import_took(tmp_path: Path) -> None:
-    """Weights, config, special tokens and chat template; only the names of code to import stay behind."""
+    """Weights, config, special tokens and chat template; only the names of code to import stay
+    behind.
+    """
     model = transformers.LlamaForCausalLM(
         transformers.LlamaConfig(
-            vocab_size=384, hidden_size=32, intermediate_size=48, num_hidden_layers=2, num_attention_heads=2, num_key_value_heads=1,
-            tie_word_embeddings=True, bos_token_id=1, eos_token_id=2, pad_token_id=2, attention_dropout=0.1,
+            vocab_size=384,
+            hidden_size=32,
+            intermediate_size=48,
+            num_hidden_layers=2,
+            num_attention_heads=2,
+            num_key_value_heads=1,
+            tie_word_embeddings=True,
+            bos_token_id=1,
+            eos_token_id=2,
+            pad_token_id=2,
+            attention_dropout=0.1,
         )
-    ).to(torch.bfloat16)  # fmt: skip
+    ).to(torch.bfloat16)
     theirs = tmp_path / "theirs"
     model.save_pretrained(theirs)
     tokenizer_json(theirs / "tokenizer.json")
     words = transformers.PreTrainedTokenizerFast(
-        tokenizer_file=str(theirs / "tokenizer.json"), eos_token="<|im_end|>", chat_template="{{ messages[0].content }}"
+        tokenizer_file=str(theirs / "tokenizer.json"),
+        eos_token="<|im_end|>",
+        chat_template="{{ messages[0].content }}",
     )
     words.save_pretrained(theirs)
     config = json.loads((theirs / "config.json").read_text())
-    (theirs / "config.json").write_text(json.dumps(config | {"auto_map": {"AutoModel": "evil.Model"}}))
+    (theirs / "config.json").write_text(
+        json.dumps(config | {"auto_map": {"AutoModel": "evil.Model"}})
+    )
     convert(theirs, tmp_path / "ours", "import")
     convert(tmp_path / "ours", tmp_path / "out", "export")
     assert json.loads((tmp_path / "out/config.json").read_text()) == config
@@ -119,7 +158,9 @@ def test_export_gives_back_what_import_took(tmp_path: Path) -> None:
         safetensors.torch.load_file(tmp_path / "out/model.safetensors").keys()
         == safetensors.torch.load_file(theirs / "model.safetensors").keys()
     )
-    back, report = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "out", output_loading_info=True)
+    back, report = transformers.AutoModelForCausalLM.from_pretrained(
+        tmp_path / "out", output_loading_info=True
+    )
     assert not report["missing_keys"]
     assert all(a.equal(b) for a, b in zip(back.parameters(), model.parameters(), strict=True))
     again = transformers.AutoTokenizer.from_pretrained(tmp_path / "out")
@@ -140,7 +181,13 @@ def test_a_byte_model_has_a_tokenizer_of_bytes(tmp_path: Path) -> None:
     [
         ({"model_type": "gpt2"}, "computes qwen3, llama, mistral"),
         ({"model_type": "llama", "rope_parameters": {"rope_type": "llama3"}}, "factor"),
-        ({"model_type": "llama", "rope_scaling": {"type": "linear", "factor": 2.0, "partial_rotary_factor": 0.5}}, "partial_rotary_factor"),
+        (
+            {
+                "model_type": "llama",
+                "rope_scaling": {"type": "linear", "factor": 2.0, "partial_rotary_factor": 0.5},
+            },
+            "partial_rotary_factor",
+        ),
         ({"model_type": "olmoe", "clip_qkv": 8.0}, "clip_qkv"),
         ({"attention_bias": True}, "attention_bias"),
         ({"mlp_only_layers": [0]}, "mlp_only_layers"),
@@ -170,7 +217,10 @@ def test_what_no_stock_class_computes_is_kept_under_our_names_and_not_exported(
     saved(tmp_path / "ours", spec)
     with open_checkpoint(tmp_path / "ours") as opened:
         assert opened.spec == spec
-        assert all(torch.equal(value, opened(name)) for name, value in build_model(spec, 3).state_dict().items())
+        assert all(
+            torch.equal(value, opened(name))
+            for name, value in build_model(spec, 3).state_dict().items()
+        )
     with pytest.raises(ConfigError, match=words):
         convert(tmp_path / "ours", tmp_path / "out", "export")
     assert not (tmp_path / "out").exists()
@@ -192,16 +242,24 @@ def test_every_damage_is_named(tmp_path: Path) -> None:
         verify(tmp_path)
     weights.write_bytes(whole)
     tensors = safetensors.torch.load_file(weights)
-    safetensors.torch.save_file({k.replace("experts.3.", "experts.6."): v for k, v in tensors.items()}, weights)
+    safetensors.torch.save_file(
+        {k.replace("experts.3.", "experts.6."): v for k, v in tensors.items()}, weights
+    )
     with pytest.raises(IntegrityError, match=r"has no tensor .*experts.3"):
         open_checkpoint(tmp_path)
-    safetensors.torch.save_file(tensors | {"model.layers.0.mlp.experts.9.up_proj.weight": torch.zeros(12, 16)}, weights)
+    safetensors.torch.save_file(
+        tensors | {"model.layers.0.mlp.experts.9.up_proj.weight": torch.zeros(12, 16)}, weights
+    )
     with pytest.raises(ConfigError, match="numbered with holes"):
         open_checkpoint(tmp_path)
     weights.write_bytes(whole)
     safetensors.torch.save_file(tensors, tmp_path / "evil.safetensors")
-    (tmp_path / "model.safetensors.index.json").write_text(json.dumps({"weight_map": dict.fromkeys(tensors, "evil.safetensors")}))
-    with pytest.raises(IntegrityError, match=r"read from evil.safetensors, which decentra.json does not name"):
+    (tmp_path / "model.safetensors.index.json").write_text(
+        json.dumps({"weight_map": dict.fromkeys(tensors, "evil.safetensors")})
+    )
+    with pytest.raises(
+        IntegrityError, match=r"read from evil.safetensors, which decentra.json does not name"
+    ):
         verify(tmp_path)
     card = json.loads((tmp_path / "decentra.json").read_text())
     (tmp_path / "decentra.json").write_text(json.dumps(card | {"files": {"../secret": "00"}}))
@@ -212,7 +270,9 @@ def test_every_damage_is_named(tmp_path: Path) -> None:
     (tmp_path / "model.safetensors.index.json").write_text(json.dumps(index))
     with pytest.raises(ConfigError, match="half a download"):
         open_checkpoint(tmp_path)
-    (tmp_path / "model.safetensors.index.json").write_text(json.dumps({"weight_map": {"a": "../../etc/passwd"}}))
+    (tmp_path / "model.safetensors.index.json").write_text(
+        json.dumps({"weight_map": {"a": "../../etc/passwd"}})
+    )
     with pytest.raises(IntegrityError, match="weight_map of file names"):
         open_checkpoint(tmp_path)
     (tmp_path / "model.safetensors.index.json").write_text("{")
@@ -221,7 +281,9 @@ def test_every_damage_is_named(tmp_path: Path) -> None:
 
 
 def test_a_model_outlives_settings_of_the_run_that_made_it(tmp_path: Path) -> None:
-    """Of how members packed deltas; another unknown setting is refused, since it may change what the model computes."""
+    """Of how members packed deltas; another unknown setting is refused, since it may change what
+    the model computes.
+    """
     card_file = saved(tmp_path, MOE) / "decentra.json"
     card, now = json.loads(card_file.read_text()), open_checkpoint(tmp_path).manifest
     for section, is_known in (("codec", True), ("model", False)):

@@ -1,4 +1,6 @@
-"""Folders that transformers loads although they are not as its newest version writes them: they are imported and compute the same."""
+"""Folders that transformers loads although they are not as its newest version writes them: they are
+imported and compute the same.
+"""
 
 from __future__ import annotations
 
@@ -22,21 +24,31 @@ from decentra.workshop.merging import merge
 from tests.unit.tokenizer import saved as tokenizer_json
 
 torch.set_num_threads(1)
-SHAPE: dict[str, Any] = {"vocab_size": 330, "hidden_size": 32, "intermediate_size": 48, "num_hidden_layers": 2, "num_attention_heads": 4}
+SHAPE: dict[str, Any] = {
+    "vocab_size": 330,
+    "hidden_size": 32,
+    "intermediate_size": 48,
+    "num_hidden_layers": 2,
+    "num_attention_heads": 4,
+}
 TOKENS = torch.randint(3, 256, (2, 40), generator=torch.Generator().manual_seed(0))
 Tensors = dict[str, torch.Tensor]
 
 
 def made(folder: Path, kind: str = "llama", seed: int = 0, **more: Any) -> Path:
     torch.manual_seed(seed)
-    config = transformers.AutoConfig.for_model(kind, **SHAPE | {"max_position_embeddings": 64, "bos_token_id": 1, "eos_token_id": 2} | more)
+    config = transformers.AutoConfig.for_model(
+        kind, **SHAPE | {"max_position_embeddings": 64, "bos_token_id": 1, "eos_token_id": 2} | more
+    )
     transformers.AutoModelForCausalLM.from_config(config).save_pretrained(folder)
     return folder
 
 
 def with_tensors(folder: Path, change: Callable[[Tensors], Tensors]) -> None:
     file = folder / "model.safetensors"
-    safetensors.torch.save_file(change(safetensors.torch.load_file(file)), file, metadata={"format": "pt"})
+    safetensors.torch.save_file(
+        change(safetensors.torch.load_file(file)), file, metadata={"format": "pt"}
+    )
 
 
 def with_config(folder: Path, change: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
@@ -51,42 +63,70 @@ def check_alike(folder: Path) -> dict[str, Any]:
         model = build_model(opened.spec, 0)
         model.load_state_dict(opened.state())
     theirs = transformers.AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
-    exported = transformers.AutoModelForCausalLM.from_pretrained(folder.parent / "ours", dtype=torch.float32)
+    exported = transformers.AutoModelForCausalLM.from_pretrained(
+        folder.parent / "ours", dtype=torch.float32
+    )
     with torch.no_grad():
-        torch.testing.assert_close(model(TOKENS).logits_BTV, theirs(TOKENS).logits, atol=1e-5, rtol=1e-5)
-        torch.testing.assert_close(exported(TOKENS).logits, theirs(TOKENS).logits, atol=1e-5, rtol=1e-5)
+        torch.testing.assert_close(
+            model(TOKENS).logits_BTV, theirs(TOKENS).logits, atol=1e-5, rtol=1e-5
+        )
+        torch.testing.assert_close(
+            exported(TOKENS).logits, theirs(TOKENS).logits, atol=1e-5, rtol=1e-5
+        )
     return said
 
 
 def test_buffers_that_follow_from_the_config(tmp_path: Path) -> None:
     folder = made(tmp_path / "theirs")
     extra = {
-        "model.layers.0.self_attn.rotary_emb.inv_freq": torch.ones(4), "model.layers.1.self_attn.masked_bias": torch.tensor(-1e4),
+        "model.layers.0.self_attn.rotary_emb.inv_freq": torch.ones(4),
+        "model.layers.1.self_attn.masked_bias": torch.tensor(-1e4),
         "model.layers.0.self_attn.bias": torch.ones(1, 1, 8, 8),
-    }  # fmt: skip
+    }
     with_tensors(folder, lambda tensors: tensors | extra)
     assert check_alike(folder)["unused"] == sorted(extra)
 
 
-@pytest.mark.parametrize("kind", ["llama", "mistral", "qwen2", "qwen3", "smollm3", "mixtral", "olmoe"])
+@pytest.mark.parametrize(
+    "kind", ["llama", "mistral", "qwen2", "qwen3", "smollm3", "mixtral", "olmoe"]
+)
 def test_a_config_with_the_shape_and_nothing_else(tmp_path: Path, kind: str) -> None:
     folder = tmp_path / "theirs"
     folder.mkdir()
-    config = SHAPE | {"model_type": kind, "hidden_size": 128, "num_attention_heads": 32, "pad_token_id": 0}
+    config = SHAPE | {
+        "model_type": kind,
+        "hidden_size": 128,
+        "num_attention_heads": 32,
+        "pad_token_id": 0,
+    }
     (folder / "config.json").write_text(json.dumps(config))
-    transformers.AutoModelForCausalLM.from_config(transformers.AutoConfig.from_pretrained(folder)).save_pretrained(folder)
+    transformers.AutoModelForCausalLM.from_config(
+        transformers.AutoConfig.from_pretrained(folder)
+    ).save_pretrained(folder)
     (folder / "config.json").write_text(json.dumps(config))
     check_alike(folder)
 
 
 def test_sliding_windows_in_some_layers(tmp_path: Path) -> None:
-    folder = made(tmp_path / "theirs", "qwen2", num_key_value_heads=4, use_sliding_window=True, sliding_window=8, max_window_layers=1)
+    folder = made(
+        tmp_path / "theirs",
+        "qwen2",
+        num_key_value_heads=4,
+        use_sliding_window=True,
+        sliding_window=8,
+        max_window_layers=1,
+    )
     check_alike(folder)
 
 
 def test_dynamic_positions_are_the_usual_ones_within_the_context(tmp_path: Path) -> None:
     folder = made(tmp_path / "theirs")
-    with_config(folder, lambda config: config | {"rope_parameters": None, "rope_scaling": {"type": "dynamic", "factor": 2.0}})
+    with_config(
+        folder,
+        lambda config: (
+            config | {"rope_parameters": None, "rope_scaling": {"type": "dynamic", "factor": 2.0}}
+        ),
+    )
     check_alike(folder)
 
 
@@ -94,28 +134,51 @@ def test_dynamic_positions_are_the_usual_ones_within_the_context(tmp_path: Path)
 def test_a_head_beside_tied_embeddings(tmp_path: Path, is_equal: bool) -> None:
     folder = made(tmp_path / "theirs", tie_word_embeddings=True)
     embedding = "model.embed_tokens.weight"
-    with_tensors(folder, lambda tensors: tensors | {"lm_head.weight": tensors[embedding].clone() if is_equal else tensors[embedding] + 0.1})
+    with_tensors(
+        folder,
+        lambda tensors: (
+            tensors
+            | {
+                "lm_head.weight": tensors[embedding].clone()
+                if is_equal
+                else tensors[embedding] + 0.1
+            }
+        ),
+    )
     check_alike(folder)
 
 
 def test_a_head_instead_of_tied_embeddings(tmp_path: Path) -> None:
     folder = made(tmp_path / "theirs", tie_word_embeddings=True)
-    with_tensors(folder, lambda tensors: {n.replace("model.embed_tokens", "lm_head"): value for n, value in tensors.items()})
+    with_tensors(
+        folder,
+        lambda tensors: {
+            n.replace("model.embed_tokens", "lm_head"): value for n, value in tensors.items()
+        },
+    )
     check_alike(folder)
 
 
 def test_the_names_of_a_model_without_its_head(tmp_path: Path) -> None:
     folder = made(tmp_path / "theirs", tie_word_embeddings=True)
-    with_tensors(folder, lambda tensors: {name.removeprefix("model."): value for name, value in tensors.items()})
+    with_tensors(
+        folder,
+        lambda tensors: {name.removeprefix("model."): value for name, value in tensors.items()},
+    )
     check_alike(folder)
 
 
 @pytest.mark.parametrize("kind", ["mixtral", "qwen3_moe", "olmoe"])
 def test_stacked_experts(tmp_path: Path, kind: str) -> None:
-    folder = made(tmp_path / "theirs", kind, num_key_value_heads=4, num_local_experts=3, num_experts_per_tok=2)
+    folder = made(
+        tmp_path / "theirs", kind, num_key_value_heads=4, num_local_experts=3, num_experts_per_tok=2
+    )
     model = transformers.AutoModelForCausalLM.from_pretrained(folder)
     model.save_pretrained(folder, save_original_format=False)
-    assert any(name.endswith("experts.gate_up_proj") for name in safetensors.torch.load_file(folder / "model.safetensors"))
+    assert any(
+        name.endswith("experts.gate_up_proj")
+        for name in safetensors.torch.load_file(folder / "model.safetensors")
+    )
     check_alike(folder)
 
 
@@ -145,15 +208,21 @@ def test_a_tokenizer_in_the_older_files(tmp_path: Path) -> None:
     model = json.loads((folder / "tokenizer.json").read_text())["model"]
     (folder / "tokenizer.json").unlink()
     (folder / "vocab.json").write_text(json.dumps(model["vocab"]))
-    (folder / "merges.txt").write_text("\n".join(one if isinstance(one, str) else " ".join(one) for one in model["merges"]))
+    (folder / "merges.txt").write_text(
+        "\n".join(one if isinstance(one, str) else " ".join(one) for one in model["merges"])
+    )
     check_alike(folder)
     reads = transformers.AutoTokenizer.from_pretrained(folder)
     with open_checkpoint(tmp_path / "ours") as opened:
-        assert list(opened.tokenizer().encode(b"def area(r):")) == reads("def area(r):")["input_ids"]
+        assert (
+            list(opened.tokenizer().encode(b"def area(r):")) == reads("def area(r):")["input_ids"]
+        )
 
 
 def test_models_merge_when_equal_numbers_are_equal_tokens(tmp_path: Path) -> None:
-    one, two, three = (made(tmp_path / name, seed=seed) for seed, name in enumerate(("one", "two", "three")))
+    one, two, three = (
+        made(tmp_path / name, seed=seed) for seed, name in enumerate(("one", "two", "three"))
+    )
     tokenizer_json(one / "tokenizer.json")
     raw = json.loads((one / "tokenizer.json").read_text())
     (two / "tokenizer.json").write_text(json.dumps(raw, indent=3))

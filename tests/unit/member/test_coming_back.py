@@ -15,8 +15,14 @@ TRUNK = FragmentId("trunk/0")
 
 
 def test_updates_that_a_member_missed_come_without_a_pause(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Their reducers sent them long ago and do not send them again. The trunk is so large here that they are fewer bytes than its weights."""
-    shapes = [("embed.weight", (128, 128)), ("layers.0.mlp.experts.0.w", (5, 4)), ("layers.0.mlp.experts.1.w", (5, 4))]
+    """Their reducers sent them long ago and do not send them again. The trunk is so large here that
+    they are fewer bytes than its weights.
+    """
+    shapes = [
+        ("embed.weight", (128, 128)),
+        ("layers.0.mlp.experts.0.w", (5, 4)),
+        ("layers.0.mlp.experts.1.w", (5, 4)),
+    ]
     monkeypatch.setattr(simulated, "SHAPES", shapes)
 
     async def story() -> None:
@@ -40,6 +46,10 @@ def test_updates_that_a_member_missed_come_without_a_pause(monkeypatch: pytest.M
         began = asyncio.get_running_loop().time()
         await world.until(lambda: ben.agent is not None and ben.agent.follower.is_up_to_date)
         assert asyncio.get_running_loop().time() < began + 3
-        assert TRUNK not in [fields.get("fragment") for _, name, event, fields in world.events if (name, event) == ("ben", "recovered")]
+        assert TRUNK not in [
+            fields.get("fragment")
+            for _, name, event, fields in world.events
+            if (name, event) == ("ben", "recovered")
+        ]
 
     run(story())

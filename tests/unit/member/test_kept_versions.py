@@ -32,8 +32,12 @@ def test_the_newest_version_of_each_member_stays(tmp_path: Path) -> None:
     take(kept, store, A, b"first", b"1", b"common")
     take(kept, store, B, b"other", b"common")
     take(kept, store, A, b"second", b"2")
-    assert files(tmp_path) == {digest_of(b"2"), digest_of(b"common")}, "what one still needs is there"
-    assert kept.all() == Versions(disk, Blobs(tmp_path / "blobs")).all() == {A: b"second", B: b"other"}, "after a restart too"
+    assert files(tmp_path) == {digest_of(b"2"), digest_of(b"common")}, (
+        "what one still needs is there"
+    )
+    assert (
+        kept.all() == Versions(disk, Blobs(tmp_path / "blobs")).all() == {A: b"second", B: b"other"}
+    ), "after a restart too"
     (tmp_path / versions.FILE).write_text("damaged")
     assert Versions(disk, store).all() == {}
 

@@ -1,4 +1,6 @@
-"""A member as reducer: a delta that would spoil the model costs its sender a merge, and neither the others nor the reducer."""
+"""A member as reducer: a delta that would spoil the model costs its sender a merge, and neither the
+others nor the reducer.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,10 @@ def test_a_delta_beyond_measure_is_left_out(tmp_path: Path, codec_name: str) -> 
     weights = Weights(fragment, Blobs(tmp_path))
     start_N = torch.zeros(fragment.num_elements)
     weights.replace_by(1, digest_of_weights(start_N), start_N)
-    reducer = Reducer(parse_config(Manifest, {"name": "m", "codec": {"name": codec_name}}, "test"), {fragment.id: weights})
+    reducer = Reducer(
+        parse_config(Manifest, {"name": "m", "codec": {"name": codec_name}}, "test"),
+        {fragment.id: weights},
+    )
     for peer, size in ((ANNA, 1e-3), (MALLORY, 3.4e38)):
         packet = encode_packet(fragment, vector(fragment.num_elements, 1).sign() * size, codec_name)
         reducer.take(peer, Sent(fragment.id, Stamp(peer, 1), (100,), len(packet)), packet, 0.0)
@@ -42,7 +47,10 @@ def test_damaged_deltas_do_not_keep_out_a_member_that_was_refused_before(tmp_pat
     reducer = Reducer(parse_config(Manifest, {"name": "m"}, "test"), {fragment.id: weights})
     for _ in range(2):
         reducer.drop(fragment.id, [Included(ANNA, Stamp("old", 1), 100)])
-    packet, included = encode_packet(fragment, vector(fragment.num_elements, 1), "fp32"), list[PeerId]()
+    packet, included = (
+        encode_packet(fragment, vector(fragment.num_elements, 1), "fp32"),
+        list[PeerId](),
+    )
     reducer.take(ANNA, Sent(fragment.id, Stamp(ANNA, 1), (100,), len(packet)), packet, 0.0)
     for serial in range(3):
         reducer.take(MALLORY, Sent(fragment.id, Stamp(MALLORY, serial), (100,), 4), b"junk", 0.0)
@@ -51,10 +59,18 @@ def test_damaged_deltas_do_not_keep_out_a_member_that_was_refused_before(tmp_pat
 
 
 def test_a_refusal_spares_a_delta_that_was_offered_again_meanwhile() -> None:
-    """After a start of the service the refusal and the trainer's new offer come at about the same time."""
-    reducer, fragment = Reducer(parse_config(Manifest, {"name": "m"}, "test"), {}), FragmentId("trunk/0")
+    """After a start of the service the refusal and the trainer's new offer come at about the same
+    time.
+    """
+    reducer, fragment = (
+        Reducer(parse_config(Manifest, {"name": "m"}, "test"), {}),
+        FragmentId("trunk/0"),
+    )
     old, new = Stamp("p", 1, service="old"), Stamp("p", 1, service="new")
     for peer, stamp in ((ANNA, new), (MALLORY, old)):
         reducer.take(peer, Sent(fragment, stamp, (100,), 1), b"1", 0.0)
-    reducer.drop(fragment, [Included(ANNA, old, 100), Included(MALLORY, old, 100), Included(MALLORY, new, 100)])
+    reducer.drop(
+        fragment,
+        [Included(ANNA, old, 100), Included(MALLORY, old, 100), Included(MALLORY, new, 100)],
+    )
     assert list(reducer.inbox[fragment]) == [ANNA]

@@ -14,7 +14,9 @@ TRUNK = FragmentId("trunk/0")
 
 
 def test_the_same_update_is_kept_for_other_weights() -> None:
-    """After a run went back, a delta that is offered again can give the same update. Its witness did not find it, and the run stood still."""
+    """After a run went back, a delta that is offered again can give the same update. Its witness
+    did not find it, and the run stood still.
+    """
 
     async def story() -> None:
         world = World()
@@ -23,13 +25,18 @@ def test_the_same_update_is_kept_for_other_weights() -> None:
         assert anna is not None
         for start in (Digest("before"), Digest("after")):
             anna.merging.keep([Made(TRUNK, start, Digest("u"), b"")])
-        assert all(anna._updates.newest(TRUNK, start) is not None for start in (Digest("before"), Digest("after")))
+        assert all(
+            anna._updates.newest(TRUNK, start) is not None
+            for start in (Digest("before"), Digest("after"))
+        )
 
     run(story())
 
 
 def test_members_that_listen_to_each_other_do_not_send_an_update_back_and_forth() -> None:
-    """Two do for a moment when a fragment gets another reducer, and a model of 300 M parameters took 60 times its updates then."""
+    """Two do for a moment when a fragment gets another reducer, and a model of 300 M parameters
+    took 60 times its updates then.
+    """
 
     async def story() -> None:
         world = World()
@@ -42,13 +49,19 @@ def test_members_that_listen_to_each_other_do_not_send_an_update_back_and_forth(
         assert ben is not None
 
         async def bytes_of_merges(num: int) -> int:
-            before, until = anna.exchange.sent_bytes + ben.exchange.sent_bytes, world.num_rounds + num
+            before, until = (
+                anna.exchange.sent_bytes + ben.exchange.sent_bytes,
+                world.num_rounds + num,
+            )
             await world.until(lambda: world.num_rounds >= until)
             return anna.exchange.sent_bytes + ben.exchange.sent_bytes - before
 
         usual = await bytes_of_merges(5)
         want = Want(((TRUNK, anna.follower.weights[TRUNK].digest),))
-        listening = [asyncio.create_task(one.exchange.follow(other.hello.peer, want)) for one, other in ((anna, ben), (ben, anna))]
+        listening = [
+            asyncio.create_task(one.exchange.follow(other.hello.peer, want))
+            for one, other in ((anna, ben), (ben, anna))
+        ]
         assert await bytes_of_merges(5) < 2 * usual
         for task in listening:
             task.cancel()

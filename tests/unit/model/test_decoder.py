@@ -21,7 +21,9 @@ torch.set_num_threads(1)
 
 
 def tokens(num_batch: int, num_tokens: int, seed: int = 0) -> torch.Tensor:
-    return torch.randint(0, SPEC.vocab_size, (num_batch, num_tokens), generator=torch.Generator().manual_seed(seed))
+    return torch.randint(
+        0, SPEC.vocab_size, (num_batch, num_tokens), generator=torch.Generator().manual_seed(seed)
+    )
 
 
 def test_parameter_names_are_the_checkpoint_keys() -> None:
@@ -29,12 +31,28 @@ def test_parameter_names_are_the_checkpoint_keys() -> None:
     expected = {"model.embed_tokens.weight", "model.norm.weight", "lm_head.weight"}
     for layer in range(2):
         at = f"model.layers.{layer}"
-        expected |= {f"{at}.self_attn.{p}_proj.weight" for p in "qkvo"} | {f"{at}.self_attn.{p}_norm.weight" for p in "qk"}
-        expected |= {f"{at}.input_layernorm.weight", f"{at}.post_attention_layernorm.weight", f"{at}.mlp.gate.weight"}
-        expected |= {f"{at}.mlp.experts.{e}.{p}_proj.weight" for e in range(4) for p in ("gate", "up", "down")}
+        expected |= {f"{at}.self_attn.{p}_proj.weight" for p in "qkvo"} | {
+            f"{at}.self_attn.{p}_norm.weight" for p in "qk"
+        }
+        expected |= {
+            f"{at}.input_layernorm.weight",
+            f"{at}.post_attention_layernorm.weight",
+            f"{at}.mlp.gate.weight",
+        }
+        expected |= {
+            f"{at}.mlp.experts.{e}.{p}_proj.weight"
+            for e in range(4)
+            for p in ("gate", "up", "down")
+        }
     assert names == expected
-    layout = build_layout((name, tuple(p.shape)) for name, p in build_model(SPEC, 0).named_parameters())
-    assert list(dict.fromkeys(f.module for f in layout.fragments)) == [TRUNK, ROUTER, *(expert_module(e) for e in range(4))]
+    layout = build_layout(
+        (name, tuple(p.shape)) for name, p in build_model(SPEC, 0).named_parameters()
+    )
+    assert list(dict.fromkeys(f.module for f in layout.fragments)) == [
+        TRUNK,
+        ROUTER,
+        *(expert_module(e) for e in range(4)),
+    ]
 
 
 def test_output_shapes_and_counts() -> None:
@@ -52,7 +70,8 @@ def test_a_balanced_router_scores_k_and_its_z_loss_is_known() -> None:
         for layer in model.model.layers:
             layer.mlp.gate.weight.zero_()
     output = model(tokens(2, 9))
-    assert output.aux_loss.item() == pytest.approx(2.0, rel=1e-5)  # mean probability 1/E each, whatever the ties chose
+    # mean probability 1/E each, whatever the ties chose
+    assert output.aux_loss.item() == pytest.approx(2.0, rel=1e-5)
     assert output.z_loss.item() == pytest.approx(torch.tensor(4.0).log().item() ** 2, rel=1e-5)
 
 
@@ -61,7 +80,9 @@ def test_loss_adds_the_weighted_router_losses() -> None:
     output, loss = model(batch[:, :-1]), model.loss(batch)
     expected = F.cross_entropy(output.logits_BTV.flatten(0, 1), batch[:, 1:].flatten())
     torch.testing.assert_close(loss.cross_entropy, expected)
-    torch.testing.assert_close(loss.total, expected + 0.01 * output.aux_loss + 0.001 * output.z_loss)
+    torch.testing.assert_close(
+        loss.total, expected + 0.01 * output.aux_loss + 0.001 * output.z_loss
+    )
 
 
 @settings(max_examples=10)
@@ -114,14 +135,35 @@ def test_logits_and_aux_loss_equal_the_transformers_class(tmp_path: Path) -> Non
 
     model = build_model(SPEC, 0)
     config = {
-        "architectures": ["Qwen3MoeForCausalLM"], "model_type": "qwen3_moe", "vocab_size": 50, "hidden_size": 16, "num_hidden_layers": 2,
-        "num_attention_heads": 4, "num_key_value_heads": 2, "head_dim": 8, "moe_intermediate_size": 12, "intermediate_size": 12,
-        "num_experts": 4, "num_experts_per_tok": 2, "norm_topk_prob": True, "decoder_sparse_step": 1, "mlp_only_layers": [],
-        "rope_theta": 10000.0, "rms_norm_eps": 1e-6, "max_position_embeddings": 32, "tie_word_embeddings": False,
-    }  # fmt: skip
+        "architectures": ["Qwen3MoeForCausalLM"],
+        "model_type": "qwen3_moe",
+        "vocab_size": 50,
+        "hidden_size": 16,
+        "num_hidden_layers": 2,
+        "num_attention_heads": 4,
+        "num_key_value_heads": 2,
+        "head_dim": 8,
+        "moe_intermediate_size": 12,
+        "intermediate_size": 12,
+        "num_experts": 4,
+        "num_experts_per_tok": 2,
+        "norm_topk_prob": True,
+        "decoder_sparse_step": 1,
+        "mlp_only_layers": [],
+        "rope_theta": 10000.0,
+        "rms_norm_eps": 1e-6,
+        "max_position_embeddings": 32,
+        "tie_word_embeddings": False,
+    }
     (tmp_path / "config.json").write_text(json.dumps(config))
-    save_file({k: v.clone() for k, v in model.state_dict().items()}, tmp_path / "model.safetensors", metadata={"format": "pt"})
-    theirs, report = transformers.AutoModelForCausalLM.from_pretrained(tmp_path, output_loading_info=True, dtype=torch.float32)
+    save_file(
+        {k: v.clone() for k, v in model.state_dict().items()},
+        tmp_path / "model.safetensors",
+        metadata={"format": "pt"},
+    )
+    theirs, report = transformers.AutoModelForCausalLM.from_pretrained(
+        tmp_path, output_loading_info=True, dtype=torch.float32
+    )
     assert not report["missing_keys"]
     assert not report["unexpected_keys"]
     batch = tokens(3, 20)
@@ -137,8 +179,11 @@ def test_the_layout_of_the_decoder_needs_no_weights_and_fits_them() -> None:
     model = build_model(manifest.model, 0)
     real = build_layout((name, tuple(p.shape)) for name, p in model.named_parameters())
     assert layout == real
-    huge = Manifest(name="huge", model=ModelSpec(hidden_size=8192, num_layers=64, expert_hidden_size=8192))
-    assert layout_for(huge).num_elements > 10**11  # 400 GB of weights: only shapes can have been made
+    huge = Manifest(
+        name="huge", model=ModelSpec(hidden_size=8192, num_layers=64, expert_hidden_size=8192)
+    )
+    # 400 GB of weights: only shapes can have been made
+    assert layout_for(huge).num_elements > 10**11
 
 
 def test_a_run_whose_members_bring_their_model_has_no_decoder() -> None:

@@ -36,12 +36,20 @@ def test_value_is_the_mean_over_windows_whatever_the_batch_size() -> None:
     model = build_model(SPEC, 0)
     tokens_N = torch.randint(0, 256, (100,), generator=torch.Generator().manual_seed(0))
     with torch.no_grad():
-        singles = [model.loss(tokens_N[None, s : s + 17]).cross_entropy.item() for s in range(0, 83, 16)]
+        singles = [
+            model.loss(tokens_N[None, s : s + 17]).cross_entropy.item() for s in range(0, 83, 16)
+        ]
     assert len(singles) == 6
     for batch_size in (1, 4, 16):
-        assert evaluate(model, tokens_N, 16, batch_size) == pytest.approx(sum(singles) / 6, abs=1e-5)
-    assert evaluate(model, tokens_N, 16, max_windows=2) == pytest.approx((singles[0] + singles[3]) / 2, abs=1e-5)
-    assert evaluate(model, bytes(tokens_N.tolist()), 16) == pytest.approx(sum(singles) / 6, abs=1e-5)
+        assert evaluate(model, tokens_N, 16, batch_size) == pytest.approx(
+            sum(singles) / 6, abs=1e-5
+        )
+    assert evaluate(model, tokens_N, 16, max_windows=2) == pytest.approx(
+        (singles[0] + singles[3]) / 2, abs=1e-5
+    )
+    assert evaluate(model, bytes(tokens_N.tolist()), 16) == pytest.approx(
+        sum(singles) / 6, abs=1e-5
+    )
 
 
 def test_training_mode_is_given_back() -> None:

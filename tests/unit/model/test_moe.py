@@ -14,8 +14,15 @@ from decentra.model.moe import MoE, activation
 torch.set_num_threads(1)
 
 
-def moe_of(*, num_experts: int = 5, k: int = 2, dtype: torch.dtype = torch.float64, **more: Any) -> MoE:
-    spec = ModelSpec(hidden_size=8, num_experts=num_experts, num_experts_per_token=k, **{"expert_hidden_size": 6, **more})
+def moe_of(
+    *, num_experts: int = 5, k: int = 2, dtype: torch.dtype = torch.float64, **more: Any
+) -> MoE:
+    spec = ModelSpec(
+        hidden_size=8,
+        num_experts=num_experts,
+        num_experts_per_token=k,
+        **{"expert_hidden_size": 6, **more},
+    )
     moe = MoE(spec).to(dtype)
     generator = torch.Generator().manual_seed(3)
     with torch.no_grad():
@@ -55,9 +62,13 @@ def gradients(moe: MoE, y_TD: Tensor, x_TD: Tensor) -> dict[str, Tensor | None]:
     hidden_act=st.sampled_from(["silu", "gelu_pytorch_tanh"]),
     seed=st.integers(0, 1000),
 )
-def test_dispatch_and_gradients_equal_the_plain_formula(num_tokens: int, k: int, renormalised: bool, hidden_act: str, seed: int) -> None:
+def test_dispatch_and_gradients_equal_the_plain_formula(
+    num_tokens: int, k: int, renormalised: bool, hidden_act: str, seed: int
+) -> None:
     moe = moe_of(k=k, norm_topk_prob=renormalised, hidden_act=hidden_act, dtype=torch.float32)
-    x_TD = torch.randn(num_tokens, 8, generator=torch.Generator().manual_seed(seed)).requires_grad_()
+    x_TD = torch.randn(
+        num_tokens, 8, generator=torch.Generator().manual_seed(seed)
+    ).requires_grad_()
     y_TD, stats = moe(x_TD)
     torch.testing.assert_close(y_TD, plain(moe, x_TD), atol=1e-5, rtol=1e-4)
     ours, theirs = gradients(moe, y_TD, x_TD), gradients(moe, plain(moe, x_TD), x_TD)
@@ -98,7 +109,9 @@ def test_products_of_all_experts_at_once_equal_those_one_by_one(
     x_TD = torch.rand(50, 8, generator=torch.Generator().manual_seed(0)).requires_grad_()
     found = []
     for is_grouped in (False, True):
-        monkeypatch.setattr("decentra.model.moe.has_grouped_mm", lambda *_, is_grouped=is_grouped: is_grouped)
+        monkeypatch.setattr(
+            "decentra.model.moe.has_grouped_mm", lambda *_, is_grouped=is_grouped: is_grouped
+        )
         with torch.autocast("cpu", dtype=torch.bfloat16, enabled=dtype == torch.bfloat16):
             y_TD, _ = moe(x_TD)
         found.append(gradients(moe, y_TD, x_TD) | {"y": y_TD})
@@ -108,7 +121,9 @@ def test_products_of_all_experts_at_once_equal_those_one_by_one(
     }
     for name, expected in one_by_one.items():
         if (value := together[name]) is not None and expected is not None:
-            assert (value - expected).abs().max() <= 4 * torch.finfo(dtype).eps * expected.abs().max(), name
+            assert (value - expected).abs().max() <= 4 * torch.finfo(
+                dtype
+            ).eps * expected.abs().max(), name
 
 
 def test_frozen_experts_cost_no_weight_gradient_products() -> None:
@@ -119,7 +134,11 @@ def test_frozen_experts_cost_no_weight_gradient_products() -> None:
         y_TD, _ = moe(x_TD)
         with torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CPU]) as profile:
             y_TD.sum().backward()
-        return sum(event.count for event in profile.key_averages() if event.key in ("aten::mm", "aten::addmm"))
+        return sum(
+            event.count
+            for event in profile.key_averages()
+            if event.key in ("aten::mm", "aten::addmm")
+        )
 
     num_all = num_products()
     for expert in ("0", "1", "2"):
@@ -144,7 +163,14 @@ def test_autocast_runs_experts_in_half_precision_and_stays_close(dtype: torch.dt
 
 
 def test_loss_free_balancing_evens_the_load_outside_the_gradient() -> None:
-    spec = ModelSpec(hidden_size=16, expert_hidden_size=8, num_experts=4, num_experts_per_token=1, norm_topk_prob=False, bias_rate=0.05)
+    spec = ModelSpec(
+        hidden_size=16,
+        expert_hidden_size=8,
+        num_experts=4,
+        num_experts_per_token=1,
+        norm_topk_prob=False,
+        bias_rate=0.05,
+    )
     moe = MoE(spec)
     with torch.no_grad():
         for parameter in moe.parameters():

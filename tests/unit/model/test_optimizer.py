@@ -27,7 +27,9 @@ def moved(rows: int, columns: int, *, is_hidden: bool, num_steps: int = 10 * EVE
 
 def test_a_hidden_matrix_goes_further_in_all_directions_alike() -> None:
     for rows, columns in ((32, 48), (64, 32), (45, 20)):
-        plain, even = (torch.linalg.svdvals(moved(rows, columns, is_hidden=one)) for one in (False, True))
+        plain, even = (
+            torch.linalg.svdvals(moved(rows, columns, is_hidden=one)) for one in (False, True)
+        )
         assert even.max() / even.mean() < plain.max() / plain.mean(), (rows, columns)
         assert 1.5 < even.mean() / plain.mean() < 4, (rows, columns)
 
@@ -39,7 +41,9 @@ def test_steps_are_as_long_from_the_start() -> None:
         far = []
         for hidden in (False, True):
             matrix = nn.Parameter(torch.zeros(32, 32))
-            optimizer = AdamW([matrix], PLAIN.model_copy(update={"beta2": beta2}), [matrix] if hidden else [])
+            optimizer = AdamW(
+                [matrix], PLAIN.model_copy(update={"beta2": beta2}), [matrix] if hidden else []
+            )
             for _ in range(EVERY):
                 matrix.grad = gradient.clone()
                 optimizer.step(1e-3)

@@ -18,5 +18,9 @@ def test_the_loss_is_nats_per_token() -> None:
     plain = F.cross_entropy(model(TOKENS[:, :-1]).logits_BTV.flatten(0, 1), TOKENS[:, 1:].flatten())
     torch.testing.assert_close(loss_of(model, SPEC, TOKENS).cross_entropy, plain)
     assert (
-        abs(evaluate(model, torch.cat([TOKENS[0], TOKENS[1, 1:]])[:17], 16) - float(loss_of(model, SPEC, TOKENS[:1]).cross_entropy)) < 1e-5
+        abs(
+            evaluate(model, torch.cat([TOKENS[0], TOKENS[1, 1:]])[:17], 16)
+            - float(loss_of(model, SPEC, TOKENS[:1]).cross_entropy)
+        )
+        < 1e-5
     )

@@ -14,7 +14,16 @@ from decentra.model.decoder import build_model
 from decentra.model.evaluate import evaluate
 from decentra.model.whole import COMMON, MEMBERS, Whole, whole_in
 
-SPEC = ModelSpec(hidden_size=16, num_layers=1, num_heads=2, num_kv_heads=1, head_dim=8, num_experts=2, expert_hidden_size=8, max_seq_len=64)
+SPEC = ModelSpec(
+    hidden_size=16,
+    num_layers=1,
+    num_heads=2,
+    num_kv_heads=1,
+    head_dim=8,
+    num_experts=2,
+    expert_hidden_size=8,
+    max_seq_len=64,
+)
 
 
 TEXTS = {"anna": b"abcd" * 40, "ben": b"wxyz" * 40}
@@ -26,12 +35,17 @@ def whole() -> Whole:
     model, versions = build_model(SPEC, 0), {}
     for name, text in TEXTS.items():
         own = build_model(SPEC, 0)
-        optimizer, tokens_BT1 = torch.optim.Adam(own.parameters(), 0.01), torch.tensor(list(text[:65])).view(1, -1)
+        optimizer, tokens_BT1 = (
+            torch.optim.Adam(own.parameters(), 0.01),
+            torch.tensor(list(text[:65])).view(1, -1),
+        )
         for _ in range(20):
             optimizer.zero_grad()
             own.loss(tokens_BT1).total.backward()
             optimizer.step()
-        versions[name] = {key: value - model.state_dict()[key] for key, value in own.state_dict().items()}
+        versions[name] = {
+            key: value - model.state_dict()[key] for key, value in own.state_dict().items()
+        }
     return Whole(model, 16, versions)
 
 
@@ -43,7 +57,9 @@ def test_the_member_who_knows_the_text_goes_on(whole: Whole) -> None:
         loss, common = whole.evaluate(tokens_N, 100)
         assert common == pytest.approx(evaluate(whole.model, tokens_N, 16), abs=1e-5)
         assert loss < 0.5 * common, "only the first window has no text before it"
-    assert all(value.equal(before[name]) for name, value in whole.model.state_dict().items()), "the common weights are back"
+    assert all(value.equal(before[name]) for name, value in whole.model.state_dict().items()), (
+        "the common weights are back"
+    )
 
 
 def test_too_little_text_decides_nothing(whole: Whole) -> None:
@@ -55,7 +71,9 @@ def test_a_folder(tmp_path: Path) -> None:
     assert whole_in(tmp_path, model, 16) is None
     (tmp_path / MEMBERS).mkdir()
     common_VD, added_VD = model.state_dict()["lm_head.weight"].clone(), torch.ones(256, 16)
-    safetensors.torch.save_file({"lm_head.weight": added_VD}, tmp_path / MEMBERS / "anna.safetensors")
+    safetensors.torch.save_file(
+        {"lm_head.weight": added_VD}, tmp_path / MEMBERS / "anna.safetensors"
+    )
     found = whole_in(tmp_path, model, 16)
     assert found is not None
     assert found.use("anna").state_dict()["lm_head.weight"].equal(common_VD + added_VD)

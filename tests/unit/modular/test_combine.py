@@ -18,7 +18,9 @@ def tensors(count: int, *shape: int, seed: int = 0) -> list[Tensor]:
 @pytest.mark.parametrize("method", [m for m in METHODS if m != "slerp"])
 def test_equal_models_merge_into_themselves(method: str) -> None:
     (one, base) = tensors(2, 5, 7)
-    found = merge_tensors("w", [one, one.clone(), one.clone()], base, Recipe(method, weights=(1 / 3,) * 3))
+    found = merge_tensors(
+        "w", [one, one.clone(), one.clone()], base, Recipe(method, weights=(1 / 3,) * 3)
+    )
     torch.testing.assert_close(found, one, atol=1e-5, rtol=1e-5)
 
 
@@ -37,19 +39,28 @@ def test_slerp_ends_where_it_should(t: float) -> None:
 @pytest.mark.parametrize("method", ["task_arithmetic", "ties", "dare_linear", "dare_ties"])
 def test_one_model_whole_is_that_model(method: str) -> None:
     one, base = tensors(2, 6, 4)
-    torch.testing.assert_close(merge_tensors("w", [one], base, Recipe(method)), one, atol=1e-6, rtol=1e-6)
+    torch.testing.assert_close(
+        merge_tensors("w", [one], base, Recipe(method)), one, atol=1e-6, rtol=1e-6
+    )
 
 
 def test_ties_elects_the_heavier_sign() -> None:
     base = torch.zeros(3)
-    found = merge_tensors("w", [torch.tensor([1.0, 2.0, -1.0]), torch.tensor([3.0, -1.0, -3.0])], base, Recipe("ties"))
+    found = merge_tensors(
+        "w", [torch.tensor([1.0, 2.0, -1.0]), torch.tensor([3.0, -1.0, -3.0])], base, Recipe("ties")
+    )
     assert found.tolist() == [2.0, 2.0, -2.0], "what disagrees does not count"
 
 
 def test_dare_keeps_the_expectation_and_drops_what_it_says() -> None:
     (delta,) = tensors(1, 40, 50)
     base = torch.zeros_like(delta)
-    drawn = torch.stack([merge_tensors("w", [delta], base, Recipe("dare_linear", density=0.25, seed=s)) for s in range(200)])
+    drawn = torch.stack(
+        [
+            merge_tensors("w", [delta], base, Recipe("dare_linear", density=0.25, seed=s))
+            for s in range(200)
+        ]
+    )
     assert float((drawn == 0).float().mean()) == pytest.approx(0.75, abs=0.01)
     spread = delta.abs() * (3.0 / 200) ** 0.5  # of a mean of 200 with p = 1/4: variance (1 - p) / p
     assert float(((drawn.mean(0) - delta).abs() <= 3 * spread + 1e-6).float().mean()) > 0.99
@@ -58,11 +69,20 @@ def test_dare_keeps_the_expectation_and_drops_what_it_says() -> None:
 
 
 def test_only_what_is_named_is_merged_and_shapes_are_checked() -> None:
-    a, b = ({"x.experts.3.w": t, "other": o} for t, o in zip(tensors(2, 2, 3), tensors(2, 2, 3, seed=9), strict=True))
+    a, b = (
+        {"x.experts.3.w": t, "other": o}
+        for t, o in zip(tensors(2, 2, 3), tensors(2, 2, 3, seed=9), strict=True)
+    )
     shapes = {k: tuple(v.shape) for k, v in a.items()}
-    found = dict(merged(shapes, [a.__getitem__, b.__getitem__], None, Recipe("linear", only=("*.experts.3.*",))))
+    found = dict(
+        merged(
+            shapes, [a.__getitem__, b.__getitem__], None, Recipe("linear", only=("*.experts.3.*",))
+        )
+    )
     assert found["other"].equal(a["other"])
-    torch.testing.assert_close(found["x.experts.3.w"], (a["x.experts.3.w"] + b["x.experts.3.w"]) / 2)
+    torch.testing.assert_close(
+        found["x.experts.3.w"], (a["x.experts.3.w"] + b["x.experts.3.w"]) / 2
+    )
     with pytest.raises(ConfigError, match=r"number 2 has \(4,\)"):
         dict(merged(shapes, [a.__getitem__, lambda _: torch.zeros(4)], None, Recipe("linear")))
 
@@ -78,10 +98,19 @@ def test_only_what_is_named_is_merged_and_shapes_are_checked() -> None:
         (Recipe("ties", density=0.0), 2, True, "above 0"),
     ],
 )
-def test_recipes_that_cannot_be_followed(recipe: Recipe, count: int, base: bool, words: str) -> None:
+def test_recipes_that_cannot_be_followed(
+    recipe: Recipe, count: int, base: bool, words: str
+) -> None:
     ones = tensors(count, 2, 2)
     with pytest.raises(ConfigError, match=words):
-        dict(merged({"w": (2, 2)}, [lambda _, t=t: t for t in ones], (lambda _: ones[0] * 0.5) if base else None, recipe))
+        dict(
+            merged(
+                {"w": (2, 2)},
+                [lambda _, t=t: t for t in ones],
+                (lambda _: ones[0] * 0.5) if base else None,
+                recipe,
+            )
+        )
 
 
 def test_the_same_as_peft() -> None:
@@ -89,7 +118,10 @@ def test_the_same_as_peft() -> None:
 
     deltas, base = tensors(3, 12, 10), torch.zeros(12, 10)
     ours = merge_tensors("w", deltas, base, Recipe("ties", density=0.5))
-    theirs = oracle.ties(deltas, torch.ones(3), density=0.5, majority_sign_method="total")  # it elects signs without weights
+    # it elects signs without weights
+    theirs = oracle.ties(deltas, torch.ones(3), density=0.5, majority_sign_method="total")
     torch.testing.assert_close(ours, theirs, atol=1e-6, rtol=1e-5)
     plain = merge_tensors("w", deltas, base, Recipe("task_arithmetic", weights=(0.4, 1.1, 0.7)))
-    torch.testing.assert_close(plain, oracle.task_arithmetic(deltas, torch.tensor([0.4, 1.1, 0.7])), atol=1e-6, rtol=1e-5)
+    torch.testing.assert_close(
+        plain, oracle.task_arithmetic(deltas, torch.tensor([0.4, 1.1, 0.7])), atol=1e-6, rtol=1e-5
+    )

@@ -1,4 +1,6 @@
-"""How a trunk is cut into fragments: every parameter once, strided layers, similar sizes, the same whatever the order of the parameters."""
+"""How a trunk is cut into fragments: every parameter once, strided layers, similar sizes, the same
+whatever the order of the parameters.
+"""
 
 from __future__ import annotations
 
@@ -10,16 +12,38 @@ from hypothesis import strategies as st
 
 from decentra.config import Manifest
 from decentra.errors import IntegrityError
-from decentra.ids import STATISTICS, TRUNK, FragmentId, ModuleId, expert_module, experts_of, is_trained
-from decentra.modular.layout import MAX_ELEMENTS, MAX_FRAGMENTS, MIN_ELEMENTS, SHARE, build_layout, pack_layout, unpack_layout
+from decentra.ids import (
+    STATISTICS,
+    TRUNK,
+    FragmentId,
+    ModuleId,
+    expert_module,
+    experts_of,
+    is_trained,
+)
+from decentra.modular.layout import (
+    MAX_ELEMENTS,
+    MAX_FRAGMENTS,
+    MIN_ELEMENTS,
+    SHARE,
+    build_layout,
+    pack_layout,
+    unpack_layout,
+)
 
 Parameters = list[tuple[str, tuple[int, ...]]]
 
 
 @given(st.integers(1, 6), st.randoms(use_true_random=False))
 def test_the_order_of_the_parameters_does_not_matter(num_layers: int, rng: Random) -> None:
-    parameters: Parameters = [("model.embed_tokens.weight", (256, 1024)), ("model.norm.weight", (1024,))]
-    parameters += [(f"model.layers.{layer}.self_attn.q_proj.weight", (1024, 1024)) for layer in range(num_layers)]
+    parameters: Parameters = [
+        ("model.embed_tokens.weight", (256, 1024)),
+        ("model.norm.weight", (1024,)),
+    ]
+    parameters += [
+        (f"model.layers.{layer}.self_attn.q_proj.weight", (1024, 1024))
+        for layer in range(num_layers)
+    ]
     layout = build_layout(parameters)
     assert len(layout.fragments) > 1
     rng.shuffle(parameters)
@@ -27,7 +51,12 @@ def test_the_order_of_the_parameters_does_not_matter(num_layers: int, rng: Rando
 
 
 def experts(num_experts: int) -> Parameters:
-    return [(f"layers.{n}.mlp.experts.{e}.{name}.weight", (2, 3)) for n in range(2) for e in range(num_experts) for name in ("up", "down")]
+    return [
+        (f"layers.{n}.mlp.experts.{e}.{name}.weight", (2, 3))
+        for n in range(2)
+        for e in range(num_experts)
+        for name in ("up", "down")
+    ]
 
 
 def test_experts_of_a_group_are_one_fragment_and_lie_one_behind_the_other() -> None:
@@ -35,7 +64,9 @@ def test_experts_of_a_group_are_one_fragment_and_lie_one_behind_the_other() -> N
     assert [f.id for f in layout.fragments] == ["expert.0.1/0", "expert.2.11/0"]
     pair, ten = layout.fragments
     assert (pair.num_elements, pair.spans) == (48, ((0, 24), (24, 24)))
-    assert [slot.name for slot in ten.slots[:4]] == [f"layers.{n}.mlp.experts.2.{name}.weight" for n in range(2) for name in ("down", "up")]
+    assert [slot.name for slot in ten.slots[:4]] == [
+        f"layers.{n}.mlp.experts.2.{name}.weight" for n in range(2) for name in ("down", "up")
+    ]
     assert "experts.10." in ten.slots[-5].name, "by number, not by name"
     assert [part.num_elements for part in ten.parts] == [24] * 10
     assert all(part.slots[0].offset == 0 for part in ten.parts)
@@ -44,7 +75,9 @@ def test_experts_of_a_group_are_one_fragment_and_lie_one_behind_the_other() -> N
 
 
 def test_experts_that_differ_travel_alone() -> None:
-    layout = build_layout([*experts(4), ("layers.0.mlp.experts.3.gate.weight", (2, 3))], groups=[(0, 1), (2, 3)])
+    layout = build_layout(
+        [*experts(4), ("layers.0.mlp.experts.3.gate.weight", (2, 3))], groups=[(0, 1), (2, 3)]
+    )
     assert [f.id for f in layout.fragments] == ["expert.0.1/0", "expert.2/0", "expert.3/0"]
 
 
@@ -60,19 +93,35 @@ def test_a_module_names_its_experts() -> None:
 
 def test_what_is_large_travels_in_parts_that_each_hold_every_expert_of_the_group() -> None:
     rows = MAX_ELEMENTS // 4096
-    shapes = [(f"layers.{n}.mlp.experts.{e}.up.weight", (rows // 2, 4096)) for n in range(5) for e in range(2)]
+    shapes = [
+        (f"layers.{n}.mlp.experts.{e}.up.weight", (rows // 2, 4096))
+        for n in range(5)
+        for e in range(2)
+    ]
     shapes += [(f"layers.{n}.self_attn.q_proj.weight", (rows, 4096)) for n in range(3)]
     layout = build_layout(shapes, groups=[(0, 1)])
-    assert [f.id for f in layout.fragments] == [*(f"trunk/{i}" for i in range(3)), *(f"expert.0.1/{i}" for i in range(5))]
+    assert [f.id for f in layout.fragments] == [
+        *(f"trunk/{i}" for i in range(3)),
+        *(f"expert.0.1/{i}" for i in range(5)),
+    ]
     assert max(f.num_elements for f in layout.fragments) == MAX_ELEMENTS
     for fragment in layout.fragments[3:]:
-        assert ["experts.0." in slot.name for slot in fragment.slots] in ([True, False], [True, True, False, False])
+        assert ["experts.0." in slot.name for slot in fragment.slots] in (
+            [True, False],
+            [True, True, False, False],
+        )
 
 
 @given(st.integers(1, 5), st.integers(1, 200), st.integers(1, 2), st.integers(1, 3))
-def test_fragments_are_of_similar_size_whatever_the_largest_matrix(width: int, height: int, num_experts: int, num_layers: int) -> None:
+def test_fragments_are_of_similar_size_whatever_the_largest_matrix(
+    width: int, height: int, num_experts: int, num_layers: int
+) -> None:
     """And each row is in one of them."""
-    shapes: Parameters = [("embed.weight", (height * 1000, width * 1000)), ("head.weight", (width, 30_000)), ("norm.weight", (width,))]
+    shapes: Parameters = [
+        ("embed.weight", (height * 1000, width * 1000)),
+        ("head.weight", (width, 30_000)),
+        ("norm.weight", (width,)),
+    ]
     shapes += [
         (f"layers.{n}.mlp.experts.{e}.{name}.weight", (3000, 2000))
         for n in range(num_layers)
@@ -88,18 +137,37 @@ def test_fragments_are_of_similar_size_whatever_the_largest_matrix(width: int, h
         for slot in fragment.slots:
             first = slot.rows[0] if slot.rows else 0
             rows[slot.name] += range(first, first + slot.shape[0])
-        assert len({tuple((s.name.replace("experts.1", "experts.0"), s.shape, s.rows) for s in part.slots) for part in fragment.parts}) == 1
+        assert (
+            len(
+                {
+                    tuple(
+                        (s.name.replace("experts.1", "experts.0"), s.shape, s.rows)
+                        for s in part.slots
+                    )
+                    for part in fragment.parts
+                }
+            )
+            == 1
+        )
     assert all(sorted(rows[name]) == list(range(shape[0])) for name, shape in shapes)
 
 
 def test_a_model_of_any_size_has_no_more_fragments_than_an_offer_can_name() -> None:
-    layers = [(f"layers.{n}.mlp.{name}.weight", (14_336, 4096)) for n in range(80) for name in ("up", "down", "gate")]
+    layers = [
+        (f"layers.{n}.mlp.{name}.weight", (14_336, 4096))
+        for n in range(80)
+        for name in ("up", "down", "gate")
+    ]
     layout = build_layout([("embed.weight", (128_256, 4096)), *layers])
     assert MAX_FRAGMENTS / 2 < len(layout.fragments) <= 1.1 * MAX_FRAGMENTS
 
 
 def test_a_layout_travels_as_a_blob() -> None:
-    shared = [("b.weight", (3, 4), TRUNK), ("a.running_mean", (4,), STATISTICS), ("a.scale", (), TRUNK)]
+    shared = [
+        ("b.weight", (3, 4), TRUNK),
+        ("a.running_mean", (4,), STATISTICS),
+        ("a.scale", (), TRUNK),
+    ]
     blob = pack_layout(shared, {"c.weight": "3f80"})
     assert blob == pack_layout(reversed(shared), {"c.weight": "3f80"})
     layout = unpack_layout(blob, Manifest(name="own"))
@@ -117,7 +185,10 @@ def test_a_layout_travels_as_a_blob() -> None:
         b"{}",
         b"[" * 10_000,
         b"\xff",
-        *(b'{"frozen":{},"shared":%s}' % s for s in (b"[]", b"[[1]]", b'[["a",["x"],"trunk"]]', b'[["a",[-1],"trunk"]]')),
+        *(
+            b'{"frozen":{},"shared":%s}' % s
+            for s in (b"[]", b"[[1]]", b'[["a",["x"],"trunk"]]', b'[["a",[-1],"trunk"]]')
+        ),
     ],
 )
 def test_a_spoilt_layout_is_refused(blob: bytes) -> None:

@@ -29,4 +29,6 @@ def test_a_spec_of_fewer_experts_is_one_that_can_be_trained() -> None:
 
 def test_the_first_layers_are_a_model_of_their_own() -> None:
     small = with_layers(SPEC, 1)
-    assert logits({name: value for name, value in STATE.items() if "layers.1." not in name}, small).shape == (2, 20, 40)
+    assert logits(
+        {name: value for name, value in STATE.items() if "layers.1." not in name}, small
+    ).shape == (2, 20, 40)

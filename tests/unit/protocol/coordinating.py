@@ -1,4 +1,6 @@
-"""A coordinator with members that are here and have the weights, for tests of the protocol. Tests nothing itself."""
+"""A coordinator with members that are here and have the weights, for tests of the protocol. Tests
+nothing itself.
+"""
 
 from __future__ import annotations
 
@@ -15,14 +17,25 @@ TRUNK = FragmentId("trunk/0")
 HOST = PeerId("host")
 
 
-def manifest(fragments: Collection[FragmentId] = (TRUNK,), num_experts: int = 1, max_members: int = 64, **rounds: float) -> Manifest:
+def manifest(
+    fragments: Collection[FragmentId] = (TRUNK,),
+    num_experts: int = 1,
+    max_members: int = 64,
+    **rounds: float,
+) -> Manifest:
     return Manifest(
-        name="test", model=ModelSpec(num_experts=num_experts, num_experts_per_token=min(2, num_experts)), placement=PlacementSpec(experts_per_peer=1),
-        admission=AdmissionSpec(mode="open", max_members=max_members), rounds=RoundSpec(**rounds), genesis=dict.fromkeys(fragments, Digest("0")),
-    )  # fmt: skip
+        name="test",
+        model=ModelSpec(num_experts=num_experts, num_experts_per_token=min(2, num_experts)),
+        placement=PlacementSpec(experts_per_peer=1),
+        admission=AdmissionSpec(mode="open", max_members=max_members),
+        rounds=RoundSpec(**rounds),
+        genesis=dict.fromkeys(fragments, Digest("0")),
+    )
 
 
-def started(rules: Manifest, *trainers: str, recall: Callable[[PeerId], Row | None] = lambda _: None) -> tuple[Coordinator, list[Effect]]:
+def started(
+    rules: Manifest, *trainers: str, recall: Callable[[PeerId], Row | None] = lambda _: None
+) -> tuple[Coordinator, list[Effect]]:
     """At time 0, and what it wrote."""
     one, effects = Coordinator.start(rules, 0.0)
     one.recall = recall
@@ -31,11 +44,24 @@ def started(rules: Manifest, *trainers: str, recall: Callable[[PeerId], Row | No
     return one, effects + one.commit(0.0)
 
 
-def greet(one: Coordinator, peer: PeerId, now: float = 0.0, role: Role = Role.TRAINER, **changes: Any) -> list[Effect]:
+def greet(
+    one: Coordinator, peer: PeerId, now: float = 0.0, role: Role = Role.TRAINER, **changes: Any
+) -> list[Effect]:
     """A member comes, and has the weights."""
     effects = one.admit(peer, role, "p", peer, None, 1, now)
     one.check_hello(
-        hello := Hello(**{"peer": peer, "process": "p", "role": role, "name": peer, "position": 1, "has_weights": True, **changes}), now
+        hello := Hello(
+            **{
+                "peer": peer,
+                "process": "p",
+                "role": role,
+                "name": peer,
+                "position": 1,
+                "has_weights": True,
+                **changes,
+            }
+        ),
+        now,
     )
     return effects + one.handle(peer, hello, now)
 
@@ -44,18 +70,34 @@ def task_of(one: Coordinator, fragment: FragmentId = TRUNK) -> Task:
     return next(task for task in one.plan.tasks if task.fragment == fragment)
 
 
-def report(one: Coordinator, serial: int, *senders: PeerId, fragment: FragmentId = TRUNK, **changes: Any) -> Report:
+def report(
+    one: Coordinator, serial: int, *senders: PeerId, fragment: FragmentId = TRUNK, **changes: Any
+) -> Report:
     """An update that leads on from the newest weights."""
     start = one.standings[fragment].weights
-    included = tuple(Included(peer, Stamp("p", serial, one.standings[fragment].num_returns), 5) for peer in senders)
-    fields = {"start": start, "update": f"u{serial}", "num_bytes": 9, "weights": f"{start}+{serial}", "included": included, "tokens": (5,)}
+    included = tuple(
+        Included(peer, Stamp("p", serial, one.standings[fragment].num_returns), 5)
+        for peer in senders
+    )
+    fields = {
+        "start": start,
+        "update": f"u{serial}",
+        "num_bytes": 9,
+        "weights": f"{start}+{serial}",
+        "included": included,
+        "tokens": (5,),
+    }
     return Report(fragment, **(fields | changes))
 
 
-def merge(one: Coordinator, serial: int, *senders: PeerId, fragment: FragmentId = TRUNK, now: float = 0.0) -> list[Effect]:
+def merge(
+    one: Coordinator, serial: int, *senders: PeerId, fragment: FragmentId = TRUNK, now: float = 0.0
+) -> list[Effect]:
     """Its reducer and its witness have the same update."""
     task, made = task_of(one, fragment), report(one, serial, *senders, fragment=fragment)
     effects = one.handle(task.reducer, made, now)
     if task.witness != NO_PEER:
-        effects += one.handle(task.witness, Check(fragment, made.start, made.update, made.weights), now)
+        effects += one.handle(
+            task.witness, Check(fragment, made.start, made.update, made.weights), now
+        )
     return effects + one.commit(now)

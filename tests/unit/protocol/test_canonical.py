@@ -1,4 +1,6 @@
-"""Canonical JSON: equal values give equal bytes, bytes give back the value, and nothing else is taken."""
+"""Canonical JSON: equal values give equal bytes, bytes give back the value, and nothing else is
+taken.
+"""
 
 from __future__ import annotations
 
@@ -32,12 +34,23 @@ class Sample:
 st.register_type_strategy(float, st.floats(allow_nan=False, allow_infinity=False))
 texts = st.text(st.characters(exclude_categories=["C", "Z"]), max_size=20)
 samples = st.builds(
-    Sample, texts, st.integers(-(1 << 70), 1 << 70), st.floats(allow_nan=False, allow_infinity=False), st.binary(max_size=20),
-    st.sampled_from(Role), st.lists(st.tuples(texts, st.integers()), max_size=3).map(tuple),
-    st.none() | st.floats(allow_nan=False, allow_infinity=False), st.none() | st.builds(log.Revoked, texts, texts), st.booleans(),
-)  # fmt: skip
+    Sample,
+    texts,
+    st.integers(-(1 << 70), 1 << 70),
+    st.floats(allow_nan=False, allow_infinity=False),
+    st.binary(max_size=20),
+    st.sampled_from(Role),
+    st.lists(st.tuples(texts, st.integers()), max_size=3).map(tuple),
+    st.none() | st.floats(allow_nan=False, allow_infinity=False),
+    st.none() | st.builds(log.Revoked, texts, texts),
+    st.booleans(),
+)
 json_values = st.recursive(  # a larger integer in a field of floats is read as the nearest float
-    st.none() | st.booleans() | st.integers(-(1 << 53), 1 << 53) | st.floats(allow_nan=False) | texts,
+    st.none()
+    | st.booleans()
+    | st.integers(-(1 << 53), 1 << 53)
+    | st.floats(allow_nan=False)
+    | texts,
     lambda inner: st.lists(inner, max_size=4) | st.dictionaries(texts, inner, max_size=4),
     max_leaves=12,
 )
@@ -50,7 +63,13 @@ def test_round_trip(sample: Sample) -> None:
     assert to_bytes(from_bytes(Sample, data)) == data
 
 
-@given(st.from_type(log.Merged) | st.from_type(log.Checkpoint) | st.from_type(SwarmView) | st.from_type(Hello) | st.from_type(Plan))
+@given(
+    st.from_type(log.Merged)
+    | st.from_type(log.Checkpoint)
+    | st.from_type(SwarmView)
+    | st.from_type(Hello)
+    | st.from_type(Plan)
+)
 @settings(max_examples=60)
 def test_round_trip_of_the_protocols_own_words(value: object) -> None:
     once = from_bytes(type(value), to_bytes(value))  # other than printable text becomes spaces
@@ -58,7 +77,9 @@ def test_round_trip_of_the_protocols_own_words(value: object) -> None:
 
 
 def test_text_from_others_cannot_repaint_a_terminal() -> None:
-    assert from_bytes(log.Revoked, to_bytes(log.Revoked("a", "\x1b[2Jgone\u202e"))).why == " [2Jgone "
+    assert (
+        from_bytes(log.Revoked, to_bytes(log.Revoked("a", "\x1b[2Jgone\u202e"))).why == " [2Jgone "
+    )
 
 
 @given(st.binary(max_size=200) | json_values.map(lambda v: json.dumps(v).encode()))
@@ -110,14 +131,19 @@ def test_strictness(change: dict[str, object], what: str) -> None:
 
 @pytest.mark.parametrize("number", ["NaN", "Infinity", "-Infinity", "1e999"])
 def test_numbers_that_are_none_are_refused(number: str) -> None:
-    line = to_bytes(Sample("a", 1, 0.5, b"", Role.KEEPER)).replace(b'"share":0.5', f'"share":{number}'.encode())
+    line = to_bytes(Sample("a", 1, 0.5, b"", Role.KEEPER)).replace(
+        b'"share":0.5', f'"share":{number}'.encode()
+    )
     with pytest.raises(RejectedPayload):
         from_bytes(Sample, line)
 
 
 def test_a_huge_integer_is_no_crash() -> None:
     line = to_bytes(Sample("a", 1, 0.5, b"", Role.KEEPER))
-    for text in (line.replace(b'"share":0.5', b'"share":' + b"9" * 400), line.replace(b'"count":1', b'"count":' + b"9" * 5000)):
+    for text in (
+        line.replace(b'"share":0.5', b'"share":' + b"9" * 400),
+        line.replace(b'"count":1', b'"count":' + b"9" * 5000),
+    ):
         with pytest.raises(RejectedPayload):
             from_bytes(Sample, text)
 

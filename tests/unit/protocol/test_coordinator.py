@@ -1,4 +1,6 @@
-"""Which updates count, who merges and checks them, and when a run is over. Events in, entries and messages out."""
+"""Which updates count, who merges and checks them, and when a run is over. Events in, entries and
+messages out.
+"""
 
 from __future__ import annotations
 
@@ -11,10 +13,39 @@ from hypothesis import strategies as st
 
 from decentra.ids import Digest, FragmentId, PeerId
 from decentra.protocol import log
-from decentra.protocol.coordinator import ALL_AT_ONCE, DOUBTED_S, STUCK_S, TOGETHER_BYTES, Coordinator, assign
-from decentra.protocol.events import NO_PEER, Again, Beat, Check, Counters, Goodbye, Included, Lack, Role, Stamp, Stuck, Task
+from decentra.protocol.coordinator import (
+    ALL_AT_ONCE,
+    DOUBTED_S,
+    STUCK_S,
+    TOGETHER_BYTES,
+    Coordinator,
+    assign,
+)
+from decentra.protocol.events import (
+    NO_PEER,
+    Again,
+    Beat,
+    Check,
+    Counters,
+    Goodbye,
+    Included,
+    Lack,
+    Role,
+    Stamp,
+    Stuck,
+    Task,
+)
 from decentra.protocol.members import Tell, Write
-from tests.unit.protocol.coordinating import HOST, TRUNK, greet, manifest, merge, report, started, task_of
+from tests.unit.protocol.coordinating import (
+    HOST,
+    TRUNK,
+    greet,
+    manifest,
+    merge,
+    report,
+    started,
+    task_of,
+)
 
 A, B, C, D = map(PeerId, "abcd")
 
@@ -26,13 +57,18 @@ def test_an_update_counts_once_a_second_member_got_the_same_weights() -> None:
     for is_check_first in (False, True):
         one, _ = started(manifest(), A, B)
         task, made = task_of(one), report(one, 1, A, B)
-        said = [(task.reducer, made), (task.witness, Check(TRUNK, made.start, made.update, made.weights))]
+        said = [
+            (task.reducer, made),
+            (task.witness, Check(TRUNK, made.start, made.update, made.weights)),
+        ]
         for peer, message in reversed(said) if is_check_first else said:
             assert not one.commit(0.0)
             assert not one.handle(peer, message, 0.0)
         (write,) = one.commit(0.0)
         senders = log.Sender(A, "p", 1, 5), log.Sender(B, "p", 1, 5)
-        assert write == Write(log.Merged(senders, (log.Move(TRUNK, made.update, 9, made.weights, (0, 1), (5,)),)))
+        assert write == Write(
+            log.Merged(senders, (log.Move(TRUNK, made.update, 9, made.weights, (0, 1), (5,)),))
+        )
         assert not one.commit(0.0), "once"
 
 
@@ -74,12 +110,24 @@ def test_deltas_that_do_not_count_are_named() -> None:
     included = tuple(Included(peer, stamp, 5) for peer, stamp in stamps.items())
     reducer = task_of(one).reducer
     (told,) = one.handle(reducer, report(one, 3, included=included), 0.0)
-    assert told == Tell(reducer, Again(TRUNK, "some of its deltas do not count any more", tuple(one for one in included if one.peer != C)))
+    assert told == Tell(
+        reducer,
+        Again(
+            TRUNK,
+            "some of its deltas do not count any more",
+            tuple(one for one in included if one.peer != C),
+        ),
+    )
     assert merge(one, 3, C), "and without them it does"
 
 
-@pytest.mark.parametrize(("process", "service", "counts"), [("new", "now", True), ("p", "now", False), ("new", "earlier", False)])
-def test_a_delta_counts_only_between_the_newest_processes_of_its_trainer_and_the_service(process: str, service: str, counts: bool) -> None:
+@pytest.mark.parametrize(
+    ("process", "service", "counts"),
+    [("new", "now", True), ("p", "now", False), ("new", "earlier", False)],
+)
+def test_a_delta_counts_only_between_the_newest_processes_of_its_trainer_and_the_service(
+    process: str, service: str, counts: bool
+) -> None:
     """Also where the trainer's stream has ended, as that of a laptop that sleeps."""
     one, _ = started(manifest(), B)
     one.plan = replace(one.plan, service="now")
@@ -88,7 +136,11 @@ def test_a_delta_counts_only_between_the_newest_processes_of_its_trainer_and_the
     greet(one, A, process="new", may_reduce=False)
     one.detach(A, "new", 0.0)
     one.commit(0.0)
-    told = one.handle(task_of(one).reducer, report(one, 1, included=(Included(A, Stamp(process, 1, 0, service), 5),)), 0.0)
+    told = one.handle(
+        task_of(one).reducer,
+        report(one, 1, included=(Included(A, Stamp(process, 1, 0, service), 5),)),
+        0.0,
+    )
     assert (told == [], TRUNK in one.reports) == (counts, counts)
 
 
@@ -105,7 +157,11 @@ def test_a_delta_counts_only_between_the_newest_processes_of_its_trainer_and_the
 )
 def test_an_update_with_a_wrong_account_is_made_again(changes: dict[str, object]) -> None:
     one, _ = started(manifest(), A, B)
-    (told,) = one.handle(task_of(one).reducer, report(one, 1, **{"included": (Included(A, Stamp("p", 1), 5),), **changes}), 0.0)
+    (told,) = one.handle(
+        task_of(one).reducer,
+        report(one, 1, **{"included": (Included(A, Stamp("p", 1), 5),), **changes}),
+        0.0,
+    )
     assert isinstance(told, Tell)
     assert isinstance(told.message, Again)
     assert not one.reports
@@ -116,9 +172,9 @@ def test_two_members_that_got_different_weights_both_hear_of_it() -> None:
     task, made = task_of(one), report(one, 1, A)
     one.handle(task.reducer, made, 0.0)
     one.handle(task.witness, Check(TRUNK, made.start, made.update, Digest("others")), 0.0)
-    assert {effect.peer: effect.message for effect in one.commit(0.0) if isinstance(effect, Tell)} == dict.fromkeys(
-        (A, B), Again(TRUNK, "two members got different weights")
-    )
+    assert {
+        effect.peer: effect.message for effect in one.commit(0.0) if isinstance(effect, Tell)
+    } == dict.fromkeys((A, B), Again(TRUNK, "two members got different weights"))
     assert one.standings[TRUNK].num_moves == 0
     assert merge(one, 1, A), "both try again"
 
@@ -161,7 +217,9 @@ def test_members_that_were_not_asked_stop_no_update() -> None:
 def test_messages_about_unknown_fragments_and_members_take_no_memory() -> None:
     one, _ = started(manifest(), A, B)
     for number in range(100):
-        one.handle(A, Check(FragmentId(f"trunk/{number + 1}"), Digest("s"), Digest("u"), Digest("w")), 0.0)
+        one.handle(
+            A, Check(FragmentId(f"trunk/{number + 1}"), Digest("s"), Digest("u"), Digest("w")), 0.0
+        )
         one.handle(A, Stuck(PeerId(f"nobody-{number}"), "it is not there"), 0.0)
     assert not one.checks
     assert not one.stuck
@@ -171,7 +229,9 @@ def test_messages_about_unknown_fragments_and_members_take_no_memory() -> None:
 
 
 @pytest.mark.parametrize(("later_s", "is_preferred"), [(DOUBTED_S - 1, False), (DOUBTED_S, True)])
-def test_a_reducer_that_most_others_cannot_use_is_replaced_for_a_while(later_s: float, is_preferred: bool) -> None:
+def test_a_reducer_that_most_others_cannot_use_is_replaced_for_a_while(
+    later_s: float, is_preferred: bool
+) -> None:
     one, _ = started(manifest(lease_s=10_000), A, B, C, D)
     first, now = task_of(one).reducer, STUCK_S
     x, y, z = (peer for peer in (A, B, C, D) if peer != first)
@@ -236,15 +296,21 @@ def test_a_member_on_a_busy_machine_merges_for_others_once_it_has_time_again() -
 
 fragments = [FragmentId(f"trunk/{number}") for number in range(8)]
 peers = st.sampled_from([A, B, C, D])
-sizes = st.dictionaries(st.sampled_from(fragments), st.sampled_from([0, 1000, 100_000, 1 << 20, 30 << 20]), min_size=1)
+sizes = st.dictionaries(
+    st.sampled_from(fragments), st.sampled_from([0, 1000, 100_000, 1 << 20, 30 << 20]), min_size=1
+)
 
 
 @given(sizes, st.data())
-def test_work_goes_to_those_that_can_do_it_and_stays_there(sizes: dict[FragmentId, int], data: st.DataObject) -> None:
+def test_work_goes_to_those_that_can_do_it_and_stays_there(
+    sizes: dict[FragmentId, int], data: st.DataObject
+) -> None:
     able = {fragment: data.draw(st.sets(peers)) for fragment in sizes}
     doubted, keepers = data.draw(st.sets(peers, max_size=2)), data.draw(st.sets(peers, max_size=1))
     tasks = assign(sizes, able, keepers, dict.fromkeys(doubted, 0.0))
-    assert [task.fragment for task in tasks] == sorted(fragment for fragment in sizes if able[fragment])
+    assert [task.fragment for task in tasks] == sorted(
+        fragment for fragment in sizes if able[fragment]
+    )
     for task in tasks:
         others = able[task.fragment] - {task.reducer}
         assert task.reducer in able[task.fragment]
@@ -266,9 +332,15 @@ def test_work_moves_only_to_even_it_out() -> None:
     able, large = dict.fromkeys(fragments[:4], (A, B)), dict.fromkeys(fragments[:4], 10 << 20)
     before = assign(large, able)
     joined = assign(large, dict.fromkeys(fragments[:4], (A, B, C)), before=before)
-    assert [task.reducer for task in joined] == [task.reducer for task in before], "no member has more than twice its share"
+    assert [task.reducer for task in joined] == [task.reducer for task in before], (
+        "no member has more than twice its share"
+    )
     all_at_one = [Task(fragment, A) for fragment in fragments]
-    after = assign(dict.fromkeys(fragments, 10 << 20), dict.fromkeys(fragments, (A, B, C, D)), before=all_at_one)
+    after = assign(
+        dict.fromkeys(fragments, 10 << 20),
+        dict.fromkeys(fragments, (A, B, C, D)),
+        before=all_at_one,
+    )
     assert Counter(task.reducer for task in after)[A] == 4
 
 
@@ -281,7 +353,9 @@ def test_of_many_trainers_each_gets_its_turn() -> None:
         assert len(turns) == ALL_AT_ONCE
         asked |= set(turns)
         merge(one, serial, *turns)
-    assert asked == set(trainers), "at least half of the turns are for those that have waited longest"
+    assert asked == set(trainers), (
+        "at least half of the turns are for those that have waited longest"
+    )
 
 
 # ---------------------------------------------------------------- going back, and the end
@@ -304,7 +378,12 @@ def test_weights_that_no_member_has_are_given_up_for_the_newest_that_one_has() -
 
 @pytest.mark.parametrize(
     ("host_entry", "member_entry", "member_weights", "taken"),
-    [(90, 500, "b" * 64, "a" * 64), (1, 500, "b" * 64, "b" * 64), (1, 1, "b" * 64, None), (1, 500, "no digest", None)],
+    [
+        (90, 500, "b" * 64, "a" * 64),
+        (1, 500, "b" * 64, "b" * 64),
+        (1, 1, "b" * 64, None),
+        (1, 500, "no digest", None),
+    ],
     ids=["host", "member", "both far behind", "malformed"],
 )
 def test_weights_that_the_log_does_not_name_come_from_the_host_or_else_from_a_member(
@@ -316,7 +395,11 @@ def test_weights_that_the_log_does_not_name_come_from_the_host_or_else_from_a_me
         merge(one, serial, A)
     one.host, before = HOST, one.standings[TRUNK].weights
     one.handle(A, Beat(1, Counters(), lacks=(Lack(TRUNK, member_entry, member_weights),)), 0.0)
-    greet(one, B, lacks=(Lack(TRUNK, member_entry - 1, Digest("c" * 64) if taken else member_weights),))
+    greet(
+        one,
+        B,
+        lacks=(Lack(TRUNK, member_entry - 1, Digest("c" * 64) if taken else member_weights),),
+    )
     greet(one, HOST, role=Role.KEEPER, lacks=(Lack(TRUNK, host_entry, Digest("a" * 64)),))
     one.tick(0.0, 1.0)
     one.tick(0.0, 61.0)

@@ -1,7 +1,10 @@
-"""Every history of one fragment in a small run: no step of a trainer is lost, and none is counted twice.
+"""Every history of one fragment in a small run: no step of a trainer is lost, and none is counted
+twice.
 
-Two trainers; reducers that merge any deltas that were ever offered, into any weights that the fragment ever had, and report that at any time; trainers that are
-killed; rollbacks; a service that is restored from an older copy of its log. ``RULES`` and ``log.fate`` keep the account. Without any of them a history breaks.
+Two trainers; reducers that merge any deltas that were ever offered, into any weights that the
+fragment ever had, and report that at any time; trainers that are killed; rollbacks; a service that
+is restored from an older copy of its log. ``RULES`` and ``log.fate`` keep the account. Without any
+of them a history breaks.
 
 A state holds numbers instead of entries and deltas, since these take long to compare.
 """
@@ -28,7 +31,8 @@ RULES = {  # and the faults that show the need for each: kills, rollbacks, resto
     "process": (1, 0, 1),  # by the newest process of their trainer
     "serial": (0, 0, 1),  # a trainer's serial never goes back
     "returns": (0, 1, 0),  # a stamp counts the rollbacks
-    "on the log": (0, 2, 1),  # a trainer offers no delta while its weights are those of lost entries
+    # a trainer offers no delta while its weights are those of lost entries
+    "on the log": (0, 2, 1),
 }
 
 Faults = tuple[int, int, int]
@@ -66,7 +70,8 @@ class State(NamedTuple):
     trainers: tuple[Trainer, ...]
     num_left: Faults
     offered: frozenset[tuple[int, int]] = frozenset()  # (trainer, delta)
-    undone: frozenset[tuple[int, int, int]] = frozenset()  # by a rollback, or lost with the newest entries
+    # by a rollback, or lost with the newest entries
+    undone: frozenset[tuple[int, int, int]] = frozenset()
     has_dropped: bool = False  # a rollback after which members drop their progress
 
 
@@ -93,8 +98,16 @@ def weights(entries: tuple[int, ...]) -> Steps:
 def caught_up(one: Trainer, number: int, entries: tuple[int, ...]) -> Trainer:
     """As ``member.follower``, for one entry or many."""
     (standing, newest), progress, delta = fold(entries), one.progress, one.delta
-    if delta is not None and (fate := log.fate(_values[delta].stamp, standing, newest.get(PEERS[number]))) is not log.Fate.OPEN:
-        progress = tuple(step for step in progress if fate is not log.Fate.MERGED or step not in _values[delta].steps)
+    if (
+        delta is not None
+        and (fate := log.fate(_values[delta].stamp, standing, newest.get(PEERS[number])))
+        is not log.Fate.OPEN
+    ):
+        progress = tuple(
+            step
+            for step in progress
+            if fate is not log.Fate.MERGED or step not in _values[delta].steps
+        )
         delta = None
     if standing.num_resets > fold(one.at)[0].num_resets:
         progress, delta = (), None
@@ -103,17 +116,38 @@ def caught_up(one: Trainer, number: int, entries: tuple[int, ...]) -> Trainer:
 
 @cache
 def entry_of(start: Steps, deltas: tuple[tuple[int, int], ...]) -> int:
-    after = digest(tuple(sorted(start + tuple(step for _, delta in deltas for step in _values[delta].steps))))
-    senders = tuple(log.Sender(PEERS[number], _values[delta].stamp.process, _values[delta].stamp.serial, 1) for number, delta in deltas)
-    return number_of(log.Merged(senders, (log.Move(FRAGMENT, Digest("u"), 1, after, tuple(range(len(senders))), (1,)),)))
+    after = digest(
+        tuple(sorted(start + tuple(step for _, delta in deltas for step in _values[delta].steps)))
+    )
+    senders = tuple(
+        log.Sender(PEERS[number], _values[delta].stamp.process, _values[delta].stamp.serial, 1)
+        for number, delta in deltas
+    )
+    return number_of(
+        log.Merged(
+            senders, (log.Move(FRAGMENT, Digest("u"), 1, after, tuple(range(len(senders))), (1,)),)
+        )
+    )
 
 
 def with_offers(state: State, without: str) -> State:
-    """Trainers offer at once, since reducers may get a delta at any later time, or never. Offers that can never count again are left out."""
+    """Trainers offer at once, since reducers may get a delta at any later time, or never. Offers
+    that can never count again are left out.
+    """
     trainers, entries = state.trainers, state.entries
-    ready = [(number, one) for number, one in enumerate(trainers) if entries[: len(one.at)] == one.at or without == "on the log"]
-    offered = state.offered | {(number, one.delta) for number, one in ready if one.delta is not None}
-    newest = (one for one in offered if _values[one[1]].stamp.process == str(trainers[one[0]].process) or without == "process")
+    ready = [
+        (number, one)
+        for number, one in enumerate(trainers)
+        if entries[: len(one.at)] == one.at or without == "on the log"
+    ]
+    offered = state.offered | {
+        (number, one.delta) for number, one in ready if one.delta is not None
+    }
+    newest = (
+        one
+        for one in offered
+        if _values[one[1]].stamp.process == str(trainers[one[0]].process) or without == "process"
+    )
     return state._replace(offered=frozenset(newest))
 
 
@@ -126,7 +160,10 @@ def of_trainer(state: State, number: int, without: str) -> Iterator[Trainer]:
     """What a trainer can do next."""
     one, entries = state.trainers[number], state.entries
     if one.num_steps < NUM_STEPS[number]:
-        yield one._replace(num_steps=one.num_steps + 1, progress=(*one.progress, (number, one.process, one.num_steps)))
+        yield one._replace(
+            num_steps=one.num_steps + 1,
+            progress=(*one.progress, (number, one.process, one.num_steps)),
+        )
     if one.at != entries:
         yield caught_up(one, number, entries)
         if entries[: len(one.at)] == one.at:
@@ -134,7 +171,9 @@ def of_trainer(state: State, number: int, without: str) -> Iterator[Trainer]:
     if one.delta is None and one.progress:
         standing, newest = fold(one.at)
         known = newest.get(PEERS[number])
-        serial = 1 if without == "serial" else 1 + max(one.serial, 0 if known is None else known.serial)
+        serial = (
+            1 if without == "serial" else 1 + max(one.serial, 0 if known is None else known.serial)
+        )
         stamp = Stamp(str(one.process), serial, 0 if without == "returns" else standing.num_returns)
         yield one._replace(delta=number_of(Delta(stamp, one.progress)), serial=serial)
 
@@ -147,7 +186,9 @@ def following(state: State, without: str) -> Iterator[State]:
             yield state._replace(trainers=(*before, changed, *after))
         if num_kills:
             trainers = (*before, Trainer(one.process + 1, at=entries), *after)
-            yield state._replace(trainers=trainers, num_left=(num_kills - 1, num_rollbacks, num_restores))
+            yield state._replace(
+                trainers=trainers, num_left=(num_kills - 1, num_rollbacks, num_restores)
+            )
     if len(entries) < MAX_ENTRIES:
         open_ = [one for one in state.offered if is_open(entries, *one) or without == "fate"]
         pairs = [(first, second) for first, second in product(open_, open_) if first[0] < second[0]]
@@ -156,15 +197,25 @@ def following(state: State, without: str) -> Iterator[State]:
             yield state._replace(entries=(*entries, entry_of(weights(entries[:length]), deltas)))
         for keeps in (True, False) if num_rollbacks and weights(entries) else ():
             back = number_of(log.Returned(((FRAGMENT, digest(())),), "", keeps))
-            undone, num_left = state.undone | set(weights(entries)), (num_kills, num_rollbacks - 1, num_restores)
-            yield state._replace(entries=(*entries, back), num_left=num_left, undone=undone, has_dropped=state.has_dropped or not keeps)
+            undone, num_left = (
+                state.undone | set(weights(entries)),
+                (num_kills, num_rollbacks - 1, num_restores),
+            )
+            yield state._replace(
+                entries=(*entries, back),
+                num_left=num_left,
+                undone=undone,
+                has_dropped=state.has_dropped or not keeps,
+            )
     for length in range(len(entries)) if num_restores else ():
         undone, num_left = (
             state.undone | (set(weights(entries)) - set(weights(entries[:length]))),
             (num_kills, num_rollbacks, num_restores - 1),
         )
         offered = state.offered if without == "service" else frozenset()
-        yield state._replace(entries=entries[:length], num_left=num_left, undone=undone, offered=offered)
+        yield state._replace(
+            entries=entries[:length], num_left=num_left, undone=undone, offered=offered
+        )
 
 
 def wrong(state: State) -> str:

@@ -15,8 +15,14 @@ TRUNK, EXPERT = FragmentId("trunk/0"), FragmentId("expert.0/0")
 ENTRIES: list[log.Entry] = [
     log.Started(RunId("r"), ((TRUNK, Digest("t0")), (EXPERT, Digest("e0")))),
     log.Admitted(PeerId("a"), Role.TRAINER, "anna"),
-    log.Merged((log.Sender(PeerId("a"), "p", 1, 9),), (log.Move(TRUNK, Digest("u1"), 5, Digest("t1"), (0,), tokens=(9,)),)),
-    log.Merged((log.Sender(PeerId("a"), "p", 2, 4),), (log.Move(EXPERT, Digest("u2"), 5, Digest("e1"), (0,), tokens=(4,)),)),
+    log.Merged(
+        (log.Sender(PeerId("a"), "p", 1, 9),),
+        (log.Move(TRUNK, Digest("u1"), 5, Digest("t1"), (0,), tokens=(9,)),),
+    ),
+    log.Merged(
+        (log.Sender(PeerId("a"), "p", 2, 4),),
+        (log.Move(EXPERT, Digest("u2"), 5, Digest("e1"), (0,), tokens=(4,)),),
+    ),
     log.Returned(((TRUNK, Digest("t0")),), "back"),
     log.Stopping("enough"),
     log.Over("enough", "next"),
@@ -53,7 +59,9 @@ def test_a_changed_byte_breaks_the_chain(which: int, at: int, change: int) -> No
 
 def test_a_log_may_begin_with_a_checkpoint_and_nothing_else() -> None:
     book = log.Log(998, Digest("b" * 64))
-    stop, checkpoint, over = map(book.append, (log.Stopping("enough"), log.Checkpoint(RunId("r"), (), 7), log.Over("enough")))
+    stop, checkpoint, over = map(
+        book.append, (log.Stopping("enough"), log.Checkpoint(RunId("r"), (), 7), log.Over("enough"))
+    )
     chain = log.Log()
     assert chain.accept(checkpoint, may_skip=True).number == 1000
     assert chain.accept(over).number == 1001
@@ -70,5 +78,7 @@ def test_weights_are_a_fold_of_the_log() -> None:
     standings: dict[FragmentId, log.Standing] = {}
     for number, entry in enumerate(ENTRIES, 1):
         standings |= log.after(standings, number, entry)
-    assert standings[TRUNK] == log.Standing(TRUNK, Digest("t0"), 5, 1, (9,), num_bytes=5, num_returns=1, num_resets=1)
+    assert standings[TRUNK] == log.Standing(
+        TRUNK, Digest("t0"), 5, 1, (9,), num_bytes=5, num_returns=1, num_resets=1
+    )
     assert standings[EXPERT] == log.Standing(EXPERT, Digest("e1"), 4, 1, (4,), num_bytes=5)

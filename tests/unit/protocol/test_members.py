@@ -1,4 +1,6 @@
-"""Members that leave are forgotten and come back from their row; a service that starts from a checkpoint has the same state as one that read all entries."""
+"""Members that leave are forgotten and come back from their row; a service that starts from a
+checkpoint has the same state as one that read all entries.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +40,10 @@ class Disk:
 
     def restored(self) -> Coordinator:
         """From the newest checkpoint on."""
-        newest = max((number for number, entry in self.entries if isinstance(entry, log.Checkpoint)), default=1)
+        newest = max(
+            (number for number, entry in self.entries if isinstance(entry, log.Checkpoint)),
+            default=1,
+        )
         return Coordinator.restore(RULES, self.entries[newest - 1 :], 0.0, self.rows.get)
 
 
@@ -54,7 +59,9 @@ def come_and_go(one: Coordinator, names: Iterable[str], now: float) -> list[Effe
 def test_a_member_that_was_forgotten_comes_back_as_it_was(checkpoint: str) -> None:
     disk = Disk()
     one, effects = started(RULES, BEN, recall=disk.rows.get)
-    effects += one.admit(ANNA, Role.TRAINER, "p", "anna", "token", 1, 0.0) + greet(one, ANNA, experts=(2, 3))
+    effects += one.admit(ANNA, Role.TRAINER, "p", "anna", "token", 1, 0.0) + greet(
+        one, ANNA, experts=(2, 3)
+    )
     effects += one.commit(0.0) + merge(one, 7, ANNA) + one.handle(ANNA, Goodbye("done"), 0.0)
     effects += come_and_go(one, (f"peer-{number}" for number in range(NUM_ABSENT)), 1.0)
     assert ANNA not in one.members
@@ -93,7 +100,9 @@ def test_many_members_that_come_back_at_once_are_all_taken_in() -> None:
     disk, names = Disk(), [f"peer-{number}" for number in range(2 * NUM_ABSENT)]
     one, effects = started(RULES, recall=disk.rows.get)
     disk.keep(effects + come_and_go(one, names, 0.0))
-    hellos = [Hello(PeerId(name), "q", Role.TRAINER, name, position=1, has_weights=True) for name in names]
+    hellos = [
+        Hello(PeerId(name), "q", Role.TRAINER, name, position=1, has_weights=True) for name in names
+    ]
     for hello in hellos:
         one.check_hello(hello, 1.0)
     one.tick(0.0, 1.0)
@@ -113,21 +122,33 @@ def test_experts_without_members_are_adopted_and_given_back() -> None:
         assert len(one.members[ANNA].experts) == num_left
     assert {expert for member in one.here() for expert in member.experts} == set(range(4))
     one.handle(PeerId("dora"), Goodbye("done"), now)
-    assert {expert for member in one.here() for expert in member.experts} == set(range(4)), "what a member leaves for good does not wait"
+    assert {expert for member in one.here() for expert in member.experts} == set(range(4)), (
+        "what a member leaves for good does not wait"
+    )
 
 
 def state(one: Coordinator, names: Iterable[str]) -> dict[str, Any]:
     """What the log decides."""
-    known = {name: None if (member := one.known(PeerId(name))) is None else one._row(member) for name in names}
+    known = {
+        name: None if (member := one.known(PeerId(name))) is None else one._row(member)
+        for name in names
+    }
     taken = {name: sorted(one.taken.get(PeerId(name), {}).items()) for name in names}
-    rows = {name: row and (row.role, row.name, row.token, row.experts, row.contributed) for name, row in known.items()}
+    rows = {
+        name: row and (row.role, row.name, row.token, row.experts, row.contributed)
+        for name, row in known.items()
+    }
     fields = ("standings", "num_merged", "uses", "revoked", "stopping", "is_over")
     return {field: getattr(one, field) for field in fields} | {"members": rows, "taken": taken}
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_service_that_starts_from_a_checkpoint_has_the_same_state(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Members come, go and are forgotten all the time, and several events share one write, as in ``averaging.service``."""
+def test_a_service_that_starts_from_a_checkpoint_has_the_same_state(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Members come, go and are forgotten all the time, and several events share one write, as in
+    ``averaging.service``.
+    """
     monkeypatch.setattr(members, "CHECKPOINT_EVERY", 20)
     monkeypatch.setattr(members, "NUM_ABSENT", 3)
     rng, disk, now, serial = random.Random(seed), Disk(), 0.0, 0
@@ -139,34 +160,64 @@ def test_a_service_that_starts_from_a_checkpoint_has_the_same_state(seed: int, m
         here = [member.peer for member in one.here()]
         match rng.randrange(20):
             case 0 | 1 | 2 | 3 if (name := PeerId(rng.choice(names))) not in {*here, *one.revoked}:
-                effects += one.admit(name, Role.TRAINER, "p", name, f"token-{rng.randrange(3)}", 1000, now)
+                effects += one.admit(
+                    name, Role.TRAINER, "p", name, f"token-{rng.randrange(3)}", 1000, now
+                )
                 effects += greet(one, name, now, experts=(rng.randrange(4),))
             case 4 | 5 if here:
                 effects += one.handle(rng.choice(here), Goodbye("done"), now)
             case 6 if serial % 3 == 0:
-                effects += one.command(log.Revoked(rng.choice([rng.choice(names), f"{serial:016x}"]), "the organiser revoked it"), now)
+                effects += one.command(
+                    log.Revoked(
+                        rng.choice([rng.choice(names), f"{serial:016x}"]),
+                        "the organiser revoked it",
+                    ),
+                    now,
+                )
             case 7:
-                effects += one.command(log.Returned(((rng.choice([TRUNK, *EXPERTS]), Digest("0")),), "back", rng.random() < 0.5), now)
+                effects += one.command(
+                    log.Returned(
+                        ((rng.choice([TRUNK, *EXPERTS]), Digest("0")),), "back", rng.random() < 0.5
+                    ),
+                    now,
+                )
             case 8 | 9:
                 one._forget()
             case _ if one.plan.tasks:
                 fragment = rng.choice(one.plan.tasks).fragment
-                effects += merge(one, serial, *rng.sample(here, rng.randint(1, min(3, len(here)))), fragment=fragment, now=now)
+                effects += merge(
+                    one,
+                    serial,
+                    *rng.sample(here, rng.randint(1, min(3, len(here)))),
+                    fragment=fragment,
+                    now=now,
+                )
         effects += one.commit(now)
         if serial % 3 == 0:
             disk.keep(effects)
             effects = []
             if len(disk.entries) >= compare_at[0]:
                 del compare_at[0]
-                whole = Coordinator.restore(RULES, [one for one in disk.entries if not isinstance(one[1], log.Checkpoint)], now)
+                whole = Coordinator.restore(
+                    RULES,
+                    [one for one in disk.entries if not isinstance(one[1], log.Checkpoint)],
+                    now,
+                )
                 assert state(disk.restored(), names) == state(whole, names) == state(one, names)
-    assert {number for number, entry in disk.entries if isinstance(entry, log.Checkpoint)} >= {21, 42, 63}
+    assert {number for number, entry in disk.entries if isinstance(entry, log.Checkpoint)} >= {
+        21,
+        42,
+        63,
+    }
 
 
 def test_members_that_do_not_come_back_after_a_restart_keep_no_place() -> None:
     rules = manifest(max_members=2)
     _, effects = started(rules, "anna", "ben")
-    entries = [(number, effect.entry) for number, effect in enumerate((e for e in effects if isinstance(e, Write)), 1)]
+    entries = [
+        (number, effect.entry)
+        for number, effect in enumerate((e for e in effects if isinstance(e, Write)), 1)
+    ]
     one = Coordinator.restore(rules, entries, 5.0)
     greet(one, PeerId("anna"), 6.0)
     greet(one, PeerId("cleo"), 7.0)

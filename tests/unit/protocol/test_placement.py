@@ -26,12 +26,16 @@ names = st.text("abcdef", min_size=1, max_size=4).map(PeerId)
 @st.composite
 def swarms(draw: st.DrawFn) -> tuple[int, dict[PeerId, tuple[int, ...]]]:
     num_experts = draw(st.integers(1, 12))
-    experts = st.sets(st.integers(0, num_experts - 1), max_size=num_experts).map(lambda s: tuple(sorted(s)))
+    experts = st.sets(st.integers(0, num_experts - 1), max_size=num_experts).map(
+        lambda s: tuple(sorted(s))
+    )
     return num_experts, draw(st.dictionaries(names, experts, max_size=8))
 
 
 @given(swarms(), names, st.integers(0, 15))
-def test_capacity_range_and_least_held_first(swarm: tuple[int, dict[PeerId, tuple[int, ...]]], peer: PeerId, count: int) -> None:
+def test_capacity_range_and_least_held_first(
+    swarm: tuple[int, dict[PeerId, tuple[int, ...]]], peer: PeerId, count: int
+) -> None:
     num_experts, present = swarm
     chosen = place(peer, count, alone(num_experts), present)
     assert len(chosen) == min(count, num_experts) == len(set(chosen))
@@ -43,10 +47,14 @@ def test_capacity_range_and_least_held_first(swarm: tuple[int, dict[PeerId, tupl
 
 
 @given(swarms(), names, st.integers(0, 6))
-def test_it_depends_on_who_is_here_and_not_on_the_order(swarm: tuple[int, dict[PeerId, tuple[int, ...]]], peer: PeerId, count: int) -> None:
+def test_it_depends_on_who_is_here_and_not_on_the_order(
+    swarm: tuple[int, dict[PeerId, tuple[int, ...]]], peer: PeerId, count: int
+) -> None:
     num_experts, present = swarm
     backwards = dict(reversed(list(present.items())))
-    assert place(peer, count, alone(num_experts), present) == place(peer, count, alone(num_experts), backwards)
+    assert place(peer, count, alone(num_experts), present) == place(
+        peer, count, alone(num_experts), backwards
+    )
 
 
 @given(st.integers(1, 10), st.integers(1, 4), st.integers(1, 10))
@@ -75,7 +83,9 @@ def test_unknown_experts_are_refused() -> None:
 
 
 @given(swarms(), st.sets(st.integers(0, 11)))
-def test_orphans_are_adopted(swarm: tuple[int, dict[PeerId, tuple[int, ...]]], orphans: set[int]) -> None:
+def test_orphans_are_adopted(
+    swarm: tuple[int, dict[PeerId, tuple[int, ...]]], orphans: set[int]
+) -> None:
     _, present = swarm
     free = {e for e in orphans if all(e not in held for held in present.values())}
     after = {**present, **adopted([(e,) for e in sorted(free)], present)}
@@ -84,8 +94,12 @@ def test_orphans_are_adopted(swarm: tuple[int, dict[PeerId, tuple[int, ...]]], o
 
 
 @given(swarms(), st.integers(0, 4))
-def test_what_others_train_too_is_given_back(swarm: tuple[int, dict[PeerId, tuple[int, ...]]], count: int) -> None:
-    """One expert at a time, until each member has its usual number or is the only one with its experts."""
+def test_what_others_train_too_is_given_back(
+    swarm: tuple[int, dict[PeerId, tuple[int, ...]]], count: int
+) -> None:
+    """One expert at a time, until each member has its usual number or is the only one with its
+    experts.
+    """
     num_experts, present = swarm
     trained = [num > 0 for num in coverage(num_experts, present)]
     while changed := given_back(alone(num_experts), count, present, present):
@@ -94,7 +108,10 @@ def test_what_others_train_too_is_given_back(swarm: tuple[int, dict[PeerId, tupl
         present = {**present, peer: experts}
     assert trained == [num > 0 for num in coverage(num_experts, present)]
     held = coverage(num_experts, present)
-    assert all(len(experts) <= count or all(held[expert] == 1 for expert in experts) for experts in present.values())
+    assert all(
+        len(experts) <= count or all(held[expert] == 1 for expert in experts)
+        for experts in present.values()
+    )
 
 
 def test_only_the_willing_give_experts_back_and_whole_groups() -> None:

@@ -20,7 +20,9 @@ def test_it_is_the_mean_of_the_weights_after_each_of_the_last_merges() -> None:
     updates = [torch.randn(12, generator=torch.Generator().manual_seed(seed)) for seed in range(4)]
     weights = list(accumulate(updates, initial=torch.zeros(12)))
     packets = [encode_packet(FRAGMENT, update, "fp32") for update in updates[:0:-1]]
-    torch.testing.assert_close(mean_of_last(weights[-1].clone(), packets, FRAGMENT), torch.stack(weights[1:]).mean(0))
+    torch.testing.assert_close(
+        mean_of_last(weights[-1].clone(), packets, FRAGMENT), torch.stack(weights[1:]).mean(0)
+    )
     assert torch.equal(mean_of_last(weights[-1].clone(), [], FRAGMENT), weights[-1])
 
 
@@ -28,11 +30,22 @@ def test_it_goes_back_over_a_part_of_the_run_and_no_rollback() -> None:
     book = log.Log()
 
     def merged(number: int) -> log.Merged:
-        return log.Merged((), (log.Move(TRUNK, Digest(f"update {number}"), 1, Digest(f"weights {number}"), ()),))
+        return log.Merged(
+            (), (log.Move(TRUNK, Digest(f"update {number}"), 1, Digest(f"weights {number}"), ()),)
+        )
 
-    entries = [merged(1), log.Returned(((TRUNK, Digest("weights 0")),), "a liar"), merged(2), merged(3), log.Stopping(""), merged(4)]
+    entries = [
+        merged(1),
+        log.Returned(((TRUNK, Digest("weights 0")),), "a liar"),
+        merged(2),
+        merged(3),
+        log.Stopping(""),
+        merged(4),
+    ]
     lines = [log.parse(book.append(entry)) for entry in entries]
     asked = log.Standing(TRUNK, Digest("weights 3"), entry=4, num_moves=100)
     assert updates_before(asked, lines) == ["update 3", "update 2"]
-    assert updates_before(log.Standing(TRUNK, Digest("weights 3"), entry=4, num_moves=12), lines) == ["update 3"]
+    assert updates_before(
+        log.Standing(TRUNK, Digest("weights 3"), entry=4, num_moves=12), lines
+    ) == ["update 3"]
     assert [num_averaged(num) for num in (0, 11, 12, 60, 10_000)] == [1, 1, 2, 10, 16]

@@ -8,7 +8,16 @@ from decentra.errors import ConfigError
 from decentra.ids import Digest, FragmentId, PeerId, RunId
 from decentra.protocol import log
 from decentra.protocol.events import Progress, ProgressPoint, Role
-from decentra.status.history import Merge, entry_then, loss_curves, merges, rollbacks, to_csv, tokens_per_expert, tokens_per_peer
+from decentra.status.history import (
+    Merge,
+    entry_then,
+    loss_curves,
+    merges,
+    rollbacks,
+    to_csv,
+    tokens_per_expert,
+    tokens_per_peer,
+)
 
 A, B = PeerId("12D3KooA"), PeerId("12D3KooB")
 HASH = Digest("a" * 64)
@@ -20,24 +29,45 @@ def move(fragment: str, *tokens: int) -> log.Move:
 
 
 ENTRIES: list[log.Entry] = [
-    log.Merged((log.Sender(A, "p", 1, 10), log.Sender(B, "q", 1, 20)), (move("trunk/0", 30), move("expert.1/0", 4))),
+    log.Merged(
+        (log.Sender(A, "p", 1, 10), log.Sender(B, "q", 1, 20)),
+        (move("trunk/0", 30), move("expert.1/0", 4)),
+    ),
     log.Stopping("enough"),
-    log.Merged((log.Sender(B, "q", 2, 5),), (move("trunk/0", 5), move("expert.2.3/0", 2, 7), move("expert.1/0", 8), move("expert.1/1", 8))),
+    log.Merged(
+        (log.Sender(B, "q", 2, 5),),
+        (
+            move("trunk/0", 5),
+            move("expert.2.3/0", 2, 7),
+            move("expert.1/0", 8),
+            move("expert.1/1", 8),
+        ),
+    ),
 ]
 
 
 def test_merges_and_tokens_of_a_log() -> None:
     assert merges(ENTRIES) == [Merge(1, 2, 30, 200, 2), Merge(2, 4, 5, 400, 1)]
-    assert tokens_per_peer(ENTRIES) == tokens_per_peer([*ENTRIES, ENTRIES[0]]) == {A: 10, B: 25}, "fragments of a delta may be merged apart"
-    assert tokens_per_expert(ENTRIES, 4) == [0, 12, 2, 7], "of a group one by one, of several parts once"
+    assert tokens_per_peer(ENTRIES) == tokens_per_peer([*ENTRIES, ENTRIES[0]]) == {A: 10, B: 25}, (
+        "fragments of a delta may be merged apart"
+    )
+    assert tokens_per_expert(ENTRIES, 4) == [0, 12, 2, 7], (
+        "of a group one by one, of several parts once"
+    )
 
 
 def lines_of(*later: log.Entry) -> list[log.Line]:
-    """Four merges of trunk and router, whose weights are t1, r1, t2, ...; Ben's deltas are in the last two."""
-    entries: list[log.Entry] = [log.Started(RunId("run"), ((TRUNK, Digest("t0")), (ROUTER, Digest("r0"))))]
+    """Four merges of trunk and router, whose weights are t1, r1, t2, ...; Ben's deltas are in the
+    last two.
+    """
+    entries: list[log.Entry] = [
+        log.Started(RunId("run"), ((TRUNK, Digest("t0")), (ROUTER, Digest("r0"))))
+    ]
     entries.append(log.Admitted(B, Role.TRAINER, "ben", ""))
     for number in range(1, 5):
-        moves = tuple(log.Move(f, HASH, 100, Digest(f"{f[0]}{number}"), (0,), (1,)) for f in (TRUNK, ROUTER))
+        moves = tuple(
+            log.Move(f, HASH, 100, Digest(f"{f[0]}{number}"), (0,), (1,)) for f in (TRUNK, ROUTER)
+        )
         entries.append(log.Merged((log.Sender(A if number < 3 else B, "p", number, 1),), moves))
     return [log.Line(number, entry, HASH) for number, entry in enumerate([*entries, *later], 1)]
 
@@ -50,7 +80,10 @@ def test_the_entry_to_go_back_to() -> None:
 
 
 def test_rollbacks_are_told_in_merges() -> None:
-    back = [log.Returned(((TRUNK, Digest(f"t{t}")), (ROUTER, Digest(f"r{r}"))), "why") for t, r in ((3, 2), (0, 0))]
+    back = [
+        log.Returned(((TRUNK, Digest(f"t{t}")), (ROUTER, Digest(f"r{r}"))), "why")
+        for t, r in ((3, 2), (0, 0))
+    ]
     assert list(map(str, rollbacks(lines_of(*back)))) == [
         "after merge 4 the run took the weights of merges 2 to 3: why",
         "after merge 4 the run took the weights of merge 0, its first ones: why",
@@ -59,9 +92,16 @@ def test_rollbacks_are_told_in_merges() -> None:
 
 def test_weights_of_an_unfinished_merge_are_not_called_the_first_ones() -> None:
     other = FragmentId("trunk/1")
-    entries: list[log.Entry] = [log.Started(RunId("run"), ((TRUNK, Digest("t0")), (other, Digest("o0"))))]
+    entries: list[log.Entry] = [
+        log.Started(RunId("run"), ((TRUNK, Digest("t0")), (other, Digest("o0"))))
+    ]
     for number in (1, 2):
-        entries.append(log.Merged((log.Sender(A, "p", number, 1),), (log.Move(TRUNK, HASH, 100, Digest(f"t{number}"), (0,), (1,)),)))
+        entries.append(
+            log.Merged(
+                (log.Sender(A, "p", number, 1),),
+                (log.Move(TRUNK, HASH, 100, Digest(f"t{number}"), (0,), (1,)),),
+            )
+        )
     entries.append(log.Returned(((TRUNK, Digest("t1")),), "why"))
     (found,) = rollbacks(log.Line(number, entry, HASH) for number, entry in enumerate(entries, 1))
     assert (found.oldest, found.newest) == (1, 1)
@@ -70,7 +110,11 @@ def test_weights_of_an_unfinished_merge_are_not_called_the_first_ones() -> None:
 def test_members_of_one_name_are_told_apart() -> None:
     """As curves and as rows, which are in the order of time."""
     early, late = ProgressPoint(60.0, 1, 64, 5.5), ProgressPoint(90_000.4, 2, 128, 5.25)
-    progress = [Progress(B, "anna", (late,)), Progress(A, "anna", (early,)), Progress(PeerId("12D3KooC"), "ben", (early, late))]
+    progress = [
+        Progress(B, "anna", (late,)),
+        Progress(A, "anna", (early,)),
+        Progress(PeerId("12D3KooC"), "ben", (early, late)),
+    ]
     assert loss_curves(progress) == {
         "anna (12D3KooA)": [(60.0, 5.5)],
         "anna (12D3KooB)": [(90_000.4, 5.25)],

@@ -7,7 +7,9 @@ import pytest
 from decentra.status.logs import LogEvents, set_up_logging
 
 
-@pytest.mark.parametrize(("is_verbose", "is_json", "num_lines"), [(False, False, 2), (True, False, 4), (False, True, 4)])
+@pytest.mark.parametrize(
+    ("is_verbose", "is_json", "num_lines"), [(False, False, 2), (True, False, 4), (False, True, 4)]
+)
 def test_people_see_one_line_for_a_recovered_model_and_every_failure(
     is_verbose: bool, is_json: bool, num_lines: int, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -18,7 +18,9 @@ def test_the_dashboard_asks_for_figures_that_exist() -> None:
 
 def test_unknown_figures_are_left_out_and_names_are_quoted() -> None:
     member = dict.fromkeys(OF_MEMBER, 1) | {"loss": None, "name": 'a"b', "peer": "12D3KooWabcdefgh"}
-    found = metrics(dict.fromkeys(OF_RUN, 2) | {"name": "my-run", "held_out_loss": None, "members": [member]})
+    found = metrics(
+        dict.fromkeys(OF_RUN, 2) | {"name": "my-run", "held_out_loss": None, "members": [member]}
+    )
     assert 'decentra_merges_total{run="my-run"} 2.0\n' in found
     assert 'decentra_member_steps_total{run="my-run",member="a\\"b",peer=' in found
     assert "decentra_member_loss{" not in found

@@ -19,9 +19,25 @@ def test_ten_thousand_visitors_leave_the_curve_of_one_that_stays(tmp_path: Path)
     log = ProgressLog(lambda: here, Folder(tmp_path), Recorder(), 1.0, lambda: now[0])
     for number in range(500):
         visitors = [
-            Member(PeerId(f"v{number}-{i}"), "visitor", Role.TRAINER, is_live=True, counters=Counters(1, 8, loss=6.0)) for i in range(20)
+            Member(
+                PeerId(f"v{number}-{i}"),
+                "visitor",
+                Role.TRAINER,
+                is_live=True,
+                counters=Counters(1, 8, loss=6.0),
+            )
+            for i in range(20)
         ]
-        here[:] = [Member(PeerId("anna"), "anna", Role.TRAINER, is_live=True, counters=Counters(number, number, loss=5.0)), *visitors]
+        here[:] = [
+            Member(
+                PeerId("anna"),
+                "anna",
+                Role.TRAINER,
+                is_live=True,
+                counters=Counters(number, number, loss=5.0),
+            ),
+            *visitors,
+        ]
         now[0] += 1
         log.note()
     found = {one.peer: one.points for one in log.read()}
@@ -32,7 +48,13 @@ def test_ten_thousand_visitors_leave_the_curve_of_one_that_stays(tmp_path: Path)
 def test_the_shared_models_loss_is_the_mean_of_what_members_found(tmp_path: Path) -> None:
     """With the time at which it changed last, also after a restart."""
     here = [
-        Member(PeerId(name), name, Role.TRAINER, is_live=True, counters=Counters(shared_loss=now, first_loss=first))
+        Member(
+            PeerId(name),
+            name,
+            Role.TRAINER,
+            is_live=True,
+            counters=Counters(shared_loss=now, first_loss=first),
+        )
         for name, now, first in (("anna", 2.0, 5.0), ("ben", 3.0, 6.0), ("cleo", None, None))
     ]
     now = [100.0]
@@ -52,7 +74,14 @@ def test_a_measurement_counts_until_it_is_old(tmp_path: Path) -> None:
 
     def members() -> list[Member]:
         return [
-            Member(name, name, Role.TRAINER, is_live=False, counters=Counters(shared_loss=losses[name], first_loss=6.0)) for name in here
+            Member(
+                name,
+                name,
+                Role.TRAINER,
+                is_live=False,
+                counters=Counters(shared_loss=losses[name], first_loss=6.0),
+            )
+            for name in here
         ]
 
     log = ProgressLog(members, Folder(tmp_path), Recorder(), 1.0, lambda: now[0])
@@ -68,8 +97,15 @@ def test_a_measurement_counts_until_it_is_old(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("wrong_s", [3e7, -1e9])
-def test_one_wrong_reading_of_the_clock_spoils_no_other_point(tmp_path: Path, wrong_s: float) -> None:
-    anna, now = Member(PeerId("anna"), "anna", Role.TRAINER, is_live=True, counters=Counters(1, 1, loss=1.0)), [0.0]
+def test_one_wrong_reading_of_the_clock_spoils_no_other_point(
+    tmp_path: Path, wrong_s: float
+) -> None:
+    anna, now = (
+        Member(
+            PeerId("anna"), "anna", Role.TRAINER, is_live=True, counters=Counters(1, 1, loss=1.0)
+        ),
+        [0.0],
+    )
     log = ProgressLog(lambda: [anna], Folder(tmp_path), Recorder(), 5.0, lambda: 1e9 + now[0])
     for now[0] in (0, 5, wrong_s, 15, 20):
         log.note()

@@ -37,5 +37,8 @@ def test_a_night_without_the_host_is_a_line_an_hour_and_its_end_is_news() -> Non
 
 def test_another_reason_is_news() -> None:
     log = Log()
-    assert [log.say("operation-failed", why=why) for why in ("no space left", "no space left", "the disk fails")] == [True, False, True]
+    assert [
+        log.say("operation-failed", why=why)
+        for why in ("no space left", "no space left", "the disk fails")
+    ] == [True, False, True]
     assert [log.say("round-merged", round=number) for number in (1, 2)] == [True, True]

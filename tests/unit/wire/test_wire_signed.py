@@ -17,10 +17,27 @@ from decentra.identity import Keypair
 from decentra.ids import Digest, FragmentId, RunId, digest_of
 from decentra.pb import averaging_pb2 as pb
 from decentra.protocol import log
-from decentra.protocol.events import Beat, Check, Counters, Goodbye, Hello, Plan, Report, Role, Stuck, SwarmView
+from decentra.protocol.events import (
+    Beat,
+    Check,
+    Counters,
+    Goodbye,
+    Hello,
+    Plan,
+    Report,
+    Role,
+    Stuck,
+    SwarmView,
+)
 from decentra.wire import trust
 from decentra.wire.convert import dump
-from decentra.wire.frames import frames, open_line, parse_member_frame, parse_service_frame, seal_line
+from decentra.wire.frames import (
+    frames,
+    open_line,
+    parse_member_frame,
+    parse_service_frame,
+    seal_line,
+)
 from decentra.wire.trust import Admission, Certificate, Token, TrustChain, open_sealed, seal
 
 MANIFEST = Manifest(name="test")
@@ -66,7 +83,9 @@ FORGERIES: list[tuple[str, bytes, str]] = [
 ]
 
 
-@pytest.mark.parametrize(("data", "says"), [row[1:] for row in FORGERIES], ids=[row[0] for row in FORGERIES])
+@pytest.mark.parametrize(
+    ("data", "says"), [row[1:] for row in FORGERIES], ids=[row[0] for row in FORGERIES]
+)
 def test_forgeries(data: bytes, says: str) -> None:
     with pytest.raises(Refused, match=says):
         open_sealed(data, "offer", RUN, ALICE.peer_id)
@@ -90,7 +109,8 @@ def test_one_changed_byte_never_opens_as_something_else(data: st.DataObject) -> 
         one = open_sealed(bytes(damaged), "offer", RUN, ALICE.public)
     except Refused:
         return
-    assert (one.body, one.not_after_s) == (b"body", int(NOW_S))  # a changed tag may turn a field into an unknown one, no more
+    # a changed tag may turn a field into an unknown one, no more
+    assert (one.body, one.not_after_s) == (b"body", int(NOW_S))
 
 
 # ---------------------------------------------------------------- frames
@@ -106,24 +126,44 @@ def log_lines(num: int) -> tuple[bytes, ...]:
 def test_a_hello_is_signed_for_these_minutes() -> None:
     sealed = trust.seal_paper(ALICE, RUN, HELLO, NOW_S + 60)
     assert CHAIN.open(Hello, sealed, ALICE.peer_id, NOW_S) == (HELLO, ALICE.peer_id)
-    for peer, now_s in ((MALLORY.peer_id, NOW_S), (ALICE.peer_id, NOW_S + 120), (ALICE.peer_id, NOW_S - 3e7)):
+    for peer, now_s in (
+        (MALLORY.peer_id, NOW_S),
+        (ALICE.peer_id, NOW_S + 120),
+        (ALICE.peer_id, NOW_S - 3e7),
+    ):
         with pytest.raises(Refused):
             CHAIN.open(Hello, sealed, peer, now_s)
 
 
 def test_member_frames() -> None:
-    check, stuck = Check(FRAGMENT, Digest("s"), Digest("u"), Digest("w")), Stuck(MALLORY.peer_id, "too slow")
-    messages = [Report(FRAGMENT, why="no room"), check, stuck, Beat(7, Counters(loss=2.5)), Goodbye("Ctrl-C")]
+    check, stuck = (
+        Check(FRAGMENT, Digest("s"), Digest("u"), Digest("w")),
+        Stuck(MALLORY.peer_id, "too slow"),
+    )
+    messages = [
+        Report(FRAGMENT, why="no room"),
+        check,
+        stuck,
+        Beat(7, Counters(loss=2.5)),
+        Goodbye("Ctrl-C"),
+    ]
     assert parse_member_frame(next(frames(messages)), ALICE.peer_id) == messages
 
 
 def test_the_last_signature_counts_for_all_lines_of_a_frame() -> None:
     """Each line names the hash of the one before it, see ``log.Log``."""
     *others, last = log_lines(3)
-    lines = log.Lines((*(bytes(log.SIGNATURE_BYTES) + line for line in others), seal_line(SERVICE_KEY, RUN, last)))
+    lines = log.Lines(
+        (*(bytes(log.SIGNATURE_BYTES) + line for line in others), seal_line(SERVICE_KEY, RUN, last))
+    )
     head = log.Head(7, Digest("d"), ())
     (frame,) = frames([head, lines, SwarmView(), Plan("7")])
-    assert parse_service_frame(frame, RUN, SERVICE_KEY.public) == [head, lines, SwarmView(), Plan("7")]
+    assert parse_service_frame(frame, RUN, SERVICE_KEY.public) == [
+        head,
+        lines,
+        SwarmView(),
+        Plan("7"),
+    ]
     for run, public in ((RUN, MALLORY.public), (OTHER_RUN, SERVICE_KEY.public)):
         with pytest.raises(IntegrityError, match="not signed by the run's averaging service"):
             parse_service_frame(frame, run, public)
@@ -136,7 +176,10 @@ def test_the_last_signature_counts_for_all_lines_of_a_frame() -> None:
 @given(st.binary(max_size=300))
 @settings(max_examples=200)
 def test_foreign_frames_are_rejected(data: bytes) -> None:
-    for parsed in (lambda: parse_member_frame(data, ALICE.peer_id), lambda: parse_service_frame(data, RUN, SERVICE_KEY.public)):
+    for parsed in (
+        lambda: parse_member_frame(data, ALICE.peer_id),
+        lambda: parse_service_frame(data, RUN, SERVICE_KEY.public),
+    ):
         try:
             parsed()
         except IntegrityError:
@@ -160,15 +203,24 @@ def credentials(
     admission: Admission = ADMISSION,
     admitted_to: RunId = RUN,
 ) -> bytes:
-    return trust.pack_credentials(trust.seal_paper(run_key, run, certificate), trust.seal_paper(service_key, admitted_to, admission))
+    return trust.pack_credentials(
+        trust.seal_paper(run_key, run, certificate),
+        trust.seal_paper(service_key, admitted_to, admission),
+    )
 
 
 def test_the_chain_accepts_what_it_should() -> None:
     assert CHAIN.check_certificate(trust.seal_paper(RUN_KEY, RUN, CERTIFICATE)) == CERTIFICATE
     assert CHAIN.check_credentials(credentials(), ALICE.peer_id) == ADMISSION
     assert CHAIN.check_credentials(credentials()) == ADMISSION
-    old = replace(ADMISSION, expires_at_s=int(NOW_S) - 9)  # of a version whose papers expired: it holds on
-    assert CHAIN.check_credentials(credentials(admission=old, certificate=replace(CERTIFICATE, expires_at_s=9))) == old
+    # of a version whose papers expired: it holds on
+    old = replace(ADMISSION, expires_at_s=int(NOW_S) - 9)
+    assert (
+        CHAIN.check_credentials(
+            credentials(admission=old, certificate=replace(CERTIFICATE, expires_at_s=9))
+        )
+        == old
+    )
     assert CHAIN.check_manifest(trust.seal_manifest(RUN_KEY, MANIFEST)) == MANIFEST
     assert opened(order(RUN_KEY, 60)).argument == "enough"
 
@@ -203,25 +255,67 @@ def revoked(name: str) -> TrustChain:
 
 BAD_CREDENTIALS: list[tuple[str, Callable[[], object], str]] = [
     ("none", lambda: CHAIN.check_credentials(b"", ALICE.peer_id), "join the run first"),
-    ("rubbish", lambda: CHAIN.check_credentials(b"\xff" * 9, ALICE.peer_id), "expected a Credentials"),
+    (
+        "rubbish",
+        lambda: CHAIN.check_credentials(b"\xff" * 9, ALICE.peer_id),
+        "expected a Credentials",
+    ),
     ("huge", lambda: CHAIN.check_credentials(bytes(9000), ALICE.peer_id), "at most 4096"),
-    ("another peer shows them", lambda: CHAIN.check_credentials(credentials(), MALLORY.peer_id), "belong to"),
-    ("not the run key", lambda: CHAIN.check_credentials(credentials(run_key=MALLORY), ALICE.peer_id), "signed by"),
-    ("not the service key", lambda: CHAIN.check_credentials(credentials(service_key=MALLORY), ALICE.peer_id), "signed by"),
-    ("certificate of another run", lambda: CHAIN.check_credentials(credentials(run=OTHER_RUN), ALICE.peer_id), "certificate/ffff"),
-    ("admission to another run", lambda: CHAIN.check_credentials(credentials(admitted_to=OTHER_RUN), ALICE.peer_id), "admission/ffff"),
-    ("revoked peer", lambda: revoked(ALICE.peer_id).check_credentials(credentials(), ALICE.peer_id), "revoked"),
-    ("manifest of another run", lambda: CHAIN.check_manifest(seal(RUN_KEY, "manifest", RUN, b"{}")), "with digest"),
-    ("manifest by somebody", lambda: CHAIN.check_manifest(trust.seal_manifest(MALLORY, MANIFEST)), "signed by"),
+    (
+        "another peer shows them",
+        lambda: CHAIN.check_credentials(credentials(), MALLORY.peer_id),
+        "belong to",
+    ),
+    (
+        "not the run key",
+        lambda: CHAIN.check_credentials(credentials(run_key=MALLORY), ALICE.peer_id),
+        "signed by",
+    ),
+    (
+        "not the service key",
+        lambda: CHAIN.check_credentials(credentials(service_key=MALLORY), ALICE.peer_id),
+        "signed by",
+    ),
+    (
+        "certificate of another run",
+        lambda: CHAIN.check_credentials(credentials(run=OTHER_RUN), ALICE.peer_id),
+        "certificate/ffff",
+    ),
+    (
+        "admission to another run",
+        lambda: CHAIN.check_credentials(credentials(admitted_to=OTHER_RUN), ALICE.peer_id),
+        "admission/ffff",
+    ),
+    (
+        "revoked peer",
+        lambda: revoked(ALICE.peer_id).check_credentials(credentials(), ALICE.peer_id),
+        "revoked",
+    ),
+    (
+        "manifest of another run",
+        lambda: CHAIN.check_manifest(seal(RUN_KEY, "manifest", RUN, b"{}")),
+        "with digest",
+    ),
+    (
+        "manifest by somebody",
+        lambda: CHAIN.check_manifest(trust.seal_manifest(MALLORY, MANIFEST)),
+        "signed by",
+    ),
     ("command by somebody", lambda: opened(order(MALLORY, 9)), "signed by"),
     ("command expired", lambda: opened(order(RUN_KEY, -9)), "expired"),
     ("command for ever", lambda: opened(order(RUN_KEY, -NOW_S)), "has to expire"),
     ("command for a year", lambda: opened(order(RUN_KEY, 3e7)), "has to expire"),
-    ("a token used as a command", lambda: opened(trust.seal_token(RUN_KEY, RUN, Token(1, EXPIRY_S))), "command"),
+    (
+        "a token used as a command",
+        lambda: opened(trust.seal_token(RUN_KEY, RUN, Token(1, EXPIRY_S))),
+        "command",
+    ),
 ]
 
 
-@pytest.mark.parametrize(("check", "says"), [row[1:] for row in BAD_CREDENTIALS], ids=[row[0] for row in BAD_CREDENTIALS])
+@pytest.mark.parametrize(
+    ("check", "says"), [row[1:] for row in BAD_CREDENTIALS], ids=[row[0] for row in BAD_CREDENTIALS]
+)
 def test_bad_papers_are_refused_with_the_reason(check: Callable[[], object], says: str) -> None:
     with pytest.raises(Refused, match=says):
         check()
@@ -236,7 +330,11 @@ def test_bad_tokens_are_refused_with_the_reason() -> None:
         (CHAIN, trust.seal_token(MALLORY, RUN, token), "forged"),
         (CHAIN, trust.seal_token(RUN_KEY, OTHER_RUN, token), "forged"),
         (CHAIN, sealed[:64] + msgpack.packb((token.id, 999, token.expires_at_s, None)), "forged"),
-        (CHAIN, trust.seal_token(RUN_KEY, RUN, replace(token, expires_at_s=int(NOW_S) - 1)), "expired"),
+        (
+            CHAIN,
+            trust.seal_token(RUN_KEY, RUN, replace(token, expires_at_s=int(NOW_S) - 1)),
+            "expired",
+        ),
         (revoked(token.id), sealed, "revoked this invite"),
     ]
     for chain, data, says in table:
@@ -252,6 +350,8 @@ def test_long_messages_travel_in_several_frames() -> None:
     lines = tuple(seal_line(SERVICE_KEY, RUN, line) for line in log_lines(40))
     sent = list(frames([log.Lines(lines), Plan("7")], most_bytes=3 * len(lines[-1])))
     assert len(sent) > 10
-    found = [message for frame in sent for message in parse_service_frame(frame, RUN, SERVICE_KEY.public)]
+    found = [
+        message for frame in sent for message in parse_service_frame(frame, RUN, SERVICE_KEY.public)
+    ]
     assert tuple(line for one in found if isinstance(one, log.Lines) for line in one.lines) == lines
     assert found[-1] == Plan("7")
