@@ -10,10 +10,19 @@ import json
 import re
 import tomllib
 import unicodedata
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, Literal, TypeVar, get_args
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator, model_validator
+from pydantic import (
+    BaseModel,
+    ConfigDict,
+    Field,
+    JsonValue,
+    ValidationError,
+    field_validator,
+    model_validator,
+)
 
 from decentra.errors import ConfigError
 from decentra.ids import (
@@ -21,6 +30,7 @@ from decentra.ids import (
     Digest,
     FragmentId,
     RunId,
+    consecutive_runs,
     digest_of,
     experts_of,
     module_of_fragment,
@@ -35,134 +45,34 @@ class _Frozen(BaseModel):
     )
 
 
-LayerType = Literal["full_attention", "sliding_attention", "no_rope"]
+class ModelSize(_Frozen):
+    """The counts from which `doctor.forecast` computes a run's memory, disk and traffic."""
 
-
-class RopeScaling(_Frozen):
-    """Rotary positions for a longer context than a model was first trained with; names are
-    transformers'.
-
-    linear: every frequency is divided by ``factor``. llama3: those with more than
-    ``high_freq_factor`` turns in the original context stay, those with fewer than
-    ``low_freq_factor`` are divided, between them it goes over.
-    """
-
-    rope_type: Literal["linear", "llama3"]
-    factor: float = Field(ge=1)
-    low_freq_factor: float = Field(1.0, gt=0)
-    high_freq_factor: float = Field(4.0, gt=0)
-    original_max_position_embeddings: int = Field(8192, ge=1)
-
-    @model_validator(mode="after")
-    def _check(self) -> RopeScaling:
-        if self.high_freq_factor <= self.low_freq_factor:
-            raise ValueError(
-                f"high_freq_factor {self.high_freq_factor:g} is not more than low_freq_factor {self.low_freq_factor:g}"
-            )
-        return self
+    dense_parameters: int = Field(0, ge=0, description="outside the experts")
+    quantizable_parameters: int = Field(0, ge=0, description="dense ones in linear layers")
+    expert_parameters: int = Field(0, ge=0, description="in all experts of all layers")
+    num_layers: int = Field(1, ge=1)
+    hidden_size: int = Field(0, ge=0)
+    vocab_size: int = Field(256, ge=2)
+    layer_activations: int = Field(0, ge=0, description="values that a token leaves in a layer")
+    logged_dense: int = Field(0, ge=0, description="values in the log that all peers train")
+    logged_experts: int = Field(0, ge=0, description="values in the log that belong to experts")
+    file_bytes: int = Field(0, ge=0, description="size of the files that the host serves")
+    dense_delta_bytes: int = Field(0, ge=0, description="a delta of the former, encoded")
+    expert_delta_bytes: int = Field(0, ge=0, description="a delta of all experts, encoded")
 
 
 class ModelSpec(_Frozen):
-    """Shape of the mixture-of-experts decoder; names follow Qwen3-MoE's config with units where
-    they help.
-    """
+    """The run's model. People set `config`; `decentra init` computes the other fields."""
 
-    code: str = Field(
-        "decoder",
-        pattern="^(decoder|layout:[0-9a-f]{64})$",
-        description="or digest of the names and shapes that are shared",
+    config: dict[str, JsonValue] = Field(
+        default_factory=dict,
+        description="from scratch: a config.json of transformers, or changes to the default one",
     )
-    vocab_size: int = Field(256, ge=2, le=1_000_000)
-    hidden_size: int = Field(128, ge=8, le=65536)
-    num_layers: int = Field(4, ge=1, le=512)
-    num_heads: int = Field(4, ge=1, le=512)
-    num_kv_heads: int = Field(2, ge=1, le=512)
-    head_dim: int = Field(32, ge=2, le=1024)
-    expert_hidden_size: int = Field(96, ge=1, le=1_000_000)
-    num_experts: int = Field(8, ge=1, le=4096)
-    num_experts_per_token: int = Field(2, ge=1, le=256)
-    norm_topk_prob: bool = True
-    qk_norm: Literal["head", "all", "none"] = Field(
-        "head", description="RMSNorm on queries and keys (Qwen3, OLMoE, Llama)"
-    )
-    qkv_bias: bool = Field(False, description="biases on queries, keys and values (Qwen2.5)")
-    hidden_act: Literal["silu", "gelu_pytorch_tanh"] = "silu"
-    layer_types: tuple[LayerType, ...] = Field(
-        ("full_attention",), min_length=1, description="attention of the layers, repeated over them"
-    )
-    sliding_window: int | None = Field(None, ge=1)
-    query_pre_attn_scalar: int | None = Field(
-        None, ge=1, description="attention scores are divided by its root; default: head_dim"
-    )
-    rope_theta: float = Field(10_000.0, gt=0)
-    rope_local_base_freq: float | None = Field(
-        None, gt=0, description="rope_theta of layers with a sliding window"
-    )
-    rope_scaling: RopeScaling | None = None
-    sandwich_norm: bool = Field(
-        False, description="another RMSNorm after attention and after the experts (Gemma 3)"
-    )
-    zero_centered_norm: bool = Field(
-        False, description="RMSNorm multiplies with 1 + weight (Gemma)"
-    )
-    scale_embeddings: bool = Field(
-        False, description="embeddings times the root of hidden_size (Gemma)"
-    )
-    rms_norm_eps: float = Field(1e-6, gt=0)
-    max_seq_len: int = Field(1024, ge=2, le=1 << 20)
-    tie_word_embeddings: bool = Field(
-        False, description="output head and embedding share their weights"
-    )
-    aux_loss_weight: float = Field(
-        0.01, ge=0, description="Switch load-balancing loss, eq. 4-6 of arXiv 2101.03961"
-    )
-    bias_rate: float = Field(
-        0.0,
-        ge=0,
-        le=1,
-        description="loss-free balancing, arXiv 2408.15664: change of each expert's bias in a step",
-    )
-    z_loss_weight: float = Field(
-        0.001, ge=0, description="router z-loss, eq. 5 of arXiv 2202.08906"
-    )
-    elastic: bool = Field(
-        False,
-        description="earlier layers also learn to answer, so that the first layers are a smaller model",
-    )
-
-    @property
-    def layout(self) -> Digest | None:
-        """Digest of the names and shapes that members share; None where they follow from this spec."""
-        return (
-            Digest(self.code.removeprefix("layout:")) if self.code.startswith("layout:") else None
-        )
-
-    @model_validator(mode="after")
-    def _check(self) -> ModelSpec:
-        if self.num_experts_per_token > self.num_experts:
-            raise ValueError(
-                f"num_experts_per_token {self.num_experts_per_token} is more than num_experts {self.num_experts}"
-            )
-        if self.num_experts_per_token == 1 and self.norm_topk_prob and self.num_experts > 1:
-            raise ValueError(
-                "num_experts_per_token = 1 needs norm_topk_prob = false: a constant weight gives the router no gradient"
-            )
-        if self.num_heads % self.num_kv_heads:
-            raise ValueError(
-                f"num_heads {self.num_heads} is no multiple of num_kv_heads {self.num_kv_heads}"
-            )
-        if "sliding_attention" in self.layer_types and self.sliding_window is None:
-            raise ValueError(
-                "layer_types has 'sliding_attention', which needs sliding_window, the number of tokens it reaches back"
-            )
-        if self.elastic and self.code != "decoder":
-            raise ValueError(
-                "elastic = true is for decentra's own decoder; members of this run bring their own model: leave it out"
-            )
-        return self
-
-    def layer_type(self, layer: int) -> LayerType:
-        return self.layer_types[layer % len(self.layer_types)]
+    layout: Digest | None = Field(None, description="digest of the names and shapes in the log")
+    num_experts: int = Field(1, ge=1, le=4096, description="in a layer; 1: all peers train all")
+    is_pretrained: bool = Field(False, description="the run began with trained weights")
+    size: ModelSize = ModelSize()
 
 
 class DataSpec(_Frozen):
@@ -202,6 +112,11 @@ class TrainSpec(_Frozen):
     beta1: float = Field(0.9, ge=0, lt=1)
     beta2: float = Field(0.95, ge=0, lt=1)
     grad_clip: float = Field(1.0, gt=0)
+    z_loss_weight: float = Field(0.001, ge=0, description="router z-loss, arXiv 2202.08906, eq. 5")
+    elastic: bool = Field(
+        False,
+        description="earlier layers also learn to answer, so the first layers are a smaller model",
+    )
 
 
 def bytes_per_s(text: str) -> float:
@@ -301,7 +216,20 @@ class CodecSpec(_Frozen):
 
 
 class PlacementSpec(_Frozen):
-    experts_per_peer: int = Field(4, ge=1, le=4096)
+    """Which peer trains which experts."""
+
+    num_shares: int | None = Field(
+        None,
+        ge=1,
+        le=4096,
+        description="cut the experts into this many shares, which never move; default: they move",
+    )
+    experts_per_peer: int | None = Field(
+        None,
+        ge=1,
+        le=4096,
+        description="default: one share where shares are fixed, else 4",
+    )
     adopt_s: float = Field(
         120.0,
         gt=0,
@@ -310,10 +238,11 @@ class PlacementSpec(_Frozen):
     frozen_experts: tuple[int, ...] = Field(
         (), description="experts that stay as the run began; their router rows learn on"
     )
-    mode: Literal["mirror"] = Field(
-        "mirror",
-        description="has no other value any more; stays, since it is part of each run's id",
-    )
+
+    @property
+    def has_fixed_shares(self) -> bool:
+        """Whether a peer keeps its experts for good, because they hold its data."""
+        return self.num_shares is not None
 
 
 class AdmissionSpec(_Frozen):
@@ -354,8 +283,18 @@ SHARED_SFT_ARGUMENTS = {
     "loss_type",
     "eos_token",
     "pad_token",
+    "router_aux_loss_coef",
 }
 MAX_EXPERT_GROUPS = 8  # where a peer trains enough of them
+MAX_FIXED_GROUPS = 32  # with fixed shares; the end of each share may add one
+DEFAULT_EXPERTS_PER_PEER = 4  # where placement moves
+
+
+def _cut_evenly(experts: tuple[int, ...], num_parts: int) -> list[tuple[int, ...]]:
+    """Returns consecutive parts whose sizes differ by one at most, the larger ones first."""
+    size, num_larger = divmod(len(experts), num_parts)
+    starts = [index * size + min(index, num_larger) for index in range(num_parts + 1)]
+    return [experts[start:end] for start, end in pairwise(starts)]
 
 
 class Manifest(_Frozen):
@@ -373,6 +312,10 @@ class Manifest(_Frozen):
     licence: str = Field("Apache-2.0", max_length=100)
     organiser: str = Field("", max_length=200)
     seed: int = Field(0, ge=0, lt=1 << 63)
+    recipe: Literal["pretrain", "finetune", "custom"] = Field(
+        "pretrain",
+        description="how peers train: windows of text, TRL's SFTTrainer, or scripts of their own",
+    )
     model: ModelSpec = ModelSpec()
     data: DataSpec = DataSpec()
     train: TrainSpec = TrainSpec()
@@ -420,10 +363,8 @@ class Manifest(_Frozen):
             raise ValueError(
                 f"sft.{private[0]} cannot be set for all members; {hint}. Each member sets others with 'join --sft'"
             )
-        if self.data.seq_len > self.model.max_seq_len:
-            raise ValueError(
-                f"data.seq_len {self.data.seq_len} is more than model.max_seq_len {self.model.max_seq_len}"
-            )
+        if self.model.layout is None:  # the number of experts is not known before 'init'
+            return self
         if outside := [
             e for e in self.placement.frozen_experts if not 0 <= e < self.model.num_experts
         ]:
@@ -436,13 +377,25 @@ class Manifest(_Frozen):
 
     def canonical_bytes(self) -> bytes:
         """UTF-8 JSON with sorted keys and no spaces: equal manifests give equal bytes."""
-        exclude = None if self.nonce else {"nonce"}  # runs that were made without one keep their id
-        return json.dumps(
-            self.model_dump(mode="json", exclude=exclude),
-            sort_keys=True,
-            separators=(",", ":"),
-            allow_nan=False,
-        ).encode()
+        fields = self.model_dump(mode="json")
+        return json.dumps(fields, sort_keys=True, separators=(",", ":"), allow_nan=False).encode()
+
+    @property
+    def layout_digest(self) -> Digest:
+        """Names the file with the tensors in the log. Raises ConfigError if there is none yet."""
+        if self.model.layout is None:
+            raise ConfigError(f"the manifest of '{self.name}' was not made by 'decentra init'")
+        return self.model.layout
+
+    @property
+    def is_adapter(self) -> bool:
+        """Whether peers train adapters on a frozen model, not whole weights."""
+        return any(name.endswith("adapter_config.json") for name in self.files)
+
+    @property
+    def shares_out_pretrained_experts(self) -> bool:
+        """Whether the run fine-tunes a mixture, with `models.experts` in place of its experts."""
+        return self.recipe == "finetune" and self.model.size.expert_parameters > 0
 
     @property
     def small_files(self) -> dict[str, tuple[Digest, ...]]:
@@ -472,22 +425,54 @@ class Manifest(_Frozen):
 
     def has_own_part(self, fragment: FragmentId) -> bool:
         """Whether members keep a part of what they learn there: in experts and adapters."""
-        module, is_adapter = (
-            module_of_fragment(fragment),
-            any(name.endswith("adapter_config.json") for name in self.files),
-        )
-        return module != STATISTICS and (is_adapter or bool(experts_of(module)))
+        module = module_of_fragment(fragment)
+        return module != STATISTICS and (self.is_adapter or bool(experts_of(module)))
+
+    @property
+    def experts_per_peer(self) -> int:
+        """The number of experts of a peer that asks for none; of unequal shares the largest."""
+        if self.placement.has_fixed_shares:
+            return self.default_share_size(0)
+        num_wanted = self.placement.experts_per_peer or DEFAULT_EXPERTS_PER_PEER
+        return min(num_wanted, self.model.num_experts)
+
+    def default_share_size(self, owner_index: int) -> int:
+        """Returns the number of experts that a new owner gets unless it asks for another.
+
+        Args:
+            owner_index: How many peers got a share before this one.
+        """
+        shares = self._even_shares()
+        if self.placement.experts_per_peer is not None:
+            return min(self.placement.experts_per_peer, sum(map(len, shares)))
+        return len(shares[owner_index % len(shares)])
+
+    def _even_shares(self) -> list[tuple[int, ...]]:
+        """Cuts the experts that are not frozen into ``num_shares`` parts, none of them empty."""
+        frozen = set(self.placement.frozen_experts)
+        trainable = tuple(e for e in range(self.model.num_experts) if e not in frozen)
+        return _cut_evenly(trainable, min(self.placement.num_shares or 1, len(trainable)))
+
+    def _groups_of_shares(self) -> tuple[tuple[int, ...], ...]:
+        """Cuts each share into groups, so that no group reaches into two shares."""
+        max_size = min(self.experts_per_peer, -(-self.model.num_experts // MAX_FIXED_GROUPS))
+        groups: list[tuple[int, ...]] = []
+        for experts in (*self._even_shares(), self.placement.frozen_experts):
+            # a fragment's name can only express neighbouring experts
+            for neighbours in consecutive_runs(experts):
+                groups += _cut_evenly(neighbours, -(-len(neighbours) // max_size))
+        return tuple(sorted(groups))
 
     def expert_groups(self) -> tuple[tuple[int, ...], ...]:
         """Experts that are placed together and travel as one fragment, so that a round of 128 costs
         what one of 8 does.
 
         No group has more experts than a peer is to train; frozen ones, which are not trained, are
-        among themselves.
+        among themselves. With fixed shares, each of the ``num_shares`` shares is whole groups.
         """
-        size = max(
-            1, min(self.placement.experts_per_peer, -(-self.model.num_experts // MAX_EXPERT_GROUPS))
-        )
+        if self.placement.has_fixed_shares:
+            return self._groups_of_shares()
+        size = min(self.experts_per_peer, -(-self.model.num_experts // MAX_EXPERT_GROUPS))
         frozen = set(self.placement.frozen_experts)
         groups: list[list[int]] = []
         for expert in range(self.model.num_experts):
@@ -537,9 +522,9 @@ class PeerConfig(_Frozen):
         default_factory=dict,
         description="arguments of trl.SFTConfig, in a run that fine-tunes a pretrained model",
     )
-    bits: Literal[32, 16, 4] | None = Field(
+    bits: Literal[32, 16, 8, 4] | None = Field(
         None,
-        description="precision of the frozen weights under an adapter; default: as many as fit",
+        description="precision of frozen weights; default: as many as fit",
     )
     min_members: int | None = Field(
         None,

@@ -53,6 +53,30 @@ def is_trained(module: ModuleId, experts: Collection[int]) -> bool:
     return all(expert in experts for expert in experts_of(module))
 
 
+def consecutive_runs(experts: Collection[int]) -> list[tuple[int, ...]]:
+    """Returns the distinct experts in order, split wherever a number is missing."""
+    runs: list[list[int]] = []
+    for expert in sorted(set(experts)):
+        if runs and runs[-1][-1] == expert - 1:
+            runs[-1].append(expert)
+        else:
+            runs.append([expert])
+    return [tuple(run) for run in runs]
+
+
+def format_experts(experts: Collection[int]) -> str:
+    """Returns the experts for people, such as "0-7,12"."""
+    return ",".join(
+        str(run[0]) if len(run) == 1 else f"{run[0]}-{run[-1]}" for run in consecutive_runs(experts)
+    )
+
+
+def name_experts(experts: Collection[int]) -> str:
+    """Returns the experts for a sentence, such as "expert 3" or "experts 0-7"."""
+    noun = "expert" if len(experts) == 1 else "experts"
+    return f"{noun} {format_experts(experts)}"
+
+
 def module_of_fragment(fragment: FragmentId) -> ModuleId:
     return ModuleId(fragment.rsplit("/", 1)[0])
 

@@ -1,8 +1,8 @@
-"""``decentra`` with a changed model, for tests and benchmarks: ``python -m tests.altered pad_s=0.1
+"""``decentra`` with a changed loss, for tests and benchmarks: ``python -m tests.altered pad_s=0.1
 join INVITE``.
 
 pad_s=SECONDS      every training step takes this much longer, so that many members fit on one machine
-nan_steps=A-B      the logits of these training steps are NaN
+nan_steps=A-B      the loss of these training steps is NaN
 climbs=1           gradients point the wrong way
 """
 
@@ -12,11 +12,12 @@ import sys
 import time
 from itertools import takewhile
 
-import torch
+from torch import Tensor, nn
 
 from decentra.cli.main import main
-from decentra.model.decoder import Decoder
-from decentra.model.output import ForwardOutput
+from decentra.config import TrainSpec
+from decentra.models.scratch import Loss, training_loss
+from decentra.training import pretrain
 
 PLAIN = ("-m", "decentra.cli.main")
 
@@ -31,26 +32,22 @@ def altered(**changes: object) -> tuple[str, ...]:
 
 
 def alter(*, pad_s: str = "0", nan_steps: str = "", climbs: str = "") -> None:
-    """Change the decoder of this process."""
+    """Changes the loss with which this process pretrains."""
     first, last = map(int, nan_steps.split("-")) if nan_steps else (0, 0)
-    plain_forward, num_steps = Decoder.forward, 0
+    num_steps = 0
 
-    def forward(self: Decoder, tokens_BT: torch.Tensor) -> ForwardOutput:
+    def altered_loss(model: nn.Module, tokens_BT1: Tensor, train: TrainSpec) -> Loss:
         nonlocal num_steps
-        output = plain_forward(self, tokens_BT)
-        if not torch.is_grad_enabled():
-            return output
+        total, cross_entropy = training_loss(model, tokens_BT1, train)
         num_steps += 1
         time.sleep(float(pad_s))
-        if climbs and output.logits_BTV.requires_grad:
-            output.logits_BTV.register_hook(lambda gradient: -gradient)
-        return (
-            output._replace(logits_BTV=output.logits_BTV * float("nan"))
-            if first <= num_steps <= last
-            else output
-        )
+        if climbs:
+            total = total - 2 * cross_entropy
+        if first <= num_steps <= last:
+            return Loss(total * float("nan"), cross_entropy * float("nan"))
+        return Loss(total, cross_entropy)
 
-    Decoder.forward = forward  # type: ignore[method-assign]
+    pretrain.training_loss = altered_loss
 
 
 if __name__ == "__main__":

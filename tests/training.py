@@ -1,32 +1,40 @@
-"""A short training of a decoder, outside any run: for tests that need a model that has learnt
-something.
-"""
+"""A short training outside any run, for tests that need a model that has learnt something."""
 
 from __future__ import annotations
 
+from typing import Any
+
+import torch
+
 from decentra.config import TrainSpec
 from decentra.data.windows import WindowSource
-from decentra.model.decoder import Decoder
-from decentra.model.optimizer import AdamW
-from decentra.training.pretrain import step
+from decentra.models.experts import unfreeze_experts
+from decentra.models.optimizer import make_optimizer
+from decentra.models.scratch import training_loss
+
+WARMUP_STEPS = 10
 
 
 def train(
-    model: Decoder, source: WindowSource, steps: int, *, lr: float = 1.4e-3, batch_size: int = 8
+    model: Any,
+    source: WindowSource,
+    steps: int,
+    *,
+    lr: float = 1.4e-3,
+    batch_size: int = 8,
+    elastic: bool = False,
 ) -> None:
-    """In place."""
+    """Trains all weights of the model in place, and leaves it in evaluation mode."""
+    settings = TrainSpec(elastic=elastic)
+    unfreeze_experts(model)
     model.train()
-    rules = TrainSpec()
-    optimizer = AdamW(model.parameters(), rules)
-    for number in range(steps):
-        assert (
-            step(
-                model,
-                optimizer,
-                source.next_batch(batch_size),
-                lr * min(1.0, (number + 1) / 10),
-                rules.grad_clip,
-            )
-            is not None
-        )
+    optimizer = make_optimizer(model, settings, is_orthogonal=False)
+    for step in range(steps):
+        for group in optimizer.param_groups:
+            group["lr"] = lr * min(1.0, (step + 1) / WARMUP_STEPS)
+        training_loss(model, source.next_batch(batch_size), settings).total.backward()
+        parameters = model.parameters()
+        torch.nn.utils.clip_grad_norm_(parameters, settings.grad_clip, error_if_nonfinite=True)
+        optimizer.step()
+        optimizer.zero_grad()
     model.eval()

@@ -131,7 +131,11 @@ def _parts(views: Sequence[SwarmView]) -> Iterator[SwarmView]:
         yield replace(view, members=view.members[:PART_MEMBERS])
         for first in range(PART_MEMBERS, len(view.members), PART_MEMBERS):
             yield replace(
-                view, members=view.members[first : first + PART_MEMBERS], gone=(), is_change=True
+                view,
+                members=view.members[first : first + PART_MEMBERS],
+                gone=(),
+                is_change=True,
+                shares=(),
             )
 
 
@@ -177,7 +181,10 @@ def together(views: Sequence[SwarmView]) -> SwarmView:
         tuple(peer for peer, one in newest.items() if one is None),
         max((view.revoked for view in views), key=len),
     )
-    return replace(views[-1], members=members, gone=gone, is_change=is_change, revoked=revoked)
+    shares = next((view.shares for view in reversed(views) if view.shares), ())
+    return replace(
+        views[-1], members=members, gone=gone, is_change=is_change, revoked=revoked, shares=shares
+    )
 
 
 @dataclass
@@ -211,7 +218,7 @@ class Service:
     _queue: asyncio.Queue[_Work] = field(init=False, default_factory=asyncio.Queue)
     _ticked_at: float = field(init=False, default=-1.0)
     _plan: Plan = field(init=False, default=Plan())
-    # merges of the trunk; members and fragments since
+    # the run's rounds; members and fragments since
     _merge: tuple[int, set[PeerId], int] = field(init=False, default=(0, set(), 0))
     # members of the newest merges that are not back yet
     _expected: set[PeerId] = field(init=False, default_factory=set)
@@ -607,7 +614,7 @@ class Service:
 
     def _log_entry(self, entry: log.Entry) -> None:
         match entry:
-            # for people a merge is one that moved the whole trunk, whatever entries it took
+            # for people a merge is a round (``log.num_rounds``), whatever entries it took
             case log.Merged(senders, moves):
                 number, members, num_fragments = self._merge
                 members, num_fragments = (

@@ -16,7 +16,6 @@ GROUPS = {
         "status": "members, losses, and what the run waits for",
         "pull": "fetch the model",
         "generate": "continue a text with it",
-        "export": "write it for transformers and vLLM",
     },
     "Members": {
         "show": "what a run is, and what leaves your machine",
@@ -31,7 +30,7 @@ GROUPS = {
         "bootstrap": "run another node for members to find each other",
         "demo": "a swarm on this machine",
     },
-    "Model builders": {"model": "import, upcycle, merge, combine, measure and take apart models"},
+    "Model builders": {"model": "upcycle, merge, combine, measure and take apart models"},
 }
 
 

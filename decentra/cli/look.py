@@ -60,23 +60,12 @@ async def watch_status(
 
 def describe_run(invite: Invite, manifest: Manifest, link: Link) -> dict[str, Any]:
     """For a look before joining: sizes in bytes, steps, and the data that leave the machine."""
-    from decentra.delta.packet import max_packet_bytes
-    from decentra.doctor.forecast import up_bytes_per_round
-    from decentra.ids import is_trained
-    from decentra.model.decoder import layout_for
+    from decentra.cli.needs import describe_model, describe_needs
+    from decentra.doctor.forecast import needs
 
-    spec, packets = manifest.model, 0.0
-    num_parameters = num_trained = None
-    if spec.code == "decoder":
-        layout = layout_for(manifest)
-        num_parameters = layout.num_elements
-        count = manifest.placement.experts_per_peer
-        mine = [f for f in layout.fragments if is_trained(f.module, range(count))]
-        num_trained = sum(f.num_elements for f in mine)
-        packets = up_bytes_per_round(manifest, layout)
-        everything = sum(max_packet_bytes(f, manifest.codec_name) for f in layout.fragments)
-    else:
-        everything = 0
+    size = manifest.model.size
+    base = manifest.hub or "a model that the host has"
+    share = manifest.experts_per_peer / manifest.model.num_experts
     return {
         "ok": True,
         "run": manifest.run_id(),
@@ -86,17 +75,18 @@ def describe_run(invite: Invite, manifest: Manifest, link: Link) -> dict[str, An
         "organiser": manifest.organiser or f"the holder of run key {invite.run_public.hex()[:16]}",
         "services": list(invite.services),
         "bootstrap": list(invite.bootstrap),
-        "model": spec.model_dump(),
-        "num_parameters": num_parameters,
-        "num_parameters_trained": num_trained,
+        "recipe": manifest.recipe,
+        "model": manifest.model.model_dump(),
+        "summary": describe_model(manifest),
+        "num_parameters": size.logged_dense + size.logged_experts,
+        "num_parameters_trained": size.logged_dense + round(share * size.logged_experts),
         "data": manifest.data.model_dump(mode="json", exclude={"held_out"}),
         "inner_steps": manifest.rounds.inner_steps,
         "codec": manifest.codec_name,
-        "up_bytes_per_round": packets,
-        "down_bytes_per_round": everything,
-        "first_download_bytes": 4 * num_parameters if num_parameters else None,
+        **needs(manifest),
+        "needs": describe_needs(manifest),
         "admission": manifest.admission.mode,
-        "fine_tunes": None if manifest.sft is None else manifest.hub or "a model that the host has",
+        "fine_tunes": base if manifest.recipe == "finetune" else None,
         "stop": manifest.stop.model_dump(),
         "clock_offset_s": round(link.clock_offset_s, 2),
         "leaves_your_machine": "compressed weight differences, counts of steps and tokens, training loss, addresses and the peer's name; never text",
@@ -111,29 +101,50 @@ async def show(invite: Invite) -> dict[str, Any]:
 def generate_text(
     folder: Path, prompt: str, num_tokens: int, temperature: float, top_k: int | None, seed: int
 ) -> str:
-    """The answer of the model in a folder to ``prompt``, or its continuation. ``temperature`` 0:
-    always the likeliest token. Raises ConfigError.
-    """
-    from decentra.hf.files import CONFIG, read_json
-    from decentra.model.whole import MEMBERS
-    from decentra.workshop.adapters import is_parts
+    """Returns a model's continuation of a prompt, or its answer if it has a chat template.
 
+    Args:
+        folder: A model, an adapter, or what `model add-expert` or `pull --whole` wrote.
+        prompt: The text to continue, or the question.
+        num_tokens: The most tokens to add.
+        temperature: 0 always takes the likeliest token.
+        top_k: Sample from this many of the likeliest tokens. None: from all.
+        seed: For sampling.
+
+    Raises:
+        ConfigError: The folder holds no model that can read this prompt.
+        IntegrityError: Its files are not as decentra wrote them.
+    """
+    import transformers
+
+    from decentra.models.generate import generate
+    from decentra.models.whole import peer_files
+    from decentra.training.run import load_tokenizer
+    from decentra.workshop.adapters import Model, is_parts
+
+    prompt = prompt.encode(errors="replace").decode()  # arguments may hold bytes that are no UTF-8
     if is_parts(folder):
-        return _answered(folder, prompt, num_tokens, temperature, top_k, seed)
-    _check_model(folder)
-    is_ours = (folder / CONFIG).is_file() and read_json(folder / CONFIG).get(
-        "model_type"
-    ) == "decentra"
-    return (_continued if is_ours or any((folder / MEMBERS).glob("*.safetensors")) else _answered)(
-        folder, prompt, num_tokens, temperature, top_k, seed
-    )
+        adapters = Model(folder, load_fitting)
+        part = adapters.part_for(prompt)
+        print(f"answered by {part or 'the base model'}", file=sys.stderr)
+        tokenizer: Any = adapters.states.tokenizer
+        prompt_T = _encode_prompt(tokenizer, prompt)
+        model: Any = adapters.using(part)
+    else:
+        _check_model(folder)
+        tokenizer = load_tokenizer(folder)
+        prompt_T = _encode_prompt(tokenizer, prompt)
+        model = _best_of_ensemble(folder, prompt_T) if peer_files(folder) else load_fitting(folder)
+
+    transformers.set_seed(seed)
+    new_N = generate(model, prompt_T, num_tokens, temperature=temperature, top_k=top_k)
+    text = str(tokenizer.decode(new_N, skip_special_tokens=True))
+    return f"\n{text}" if tokenizer.chat_template else text
 
 
 def _check_model(folder: Path) -> None:
-    """Raises ConfigError for no folder, IntegrityError for files that are not as decentra wrote
-    them.
-    """
-    from decentra.hf.checkpoint import CARD, verify
+    """Raises ConfigError for no folder, IntegrityError for files that differ from their card."""
+    from decentra.models.folder import CARD, verify
 
     if not folder.is_dir():
         raise ConfigError(f"{folder}: no such folder; get a model with 'decentra pull'")
@@ -141,101 +152,44 @@ def _check_model(folder: Path) -> None:
         verify(folder)
 
 
-def _continued(
-    folder: Path, prompt: str, num_tokens: int, temperature: float, top_k: int | None, seed: int
-) -> str:
-    """With our decoder, for a model that no class of transformers computes."""
-    from decentra.data.tokens import tensor_of
-    from decentra.hf.checkpoint import open_checkpoint
-    from decentra.model.decoder import model_of
-    from decentra.model.generate import continued
-    from decentra.model.whole import whole_in
-
-    with open_checkpoint(folder) as opened:
-        tokenizer, model = opened.tokenizer(), model_of(opened.state(), opened.spec)
-    text_T = tensor_of(tokenizer.encode(prompt.encode(errors="replace")))
-    if (whole := whole_in(folder, model, opened.manifest.data.seq_len)) is not None:
-        whole.use(chosen := whole.choose(text_T))
-        print(
-            f"continues with the experts of {chosen}"
-            if chosen
-            else "continues with the common model",
-            file=sys.stderr,
-        )
-    return tokenizer.decode(
-        continued(
-            model, text_T, num_tokens, temperature=temperature, top_k=top_k, seed=seed
-        ).tolist()
-    )
-
-
-def _answered(
-    folder: Path, prompt: str, num_tokens: int, temperature: float, top_k: int | None, seed: int
-) -> str:
-    """In the model's own chat template where it has one. Its weights get as many bits as fit into
-    memory.
-    """
-    import transformers
-
-    from decentra.training.run import load_tokenizer
-    from decentra.workshop.adapters import Model, is_parts
-
-    transformers.set_seed(seed)
-    if is_parts(folder):
-        opened = Model(folder, load_fitting)
-        part = opened.part_for(prompt)
-        print(f"answered by {part or 'the base model'}", file=sys.stderr)
-        tokenizer: Any = opened.states.tokenizer
-        model: Any = opened.using(part)
-    else:
-        tokenizer, model = load_tokenizer(folder), load_fitting(folder)
+def _encode_prompt(tokenizer: Any, prompt: str) -> Any:
+    """Returns the tokens, int64 [T], in the tokenizer's chat template if it has one."""
     if tokenizer.chat_template:
-        asked = tokenizer.apply_chat_template(
+        encoded = tokenizer.apply_chat_template(
             [{"role": "user", "content": prompt}],
             add_generation_prompt=True,
             return_tensors="pt",
             return_dict=True,
         )
     else:
-        asked = tokenizer(prompt, return_tensors="pt")
-    choice = (
-        {"do_sample": True, "temperature": temperature, "top_k": top_k or 0}
-        if temperature
-        else {"do_sample": False}
-    )
-    said = model.generate(**asked.to(model.device), max_new_tokens=num_tokens, **choice)[
-        0, asked["input_ids"].shape[1] :
-    ]
-    text = str(tokenizer.decode(said, skip_special_tokens=True))
-    return f"\n{text}" if tokenizer.chat_template else text
+        encoded = tokenizer(prompt, return_tensors="pt")
+    prompt_T = encoded["input_ids"][0]
+    if not len(prompt_T):
+        raise ConfigError("the prompt gives no tokens; does the model's folder have its tokenizer?")
+    return prompt_T
+
+
+def _best_of_ensemble(folder: Path, prompt_T: Any) -> Any:
+    """Returns the model from `pull --whole`, with the weights that predict the prompt best."""
+    from decentra.models.folder import open_checkpoint
+    from decentra.models.whole import whole_in
+    from decentra.workshop.looking import model_of
+
+    with open_checkpoint(folder) as checkpoint:
+        model = model_of(checkpoint.config, checkpoint)
+    whole = whole_in(folder, model, checkpoint.manifest.data.seq_len)
+    assert whole is not None
+    peer = whole.choose(prompt_T)
+    weights = f"the experts of {peer}" if peer else "the common model"
+    print(f"continues with {weights}", file=sys.stderr)
+    return whole.use(peer)
 
 
 def load_fitting(source: Path | str) -> Any:
-    """A pretrained model, or an adapter on its own, in the precision that fits this machine. Raises
-    ConfigError.
-    """
-    import transformers
+    """Returns a model, or an adapter on its base, in the precision that fits this machine."""
+    from decentra.training.loading import load_for_inference
 
-    from decentra.doctor.machine import bits_that_fit
-    from decentra.hf.files import read_json
-    from decentra.hf.pretrained import config_of, load_model, num_parameters, precision
-
-    file = Path(source) / "adapter_config.json"
-    adapter = read_json(file) if file.is_file() else {}
-    base = "@".join(
-        part for part in (adapter.get("base_model_name_or_path"), adapter.get("revision")) if part
-    )
-    bits, _ = bits_that_fit(*num_parameters(config_of(base or source)))
-    if not adapter:
-        return load_model(source, **precision(bits))
-    try:
-        return transformers.AutoModelForCausalLM.from_pretrained(
-            source, trust_remote_code=False, **precision(bits)
-        )
-    except (OSError, ValueError, KeyError) as error:
-        raise ConfigError(
-            f"{source}: transformers cannot load this model: {str(error).strip()[:500]}"
-        ) from None
+    return load_for_inference(source)
 
 
 def evaluate_checkpoint(folder: Path, texts: Sequence[str] = ()) -> dict[str, Any]:
@@ -248,11 +202,11 @@ def evaluate_checkpoint(folder: Path, texts: Sequence[str] = ()) -> dict[str, An
     from decentra.data.domains import embedded_domains
     from decentra.data.tokens import tensor_of
     from decentra.errors import DataError
-    from decentra.hf.checkpoint import open_checkpoint
-    from decentra.model.decoder import model_of
-    from decentra.model.evaluate import evaluate
-    from decentra.model.whole import whole_in
+    from decentra.models.evaluate import evaluate
+    from decentra.models.folder import open_checkpoint
+    from decentra.models.whole import whole_in
     from decentra.workshop import adapters
+    from decentra.workshop.looking import model_of
     from decentra.workshop.texts import judged
 
     if adapters.is_parts(folder):
@@ -264,11 +218,9 @@ def evaluate_checkpoint(folder: Path, texts: Sequence[str] = ()) -> dict[str, An
         )
     _check_model(folder)
     with open_checkpoint(folder) as opened:
-        data, tokenizer, model = (
-            opened.manifest.data,
-            opened.tokenizer(),
-            model_of(opened.state(), opened.spec),
-        )
+        data = opened.manifest.data
+        tokenizer = opened.tokenizer()
+        model = model_of(opened.config, opened)
     names = texts or [name for name in data.domains if name in embedded_domains()]
     if not names:
         raise DataError(

@@ -1,4 +1,4 @@
-"""The organiser's commands: init, host, bootstrap, invite, revoke, stop, rollback. Arguments in,
+"""The organiser's commands: host, bootstrap, invite, revoke, stop, rollback. Arguments in,
 one call out.
 """
 
@@ -16,13 +16,11 @@ from decentra.cli.app import (
     JsonOpt,
     LogJsonOpt,
     RunDirArg,
-    SftOpt,
     VerboseOpt,
     app,
     invite_of,
     join_line,
     logging_to,
-    sft_arguments,
 )
 from decentra.cli.output import print_json
 from decentra.errors import ConfigError
@@ -30,194 +28,10 @@ from decentra.hosts import host_name, listen_multiaddresses, multiaddress
 from decentra.invite import is_invite
 from decentra.system import shell
 
-# windows; the last: of all members together (tests/bench/LOG.md, 21 December 2026)
-LEAST_BATCH, MOST_BATCH, ALL_BATCHES = 4, 8, 16
-
 ServiceOpt = Annotated[
     list[str] | None,
     typer.Option(help="host:port of the averaging service; default: the host's last"),
 ]
-
-
-@app.command()
-def init(
-    run_dir: RunDirArg,
-    source: Annotated[
-        Path | None,
-        typer.Option(
-            "--from", help="a run.toml to start from; default: RUN_DIR/run.toml, else the defaults"
-        ),
-    ] = None,
-    settings: Annotated[
-        list[str] | None, typer.Option("--set", help="section.key=value, over the file; repeatable")
-    ] = None,
-    model: Annotated[
-        str | None,
-        typer.Option(
-            help="a pretrained model to fine-tune, a folder or a name on the Hugging Face Hub; or a mixture that 'decentra model upcycle' made"
-        ),
-    ] = None,
-    full: Annotated[
-        bool, typer.Option("--full", help="fine-tune all weights instead of a LoRA adapter")
-    ] = False,
-    sft: SftOpt = None,
-    chat_template: Annotated[
-        Path | None,
-        typer.Option(
-            help="a Jinja file, instead of the pretrained model's template for chats, or where it has none"
-        ),
-    ] = None,
-    tokenizer: Annotated[
-        Path | None,
-        typer.Option(
-            help="a tokenizer.json for a model from nothing; default: the checkpoint's, else bytes are tokens"
-        ),
-    ] = None,
-    members: Annotated[
-        int | None,
-        typer.Option(
-            min=1, help="machines that you expect; chooses the batch of a model from nothing"
-        ),
-    ] = None,
-    upload: Annotated[
-        str | None,
-        typer.Option(
-            help="their usual uplink; default: 10mbit. Merges are so far apart that packets take half of it"
-        ),
-    ] = None,
-    as_json: JsonOpt = False,
-) -> None:
-    """Make a run: run.toml, run.key (keep it safe), manifest.json and the first weights."""
-    from decentra.delta.codec import SPARSE
-    from decentra.doctor.forecast import needs, rate_warning
-    from decentra.hf.checkpoint import is_mixture
-    from decentra.model.decoder import layout_for
-    from decentra.status.terminal import count, size
-    from decentra.training.create import create
-
-    values = (
-        []
-        if members is None
-        else [f"train.batch_size={max(LEAST_BATCH, min(MOST_BATCH, ALL_BATCHES // members))}"]
-    )
-    values += ([] if upload is None else [f'rounds.up="{upload}"']) + list(settings or ())
-    if members and model is not None:
-        raise ConfigError("init: --members is for models from nothing; leave it out")
-    if model is not None and not is_mixture(model):
-        if source or tokenizer:
-            raise ConfigError(
-                "init: --from and --tokenizer are for models that decentra trains itself; leave them out"
-            )
-        _init_finetuning(run_dir, model, full, values, sft_arguments(sft), chat_template, as_json)
-        return
-    if full or sft or chat_template:
-        raise ConfigError(
-            "init: --full, --sft and --chat-template are for a run that fine-tunes a pretrained model; name it with --model"
-        )
-    run, manifest = create(
-        run_dir, source, values, None if model is None else Path(model), tokenizer
-    )
-    layout = layout_for(manifest)
-    need = needs(manifest, layout)
-    if as_json:
-        print_json(
-            {
-                "ok": True,
-                "run": manifest.run_id(),
-                "dir": str(run_dir),
-                "num_parameters": layout.num_elements,
-            }
-            | need
-        )
-        return
-    print(
-        f"run {manifest.run_id()[:12]} '{manifest.name}' in {run_dir}: {count(layout.num_elements)} parameters are trained"
-    )
-    an_hour = (
-        f", at most {need['up_mb_per_hour']:.0f} MB an hour" if "up_mb_per_hour" in need else ""
-    )
-    print(
-        f"a member sends {size(need['up_bytes_per_round'])} a round{an_hour}, and needs {size(need['disk_bytes'])} of disk"
-    )
-    rounds, train = manifest.rounds, manifest.train
-    if rounds.every_s:
-        some = (
-            "; members send their largest changes first"
-            if manifest.codec.name is None and manifest.codec_name in SPARSE
-            else ""
-        )
-        print(
-            f"merges are {rounds.every_s:g} s apart at least; members' lines are taken to send {rounds.up} (--upload){some}"
-        )
-    if members:
-        print(
-            f"a step reads {train.batch_size} windows of text: the more members there are, the fewer each needs (--members)"
-        )
-    if warning := rate_warning(manifest):
-        print(warning, file=sys.stderr)
-    print(f"keep {run.run_key_file} safe: it is the only proof that this run is yours")
-    print(f"next: {shell('decentra', 'host', run_dir, '--address', 'YOUR_PUBLIC_NAME')}")
-
-
-def _init_finetuning(
-    run_dir: Path,
-    model: str,
-    is_full: bool,
-    settings: list[str],
-    arguments: dict[str, Any],
-    chat_template: Path | None,
-    as_json: bool,
-) -> None:
-    from transformers.utils import logging
-
-    from decentra.doctor.forecast import needs
-    from decentra.runs.rundir import RunDir
-    from decentra.status.terminal import count, size
-    from decentra.training.create_tuned import TEMPLATE_FILE, create_run
-
-    logging.disable_progress_bar()  # type: ignore[no-untyped-call]
-    try:
-        template = None if chat_template is None else chat_template.read_text("utf-8-sig")
-    except (OSError, UnicodeDecodeError) as error:
-        raise ConfigError(f"--chat-template {chat_template}: {error}") from None
-    manifest = create_run(
-        run_dir,
-        model,
-        is_full=is_full,
-        settings=settings,
-        arguments=arguments,
-        chat_template=template,
-    )
-    layout = RunDir(run_dir).layout(manifest)
-    need = needs(manifest, layout)
-    if as_json:
-        print_json(
-            {
-                "ok": True,
-                "run": manifest.run_id(),
-                "dir": str(run_dir),
-                "num_parameters": layout.num_elements,
-            }
-            | need
-        )
-        return
-    what = "all weights" if is_full else "a LoRA adapter"
-    print(
-        f"run '{manifest.name}' in {run_dir} fine-tunes {what} of {model}: {count(layout.num_elements)} parameters"
-    )
-    print(
-        f"a member sends {size(need['up_bytes_per_round'])} each {manifest.rounds.inner_steps} training steps"
-    )
-    if (
-        manifest.files.get(TEMPLATE_FILE)
-        and template is None
-        and not (Path(model) / TEMPLATE_FILE).exists()
-    ):
-        print(
-            "the model has no chat template: chats are written as 'User: ...' and 'Assistant: ...' (another one: --chat-template FILE)"
-        )
-    print(f"keep {RunDir(run_dir).run_key_file} safe: it is the only proof that this run is yours")
-    print(f"next: {shell('decentra', 'host', run_dir, '--address', 'YOUR_PUBLIC_NAME')}")
 
 
 def _own_address() -> str:
@@ -268,7 +82,7 @@ def host(
 
     run, where = RunDir(run_dir), host_name(address or _own_address())
     listening = host_name(listen or _any_interface(where))
-    is_brought = run.manifest().model.layout is not None and run.manifest().sft is None
+    is_brought = run.manifest().recipe == "custom"
 
     def ready(invite: Any, bootstrap: str, service: str, pages: tuple[str, str]) -> None:
         line = invite.encode() if invite is not None else None

@@ -1,5 +1,5 @@
-"""The model builders' commands: import, export, verify, upcycle, merge, soup, slice, add-expert,
-route, forget, inspect.
+"""The model builders' commands: verify, upcycle, merge, soup, slice, add-expert, route, forget and
+inspect.
 
 Arguments in, one call out; what they do is in ``workshop``.
 """
@@ -8,23 +8,17 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any
 
 import typer
 
-from decentra.cli.app import JsonOpt, TextOpt, app, model_app
+from decentra.cli.app import JsonOpt, TextOpt, model_app
 from decentra.cli.output import print_json, print_table
 from decentra.errors import ConfigError
 
-SourceArg = Annotated[
-    Path,
-    typer.Argument(
-        help="a checkpoint's folder: of decentra, or of Hugging Face (see import)", metavar="DIR"
-    ),
-]
+SourceArg = Annotated[Path, typer.Argument(help="a Hugging Face model's folder", metavar="DIR")]
 TargetArg = Annotated[Path, typer.Argument(help="folder to write", metavar="OUT")]
 SeedOpt = Annotated[int, typer.Option(min=0)]
-Dtype = Literal["fp32", "fp16", "bf16"]
 
 
 def _say(line: str) -> None:
@@ -47,56 +41,13 @@ def _as_text(value: Any) -> str:
     return ", ".join(map(_as_text, value)) if isinstance(value, list) else str(value)
 
 
-@model_app.command("import")
-def import_(source: SourceArg, target: TargetArg, as_json: JsonOpt = False) -> None:
-    """Read a Hugging Face model (Llama, Qwen, Gemma 3, Mistral, Mixtral, OLMoE) exactly. Example:
-    decentra model import Qwen3-0.6B my-dense
-    """
-    from decentra.workshop import making
-
-    _done(
-        making.convert(source, target, "import"), as_json, "dir", "kind", "num_parameters", "unused"
-    )
-
-
-@app.command()
-def export(
-    source: SourceArg,
-    target: TargetArg,
-    dtype: Annotated[
-        Dtype | None, typer.Option(help="precision of the weights; default: as in the source")
-    ] = None,
-    as_json: JsonOpt = False,
-) -> None:
-    """Write a checkpoint that transformers and vLLM load, with a model card. Example: decentra
-    export my-model my-model-hf
-    """
-    import torch
-
-    from decentra.workshop import making
-
-    chosen = (
-        None
-        if dtype is None
-        else {"fp32": torch.float32, "fp16": torch.float16, "bf16": torch.bfloat16}[dtype]
-    )
-    _done(
-        making.convert(source, target, "export", chosen),
-        as_json,
-        "dir",
-        "kind",
-        "num_parameters",
-        "files",
-    )
-
-
 @model_app.command()
 def verify(source: SourceArg, as_json: JsonOpt = False) -> None:
     """Compare a checkpoint's files with the hashes in its card. Example: decentra model verify
     my-model
     """
-    from decentra.hf.checkpoint import open_checkpoint
-    from decentra.hf.checkpoint import verify as verified
+    from decentra.models.folder import open_checkpoint
+    from decentra.models.folder import verify as verified
 
     files = verified(source)
     open_checkpoint(source).weights.__exit__()
@@ -206,7 +157,7 @@ def soup_(
 
 def _default_texts(folder: Path) -> tuple[str, ...]:
     from decentra.data.domains import embedded_domains
-    from decentra.hf.checkpoint import open_checkpoint
+    from decentra.models.folder import open_checkpoint
 
     with open_checkpoint(folder) as opened:
         return tuple(d for d in opened.manifest.data.domains if d in embedded_domains())

@@ -6,34 +6,36 @@ import asyncio
 import shutil
 import tempfile
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import asdict, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import safetensors.torch
+import torch
 from torch import Tensor
 
-from decentra.delta.flat import scatter
+from decentra.config import Manifest
 from decentra.delta.packet import decode_packet, max_packet_bytes
 from decentra.errors import ConfigError, RejectedPayload, Unreachable
-from decentra.hf.checkpoint import save_checkpoint
-from decentra.hf.pretrained import ADAPTER
 from decentra.hf.result import FROZEN, copy_model, merge_adapter, write_result
-from decentra.ids import FragmentId
+from decentra.ids import FragmentId, experts_of
 from decentra.invite import Invite
 from decentra.member.exchange import Get
 from decentra.member.versions import Version
 from decentra.member.weights import decode_weights
-from decentra.model.decoder import layout_for
-from decentra.model.whole import MEMBERS
+from decentra.models.whole import MEMBERS
 from decentra.modular.layout import Fragment, Layout, unpack_layout
 from decentra.processes.access import patiently
 from decentra.protocol import log
 from decentra.protocol.log import Standing
+from decentra.protocol.removal import Removal, plan_removal
 from decentra.status.averaged import NUM_LINES, mean_of_last, state_of, updates_before
 from decentra.status.reading import fetch_status
 from decentra.training.fetch import PATIENCE_S, Reader, fetch_model, reading
+from decentra.training.results import Trained, write_merged_mixture, write_mixture, write_pretrained
 
 
 async def pull(
@@ -44,122 +46,177 @@ async def pull(
     is_last: bool = False,
     member: str | None = None,
     is_whole: bool = False,
+    without: Sequence[str] = (),
 ) -> dict[str, Any]:
-    """The mean of the last weights as a model's folder; every byte that comes is verified against
-    its digest.
+    """Writes a run's model as a folder. Every byte that comes is verified against its digest.
 
-    ``is_merged``: of an adapter's run, one whole model instead of the adapter. ``is_last``: the
-    newest weights, which a model that members brought always has. ``member``: the version of this
-    one. ``is_whole``: the versions of all members as well.
+    Args:
+        invite: Leads to the run.
+        target: The folder.
+        is_merged: Write one whole model instead of an adapter.
+        is_last: Take the newest weights. A run that pretrains otherwise gives the mean of the last.
+        member: Take the version of this peer.
+        is_whole: Also write the versions of all peers.
+        without: Peers whose experts are set back to those of the base model.
+
+    Raises:
+        ConfigError: The options do not fit the run.
+        Unreachable: The host does not answer.
     """
     async with reading(invite) as run:
-        manifest, shapes = run.manifest, run.manifest.model.layout
-        if is_merged and (ADAPTER not in manifest.files or manifest.sft is None):
-            what = (
-                "the run does not have the base model"
-                if ADAPTER in manifest.files
-                else "the run's model is whole"
-            )
-            raise ConfigError(
-                f"--merge joins an adapter with its base model, and {what}; leave it out"
-            )
-        if member is not None and is_whole:
-            raise ConfigError("--member gives one version and --whole all of them: leave one out")
+        manifest = run.manifest
+        _check_options(manifest, is_merged, member is not None, is_whole, bool(without))
         versions = await _versions(run, member) if member is not None or is_whole else {}
         absolute = await asyncio.to_thread(target.absolute)
         with written_whole(target) as folder:
             await _last_rounds(run)
-            layout = (
-                layout_for(manifest)
-                if shapes is None
-                else unpack_layout(await run.file(shapes), manifest)
-            )
-            found = {one.id: await _newest(run, one) for one in layout.fragments}
-            vectors, standings = (
-                {f: vector_N for f, (vector_N, _) in found.items()},
-                {f: standing for f, (_, standing) in found.items()},
-            )
-            num_averaged = (
-                1
-                if is_last or shapes is not None
-                else await _average(run, layout, vectors, standings)
-            )
+            layout = unpack_layout(await run.file(manifest.layout_digest), manifest)
+            vectors, standings = await _newest_weights(run, layout)
+            about: dict[str, Any] = {
+                "num_rounds": log.num_rounds(standings.values()),
+                "rounds": {fragment: one.num_moves for fragment, one in standings.items()},
+                "weights": {fragment: one.weights for fragment, one in standings.items()},
+            }
+            num_averaged = 1
+            if manifest.recipe == "pretrain" and not is_last:
+                num_averaged = await _average(run, layout, vectors, standings)
             if member is not None:
-                for fragment, change_N in (
-                    await _changes(run, layout, standings, versions[member])
-                ).items():
+                changes = await _changes(run, layout, standings, versions[member])
+                for fragment, change_N in changes.items():
                     vectors[fragment].add_(change_N)
-            state = state_of(layout, vectors)
-            about: dict[str, Any] = {"rounds": {f: one.num_moves for f, one in standings.items()}}
-            about["weights"] = {f: one.weights for f, one in standings.items()}
-            if shapes is not None:
-                about["base"] = await _save_brought(run, invite, folder, state, absolute, is_merged)
+            if without:
+                about["without"] = asdict(await _set_back(run, layout, vectors, without))
+
+            trained = await _trained(run, folder, state_of(layout, vectors))
+            if manifest.recipe == "pretrain":
+                # In this thread, where Ctrl-C arrives.
+                write_pretrained(folder, trained, await _lineage(run, about))
+            elif is_merged:
+                await _write_merged(invite, folder, trained)
+                about["base"] = None
             else:
-                _, snap = await fetch_status(run.client, manifest)
-                num_members = sum(m["role"] == "trainer" for m in snap["members"])
-                of_run = {
-                    "id": manifest.run_id(),
-                    "name": manifest.name,
-                    "num_members": num_members,
-                    "num_tokens": snap["num_tokens"],
-                }
-                # in this thread, where Ctrl-C arrives
-                save_checkpoint(
-                    folder,
-                    manifest,
-                    state.items(),
-                    {"made_by": "swarm", "run": of_run | about},
-                    await run.small_files(),
-                )
+                base = await _base_of_adapter(invite, manifest, folder, absolute)
+                about["base"] = _write_trained(folder, trained, base)
+
             for name, version in versions.items() if is_whole else ():
                 try:
                     changes = await _changes(run, layout, standings, version)
                 except (RejectedPayload, Unreachable) as error:
-                    run.events.emit(
-                        "operation-failed",
-                        what=f"reading the version of {name}, which is left out",
-                        why=str(error),
-                    )
+                    what = f"reading the version of {name}, which is left out"
+                    run.events.emit("operation-failed", what=what, why=str(error))
                     continue
-                await _save_version(run, folder, name, layout, vectors, changes, absolute)
+                _write_version(folder, name, trained, layout, vectors, changes, absolute)
     return {
         "ok": True,
         "dir": str(target),
         "versions": sorted(versions),
         "run": manifest.run_id(),
-        "num_parameters": sum(t.numel() for t in state.values()),
+        "num_parameters": layout.num_elements,
         "num_averaged": num_averaged,
+        "is_adapter": manifest.is_adapter and not is_merged,
         "num_bytes": 4 * layout.num_elements,
         **about,
     }
 
 
-async def _save_brought(
-    run: Reader,
-    invite: Invite,
-    folder: Path,
-    state: Mapping[str, Tensor],
-    target: Path,
-    is_merged: bool,
-) -> str | None:
-    """Write the model as its members have it. Returns where the base model of an adapter is; empty
-    where only they know that.
-    """
-    files, base, frozen = await run.small_files(), run.manifest.hub, None
+def _check_options(
+    manifest: Manifest, is_merged: bool, has_member: bool, is_whole: bool, has_without: bool
+) -> None:
+    if is_merged and not (manifest.is_adapter and manifest.recipe == "finetune"):
+        why = "the run's model is whole"
+        if manifest.is_adapter:
+            why = "the run does not have the base model"
+        raise ConfigError(f"--merge joins an adapter with its base model, and {why}; leave it out")
+    if is_merged and is_whole:
+        raise ConfigError(
+            "--whole gives adapters for the base model, not for a merged one: leave out --merge"
+        )
+    if has_member and is_whole:
+        raise ConfigError("--member gives one version and --whole all of them: leave one out")
+    if has_without and not manifest.placement.has_fixed_shares:
+        raise ConfigError(
+            "--without sets back a peer's own experts, and in this run no peer owns any. "
+            "'decentra rollback --before NAME' takes a run back to before a peer's first delta"
+        )
+    if has_without and (has_member or is_whole):
+        raise ConfigError("--without is for the common model: leave out --member and --whole")
+
+
+async def _newest_weights(
+    run: Reader, layout: Layout
+) -> tuple[dict[FragmentId, Tensor], dict[FragmentId, Standing]]:
+    vectors = {}
+    standings = {}
+    for fragment in layout.fragments:
+        vectors[fragment.id], standings[fragment.id] = await _newest(run, fragment)
+    return vectors, standings
+
+
+async def _set_back(
+    run: Reader, layout: Layout, vectors: dict[FragmentId, Tensor], names: Sequence[str]
+) -> Removal:
+    """Gives the experts of these peers the weights with which the run began."""
+    swarm, _ = await run.client.status()
+    removal = plan_removal(
+        swarm.shares, names, has_shared_weights=run.manifest.model.size.logged_dense > 0
+    )
+    for fragment in layout.fragments:
+        if set(experts_of(fragment.module)) & set(removal.experts):
+            first = Get(run.manifest.genesis[fragment.id])
+            fetch = partial(run.host.fetch, first, 4 * fragment.num_elements)
+            vectors[fragment.id] = decode_weights(
+                fragment, await patiently(fetch, PATIENCE_S, run.events)
+            )
+    return removal
+
+
+async def _trained(run: Reader, folder: Path, state: Mapping[str, Tensor]) -> Trained:
+    """Fetches what goes with the trained tensors. Large files are put beside `folder`."""
+    frozen = None
     if FROZEN in run.manifest.files:
-        await run.save(FROZEN, frozen := folder.with_name(FROZEN))
-    if ADAPTER in files and run.manifest.sft is not None and base is None:
-        source = await fetch_model(invite, with_weights=True)
-        base = str(source) if is_merged else f"{target}/base"
-        if not is_merged:
-            (folder / "base").mkdir()
-            copy_model(source, folder / "base")
-    if not is_merged:
-        return write_result(folder, files, state, frozen, base)
-    (adapter := folder.with_name("adapter")).mkdir()
-    write_result(adapter, files, state, frozen, base)
-    merge_adapter(adapter, base or "", folder)
-    return None
+        frozen = folder.with_name(FROZEN)
+        await run.save(FROZEN, frozen)
+    return Trained(run.manifest, await run.small_files(), state, frozen)
+
+
+async def _lineage(run: Reader, about: Mapping[str, Any]) -> dict[str, Any]:
+    _, status = await fetch_status(run.client, run.manifest)
+    of_run = {
+        "id": run.manifest.run_id(),
+        "name": run.manifest.name,
+        "num_members": sum(member["role"] == "trainer" for member in status["members"]),
+        "num_tokens": status["num_tokens"],
+    }
+    return {"made_by": "swarm", "run": of_run | dict(about)}
+
+
+async def _base_of_adapter(
+    invite: Invite, manifest: Manifest, folder: Path, target: Path
+) -> str | None:
+    """Returns where an adapter's base model is. One that only the host has is put into `folder`."""
+    if manifest.hub is not None or not (manifest.is_adapter and manifest.recipe == "finetune"):
+        return manifest.hub
+    (folder / "base").mkdir()
+    copy_model(await fetch_model(invite, with_weights=True), folder / "base")
+    return f"{target}/base"
+
+
+def _write_trained(folder: Path, trained: Trained, base: str | None) -> str | None:
+    """Writes the model as its peers have it. Returns the name of an adapter's base model."""
+    if trained.manifest.shares_out_pretrained_experts:
+        return write_mixture(folder, trained, base)
+    return write_result(folder, trained.files, trained.state, trained.frozen, base)
+
+
+async def _write_merged(invite: Invite, folder: Path, trained: Trained) -> None:
+    base = trained.manifest.hub or str(await fetch_model(invite, with_weights=True))
+    if trained.manifest.shares_out_pretrained_experts:
+        write_merged_mixture(folder, trained, base)
+        return
+    adapter = folder.with_name("adapter")
+    adapter.mkdir()
+    _write_trained(adapter, trained, base)
+    merge_adapter(adapter, base, folder)
 
 
 async def _versions(run: Reader, member: str | None) -> dict[str, Version]:
@@ -188,36 +245,32 @@ async def _changes(
     return found
 
 
-async def _save_version(
-    run: Reader,
+def _write_version(
     folder: Path,
     name: str,
+    trained: Trained,
     layout: Layout,
     common: Mapping[FragmentId, Tensor],
     changes: Mapping[FragmentId, Tensor],
     target: Path,
 ) -> None:
-    """Beside the model: an adapter as PEFT loads it, or for our decoder what is added to its
-    experts.
-    """
-    (place := folder / MEMBERS).mkdir(exist_ok=True)
-    if run.manifest.model.layout is None:
-        added = {
-            slot.name: values.bfloat16()
-            for f, change_N in changes.items()
-            for slot, values in scatter(change_N, layout[f])
+    """Writes a peer's version beside the model: of a run that pretrains, only the differences."""
+    place = folder / MEMBERS
+    place.mkdir(exist_ok=True)
+    if trained.manifest.recipe == "pretrain":
+        differences = {
+            fragment: changes.get(fragment, torch.zeros_like(vector_N))
+            for fragment, vector_N in common.items()
         }
+        changed = {slot.name for fragment in changes for slot in layout[fragment].slots}
+        state = state_of(layout, differences)
+        added = {key: state[key].bfloat16() for key in changed}
         safetensors.torch.save_file(added, place / f"{name}.safetensors")
         return
     (place / name).mkdir()
-    base = f"{target}/base" if (folder / "base").is_dir() else run.manifest.hub
-    frozen = folder.with_name(FROZEN)
-    state = state_of(
-        layout, {fragment: common[fragment] + changes.get(fragment, 0.0) for fragment in common}
-    )
-    write_result(
-        place / name, await run.small_files(), state, frozen if frozen.exists() else None, base
-    )
+    base = f"{target}/base" if (folder / "base").is_dir() else trained.manifest.hub
+    vectors = {fragment: common[fragment] + changes.get(fragment, 0.0) for fragment in common}
+    _write_trained(place / name, replace(trained, state=state_of(layout, vectors)), base)
 
 
 async def _newest(run: Reader, fragment: Fragment) -> tuple[Tensor, Standing]:

@@ -24,7 +24,7 @@ from decentra.cli.app import (
 from decentra.cli.output import print_json
 from decentra.errors import ConfigError
 
-OF_MIXTURES = ("experts", "num_experts", "domain", "shared_fraction", "threads")
+OF_PRETRAINING = ("domain", "shared_fraction", "threads")
 
 
 def _peer_config(path: Path | None, given: dict[str, Any]) -> Any:
@@ -112,7 +112,7 @@ def join(
     bits: Annotated[
         int | None,
         typer.Option(
-            help="precision of the frozen weights, where an adapter is trained: 32, 16 or 4; default: as many as fit"
+            help="precision of frozen weights: 32, 16, 8 (experts only) or 4; default: as many as fit"
         ),
     ] = None,
     min_members: Annotated[
@@ -154,7 +154,7 @@ def join(
     peer = _peer_config(config, given)
 
     def log(line: Any) -> None:
-        from decentra.processes.access import state_dir
+        from decentra.runs.state import state_dir
         from decentra.status.logs import LOG_FILE, log_few_lines
 
         logging_to(verbose, log_json)
@@ -204,38 +204,45 @@ def _train(
 
 def _check_options(manifest: Any, peer: Any) -> None:
     """Raises ConfigError for options that this run cannot use."""
-    if manifest.sft is not None:
-        if given := next(
-            (
-                key
-                for key in OF_MIXTURES
-                if getattr(peer, key) != type(peer).model_fields[key].default
-            ),
-            None,
-        ):
-            raise ConfigError(
-                f"--{given.replace('_', '-')} is for runs that train a mixture of experts; this one fine-tunes a pretrained model"
-            )
-        if not peer.data:
-            raise ConfigError(
-                "this run fine-tunes a pretrained model on its members' own data: give yours with --data"
-            )
-    elif manifest.model.layout is not None:
+    if manifest.recipe == "custom":
         raise ConfigError(
-            f"members of run '{manifest.name}' bring their own training loops: put decentra.Swarm(INVITE, model, optimizer) around yours"
+            f"members of run '{manifest.name}' bring their own training loops: "
+            "put decentra.Swarm(INVITE, model, optimizer) around yours"
         )
+    if manifest.recipe == "finetune":
+        _check_finetuning_options(manifest, peer)
     elif peer.sft:
         raise ConfigError(
-            f"--sft is for runs that fine-tune a pretrained model; '{manifest.name}' trains with settings of its own"
+            "--sft is for runs that fine-tune a pretrained model; "
+            f"'{manifest.name}' trains with settings of its own"
         )
-    elif peer.num_experts is not None and peer.num_experts > manifest.model.num_experts:
+    if peer.num_experts is not None and peer.num_experts > manifest.model.num_experts:
         raise ConfigError(
             f"--num-experts {peer.num_experts}: this run has {manifest.model.num_experts}"
         )
-    elif peer.experts is not None:
+    if peer.experts is not None:
         from decentra.protocol.placement import check_experts
 
         check_experts(peer.experts, manifest.expert_groups(), manifest.placement.frozen_experts)
+
+
+def _check_finetuning_options(manifest: Any, peer: Any) -> None:
+    for key in OF_PRETRAINING:
+        if getattr(peer, key) != type(peer).model_fields[key].default:
+            raise ConfigError(
+                f"--{key.replace('_', '-')} is for runs from scratch; "
+                "this one fine-tunes a pretrained model"
+            )
+    asks_for_experts = peer.experts is not None or peer.num_experts is not None
+    if asks_for_experts and not manifest.shares_out_pretrained_experts:
+        raise ConfigError(
+            "--experts and --num-experts are for runs that share out the experts of a mixture; "
+            "in this one all peers train the same weights"
+        )
+    if not peer.data:
+        raise ConfigError(
+            "this run fine-tunes a pretrained model on its members' own data: give yours with --data"
+        )
 
 
 @app.command()

@@ -19,6 +19,7 @@ import torch
 from decentra.cli.output import print_json
 from decentra.errors import ConfigError, DecentraError, ExitCode
 from decentra.processes import interrupt
+from decentra.runs.state import expected_share_size
 from decentra.swarm.beside import MemberProcess, processes, shared_memory
 from decentra.training.folder import fetched_model
 
@@ -132,9 +133,8 @@ def run(
         assert manifest is not None
         check(manifest)
         stopping = Stopping()
-        swarm, num_steps, losses = (_finetune if manifest.sft is not None else _pretrain)(
-            invite, manifest, peer, stopping
-        )
+        recipe = _finetune if manifest.recipe == "finetune" else _pretrain
+        swarm, num_steps, losses = recipe(invite, manifest, peer, stopping)
     except DecentraError:
         if stopping is None or not stopping.why:
             raise
@@ -208,17 +208,18 @@ def _pretrain(
 
     losses, said_s = [(0, 0.0)], [0.0]
 
-    def join(model: Any) -> Swarm:
-        waits, least = peer.max_steps is None, peer.min_members or 1
-        stopping.swarm = Swarm(
+    def join(model: Any, optimizer: Any) -> Swarm:
+        swarm = Swarm(
             invite,
             model,
+            optimizer,
             name=peer.name or "peer",
-            wait_for_others=waits,
-            min_members=least,
+            wait_for_others=peer.max_steps is None,
+            min_members=peer.min_members or 1,
             options=_own_options(invite),
         )
-        return stopping.swarm  # type: ignore[no-any-return]
+        stopping.swarm = swarm
+        return swarm
 
     def say(step: int, loss: float) -> None:
         losses[-1] = step, loss
@@ -236,7 +237,7 @@ def _pretrain(
 
 
 def _finetune(
-    invite: str, _manifest: Manifest, peer: PeerConfig, stopping: Stopping
+    invite: str, manifest: Manifest, peer: PeerConfig, stopping: Stopping
 ) -> tuple[Swarm, int, list[float]]:
     import datasets
     from transformers.utils import logging
@@ -285,6 +286,7 @@ def _finetune(
                 list(peer.data),
                 [member],
                 peer.bits,
+                expected_share_size(manifest, peer),
                 **{"disable_tqdm": True} | arguments | peer.sft,
             )
             if trainer.eval_dataset is not None and member.swarm is not None:

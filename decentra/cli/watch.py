@@ -38,40 +38,30 @@ def show(invite: InviteArg, as_json: JsonOpt = False) -> None:
     if as_json:
         print_json(run)
         return
-    from decentra.status.terminal import count, size
-
-    model, data, num = run["model"], run["data"], run["num_parameters"]
-    has_decoder = model["code"] == "decoder"
-    shape = texts = "each member brings its own"
-    if run["fine_tunes"]:
-        shape, texts = f"fine-tunes {run['fine_tunes']}", "each member's own, given with --data"
-    if has_decoder:
-        trained = f"{count(num)} parameters ({count(run['num_parameters_trained'])} trained here)"
-        shape = f"{model['num_layers']} layers, {model['num_experts']} experts, {model['num_experts_per_token']} per token, {trained}"
+    data = run["data"]
+    texts = "each peer's own"
+    if run["recipe"] == "pretrain":
         unit = "tokens" if data["tokenizer"] else "bytes"
-        texts = f"{', '.join(data['domains'])}; windows of {data['seq_len']} {unit}, {data['shared_fraction']:.0%} of them common text"
+        texts = (
+            f"{', '.join(data['domains'])}; windows of {data['seq_len']} {unit}, "
+            f"{data['shared_fraction']:.0%} of them common text"
+        )
+    ends = [f"{key} {value}" for key, value in run["stop"].items() if value is not None]
     print_table(
         {
             "run": f"{run['name']}  {run['run'][:12]}",
             "about": run["description"] or "-",
             "run by": run["organiser"],
             "licence": run["licence"],
-            "model": shape,
+            "model": run["summary"],
             "data": texts,
-            "rounds": f"every {run['inner_steps']} steps, codec {run['codec']}",
-            "each round": f"at most {size(run['up_bytes_per_round'])} up, {size(run['down_bytes_per_round'])} down"
-            if num
-            else "depends on the model",
-            "to begin": f"{size(run['first_download_bytes'])} down"
-            if num
-            else "depends on the model",
-            "ends": ", ".join(f"{k} {v}" for k, v in run["stop"].items() if v is not None)
-            or "when the organiser says so",
+            **run["needs"],
+            "ends": ", ".join(ends) or "when the organiser says so",
             "leaves your machine": run["leaves_your_machine"],
         }
     )
     # not in the table, which would break it where the terminal ends
-    print(f"\njoin with:\n\n{join_line(line.encode(), not has_decoder and not run['fine_tunes'])}")
+    print(f"\njoin with:\n\n{join_line(line.encode(), run['recipe'] == 'custom')}")
 
 
 @app.command()
@@ -146,6 +136,12 @@ def pull(
             help="also the versions of all members; 'generate' chooses between their experts",
         ),
     ] = False,
+    without: Annotated[
+        list[str] | None,
+        typer.Option(
+            help="set back the experts that this peer trained; repeatable", metavar="NAME"
+        ),
+    ] = None,
     last: Annotated[
         bool, typer.Option("--last", help="the newest weights, not the mean of the last ones")
     ] = False,
@@ -155,14 +151,21 @@ def pull(
     """Fetch the model, verified, as a folder that transformers or PEFT load."""
     logging_to(verbose, False)
     from decentra.cli import pull as pulling
-    from decentra.model.whole import MEMBERS
+    from decentra.models.whole import MEMBERS
     from decentra.processes.running import run_once
+    from decentra.protocol.removal import Removal
     from decentra.status.terminal import count
 
     line = invite_of(invite)
     result = run_once(
         lambda: pulling.pull(
-            line, target, is_merged=merge, is_last=last, member=member, is_whole=whole
+            line,
+            target,
+            is_merged=merge,
+            is_last=last,
+            member=member,
+            is_whole=whole,
+            without=without or (),
         )
     )
     if as_json:
@@ -173,7 +176,7 @@ def pull(
             if result["num_averaged"] > 1
             else ""
         )
-        num = result["rounds"].get("trunk/0", 0)
+        num = result["num_rounds"]
         whose = f"{member}'s version, " if member else ""
         if whole:
             whose = f"the common model and the versions of {', '.join(result['versions']) or 'no member, since none has left'}, "
@@ -182,12 +185,15 @@ def pull(
         )
         if whole and result["versions"]:
             folder = target / MEMBERS / result["versions"][0]
-            adapter = f"each version is an adapter: PEFT loads one with model.load_adapter({str(folder)!r}, {folder.name!r})"
-            print(
-                adapter
-                if "base" in result
-                else f"'decentra generate {target} TEXT' takes the experts that fit the text best"
-            )
+            if result["is_adapter"]:
+                load = f"model.load_adapter({str(folder)!r}, {folder.name!r})"
+                print(f"each version is an adapter: PEFT loads one with {load}")
+            elif "base" in result:
+                print(f"each version is a whole model, such as {folder}")
+            else:
+                print(f"'decentra generate {target} TEXT' takes the experts that fit the text best")
+        if without:
+            print(Removal(**result["without"]).describe())
         if result.get("base") == "":
             print(
                 "the run does not know where the adapter's base model is: PeftModel.from_pretrained(BASE_MODEL, FOLDER) puts it on yours"
@@ -278,10 +284,13 @@ def demo(
     they made.
     """
     logging_to(False, False)
+    from transformers.utils import logging
+
     from decentra.cli.demo import Demo, report
     from decentra.cli.look import generate_text
     from decentra.processes.running import run_main
 
+    logging.disable_progress_bar()  # type: ignore[no-untyped-call]
     show = Demo(root.resolve(), num_peers, num_rounds)
     result = run_main(lambda stop: show.run(source, settings or (), stop))
     result["sample"] = generate_text(root / "model", "def ", 240, 0.7, 20, 0)

@@ -131,7 +131,7 @@ def load_tokenizer(path: Path, digest: Digest | None = None) -> FileTokenizer:
         data = path.read_bytes()
     except OSError as error:
         raise ConfigError(
-            f"{path}: cannot be read ({error.strerror}); the model needs its {TOKENIZER_FILE}; pull or import it again"
+            f"{path}: cannot be read ({error.strerror}); the model needs its {TOKENIZER_FILE}; pull or download it again"
         ) from None
     if digest is not None and digest_of(data) != digest:
         raise IntegrityError(
@@ -149,5 +149,5 @@ def check_vocabulary(tokenizer: Tokenizer, vocab_size: int, where: str) -> None:
     if tokenizer.digest is None and vocab_size > MAX_BYTE_VOCAB:
         raise ConfigError(
             f"{where}: the model has {vocab_size} tokens and no {TOKENIZER_FILE} is with it; read as bytes, text would mean nothing to it."
-            f" Put its {TOKENIZER_FILE} beside the original model and import that again"
+            f" Put its {TOKENIZER_FILE} into the model's folder"
         )

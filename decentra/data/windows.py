@@ -109,7 +109,7 @@ def source_for(
             f"run '{manifest.name}' has no embedded domains, so there is no common text; leave out shared_fraction"
         )
     own = _own_texts(manifest, config, common)
-    check_vocabulary(tokenizer, manifest.model.vocab_size, f"run '{manifest.name}'")
+    check_vocabulary(tokenizer, manifest.model.size.vocab_size, f"run '{manifest.name}'")
     fraction = spec.shared_fraction if config.shared_fraction is None else config.shared_fraction
     encoded = {text: tokenizer.encode(text) for text in common.values()}
     numbers = [

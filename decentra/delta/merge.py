@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from math import sqrt
 
 import torch
@@ -22,8 +22,8 @@ _AT_ONCE = 1 << 18  # elements
 HIDDEN_STEP = 1.5
 MOST_MEMBERS = 4  # more do not lengthen the step further
 MOST_ROWS = 256  # made orthogonal together: the time that a parameter takes grows with it
-# rows for tokens and experts, which are trained one by one
-_TABLE = re.compile(r"embed|lm_head|gate\.weight$")
+_TOKEN_TABLE = re.compile(r"embed|lm_head|\bw[tp]e\.")
+_ROUTER = re.compile(r"\b(gate|router)\.(\w+\.)?weight$")
 
 
 def merge(
@@ -57,7 +57,7 @@ def stretch(fragment: Fragment, merged_N: Tensor, num_members: float) -> None:
     longer = min(num_members, MOST_MEMBERS)
     for slot, values in scatter(merged_N, fragment):
         matrix = values.flatten(0, -2) if values.ndim > 1 else values[None]
-        if is_hidden(slot.name, matrix):
+        if is_hidden(slot.name, matrix.shape):
             parts = [
                 orthogonalised(part_1RN, 5) for part_1RN in torch.split(matrix[None], MOST_ROWS, 1)
             ]
@@ -66,11 +66,18 @@ def stretch(fragment: Fragment, merged_N: Tensor, num_members: float) -> None:
             values.mul_(longer)
 
 
-def is_hidden(name: str, matrix: Tensor) -> bool:
-    """True for a matrix inside a layer. Rows of embeddings, head and router belong to one token or
-    expert each, and stay as they are.
+def is_hidden(name: str, shape: Sequence[int]) -> bool:
+    """Whether a tensor is a matrix inside a layer, whose steps are made orthogonal.
+
+    Rows of embeddings, head and routers belong to one token or expert each, and stay as they are.
     """
-    return matrix.ndim == 2 and min(matrix.shape) > 1 and not _TABLE.search(name)
+    is_matrix = len(shape) == 2 and min(shape) > 1
+    return is_matrix and not _TOKEN_TABLE.search(name) and not is_router(name)
+
+
+def is_router(name: str) -> bool:
+    """Whether a parameter is a router's matrix, by the names that transformers gives those."""
+    return _ROUTER.search(name) is not None
 
 
 def orthogonalised(matrices_BMN: Tensor, num_steps: int) -> Tensor:

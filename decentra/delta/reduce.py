@@ -64,7 +64,7 @@ def make_update(
     outer, peers = manifest.outer_of(fragment.id), sorted(sent)
     tokens = tuple(map(sum, zip(*(sent[p].tokens for p in peers), strict=True)))
     update_N = torch.zeros(fragment.num_elements)
-    is_plain = manifest.model.layout is not None or any(one.is_reminder for one in sent.values())
+    is_plain = manifest.recipe != "pretrain" or any(one.is_reminder for one in sent.values())
     parts = {
         p: sent[p].delta.cut(fragment.spans) if len(tokens) > 1 else [sent[p].delta] for p in peers
     }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -44,14 +45,13 @@ async def examine(state_dir: Path, invite: Invite | None) -> list[Finding]:
 def _check_run(manifest: Manifest) -> list[Finding]:
     """Whether this machine's memory and embedded text fit the run."""
     from decentra.data.domains import differing_held_out
-    from decentra.doctor.forecast import needs, rate_warning
-    from decentra.model.decoder import layout_for
+    from decentra.doctor.forecast import needs, rate_warning, usual_workload
 
     found = []
-    if manifest.model.code == "decoder":
-        layout = layout_for(manifest)
-        need_bytes = int(needs(manifest, layout)["memory_bytes"])
-        found += machine.check_memory(need_bytes, need_bytes)
+    if manifest.recipe != "custom":
+        least = replace(usual_workload(manifest, bits=4), num_experts=1, place="disk")
+        least_bytes = int(needs(manifest, least)["memory_bytes"])
+        found += machine.check_memory(least_bytes, int(needs(manifest)["memory_bytes"]))
     if warning := rate_warning(manifest):
         found.append(
             Finding(

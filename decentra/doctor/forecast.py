@@ -1,93 +1,343 @@
-"""The costs of taking part in a run, whatever the machine, and how far apart its rounds have to be.
-Arithmetic only.
+"""The memory, disk and traffic that a run takes, and how far apart its rounds have to be.
+
+Arithmetic on the manifest only. `docs/experts.md` compares these figures with measured ones.
 """
 
 from __future__ import annotations
 
-from decentra.config import CodecSpec, Manifest, bytes_per_s
-from decentra.delta.codec import SPARSE
+from dataclasses import dataclass, replace
+from typing import Literal
+
+from decentra.config import CodecSpec, Manifest, ModelSize, bytes_per_s
+from decentra.delta.codec import CODECS, SPARSE
 from decentra.delta.packet import max_packet_bytes
 from decentra.delta.reduce import DENSE, codec_of_deltas
-from decentra.ids import is_trained
-from decentra.modular.layout import Fragment, Layout
+from decentra.doctor.finding import gib
+from decentra.errors import ConfigError
+from decentra.ids import experts_of
+from decentra.modular.layout import LARGE_ELEMENTS, Fragment, Layout
 
-# sizes of its deltas that a member sends in a round, at most: its own, and the updates that it
-# merges
-COPIES = 2.0
-# part of the largest packet: which positions are kept takes less room than it might
-SPARSE_SHARE = 0.85
+FLOAT_BYTES = 4
+BYTES_PER_WEIGHT = {32: 4.0, 16: 2.0, 8: 1.01, 4: 0.5625}  # with their scales
+SPARSE_SHARE = 0.85  # a usual sparse packet over the largest one
 HOUR_S = 3600.0
-# smaller models are trained with rates that are wrong for larger ones
-LARGE_HIDDEN_SIZE, MAX_TUNING_LR = 256, 2e-4
-# copies of the weights in a member's folder: two snapshots, the updates since, and one that is
-# being written; measured 4.7
-DISK_COPIES = 5.0
-# in memory, fp32: weights, gradients, moments and exchange (measured 4.8); or weights and exchange
-# alone
-TRAINED_COPIES, MIRRORED_COPIES = 6.0, 3.0
-PROCESS_BYTES = 1.2e9  # both processes of a member, without weights
+# Smaller models are trained with rates that are wrong for larger ones.
+LARGE_HIDDEN_SIZE = 256
+MAX_TUNING_LR = 2e-4
+SFT_BATCH_SIZE = 8  # the defaults of TRL
+SFT_MAX_LENGTH = 1024
+SFT_TILE_TOKENS = 4096  # TRL computes logits in tiles of this size
+SFT_TILE_WORDS = 32768
+
+# Sizes of processes without weights, measured on Linux.
+PEER_PROCESS_BYTES = 0.9e9  # the trainer with transformers and TRL, and its sidecar
+HOST_PROCESS_BYTES = 0.5e9
+DEVICE_CONTEXT_BYTES = 0.5e9  # an accelerator's runtime; not measured
+# In fp32 copies of the values concerned.
+TRAINER_COPIES = 4.0  # the weights, their gradient and two moments
+SIDECAR_COPIES = 2.0  # the committed weights and the vectors in flight
+DISK_COPIES = 5.0  # two snapshots, the updates since, and one being written; measured 4.7
+HOST_DISK_COPIES = DISK_COPIES + 5.0  # and the first weights and four older snapshots
+LOGITS_COPIES = 3.0  # the logits, their softmax and its gradient
+HEAP_FACTOR = 1.5  # what activations take of a CPU's heap, with the gaps between them
+
+Place = Literal["device", "host", "disk"]
 
 
-def up_bytes_per_round(manifest: Manifest, layout: Layout) -> float:
-    """Upper bound for the bytes that a member with the run's usual number of experts sends."""
-    return COPIES * sum(
-        _packet_bytes(manifest, f)
-        for f in layout.fragments
-        if is_trained(f.module, range(manifest.placement.experts_per_peer))
+@dataclass(frozen=True)
+class Workload:
+    """How a peer trains.
+
+    Attributes:
+        num_experts: Its share of the experts.
+        step_tokens: The tokens in one forward pass: the batch size times the length.
+        bits: Of frozen weights.
+        place: Of frozen experts. Without an accelerator, "device" is the machine's memory.
+        is_checkpointed: Activations are computed again in the backward pass.
+        has_accelerator: It computes on a device with memory of its own, in 16 bits.
+    """
+
+    num_experts: int
+    step_tokens: int
+    bits: int = 32
+    place: Place = "device"
+    is_checkpointed: bool = False
+    has_accelerator: bool = False
+
+
+@dataclass(frozen=True)
+class Memory:
+    """Bytes that a peer needs. Mapped files are left out, since the system can drop their pages."""
+
+    device_bytes: float
+    host_bytes: float
+
+    @property
+    def total_bytes(self) -> float:
+        return self.device_bytes + self.host_bytes
+
+
+def usual_workload(manifest: Manifest, bits: int = 32) -> Workload:
+    """Returns that of a peer on a CPU that changes no setting, with rows of full length."""
+    if manifest.recipe != "finetune":
+        step_tokens = manifest.train.batch_size * manifest.data.seq_len
+        return Workload(manifest.experts_per_peer, step_tokens, bits)
+    sft = manifest.sft or {}
+    batch_size = sft.get("per_device_train_batch_size") or SFT_BATCH_SIZE
+    length = sft.get("max_length") or SFT_MAX_LENGTH
+    step_tokens = int(batch_size) * int(length)
+    return Workload(manifest.experts_per_peer, step_tokens, bits, is_checkpointed=True)
+
+
+# ---------------------------------------------------------------- memory
+
+
+def activation_bytes(manifest: Manifest, workload: Workload) -> float:
+    """Returns what a step keeps for its backward pass."""
+    size = manifest.model.size
+    if workload.is_checkpointed:
+        layers = size.num_layers * size.hidden_size + 2 * size.layer_activations
+    else:
+        layers = size.num_layers * size.layer_activations
+    value_bytes = 2.0 if workload.has_accelerator else FLOAT_BYTES * HEAP_FACTOR
+    num_logits = workload.step_tokens * size.vocab_size
+    if manifest.recipe == "finetune":
+        num_logits = min(workload.step_tokens, SFT_TILE_TOKENS) * min(
+            size.vocab_size, SFT_TILE_WORDS
+        )
+    return workload.step_tokens * value_bytes * layers + FLOAT_BYTES * LOGITS_COPIES * num_logits
+
+
+def peer_memory(manifest: Manifest, workload: Workload) -> Memory:
+    """Returns the memory of a peer's two processes."""
+    size = manifest.model.size
+    share = workload.num_experts / manifest.model.num_experts
+    num_trained = size.logged_dense + share * size.logged_experts
+    num_of_others = (1 - share) * size.logged_experts
+
+    trainer_bytes = FLOAT_BYTES * TRAINER_COPIES * num_trained + activation_bytes(
+        manifest, workload
+    )
+    frozen_share = 1 - share
+    if manifest.is_adapter:
+        frozen_share = 1.0
+        # Each B has an A of about its size, and other peers' B are there without a gradient.
+        trainer_bytes += FLOAT_BYTES * (num_trained + 2 * num_of_others)
+    if manifest.is_adapter or not size.logged_dense:
+        trainer_bytes += _frozen_dense_bytes(size, workload)
+    frozen_bytes = frozen_share * size.expert_parameters * BYTES_PER_WEIGHT[workload.bits]
+
+    num_in_sidecar = num_trained if _is_large(size) else num_trained + num_of_others
+    host_bytes = PEER_PROCESS_BYTES + FLOAT_BYTES * SIDECAR_COPIES * num_in_sidecar
+    if workload.place == "device":
+        trainer_bytes += frozen_bytes
+    elif workload.place == "host":
+        host_bytes += frozen_bytes
+    if workload.has_accelerator:
+        return Memory(trainer_bytes + DEVICE_CONTEXT_BYTES, host_bytes)
+    return Memory(0.0, host_bytes + trainer_bytes)
+
+
+def _frozen_dense_bytes(size: ModelSize, workload: Workload) -> float:
+    """The few dense weights of a mixture are never quantised."""
+    compute_bytes = 2 if workload.has_accelerator else FLOAT_BYTES
+    if size.expert_parameters:
+        return compute_bytes * size.dense_parameters
+    if workload.bits >= 16:
+        return BYTES_PER_WEIGHT[workload.bits] * size.dense_parameters
+    num_plain = size.dense_parameters - size.quantizable_parameters
+    return compute_bytes * num_plain + BYTES_PER_WEIGHT[workload.bits] * size.quantizable_parameters
+
+
+def _is_large(size: ModelSize) -> bool:
+    """As `Layout.is_large`: experts that a process does not train are then mapped from disk."""
+    return size.logged_dense + size.logged_experts > LARGE_ELEMENTS
+
+
+def fit(manifest: Manifest, workload: Workload, free: Memory, bits: int | None) -> Workload:
+    """Chooses the bits and the place of frozen weights.
+
+    It takes the device with the most bits that fit, then host memory, then mapped files.
+
+    Args:
+        manifest: The run.
+        workload: Its `bits` and `place` are ignored.
+        free: The free memory of the machine.
+        bits: The user's choice, which is followed whether or not it fits.
+
+    Raises:
+        ConfigError: Nothing fits, or the model cannot have this number of bits.
+    """
+    is_mixture = manifest.model.size.expert_parameters > 0
+    if bits == 8 and not is_mixture:
+        raise ConfigError("--bits 8 is for the experts of a mixture; take 32, 16 or 4")
+    choices = [32, 16, 8, 4]
+    if workload.has_accelerator:
+        choices.remove(32)
+    if not is_mixture:  # these would compute in 16 bits, which takes a CPU many times as long
+        choices = [choices[0], 4]
+    places: tuple[Place, ...] = ("device", "host", "disk") if is_mixture else ("device",)
+    candidates = [
+        replace(workload, bits=choice, place=place)
+        for place in places
+        for choice in ([bits] if bits else choices)
+        if bits or place != "disk" or choice <= 16
+    ]
+    for candidate in candidates:
+        need = peer_memory(manifest, candidate)
+        if need.device_bytes <= free.device_bytes and need.host_bytes <= free.host_bytes:
+            return candidate
+    if bits:
+        return candidates[-1]
+    ways = (
+        "a smaller batch or length, fewer experts (--num-experts)"
+        if is_mixture
+        else "a smaller batch"
+    )
+    raise ConfigError(
+        f"{describe_memory(manifest, candidates[-1], free)}. "
+        f"Close other programs, or take {ways}, or a machine with more memory"
     )
 
 
-def needs(manifest: Manifest, layout: Layout) -> dict[str, float]:
-    """Bytes a round, of disk and of memory; megabytes an hour where rounds have a least distance."""
-    own = sum(
-        f.num_elements
-        for f in layout.fragments
-        if is_trained(f.module, range(manifest.placement.experts_per_peer))
-    )
-    up, every_s = up_bytes_per_round(manifest, layout), manifest.rounds.every_s
-    memory = PROCESS_BYTES + 4 * (
-        TRAINED_COPIES * own + MIRRORED_COPIES * (layout.num_elements - own)
-    )
-    found = {
-        "up_bytes_per_round": up,
-        "disk_bytes": 4 * DISK_COPIES * layout.num_elements,
-        "memory_bytes": memory,
+def describe_memory(manifest: Manifest, workload: Workload, free: Memory | None = None) -> str:
+    """Returns a sentence that says what a peer needs, and for what."""
+    conditions = [f"{workload.step_tokens} tokens a step"]
+    if workload.is_checkpointed:
+        conditions.append("activation checkpointing")
+    is_mixture = manifest.model.size.expert_parameters > 0
+    if is_mixture:
+        conditions.insert(0, f"{workload.num_experts} of {manifest.model.num_experts} experts")
+    if is_mixture or manifest.is_adapter:
+        place = {"device": "", "host": " in host memory", "disk": " on disk"}[workload.place]
+        conditions.append(f"frozen weights in {workload.bits} bits{place}")
+    need = peer_memory(manifest, workload)
+    amount = f"{gib(need.host_bytes)} of memory"
+    if workload.has_accelerator:
+        amount = f"{gib(need.device_bytes)} on the GPU and {amount}"
+    sentence = f"with {', '.join(conditions)}, a peer needs {amount}"
+    if free is None:
+        return sentence
+    available = gib(free.host_bytes)
+    if workload.has_accelerator:
+        available = f"{gib(free.device_bytes)} and {available}"
+    return f"{sentence}; {available} are free"
+
+
+# ---------------------------------------------------------------- traffic and disk
+
+
+def with_log_sizes(manifest: Manifest, layout: Layout) -> Manifest:
+    """Returns the manifest with the sizes that follow from its layout and codec."""
+    experts = [fragment for fragment in layout.fragments if experts_of(fragment.module)]
+    dense = [fragment for fragment in layout.fragments if not experts_of(fragment.module)]
+    sizes = {
+        "logged_dense": sum(fragment.num_elements for fragment in dense),
+        "logged_experts": sum(fragment.num_elements for fragment in experts),
+        "dense_delta_bytes": sum(_delta_bytes(manifest, fragment) for fragment in dense),
+        "expert_delta_bytes": sum(_delta_bytes(manifest, fragment) for fragment in experts),
     }
-    return found | ({"up_mb_per_hour": up / every_s * HOUR_S / 1e6} if every_s else {})
+    size = manifest.model.size.model_copy(update=sizes)
+    return manifest.model_copy(update={"model": manifest.model.model_copy(update={"size": size})})
+
+
+def _delta_bytes(manifest: Manifest, fragment: Fragment) -> int:
+    codec = codec_of_deltas(fragment, manifest)
+    return round(max_packet_bytes(fragment, codec) * (SPARSE_SHARE if codec in SPARSE else 1.0))
+
+
+def _update_over_delta(manifest: Manifest) -> float:
+    """Returns how many times larger an update is than a delta of the same tensors."""
+    spans = ((0, 1 << 20),)
+    merged = manifest.codec.merged or manifest.codec_name
+    return CODECS[merged].max_size(spans) / CODECS[manifest.codec_name].max_size(spans)
+
+
+def up_bytes_per_round(manifest: Manifest, num_experts: int | None = None) -> float:
+    """Returns about the most that a peer sends in a round.
+
+    Where all peers train a fragment, each sends its delta, and as a reducer one update's worth.
+    The only owner of an expert is its reducer: it sends no delta, but the update to all others.
+
+    Args:
+        manifest: The run.
+        num_experts: The peer's share; default: the run's.
+    """
+    size = manifest.model.size
+    usual_share = manifest.experts_per_peer / manifest.model.num_experts
+    share = usual_share if num_experts is None else num_experts / manifest.model.num_experts
+    update_factor = _update_over_delta(manifest)
+    expert_factor = 1 + update_factor
+    num_peers = manifest.placement.num_shares
+    if num_peers is not None:
+        num_owners = max(1.0, num_peers * usual_share)
+        # An update goes to the other peers and to the host.
+        expert_factor = (1 - 1 / num_owners) + update_factor * num_peers / num_owners
+    dense_bytes = (1 + update_factor) * size.dense_delta_bytes
+    return dense_bytes + expert_factor * share * size.expert_delta_bytes
+
+
+def needs(manifest: Manifest, workload: Workload | None = None) -> dict[str, float]:
+    """Returns the bytes of memory, disk and traffic of a peer and of the host.
+
+    Disk does not include a base model in the Hub's cache. `up_mb_per_hour` is there only where
+    rounds have a least distance.
+    """
+    workload = workload or usual_workload(manifest)
+    size = manifest.model.size
+    num_logged = size.logged_dense + size.logged_experts
+    num_mapped = size.logged_experts if _is_large(size) else 0
+    up_bytes = up_bytes_per_round(manifest, workload.num_experts)
+    update_bytes = _update_over_delta(manifest) * (size.dense_delta_bytes + size.expert_delta_bytes)
+    host_copies = SIDECAR_COPIES * (num_logged - num_mapped)
+    files_bytes = size.file_bytes
+    if workload.place == "disk":
+        files_bytes += round(size.expert_parameters * BYTES_PER_WEIGHT[workload.bits])
+    figures = {
+        "memory_bytes": peer_memory(manifest, workload).total_bytes,
+        "disk_bytes": FLOAT_BYTES * (DISK_COPIES * num_logged + num_mapped) + files_bytes,
+        "up_bytes_per_round": up_bytes,
+        "down_bytes_per_round": update_bytes + size.dense_delta_bytes,
+        "first_download_bytes": FLOAT_BYTES * num_logged + size.file_bytes,
+        "host_memory_bytes": HOST_PROCESS_BYTES + FLOAT_BYTES * host_copies,
+        "host_disk_bytes": FLOAT_BYTES * (HOST_DISK_COPIES * num_logged + num_mapped)
+        + size.file_bytes,
+        "host_down_bytes_per_round": update_bytes,
+    }
+    if manifest.rounds.every_s:
+        figures["up_mb_per_hour"] = up_bytes / manifest.rounds.every_s * HOUR_S / 1e6
+    return figures
 
 
 def for_home_lines(manifest: Manifest, layout: Layout) -> Manifest:
-    """Defaults: rounds so far apart that packets take half of a member's uplink, and deadlines that
-    such a line can keep.
+    """Returns the manifest with its sizes, and with default times that a home link can keep.
+
+    Rounds are so far apart that packets take half of a peer's uplink.
     """
-    if manifest.rounds.every_s is not None or not manifest.rounds.overlap:
+    manifest = with_log_sizes(manifest, layout)
+    rounds = manifest.rounds
+    if rounds.every_s is not None or not rounds.overlap:
         return manifest
-    # leaves nothing out
-    rounds, last = manifest.rounds, manifest.model_copy(update={"codec": CodecSpec(name=DENSE)})
-    every_s = round(up_bytes_per_round(manifest, layout) / (bytes_per_s(rounds.up) / 2), 1)
-    longest_s = max(every_s, round(up_bytes_per_round(last, layout) / bytes_per_s(rounds.up), 1))
-    late_s = {key: max(getattr(rounds, key), longest_s) for key in ("cut_off_s", "merge_s")}
-    return manifest.model_copy(
-        update={"rounds": rounds.model_copy(update={"every_s": every_s, **late_s})}
-    )
+    up_bytes_per_s = bytes_per_s(rounds.up)
+    every_s = round(up_bytes_per_round(manifest) / (up_bytes_per_s / 2), 1)
+    # The last deltas leave nothing out, so they are larger.
+    last = with_log_sizes(manifest.model_copy(update={"codec": CodecSpec(name=DENSE)}), layout)
+    longest_s = max(every_s, round(up_bytes_per_round(last) / up_bytes_per_s, 1))
+    times = {
+        "every_s": every_s,
+        "cut_off_s": max(rounds.cut_off_s, longest_s),
+        "merge_s": max(rounds.merge_s, longest_s),
+    }
+    return manifest.model_copy(update={"rounds": rounds.model_copy(update=times)})
 
 
 def rate_warning(manifest: Manifest) -> str:
-    """Words for a learning rate that would undo what a large model knew before the run; empty where
-    it is well.
-    """
-    if (
-        not manifest.files
-        or manifest.model.hidden_size < LARGE_HIDDEN_SIZE
-        or manifest.train.lr <= MAX_TUNING_LR
-    ):
+    """Returns a warning if the learning rate would undo what a large model knows, else ""."""
+    continues = manifest.recipe == "pretrain" and manifest.model.is_pretrained
+    is_large = manifest.model.size.hidden_size >= LARGE_HIDDEN_SIZE
+    if not (continues and is_large and manifest.train.lr > MAX_TUNING_LR):
         return ""
     return (
-        f"train.lr is {manifest.train.lr:g}, and this run began with a pretrained model: above {MAX_TUNING_LR:g} such models forget what they knew;"
-        " 2e-5 is a good start"
+        f"train.lr is {manifest.train.lr:g}, and this run began with a pretrained model: "
+        f"above {MAX_TUNING_LR:g} such models forget what they knew; 2e-5 is a good start"
     )
-
-
-def _packet_bytes(manifest: Manifest, fragment: Fragment) -> float:
-    codec = codec_of_deltas(fragment, manifest)
-    return max_packet_bytes(fragment, codec) * (SPARSE_SHARE if codec in SPARSE else 1.0)

@@ -17,7 +17,7 @@ from typing import Any
 import psutil
 
 from decentra.doctor.finding import Finding, Level, failure, gib
-from decentra.errors import ConfigError, DecentraError, PortTaken
+from decentra.errors import DecentraError, PortTaken
 from decentra.system import shell
 
 CGROUPS = Path("/sys/fs/cgroup")
@@ -25,8 +25,6 @@ GROUPS = Path("/proc/self/cgroup")
 FEW_DISK_BYTES, GOOD_DISK_BYTES = 1 << 30, 8 << 30  # the default blob budget has 8 GiB
 MAX_NAMED = 4  # runs whose size is said
 FEW_RAM_BYTES, GOOD_RAM_BYTES = 1 << 30, 2 << 30
-# a weight with its scales; training an adapter, besides the base model
-BYTES_OF_4_BITS, TRAINING_BYTES = 0.57, 1 << 30
 
 
 def without_p2p(check: str) -> Finding:
@@ -164,38 +162,8 @@ def check_memory(need_bytes: int | None = None, good_bytes: int = 0) -> list[Fin
     if need_bytes is None:
         fix = "close other programs, or join a run with a smaller model"
         return [_enough("memory", free_bytes, FEW_RAM_BYTES, GOOD_RAM_BYTES, "available", fix)]
-    fix = "close other programs; a peer holds as many experts as fit, and needs room for one"
+    fix = "close other programs, or join with fewer --bits or a smaller --num-experts"
     return [_enough("memory for this run", free_bytes, need_bytes, good_bytes, "available", fix)]
-
-
-def bits_that_fit(
-    num_parameters: int, num_embedded: int, wanted: int | None = None
-) -> tuple[int, str]:
-    """Bits of each frozen weight with which an adapter can be trained here, and a line for people.
-    ``num_embedded``: weights that never have 4 bits.
-
-    ``wanted``: by the user, whether or not they fit. Raises ConfigError where nothing does.
-    """
-    import torch
-
-    is_cuda = torch.cuda.is_available()
-    free_bytes, where = (
-        (torch.cuda.mem_get_info()[0], "on the GPU")
-        if is_cuda
-        else (free_memory_bytes(), "in memory")
-    )
-    need_bytes = 0.0
-    for bits in (wanted,) if wanted else (16, 4) if is_cuda else (32, 4):
-        each = bits / 8 if bits > 4 else BYTES_OF_4_BITS
-        need_bytes = (
-            (num_parameters - num_embedded) * each
-            + num_embedded * max(each, 2 if is_cuda else 4)
-            + TRAINING_BYTES
-        )
-        size = f"a model of {num_parameters / 1e6:,.0f} M parameters in {bits} bits needs {gib(need_bytes)}, {gib(free_bytes)} are free {where}"
-        if wanted or need_bytes <= free_bytes:
-            return bits, f"{size} (--bits)"
-    raise ConfigError(f"{size}: close other programs, or take a machine with more memory")
 
 
 def check_ports(ports: Sequence[int], host: str = "0.0.0.0") -> list[Finding]:

@@ -1,1 +1,1 @@
-"""Hugging Face checkpoints in and out, without transformers: names, shapes and config.json."""
+"""Hugging Face folders, pretrained models and adapters, as transformers and PEFT know them."""

@@ -10,14 +10,11 @@ import json
 from collections.abc import Iterator, Mapping
 from functools import cache
 from pathlib import Path
-from typing import Any
-
-import torch
 
 from decentra.config import Manifest
-from decentra.data.tokens import MAX_BYTE_VOCAB, NUM_BYTE_TOKENS, TOKENIZER_FILE
-from decentra.errors import ConfigError, IntegrityError
-from decentra.hf.files import CONFIG, INDEX
+from decentra.data.tokens import NUM_BYTE_TOKENS, TOKENIZER_FILE
+from decentra.errors import IntegrityError
+from decentra.hf.files import INDEX
 from decentra.ids import Digest, digest_of
 
 TOKENIZER_CONFIG = "tokenizer_config.json"
@@ -124,22 +121,15 @@ def without_code(name: str, data: bytes) -> bytes:
     ).encode()
 
 
-def dtype_of(config: Mapping[str, Any]) -> torch.dtype:
-    """The number format of the model's files. Raises ConfigError."""
-    name = str(config.get("dtype") or config.get("torch_dtype") or "float32")
-    if name not in ("float32", "float16", "bfloat16"):
-        raise ConfigError(
-            f"{CONFIG}: dtype {name[:40]!r}, expected float32, float16 or bfloat16; choose one with --dtype"
-        )
-    return getattr(torch, name)  # type: ignore[no-any-return]
+def complete(companions: Mapping[str, bytes], *, reads_bytes: bool) -> dict[str, bytes]:
+    """Returns the files, and what else transformers needs to read text as the model does.
 
-
-def complete(manifest: Manifest, found: Mapping[str, bytes]) -> dict[str, bytes]:
-    """``found``, and what transformers needs besides to read text as this model does: a tokenizer
-    for bytes, and the class that reads one.
+    Args:
+        companions: The contents of the model's small files, by name.
+        reads_bytes: The model's tokens are bytes, so it gets a tokenizer for those.
     """
-    files = dict(found)
-    if manifest.data.tokenizer is None and manifest.model.vocab_size <= MAX_BYTE_VOCAB:
+    files = dict(companions)
+    if reads_bytes:
         files[TOKENIZER_FILE] = byte_tokenizer()
     if TOKENIZER_FILE in files:
         files.setdefault(

@@ -11,7 +11,7 @@ import json
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import safetensors
 import safetensors.torch
@@ -52,7 +52,7 @@ class Weights:
     def __init__(self, folder: Path) -> None:
         """Raises ConfigError (no weights, a part is missing), IntegrityError (damaged)."""
         self.folder = folder
-        self._places: dict[str, _Place] = {}
+        self._files: dict[str, Any] = {}  # the opened file of each tensor
         index = read_json(folder / INDEX).get("weight_map") if (folder / INDEX).is_file() else {}
         if not isinstance(index, dict) or not all(
             isinstance(f, str) and "/" not in f and f != ".." for f in index.values()
@@ -65,13 +65,12 @@ class Weights:
                 opened = stack.enter_context(_opened(folder / file))
                 names = set(opened.keys())
                 missing -= names
-                for name in names:
-                    self._places |= _places_in(opened, name)
+                self._files |= dict.fromkeys(names, opened)
             if missing:
                 raise IntegrityError(
                     f"{folder}: {len(missing)} tensors of the index are in no file, {min(missing)} for one; fetch it again"
                 )
-            if not self._places:
+            if not self._files:
                 raise ConfigError(f"{folder}: its safetensors files hold no tensor")
             self._stack = stack.pop_all()
 
@@ -82,53 +81,19 @@ class Weights:
         self._stack.close()
 
     def __contains__(self, name: object) -> bool:
-        return name in self._places
+        return name in self._files
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._places)
+        return iter(self._files)
 
     def shape(self, name: str) -> tuple[int, ...]:
-        return self._places[name].shape
+        return tuple(self._files[name].get_slice(name).get_shape())
 
-    def __call__(self, name: str, rows: slice = slice(None)) -> Tensor:
+    def __call__(self, name: str, rows: slice | None = None) -> Tensor:
         """A tensor, or some of its rows."""
-        place = self._places[name]
-        if not place.shape:
-            return place.opened.get_tensor(place.name)  # type: ignore[no-any-return]
-        found = place.opened.get_slice(place.name)
-        return found[rows] if place.at == (slice(None),) else found[place.at][rows]  # type: ignore[no-any-return]
-
-
-class _Place(NamedTuple):
-    """Where a tensor is: all of one in a file, or a part of it."""
-
-    opened: Any
-    name: str
-    shape: tuple[int, ...]
-    at: tuple[int | slice, ...] = (slice(None),)
-
-
-def _places_in(opened: Any, name: str) -> dict[str, _Place]:
-    """A tensor, or the experts' matrices that transformers 5 has stacked: gate and up [E, 2I, D],
-    down [E, D, I].
-    """
-    shape = tuple(opened.get_slice(name).get_shape())
-    layer, _, part = name.rpartition(".")
-    if (
-        not layer.endswith(".experts")
-        or part not in ("gate_up_proj", "down_proj")
-        or len(shape) != 3
-    ):
-        return {name: _Place(opened, name, shape)}
-    parts = ("gate_proj", "up_proj") if part == "gate_up_proj" else ("down_proj",)
-    rows = shape[1] // len(parts)
-    return {
-        f"{layer}.{expert}.{one}.weight": _Place(
-            opened, name, (rows, shape[2]), (expert, slice(at * rows, (at + 1) * rows))
-        )
-        for expert in range(shape[0])
-        for at, one in enumerate(parts)
-    }
+        file = self._files[name]
+        tensor: Tensor = file.get_tensor(name) if rows is None else file.get_slice(name)[rows]
+        return tensor
 
 
 def _opened(path: Path) -> Any:

@@ -5,9 +5,12 @@ and with an adapter. Remote code is never run.
 from __future__ import annotations
 
 import json
+import tempfile
 import zlib
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from copy import deepcopy
 from fnmatch import fnmatch
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -22,6 +25,7 @@ from decentra.hf.files import CONFIG, INDEX, ONE, read_json
 from decentra.modular.layout import plain_name
 
 ADAPTER = "adapter/adapter_config.json"
+ADAPTER_WEIGHTS = "adapter_model.safetensors"
 # files in a repository on the Hub
 NOT_NEEDED = [f"*{suffix}" for suffix in LEFT_OUT] + ["onnx/*", "original/*"]
 MAX_HEADER_BYTES = 100 << 20  # the safetensors library has the same limit
@@ -55,6 +59,36 @@ def folder_of(model: str, *, with_weights: bool) -> tuple[Path, str | None]:
             f"{model}: no such folder, and the Hugging Face Hub gives no model of this name ({reason})"
         ) from None
     return folder, f"{name}@{folder.name}"
+
+
+def weights_folder(source: str) -> Path:
+    """Returns the folder with a model's weights, and downloads those that the cache lacks.
+
+    Args:
+        source: A folder, or NAME@COMMIT on the Hub.
+
+    Raises:
+        ConfigError: The Hub does not give them.
+    """
+    from huggingface_hub import hf_hub_download
+    from huggingface_hub.errors import EntryNotFoundError
+
+    if Path(source).is_dir():
+        return Path(source)
+    name, _, revision = source.partition("@")
+    download = partial(hf_hub_download, name, revision=revision or None)
+    try:
+        folder = Path(download(CONFIG)).parent
+        try:
+            file_names = set(read_json(Path(download(INDEX)))["weight_map"].values())
+        except EntryNotFoundError:
+            file_names = {ONE}
+        for file_name in sorted(file_names):
+            download(file_name)
+    except Exception as error:  # the Hub's client raises errors of a dozen classes
+        reason = str(error).strip()[:500]
+        raise ConfigError(f"{source}: the Hugging Face Hub gives no weights: {reason}") from None
+    return folder
 
 
 def found_as(name: str, known: Collection[str]) -> str | None:
@@ -153,25 +187,33 @@ def check_generates(config: Any) -> None:
         )
 
 
-def without_values(config: Any) -> Any:
-    """The model of a configuration on the meta device, which takes no memory. Raises ConfigError."""
+def without_values(config: Any, **arguments: Any) -> Any:
+    """Returns the model of a configuration on the meta device, where it takes no memory.
+
+    Args:
+        config: A configuration of transformers, which is not changed.
+        **arguments: For `from_config`, such as `dtype`.
+
+    Raises:
+        ConfigError: transformers cannot build this model.
+    """
     with torch.device("meta"):
-        return _built(config)
+        return _built(config, **arguments)
 
 
 def with_random_values(config: Any) -> Any:
-    """fp32."""
-    return _built(config).float()
+    """Returns the model of a configuration in fp32. Raises ConfigError."""
+    return _built(config, dtype=torch.float32)
 
 
-def _built(config: Any) -> Any:
+def _built(config: Any, **arguments: Any) -> Any:
     kind = class_of(config)
+    from_config = kind.from_config if kind.__name__.startswith("Auto") else kind._from_config
     try:
-        return kind.from_config(config) if kind.__name__.startswith("Auto") else kind(config)
-    except (ValueError, KeyError, ImportError, RuntimeError) as error:
-        raise ConfigError(
-            f"transformers cannot make this model: {str(error).strip()[:500]}"
-        ) from None
+        return from_config(deepcopy(config), **arguments)
+    except Exception as error:  # a constructor meets a wrong configuration in many ways
+        reason = str(error).strip()[:500]
+        raise ConfigError(f"transformers cannot make this model: {reason}") from None
 
 
 def config_of(source: Path | str) -> Any:
@@ -186,6 +228,21 @@ def config_of(source: Path | str) -> Any:
         ) from None
 
 
+def config_from_bytes(data: bytes) -> Any:
+    """Returns the configuration that a config.json describes. Raises ConfigError."""
+    from transformers import AutoConfig
+
+    with tempfile.TemporaryDirectory() as folder:
+        (Path(folder) / CONFIG).write_bytes(data)
+        try:
+            config = AutoConfig.from_pretrained(folder, trust_remote_code=False)
+        except Exception as error:  # configuration classes raise errors of many types
+            reason = str(error).strip()[:500]
+            raise ConfigError(f"transformers refuses this configuration: {reason}") from None
+    config.name_or_path = ""
+    return config
+
+
 def _place(source: Path | str) -> dict[str, Any]:
     name, _, revision = (
         (str(source), "", "") if Path(source).exists() else str(source).partition("@")
@@ -195,19 +252,6 @@ def _place(source: Path | str) -> dict[str, Any]:
         "revision": revision or None,
         "trust_remote_code": False,
     }
-
-
-def num_parameters(config: Any) -> tuple[int, int]:
-    """How many a model has, and how many of them are in its embeddings and head."""
-    model = without_values(config)
-    tables = {
-        id(one.weight): one.weight
-        for one in (model.get_input_embeddings(), model.get_output_embeddings())
-        if one is not None
-    }
-    return sum(parameter.numel() for parameter in model.parameters()), sum(
-        table.numel() for table in tables.values()
-    )
 
 
 def precision(bits: int) -> dict[str, Any]:
@@ -271,6 +315,27 @@ def drawn(name: str, shape: Sequence[int]) -> Tensor:
     """The values of an A by its name, fp32: the same in every version of numpy."""
     draws = np.random.RandomState(zlib.crc32(name.encode()))
     return torch.from_numpy(draws.uniform(-1.0, 1.0, tuple(shape)) / shape[1] ** 0.5).float()
+
+
+def loader_settings(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the entries of adapter_config.json that make PEFT load the class that was trained.
+
+    For a multimodal checkpoint `AutoPeftModelForCausalLM` builds the text model alone. Its tensors
+    have other names, so the adapter would be loaded without any effect.
+
+    Args:
+        config: The base model's config.json.
+    """
+    import transformers
+    from transformers.models.auto import modeling_auto
+
+    name = (config.get("architectures") or [""])[0]
+    causal = modeling_auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES.get(config.get("model_type", ""))
+    has_head = name not in modeling_auto.MODEL_MAPPING_NAMES.values()
+    if name == causal or not has_head or not hasattr(transformers, name):
+        return {}
+    auto_mapping = {"base_model_class": name, "parent_library": "transformers"}
+    return {"task_type": None, "auto_mapping": auto_mapping}
 
 
 def adapter_json(config: Any, base: str | None = None, revision: str | None = None) -> bytes:

@@ -24,7 +24,14 @@ from decentra.data.files import is_hub_name
 from decentra.errors import ConfigError
 from decentra.hf.companions import WEIGHTS, files_beside, without_code
 from decentra.hf.files import CONFIG, write_weights
-from decentra.hf.pretrained import ADAPTER, adapter_json, drawn, load_model
+from decentra.hf.pretrained import (
+    ADAPTER,
+    ADAPTER_WEIGHTS,
+    adapter_json,
+    drawn,
+    load_model,
+    loader_settings,
+)
 
 # for each tensor that members train: its name in the result -> name in the run, number format,
 # shape
@@ -142,18 +149,26 @@ def write_result(
     files = dict(files)
     names: Names = json.loads(files.pop(NAMES))
     tensors = _tensors(names, state, frozen)
-    config = json.loads(files.get(CONFIG, b"{}"))
-    if (adapter := files.pop(ADAPTER, None)) is None:
-        write_weights(folder, tensors)
-        needed = None
+    if ADAPTER in files:
+        contiguous = {name: value.contiguous() for name, value in tensors}
+        safetensors.torch.save_file(contiguous, folder / ADAPTER_WEIGHTS, {"format": "pt"})
+        (folder / ADAPTER_WEIGHTS).chmod(0o644)  # so that others can read it
     else:
-        safetensors.torch.save_file(
-            {name: value.contiguous() for name, value in tensors},
-            folder / "adapter_model.safetensors",
-            {"format": "pt"},
-        )
-        (folder / "adapter_model.safetensors").chmod(0o644)  # as others can read it
+        write_weights(folder, tensors)
+    return write_files(folder, files, base)
+
+
+def write_files(folder: Path, files: Mapping[str, bytes], base: str | None) -> str | None:
+    """Writes a run's small files and a model card beside its weights. See `write_result`."""
+    files = dict(files)
+    config = json.loads(files.get(CONFIG, b"{}"))
+    adapter = files.pop(ADAPTER, None)
+    needed = None
+    if adapter is not None:
+        base_config = config
         config = json.loads(adapter)
+        if config.get("task_type") == "CAUSAL_LM":
+            config |= loader_settings(base_config)
         if base is not None:
             name, _, revision = (base, "", "") if Path(base).is_absolute() else base.partition("@")
             config |= {"base_model_name_or_path": name, "revision": revision or None}
@@ -216,16 +231,13 @@ def _card(config: Mapping[str, Any]) -> str:
 
     kind = (config.get("architectures") or [""])[0]
     if "peft_type" in config:
-        is_whole = config.get("task_type") == "CAUSAL_LM" and config["base_model_name_or_path"]
-        kind, known = (
-            ("AutoPeftModelForCausalLM", "FOLDER")
-            if is_whole
-            else ("PeftModel", "BASE_MODEL, FOLDER")
-        )
-        library, code = (
-            "peft",
-            f"from peft import {kind}\n\nmodel = {kind}.from_pretrained({known})",
-        )
+        kind, arguments = "PeftModel", "BASE_MODEL, FOLDER"
+        if config["base_model_name_or_path"] and config.get("task_type") == "CAUSAL_LM":
+            kind, arguments = "AutoPeftModelForCausalLM", "FOLDER"
+        elif config["base_model_name_or_path"] and config.get("auto_mapping"):
+            kind, arguments = "AutoPeftModel", "FOLDER"
+        library = "peft"
+        code = f"from peft import {kind}\n\nmodel = {kind}.from_pretrained({arguments})"
     elif kind:
         # or a class of the members' own
         imported = f"from transformers import {kind}\n\n" if hasattr(transformers, kind) else ""

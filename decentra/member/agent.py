@@ -25,6 +25,7 @@ from decentra.member.follower import Follower
 from decentra.member.loop import Totals, TrainingLoop
 from decentra.member.merging import Merging
 from decentra.member.offering import Offering
+from decentra.member.shares import ShareNotices
 from decentra.member.updates import Updates
 from decentra.member.versions import Versions
 from decentra.modular.layout import Layout
@@ -101,6 +102,7 @@ class Agent:
         self.merging = self.exchange.local = Merging(
             self.follower, self._updates, connection, ports
         )
+        self._share = ShareNotices(manifest, hello)
         self._offering = None
         if ports.copy is None:  # beside the log
             self.merging.kept = Versions(ports.disk, ports.store)
@@ -235,6 +237,8 @@ class Agent:
             line=digest if number else "",
             has_weights=has_weights,
             lacks=lacks,
+            # a restored host may have lost the entry with this peer's fixed share
+            experts=self._share.experts or self.hello.experts,
         )
 
     def _hear(self, message: Any) -> None:
@@ -253,6 +257,8 @@ class Agent:
                     self._on_revoked(peer)
                 for peer in message.gone:
                     self.merging.reducer.forget(peer)
+                for notice in self._share.update(message.shares):
+                    self.ports.events.emit("share", why=notice)
             case Plan(_, tasks):
                 is_named = any(self.hello.peer in (task.reducer, task.witness) for task in tasks)
                 (self._is_in_plan.set if is_named else self._is_in_plan.clear)()

@@ -198,7 +198,11 @@ class Connection:
                     for peer in message.gone:
                         self.members.pop(peer, None)
                     self.swarm = replace(
-                        message, members=(), gone=(), revoked=message.revoked or self.swarm.revoked
+                        message,
+                        members=(),
+                        gone=(),
+                        revoked=message.revoked or self.swarm.revoked,
+                        shares=message.shares or self.swarm.shares,
                     )
                 self.signal.set()
         finally:

@@ -7,10 +7,11 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from itertools import accumulate
+from pathlib import Path
 from typing import Protocol
 
 import torch
@@ -20,7 +21,7 @@ from decentra.config import Manifest
 from decentra.delta.packet import decode_packet
 from decentra.delta.raw import FLOAT_BYTES, float_view, floats_at
 from decentra.errors import DecentraError, IntegrityError, RejectedPayload
-from decentra.ids import Buffer, Digest, FragmentId, PeerId
+from decentra.ids import Buffer, Digest, FragmentId, PeerId, experts_of
 from decentra.member.exchange import RETRY_S, Ports
 from decentra.member.loop import TrainingLoop
 from decentra.member.progress import Progress
@@ -37,6 +38,7 @@ from decentra.modular.layout import Layout
 from decentra.protocol import canonical, log
 from decentra.protocol.events import NO_DIGEST, Lack
 
+IN_FLIGHT_ELEMENTS = 1 << 25  # about the most that the training loop is handed at a time
 STATE_FILE = "state"
 SAVE_S = 5.0  # between two notes of what is on disk
 LAG_S = 3.0  # a fragment whose newest weights are missing for longer is reported
@@ -275,11 +277,13 @@ class Follower:
             elif fragment not in self.fetching and len(self.fetching) < NUM_AT_ONCE:
                 self.fetching[fragment] = asyncio.create_task(self._fetch(due))
         if ready:
-            # in the order in which deltas are encoded
-            async with nullcontext() if self.loop is None else self.loop.held(), self.lock:
-                await self.ports.compute(self._apply, ready)
-                if self.loop is not None:
-                    self.loop.hand_over()
+            # The loop is held before the lock is taken, in the order in which deltas are encoded.
+            async with nullcontext() if self.loop is None else self.loop.held():
+                async for batch in self._batches(ready):
+                    async with self.lock:
+                        await self.ports.compute(self._apply, {f: ready[f] for f in batch})
+                        if self.loop is not None:
+                            self.loop.hand_over()
         await self._begin_to_train(trained)
         if ready or self._uncopied:
             # a new one deletes files that the saved state names
@@ -288,6 +292,35 @@ class Follower:
                 await self.ports.compute(self.save, self.state())
                 self._saved_at, self._saved_snapshots = now, snapshots
         return bool(ready)
+
+    async def _batches(self, fragments: Iterable[FragmentId]) -> AsyncIterator[list[FragmentId]]:
+        """Yields some of the fragments at a time, once the loop has taken in those before.
+
+        So the memory that both processes share holds what is in flight, not the whole model.
+        """
+        batch: list[FragmentId] = []
+        num_elements = 0
+        for fragment in list(fragments):
+            if num_elements >= IN_FLIGHT_ELEMENTS and self.loop is not None:
+                yield batch
+                await self.loop.settled()
+                batch = []
+                num_elements = 0
+            batch.append(fragment)
+            num_elements += self.layout[fragment].num_elements
+        yield batch
+
+    def _new_weights(self, fragment: FragmentId) -> Weights:
+        num_older = NUM_OLDER if self.loop is None else 0
+        folder = self._folder_for(fragment)
+        return Weights(self.layout[fragment], self.ports.store, num_older, self.is_large, folder)
+
+    def _folder_for(self, fragment: FragmentId) -> Path | None:
+        """Returns the folder for a large model's experts that this peer does not train."""
+        is_expert = bool(experts_of(self.layout[fragment].module))
+        if self.layout.is_large and is_expert and fragment not in self.progress:
+            return self.ports.store.root
+        return None
 
     async def _begin_to_train(self, trained: frozenset[FragmentId]) -> None:
         self.has_weights |= bool(self.standings) and self.standings.keys() <= self.weights.keys()
@@ -381,29 +414,30 @@ class Follower:
                 pass
 
     def _change(self, due: Due, blob: Buffer) -> Tensor | None:
-        """Change committed weights, on disk first. Returns the difference, fp32 [N]; None for a
-        fragment that is new here.
+        """Changes committed weights, on disk first.
+
+        Returns:
+            The difference, fp32 [N]. None where the loop is to load the new weights instead: the
+            fragment is new here, or this peer does not train it.
         """
-        standing, mine = due.standing, self.weights.get(due.standing.fragment)
+        standing = due.standing
+        mine = self.weights.get(standing.fragment)
+        is_trained = standing.fragment in self.progress
         if due.update is not None and mine is not None:
-            change_N = (
-                decode_packet(bytes(blob), mine.fragment).dense() if self.loop is not None else None
-            )
+            change_N = decode_packet(bytes(blob), mine.fragment).dense() if is_trained else None
             mine.apply(Step(standing.entry, due.update, standing.weights), bytes(blob), change_N)
             return change_N
         fragment = self.layout[standing.fragment]
         values_N = decode_weights(fragment, blob)
         if mine is None:
-            made = Weights(
-                fragment, self.ports.store, NUM_OLDER if self.loop is None else 0, self.is_large
-            )
+            made = self._new_weights(fragment.id)
             made.replace_by(standing.entry, standing.weights, values_N)
             self.weights[fragment.id] = made
             return None
         change_N = None
-        if self.loop is not None and mine.digest:
+        if is_trained and mine.digest:
             change_N = values_N - mine.values_N
-        elif self.loop is not None and self.applied[fragment.id].weights == standing.weights:
+        elif is_trained and self.applied[fragment.id].weights == standing.weights:
             # they were spoilt in memory, and the live ones were not
             change_N = torch.zeros_like(values_N)
         mine.replace_by(standing.entry, standing.weights, values_N)
@@ -438,13 +472,20 @@ class Follower:
             return
         await self.loop.set_trained(trained)
         lost = self.progress.keys() - trained  # what it trained there comes to no member
+        gained = trained - self.progress.keys()
         for fragment in lost:
             del self.progress[fragment]
-        await self.load_loop(lost & self.weights.keys())
-        for fragment in sorted(trained - self.progress.keys()):
-            made = Progress(self.layout[fragment], self.manifest, self.loop.totals.num_tokens)
-            made.keep = self._on_disk if self.is_large else made.keep
-            self.progress[fragment] = made
+        moved = sorted((lost | gained) & self.weights.keys())
+        if not self.loop.is_paused:
+            await self.load_loop(moved)  # the loop has only a frozen copy of a gained expert
+        for fragment in sorted(gained):
+            counted = self.loop.taken(fragment).tokens
+            progress = Progress(self.layout[fragment], self.manifest, counted=counted)
+            if self.is_large:
+                progress.keep = self._on_disk
+            self.progress[fragment] = progress
+        for fragment in moved:
+            await self.ports.compute(self.weights[fragment].move_to, self._folder_for(fragment))
 
     def _on_disk(self, values_N: Tensor) -> Callable[[], Tensor]:
         digest = digest_of_weights(values_N)
@@ -455,20 +496,22 @@ class Follower:
     async def load_loop(self, fragments: Iterable[FragmentId]) -> None:
         """The training loop goes on from committed weights."""
         assert self.loop is not None
-        for fragment in fragments:
-            await self.ports.compute(
-                self.loop.memory.put, "load", fragment, self.weights[fragment].values_N
-            )
-        self.loop.hand_over()
+        async for batch in self._batches(fragments):
+            for fragment in batch:
+                values_N = self.weights[fragment].values_N
+                await self.ports.compute(self.loop.memory.put, "load", fragment, values_N)
+            self.loop.hand_over()
 
     async def show_loop(self) -> None:
         """The training loop evaluates committed weights."""
         assert self.loop is not None
 
-        async def fill() -> None:
+        memory = self.loop.memory
+
+        async def fill(fragments: Collection[FragmentId]) -> None:
             async with self.lock:
-                for fragment, one in self.weights.items():
-                    await self.ports.compute(self.loop.memory.fill, fragment, one.values_N)  # type: ignore[union-attr]
+                for fragment in fragments:
+                    await self.ports.compute(memory.fill, fragment, self.weights[fragment].values_N)
 
         with suppress(DecentraError):  # the loop is gone
             await self.loop.show(fill)
@@ -510,12 +553,7 @@ class Follower:
         )
         self.standings = {one.fragment: one for one in state.standings}
         for record in state.records:
-            made = Weights(
-                self.layout[record.fragment],
-                self.ports.store,
-                NUM_OLDER if self.loop is None else 0,
-                self.is_large,
-            )
+            made = self._new_weights(record.fragment)
             standing = self.standings.get(record.fragment)
             if standing is None or not made.load(record):
                 continue

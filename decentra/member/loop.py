@@ -6,7 +6,7 @@ that names it until the answer.
 
 | the loop says | |
 |---|---|
-| ``{"parameters": {name: shape}, "frozen": {name: values}}`` | first |
+| ``{"parameters": {name: shape}, "frozen": {name: values}, "steps": 0, ...}`` | first; it may have trained with an earlier process |
 | ``{"steps": 120, "tokens": 960, "loss": 1.5, "experts": [[expert, tokens], ...]}`` | so far; now and then |
 | ``{"did": 7, "is_replaced": false, ...}`` | to request 7, and the same |
 | ``{"done": true}`` | did the steps it was to do; trains on until the others are done |
@@ -18,12 +18,12 @@ that names it until the answer.
 | ``{"layout": {fragment: [[name, first row, last row + 1], ...]}}`` | how the memory is divided; first. No rows: the whole tensor |
 | ``{"do": {"trunk/0": "snapshot"}, "number": 7}`` | ``snapshot``, ``shift`` or ``load`` the weights of fragments between two steps |
 | ``{"do": {"trunk/0": "swap", ...}, "number": 8, "show": true}`` | these are the run's; answered when they were evaluated and swapped back |
-| ``{"others": [name, ...]}`` | tensors that this member is not to train; none at first |
+| ``{"others": [name, ...], "foreign": [fragment, ...]}`` | not to be trained here; any other tensor is, from its next ``load`` on |
 | ``{"go": seed}`` | the model holds the run's weights: train; a number of this member's own |
 | ``{"metrics": {name: value}}`` | about every second, while the run's host answers |
 | ``{"limit": 130}`` | wait for the round before step 131 |
 | ``{"hold": true}``, ``{"free": true}`` | make no step in between: vectors of a large model take the memory of its gradients |
-| ``{"wait": true}`` | the last weights follow |
+| ``{"wait": [fragment, ...]}`` | the last weights of these follow, and stay in the memory |
 | ``{"over": why, "result": {...}}`` | last; before ``go``: why it cannot take part |
 """
 
@@ -274,12 +274,17 @@ class TrainingLoop:
         self._handing: set[asyncio.Task[None]] = set()
         self._seed = 0
         self._limit: int | None = None
-        self.totals = Totals()
+        self.totals = Totals(hello["steps"], hello["tokens"])
         # when steps and tokens were last divided by the time, and how many there were
         self._rated = time.monotonic(), 0, 0
         self.on_steps: Callable[[], None] = lambda: None
         self.is_asked_for_weights = asyncio.Event()
         self.trained: frozenset[FragmentId] = frozenset()
+        # Those that the loop's optimizer changes: also other peers' rows of a tensor with own rows.
+        self.changing: list[FragmentId] = []
+        self._routed_tokens: Mapping[int, int] = dict(
+            hello["experts"]
+        )  # by expert, where the loop counts them
         self.is_paused, self.is_done, self.is_finished, self.waits_for_others = (
             True,
             False,
@@ -338,6 +343,7 @@ class TrainingLoop:
         trained = sorted(
             e for fragment in self.trained for e in experts_of(module_of_fragment(fragment))
         )
+        self._routed_tokens = experts
         per_expert = {
             expert: experts.get(expert, 0) if experts else num_tokens for expert in trained
         }
@@ -375,10 +381,12 @@ class TrainingLoop:
         """
         self._line.on_gone = lambda _: None  # as it should be
         if last is not None:
+            if self.memory.is_large:  # the other fragments have followed the log already
+                last = {fragment: last[fragment] for fragment in self.changing}
             # while it lasts, what is loaded would need as much memory again
             async with self._reading:
                 self.memory.is_large = False  # the loop may load them again
-                self._line.say(wait=True)
+                self._line.say(wait=list(last))
                 for fragment, values_N in last.items():
                     await asyncio.to_thread(self.memory.put, "load", fragment, values_N)
                 await self.settled()
@@ -404,9 +412,10 @@ class TrainingLoop:
     def taken(self, fragment: FragmentId) -> Taken:
         """As after the newest step."""
         experts = experts_of(module_of_fragment(fragment))
-        tokens = tuple(self.totals.expert_tokens.get(expert, 0) for expert in experts) or (
-            self.totals.num_tokens,
-        )
+        if experts and self._routed_tokens:
+            tokens = tuple(self._routed_tokens.get(expert, 0) for expert in experts)
+        else:
+            tokens = (self.totals.num_tokens,) * max(1, len(experts))
         return Taken(self.totals.num_steps, tokens)
 
     async def set_trained(self, trained: frozenset[FragmentId]) -> None:
@@ -417,7 +426,14 @@ class TrainingLoop:
             if fragment.id in trained
             for slot in fragment.slots
         }
-        self._line.say(others=[name for name in self.layout.shapes if name not in own])
+        self.changing = [
+            fragment.id
+            for fragment in self.layout.fragments
+            if any(slot.name in own for slot in fragment.slots)
+        ]
+        others = [name for name in self.layout.shapes if name not in own]
+        foreign = [fragment.id for fragment in self.layout.fragments if fragment.id not in trained]
+        self._line.say(others=others, foreign=foreign)
 
     async def read(
         self, fragments: Collection[FragmentId], use: Callable[[bool], Awaitable[T]]
@@ -444,16 +460,16 @@ class TrainingLoop:
                 self.memory.take_back(fragments)
                 self.hand_over()
 
-    async def show(self, fill: Callable[[], Awaitable[None]]) -> None:
+    async def show(self, fill: Callable[[Collection[FragmentId]], Awaitable[None]]) -> None:
         """The loop evaluates the run's weights, which ``fill`` puts into ``memory``, and keeps its
         own there meanwhile.
         """
-        fragments = [fragment.id for fragment in self.layout.fragments]
+        fragments = self.changing  # the others hold the run's weights all the time
         async with self._reading:
             while not self.memory.borrow(fragments):
                 await self.settled()
             try:
-                await fill()
+                await fill(fragments)
                 await self._line.ask(dict.fromkeys(fragments, "swap"), show=True)
             finally:
                 self.memory.take_back(fragments)

@@ -75,9 +75,9 @@ class Progress:
 
     fragment: Fragment
     manifest: Manifest
-    tokens_before: int = 0  # trained by the loop before it had this fragment
     delta: Delta | None = None
-    counted: tuple[int, ...] = ()  # tokens inside deltas that the log has
+    # The loop's tokens that are inside deltas in the log, or came before it had this fragment.
+    counted: tuple[int, ...] = ()
     num_steps: int = 0  # training steps whose progress in this fragment is merged
     is_whole: bool = False  # the newest delta in the log left nothing out
     last: Callable[[], Tensor] | None = None  # gives own weights after the loop's last step
@@ -98,7 +98,7 @@ class Progress:
         are not finite.
         """
         assert self.delta is None, "one delta of a fragment is on its way at a time"
-        before = self.counted or (self.tokens_before,) * len(taken.tokens)
+        before = self.counted or (0,) * len(taken.tokens)
         new = [max(0, now - then) for now, then in zip(taken.tokens, before, strict=True)]
         # the part that a coarse delta left out is still to be sent
         if is_last and self._usual and not any(new) and not self.is_whole:
@@ -143,7 +143,7 @@ class Progress:
         self.num_steps, self.is_whole = delta.num_steps, delta.is_reminder or not delta.is_coarse
         if delta.is_reminder:
             return None
-        before = self.counted or (self.tokens_before,) * len(delta.tokens)
+        before = self.counted or (0,) * len(delta.tokens)
         self.counted = tuple(map(sum, zip(before, delta.tokens, strict=True)))
         self._usual.append(delta.tokens)
         return delta

@@ -193,7 +193,9 @@ class Reducer:
             return Report(fragment, why=str(error)[:300]), None
         self._made[fragment] = update, made
         included = tuple(
-            Included(peer, arrived[peer].sent.stamp, sum(delta.tokens))
+            Included(
+                peer, arrived[peer].sent.stamp, sum(delta.tokens), arrived[peer].sent.is_reminder
+            )
             for peer, delta in sent.items()
         )
         report = Report(

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 
 import torch
 from torch import Tensor
@@ -20,6 +21,7 @@ from decentra.delta.raw import FLOAT_BYTES, float_view, floats_at, is_finite
 from decentra.errors import IntegrityError, RejectedPayload
 from decentra.files import Blobs
 from decentra.ids import Buffer, Digest, FragmentId, digest_of
+from decentra.mapped import mapped_zeros
 from decentra.modular.layout import Fragment
 
 # N elements of a fragment
@@ -85,6 +87,7 @@ class Weights:
     store: Blobs
     num_older: int = 0  # NUM_OLDER at a keeper
     is_large: bool = False
+    folder: Path | None = None  # the values are mapped from a file there; None: in memory
     values_N: Tensor = field(default_factory=lambda: torch.empty(0))
     digest: Digest = Digest("")  # noqa: RUF009
     entry: int = 0  # that gave them
@@ -101,7 +104,8 @@ class Weights:
         self.keep(record)
         for entry, digest in reversed(record.snapshots):
             if (found := self._fold(entry, digest, record.steps)) is not None:
-                self.values_N, self.digest, self.entry, self._bytes_since = found
+                values_N, self.digest, self.entry, self._bytes_since = found
+                self.values_N = self._placed(values_N)
                 return True
         self.keep(Record(self.fragment.id))
         return False
@@ -109,8 +113,24 @@ class Weights:
     def replace_by(self, entry: int, digest: Digest, values_N: Tensor) -> None:
         """Go on from whole weights. Raises OSError, and nothing has changed then."""
         self._write_snapshot(digest, values_N)
-        self.values_N, self.digest, self.entry, self._next = values_N, digest, entry, None
+        self.values_N = self._placed(values_N)
+        self.digest, self.entry, self._next = digest, entry, None
         self._note_snapshot(is_only=True)
+
+    def move_to(self, folder: Path | None) -> None:
+        """Keeps the values in a file in `folder` from now on, or in memory if that is None."""
+        if folder != self.folder:
+            self.folder = folder
+            self.values_N = self._placed(self.values_N.clone())
+
+    def _placed(self, values_N: Tensor) -> Tensor:
+        """Returns the values where they are to be kept. On a full disk they stay in memory."""
+        if self.folder is None:
+            return values_N
+        try:
+            return mapped_zeros(self.folder, tuple(values_N.shape), values_N.dtype).copy_(values_N)
+        except OSError:
+            return values_N
 
     def check(self, update: Digest, packet: bytes) -> Digest:
         """Digest of the weights after an update, which is not applied yet. Raises RejectedPayload
@@ -166,7 +186,7 @@ class Weights:
                 raise IntegrityError(
                     f"{self.fragment.id}: its weights are not those of the log, also when made again from disk"
                 )
-            self.values_N = values_N
+            self.values_N = self._placed(values_N)
         return self.values_N
 
     def at(self, digest: Digest) -> Tensor | None:

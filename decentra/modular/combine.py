@@ -8,16 +8,15 @@ one, so a merge never holds more than one parameter of each model. Shapes: M mod
 from __future__ import annotations
 
 import fnmatch
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import torch
 from torch import Tensor
 
 from decentra.errors import ConfigError
-from decentra.modular.parts import seeded
+from decentra.modular.parts import ReadTensor, seeded
 
-Pick = Callable[[str], Tensor]  # a parameter of one model by name
 METHODS = {  # method -> whether it needs a base
     "linear": False,
     "slerp": False,
@@ -42,38 +41,31 @@ class Recipe:
     only: tuple[str, ...] = ()
 
 
-def merged(
-    shapes: Mapping[str, tuple[int, ...]], models: Sequence[Pick], base: Pick | None, recipe: Recipe
-) -> Iterator[tuple[str, Tensor]]:
-    """Every parameter of the merged model, one after the other, fp32. Raises ConfigError, for a
-    recipe that cannot be followed before the first one.
+def merged(models: Sequence[ReadTensor], base: ReadTensor | None, recipe: Recipe) -> ReadTensor:
+    """Returns a function that computes a tensor of the merged model from its name.
+
+    It computes in fp32, and returns the dtype of the first model.
+
+    Args:
+        models: Read the tensors of models of one architecture.
+        base: Reads those of their common ancestor.
+        recipe: The method and its settings.
+
+    Raises:
+        ConfigError: The recipe does not work with these models.
     """
     check(recipe, len(models), base is not None)
 
-    def tensors() -> Iterator[tuple[str, Tensor]]:
-        for name, shape in shapes.items():
-            if recipe.only and not any(
-                fnmatch.fnmatchcase(name, pattern) for pattern in recipe.only
-            ):
-                yield name, (base or models[0])(name).float()
-                continue
-            found = [pick(name).float() for pick in (*models, *([] if base is None else [base]))]
-            if wrong := [
-                (number, tuple(one.shape))
-                for number, one in enumerate(found, 1)
-                if tuple(one.shape) != shape
-            ]:
-                raise ConfigError(
-                    f"{name}: expected shape {shape} in every model, number {wrong[0][0]} has {wrong[0][1]}"
-                )
-            yield (
-                name,
-                merge_tensors(
-                    name, found[: len(models)], None if base is None else found[-1], recipe
-                ),
-            )
+    def read(name: str) -> Tensor:
+        first = models[0](name)
+        is_named = any(fnmatch.fnmatchcase(name, pattern) for pattern in recipe.only or ("*",))
+        if not is_named or not first.is_floating_point():
+            return first if base is None else base(name).to(first.dtype)
+        tensors = [first.float(), *(model(name).float() for model in models[1:])]
+        ancestor = None if base is None else base(name).float()
+        return merge_tensors(name, tensors, ancestor, recipe).to(first.dtype)
 
-    return tensors()
+    return read
 
 
 def check(recipe: Recipe, num_models: int, has_base: bool) -> None:

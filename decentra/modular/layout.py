@@ -23,6 +23,7 @@ MAX_ELEMENTS = 4 << 20  # of a fragment: memory is needed for one at a time, sev
 # many
 MAX_FRAGMENTS = 256
 SHARE = 8  # and no more than this part of the model: a fragment's reducer gets it from every member
+LARGE_ELEMENTS = 1 << 26  # see ``Layout.is_large``
 MIN_ELEMENTS = 1 << 19  # a smaller one is not cut
 # DDP, torch.compile, PEFT's first adapter
 _WRAPPERS = re.compile(r"^(?:module\.)+|_orig_mod\.|\.default(?=\.|$)")
@@ -110,7 +111,7 @@ class Layout:
     @property
     def is_large(self) -> bool:
         """A model of this size leaves a member little memory for copies."""
-        return self.num_elements > 1 << 26
+        return self.num_elements > LARGE_ELEMENTS
 
     @property
     def shapes(self) -> dict[str, tuple[int, ...]]:

@@ -1,63 +1,40 @@
-"""Experts as parts of a checkpoint: take one out, put one in, keep some, and number what is left
-without holes. Pure.
-
-A router row belongs to its expert: in this file alone are the two moved together. State dicts have
-Qwen3-MoE checkpoint names.
-"""
+"""Helpers for the operations on a model's tensors, and the smaller model inside one. No I/O."""
 
 from __future__ import annotations
 
 import hashlib
-import re
+from collections.abc import Callable
+from copy import deepcopy
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from decentra.config import ModelSpec, parse_config
-
 State = dict[str, Tensor]
-
-EXPERT = re.compile(
-    r"^(?P<layer>(?:.*\.)?layers\.\d+\.mlp)\.experts\.(?P<expert>\d+)\.(?P<rest>.+)$"
-)
-ROUTER = re.compile(r"^(?P<layer>(?:.*\.)?layers\.\d+\.mlp)\.gate\.weight$")
+ReadTensor = Callable[[str], Tensor]
 
 
 def seeded(seed: int, name: str) -> torch.Generator:
-    """A generator of one tensor's own, so that draws do not depend on the order of tensors."""
-    return torch.Generator().manual_seed(
-        int.from_bytes(hashlib.sha256(f"{seed}:{name}".encode()).digest()[:8], "big") >> 1
-    )
+    """Returns a generator for one tensor, so that draws do not depend on the order of tensors."""
+    digest = hashlib.sha256(f"{seed}:{name}".encode()).digest()
+    return torch.Generator().manual_seed(int.from_bytes(digest[:8], "big") >> 1)
 
 
-def with_layers(spec: ModelSpec, num_layers: int) -> ModelSpec:
-    """The smaller model inside a model, which answers after its first layers."""
-    types = (
-        tuple(spec.layer_type(layer) for layer in range(num_layers))
-        if len(spec.layer_types) > 1
-        else spec.layer_types
-    )
-    return spec.model_copy(update={"num_layers": num_layers, "layer_types": types})
+def with_layers(config: Any, num_layers: int) -> Any:
+    """Returns the configuration of the model that answers after its first layers.
 
-
-def spec_with(
-    spec: ModelSpec, num_experts: int, num_chosen: int | None = None, **changes: Any
-) -> ModelSpec:
-    """The spec of a model with this number of experts; fewer than are chosen per token lowers that
-    number. Raises ConfigError.
-
-    A model that was dense gets the usual weight of the balancing loss: it had no use for one.
+    Args:
+        config: A configuration of transformers, which is not changed.
+        num_layers: How many layers stay.
     """
-    chosen = min(num_chosen or spec.num_experts_per_token, num_experts)
-    raw = (
-        spec.model_dump() | {"num_experts": num_experts, "num_experts_per_token": chosen} | changes
-    )
-    if chosen == 1 and num_experts > 1:
-        raw["norm_topk_prob"] = False  # a weight of 1 has no gradient
-    if spec.num_experts == 1 and num_experts > 1:
-        raw["norm_topk_prob"] = chosen > 1
-        raw["aux_loss_weight"] = (
-            spec.aux_loss_weight or ModelSpec.model_fields["aux_loss_weight"].default
-        )
-    return parse_config(ModelSpec, raw, "model")
+    smaller = deepcopy(config)
+    text = smaller.get_text_config()
+    num_before = text.num_hidden_layers
+    for key, value in list(vars(text).items()):
+        if key == "mlp_only_layers":  # numbers of layers, where other lists have an entry for each
+            text.mlp_only_layers = [layer for layer in value or () if layer < num_layers]
+        elif "layer" in key and isinstance(value, list) and len(value) == num_before:
+            setattr(text, key, value[:num_layers])
+    if text.num_hidden_layers != num_layers:  # some families derive it from such a list
+        text.num_hidden_layers = num_layers
+    return smaller

@@ -15,8 +15,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
-import platformdirs
-
 from decentra.averaging.client import AveragingClient
 from decentra.config import Manifest, PeerConfig, manifest_from_bytes
 from decentra.errors import AlreadyHere, ConfigError, DecentraError, Revoked, RunOver, Unreachable
@@ -49,11 +47,6 @@ MANIFEST_FILE, LAYOUT_FILE, CREDENTIALS_FILE, KNOWN_FILE = (
 )
 MAX_LAYOUT_BYTES = 64 << 20
 HOST = PeerId("the host")  # stands for its keeper where the way there is the averaging service
-
-
-def state_dir(run: RunId, config: PeerConfig) -> Path:
-    """Where this member keeps its key and weights."""
-    return config.dir or platformdirs.user_state_path("decentra") / run[:16] / config.peer_name
 
 
 def own_name() -> str:
@@ -143,13 +136,8 @@ def _stored_manifest(folder: Folder, run: RunId) -> Manifest | None:
 async def _layout_of(
     manifest: Manifest, client: AveragingClient, folder: Folder, patience_s: float, events: Events
 ) -> Layout:
-    """From the run's model, or the file that the manifest names instead. Raises Unreachable,
-    ConfigError, IntegrityError.
-    """
-    if (digest := manifest.model.layout) is None:
-        from decentra.model.decoder import layout_for
-
-        return await asyncio.to_thread(layout_for, manifest)
+    """From the file that the manifest names. Raises Unreachable, IntegrityError."""
+    digest = manifest.layout_digest
     if digest_of(data := folder.read(LAYOUT_FILE) or b"") != digest:
         data = await patiently(
             lambda: files_of_host(client).fetch(Get(digest), MAX_LAYOUT_BYTES), patience_s, events

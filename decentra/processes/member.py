@@ -31,10 +31,10 @@ from decentra.processes.access import (
     gossip_network,
     open_access,
     own_name,
-    state_dir,
 )
 from decentra.processes.running import StopRequest, locked_dir, run_beside
 from decentra.protocol.events import NO_PEER, Hello, Role
+from decentra.runs.state import SHARE_FILE, note_share_size, state_dir
 from decentra.status.logs import LogEvents
 from decentra.status.metrics import figures_of
 from decentra.system import Events, Worker
@@ -176,7 +176,7 @@ def begin_anew_for(root: Path, run: RunId) -> None:
     folder = Folder(root)
     if (folder.read("run") or b"").decode(errors="replace") != run:
         shutil.rmtree(root / "blobs", ignore_errors=True)
-        for name in ("state", "layout", COPY_FILE):
+        for name in ("state", "layout", COPY_FILE, SHARE_FILE):
             folder.delete(name)
         folder.replace("run", run.encode())
 
@@ -246,6 +246,8 @@ async def member(
     if loop is not None:
         run_beside(stack, _tell_metrics(agent, loop))
         run_beside(stack, _show_weights(agent, loop))
+        if access.manifest.placement.has_fixed_shares:
+            run_beside(stack, _note_share(agent, root))
     return agent
 
 
@@ -279,6 +281,21 @@ async def _show_weights(agent: Agent, loop: TrainingLoop) -> None:
     while await loop.is_asked_for_weights.wait():
         loop.is_asked_for_weights.clear()
         await agent.follower.show_loop()
+
+
+async def _note_share(agent: Agent, root: Path) -> None:
+    """Keeps the size of the peer's share on disk, so that its next start plans for it."""
+    num_noted = 0
+    while True:
+        changed = agent.connection.signal.next()
+        num_experts = len(agent.connection.member(agent.connection.me).experts)
+        if num_experts > num_noted:
+            num_noted = num_experts
+            try:
+                await agent.ports.compute(note_share_size, root, num_experts)
+            except OSError as error:
+                agent.ports.events.emit("operation-failed", what="noting its share", why=str(error))
+        await changed.wait()
 
 
 async def _tell_metrics(agent: Agent, loop: TrainingLoop) -> None:

@@ -44,7 +44,7 @@ from decentra.protocol.events import (
     Stuck,
     Task,
 )
-from decentra.protocol.members import PLACE_KEPT_S, Effect, Members, Row, Tell
+from decentra.protocol.members import PLACE_KEPT_S, Effect, Member, Members, Row, Tell
 
 # a member that was slow or could not be reached merges for others again after this
 DOUBTED_S = 600.0
@@ -240,12 +240,38 @@ class Coordinator(Members):
         if moved and not self.is_over:
             num_before = self.num_rounds
             self._note_delays(moved, now)
-            self._write(merged(moved))
+            self._write(self._entry_of(moved))
             self.merged_at = now
             if self.plan.turns and self.num_rounds > num_before:
                 self.plan = replace(self.plan, turns=self._whose_turn(is_next=True))
         self._consider_end(now)
         return self._take_effects()
+
+    def _entry_of(self, reports: Sequence[Report]) -> log.Merged:
+        """Returns the entry with these updates; see ``log.num_tokens`` for what it credits."""
+        if log.has_trunk(self.standings):
+            return merged(reports)
+        reports = [_with_trained_tokens(report) for report in reports]
+        entry = merged(reports)
+        moves = tuple(
+            replace(move, num_credited_tokens=self._credit_of(report))
+            for move, report in zip(entry.moves, reports, strict=True)
+        )
+        return replace(entry, moves=moves)
+
+    def _credit_of(self, report: Report) -> int:
+        """Returns the new tokens of the senders whose lowest expert begins with this fragment."""
+        module = module_of_fragment(report.fragment)
+        if report.fragment != f"{module}/0":
+            return 0
+        num_tokens = 0
+        for delta in report.included:
+            sender = self.known(delta.peer)
+            if sender is None or not sender.experts or delta.is_reminder:
+                continue
+            if sender.experts[0] in experts_of(module):
+                num_tokens += delta.num_tokens
+        return num_tokens
 
     # ------------------------------------------------------------ which updates count
 
@@ -307,6 +333,11 @@ class Coordinator(Members):
             or one.peer in self.revoked
         ):
             return False
+        if self.manifest.placement.has_fixed_shares:
+            # ``pull --without`` relies on a peer's data being in no other experts than its own
+            owned = self.shares[one.peer].experts if one.peer in self.shares else ()
+            if not is_trained(module_of_fragment(standing.fragment), owned):
+                return False
         is_current = (one.stamp.process, one.stamp.service) == (sender.greeted, self.plan.service)
         return (
             is_current
@@ -411,7 +442,7 @@ class Coordinator(Members):
         keepers = {m.peer for m in here if m.role is Role.KEEPER}
         doubted = {m.peer: 0.0 for m in here if m.is_slow} | self.doubted
         tasks, turns = (
-            tuple(assign(sizes, able, keepers, doubted, self.plan.tasks)),
+            tuple(assign(sizes, able, keepers, doubted, self.plan.tasks, self._owners(trainers))),
             self._whose_turn(is_next=False),
         )
         if (tasks, turns) != (self.plan.tasks, self.plan.turns):
@@ -421,6 +452,17 @@ class Coordinator(Members):
                 # the former reducer may be the only member with this update
                 self.reports.pop(fragment, None)
             self.plan = replace(self.plan, tasks=tasks, turns=turns)
+
+    def _owners(self, trainers: Sequence[Member]) -> dict[FragmentId, set[PeerId]]:
+        """Returns which of the trainers own each fragment of experts, where shares are fixed."""
+        if not self.manifest.placement.has_fixed_shares:
+            return {}
+        owners = {}
+        for fragment in self.standings:
+            experts = experts_of(module_of_fragment(fragment))
+            if experts:
+                owners[fragment] = {m.peer for m in trainers if experts[0] in m.experts}
+        return owners
 
     def _whose_turn(self, *, is_next: bool) -> tuple[PeerId, ...]:
         """None where all can offer. Half of the others are those that have waited longest, the rest
@@ -515,10 +557,7 @@ class Coordinator(Members):
     # ------------------------------------------------------------ the end
 
     def _check_stop(self, wall_s: float, now: float) -> None:
-        stop, num_tokens = (
-            self.manifest.stop,
-            min((one.num_tokens for one in self.trunk()), default=0),
-        )
+        stop, num_tokens = self.manifest.stop, self.num_tokens
         is_past = stop.date is not None and wall_s >= stop.date
         self.past_since = (now if self.past_since is None else self.past_since) if is_past else None
         if stop.rounds is not None and self.num_rounds >= stop.rounds:
@@ -597,6 +636,7 @@ def assign(
     keepers: Collection[PeerId] = (),
     doubted: Mapping[PeerId, float] = {},
     before: Iterable[Task] = (),
+    owners: Mapping[FragmentId, Collection[PeerId]] = {},
 ) -> list[Task]:
     """A reducer and a witness for each fragment: work is spread evenly by bytes, and stays where it
     was ``before`` while that is even.
@@ -604,6 +644,9 @@ def assign(
     Small updates go to one member, since each message costs more than their bytes. Keepers check,
     since they store every update anyway. The ``doubted`` come last; as witnesses in the order of
     their times, so that one that has just failed is replaced.
+
+    One of a fragment's ``owners`` reduces it if one is able and not doubted, so that a peer's upload
+    follows its share.
     """
     # those of sparse updates vary, which must not move the work
     sizes = {f: 1 << num_bytes.bit_length() for f, num_bytes in sizes.items()}
@@ -627,9 +670,13 @@ def assign(
         )
         if not order:
             continue
-        has_room = [p for p in order if p not in doubted and 0 < loads[p] <= TOGETHER_BYTES - size]
-        stays = was in order and was not in doubted and loads[was] + size <= fair
-        reducer = has_room[0] if has_room else was if stays else order[0]
+        fit_owners = [p for p in order if p in owners.get(fragment, ()) and p not in doubted]
+        candidates = fit_owners or order
+        has_room = [
+            p for p in candidates if p not in doubted and 0 < loads[p] <= TOGETHER_BYTES - size
+        ]
+        stays = was in candidates and was not in doubted and loads[was] + size <= fair
+        reducer = has_room[0] if has_room else was if stays else candidates[0]
         others = [p for p in order if p != reducer]
         witness = min(
             others,
@@ -639,6 +686,19 @@ def assign(
         tasks.append(Task(fragment, reducer, witness))
         loads[reducer] += size
     return sorted(tasks, key=lambda task: task.fragment)
+
+
+def _with_trained_tokens(report: Report) -> Report:
+    """Returns the report with the tokens that each sender trained.
+
+    In a run without a trunk every expert of a delta carries all tokens of its trainer, and a
+    reducer reports their sum.
+    """
+    num_experts = len(experts_of(module_of_fragment(report.fragment))) or 1
+    included = tuple(
+        replace(delta, num_tokens=delta.num_tokens // num_experts) for delta in report.included
+    )
+    return replace(report, included=included)
 
 
 def merged(reports: Sequence[Report]) -> log.Merged:

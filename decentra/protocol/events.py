@@ -79,6 +79,7 @@ class Included:
     peer: PeerId
     stamp: Stamp
     num_tokens: int
+    is_reminder: bool = False  # a finished peer repeats its progress, so the tokens are not new
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,6 +201,15 @@ class MemberView:
 
 
 @dataclass(frozen=True, slots=True)
+class Share:
+    """The experts that a peer owns for good. ``name``: the one that it was admitted with."""
+
+    peer: PeerId
+    name: str
+    experts: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class SwarmView:
     """The run's state and its members: all of them, or those that changed (``is_change``)."""
 
@@ -213,6 +223,8 @@ class SwarmView:
     revoked: tuple[PeerId, ...] = ()
     next_run: str = ""  # an invite
     host: PeerId = NO_PEER  # the keeper beside the service, which every member can reach
+    # all owners of fixed shares, present or not, oldest first; empty in a change that alters none
+    shares: tuple[Share, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,16 +8,25 @@ fields as canonical JSON. The hash is blake3, so the newest one commits to the w
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from enum import Enum
 from itertools import zip_longest
 from typing import get_args
 
 from decentra.errors import IntegrityError
-from decentra.ids import Digest, FragmentId, PeerId, RunId, digest_of
+from decentra.ids import (
+    STATISTICS,
+    TRUNK,
+    Digest,
+    FragmentId,
+    PeerId,
+    RunId,
+    digest_of,
+    module_of_fragment,
+)
 from decentra.protocol import canonical
-from decentra.protocol.events import Role, Stamp
+from decentra.protocol.events import Role, Share, Stamp
 
 FIRST = Digest("0" * 64)  # stands for the line before the first one
 MAX_LINE_BYTES = 8 << 20
@@ -71,6 +80,7 @@ class Move:
     weights: Digest
     senders: tuple[int, ...]  # indices into the entry's senders
     tokens: tuple[int, ...] = ()  # in all, or of each expert where the fragment has several
+    num_credited_tokens: int = 0  # what it adds to a run without a trunk, see ``num_tokens``
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,6 +134,9 @@ class Standing:
     num_bytes: int = 0  # size of the newest update
     num_returns: int = 0  # how often the weights went back
     num_resets: int = 0  # and how often members dropped their progress with that
+    # Only in a run without a trunk, see ``num_rounds`` and ``num_tokens``:
+    round: int = 0  # the round of its newest move
+    num_credited_tokens: int = 0  # sum over its moves
 
     @property
     def num_tokens(self) -> int:
@@ -145,6 +158,7 @@ class Checkpoint:
     uses: tuple[tuple[str, int], ...] = ()
     revoked: tuple[str, ...] = ()
     stopping: str | None = None
+    shares: tuple[Share, ...] = ()  # oldest first
 
 
 Entry = Started | Admitted | Placed | Revoked | Merged | Returned | Stopping | Over | Checkpoint
@@ -229,8 +243,9 @@ def after(
         case Started(_, weights):
             return {fragment: Standing(fragment, digest, number) for fragment, digest in weights}
         case Merged(_, moves):
+            run_round = None if has_trunk(standings) else num_rounds(standings.values())
             return {
-                move.fragment: _moved(standings[move.fragment], number, move)
+                move.fragment: _moved(standings[move.fragment], number, move, run_round)
                 for move in moves
                 if move.fragment in standings
             }
@@ -243,7 +258,13 @@ def after(
     return {}
 
 
-def _moved(before: Standing, number: int, move: Move) -> Standing:
+def _moved(before: Standing, number: int, move: Move, run_round: int | None) -> Standing:
+    """``run_round``: the run's round before the entry; None where a trunk counts the rounds."""
+    # all peers move the statistics, each at its own time, which would count a round for each peer
+    if run_round is None or module_of_fragment(move.fragment) == STATISTICS:
+        own_round = 0
+    else:
+        own_round = max(run_round, before.round + 1)
     # a run begins with a single 0
     tokens = tuple(map(sum, zip_longest(before.tokens, move.tokens, fillvalue=0)))
     return Standing(
@@ -255,6 +276,8 @@ def _moved(before: Standing, number: int, move: Move) -> Standing:
         move.num_bytes,
         before.num_returns,
         before.num_resets,
+        own_round,
+        before.num_credited_tokens + move.num_credited_tokens,
     )
 
 
@@ -267,6 +290,50 @@ def _returned(before: Standing, number: int, weights: Digest, keeps_progress: bo
         num_returns=before.num_returns + 1,
         num_resets=num_resets,
     )
+
+
+# ---------------------------------------------------------------- how far a run is
+
+
+def has_trunk(fragments: Iterable[FragmentId]) -> bool:
+    """Returns whether the run has dense parameters, which all peers train."""
+    return any(module_of_fragment(fragment) == TRUNK for fragment in fragments)
+
+
+def num_rounds(standings: Collection[Standing]) -> int:
+    """Returns the number of rounds of a run. It never falls, not even with a rollback.
+
+    With a trunk, these are the moves of its slowest fragment. Without one, they are a logical
+    clock: a fragment that moves while it is behind the run's round catches up with it, and one
+    that is in that round already opens the next. So the clock follows the fastest peer that is
+    present, and experts that nobody trains hold nothing up.
+
+    Args:
+        standings: Those of all fragments of the run.
+    """
+    trunk = _trunk_of(standings)
+    if trunk:
+        return min(standing.num_moves for standing in trunk)
+    return max((standing.round for standing in standings), default=0)
+
+
+def num_tokens(standings: Collection[Standing]) -> int:
+    """Returns the number of trained tokens that the log has, each counted once.
+
+    With a trunk, these are the tokens of its slowest fragment. Without one, the coordinator credits
+    a peer's tokens to one of its fragments, the first one of its lowest expert.
+
+    Args:
+        standings: Those of all fragments of the run.
+    """
+    trunk = _trunk_of(standings)
+    if trunk:
+        return min(standing.num_tokens for standing in trunk)
+    return sum(standing.num_credited_tokens for standing in standings)
+
+
+def _trunk_of(standings: Iterable[Standing]) -> list[Standing]:
+    return [standing for standing in standings if module_of_fragment(standing.fragment) == TRUNK]
 
 
 # ---------------------------------------------------------------- what became of a delta

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 
 from decentra.config import Manifest
 from decentra.errors import AlreadyHere, ConfigError, NotAMember, Refused, Revoked, RunOver
-from decentra.ids import TRUNK, Digest, FragmentId, PeerId, module_of_fragment, short
+from decentra.ids import Digest, FragmentId, PeerId, short
 from decentra.protocol import log, placement
 from decentra.protocol.events import (
     NO_PEER,
@@ -25,6 +25,7 @@ from decentra.protocol.events import (
     MemberView,
     Rejected,
     Role,
+    Share,
     SwarmView,
 )
 
@@ -101,6 +102,8 @@ class Members:
     taken: dict[PeerId, dict[FragmentId, log.Taken]] = field(default_factory=dict)
     uses: Counter[str] = field(default_factory=Counter)  # members that came with each invite
     revoked: set[str] = field(default_factory=set)
+    # fixed shares, oldest first; they outlast their owners' presence, rows and admission
+    shares: dict[PeerId, Share] = field(default_factory=dict)
     # experts that no present member trains
     orphaned_at: dict[int, float] = field(default_factory=dict)
     num_merged: int = 0
@@ -111,6 +114,7 @@ class Members:
     is_plan_old: bool = True  # members came, left or changed what they have
     _changed: set[PeerId] = field(default_factory=set)  # others have to hear of
     _is_changed: bool = False  # what all members have to hear of
+    _are_shares_changed: bool = False
     _rows: dict[PeerId, Row] = field(default_factory=dict)  # perhaps newer than those on disk
     _touched: set[PeerId] = field(default_factory=set)  # members whose rows on disk are old
     # the entry after which the next one is written
@@ -119,11 +123,13 @@ class Members:
 
     @property
     def num_rounds(self) -> int:
-        """Merges of the trunk, of its slowest fragment."""
-        return min((s.num_moves for s in self.trunk()), default=0)
+        """See ``log.num_rounds``."""
+        return log.num_rounds(self.standings.values())
 
-    def trunk(self) -> list[log.Standing]:
-        return [s for f, s in self.standings.items() if module_of_fragment(f) == TRUNK]
+    @property
+    def num_tokens(self) -> int:
+        """See ``log.num_tokens``."""
+        return log.num_tokens(self.standings.values())
 
     def here(self) -> list[Member]:
         return [m for m in self.members.values() if m.is_live]
@@ -147,7 +153,7 @@ class Members:
         next checkpoint on, so that comes soon.
         """
         # in a checkpoint: it costs each entry one of them
-        num_items = len(self.standings) + len(self.uses) + len(self.revoked)
+        num_items = len(self.standings) + len(self.uses) + len(self.revoked) + len(self.shares)
         self._checkpoint_at = min(self._checkpoint_at, self.number + num_items)
         return log.Head(
             self.number,
@@ -160,7 +166,13 @@ class Members:
         standings = tuple(one for _, one in sorted(self.standings.items()))
         uses, revoked = tuple(sorted(self.uses.items())), tuple(sorted(self.revoked))
         return log.Checkpoint(
-            self.manifest.run_id(), standings, self.num_merged, uses, revoked, self.stopping
+            self.manifest.run_id(),
+            standings,
+            self.num_merged,
+            uses,
+            revoked,
+            self.stopping,
+            tuple(self.shares.values()),
         )
 
     def _row(self, one: Member) -> Row:
@@ -189,10 +201,8 @@ class Members:
                 self._put(Member(peer, name, role, is_live=False, token=token))
                 self._touched.add(peer)
                 self.uses[token] += 1
-            case log.Placed(peer, experts) if (known := self.known(peer)) is not None:
-                self._put(replace(known, experts=experts))
-                self._touched.add(peer)
-                self.is_plan_old = True
+            case log.Placed(peer, experts):
+                self._apply_placement(peer, experts)
             case log.Revoked(subject):
                 self.revoked.add(subject)
                 self._is_changed = self.is_plan_old = True
@@ -219,7 +229,20 @@ class Members:
                 self.standings = {one.fragment: one for one in entry.standings}
                 self.num_merged, self.uses = entry.num_merged, Counter(dict(entry.uses))
                 self.revoked.update(entry.revoked)
+                self.shares = {share.peer: share for share in entry.shares}
                 self.stopping, self._checkpoint_at = entry.stopping, self.number + CHECKPOINT_EVERY
+
+    def _apply_placement(self, peer: PeerId, experts: tuple[int, ...]) -> None:
+        member = self.known(peer)  # None: a restored host lacks its row
+        if member is not None:
+            self._put(replace(member, experts=experts))
+            self._touched.add(peer)
+            self.is_plan_old = True
+        if self.manifest.placement.has_fixed_shares:
+            name = short(peer) if member is None else member.name
+            share = self.shares.get(peer, Share(peer, name, ()))
+            self.shares[peer] = replace(share, experts=experts)
+            self._are_shares_changed = True
 
     # ------------------------------------------------------------ those that left
 
@@ -325,6 +348,25 @@ class Members:
                 )
             except ConfigError as error:
                 raise Refused(str(error)) from None
+        if hello.role is Role.TRAINER:
+            self._check_share(hello)
+
+    def _check_share(self, hello: Hello) -> None:
+        """Raises Refused for a trainer that would train nothing, or be one owner too many."""
+        num_wanted = hello.num_experts if hello.experts is None else len(hello.experts)
+        if num_wanted is not None and num_wanted <= 0:
+            if log.has_trunk(self.standings):
+                return
+            raise Refused(
+                "this run trains experts only, so a peer with 0 experts would train nothing;"
+                " ask for at least one, or join as a keeper"
+            )
+        max_owners = self.manifest.admission.max_members
+        if hello.peer not in self.shares and len(self.shares) >= max_owners:
+            raise Refused(
+                f"the run is full: {max_owners} peers own experts (admission.max_members),"
+                " and a share stays with its owner after it has left"
+            )
 
     def _check_alone(self, known: Member, process: str, now: float) -> None:
         """Raise AlreadyHere while another process with the same identity is heard of."""
@@ -393,7 +435,8 @@ class Members:
             after.lacks,
             after.is_slow,
         )
-        self.is_plan_old |= is_other
+        # peers that are done give up their turn: without a trunk no round may follow to end it
+        self.is_plan_old |= is_other or before.is_done != after.is_done
         self._put(after, is_news=is_other or before.is_done != after.is_done)
         is_awaited = (
             peer == self.host
@@ -432,15 +475,15 @@ class Members:
     # ------------------------------------------------------------ experts
 
     def _experts_for(self, hello: Hello, member: Member, now: float) -> tuple[int, ...]:
+        if self.manifest.placement.has_fixed_shares:
+            return self._share_for(hello)
         frozen, groups = self.manifest.placement.frozen_experts, self.manifest.expert_groups()
         num_experts = self.manifest.model.num_experts - len(set(frozen))
         if hello.experts is not None:
             return placement.check_experts(hello.experts, groups, frozen)
         count = min(
             num_experts,
-            self.manifest.placement.experts_per_peer
-            if hello.num_experts is None
-            else hello.num_experts,
+            self.manifest.experts_per_peer if hello.num_experts is None else hello.num_experts,
         )
         has_more = hello.num_experts is None and len(member.experts) > count
         if has_more or placement.is_placed(len(member.experts), count, groups):
@@ -458,13 +501,30 @@ class Members:
             hello.peer, count, groups, {m.peer: m.experts for m in present}, frozen
         )
 
+    def _share_for(self, hello: Hello) -> tuple[int, ...]:
+        """Returns what a trainer owns, with what it asks for beyond that. Raises Refused."""
+        self._check_share(hello)  # other hellos may have been queued since ``check_hello``
+        frozen = self.manifest.placement.frozen_experts
+        groups = self.manifest.expert_groups()
+        owned = self.shares[hello.peer].experts if hello.peer in self.shares else ()
+        if hello.experts is not None:
+            return placement.check_experts((*owned, *hello.experts), groups, frozen)
+        if hello.num_experts is not None:
+            count = hello.num_experts
+        elif owned:
+            return owned
+        else:
+            count = self.manifest.default_share_size(len(self.shares))
+        shares = [share.experts for share in self.shares.values()]
+        return placement.grow_share(owned, count, groups, shares, frozen)
+
     def _adopt_orphans(self, now: float, left: Sequence[int] = ()) -> None:
         """An expert whose trainers are gone for ``adopt_s`` gets another one. Experts that a member
         ``left`` for good do not wait.
 
         Members that adopted some give them back once others train these.
         """
-        if self.stopping is not None:
+        if self.stopping is not None or self.manifest.placement.has_fixed_shares:
             return
         present = {m.peer: m for m in self.here() if m.role is Role.TRAINER and not m.is_done}
         trained = {e for m in present.values() for e in m.experts}
@@ -483,7 +543,7 @@ class Members:
         # a newcomer may leave before it has weights
         settled = {p: m.experts for p, m in present.items() if m.position}
         changed = placement.adopted(due, willing) or placement.given_back(
-            groups, rules.experts_per_peer, willing, settled
+            groups, self.manifest.experts_per_peer, willing, settled
         )
         for peer, experts in changed.items():
             self._write(log.Placed(peer, experts))
@@ -495,23 +555,27 @@ class Members:
         return replace(
             self._state(self.revoked),
             members=tuple(m for _, m in sorted(self.members.items()) if m.greeted or m.name),
+            shares=tuple(self.shares.values()),
         )
 
     def changes(self) -> SwarmView | None:
         """News for the other members since the last call."""
-        if not self._changed and not self._is_changed:
+        if not (self._changed or self._is_changed or self._are_shares_changed):
             return None
         changed, state = (
             sorted(self._changed),
             self._state(self.revoked if self._is_changed else ()),
         )
+        shares = tuple(self.shares.values()) if self._are_shares_changed else ()
         self._changed, self._is_changed = set(), False
+        self._are_shares_changed = False
         members = tuple(self.members[peer] for peer in changed if peer in self.members)
         return replace(
             state,
             is_change=True,
             members=members,
             gone=tuple(peer for peer in changed if peer not in self.members),
+            shares=shares,
         )
 
     def _state(self, subjects: Iterable[str]) -> SwarmView:

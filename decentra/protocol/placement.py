@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import lru_cache
 
 from decentra.errors import ConfigError
@@ -74,6 +74,33 @@ def place(
             )
         )
     return tuple(sorted(e for group in chosen for e in group))
+
+
+def grow_share(
+    owned: Collection[int],
+    count: int,
+    groups: Groups,
+    shares: Iterable[Collection[int]],
+    frozen: Collection[int] = (),
+) -> tuple[int, ...]:
+    """Adds whole groups to a fixed share: those with the fewest owners, among equals the lowest.
+
+    Args:
+        owned: The share so far, all of which stays; empty for a new owner.
+        count: The number of experts to reach.
+        groups: The run's groups of experts.
+        shares: The experts of every owner, present or not.
+        frozen: Experts that nobody gets.
+
+    Returns:
+        The share, sorted. It has fewer than ``count`` experts only if the run has no more.
+    """
+    num_owners = Counter(expert for experts in shares for expert in experts)
+    share = set(owned)
+    for group in sorted(groups, key=lambda group: (num_owners[group[0]], group)):
+        if len(share) < count and group[0] not in frozen:
+            share.update(group)
+    return tuple(sorted(share))
 
 
 def is_placed(num_held: int, count: int, groups: Groups) -> bool:

@@ -6,21 +6,31 @@ from __future__ import annotations
 
 import json
 import secrets
-from collections.abc import Callable, Mapping, Sequence
+import tempfile
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+import safetensors.torch
 import tomli_w
+import torch
+from rich.console import Console
+from rich.progress import track
 from torch import Tensor
 
-from decentra.config import Manifest, load_toml, parse_config
+from decentra.config import Manifest, ModelSize, load_toml, parse_config
+from decentra.delta.flat import scatter, view_of
 from decentra.delta.raw import float_view
-from decentra.doctor.forecast import for_home_lines
+from decentra.doctor.forecast import for_home_lines, with_log_sizes
 from decentra.errors import ConfigError
 from decentra.files import Blobs, Folder
+from decentra.hf.companions import PART_BYTES, pack
+from decentra.hf.result import FROZEN
 from decentra.identity import Keypair, save_key
-from decentra.ids import Digest, FragmentId, digest_of
-from decentra.modular.layout import Fragment, Layout
+from decentra.ids import EXPERTS, Buffer, Digest, ModuleId, digest_of, experts_of
+from decentra.modular.layout import Fragment, Layout, pack_layout, unpack_layout
 from decentra.runs.rundir import RunDir
 
 
@@ -33,43 +43,150 @@ def new_run(root: Path) -> RunDir:
     return RunDir(root)
 
 
+@dataclass(frozen=True)
+class FirstWeights:
+    """The tensors with which a run begins.
+
+    Attributes:
+        shapes: Of the tensors in the log, by name.
+        modules: The module of each of them.
+        vector: Returns the values of a fragment, fp32 [N].
+        frozen_values: A few values of the base model, by which peers compare theirs.
+        others: Tensors that are not trained, and that peers get from the host.
+    """
+
+    shapes: Mapping[str, tuple[int, ...]]
+    modules: Mapping[str, ModuleId]
+    vector: Callable[[Fragment], Tensor]
+    frozen_values: Mapping[str, str] = field(default_factory=dict)
+    others: Mapping[str, Tensor] = field(default_factory=dict)
+
+    @property
+    def num_experts(self) -> int:
+        """The number of experts that peers share out; 1 where there are none.
+
+        Raises:
+            ConfigError: Their numbers have holes.
+        """
+        experts: set[int] = set()
+        for name, module in self.modules.items():
+            experts.update(range(self.shapes[name][0]) if module == EXPERTS else experts_of(module))
+        num_experts = max(experts, default=0) + 1
+        if experts and len(experts) < num_experts:
+            raise ConfigError(
+                f"the model has {len(experts)} experts with numbers up to {num_experts - 1}: "
+                "some are missing, or not trained"
+            )
+        return num_experts
+
+
+def read_fragment(read: Callable[[str], Tensor], fragment: Fragment) -> Tensor:
+    """Returns a fragment's values, fp32 [N], reading one whole tensor at a time."""
+    flat_N = torch.empty(fragment.num_elements)
+    for slot, values in scatter(flat_N, fragment):
+        values.copy_(view_of(read(slot.name), slot))
+    return flat_N
+
+
+def describe(
+    draft: Manifest, weights: FirstWeights, size: ModelSize
+) -> tuple[Manifest, Layout, bytes]:
+    """Returns the rules with what follows from the model, the layout, and the layout's file.
+
+    Raises:
+        ConfigError: The rules do not fit the model.
+    """
+    if draft.recipe != "pretrain" and draft.model.config:
+        raise ConfigError("init: model.config is for runs from scratch; this model has its shape")
+    tensors = ((name, shape, weights.modules[name]) for name, shape in weights.shapes.items())
+    layout_file = pack_layout(tensors, weights.frozen_values)
+    raw = draft.model_dump()
+    raw["model"] |= {"layout": digest_of(layout_file), "num_experts": weights.num_experts}
+    raw["model"]["size"] = size.model_dump()
+    manifest = parse_config(Manifest, raw, "init")
+    layout = unpack_layout(layout_file, manifest)
+    return with_log_sizes(manifest, layout), layout, layout_file
+
+
 def freeze(
     run: RunDir,
     draft: Manifest,
-    layout: Layout,
-    vector: Callable[[Fragment], Tensor],
-    blobs: Mapping[Digest, bytes],
-    *,
-    is_new: bool = False,
-    **computed: Any,
+    weights: FirstWeights,
+    size: ModelSize,
+    files: Mapping[str, bytes | Path],
+    blobs: Sequence[bytes] = (),
 ) -> Manifest:
-    """Write the run: its rules for people, unless there are some (``is_new``: all the same), first
-    weights and key.
+    """Writes a run: its rules for people, its first weights, its key and its manifest.
 
-    ``vector``: gives those of a fragment, fp32 [N]. ``computed``: fields of the manifest.
+    Args:
+        run: Its folder.
+        draft: Its rules.
+        weights: Its first weights.
+        size: The size of its model.
+        files: Files that peers get with the model, by name: their contents or their path.
+        blobs: More that the host serves by digest.
+
+    Raises:
+        ConfigError: The rules do not fit the model. Nothing is written then.
     """
+    file_bytes = sum(map(_size_of_file, files.values()))
+    file_bytes += sum(tensor.nbytes for tensor in weights.others.values())
+    size = size.model_copy(update={"file_bytes": file_bytes})
+    manifest, layout, layout_file = describe(draft, weights, size)
+    named, parts = pack({name: data for name, data in files.items() if isinstance(data, bytes)})
     run.root.mkdir(parents=True, exist_ok=True)
-    if is_new or not run.toml.exists():
+    if not run.toml.exists():
         run.toml.write_text(to_toml(draft), encoding="utf-8")
-    folder, genesis = Blobs(run.genesis), dict[FragmentId, Digest]()
-    for fragment in layout.fragments:
-        blob = float_view(vector(fragment))
-        genesis[fragment.id] = digest_of(blob)
-        folder.put(genesis[fragment.id], blob)
-    for digest, data in blobs.items():
-        folder.put(digest, data)
-    folder.sync(*genesis.values(), *blobs)
-    draft = for_home_lines(draft, layout)
+
+    store = Blobs(run.genesis)
+    genesis = {}
+    for fragment in _with_progress(layout):
+        genesis[fragment.id] = _store(store, float_view(weights.vector(fragment)))
+    for data in (layout_file, *parts.values(), *blobs):
+        _store(store, data)
+    named |= {
+        name: _store_file(store, path) for name, path in files.items() if isinstance(path, Path)
+    }
+    if weights.others:
+        with tempfile.TemporaryDirectory(dir=run.root) as scratch:
+            others = {
+                name: value.cpu().contiguous().clone() for name, value in weights.others.items()
+            }
+            safetensors.torch.save_file(others, Path(scratch) / FROZEN)
+            named[FROZEN] = _store_file(store, Path(scratch) / FROZEN)
+
+    computed = {"nonce": secrets.randbits(53), "genesis": genesis, "files": named}
     manifest = parse_config(
-        Manifest,
-        draft.model_dump() | {"nonce": secrets.randbits(53), "genesis": genesis} | computed,
-        "init",
+        Manifest, for_home_lines(manifest, layout).model_dump() | computed, "init"
     )
     if not run.run_key_file.exists():
         save_key(run.run_key_file, Keypair.generate())
-    # last: a directory without it is no run
+    # This comes last: a folder without it is no run.
     Folder(run.root).replace("manifest.json", manifest.canonical_bytes())
     return manifest
+
+
+def _size_of_file(file: bytes | Path) -> int:
+    return len(file) if isinstance(file, bytes) else file.stat().st_size
+
+
+def _with_progress(layout: Layout) -> Iterable[Fragment]:
+    if not layout.is_large:
+        return layout.fragments
+    return track(layout.fragments, "writing the first weights", console=Console(stderr=True))
+
+
+def _store(store: Blobs, data: Buffer) -> Digest:
+    digest = digest_of(data)
+    store.put(digest, data)
+    store.sync(digest)
+    return digest
+
+
+def _store_file(store: Blobs, path: Path) -> tuple[Digest, ...]:
+    """Stores a file a part at a time: it may be larger than memory."""
+    with path.open("rb") as file:
+        return tuple(_store(store, part) for part in iter(partial(file.read, PART_BYTES), b""))
 
 
 def rules_of(run: RunDir, source: Path | None = None) -> Manifest:
@@ -91,6 +208,13 @@ def draft_of(rules: Manifest, own: Sequence[str], settings: Sequence[str]) -> Ma
         raise ConfigError(
             "init: data.tokenizer is computed; give the file with --tokenizer, or a checkpoint that has one"
         )
+    for setting in settings:
+        section, _, key = setting.partition("=")[0].strip().partition(".")
+        if section == "model" and key.partition(".")[0] != "config":
+            raise ConfigError(
+                f"--set model.{key:.60}: a model's shape is its configuration in transformers; "
+                "change that with --set model.config.KEY=VALUE, or give one with --config"
+            )
     raw = rules.model_dump(mode="json")
     for setting in (*own, *settings):
         _set(raw, setting)
@@ -117,19 +241,24 @@ def to_toml(manifest: Manifest) -> str:
     """The manifest as TOML for people; what init computes (digests) is left out."""
     computed: Any = {
         "nonce": True,
+        "recipe": True,
         "genesis": True,
         "files": True,
         "hub": True,
+        "model": {"layout", "num_experts", "is_pretrained", "size"},
         "data": {"held_out", "tokenizer"},
     }
-    raw = manifest.model_dump(mode="json", exclude=computed, exclude_none=True)
-    # TOML has no null
-    raw |= (
-        {"sft": {key: value for key, value in manifest.sft.items() if value is not None}}
-        if manifest.sft
-        else {}
-    )
+    raw = _without_nulls(manifest.model_dump(mode="json", exclude=computed))
     return (
         "# The rules of this run, frozen by 'decentra init'. To change them make another run: --from this file.\n\n"
         + tomli_w.dumps(raw)
     )
+
+
+def _without_nulls(table: dict[str, Any]) -> dict[str, Any]:
+    """TOML has no null."""
+    return {
+        key: _without_nulls(value) if isinstance(value, dict) else value
+        for key, value in table.items()
+        if value is not None
+    }

@@ -53,11 +53,7 @@ class RunDir:
 
     def layout(self, manifest: Manifest) -> Layout:
         """Layout of the tensors that members share. Raises ConfigError, IntegrityError."""
-        if manifest.model.layout is not None:
-            return unpack_layout(Folder(self.genesis).read(manifest.model.layout) or b"", manifest)
-        from decentra.model.decoder import layout_for
-
-        return layout_for(manifest)
+        return unpack_layout(Folder(self.genesis).read(manifest.layout_digest) or b"", manifest)
 
     def _printed(self) -> Invite | None:
         with suppress(InviteError, FileNotFoundError):
@@ -132,8 +128,7 @@ def check_genesis(folder: Path, manifest: Manifest) -> None:
     }
     if manifest.data.tokenizer is not None:
         named[manifest.data.tokenizer] = "the tokenizer"
-    if manifest.model.layout is not None:
-        named[manifest.model.layout] = "the layout of what members share"
+    named[manifest.layout_digest] = "the layout of what members share"
     named |= {
         part: f"the model's {name}"
         for name, parts in manifest.small_files.items()

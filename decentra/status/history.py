@@ -23,7 +23,7 @@ class Merge:
 
     number: int
     num_fragments: int
-    num_tokens: int  # those that trained the trunk
+    num_tokens: int  # those that trained the trunk; without one, those that it credits to the run
     num_bytes: int  # size of its updates
     num_members: int  # whose deltas it has
 
@@ -39,7 +39,7 @@ def merges(entries: Iterable[log.Entry]) -> list[Merge]:
                     for move in entry.moves
                     if module_of_fragment(move.fragment) == TRUNK
                 ),
-                default=0,
+                default=sum(move.num_credited_tokens for move in entry.moves),
             )
             members = {sender.peer for sender in entry.senders}
             found.append(
@@ -89,11 +89,11 @@ def tokens_per_expert(entries: Iterable[log.Entry], num_experts: int) -> list[in
 @dataclass(frozen=True, slots=True)
 class Rollback:
     """An entry that brought earlier weights back: those that fragments had from merge ``oldest`` to
-    merge ``newest`` of the trunk.
+    merge ``newest``. These count rounds, see ``log.num_rounds``.
     """
 
     entry: int
-    num_merges: int  # merges of the trunk before it
+    num_merges: int  # rounds before it
     oldest: int
     newest: int
     why: str
@@ -108,34 +108,36 @@ class Rollback:
 
 
 def _replayed(lines: Iterable[log.Line]) -> Iterator[tuple[log.Line, int, Iterable[log.Standing]]]:
-    """Each line, the number of merges of the trunk after it, and the fragments that it moved."""
+    """Each line, the number of rounds after it, and the fragments that it moved."""
     standings = dict[FragmentId, log.Standing]()
     for line in lines:
         moved = log.after(standings, line.number, line.entry)
         if isinstance(line.entry, log.Checkpoint):  # a restored log may lack the entries before it
             moved = {one.fragment: one for one in line.entry.standings}
         standings |= moved
-        yield (
-            line,
-            min(
-                (one.num_moves for f, one in standings.items() if module_of_fragment(f) == TRUNK),
-                default=0,
-            ),
-            moved.values(),
-        )
+        yield line, log.num_rounds(standings.values()), moved.values()
+
+
+def count_rounds(lines: Iterable[log.Line]) -> int:
+    """Returns the number of rounds after the last of these lines, see ``log.num_rounds``."""
+    return max((num_rounds for _, num_rounds, _ in _replayed(lines)), default=0)
 
 
 def entry_then(lines: Iterable[log.Line], to: int | None, before: str | None) -> int:
-    """Number of the last entry before the merge that follows merge ``to`` of the trunk, or before a
+    """Number of the last entry before the merge that follows round ``to``, or before a
     member's first delta. Raises ConfigError.
     """
     names, num_merges = dict[str, str](), 0
-    for line, num_after, _ in _replayed(lines):
+    has_trunk = False
+    for line, num_after, moved in _replayed(lines):
+        has_trunk = has_trunk or log.has_trunk(standing.fragment for standing in moved)
+        # without a trunk a round is counted when it opens, and lasts until the next one does
+        is_next_round = num_merges == to and (has_trunk or num_after > num_merges)
         if isinstance(line.entry, log.Admitted):
             names[line.entry.peer] = line.entry.name
         senders = line.entry.senders if isinstance(line.entry, log.Merged) else ()
         if senders and (
-            num_merges == to
+            is_next_round
             if before is None
             else any(before in (one.peer, names.get(one.peer)) for one in senders)
         ):

@@ -16,8 +16,6 @@ from typing import Any
 
 import structlog
 
-from decentra.ids import TRUNK
-
 # Events for people who watch; all others are DEBUG.
 _INFO = frozenset(
     {
@@ -43,6 +41,7 @@ _INFO = frozenset(
         "service-fault",
         "admitted",
         "placed",
+        "share",
         "service-started",
         "service-resumed",
         "rejected",
@@ -77,7 +76,7 @@ class Repeats:
         event, why = str(fields["event"]), str(fields.get("why") or fields.get("detail") or "")
         if event in _ENDS:
             self._said = {key: at for key, at in self._said.items() if key[0] != _ENDS[event]}
-        if why and event != "returned":  # each rollback is news
+        if why and event not in ("returned", "share"):  # each of these is news
             key, now = (event, _NUMBERS.sub("#", why)), self._now()
             if now < self._said.get(key, -REMIND_S) + REMIND_S:
                 raise structlog.DropEvent
@@ -104,7 +103,7 @@ def set_up_logging(*, is_verbose: bool, is_json: bool) -> None:
     structlog.configure(
         processors=[
             *(() if is_verbose else (Repeats(),)),
-            *(() if is_verbose or is_json else (_one_line_a_round,)),
+            *(() if is_verbose or is_json else (_OneRecovery(),)),
             structlog.contextvars.merge_contextvars,
             structlog.processors.add_log_level,
             lambda _logger, _name, fields: redacted(fields),
@@ -117,11 +116,18 @@ def set_up_logging(*, is_verbose: bool, is_json: bool) -> None:
     )
 
 
-def _one_line_a_round(_logger: Any, _name: str, fields: Any) -> Any:
-    """A newcomer recovers each fragment; for people the trunk's first one speaks for all."""
-    if fields["event"] == "recovered" and fields["fragment"] != f"{TRUNK}/0":
-        raise structlog.DropEvent
-    return fields
+class _OneRecovery:
+    """A newcomer recovers each fragment; for people the first of them speaks for all."""
+
+    def __init__(self) -> None:
+        self._fragment: str | None = None
+
+    def __call__(self, _logger: Any, _name: str, fields: Any) -> Any:
+        if fields["event"] == "recovered":
+            self._fragment = self._fragment or fields["fragment"]
+            if fields["fragment"] != self._fragment:
+                raise structlog.DropEvent
+        return fields
 
 
 def redacted(fields: Mapping[str, Any]) -> dict[str, Any]:
@@ -151,6 +157,7 @@ _LINES = {
         ("stays", "waiting", "operation-failed", "doubt", "clock-skew", "through-host", "hands-in"),
         "{why}",
     ),
+    "share": "{why}",
     "returned": "the run goes on from other weights: {why}",
 }
 

@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from decentra.ids import TRUNK, module_of_fragment, short
+from decentra.ids import short
+from decentra.protocol import log
 from decentra.protocol.events import Role
 
 if TYPE_CHECKING:
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
 OF_RUN = {
     "rounds_trunk": (
         "decentra_merges_total",
-        "merges of the part of the model that all members train",
+        "rounds of the run",
     ),
     "held_out_loss": (
         "decentra_held_out_loss",
@@ -50,11 +51,11 @@ def figures_of(agent: Agent) -> dict[str, float]:
     losses = [m.counters.loss for m in live if m.counters.loss is not None]
     # the others have yet to fetch the weights
     num_ready = sum(m.position > 0 or m.peer == agent.hello.peer for m in live)
-    trunk = [one for f, one in agent.follower.standings.items() if module_of_fragment(f) == TRUNK]
+    standings = list(agent.follower.standings.values())
     return {
         "members": num_ready,
-        "rounds": min((one.num_moves for one in trunk), default=0),
-        "run_tokens": min((one.num_tokens for one in trunk), default=0),
+        "rounds": log.num_rounds(standings),
+        "run_tokens": log.num_tokens(standings),
         "sent_bytes": own.sent_bytes,
         "received_bytes": own.received_bytes,
         **({"loss": sum(losses) / len(losses)} if losses else {}),

@@ -30,7 +30,7 @@ from decentra.hosts import join_address
 from decentra.status.history import loss_curves
 from decentra.status.metrics import metrics
 from decentra.status.progress import SHARED_NAME, ProgressLog
-from decentra.status.snapshot import snapshot
+from decentra.status.snapshot import describe_shares, snapshot
 
 PAGE_FILE = "page"  # the secrets in the pages' addresses
 PORT = 7412  # another one is taken where it is in use
@@ -169,6 +169,7 @@ def shown(snap: Mapping[str, Any]) -> dict[str, Any]:
         "headline": snap["headline"],
         "why": "" if snap["is_over"] else snap["round"]["why"],
         "is_over": snap["is_over"],
+        "shares": describe_shares(snap),
         "num_experts": len(snap["tokens_per_expert"]),
         "members": [{key: one[key] for key in OF_MEMBERS} for one in members],
     }

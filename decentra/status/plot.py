@@ -51,7 +51,7 @@ def _points(
     """In units of the time axis. Losses end at twice that of guessing: one member that diverged, or
     lies, must not flatten the others' curves.
     """
-    most = 2 * math.log(manifest.model.vocab_size)
+    most = 2 * math.log(manifest.model.size.vocab_size)
     return [(t - start) / scale for t, _ in curve], [min(max(loss, 0.0), most) for _, loss in curve]
 
 

@@ -18,6 +18,7 @@ from decentra.protocol import log
 from decentra.protocol.events import Progress
 from decentra.status.history import (
     Rollback,
+    count_rounds,
     labels,
     loss_curves,
     merges,
@@ -119,7 +120,7 @@ def describe_history(history: History, found: dict[str, Any]) -> str:
     back = "".join(f"\n{Rollback(**one)}" for one in found["rollbacks"][-5:])
     return (
         f"{loss_text(history.manifest, loss_curves(history.progress))}\n"
-        f"{found['num_entries']} entries of the log checked, {sum(one['num_tokens'] > 0 for one in found['rounds'])} merges of the trunk\n"
+        f"{found['num_entries']} entries of the log checked, {count_rounds(history.lines)} rounds\n"
         f"tokens in them, of members: {peers}\n"
         f"of experts: {experts}{back}{better and chr(10) + better}"
     )

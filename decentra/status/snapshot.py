@@ -4,24 +4,27 @@ No I/O.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from datetime import datetime
 from typing import Any
 
 from decentra.config import Manifest
 from decentra.ids import (
-    TRUNK,
     FragmentId,
     PeerId,
     experts_of,
+    format_experts,
     is_trained,
     module_of_fragment,
     short,
 )
+from decentra.protocol import log
 from decentra.protocol.events import MemberView, Role, SwarmView
 from decentra.protocol.log import Counts, Standing
 
 # a member takes part when it has a delta in one of the newest entries, this many for each fragment
 NUM_RECENT = 2
+MAX_NAMED_OWNERS = 16  # in ``describe_shares``
 
 
 def snapshot(manifest: Manifest, swarm: SwarmView, counts: Counts) -> dict[str, Any]:
@@ -43,11 +46,10 @@ def snapshot(manifest: Manifest, swarm: SwarmView, counts: Counts) -> dict[str, 
         for e in range(manifest.model.num_experts)
         if e not in frozen and any(e in experts_of(module_of_fragment(f)) for f in rounds)
     ]
-    trunk = [one for one in counts.standings if module_of_fragment(one.fragment) == TRUNK]
-    num_merges, merged_tokens = (
-        min((one.num_moves for one in trunk), default=0),
-        min((one.num_tokens for one in trunk), default=0),
-    )
+    num_merges = log.num_rounds(counts.standings)
+    merged_tokens = log.num_tokens(counts.standings)
+    has_fixed_shares = manifest.placement.has_fixed_shares
+    owned = {expert for share in swarm.shares for expert in share.experts}
     found = {
         "ok": True,
         "schema": 4,
@@ -68,6 +70,9 @@ def snapshot(manifest: Manifest, swarm: SwarmView, counts: Counts) -> dict[str, 
         "experts_without_members": [
             e for e in trained if not any(m.role is Role.TRAINER and e in m.experts for m in live)
         ],
+        "has_fixed_shares": has_fixed_shares,
+        "shares": _shares(swarm),
+        "experts_without_owner": [e for e in trained if has_fixed_shares and e not in owned],
         "tokens_per_expert": tokens_per_expert(manifest, counts.standings),
         "rounds_merged": num_merges,
         "rounds_trunk": num_merges,
@@ -114,6 +119,24 @@ def headline(snap: dict[str, Any]) -> str:
     return f"{num_training} {'member trains' if num_training == 1 else 'members train'}. {merges.capitalize()}.{better}"
 
 
+def describe_shares(snap: Mapping[str, Any]) -> str:
+    """Returns who owns which experts, for people; empty where placement moves."""
+    owners = [
+        f"{share['name']} {format_experts(share['experts'])}"
+        for share in snap["shares"][:MAX_NAMED_OWNERS]
+    ]
+    num_unnamed = len(snap["shares"]) - len(owners)
+    if num_unnamed:
+        owners.append(f"{num_unnamed} more")
+    sentences = []
+    if owners:
+        sentences.append(f"Owners of experts: {'; '.join(owners)}.")
+    if snap["experts_without_owner"]:
+        ownerless = format_experts(snap["experts_without_owner"])
+        sentences.append(f"Experts without an owner stay the base model's: {ownerless}.")
+    return " ".join(sentences)
+
+
 def words_for_progress(now: float, first: float, at_s: float, *, is_over: bool = False) -> str:
     """Whether the shared model gets better. ``at_s``: Unix time of the last measurement. Members
     measure the final weights only after they have left.
@@ -153,6 +176,19 @@ def _member(m: MemberView, is_participating: bool) -> dict[str, Any]:
         "position": m.position,
         "addresses": list(m.addresses),
     }
+
+
+def _shares(swarm: SwarmView) -> list[dict[str, Any]]:
+    present = {member.peer for member in swarm.members if member.is_live}
+    return [
+        {
+            "peer": share.peer,
+            "name": share.name,
+            "experts": list(share.experts),
+            "is_live": share.peer in present,
+        }
+        for share in swarm.shares
+    ]
 
 
 def _with_names(why: str, names: dict[PeerId, str]) -> str:

@@ -8,7 +8,8 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from decentra.ids import ROUTER, TRUNK, ModuleId, experts_of
+from decentra.ids import ROUTER, TRUNK, ModuleId, experts_of, format_experts
+from decentra.status.snapshot import describe_shares
 
 
 def render(snap: dict[str, Any], *, with_modules: bool = False) -> RenderableType:
@@ -40,7 +41,9 @@ def _headline(snap: dict[str, Any]) -> Text:
     if not snap["is_over"]:
         text.append(f"\n{snap['round']['why'][:1].upper()}{snap['round']['why'][1:]}", "dim")
     text.append(f"\nrun {snap['run'][:12]}: {count(snap['num_tokens'])} tokens", "dim")
-    if snap["experts_without_members"] and not snap["is_over"]:
+    if snap["has_fixed_shares"]:
+        text.append(f"\n{describe_shares(snap)}")
+    elif snap["experts_without_members"] and not snap["is_over"]:
         few = ", ".join(map(str, snap["experts_without_members"]))
         text.append(
             f"\nexperts that no member trains: {few}; the run goes on, another member would take them",
@@ -82,15 +85,24 @@ def modules_table(snap: dict[str, Any]) -> Table:
         for f in module["fragments"]:
             table.add_row(
                 _label(module, f),
-                ", ".join(module["trained_by"]) or Text("no member", "red"),
+                ", ".join(module["trained_by"]) or _untrained(snap, module),
                 str(f["rounds"]),
                 count(f["num_tokens"]),
             )
     return table
 
 
+def _untrained(snap: dict[str, Any], module: dict[str, Any]) -> Text:
+    """Says why no present peer trains a module. With fixed shares that is no fault."""
+    experts = experts_of(module["module"])
+    if not snap["has_fixed_shares"] or not experts:
+        return Text("no member", "red")
+    owners = [share["name"] for share in snap["shares"] if experts[0] in share["experts"]]
+    return Text(f"{', '.join(owners)} (away)" if owners else "no owner", "dim")
+
+
 def _experts(member: dict[str, Any]) -> str:
-    return ",".join(map(str, member["experts"]))
+    return format_experts(member["experts"])
 
 
 def count(number: int) -> str:

@@ -5,26 +5,21 @@ files that came with the model.
 from __future__ import annotations
 
 import json
-import tempfile
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-import safetensors.torch
 from torch import Tensor, nn
 
-from decentra.config import Manifest
+from decentra.config import Manifest, ModelSize
 from decentra.delta.flat import gather
 from decentra.errors import ConfigError
-from decentra.files import Blobs
-from decentra.hf.companions import PART_BYTES, pack
-from decentra.hf.result import FROZEN, NAMES, saved_as
-from decentra.ids import EXPERTS, STATISTICS, TRUNK, Digest, ModuleId, digest_of, experts_of
-from decentra.modular.layout import Fragment, module_among, pack_layout, unpack_layout
-from decentra.runs.create import draft_of, freeze, new_run, rules_of
-from decentra.runs.rundir import RunDir
+from decentra.hf.result import NAMES, saved_as
+from decentra.ids import STATISTICS, TRUNK
+from decentra.modular.layout import Fragment, module_among
+from decentra.runs.create import FirstWeights, draft_of, freeze, new_run, rules_of
 from decentra.swarm.tensors import frozen_values, shared_tensors
 
 # members with different data get the sum of the progress of two, not the mean
@@ -32,6 +27,7 @@ from decentra.swarm.tensors import frozen_values, shared_tensors
 SUM_OF_TWO = ("outer.rule=average", "outer.lr=2")
 SMALL = 4_000_000  # parameters: a round of an adapter takes 0.4 MB at most up to about this size
 ADAPTER_INNER_STEPS, INNER_STEPS = 5, 50
+WHOLE_WEIGHTS_DEFAULTS = (*SUM_OF_TWO, "codec.name=int4", f"rounds.inner_steps={INNER_STEPS}")
 
 
 @dataclass(frozen=True)
@@ -55,6 +51,7 @@ def create_run(
     hub: str | None = None,
     sft: Mapping[str, Any] | None = None,
     values: Values | None = None,
+    size: ModelSize | None = None,
 ) -> Manifest:
     """``files``: that members get with the model. The other parameters are those of
     ``Swarm.create`` and fields of ``Manifest``.
@@ -74,74 +71,39 @@ def create_run(
             raise ConfigError(
                 f"experts={experts!r}: no trained parameter is in a module of that name"
             )
-    run, (names, others) = new_run(folder), saved_as(model, tensors)
-    frozen = frozen_values(model, shared) if values is None else values.frozen
-    shapes = pack_layout(((n, tuple(one.shape), modules[n]) for n, one in tensors.items()), frozen)
-    own = [
-        f'model.code="layout:{digest_of(shapes)}"',
-        "model.num_experts_per_token=1",
-        "model.norm_topk_prob=false",
-    ]
-    own += _settings_of_experts(tensors, modules)
-    own += [f"sft={json.dumps(dict(sft))}"] if sft is not None else []
+    run = new_run(folder)
+    names, others = saved_as(model, tensors)
+    shapes = {name: tuple(tensor.shape) for name, tensor in tensors.items()}
+    if values is None:
+        values = Values(partial(gather, tensors), frozen_values(model, shared), others.__getitem__)
+    other_values = {name: values.other(name) for name in others}
+    weights = FirstWeights(shapes, modules, values.vector, values.frozen, other_values)
+
+    own = [f"placement.experts_per_peer={-(-weights.num_experts // 2)}"]
+    own += ["recipe=custom"] if sft is None else finetuning_settings(sft, hub)
     if not run.toml.exists():  # else its rules were written by hand
-        own += _defaults(
-            sum(one.numel() for one in tensors.values()),
-            sum(parameter.numel() for parameter in model.parameters()),
-        )
-    own += [] if inner_steps is None else [f"rounds.inner_steps={inner_steps}"]
+        num_shared = sum(tensor.numel() for tensor in tensors.values())
+        own += _defaults(num_shared, sum(parameter.numel() for parameter in model.parameters()))
+    if inner_steps is not None:
+        own.append(f"rounds.inner_steps={inner_steps}")
     draft = draft_of(rules_of(run), own, settings)
-    named, blobs = pack(
-        {name: data for name, data in files.items() if isinstance(data, bytes)}
-        | {NAMES: json.dumps(names).encode()}
-    )
-    named |= {
-        name: _keep_weights(run, path) for name, path in files.items() if isinstance(path, Path)
-    }
-    if others:
-        with tempfile.TemporaryDirectory() as scratch:
-            kept = {
-                name: (one if values is None else values.other(name)).cpu().contiguous().clone()
-                for name, one in others.items()
-            }
-            safetensors.torch.save_file(kept, path := Path(scratch) / FROZEN)
-            named[FROZEN] = _keep_weights(run, path)
-    vector = partial(gather, tensors) if values is None else values.vector
-    return freeze(
-        run,
-        draft,
-        unpack_layout(shapes, draft),
-        vector,
-        blobs | {digest_of(shapes): shapes},
-        files=named,
-        hub=hub,
-    )
+    all_files = {**files, NAMES: json.dumps(names).encode()}
+    return freeze(run, draft, weights, size or ModelSize(), all_files)
 
 
-def _settings_of_experts(
-    tensors: Mapping[str, Tensor], modules: Mapping[str, ModuleId]
-) -> list[str]:
-    experts = {expert for module in modules.values() for expert in experts_of(module)}
-    experts |= {
-        expert
-        for name, module in modules.items()
-        if module == EXPERTS
-        for expert in range(len(tensors[name]))
-    }
-    num_experts = max(experts, default=0) + 1
-    if experts and len(experts) < num_experts:
-        raise ConfigError(
-            f"the model has {len(experts)} experts with numbers up to {num_experts - 1}: some are missing, or not trained"
-        )
+def finetuning_settings(sft: Mapping[str, Any], hub: str | None) -> list[str]:
+    """Returns the settings that make a run one that fine-tunes a pretrained model with TRL."""
     return [
-        f"model.num_experts={num_experts}",
-        f"placement.experts_per_peer={-(-num_experts // 2)}",
+        "recipe=finetune",
+        "model.is_pretrained=true",
+        f"sft={json.dumps(dict(sft))}",
+        f"hub={json.dumps(hub)}",
     ]
 
 
 def _defaults(num_shared: int, num_parameters: int) -> list[str]:
     if 2 * num_shared >= num_parameters:
-        return [*SUM_OF_TWO, "codec.name=int4", f"rounds.inner_steps={INNER_STEPS}"]
+        return list(WHOLE_WEIGHTS_DEFAULTS)
     kept = 256 if num_shared < SMALL else 128
     return [
         *SUM_OF_TWO,
@@ -149,14 +111,3 @@ def _defaults(num_shared: int, num_parameters: int) -> list[str]:
         f"codec.merged=topk{2 * kept}",
         f"rounds.inner_steps={ADAPTER_INNER_STEPS}",
     ]
-
-
-def _keep_weights(run: RunDir, path: Path) -> tuple[Digest, ...]:
-    """Put a file where the host serves it from, a part at a time: it may be larger than memory."""
-    blobs, digests = Blobs(run.genesis), list[Digest]()
-    with path.open("rb") as file:
-        while part := file.read(PART_BYTES):
-            digests.append(digest_of(part))
-            blobs.put(digests[-1], part)
-    blobs.sync(*digests)
-    return tuple(digests)

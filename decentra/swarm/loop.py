@@ -9,6 +9,7 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from math import prod
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -82,7 +83,7 @@ class Swarm:
 
         ``parameters``: what is shared; default: all that have ``requires_grad``. ``name``: of this
         member; two on one machine need two. ``num_experts``: how many of a mixture's experts it
-        trains; default: the run's, half of them unless it says otherwise. ``wait_for_others``: at
+        trains; default: the run's. ``wait_for_others``: at
         the end wait until all members are done, so that all have the same model; else leave once
         the others have this member's last steps. ``min_members``: ``join`` waits for this number.
         ``timeout_s``: how long the host may be silent while ``join`` waits, which then raises an
@@ -117,7 +118,8 @@ class Swarm:
         self._stop_why = ""  # set by ``stop``
         self._is_stopping = False
         self._metrics: dict[str, float] = {}
-        self._has_last = False  # the run's last weights are in the vectors
+        self._foreign_fragments = frozenset[str]()  # that only other peers train
+        self._last_fragments: list[str] = []  # whose vectors hold the run's last weights
         # for the run's weights; the request that gave them, and its fragments
         self._is_asking, self._shown = False, (0, list[str]())
         self._measures_at, self._measured_rounds = time.monotonic() + MEASURED_S, 0.0
@@ -278,7 +280,7 @@ class Swarm:
         ``decentra status`` then shows whether the run gets better. It takes 2 % of the time at
         most. After the block it measures the last weights.
         """
-        if self._line.is_closed and self._has_last and not self._is_stopping:
+        if self._line.is_closed and self._last_fragments and not self._is_stopping:
             self.shared_loss = evaluate()
         elif self.is_to_measure:
             with self.shared_weights() as are_here:
@@ -333,7 +335,7 @@ class Swarm:
         if not was_told:
             why = "no optimizer step was seen, so there was only one exchange, now"
             warnings.warn(f"{why}: give Swarm the optimizer, or call swarm.step()", stacklevel=2)
-        if not self._has_last and self.why:
+        if not self._last_fragments and self.why:
             warnings.warn(
                 f"the model does not hold the run's last weights: {self.why}", stacklevel=2
             )
@@ -360,9 +362,8 @@ class Swarm:
                 # that ends the wait, and the script goes on
                 if not self._waits_for_others or not isinstance(error, KeyboardInterrupt):
                     raise
-        if self._has_last:  # the loop may have trained on since
-            for fragment in self._model.vectors:
-                self._model.move("load", fragment, self._line.share)
+        for fragment in self._last_fragments:  # the loop may have trained on since
+            self._model.move("load", fragment, self._line.share)
 
     def leave(self) -> None:
         """Leave at once, without touching a weight."""
@@ -371,8 +372,7 @@ class Swarm:
     def _close(self, patience_s: float) -> None:
         self._hooks.close()
         self._has_ended = True
-        self._model.leave_to_others(())
-        self._model.vectors = {}
+        self._model.release()
         self._line.close(patience_s)
 
     __enter__ = join
@@ -385,12 +385,12 @@ class Swarm:
 
     def _begin(self) -> None:
         """Start it, and wait for the run's weights."""
-        model, shapes = (
-            self._model,
-            {name: tuple(one.tensor.shape) for name, one in self._model.shared.items()},
+        model = self._model
+        shapes = {name: shared.shape for name, shared in model.shared.items()}
+        self._line.open(self._start, sum(prod(shape) for shape in shapes.values()))
+        self._line.say(
+            parameters=shapes, frozen=frozen_values(model.model, model.shared), **self._totals()
         )
-        self._line.open(self._start, sum(one.tensor.numel() for one in model.shared.values()))
-        self._line.say(parameters=shapes, frozen=frozen_values(model.model, model.shared))
         self._obey(until="go")
         while not self.is_over and self._metrics.get("members", 1) < self._min_members:
             self._obey(until="metrics")
@@ -435,11 +435,14 @@ class Swarm:
                 for fragment, what in todo.items():
                     model.move(what, fragment, self._line.share)
                 self._tell_steps(did=number, is_replaced=model.watch.is_replaced)
-                model.watch.is_replaced &= "load" not in todo.values()
+                loaded = {fragment for fragment, what in todo.items() if what == "load"}
+                if loaded - self._foreign_fragments:
+                    model.watch.is_replaced = False
             case {"layout": layout}:
                 model.divide(layout, self._line.floats_N)
-            case {"others": names}:
+            case {"others": names, "foreign": fragments}:
                 model.leave_to_others(names)
+                self._foreign_fragments = frozenset(fragments)
             case {"go": seed}:
                 self.seed = seed
             case {"limit": limit}:
@@ -459,9 +462,9 @@ class Swarm:
             case {"hold": _}:
                 give_back_memory()  # the gradients'
                 self._obey(until="free")
-            case {"wait": _}:
+            case {"wait": fragments}:
                 self._obey(until="over")
-                self._has_last = True
+                self._last_fragments = fragments
             case {"over": why}:
                 self._has_ended, self.why, self.exit_code = (
                     True,
@@ -490,18 +493,17 @@ class Swarm:
             self._tell_steps()
         return has_to_wait
 
+    def _totals(self) -> dict[str, object]:
+        experts = list(self.expert_tokens.items())
+        return {"steps": self._num_steps, "tokens": self._num_tokens, "experts": experts}
+
     def _tell_steps(self, **answer: object) -> None:
         loss, measured = (
             None if self.loss is None else float(self.loss),
             [self.shared_loss, self.first_loss],
         )
-        totals = {
-            "steps": self._num_steps,
-            "tokens": self._num_tokens,
-            "experts": list(self.expert_tokens.items()),
-        }
         self._told_steps = self._num_steps
-        self._line.say(**totals, loss=loss, measured=measured, **answer)
+        self._line.say(**self._totals(), loss=loss, measured=measured, **answer)
 
 
 def _check_optimizer(optimizer: object) -> None:

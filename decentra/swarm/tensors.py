@@ -7,6 +7,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from math import prod
 from types import EllipsisType
 from typing import Any
 
@@ -16,6 +17,8 @@ from torch.nn.modules.batchnorm import _NormBase
 
 from decentra.errors import ConfigError
 from decentra.ids import STATISTICS, TRUNK, ModuleId
+from decentra.models.experts import Projection
+from decentra.models.frozen import FrozenMatrix
 from decentra.modular.layout import plain_name
 
 # frozen matrices, and rows of each, by which another base model is noticed
@@ -48,6 +51,21 @@ class Shared:
         found: Tensor = getattr(self.owner, self.key)
         return found
 
+    @property
+    def shape(self) -> tuple[int, ...]:
+        return tuple(self.tensor.shape)
+
+    def shape_of(self, rows: Rows) -> tuple[int, ...]:
+        if isinstance(rows, slice):
+            return (rows.stop - rows.start, *self.shape[1:])
+        return self.shape
+
+    def prepare_training(self) -> None:
+        """This peer trains the tensor, and its exact values are loaded next."""
+
+    def end_training(self) -> None:
+        """Only other peers train the tensor from now on."""
+
     def copy_to(self, values: Tensor, rows: Rows) -> None:
         """``values``: fp32, of the rows' shape."""
         values.copy_(self.tensor[rows])
@@ -78,6 +96,40 @@ class Shared:
             )
             self.carry = carry.to(tensor.device)
             self.carry[rows] = exact - tensor[rows]
+
+
+@dataclass
+class SharedExpertMatrix(Shared):
+    """The whole weights of an expert's matrix: a frozen copy, unless this peer trains them."""
+
+    owner: Projection
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        return self.owner.shape
+
+    def prepare_training(self) -> None:
+        self.owner.unfreeze()
+
+    def end_training(self) -> None:
+        self.owner.freeze()
+
+    def copy_to(self, values: Tensor, rows: Rows) -> None:
+        if self.owner.frozen is None:
+            super().copy_to(values, rows)
+        else:
+            values.copy_(self.owner.read()[rows])
+
+    def shift(self, values: Tensor, rows: Rows) -> None:
+        # Shifting a frozen copy would add up its rounding. The exact weights come as a load.
+        if self.owner.frozen is None:
+            super().shift(values, rows)
+
+    def load(self, values: Tensor, rows: Rows) -> None:
+        if self.owner.frozen is None:
+            super().load(values, rows)
+        else:
+            self.owner.write(values, rows if isinstance(rows, slice) else slice(None))
 
 
 def shared_tensors(
@@ -115,7 +167,10 @@ def shared_tensors(
             keys += [("running_mean", STATISTICS), ("running_var", STATISTICS)]
         for key, module in keys:
             name = plain_name(f"{place}.{key}".removeprefix("."))
-            found[name] = Shared(owner, key, module)
+            if isinstance(owner, Projection) and key == "weight":
+                found[name] = SharedExpertMatrix(owner, key, module)
+            else:
+                found[name] = Shared(owner, key, module)
             seen.add(id(found[name].tensor))
             _check(name, found[name].tensor, may_be_empty=may_be_empty)
     if not any(shared.module == TRUNK for shared in found.values()):
@@ -131,6 +186,8 @@ def frozen_matrices(
     """
     own, found = {id(one.tensor) for one in shared.values()}, {}
     for place, owner in model.named_modules():
+        if isinstance(owner, FrozenMatrix):  # its tensors depend on the number of bits
+            continue
         for key, parameter in owner.named_parameters(recurse=False):
             if id(parameter) not in own and parameter.ndim > 1 and parameter.numel():
                 found[plain_name(f"{place}.{key}".removeprefix("."))] = owner, parameter
@@ -183,10 +240,15 @@ class Watch:
     """
 
     def __init__(self, shared: Sequence[Shared]) -> None:
-        self._first = next(one for one in shared if one.module == TRUNK)
-        self._some = shared[:: -(-len(shared) // NUM_LOOKED_AT)]
-        self._version, self._values, self._is_written_always = 0, list[Tensor](), False
+        self._is_written_always = False
         self.is_replaced = False
+        self.follow(shared)
+
+    def follow(self, trained: Sequence[Shared]) -> None:
+        """Looks at these tensors from now on. At least one of them is a parameter."""
+        self._first = next(shared for shared in trained if shared.module == TRUNK)
+        self._some = trained[:: -(-len(trained) // NUM_LOOKED_AT)]
+        self.remember()
 
     def look(self) -> None:
         is_written = self._first.tensor._version != self._version
@@ -223,7 +285,9 @@ class SharedModel:
         # fragment -> fp32 [N], and its tensors
         self.vectors: dict[str, tuple[Tensor, list[tuple[Shared, Rows]]]] = {}
         self._others: frozenset[str] = frozenset()  # that only other members train
+        self._switched_off = set[str]()  # whose requires_grad was cleared for that
         self._not_shared = set[str]()
+        self._names: dict[str, list[str]] = {}  # the tensors in each fragment
         self.new_parameters()  # these are not shared on purpose
 
     def divide(self, layout: Mapping[str, Sequence[Any]], floats_N: Tensor) -> None:
@@ -233,15 +297,43 @@ class SharedModel:
         at = 0
         for fragment, slots in layout.items():
             tensors = [(self.shared[name], slice(*rows) if rows else ...) for name, *rows in slots]
-            size = sum(one.tensor[rows].numel() for one, rows in tensors)
+            size = sum(prod(shared.shape_of(rows)) for shared, rows in tensors)
             self.vectors[fragment] = floats_N[at : at + size], tensors
+            self._names[fragment] = [name for name, *_ in slots]
             at += size
 
     def leave_to_others(self, names: Collection[str]) -> None:
-        """Train all but these."""
-        for name in self._others ^ set(names):
-            self.shared[name].tensor.requires_grad_(name not in names).grad = None
+        """Stops training these tensors, and frees their gradients and optimizer state.
+
+        A tensor that is no longer among them is trained from its next load on, which brings its
+        exact values.
+        """
         self._others = frozenset(names)
+        for name in self._others - self._switched_off:
+            shared = self.shared[name]
+            shared.end_training()
+            shared.tensor.requires_grad_(False)
+            shared.tensor.grad = None
+            if self.optimizer is not None:
+                self.optimizer.state.pop(shared.tensor, None)
+        self._switched_off |= self._others
+        self.watch.follow([one for name, one in self.shared.items() if name not in self._others])
+
+    def release(self) -> None:
+        """Gives `requires_grad` back, so that the model can join again. Frozen copies stay."""
+        for name in self._switched_off:
+            self.shared[name].tensor.requires_grad_(True)
+        self._switched_off = set()
+        self.vectors = {}
+
+    def _begin_training(self, fragment: str) -> None:
+        for name in self._names[fragment]:
+            if name in self._others:
+                continue
+            self.shared[name].prepare_training()
+            if name in self._switched_off:
+                self.shared[name].tensor.requires_grad_(True)
+                self._switched_off.remove(name)
 
     @torch.no_grad()
     def move(self, what: str, fragment: str, share: Callable[[Tensor], None]) -> None:
@@ -253,17 +345,18 @@ class SharedModel:
         vector_N, tensors = self.vectors[fragment]
         if what != "snapshot":
             share(vector_N)
+        if what == "load":
+            self._begin_training(fragment)
         device = tensors[0][0].tensor.device  # a GPU gets or gives it in one piece
-        there_N = (
-            torch.empty_like(vector_N, device=device)
-            if what == "snapshot" and device != vector_N.device
-            else vector_N.to(device)
-        )
+        if what == "snapshot" and device != vector_N.device:
+            there_N = torch.empty_like(vector_N, device=device)
+        else:
+            there_N = vector_N.to(device)
         at = 0
         for one, rows in tensors:
-            part = one.tensor[rows]
-            values = there_N[at : at + part.numel()].view(part.shape)
-            at += part.numel()
+            shape = one.shape_of(rows)
+            values = there_N[at : at + prod(shape)].view(shape)
+            at += values.numel()
             match what:
                 case "snapshot":
                     one.copy_to(values, rows)

@@ -5,6 +5,7 @@ weights what the run has to know. No network but the Hub.
 from __future__ import annotations
 
 import json
+import warnings
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -16,17 +17,26 @@ from decentra.config import Manifest
 from decentra.delta.flat import scatter
 from decentra.errors import ConfigError
 from decentra.hf import pretrained
-from decentra.hf.checkpoint import EMBEDDING, HEAD
 from decentra.hf.companions import TOKENIZER_CONFIG, files_beside
 from decentra.hf.files import CONFIG, INDEX, Weights, read_json
+from decentra.models.size import size_of
 from decentra.modular.layout import Fragment
 from decentra.swarm.creating import Values
 from decentra.swarm.creating import create_run as create
 from decentra.swarm.tensors import NUM_ROWS, as_text, frozen_matrices, shared_tensors
+from decentra.training.create_mixture import (
+    FULL_RATE,
+    RANK,
+    Base,
+    Sharing,
+    create_mixture_run,
+    why_not_shared_out,
+)
 from decentra.training.run import check_arguments, load_tokenizer
 
-RANK = 16
-FULL_RATE = 2e-5
+EMBEDDING = "model.embed_tokens.weight"
+HEAD = "lm_head.weight"
+SCHEDULE = {"lr_scheduler_type": "constant_with_warmup", "warmup_steps": 10}
 ADAPTER_RATE = 1.2  # over the width of the model (tests/bench/LOG.md, 21 December 2026)
 TEMPLATE_FILE = "chat_template.jinja"
 # for models that have none: marks of their own would be new to them
@@ -44,14 +54,21 @@ def create_run(
     settings: Sequence[str] = (),
     arguments: Mapping[str, Any] = {},
     chat_template: str | None = None,
+    sharing: Sharing | None = None,
 ) -> Manifest:
-    """Make a run in ``folder`` that fine-tunes ``model``, a folder or a name on the Hugging Face
-    Hub.
+    """Makes a run that fine-tunes a pretrained model. The experts of a mixture are shared out.
 
-    ``is_full``: all weights instead of a LoRA adapter. ``arguments``: of SFTConfig, for all
-    members. ``chat_template``: in Jinja, instead of the model's.
+    Args:
+        folder: The run's folder.
+        model: A folder, or a name on the Hugging Face Hub.
+        is_full: Train whole weights instead of LoRA adapters.
+        settings: `section.key=value`, over the defaults.
+        arguments: Of `trl.SFTConfig`, for all peers.
+        chat_template: In Jinja, instead of the model's.
+        sharing: For a mixture; default: four peers with a quarter of the experts each.
 
-    Raises ConfigError.
+    Raises:
+        ConfigError: The model cannot be fine-tuned like this.
     """
     check_arguments(arguments)
     source, hub = pretrained.folder_of(model, with_weights=is_full)
@@ -71,41 +88,62 @@ def create_run(
     if chat_template is not None or not tokenizer.chat_template:
         tokenizer.chat_template = chat_template or TEMPLATE
         files[TEMPLATE_FILE] = tokenizer.chat_template.encode()
+        if chat_template is None:
+            warnings.warn(
+                "the model has no chat template: chats are written as 'User: ...' and "
+                "'Assistant: ...' (another one: --chat-template FILE)",
+                stacklevel=2,
+            )
     files["generation_config.json"] = _ending_answers(source, config, tokenizer)
     # older ones have their class from config.json, which is not beside an adapter
     if (path := source / TOKENIZER_CONFIG).is_file():
         files[TOKENIZER_CONFIG] = json.dumps(
             {"tokenizer_class": type(tokenizer).__name__, **read_json(path)}
         ).encode()
+    if hub is None and not is_full:
+        with Weights(source) as weights:  # some folders have them twice
+            names = weights.files | ({INDEX} if (source / INDEX).is_file() else set())
+        files |= {name: source / name for name in names}
+    arguments = SCHEDULE | dict(arguments)
+
+    reason = why_not_shared_out(config)
+    if reason is None:
+        return create_mixture_run(
+            folder,
+            Base(source, hub, config, files),
+            sharing or Sharing(),
+            is_full=is_full,
+            settings=settings,
+            arguments=arguments,
+        )
+    if sharing is not None:
+        raise ConfigError(
+            f"--members, --num-experts and --shared are for sharing out experts, and {model} "
+            f"has none to share out: {reason or 'it is dense'}. Leave them out"
+        )
+    if reason:
+        warnings.warn(
+            f"the experts of {model} are not shared out, since {reason}. "
+            "All peers train the same weights, and experts in fused tensors may stay as they are",
+            stacklevel=2,
+        )
+
     if is_full:
         built, values = _whole(source, config, files)
     else:
         built, values = _adapted(source, hub, config)
         files[pretrained.ADAPTER] = pretrained.adapter_json(built.peft_config["default"])
-        if hub is None:
-            with Weights(source) as weights:  # some folders have them twice
-                files |= {
-                    name: source / name
-                    for name in weights.files | ({INDEX} if (source / INDEX).is_file() else set())
-                }
-    rate = (
-        FULL_RATE
-        if is_full
-        else round(ADAPTER_RATE / built.get_input_embeddings().weight.shape[1], 5)
-    )
-    shared = {
-        "learning_rate": rate,
-        "lr_scheduler_type": "constant_with_warmup",
-        "warmup_steps": 10,
-    } | dict(arguments)
+    size = size_of(pretrained.without_values(config), with_experts=False)
+    rate = FULL_RATE if is_full else round(ADAPTER_RATE / size.hidden_size, 5)
     return create(
         folder,
         built,
         settings=settings,
         files=files,
         hub=None if is_full else hub,
-        sft=shared,
+        sft={"learning_rate": rate} | arguments,
         values=values,
+        size=size,
     )
 
 

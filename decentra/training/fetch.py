@@ -127,6 +127,9 @@ async def bring_files(invite: Invite, line: int, patience_s: float) -> None:
     to the loop.
     """
     await fetch_model(invite, patience_s)
+    manifest = fetched_model(invite.run_id)
+    if manifest is not None and manifest.recipe == "pretrain":  # a few buffers at most
+        await fetch_model(invite, patience_s, with_weights=True)
     with socket.socket(fileno=os.dup(line)) as loop:
         loop.sendall(json.dumps({"files": True}).encode() + b"\n")
 

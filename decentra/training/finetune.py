@@ -14,16 +14,29 @@ from decentra.training import fetch_run, keep_back, read_rows, warn_of_long_rows
 
 
 def train(
-    invite: str, data: list[str], callbacks: list[Any], bits: int | None = None, **arguments: Any
+    invite: str,
+    data: list[str],
+    callbacks: list[Any],
+    bits: int | None = None,
+    num_experts: int | None = None,
+    **arguments: Any,
 ) -> SFTTrainer:
-    """``bits``: of frozen weights; default: what fits. ``arguments``: of SFTConfig, over those that
-    the run sets for all members.
+    """Trains until the run ends, and returns the trainer.
+
+    Args:
+        invite: The invite, or a file with it.
+        data: Files or folders with this peer's rows.
+        callbacks: For the trainer; one of them is a `decentra.SwarmCallback`.
+        bits: Of frozen weights; default: as many as fit.
+        num_experts: The share of a mixture that the callback asks for; default: the run's.
+        **arguments: Of `SFTConfig`, over those that the run sets for all peers.
     """
     run = fetch_run(invite)  # from the Hugging Face Hub, or else from the host
     rows, kept = keep_back(read_rows(data))
+    arguments = run.arguments(rows, {"do_eval": kept is not None} | arguments)
     trainer = SFTTrainer(
-        model=run.model(bits),
-        args=SFTConfig(**run.arguments(rows, {"do_eval": kept is not None} | arguments)),
+        model=run.model(bits, run.workload(rows, arguments, num_experts)),
+        args=SFTConfig(**arguments),
         train_dataset=rows,
         eval_dataset=kept,  # on these the shared model is measured
         processing_class=run.tokenizer(),
@@ -35,6 +48,6 @@ def train(
 
 
 if __name__ == "__main__":
-    train(sys.argv[1], sys.argv[2:], [decentra.SwarmCallback(sys.argv[1])]).save_model(
-        "tuned-model"
-    )
+    invite, *data = sys.argv[1:]
+    trainer = train(invite, data, [decentra.SwarmCallback(invite)])
+    trainer.save_model("tuned-model")

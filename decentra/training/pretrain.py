@@ -1,7 +1,6 @@
-"""Trains a run's mixture of experts together with its other members: our decoder on windows of
-text. 'decentra join' runs it.
+"""Pretrains a run's model together with its other peers, on windows of text.
 
-Shapes: B batch, T tokens, E experts.
+`decentra join` runs this. Shapes: B batch, T tokens.
 """
 
 from __future__ import annotations
@@ -9,22 +8,28 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Callable
+from dataclasses import replace
 from itertools import repeat
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from decentra.config import Manifest, PeerConfig
+from decentra.config import Manifest, PeerConfig, TrainSpec
 from decentra.data.domains import embedded_domain, embedded_domains
 from decentra.data.tokens import BYTES, TOKENIZER_FILE, Tokenizer, load_tokenizer
 from decentra.data.windows import source_for
-from decentra.delta.merge import is_hidden
+from decentra.doctor.forecast import usual_workload
 from decentra.errors import ConfigError, DecentraError
+from decentra.hf.pretrained import config_of
 from decentra.ids import PeerId
-from decentra.model.decoder import Decoder, build_model
-from decentra.model.evaluate import evaluate
-from decentra.model.optimizer import AdamW
+from decentra.models.evaluate import evaluate
+from decentra.models.experts import tokens_per_expert
+from decentra.models.optimizer import make_optimizer
+from decentra.models.scratch import build_model, training_loss
+from decentra.runs.state import expected_share_size
 from decentra.swarm.loop import Swarm
+from decentra.training import loading
 from decentra.training.folder import model_folder
 
 LOSS_DECAY = 0.95
@@ -71,103 +76,112 @@ def learning_rate(
     return train.lr * falls * min(1.0, (num_steps + 1) / max(1, train.warmup_steps))
 
 
-def optimizer_for(model: Decoder, manifest: Manifest) -> AdamW:
-    hidden = [
-        parameter for name, parameter in model.named_parameters() if is_hidden(name, parameter)
-    ]
-    return AdamW(
-        model.parameters(), manifest.train, hidden if manifest.outer.rule == "orthogonal" else ()
-    )
+def optimizer_for(model: nn.Module, manifest: Manifest) -> torch.optim.Optimizer:
+    """Returns the run's inner optimizer. It frees the gradients in each step."""
+    is_orthogonal = manifest.outer.rule == "orthogonal"
+    optimizer = make_optimizer(model, manifest.train, is_orthogonal=is_orthogonal)
+    # Before the hook of the swarm, whose exchange takes the memory of the gradients.
+    optimizer.register_step_post_hook(lambda *_: optimizer.zero_grad())
+    return optimizer
 
 
-def step(
-    model: Decoder, optimizer: AdamW, tokens_BT1: Tensor, lr: float, grad_clip: float
-) -> tuple[float, Tensor] | None:
-    """One optimizer step; its cross entropy in nats per token, and int64 [E]: tokens sent to each
-    expert, summed over layers.
+def backward(model: nn.Module, tokens_BT1: Tensor, train: TrainSpec) -> float | None:
+    """Computes and clips the gradients of one batch.
 
-    None where a number was not finite: then nothing changed.
+    Returns:
+        The cross entropy in nats per token; None, and no gradients, if a number was not finite.
     """
     device = tokens_BT1.device.type
     with torch.autocast(device, dtype=torch.bfloat16, enabled=device == "cuda"):
-        loss = model.loss(tokens_BT1)
+        loss = training_loss(model, tokens_BT1, train)
     loss.total.backward()  # type: ignore[no-untyped-call]
-    norm = nn.utils.clip_grad_norm_(
-        [p for p in model.parameters() if p.grad is not None], grad_clip
-    )
-    if not (math.isfinite(norm.item()) and math.isfinite(loss.total.item())):
-        optimizer.forget_gradients()
-        return None
-    optimizer.step(lr)
-    return loss.cross_entropy.item(), loss.tokens_per_expert_E
+    norm = nn.utils.clip_grad_norm_(model.parameters(), train.grad_clip)
+    if math.isfinite(norm.item()) and math.isfinite(loss.total.item()):
+        return loss.cross_entropy.item()
+    model.zero_grad()
+    return None
+
+
+def update(optimizer: torch.optim.Optimizer, lr: float) -> None:
+    """Makes an optimizer step at this rate."""
+    for group in optimizer.param_groups:
+        group["lr"] = lr
+    optimizer.step()
+
+
+def _build(manifest: Manifest, config: PeerConfig, device: torch.device) -> Any:
+    """Returns the model with the run's first weights if it began from scratch, else with zeros."""
+    folder = model_folder(manifest.run_id())
+    num_experts = expected_share_size(manifest, config)
+    workload = replace(usual_workload(manifest), num_experts=num_experts)
+    storage = loading.storage_of(loading.plan(manifest, workload, device, config.bits), folder)
+    if manifest.model.is_pretrained:
+        return loading.build_for_whole_weights(folder, storage, device=device)
+    return build_model(config_of(folder), manifest.seed, storage, device)
 
 
 def train(
     manifest: Manifest,
     config: PeerConfig,
-    join: Callable[[nn.Module], Swarm],
+    join: Callable[[nn.Module, torch.optim.Optimizer], Swarm],
     say: Callable[[int, float], None] = lambda _step, _loss: None,
 ) -> Swarm:
-    """Train until the run is over, all members are done, or ``swarm.stop``. ``join`` makes the
-    swarm of a model. Raises ConfigError, DataError.
+    """Trains until the run is over, all peers are done, or `swarm.stop` is called.
+
+    Args:
+        manifest: The run, whose files have been fetched.
+        config: This peer's settings.
+        join: Makes the swarm of a model and its optimizer.
+        say: Gets the number of steps and the mean of the last losses after each step.
+
+    Raises:
+        ConfigError: The model does not fit this machine, or a setting is wrong.
+        DataError: The peer's text cannot be used.
     """
     torch.set_num_threads(config.threads)
     device = device_of(config.device)
-    # the order of the text is drawn anew by each process: what it read before it need not read
-    # again first
     tokenizer = tokenizer_of(manifest)
+    # Each process draws its own order, so a restart does not read the same text first again.
     source = source_for(manifest, config, PeerId(os.urandom(8).hex()), tokenizer)
-    model = build_model(manifest.model, manifest.seed).to(device)
+    model = _build(manifest, config, device).train()
     optimizer = optimizer_for(model, manifest)
-    num_steps, num_bad, loss_mean, sent_E = (
-        0,
-        0,
-        math.nan,
-        torch.zeros(manifest.model.num_experts, dtype=torch.int64),
-    )
     names = [name for name in manifest.data.domains if name in embedded_domains()]
     texts = [tokenizer.encode(embedded_domain(name, manifest.data).held_out) for name in names]
 
-    def judge() -> float:
-        return sum(
-            evaluate(model, text, manifest.data.seq_len, max_windows=NUM_WINDOWS) for text in texts
-        ) / len(texts)
+    def held_out_loss() -> float:
+        seq_len = manifest.data.seq_len
+        losses = [evaluate(model, text, seq_len, max_windows=NUM_WINDOWS) for text in texts]
+        return sum(losses) / len(losses)
 
-    # the run's first weights, where it began with nothing
-    first_loss = judge() if texts and not manifest.files else None
-    with join(model) as swarm:
+    first_loss = held_out_loss() if texts and not manifest.model.is_pretrained else None
+    num_steps = 0
+    num_bad_steps = 0
+    mean_loss = math.nan
+    with join(model, optimizer) as swarm:
         swarm.first_loss = first_loss
-        for batch_BT1 in swarm.batches(
-            map(source.next_batch, repeat(manifest.train.batch_size)), config.max_steps
-        ):
-            so_far = swarm.metrics()
-            lr = learning_rate(
-                manifest,
-                num_steps,
-                so_far.get("swarm/rounds", 0),
-                so_far.get("swarm/run_tokens", 0),
-            )
-            found = step(model, optimizer, batch_BT1.to(device), lr, manifest.train.grad_clip)
-            if found is None:
-                num_bad += 1
-                if num_bad >= NUM_BAD_STEPS:
+        batches = map(source.next_batch, repeat(manifest.train.batch_size))
+        for batch_BT1 in swarm.batches(batches, config.max_steps):
+            metrics = swarm.metrics()
+            run_rounds = metrics.get("swarm/rounds", 0)
+            lr = learning_rate(manifest, num_steps, run_rounds, metrics.get("swarm/run_tokens", 0))
+            loss = backward(model, batch_BT1.to(device), manifest.train)
+            if loss is None:
+                num_bad_steps += 1
+                if num_bad_steps >= NUM_BAD_STEPS:
                     raise DecentraError(
-                        f"{num_bad} steps in a row were not finite; join again; train.lr may be too high"
+                        f"{num_bad_steps} steps in a row were not finite; "
+                        "join again; train.lr may be too high"
                     )
                 continue
-            num_bad, num_steps = 0, num_steps + 1
-            loss_mean = (
-                found[0] if num_steps == 1 else LOSS_DECAY * loss_mean + (1 - LOSS_DECAY) * found[0]
-            )
-            sent_E += found[1].cpu()
-            swarm.loss, swarm.expert_tokens = (
-                loss_mean,
-                dict(enumerate((sent_E // manifest.model.num_layers).tolist())),
-            )
-            swarm.step(batch_BT1[:, 1:].numel())
-            say(num_steps, loss_mean)
+            num_bad_steps = 0
+            num_steps += 1
+            mean_loss = loss if num_steps == 1 else LOSS_DECAY * mean_loss + (1 - LOSS_DECAY) * loss
+            swarm.loss = mean_loss
+            swarm.expert_tokens = dict(enumerate(tokens_per_expert(model)))
+            update(optimizer, lr)  # the swarm exchanges in a hook after the step
+            say(num_steps, mean_loss)
             if texts:
-                swarm.measure(judge)
+                swarm.measure(held_out_loss)
     if texts:
-        swarm.measure(judge)
+        swarm.measure(held_out_loss)
     return swarm

@@ -5,36 +5,51 @@
 from __future__ import annotations
 
 import difflib
+import heapq
 import json
 import os
 import subprocess
 import sys
 from collections.abc import Mapping
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import Any
 
 import safetensors.torch
 import torch
+from transformers import GenerationConfig
 
 from decentra.config import Manifest
-from decentra.doctor.machine import bits_that_fit
+from decentra.doctor.forecast import (
+    SFT_BATCH_SIZE,
+    SFT_MAX_LENGTH,
+    Workload,
+    activation_bytes,
+    usual_workload,
+)
+from decentra.doctor.machine import free_memory_bytes
 from decentra.errors import ConfigError
 from decentra.hf.pretrained import (
-    ADAPTER,
     config_of,
     load_model,
-    num_parameters,
     precision,
+    weights_folder,
     with_adapter,
     with_random_values,
 )
 from decentra.hf.result import FROZEN
 from decentra.ids import digest_of
 from decentra.invite import is_invite
+from decentra.models.adapters import add_adapters
+from decentra.models.building import replace_experts
+from decentra.models.frozen import Storage
 from decentra.runs.rundir import read_invite
+from decentra.training import loading
 from decentra.training.folder import fetched_model, model_folder
 
+ACTIVATIONS_SHARE = 0.25  # activations above this share of free memory are checkpointed
+NUM_LONGEST_ROWS = 16  # by characters; their tokens are counted
+MAX_SCANNED_ROWS = 20_000  # among more rows, one is taken to have the full length
 NO_END = 1_000_000_000  # steps: the run ends the training
 # rows from which on some are kept back, rows to choose from, most that are kept
 LEAST_ROWS, LOOKED_AT_ROWS, KEPT_ROWS = 200, 2000, 50
@@ -50,37 +65,107 @@ class Run:
     manifest: Manifest
     invite: str = ""
 
-    def model(self, bits: int | None = None, **arguments: Any) -> Any:
-        """The model to train; ``decentra.Swarm`` gives it the run's newest weights.
+    def model(
+        self, bits: int | None = None, workload: Workload | None = None, **arguments: Any
+    ) -> Any:
+        """Returns the model to train, and prints the memory that training it takes.
 
-        ``bits``: 32, 16 or 4 of each frozen weight; default: as many as fit into this machine's
-        memory. ``arguments``: of ``from_pretrained``, such as ``attn_implementation``. Raises
-        ConfigError for a model that does not fit, before anything of it is fetched.
+        `decentra.Swarm` gives it the run's newest weights, and of a mixture leaves only this
+        peer's experts trainable. With an adapter, `save_pretrained` writes one that PEFT loads.
+
+        Args:
+            bits: Of frozen weights: 32, 16, 4, or for experts also 8. Default: as many as fit.
+            workload: From `workload`. Default: the run's share, batch size and length.
+            **arguments: For `from_pretrained`, such as `attn_implementation`.
+
+        Raises:
+            ConfigError: The model does not fit this machine. Nothing of it was fetched then.
         """
-        if ADAPTER not in self.manifest.files:
-            self._fetch_weights()
-            model = with_random_values(config_of(self.folder))
-            if (self.folder / FROZEN).is_file():
-                model.load_state_dict(
-                    safetensors.torch.load_file(self.folder / FROZEN), strict=False
-                )
+        workload = workload or self.workload(None, self.arguments(None, {}))
+        device = loading.default_device()
+        if self.manifest.shares_out_pretrained_experts:
+            workload = loading.plan(self.manifest, workload, device, bits)
+            model = self._mixture(workload, device, arguments)
+            model.generation_config = GenerationConfig.from_pretrained(self.folder)
             return model
         if not arguments.keys() & {"quantization_config", "dtype"}:
-            bits, why = bits_that_fit(*num_parameters(config_of(self.folder)), bits)
-            print(why, file=sys.stderr, flush=True)
-            arguments = precision(bits) | arguments
+            workload = loading.plan(self.manifest, workload, device, bits)
+            arguments = precision(workload.bits) | arguments
         self._fetch_weights()
-        return self.adapted(load_model(self.manifest.hub or self.folder, **arguments))
+        if self.manifest.is_adapter:
+            return self.adapted(load_model(self.manifest.hub or self.folder, **arguments))
+        model = with_random_values(config_of(self.folder))
+        if (self.folder / FROZEN).is_file():
+            model.load_state_dict(safetensors.torch.load_file(self.folder / FROZEN), strict=False)
+        return model
+
+    def _mixture(self, workload: Workload, device: torch.device, arguments: dict[str, Any]) -> Any:
+        if "quantization_config" in arguments:
+            raise ConfigError("quantization_config would leave out the experts: give bits instead")
+        self._fetch_weights()
+        storage = loading.storage_of(workload, self.folder)
+        trains_dense = self.manifest.model.size.logged_dense and not self.manifest.is_adapter
+        dtype = torch.float32 if trains_dense else loading.compute_dtype(device)
+        arguments = {"device": device, "dtype": dtype} | arguments
+        if not self.manifest.is_adapter:
+            return loading.build_for_whole_weights(self.folder, storage, **arguments)
+        base = weights_folder(self.manifest.hub or str(self.folder))
+        model = loading.load_base(base, storage, **arguments)
+        add_adapters(model, self._adapter_config())
+        return model
 
     def adapted(self, model: Any) -> Any:
-        """The run's adapter on its base model, which you loaded yourself, in any precision."""
+        """Returns the run's adapter on its base model, which you loaded yourself.
+
+        Raises:
+            ConfigError: The run has no adapter.
+        """
+        if not self.manifest.is_adapter:
+            raise ConfigError(f"run '{self.manifest.name}' trains whole weights: take model()")
+        if not self.manifest.shares_out_pretrained_experts:
+            return with_adapter(model, self._adapter_config())
+        replace_experts(model, Storage(bits=8 * model.dtype.itemsize))
+        add_adapters(model, self._adapter_config())
+        return model
+
+    def _adapter_config(self) -> Any:
         from peft import PeftConfig
 
-        if ADAPTER not in self.manifest.files:
-            raise ConfigError(
-                f"run '{self.manifest.name}' trains all weights: take the model itself"
-            )
-        return with_adapter(model, PeftConfig.from_pretrained(str(self.folder / "adapter")))
+        config = PeftConfig.from_pretrained(str(self.folder / "adapter"))
+        if self.manifest.shares_out_pretrained_experts:  # for dense models PEFT fills these in
+            name, _, revision = (self.manifest.hub or "").partition("@")
+            config.base_model_name_or_path = name or str(self.folder)
+            config.revision = revision or None
+        return config
+
+    def workload(
+        self, rows: Any, arguments: Mapping[str, Any], num_experts: int | None = None
+    ) -> Workload:
+        """Returns how this peer trains, from which its memory follows.
+
+        Args:
+            rows: Its data set; None: rows of full length.
+            arguments: From `arguments`.
+            num_experts: Its share of the experts; default: the run's.
+        """
+        length = arguments.get("max_length", SFT_MAX_LENGTH)
+        if rows is not None and len(rows) <= MAX_SCANNED_ROWS and not arguments.get("packing"):
+            longest = self._longest_row_tokens(rows)
+            length = min(length or longest, longest)
+        batch_size = arguments.get("per_device_train_batch_size", SFT_BATCH_SIZE)
+        keys = ("activation_checkpointing", "gradient_checkpointing")
+        return replace(
+            usual_workload(self.manifest),
+            num_experts=num_experts or self.manifest.experts_per_peer,
+            step_tokens=batch_size * (length or SFT_MAX_LENGTH),
+            is_checkpointed=any(arguments.get(key) for key in keys),
+        )
+
+    def _longest_row_tokens(self, rows: Any) -> int:
+        """An estimate: the keys and quotes of JSON stand in for the marks of the chat template."""
+        texts = (json.dumps(row, ensure_ascii=False, default=str) for row in rows)
+        longest = heapq.nlargest(NUM_LONGEST_ROWS, texts, key=len)
+        return max(map(len, self.tokenizer()(longest, verbose=False).input_ids))
 
     def _fetch_weights(self) -> None:
         """Those that the host has."""
@@ -103,18 +188,20 @@ class Run:
             "report_to": "none",
             "bf16": is_cuda and torch.cuda.is_bf16_supported(),
             "dataloader_pin_memory": is_cuda,
-            # saves memory, of which a GPU has less, and costs time; it was called
-            # gradient_checkpointing
-            **({} if "gradient_checkpointing" in own else {"activation_checkpointing": is_cuda}),
             # long texts are cut into windows, chats are not
-            "packing": "text" in rows.column_names,
+            "packing": rows is not None and "text" in rows.column_names,
             "packing_strategy": "wrapped",
             "prediction_loss_only": True,  # logits of rows that are kept back would fill the memory
             **(self.manifest.sft or {}),
             **own,
         }
         found.setdefault("per_device_eval_batch_size", found.get("per_device_train_batch_size", 8))
-        if "max_steps" not in own and "num_train_epochs" not in own:
+        if not own.keys() & {"activation_checkpointing", "gradient_checkpointing"}:
+            # It saves memory, of which a GPU has less, and costs a third more time.
+            needed_bytes = activation_bytes(self.manifest, self.workload(rows, found))
+            is_much = needed_bytes > ACTIVATIONS_SHARE * free_memory_bytes()
+            found["activation_checkpointing"] = is_cuda or is_much
+        if rows is not None and "max_steps" not in own and "num_train_epochs" not in own:
             if not str(found.get("lr_scheduler_type", "")).startswith("constant"):
                 raise ConfigError(
                     f"lr_scheduler_type={found['lr_scheduler_type']} needs an end: give --max-steps, or --sft num_train_epochs=3"
@@ -211,9 +298,10 @@ def fetch_run(invite: str | Path) -> Run:
         fetch(invite)
         manifest = fetched_model(run)
     assert manifest is not None
-    if manifest.sft is None:
+    if manifest.recipe != "finetune":
         raise ConfigError(
-            f"members of run '{manifest.name}' bring their own models: put decentra.Swarm(INVITE, model, optimizer) around your loop"
+            f"run '{manifest.name}' does not fine-tune a pretrained model: take part with "
+            "'decentra join', or put decentra.Swarm(INVITE, model, optimizer) around your own loop"
         )
     return Run(model_folder(run), manifest, invite)
 

@@ -27,9 +27,9 @@ from decentra.data.files import path_of
 from decentra.data.questions import COMMON
 from decentra.data.rows import read_rows
 from decentra.errors import ConfigError, IntegrityError
-from decentra.hf.checkpoint import check_target
 from decentra.hf.files import read_json, sha256_of
 from decentra.hf.pretrained import folder_of, load_model
+from decentra.models.folder import check_target
 
 CARD, GATE, PARTS = "decentra-parts.json", "gate.safetensors", "parts"
 CONFIG, WEIGHTS, README = "adapter_config.json", "adapter_model.safetensors", "README.md"

@@ -1,25 +1,48 @@
-"""Observes a model on texts: losses by domain, load of the experts. Changes nothing."""
+"""Observes a model on texts: its losses, and the load of its experts. Changes nothing.
+
+Shapes: T tokens, K experts of a token, L layers with experts, E experts.
+"""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
-from typing import Any
+from collections.abc import Mapping
+from contextlib import ExitStack
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from decentra.data.tokens import Tokens
 from decentra.data.windows import WindowSource
-from decentra.model.decoder import Decoder
-from decentra.model.evaluate import evaluate
+from decentra.hf.pretrained import without_values
+from decentra.models.building import build_empty, load_tensors
+from decentra.models.checkpoints import ReadTensor, tensor_shapes
+from decentra.models.evaluate import check_tokens, evaluate
+from decentra.models.experts import Experts
+
+BATCH_SIZE = 8
+
+
+def model_of(config: Any, read: ReadTensor) -> Any:
+    """Returns a model in fp32 and in evaluation mode, with frozen experts.
+
+    Args:
+        config: A configuration of transformers.
+        read: Returns each tensor of `tensor_shapes`.
+    """
+    model = build_empty(config)
+    load_tensors(model, tensor_shapes(without_values(config)), read)
+    return model.eval()
 
 
 def losses(
-    model: nn.Module, texts: Mapping[str, Tokens], seq_len: int, max_windows: int | None = None
+    model: nn.Module,
+    texts: Mapping[str, Tokens],
+    seq_len: int,
+    max_windows: int | None = None,
 ) -> dict[str, float]:
-    """Nats per token of each text."""
+    """Returns the loss on each text, in nats per token."""
     return {
         name: evaluate(model, text, seq_len, max_windows=max_windows)
         for name, text in texts.items()
@@ -30,56 +53,80 @@ def mean(values: Mapping[str, float]) -> float:
     return sum(values.values()) / len(values)
 
 
-@contextmanager
-def watching(model: Decoder, see: Callable[[int, Tensor, Tensor], None]) -> Iterator[None]:
-    """``see(layer, x_TD, logits_TE)``: what the router of each layer reads and says, in every
-    forward inside the block.
+class Routed(NamedTuple):
+    """The result of a forward pass, with the choices of the routers.
+
+    Attributes:
+        logits_BTV: The model's output.
+        experts_LTK: The experts that each layer chose for each token of the flattened batch.
+        weights_LTK: Their weights, scaled so that those of a token add up to 1.
     """
-    hooks = []
-    for number, layer in enumerate(model.model.layers):
 
-        def hook(moe: Any, given: tuple[Tensor], number: int = number) -> None:
-            x_TD = given[0].detach()
-            see(number, x_TD, x_TD.float() @ moe.gate.weight.T)
+    logits_BTV: Tensor
+    experts_LTK: Tensor
+    weights_LTK: Tensor
 
-        hooks.append(layer.mlp.register_forward_pre_hook(hook))  # type: ignore[union-attr]
-    try:
-        yield
-    finally:
-        for one in hooks:
-            one.remove()
+
+@torch.inference_mode()
+def route(model: nn.Module, tokens_BT: Tensor) -> Routed:
+    """Runs a mixture, and reads the routers' choices from the calls of its `Experts`.
+
+    Raises:
+        ConfigError: The model has no embedding for one of the tokens.
+    """
+    experts: list[Tensor] = []
+    weights: list[Tensor] = []
+
+    def record(_module: nn.Module, args: tuple[Tensor, ...], kwargs: dict[str, Tensor]) -> None:
+        names = ("hidden_states", "top_k_index", "top_k_weights")
+        arguments = dict(zip(names, args, strict=False)) | kwargs
+        experts.append(arguments["top_k_index"])
+        weights.append(arguments["top_k_weights"].float())
+
+    check_tokens(model, tokens_BT)
+    with ExitStack() as hooks:
+        for module in model.modules():
+            if isinstance(module, Experts):
+                hooks.enter_context(module.register_forward_pre_hook(record, with_kwargs=True))
+        logits_BTV = model(tokens_BT, use_cache=False).logits
+    weights_LTK = nn.functional.normalize(torch.stack(weights), p=1, dim=-1)
+    return Routed(logits_BTV, torch.stack(experts), weights_LTK)
 
 
 def routing_of(
-    model: Decoder, texts: Mapping[str, Tokens], seq_len: int, num_windows: int = 32
+    model: nn.Module,
+    texts: Mapping[str, Tokens],
+    seq_len: int,
+    num_windows: int = 32,
 ) -> dict[str, Any]:
-    """Load of every expert by domain (share of slots), how uneven it is (MaxVio: the largest load
-    over the mean, less one), router entropy, dead experts.
+    """Measures how a mixture spreads tokens over its experts.
+
+    Returns:
+        `experts_by_domain`: each expert's share of the choices, for each text.
+        `max_violation`: MaxVio, the largest load in a layer over the mean load, less one.
+        `router_entropy`: of the weights of a token's chosen experts, in nats.
+        `dead_experts`: those that no layer chose.
     """
-    num_experts, entropy = model.spec.num_experts, []
-    slots_DLE = torch.zeros(len(texts), model.spec.num_layers, num_experts)
-    for domain, text in zip(slots_DLE, texts.values(), strict=True):
+    layers = [module for module in model.modules() if isinstance(module, Experts)]
+    num_experts = max(layer.num_experts for layer in layers)
+    total_LE = torch.zeros(len(layers), num_experts)
+    shares = {}
+    entropies = []
+    for name, text in texts.items():
+        source = WindowSource([text], seq_len, 0, "looking")
+        counts_LE = torch.zeros_like(total_LE)
+        for _ in range(math.ceil(num_windows / BATCH_SIZE)):
+            routed = route(model, source.next_batch(BATCH_SIZE)[:, :-1])
+            for counts_E, experts_TK in zip(counts_LE, routed.experts_LTK, strict=True):
+                counts_E += torch.bincount(experts_TK.flatten(), minlength=num_experts)
+            entropies.append(float(torch.special.entr(routed.weights_LTK).sum(dim=-1).mean()))
+        shares[name] = (counts_LE.sum(dim=0) / counts_LE.sum()).tolist()
+        total_LE += counts_LE
 
-        def see(layer: int, _: Tensor, logits_TE: Tensor, domain: Tensor = domain) -> None:
-            log_probs_TE = logits_TE.log_softmax(-1)
-            entropy.append(float(-(log_probs_TE.exp() * log_probs_TE).sum(-1).mean()))
-            chosen_TK = logits_TE.topk(model.spec.num_experts_per_token, -1).indices
-            domain[layer] += torch.bincount(chosen_TK.flatten(), minlength=num_experts)
-
-        with watching(model, see), torch.inference_mode():
-            _read(model, text, seq_len, num_windows)
-    load_DE, load_LE = slots_DLE.sum(1), slots_DLE.sum(0)
+    load_LE = total_LE / total_LE.mean(dim=1, keepdim=True)
     return {
-        "experts_by_domain": dict(
-            zip(texts, (load_DE / load_DE.sum(1, keepdim=True)).tolist(), strict=True)
-        ),
-        "max_violation": float((load_LE / load_LE.sum(1, keepdim=True)).max()) * num_experts - 1,
-        "router_entropy": sum(entropy) / len(entropy),
-        "dead_experts": [expert for expert in range(num_experts) if not load_LE[:, expert].any()],
+        "experts_by_domain": shares,
+        "max_violation": float(load_LE.max()) - 1,
+        "router_entropy": sum(entropies) / len(entropies),
+        "dead_experts": [expert for expert in range(num_experts) if not total_LE[:, expert].any()],
     }
-
-
-def _read(model: Decoder, text: Tokens, seq_len: int, num_windows: int) -> None:
-    source = WindowSource([text], seq_len, 0, "looking")
-    for _ in range(math.ceil(num_windows / 8)):
-        model(source.next_batch(8)[:, :-1])

@@ -1,6 +1,4 @@
-"""Several models of one architecture into one: merges and greedy soups. Checkpoints in, checkpoint
-out.
-"""
+"""Makes one model out of several of the same architecture: merges and greedy soups."""
 
 from __future__ import annotations
 
@@ -8,99 +6,112 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
+from torch import Tensor
+
 from decentra.errors import ConfigError
-from decentra.hf.checkpoint import Checkpoint, check_target, open_checkpoint
-from decentra.model.decoder import model_of
+from decentra.models.folder import Checkpoint, check_target
 from decentra.modular import combine, soup
 from decentra.modular.combine import Recipe
 from decentra.modular.parts import State
-from decentra.workshop import texts as text_of
-from decentra.workshop.looking import losses, mean
+from decentra.workshop.looking import losses, mean, model_of
 from decentra.workshop.saving import (
     NUM_WINDOWS,
     Result,
     Say,
-    check_same_function,
     kind_of,
     lineage_of,
+    open_matching,
     save,
 )
-
-
-def _open(stack: ExitStack, folders: Sequence[Path]) -> list[Checkpoint]:
-    opened = [stack.enter_context(open_checkpoint(folder)) for folder in folders]
-    for other in opened[1:]:
-        check_same_function(other, opened[0])
-    return opened
+from decentra.workshop.texts import judged
 
 
 def merge(folders: Sequence[Path], target: Path, recipe: Recipe, base: Path | None) -> Result:
-    """Models of one architecture into one, a parameter at a time."""
+    """Merges models one tensor at a time. The result has the names and dtypes of the first.
+
+    Args:
+        folders: The models.
+        target: The new folder.
+        recipe: The method and its settings.
+        base: Their common ancestor, which some methods need.
+
+    Raises:
+        ConfigError: The models do not fit each other or the recipe, or the target exists.
+    """
     check_target(target)
-    if len(folders) + (base is not None) < 2:
+    sources = list(folders) if base is None else [*folders, base]
+    if len(sources) < 2:
         raise ConfigError(
-            f"merge: one model, {folders[0]}, is not merged with anything; the first folder is OUT, the models follow"
+            f"merge: one model, {folders[0]}, is not merged with anything; "
+            "the first folder is OUT, the models follow"
         )
     with ExitStack() as stack:
-        opened = _open(stack, [*folders, *([] if base is None else [base])])
-        first, models, origin = (
-            opened[0],
-            opened[: len(folders)],
-            None if base is None else opened[-1],
-        )
-        merged = combine.merged(first.shapes, models, origin, recipe)
-        made_of = [{"name": one.folder.resolve().name, "files": one.hashes} for one in models]
+        models = open_matching(stack, sources)
+        ancestor = None if base is None else models.pop()
+        first = models[0]
+        read = combine.merged(models, ancestor, recipe)
         lineage = lineage_of(
             first,
             "merge",
             recipe=vars(recipe),
-            models=made_of,
-            base=None if origin is None else origin.hashes,
+            models=[_describe(model) for model in models],
+            base=None if ancestor is None else ancestor.hashes,
         )
-        save(target, first, first.spec, merged, lineage)
+        save(target, first, first.config, read, lineage)
     return {
         "ok": True,
         "dir": str(target),
         "method": recipe.method,
         "num_models": len(folders),
-        "kind": kind_of(first.spec),
+        "kind": kind_of(first.config),
     }
 
 
 def greedy_soup(folders: Sequence[Path], target: Path, texts: Sequence[str], say: Say) -> Result:
-    """A greedy soup by held-out loss."""
+    """Writes the greedy soup of some models, see `modular.soup`. It holds all of them in memory.
+
+    Args:
+        folders: The models.
+        target: The new folder.
+        texts: The held-out texts that judge the soup, see `texts.judged`.
+        say: Gets a line of progress for each model.
+
+    Raises:
+        ConfigError: The models do not fit each other, or the target exists.
+    """
     check_target(target)
     if len(folders) < 2:
         raise ConfigError(
-            f"soup: one model, {folders[0] if folders else 'none'}, makes none; the first folder is OUT, the models follow"
+            f"soup: expected two models or more, got {len(folders)}; "
+            "the first folder is OUT, the models follow"
         )
     with ExitStack() as stack:
-        opened = _open(stack, folders)
-        first, data = opened[0], opened[0].manifest.data
+        models = open_matching(stack, folders)
+        first = models[0]
+        data = first.manifest.data
         tokenizer = first.tokenizer()
-        held_out = {
-            name: tokenizer.encode(text.data) for name, text in text_of.judged(texts, data).items()
-        }
+        held_out = {name: tokenizer.encode(text.data) for name, text in judged(texts, data).items()}
 
         def judge(state: State) -> float:
-            return mean(losses(model_of(state, first.spec), held_out, data.seq_len, NUM_WINDOWS))
+            model = model_of(first.config, state.__getitem__)
+            return mean(losses(model, held_out, data.seq_len, NUM_WINDOWS))
 
-        chosen = soup.greedy_soup([one.state() for one in opened], judge, say)
-        made_of = [
-            {"name": folders[i].resolve().name, "files": opened[i].hashes}
-            for i in chosen.ingredients
-        ]
-        save(
-            target,
-            first,
-            first.spec,
-            chosen.state.items(),
-            lineage_of(first, "soup", models=made_of, loss=chosen.loss),
-        )
+        best = soup.greedy_soup([model.state() for model in models], judge, say)
+
+        def read(name: str) -> Tensor:
+            return best.state[name].to(first(name).dtype)
+
+        ingredients = [_describe(models[number]) for number in best.ingredients]
+        lineage = lineage_of(first, "soup", models=ingredients, loss=best.loss)
+        save(target, first, first.config, read, lineage)
     return {
         "ok": True,
         "dir": str(target),
-        "ingredients": [str(folders[i]) for i in chosen.ingredients],
-        "loss": chosen.loss,
-        "tried": [{"model": str(folders[i]), "loss": loss} for i, loss in chosen.tried],
+        "ingredients": [str(folders[number]) for number in best.ingredients],
+        "loss": best.loss,
+        "tried": [{"model": str(folders[number]), "loss": loss} for number, loss in best.tried],
     }
+
+
+def _describe(model: Checkpoint) -> Result:
+    return {"name": model.folder.resolve().name, "files": model.hashes}

@@ -1,93 +1,100 @@
-"""Losses and experts of a model on text. Checkpoint in, observations out."""
+"""Reports on the model in a folder: its size, its losses and its experts. Writes nothing.
+
+Shapes: T tokens, L layers with experts, E experts, V vocabulary.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Mapping, Sequence
 from itertools import groupby
 from pathlib import Path
 
 import torch
-from torch import Tensor
+import torch.nn.functional as F
 
-from decentra.data.tokens import tensor_of
+from decentra.data.tokens import Tokens, tensor_of
 from decentra.errors import ConfigError
-from decentra.hf.checkpoint import open_checkpoint
-from decentra.hf.convert import parameter_shapes
-from decentra.model.decoder import model_of
+from decentra.models.folder import Checkpoint, open_checkpoint
+from decentra.models.generate import max_positions
 from decentra.modular.parts import with_layers
-from decentra.workshop import texts as text_of
-from decentra.workshop.looking import losses, mean, routing_of, watching
+from decentra.workshop.looking import losses, mean, model_of, route, routing_of
 from decentra.workshop.saving import NUM_WINDOWS, Result, kind_of
+from decentra.workshop.texts import judged
 
 
 def inspect(source: Path, texts: Sequence[str]) -> Result:
-    """Size and lineage; with texts also the load of the experts and the losses, for an elastic
-    model after each quarter of its layers.
+    """Returns a model's size and lineage, and with `texts` its losses and the load of its experts.
+
+    Raises:
+        ConfigError: The folder holds no model, or a text cannot be read.
     """
-    with open_checkpoint(source) as opened:
-        spec, seq_len = opened.spec, opened.manifest.data.seq_len
+    with open_checkpoint(source) as checkpoint:
         result: Result = {
             "ok": True,
             "dir": str(source),
-            "kind": kind_of(spec),
-            "num_parameters": opened.num_parameters,
-            "spec": spec.model_dump(),
-            "lineage": opened.lineage,
+            "kind": kind_of(checkpoint.config),
+            "num_parameters": checkpoint.num_parameters,
+            "config": checkpoint.config.to_diff_dict(),
+            "lineage": checkpoint.lineage,
         }
-        if texts:
-            tokenizer, state = opened.tokenizer(), opened.state()
-            tokens = {
-                name: tokenizer.encode(text.data)
-                for name, text in text_of.judged(texts, opened.manifest.data).items()
-            }
-            model = model_of(state, spec)
-            per_domain = losses(model, tokens, seq_len, NUM_WINDOWS)
-            result |= {"loss_per_domain": per_domain, "loss": mean(per_domain)} | routing_of(
-                model, tokens, seq_len
-            )
-            result["loss_after_layers"] = {}
-            for num_layers in (
-                sorted({-(-spec.num_layers * quarter // 4) for quarter in (1, 2, 3)})
-                if spec.elastic
-                else []
-            ):
-                smaller = with_layers(spec, num_layers)
-                model = model_of({name: state[name] for name in parameter_shapes(smaller)}, smaller)
-                result["loss_after_layers"][num_layers] = mean(
-                    losses(model, tokens, seq_len, NUM_WINDOWS)
-                )
+        if not texts:
+            return result
+
+        data = checkpoint.manifest.data
+        tokenizer = checkpoint.tokenizer()
+        tokens = {name: tokenizer.encode(text.data) for name, text in judged(texts, data).items()}
+        if checkpoint.manifest.train.elastic:
+            result["loss_after_layers"] = _early_exit_losses(checkpoint, tokens)
+        model = model_of(checkpoint.config, checkpoint)
+        result["loss_per_domain"] = losses(model, tokens, data.seq_len, NUM_WINDOWS)
+        result["loss"] = mean(result["loss_per_domain"])
+        if checkpoint.num_experts:
+            result |= routing_of(model, tokens, data.seq_len)
         return result
 
 
+def _early_exit_losses(checkpoint: Checkpoint, texts: Mapping[str, Tokens]) -> dict[int, float]:
+    """Returns the mean loss after each of the first three quarters of the layers."""
+    depth = checkpoint.config.get_text_config().num_hidden_layers
+    seq_len = checkpoint.manifest.data.seq_len
+    loss_by_layers = {}
+    for num_layers in sorted({math.ceil(depth * quarter / 4) for quarter in (1, 2, 3)}):
+        model = model_of(with_layers(checkpoint.config, num_layers), checkpoint)
+        loss_by_layers[num_layers] = mean(losses(model, texts, seq_len, NUM_WINDOWS))
+    return loss_by_layers
+
+
 def routed(source: Path, text: str) -> Result:
-    """Which expert serves each piece of a text, and how well the text is predicted."""
-    with open_checkpoint(source) as opened:
-        tokenizer = opened.tokenizer()
-        tokens_1T = tensor_of(tokenizer.encode(text.encode(errors="replace")))[
-            None, : opened.spec.max_seq_len
-        ]
-        if tokens_1T.shape[1] < 2:
-            raise ConfigError("the text is too short; give two characters or more")
-        model, chosen = model_of(opened.state(), opened.spec), []
+    """Returns which expert serves each piece of a text, and the loss on that text.
 
-        def see(_layer: int, _x_TD: Tensor, logits_TE: Tensor) -> None:
-            top = logits_TE.softmax(-1).topk(opened.spec.num_experts_per_token, -1)
-            chosen.append(
-                torch.zeros_like(logits_TE).scatter(
-                    -1, top.indices, top.values / top.values.sum(-1, keepdim=True)
-                )
+    Raises:
+        ConfigError: The model has no experts, or the text has fewer than two tokens.
+    """
+    with open_checkpoint(source) as checkpoint:
+        num_experts = checkpoint.num_experts
+        if not num_experts:
+            raise ConfigError(
+                f"{source} has no experts to route to; 'decentra model upcycle' makes a mixture"
             )
+        tokenizer = checkpoint.tokenizer()
+        tokens_T = tensor_of(tokenizer.encode(text.encode(errors="replace")))
+        tokens_T = tokens_T[: max_positions(checkpoint.config)]
+        if len(tokens_T) < 2:
+            raise ConfigError("the text is too short; give two tokens or more")
+        model = model_of(checkpoint.config, checkpoint)
 
-        with torch.inference_mode(), watching(model, see):
-            log_probs_TV = model(tokens_1T).logits_BTV[0, :-1].log_softmax(-1)
-        shares_TE = torch.stack(chosen).mean(0)
-        best = zip(shares_TE.argmax(-1).tolist(), tokens_1T[0].tolist(), strict=True)
-        return {
-            "ok": True,
-            "loss": float(-log_probs_TV.gather(-1, tokens_1T[0, 1:, None]).mean()),
-            "pieces": [
-                (expert, tokenizer.decode([token for _, token in group]))
-                for expert, group in groupby(best, lambda pair: pair[0])
-            ],
-            "share_per_expert": shares_TE.mean(0).tolist(),
-        }
+    logits_1TV, experts_LTK, weights_LTK = route(model, tokens_T[None])
+    shares_LTE = torch.zeros(*experts_LTK.shape[:2], num_experts)
+    shares_TE = shares_LTE.scatter(-1, experts_LTK, weights_LTK).mean(dim=0)
+    served = zip(shares_TE.argmax(dim=-1).tolist(), tokens_T.tolist(), strict=True)
+    pieces = [
+        (expert, tokenizer.decode([token for _, token in run]))
+        for expert, run in groupby(served, key=lambda pair: pair[0])
+    ]
+    return {
+        "ok": True,
+        "loss": float(F.cross_entropy(logits_1TV[0, :-1], tokens_T[1:])),
+        "pieces": pieces,
+        "share_per_expert": shares_TE.mean(dim=0).tolist(),
+    }

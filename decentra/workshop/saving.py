@@ -1,125 +1,150 @@
-"""Checkpoints in and out of every operation: opened models compared, results saved with what they
-were made of.
-"""
+"""Opens the models that an operation combines, and saves its result with its lineage."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
-import torch
 from tokenizers import Tokenizer
-from torch import Tensor
 
-from decentra.config import Manifest, ModelSpec
+from decentra.config import ModelSpec
 from decentra.data.tokens import FileTokenizer
 from decentra.errors import ConfigError
-from decentra.hf.checkpoint import Checkpoint, save_checkpoint
+from decentra.hf.pretrained import without_values
+from decentra.models.checkpoints import ReadTensor
+from decentra.models.experts import count_experts
+from decentra.models.folder import Checkpoint, open_checkpoint, save_checkpoint
 
 Say = Callable[[str], None]
 Result = dict[str, Any]
+
 NUM_WINDOWS = 64
-
-
-def with_spec(manifest: Manifest, spec: ModelSpec, name: str | None = None) -> Manifest:
-    """The manifest of a model that is no run's any more."""
-    per_peer = min(manifest.placement.experts_per_peer, spec.num_experts)
-    placement = manifest.placement.model_copy(update={"experts_per_peer": per_peer})
-    return manifest.model_copy(
-        update={
-            "model": spec,
-            "genesis": {},
-            "placement": placement,
-            "name": (name or manifest.name)[:64],
-        }
-    )
-
-
 MAX_STEPS_BEFORE = 12
+# Keys of config.json that may differ between models whose weights mean the same.
+_FREE_KEYS = {
+    "_name_or_path",
+    "architectures",
+    "attention_dropout",
+    "bos_token_id",
+    "dtype",
+    "eos_token_id",
+    "initializer_range",
+    "max_position_embeddings",
+    "output_router_logits",
+    "pad_token_id",
+    "router_aux_loss_coef",
+    "transformers_version",
+    "use_cache",
+}
 
 
-def lineage_of(source: Checkpoint, how: str, **more: Any) -> Result:
-    """The lineage of a new model: the steps before, by name and hash, newest first."""
-    before = source.lineage
-    step = {"made_by": before.get("made_by"), "files": source.hashes} | {
-        key: before[key] for key in ("run",) if key in before
-    }
-    earlier = before.get("steps_before")
-    steps = [step, *(earlier if isinstance(earlier, list) else [])][:MAX_STEPS_BEFORE]
+def open_matching(stack: ExitStack, folders: Sequence[Path]) -> list[Checkpoint]:
+    """Opens models whose weights can be combined. They stay open as long as `stack`.
+
+    Raises:
+        ConfigError: A model has another architecture or vocabulary than the first.
+    """
+    models = [stack.enter_context(open_checkpoint(folder)) for folder in folders]
+    for other in models[1:]:
+        _check_same_architecture(models[0], other)
+        _check_same_vocabulary(models[0], other)
+    return models
+
+
+def lineage_of(source: Checkpoint, made_by: str, **details: Any) -> Result:
+    """Returns the lineage of a model that is made of `source`, with earlier steps newest first."""
+    step = {"made_by": source.lineage.get("made_by"), "files": source.hashes}
+    if "run" in source.lineage:
+        step["run"] = source.lineage["run"]
+    earlier = source.lineage.get("steps_before")
+    steps = [step, *earlier] if isinstance(earlier, list) else [step]
     return {
-        "made_by": how,
+        "made_by": made_by,
         "from": source.folder.resolve().name,
-        "steps_before": steps,
+        "steps_before": steps[:MAX_STEPS_BEFORE],
         "at": int(time.time()),
-    } | more
+        **details,
+    }
 
 
 def save(
     target: Path,
     source: Checkpoint,
-    spec: ModelSpec,
-    tensors: Iterable[tuple[str, Tensor]],
+    config: Any,
+    read: ReadTensor,
     lineage: Result,
-    dtype: torch.dtype | None = None,
-) -> Result:
-    """Write what was made of ``source``, whose small files come along. Returns the new card."""
-    return save_checkpoint(
-        target, with_spec(source.manifest, spec), tensors, lineage, source.files(), dtype=dtype
-    )
+    *,
+    recipe: Literal["pretrain"] | None = None,
+) -> None:
+    """Writes a model that was made of `source`, with the small files and the settings of that.
 
-
-def kind_of(spec: ModelSpec) -> str:
-    return (
-        "dense"
-        if spec.num_experts == 1
-        else f"{spec.num_experts} experts, {spec.num_experts_per_token} per token"
-    )
-
-
-def check_same_function(other: Checkpoint, first: Checkpoint) -> None:
-    """Raise ConfigError for a model whose numbers, or whose tokens, mean something else than the
-    first one's.
+    Args:
+        target: The new folder.
+        source: Also gives the convention for tensor names, if it is of the same family.
+        config: The new model's configuration.
+        read: Returns the new model's tensors.
+        lineage: From `lineage_of`.
+        recipe: Replaces the recipe in the manifest of `source`.
     """
-    for key, ours in first.spec.model_dump(
-        exclude={"aux_loss_weight", "z_loss_weight", "elastic", "max_seq_len", "code"}
-    ).items():
-        if (theirs := getattr(other.spec, key)) != ours:
+    num_experts = max(1, count_experts(without_values(config)))
+    changes: dict[str, Any] = {
+        "recipe": recipe or source.manifest.recipe,
+        "model": ModelSpec(num_experts=num_experts),
+        "genesis": {},
+    }
+    manifest = source.manifest.model_copy(update=changes)
+    is_same_family = config.model_type == source.config.model_type
+    named_like = source.weights if is_same_family else None
+    save_checkpoint(target, manifest, config, read, lineage, source.files(), named_like=named_like)
+
+
+def kind_of(config: Any) -> str:
+    """Returns "dense", or for example "8 experts, 2 per token"."""
+    num_experts = count_experts(without_values(config))
+    if not num_experts:
+        return "dense"
+    top_k = getattr(config.get_text_config(), "num_experts_per_tok", None)
+    return f"{num_experts} experts, {top_k} per token" if top_k else f"{num_experts} experts"
+
+
+def _check_same_architecture(first: Checkpoint, other: Checkpoint) -> None:
+    ours = first.config.get_text_config().to_dict()
+    theirs = other.config.get_text_config().to_dict()
+    keys = sorted((ours.keys() & theirs.keys()) - _FREE_KEYS)
+    settings = [(key, ours[key], theirs[key]) for key in ("model_type", *keys)]
+    for name in sorted(first.shapes.keys() | other.shapes.keys()):
+        settings.append((f"the shape of {name}", first.shapes.get(name), other.shapes.get(name)))
+    for setting, expected, value in settings:
+        if value != expected:
             raise ConfigError(
-                f"{other.folder}: {key} is {theirs}, {first.folder} has {ours}; they are of different architectures and do not merge"
+                f"{other.folder}: {setting} is {value}, {first.folder} has {expected}; "
+                "they are of different architectures and do not merge"
             )
-    if (
-        None in (digests := {one.manifest.data.tokenizer for one in (first, other)})
-        or len(digests) == 1
-    ):
+
+
+def _check_same_vocabulary(first: Checkpoint, other: Checkpoint) -> None:
+    """Special tokens that only one of the vocabularies has do not count."""
+    digests = {first.manifest.data.tokenizer, other.manifest.data.tokenizer}
+    if None in digests or len(digests) == 1:
         return
-    if (number := _differing_token(*map(_vocabulary, (first, other)))) is not None:
-        raise ConfigError(
-            f"{other.folder}: token {number} is another one than in {first.folder}; they have different vocabularies and do not merge"
-        )
+    ours, our_special = _vocabulary(first)
+    theirs, their_special = _vocabulary(other)
+    ignored = (our_special | their_special) - (ours.keys() & theirs.keys())
+    for number in sorted((ours.keys() | theirs.keys()) - ignored):
+        if ours.get(number) != theirs.get(number):
+            raise ConfigError(
+                f"{other.folder}: token {number} is another one than in {first.folder}; "
+                "they have different vocabularies and do not merge"
+            )
 
 
-def _vocabulary(opened: Checkpoint) -> Tokenizer:
-    tokenizer = opened.tokenizer()
-    assert isinstance(tokenizer, FileTokenizer)
-    return Tokenizer.from_str(tokenizer.data.decode())
-
-
-def _differing_token(*vocabularies: Tokenizer) -> int | None:
-    """A number that means different tokens. Special tokens that only one vocabulary has do not
-    count.
-    """
-    ours, theirs = (
-        {number: token for token, number in one.get_vocab().items()} for one in vocabularies
-    )
-    special = {number for one in vocabularies for number in one.get_added_tokens_decoder()}
-    shared = ours.keys() & theirs.keys()
-    return next(
-        (
-            n
-            for n in sorted(ours.keys() | theirs.keys())
-            if ours.get(n) != theirs.get(n) and (n in shared or n not in special)
-        ),
-        None,
-    )
+def _vocabulary(checkpoint: Checkpoint) -> tuple[dict[int, str], set[int]]:
+    """Returns the tokens by number, and the numbers of the special ones."""
+    file = checkpoint.tokenizer()
+    assert isinstance(file, FileTokenizer)
+    tokenizer = Tokenizer.from_str(file.data.decode())
+    tokens = {number: token for token, number in tokenizer.get_vocab().items()}
+    return tokens, set(tokenizer.get_added_tokens_decoder())

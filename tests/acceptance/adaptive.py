@@ -9,33 +9,23 @@ is reached: tests/bench/LOG.md says what stands in the way.
 
 from __future__ import annotations
 
-from decentra.config import ModelSpec
-from decentra.hf.convert import parameter_shapes
-from decentra.model.decoder import build_model
+from decentra.models.scratch import build_model, make_config
 from decentra.modular.parts import with_layers
 from decentra.workshop.looking import mean
-from tests.acceptance.modularity import DENSE, DOMAINS, Found, Story, Topics, main
+from tests.acceptance.modularity import DOMAINS, SHAPE, Found, Story, Topics, main
 
 
 def budgets(story: Story) -> Found:
     """Next to the same model that was not trained for them."""
-    shape = DENSE.model_dump() | {
-        "num_layers": 4,
-        "num_experts": 4,
-        "num_experts_per_token": 2,
-        "expert_hidden_size": 128,
-    }
+    changes = {"num_hidden_layers": 4, "num_experts": 4, "moe_intermediate_size": 128}
+    config = make_config(SHAPE | changes)
+    num_steps = 6 * story.steps  # a model that learned little loses little when it is cut
     found: dict[tuple[bool, int], float] = {}
     for is_elastic in (False, True):
-        spec = ModelSpec(**shape | {"elastic": is_elastic})
-        state = story.fit(
-            build_model(spec, story.seed), DOMAINS, 6 * story.steps, "all"
-        )  # a model that learned little loses little when it is cut
+        model = build_model(config, story.seed)
+        state = story.fit(model, DOMAINS, num_steps, "all", elastic=is_elastic)
         for num_layers in (4, 2):
-            smaller = with_layers(spec, num_layers)
-            found[is_elastic, num_layers] = mean(
-                story.loss({name: state[name] for name in parameter_shapes(smaller)}, smaller)
-            )
+            found[is_elastic, num_layers] = mean(story.loss(state, with_layers(config, num_layers)))
     return [
         (
             "budget",

@@ -20,35 +20,37 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
 from functools import cached_property
 from multiprocessing import get_context
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from decentra.config import DataSpec, ModelSpec
+from decentra.config import DataSpec
 from decentra.data.domains import embedded_domain
 from decentra.data.windows import WindowSource
-from decentra.model.decoder import Decoder, build_model, model_of
+from decentra.hf.pretrained import without_values
+from decentra.models.building import read_tensor
+from decentra.models.checkpoints import tensor_shapes
+from decentra.models.scratch import build_model, make_config
 from decentra.modular import soup, upcycle
-from decentra.modular.parts import EXPERT, State
-from decentra.workshop.looking import losses, mean, routing_of
+from decentra.modular.parts import State
+from decentra.workshop import looking
+from decentra.workshop.looking import losses, mean
 from tests.training import train
 
 SEQ_LEN = 128
 DOMAINS = ("prose", "code", "headers", "math")
 DATA = DataSpec(seq_len=SEQ_LEN, bytes_per_domain=300_000, held_out_bytes=16_384)
-DENSE = ModelSpec(
-    hidden_size=96,
-    num_layers=2,
-    num_heads=4,
-    num_kv_heads=2,
-    head_dim=24,
-    expert_hidden_size=256,
-    num_experts=1,
-    num_experts_per_token=1,
-    max_seq_len=SEQ_LEN,
-    aux_loss_weight=0.01,
-    z_loss_weight=0.001,
-)
+SHAPE = {
+    "vocab_size": 256,
+    "hidden_size": 96,
+    "num_hidden_layers": 2,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+    "head_dim": 24,
+    "max_position_embeddings": SEQ_LEN,
+}
+DENSE = make_config(SHAPE | {"model_type": "qwen3", "intermediate_size": 256})
 NUM_WINDOWS = 96
 
 
@@ -63,8 +65,13 @@ class Row:
     per_seed: tuple[float, ...]
 
 
-def state_of(model: Decoder) -> State:
-    return {name: value.detach().clone() for name, value in model.state_dict().items()}
+def state_of(model: Any) -> State:
+    names = tensor_shapes(without_values(model.config))
+    return {name: read_tensor(model, name).clone() for name in names}
+
+
+def model_of(state: State, config: Any) -> Any:
+    return looking.model_of(config, state.__getitem__)
 
 
 @dataclass
@@ -82,29 +89,32 @@ class Story:
         self.train_text = {d: embedded_domain(d, DATA).train for d in DOMAINS}
         self.held_out = {d: embedded_domain(d, DATA).held_out for d in DOMAINS}
 
-    def loss(
-        self, state: State, spec: ModelSpec, domains: Sequence[str] = DOMAINS
-    ) -> dict[str, float]:
+    def loss(self, state: State, config: Any, domains: Sequence[str] = DOMAINS) -> dict[str, float]:
         return losses(
-            model_of(state, spec), {d: self.held_out[d] for d in domains}, SEQ_LEN, self.num_windows
+            model_of(state, config),
+            {d: self.held_out[d] for d in domains},
+            SEQ_LEN,
+            self.num_windows,
         )
 
     def fit(
-        self, model: Decoder, domains: Sequence[str], steps: int, key: str, lr: float = 2e-3
+        self,
+        model: Any,
+        domains: Sequence[str],
+        steps: int,
+        key: str,
+        lr: float = 2e-3,
+        *,
+        elastic: bool = False,
     ) -> State:
         train(
             model,
             WindowSource([self.train_text[d] for d in domains], SEQ_LEN, self.seed, key),
             steps,
             lr=lr,
+            elastic=elastic,
         )
         return state_of(model)
-
-    @cached_property
-    def base(self) -> State:
-        """A dense model of prose."""
-        self.say("base: dense, prose")
-        return self.fit(build_model(DENSE, self.seed), ["prose"], 2 * self.steps, "base")
 
     @cached_property
     def all_dense(self) -> State:
@@ -126,19 +136,19 @@ def exactness(story: Story) -> Found:
     """
     tokens = WindowSource([story.train_text["code"]], SEQ_LEN, 0, "exact").next_batch(4)[:, :-1]
 
-    def logits(state: State, spec: ModelSpec) -> Tensor:
+    def logits(state: State, config: Any) -> Tensor:
         with torch.inference_mode():
-            return model_of(state, spec)(tokens).logits_BTV
+            return model_of(state, config)(tokens).logits
 
     dense = logits(story.all_dense, DENSE)
     reverse = {
-        n: v.flip(1 if n.endswith("down_proj.weight") else 0) if EXPERT.match(n) else v
+        n: v.flip(1 if n.endswith("down_proj.weight") else 0) if ".mlp." in n else v
         for n, v in story.all_dense.items()
     }
     unit = (logits(reverse, DENSE) - dense).norm()
 
-    def gap(state: State, spec: ModelSpec, before: Tensor = dense) -> float:
-        return float((logits(state, spec) - before).norm() / unit)
+    def gap(state: State, config: Any, before: Tensor = dense) -> float:
+        return float((logits(state, config) - before).norm() / unit)
 
     up, copies = upcycled([story.all_dense], DENSE, 4)
     return [
@@ -160,31 +170,28 @@ def exactness(story: Story) -> Found:
 
 
 def upcycled(
-    states: Sequence[State], spec: ModelSpec, num_experts: int, *, noise: float = 0.0, seed: int = 0
-) -> tuple[State, ModelSpec]:
-    larger, _ = upcycle.grown(spec, num_experts, num_models=len(states), noise=noise)
-    return dict(
-        upcycle.upcycled(
-            states[0], [state.__getitem__ for state in states], spec, larger, noise=noise, seed=seed
-        )
-    ), larger
+    states: Sequence[State], config: Any, num_experts: int, *, noise: float = 0.0, seed: int = 0
+) -> tuple[State, Any]:
+    larger, _ = upcycle.grown(config, num_experts, num_models=len(states), noise=noise)
+    read = upcycle.Upcycled([state.__getitem__ for state in states], config, larger, noise, seed)
+    return {name: read(name) for name in tensor_shapes(without_values(larger))}, larger
 
 
 def upcycling(story: Story) -> Found:
     """An upcycled model learns more from the same tokens than the dense one that goes on, and than
     a dense one of the same cost.
     """
-    up, spec = upcycled([story.all_dense], DENSE, 4, seed=story.seed)
+    up, config = upcycled([story.all_dense], DENSE, 4, seed=story.seed)
     dense = mean(
         story.loss(
             story.fit(model_of(story.all_dense, DENSE), DOMAINS, story.steps, "go on"), DENSE
         )
     )
-    moe = mean(story.loss(story.fit(model_of(up, spec), DOMAINS, story.steps, "go on"), spec))
+    moe = mean(story.loss(story.fit(model_of(up, config), DOMAINS, story.steps, "go on"), config))
     # both chosen: a dense FFN of twice the width and the same FLOPs; noise, so that its halves part
     # as a wide FFN's would
-    wide, spec = upcycled([story.all_dense], DENSE, 2, noise=0.02, seed=story.seed)
-    iso = mean(story.loss(story.fit(model_of(wide, spec), DOMAINS, story.steps, "go on"), spec))
+    wide, config = upcycled([story.all_dense], DENSE, 2, noise=0.02, seed=story.seed)
+    iso = mean(story.loss(story.fit(model_of(wide, config), DOMAINS, story.steps, "go on"), config))
     return [
         (
             "upcycle",
@@ -226,47 +233,13 @@ def soups(story: Story) -> Found:
 
 
 def mixture(story: Story) -> Found:
-    """More experts for the same cost per token learn more; balance keeps them all at work."""
-    half = ModelSpec(
-        **DENSE.model_dump()
-        | {"num_experts": 8, "num_experts_per_token": 2, "expert_hidden_size": 128}
-    )
-    moe = mean(
-        story.loss(story.fit(build_model(half, story.seed), DOMAINS, 2 * story.steps, "all"), half)
-    )
+    """More experts for the same cost per token learn more."""
+    config = make_config(SHAPE | {"num_experts": 8, "moe_intermediate_size": 128})
+    state = story.fit(build_model(config, story.seed), DOMAINS, 2 * story.steps, "all")
+    moe = mean(story.loss(state, config))
     dense = mean(story.loss(story.all_dense, DENSE))
-    found = {}
-    for name, changes in {
-        "none": {"aux_loss_weight": 0.0},
-        "loss-free": {"aux_loss_weight": 0.0, "bias_rate": 0.01},
-    }.items():
-        model = build_model(ModelSpec(**half.model_dump() | changes), story.seed)
-        story.fit(model, DOMAINS, 2 * story.steps, "all")
-        load = routing_of(model.eval(), story.held_out, SEQ_LEN)["max_violation"]
-        found[name] = (load, mean(losses(model, story.held_out, SEQ_LEN, story.num_windows)))
-    return [
-        (
-            "moe",
-            "8 experts, 2 of half the width chosen, over dense at equal steps: loss ratio",
-            moe / dense,
-            1.0,
-            False,
-        ),
-        (
-            "moe",
-            "MaxVio of loss-free balancing over none: ratio",
-            found["loss-free"][0] / found["none"][0],
-            0.5,
-            False,
-        ),
-        (
-            "moe",
-            "loss of loss-free balancing over the balancing loss: ratio",
-            found["loss-free"][1] / moe,
-            1.01,
-            False,
-        ),
-    ]
+    relation = "8 experts, 2 of half the width chosen, over dense at equal steps: loss ratio"
+    return [("moe", relation, moe / dense, 1.0, False)]
 
 
 Topics = Mapping[str, Callable[[Story], Found]]

@@ -219,7 +219,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             "data.bytes_per_domain=60000",
             "data.held_out_bytes=2048",
             "admission.max_members=4096",
-            "model.num_layers=1",
+            "model.config.num_hidden_layers=1",
         ]
         new, manifest = create(Path(root) / "new", None, settings)
         started(new.root)  # it makes keys, and Python's files are in memory from then on

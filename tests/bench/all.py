@@ -145,7 +145,7 @@ def table(results: dict[str, dict[str, Any]]) -> list[tuple[str, str, str]]:
         elif name.startswith("real"):
             found = [
                 key.replace("_", " ")
-                for key in ("killed_and_back", "anchors_equal", "pulled_and_exported")
+                for key in ("killed_and_back", "anchors_equal", "pulled_and_loaded")
                 if r[key]
             ]
             what = f"{r['copies']} copies of the weights in memory, {r['disk_copies']} on disk, host {r['host_peak_bytes'] / 1e6:.0f} MB"

@@ -27,7 +27,8 @@ from decentra.delta.codec.topk import TopK, top_rows
 from decentra.delta.packet import decode_packet, encode_packet
 from decentra.ids import FragmentId
 from decentra.modular.layout import Fragment, Layout
-from tests.bench.deltas import TINY, bench_manifest, layout_of, real_deltas
+from tests.bench.deltas import TINY, bench_manifest, real_deltas
+from tests.bench.lab import layout_for
 from tests.bench.measure import arguments, machine, over_copy, show
 
 
@@ -121,7 +122,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     args = arguments(__doc__ or "", argv)
     torch.set_num_threads(1)
     manifest = bench_manifest(**TINY if args.quick else {})
-    layout, deltas = layout_of(manifest), real_deltas(manifest)
+    layout, deltas = layout_for(manifest), real_deltas(manifest)
     names = ["topk64", "topk32", "topk16", "topk128", "topk256", "int8", "fp32"]
     settings = [measure(layout, deltas, name) for name in names]
     show({"num_params": layout.num_elements, "machine": machine(), "settings": settings}, args.json)

@@ -24,13 +24,13 @@ from tests.bench.round import measure_decentra
 
 SHAPE = {
     "hidden_size": 16,
-    "num_layers": 1,
-    "num_heads": 1,
-    "num_kv_heads": 1,
+    "num_hidden_layers": 1,
+    "num_attention_heads": 1,
+    "num_key_value_heads": 1,
     "head_dim": 16,
-    "expert_hidden_size": 16,
+    "moe_intermediate_size": 16,
     "num_experts": 1,
-    "num_experts_per_token": 1,
+    "num_experts_per_tok": 1,
 }
 NUM_ROUNDS = 60
 

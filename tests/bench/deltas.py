@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 import platformdirs
-import torch
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
@@ -18,27 +17,25 @@ from decentra.data.windows import source_for
 from decentra.delta.flat import gather
 from decentra.delta.packet import decode_packet, encode_packet
 from decentra.ids import FragmentId, PeerId, digest_of
-from decentra.model.decoder import Decoder, build_model
-from decentra.model.optimizer import AdamW
-from decentra.modular.layout import Layout, build_layout
-from decentra.training.pretrain import step
+from decentra.training.pretrain import backward, optimizer_for, update
+from tests.bench.lab import layout_for, start_weights, trainable_model
 
 SHAPE: dict[str, Any] = {
     "hidden_size": 256,
-    "num_layers": 6,
-    "num_heads": 8,
-    "num_kv_heads": 4,
+    "num_hidden_layers": 6,
+    "num_attention_heads": 8,
+    "num_key_value_heads": 4,
     "head_dim": 32,
-    "expert_hidden_size": 256,
+    "moe_intermediate_size": 256,
     "num_experts": 8,
 }
 TINY: dict[str, Any] = {
     "hidden_size": 64,
-    "num_layers": 1,
-    "num_heads": 1,
-    "num_kv_heads": 1,
+    "num_hidden_layers": 1,
+    "num_attention_heads": 1,
+    "num_key_value_heads": 1,
     "head_dim": 64,
-    "expert_hidden_size": 64,
+    "moe_intermediate_size": 64,
     "num_experts": 2,
 }
 """The smallest whose matrices are whole chunks of the sparse codec: for ``--quick``."""
@@ -46,17 +43,15 @@ WARMUP_STEPS, INNER_STEPS, NUM_ROUNDS = 20, 10, 4
 CODEC = "topk64"
 
 
-def bench_manifest(**model: Any) -> Manifest:
-    """10.9 million parameters unless ``model`` says otherwise."""
-    return parse_config(
-        Manifest, {"name": "bench", "model": SHAPE | model, "train": {"lr": 1e-3}}, "bench"
-    )
-
-
-def layout_of(manifest: Manifest) -> Layout:
-    with torch.device("meta"):
-        model = Decoder(manifest.model)
-    return build_layout([(name, tuple(p.shape)) for name, p in model.named_parameters()])
+def bench_manifest(**config: Any) -> Manifest:
+    """Returns the rules for a model of 10.9 million parameters, unless ``config`` changes it."""
+    raw = {
+        "name": "bench",
+        "model": {"config": SHAPE | config},
+        "train": {"lr": 1e-3},
+        "outer": {"rule": "average"},  # so that the inner optimizer is plain AdamW
+    }
+    return parse_config(Manifest, raw, "bench")
 
 
 def real_deltas(manifest: Manifest) -> dict[FragmentId, Tensor]:
@@ -76,25 +71,18 @@ def real_deltas(manifest: Manifest) -> dict[FragmentId, Tensor]:
 
 def _trained(manifest: Manifest) -> dict[FragmentId, Tensor]:
     """One member alone: what a delta leaves out stays in the live weights."""
-    layout, model = layout_of(manifest), build_model(manifest.model, manifest.seed)
-    source, optimizer = (
-        source_for(manifest, PeerConfig(), PeerId("bench")),
-        AdamW(model.parameters(), manifest.train),
-    )
-    parameters, committed, deltas = (
-        dict(model.named_parameters()),
-        dict[FragmentId, Tensor](),
-        dict[FragmentId, Tensor](),
-    )
+    layout = layout_for(manifest)
+    model = trainable_model(manifest, start_weights(manifest)).train()
+    source = source_for(manifest, PeerConfig(), PeerId("bench"))
+    optimizer = optimizer_for(model, manifest)
+    parameters = dict(model.named_parameters())
+    committed: dict[FragmentId, Tensor] = {}
+    deltas: dict[FragmentId, Tensor] = {}
     for number in range(NUM_ROUNDS + 1):
         for _ in range(INNER_STEPS if number else WARMUP_STEPS):
-            step(
-                model,
-                optimizer,
-                source.next_batch(manifest.train.batch_size),
-                manifest.train.lr,
-                manifest.train.grad_clip,
-            )
+            batch_BT1 = source.next_batch(manifest.train.batch_size)
+            if backward(model, batch_BT1, manifest.train) is not None:
+                update(optimizer, manifest.train.lr)
         for fragment in layout.fragments:
             live_N = gather(parameters, fragment)
             if number:

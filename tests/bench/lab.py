@@ -24,16 +24,52 @@ from decentra.data.windows import source_for
 from decentra.delta.flat import gather, scatter, view_of
 from decentra.delta.packet import decode_packet
 from decentra.delta.reduce import Weighted, make_update
+from decentra.hf.pretrained import without_values
 from decentra.ids import FragmentId, PeerId, experts_of
 from decentra.member.loop import Taken
 from decentra.member.progress import Progress
-from decentra.model.decoder import Decoder, build_model, layout_for
-from decentra.model.evaluate import evaluate
+from decentra.models.building import build_empty, load_tensors, read_tensor
+from decentra.models.checkpoints import tensor_shapes
+from decentra.models.evaluate import evaluate
+from decentra.models.experts import unfreeze_experts
+from decentra.models.scratch import build_model, make_config
+from decentra.models.size import size_of
+from decentra.modular.layout import Layout
 from decentra.protocol.events import Stamp
-from decentra.training.pretrain import learning_rate, optimizer_for, step
+from decentra.runs.create import describe
+from decentra.status.averaged import state_of
+from decentra.training.create import first_weights
+from decentra.training.pretrain import backward, learning_rate, optimizer_for, update
 from tests.bench.measure import arguments, machine, show
 
 DOMAINS = ("code", "prose", "headers", "math")
+
+
+def described(manifest: Manifest) -> tuple[Manifest, Layout]:
+    """Returns the manifest with what `decentra init` computes from the model, and its layout."""
+    config = make_config(manifest.model.config)
+    weights = first_weights(config, lambda _name: torch.empty(0))
+    manifest, layout, _ = describe(manifest, weights, size_of(without_values(config)))
+    return manifest, layout
+
+
+def layout_for(manifest: Manifest) -> Layout:
+    return described(manifest)[1]
+
+
+def start_weights(manifest: Manifest) -> dict[str, Tensor]:
+    """Returns the first weights of a run from scratch, by name."""
+    config = make_config(manifest.model.config)
+    model = build_model(config, manifest.seed)
+    return {name: read_tensor(model, name) for name in tensor_shapes(without_values(config))}
+
+
+def trainable_model(manifest: Manifest, state: Mapping[str, Tensor]) -> Any:
+    """Returns the run's model with these weights, all of them trainable."""
+    model = build_empty(make_config(manifest.model.config))
+    unfreeze_experts(model)
+    load_tensors(model, state, state.__getitem__)
+    return model
 
 
 class Member:
@@ -48,11 +84,8 @@ class Member:
     ) -> None:
         config = PeerConfig(domain=domain, shared_fraction=0.0 if domain else 1.0)
         self.manifest, self.peer = manifest, PeerId(domain or "all")
-        self.source, self.model = (
-            source_for(manifest, config, self.peer),
-            build_model(manifest.model, manifest.seed),
-        )
-        self.model.load_state_dict(start)
+        self.source = source_for(manifest, config, self.peer)
+        self.model = trainable_model(manifest, start).train()
         self.parameters = dict(self.model.named_parameters())
         self.optimizer, self.batch_size, self.num_steps = (
             optimizer_for(self.model, manifest),
@@ -66,13 +99,9 @@ class Member:
             lr = learning_rate(
                 self.manifest, self.num_steps, self.num_steps / self.manifest.rounds.inner_steps, 0
             )
-            step(
-                self.model,
-                self.optimizer,
-                self.source.next_batch(self.batch_size),
-                lr,
-                self.manifest.train.grad_clip,
-            )
+            batch_BT1 = self.source.next_batch(self.batch_size)
+            if backward(self.model, batch_BT1, self.manifest.train) is not None:
+                update(self.optimizer, lr)
             self.num_steps += 1
 
     def offer(self, fragment: FragmentId, weights_N: Tensor, number: int) -> Weighted | None:
@@ -148,14 +177,8 @@ def rounds(
         yield weights
 
 
-def model_with(manifest: Manifest, weights: Mapping[FragmentId, Tensor]) -> Decoder:
-    model = build_model(manifest.model, manifest.seed)
-    parameters = dict(model.named_parameters())
-    with torch.no_grad():
-        for fragment in layout_for(manifest).fragments:
-            for slot, values in scatter(weights[fragment.id], fragment):
-                view_of(parameters[slot.name], slot).copy_(values)
-    return model
+def model_with(manifest: Manifest, weights: Mapping[FragmentId, Tensor]) -> Any:
+    return trainable_model(manifest, state_of(layout_for(manifest), weights))
 
 
 def together(
@@ -163,16 +186,16 @@ def together(
     domains: Sequence[str],
     num_steps: int,
     start: Mapping[str, Tensor] | None = None,
-) -> Decoder:
+) -> Any:
     """The model of a run with a member for each domain, after so many steps of each."""
-    start = build_model(manifest.model, manifest.seed).state_dict() if start is None else start
+    start = start_weights(manifest) if start is None else start
     run = rounds(manifest, [Member(manifest, domain, start) for domain in domains], start)
     return model_with(
         manifest, next(islice(run, num_steps // manifest.rounds.inner_steps - 1, None))
     )
 
 
-def mean_loss(manifest: Manifest, model: Decoder) -> float:
+def mean_loss(manifest: Manifest, model: Any) -> float:
     losses = [
         evaluate(model, embedded_domain(name, manifest.data).held_out, manifest.data.seq_len)
         for name in DOMAINS
@@ -191,7 +214,7 @@ def main(options: argparse.Namespace) -> dict[str, Any]:
         section, _, key = path.partition(".")
         raw.setdefault(section, {})[key] = value if value[:1].isalpha() else json.loads(value)
     manifest, steps = parse_config(Manifest, raw, "--set"), 20 if options.quick else options.steps
-    start = build_model(manifest.model, manifest.seed).state_dict()
+    start = start_weights(manifest)
     alone = []
     for name in DOMAINS:
         member = Member(manifest, name, start)

@@ -13,12 +13,15 @@ import torch
 
 import decentra
 from decentra.config import manifest_from_bytes
-from decentra.model.decoder import Decoder
+from decentra.models.experts import unfreeze_experts
+from decentra.models.scratch import build_model, make_config
 
 
 def main(invite: str, manifest: str, name: str, *options: str) -> None:
     torch.set_num_threads(1)
-    model = Decoder(manifest_from_bytes(Path(manifest).read_bytes()).model)
+    rules = manifest_from_bytes(Path(manifest).read_bytes())
+    model = build_model(make_config(rules.model.config), rules.seed)
+    unfreeze_experts(model)
     with torch.no_grad(), decentra.Swarm(invite, model, name=name, options=options) as swarm:
         while not swarm.is_over:
             for parameter in model.parameters():

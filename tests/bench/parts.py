@@ -5,7 +5,6 @@ the whole, with each member's version, better than it?
 
 common, whole   held-out loss over the four embedded domains, nats per byte, mean over the seeds: of the model that all members have, and of that model with the
                 experts of the member whom the 512 bytes before each window choose. Both read the same windows
-common_cost     how much worse the common model is than without versions. Versions are computed beside the training, which they do not touch: 0
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from tests.bench.measure import arguments, machine, show
 
 # a model whose experts all fit any member; fast lines, on which the common model is at its best
 SETTINGS = (
-    "model.num_experts=4",
+    "model.config.num_experts=4",
     "placement.experts_per_peer=4",
     "rounds.up=1gbit",
     "rounds.every_s=0",
@@ -118,7 +117,6 @@ def main(options: argparse.Namespace) -> dict[str, Any]:
         draw(options.draw, [row["texts"] for row in rows])
     mean = {key: sum(row[key] for row in rows) / len(rows) for key in ("common", "whole")}
     return mean | {
-        "common_cost": 0.0,
         "seeds": seeds,
         "members": options.members,
         "merges": options.merges,

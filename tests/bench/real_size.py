@@ -10,7 +10,7 @@ peak_bytes_per_peer, host_peak_bytes   most memory that no file backs, of a peer
 copies, disk_copies  most memory of a peer above its imports, and most of its directory on disk, in fp32 copies of the weights that it holds
 killed_and_back      the killed peer was in a merged round again
 anchors_equal        both peers ended with the weights that were pulled from the host
-pulled_and_exported  transformers computes finite logits with what ``pull`` and ``export`` made
+pulled_and_loaded    transformers computes finite logits with the folder that ``pull`` wrote
 seconds_per_round    median time between two rounds that both peers are in, a few tiny inner steps included
 """
 
@@ -34,25 +34,25 @@ from typing import Any
 import psutil
 import torch
 
-from decentra.model.decoder import layout_for
+from decentra.runs.rundir import RunDir
 from tests.bench.measure import Log, arguments, machine, show
 from tests.bench.round import Place, start_swarm
 
 NUM_EXPERTS, NUM_ROUNDS, NUM_ROUNDS_AWAY = 64, 20, 2
 SHAPE = {
     "hidden_size": 512,
-    "num_heads": 8,
-    "num_kv_heads": 4,
+    "num_attention_heads": 8,
+    "num_key_value_heads": 4,
     "head_dim": 64,
-    "expert_hidden_size": 256,
+    "moe_intermediate_size": 256,
 }
 LAYER_PARAMS = 3 * 64 * 512 * 256 + 3 * 512 * 512  # the experts' matrices and the attention's
 TINY = {
     "hidden_size": 64,
-    "num_heads": 1,
-    "num_kv_heads": 1,
+    "num_attention_heads": 1,
+    "num_key_value_heads": 1,
     "head_dim": 64,
-    "expert_hidden_size": 64,
+    "moe_intermediate_size": 64,
 }
 SETTINGS = (
     "name=real-size",
@@ -61,13 +61,20 @@ SETTINGS = (
     "data.held_out_bytes=2048",
     "train.batch_size=1",
     "rounds.inner_steps=2",
-    f"model.num_experts={NUM_EXPERTS}",
-    "model.num_experts_per_token=8",
+    f"model.config.num_experts={NUM_EXPERTS}",
+    "model.config.num_experts_per_tok=8",
     f"placement.experts_per_peer={NUM_EXPERTS // 2}",
     "placement.adopt_s=3600",  # the killed peer comes back: nobody else is to take its experts
 )
 DEADLINE_S, SAMPLE_S = 1800.0, 0.1
 CLI = (sys.executable, "-m", "decentra.cli.main")
+PRINT_MEMORY_OF_IMPORTS = """
+import decentra.processes.member
+import decentra.training.pretrain
+from transformers import Qwen3MoeForCausalLM
+from tests.bench.real_size import memory_of_tree
+print(memory_of_tree())
+"""
 
 
 class Peaks(threading.Thread):
@@ -141,7 +148,7 @@ def measure(shape: dict[str, int], num_rounds: int) -> dict[str, Any]:
             return _story(
                 here,
                 peaks,
-                [*SETTINGS, *(f"model.{key}={value}" for key, value in shape.items())],
+                [*SETTINGS, *(f"model.config.{key}={value}" for key, value in shape.items())],
                 num_rounds,
             )
         finally:
@@ -151,11 +158,9 @@ def measure(shape: dict[str, int], num_rounds: int) -> dict[str, Any]:
 
 def _story(here: Place, peaks: Peaks, settings: Sequence[str], num_rounds: int) -> dict[str, Any]:
     manifest, invite = start_swarm(here, settings, 0)
-    layout, host, log = (
-        layout_for(manifest),
-        here.processes[0],
-        Log(here.folder / "host.log", "merged"),
-    )
+    layout = RunDir(here.folder / "run").layout(manifest)
+    host = here.processes[0]
+    log = Log(here.folder / "host.log", "merged")
     say(f"a run of {layout.num_elements / 1e6:.0f} M parameters")
     other, victim = (_join(here, invite, f"p{i}") for i in range(2))
 
@@ -186,15 +191,16 @@ def _story(here: Place, peaks: Peaks, settings: Sequence[str], num_rounds: int) 
     ]
     say("the run is over")
     pulled = _decentra(here, "pull", invite, str(here.folder / "model"))
-    _decentra(here, "export", str(here.folder / "model"), str(here.folder / "exported"))
     held_bytes = [
         4 * sum(f.num_elements for f in layout.fragments if f.id in end["weights"]) for end in ends
     ]
     memory = [peaks.memory[other.pid], max(peaks.memory[victim.pid], peaks.memory[back.pid])]
-    code = "import decentra.processes.member, decentra.training.pretrain, tests.bench.real_size as r; print(r.memory_of_tree())"
     imports = int(
         subprocess.run(
-            [sys.executable, "-c", code], capture_output=True, text=True, check=True
+            [sys.executable, "-c", PRINT_MEMORY_OF_IMPORTS],
+            capture_output=True,
+            text=True,
+            check=True,
         ).stdout
     )
     gaps = [
@@ -215,7 +221,7 @@ def _story(here: Place, peaks: Peaks, settings: Sequence[str], num_rounds: int) 
         "killed_and_back": num_full() > before_return,
         "anchors_equal": {one for end in ends for one in end["weights"].items()}
         == set(pulled["weights"].items()),
-        "pulled_and_exported": _loads(here.folder / "exported", layout.num_elements),
+        "pulled_and_loaded": _loads(here.folder / "model", layout.num_elements),
         "seconds_per_round": statistics.median(gaps),
     }
 
@@ -281,9 +287,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     args = arguments((__doc__ or "").splitlines()[0], argv, extra)
     torch.set_num_threads(1)
     shape = (
-        TINY | {"num_layers": 1}
+        TINY | {"num_hidden_layers": 1}
         if args.quick
-        else SHAPE | {"num_layers": max(1, round(args.params * 1e6 / LAYER_PARAMS))}
+        else SHAPE | {"num_hidden_layers": max(1, round(args.params * 1e6 / LAYER_PARAMS))}
     )
     show(measure(shape, 4 if args.quick else args.rounds) | {"machine": machine()}, args.json)
     return 0

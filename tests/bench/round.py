@@ -39,7 +39,8 @@ from decentra.config import Manifest
 from decentra.processes.running import die_with_parent
 from decentra.training.create import create
 from tests.altered import PLAIN
-from tests.bench.deltas import SHAPE, TINY, bench_manifest, layout_of
+from tests.bench.deltas import SHAPE, TINY, bench_manifest
+from tests.bench.lab import layout_for
 from tests.bench.measure import Log, arguments, load, machine, show
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "netlab"))
@@ -59,10 +60,10 @@ MODELS = {
     10: {},
     44: {
         "hidden_size": 512,
-        "num_layers": 8,
-        "num_heads": 8,
+        "num_hidden_layers": 8,
+        "num_attention_heads": 8,
         "head_dim": 64,
-        "expert_hidden_size": 384,
+        "moe_intermediate_size": 384,
     },
 }
 
@@ -233,7 +234,7 @@ def measure_decentra(
 
     After ``patience_s`` the rounds so far have to do, if there are a few.
     """
-    settings = [f"model.{key}={value}" for key, value in shape.items()]
+    settings = [f"model.config.{key}={value}" for key, value in shape.items()]
     settings += [
         "name=bench",
         "data.bytes_per_domain=60000",
@@ -442,11 +443,13 @@ def main(argv: Sequence[str] | None = None) -> int:
     shape, num_rounds = SHAPE | MODELS[args.params], NUM_ROUNDS
     shape |= {
         "num_experts": args.experts,
-        "expert_hidden_size": shape["expert_hidden_size"] * shape["num_experts"] // args.experts,
+        "moe_intermediate_size": shape["moe_intermediate_size"]
+        * shape["num_experts"]
+        // args.experts,
     }
     if args.quick:
         args.peers, shape, num_rounds = 2, TINY, 1
-    num_params = layout_of(bench_manifest(**shape)).num_elements
+    num_params = layout_for(bench_manifest(**shape)).num_elements
     result: dict[str, Any] = {
         "num_peers": args.peers,
         "num_params": num_params,

@@ -39,10 +39,9 @@ import torch
 from decentra.config import Manifest, bytes_per_s, parse_config
 from decentra.data.windows import WindowSource
 from decentra.doctor.forecast import for_home_lines, up_bytes_per_round
-from decentra.model.decoder import build_model, layout_for
-from decentra.model.output import window_losses
+from decentra.models.evaluate import window_losses
 from decentra.status.averaged import num_averaged
-from tests.bench.lab import Member, model_with, rounds
+from tests.bench.lab import Member, described, model_with, rounds, start_weights
 from tests.bench.measure import arguments, machine, median_s, show
 
 BATCH = 4  # windows in a step of a member
@@ -94,7 +93,8 @@ def curve(
     torch.set_num_threads(1)
     raw = {"name": "sooner", "seed": seed, "placement": {"experts_per_peer": 8}, **settings}
     manifest, (train, held_out) = parse_config(Manifest, raw, "sooner"), texts()
-    start, members = build_model(manifest.model, seed).state_dict(), list[Member]()
+    start = start_weights(manifest)
+    members: list[Member] = []
     for number in range(num_members):
         members.append(member := Member(manifest, None, start))
         member.peer = f"member-{number}"  # type: ignore[assignment]
@@ -148,7 +148,7 @@ def step_s(batch_sizes: Sequence[int], num_turns: int = 20) -> dict[int, float]:
         manifest = parse_config(
             Manifest, {"name": "sooner", "train": {"batch_size": size}}, "sooner"
         )
-        members[size] = Member(manifest, None, build_model(manifest.model, 0).state_dict())
+        members[size] = Member(manifest, None, start_weights(manifest))
     for _ in range(num_turns):
         for size, member in members.items():
             times[size].append(median_s(partial(member.train, 1), 3))
@@ -169,9 +169,10 @@ def merge_timing(num_members: int, line: str, seconds: float) -> tuple[int, int]
         {"name": "sooner", "placement": {"experts_per_peer": 8}, "rounds": {"up": line}},
         "sooner",
     )
-    rounds = for_home_lines(manifest, layout := layout_for(manifest)).rounds
+    manifest = for_home_lines(*described(manifest))
+    rounds = manifest.rounds
     every = max(rounds.inner_steps, ceil((rounds.every_s or 0) / seconds))
-    sent_s = up_bytes_per_round(manifest, layout) * (1 - 1 / num_members) / bytes_per_s(line)
+    sent_s = up_bytes_per_round(manifest) * (1 - 1 / num_members) / bytes_per_s(line)
     return every, min(every, ceil((ROUND_S + sent_s) / seconds))
 
 

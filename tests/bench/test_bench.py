@@ -11,13 +11,14 @@ from pathlib import Path
 import pytest
 import torch
 
-from decentra.config import Manifest, parse_config
-from decentra.model.decoder import Decoder, build_model
+from decentra.config import Manifest, TrainSpec, parse_config
+from decentra.models.scratch import build_model, make_config
+from decentra.training import pretrain
 from tests.altered import alter
 from tests.bench import all as everything
 from tests.bench.codec import measure
-from tests.bench.deltas import TINY, layout_of
-from tests.bench.lab import together
+from tests.bench.deltas import TINY, bench_manifest
+from tests.bench.lab import layout_for, start_weights, together
 from tests.bench.round import NO_TORCHFT
 
 LONG = ("real_size", "control", "finetune", "unequal", "round")  # swarms
@@ -29,7 +30,7 @@ def _one_thread() -> None:
 
 
 def test_the_codec_benchmark_counts_whole_packets() -> None:
-    layout = layout_of(parse_config(Manifest, {"name": "b", "model": TINY}, "test"))
+    layout = layout_for(bench_manifest(**TINY))
     deltas = {
         f.id: torch.randn(f.num_elements, generator=torch.Generator().manual_seed(1))
         for f in layout.fragments
@@ -84,26 +85,27 @@ def test_the_whole_table_says_what_failed() -> None:
     assert rows[1][1] == "p50 1 ms, p95 2 ms"
 
 
-def test_an_altered_decoder_is_padded_and_computes_the_same(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(Decoder, "forward", Decoder.forward)  # as before after the test
-    model = build_model(parse_config(Manifest, {"name": "b", "model": TINY}, "test").model, 0)
-    tokens = torch.zeros(1, 4, dtype=torch.int64)
-    plain = model(tokens).logits_BTV
-    alter(pad_s="0.05")
+def test_an_altered_step_is_padded_and_computes_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pretrain, "training_loss", pretrain.training_loss)  # restored afterwards
+    model = build_model(make_config(TINY), 0)
+    tokens_BT1 = torch.zeros(1, 4, dtype=torch.int64)
+    plain_loss = pretrain.backward(model, tokens_BT1, TrainSpec())
+    assert plain_loss is not None
+    alter(pad_s="0.5")
     start = time.perf_counter()
-    assert torch.equal(model(tokens).logits_BTV, plain)
-    assert time.perf_counter() - start >= 0.05
+    assert pretrain.backward(model, tokens_BT1, TrainSpec()) == plain_loss
+    assert time.perf_counter() - start >= 0.5
 
 
 def test_the_learning_lab_merges() -> None:
     """``tests.bench.sooner`` is made of it."""
-    manifest = parse_config(
-        Manifest,
-        {"name": "b", "model": TINY, "data": {"seq_len": 16}, "placement": {"experts_per_peer": 8}},
-        "test",
-    )
-    start = build_model(manifest.model, manifest.seed).state_dict()
+    raw = {
+        "name": "b",
+        "model": {"config": TINY},
+        "data": {"seq_len": 16},
+        "placement": {"experts_per_peer": 8},
+    }
+    manifest = parse_config(Manifest, raw, "test")
+    start = start_weights(manifest)
     model = together(manifest, ("code", "prose"), 2 * manifest.rounds.inner_steps)
-    assert any(not torch.equal(value, start[name]) for name, value in model.state_dict().items())
+    assert any(not torch.equal(value, start[name]) for name, value in model.named_parameters())

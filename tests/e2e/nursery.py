@@ -131,6 +131,7 @@ def _nursery(_pid: int) -> socket.socket | None:
 def _serve(line: socket.socket) -> None:
     for module in LOADED:
         import_module(f"decentra.{module}")
+    import_module("transformers.models.qwen3_moe.modeling_qwen3_moe")  # the default model
     if len(os.listdir("/proc/self/task")) > 1:
         return None  # a library started threads, which would not be in the fork
     gc.freeze()  # the collector would touch, and so copy, every page

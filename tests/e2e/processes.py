@@ -40,14 +40,14 @@ POLL_S = 0.1
 # A model of 30 thousand parameters whose steps wait for rounds, so that a test's time is the
 # protocol's. Demo, README and pretrained models train on meanwhile.
 TINY = (
-    "model.hidden_size=32",
-    "model.num_layers=2",
-    "model.num_heads=2",
-    "model.num_kv_heads=1",
-    "model.head_dim=16",
-    "model.num_experts=4",
-    "model.expert_hidden_size=32",
-    "model.max_seq_len=64",
+    "model.config.hidden_size=32",
+    "model.config.num_hidden_layers=2",
+    "model.config.num_attention_heads=2",
+    "model.config.num_key_value_heads=1",
+    "model.config.head_dim=16",
+    "model.config.num_experts=4",
+    "model.config.moe_intermediate_size=32",
+    "model.config.max_position_embeddings=64",
     "data.seq_len=64",
     "data.bytes_per_domain=60000",
     "data.held_out_bytes=2048",

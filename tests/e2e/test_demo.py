@@ -13,12 +13,12 @@ import psutil
 import pytest
 
 SMALL = (
-    "model.hidden_size=32",
-    "model.num_layers=2",
-    "model.num_heads=2",
-    "model.num_kv_heads=1",
-    "model.head_dim=16",
-    "model.expert_hidden_size=32",
+    "model.config.hidden_size=32",
+    "model.config.num_hidden_layers=2",
+    "model.config.num_attention_heads=2",
+    "model.config.num_key_value_heads=1",
+    "model.config.head_dim=16",
+    "model.config.moe_intermediate_size=32",
     "data.seq_len=64",
     "train.batch_size=4",
     "rounds.inner_steps=8",

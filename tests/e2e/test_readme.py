@@ -15,6 +15,7 @@ import pytest
 from cli_world import decentra
 from processes import Command, Lab, ctrl_c, lab
 
+from tests.unit.mixtures import mixture
 from tests.unit.pretrained import pretrained
 
 README = Path(__file__).parents[2] / "README.md"
@@ -59,6 +60,8 @@ def follow(world: Lab, lines: list[list[str]]) -> None:
                 "everybody has left",
                 lambda: not any(m["is_live"] for m in status(world)["members"]),
             )
+    if staying["join"].is_running:
+        assert ctrl_c(staying["join"])[0] == 0
     assert ctrl_c(staying["host"])[0] == 0
 
 
@@ -71,6 +74,7 @@ def status(world: Lab) -> dict[str, Any]:
 def test_the_recipes_of_the_readme(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     pretrained(Path("HuggingFaceTB/SmolLM2-135M-Instruct"))
+    mixture(Path("ibm-granite/granite-3.1-1b-a400m-instruct"), "granitemoe")
     chat = {
         "messages": [
             {"role": "user", "content": "a dog?"},
@@ -83,5 +87,8 @@ def test_the_recipes_of_the_readme(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     with lab(tmp_path) as world:
         follow(world, recipe("With friends"))
         follow(world, recipe("Fine-tune a model that exists"))
+        follow(world, recipe("Share out the experts of a mixture"))
         world.assert_nothing_left()
     assert peft.AutoPeftModelForCausalLM.from_pretrained("tuned-model").active_adapter == "default"
+    adapted = peft.AutoPeftModelForCausalLM.from_pretrained("moe-tuned")
+    assert any(value.any() for name, value in adapted.named_parameters() if "lora_B" in name)

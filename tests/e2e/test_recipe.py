@@ -1,5 +1,5 @@
 """The whole way of a model: a dense Qwen3 checkpoint and its tokenizer -> experts -> a swarm trains
-it on text and on chats -> pulled -> exported -> another library reads and computes the same.
+it on text and on chats -> pulled -> another library reads and computes the same.
 """
 
 from __future__ import annotations
@@ -12,47 +12,27 @@ import torch
 import transformers
 from processes import ctrl_c, lab
 
-from decentra.config import DataSpec, Manifest, ModelSpec
 from decentra.data.tokens import tensor_of
-from decentra.hf.checkpoint import open_checkpoint, save_checkpoint
-from decentra.model.decoder import build_model
+from decentra.models.folder import open_checkpoint
+from decentra.workshop.looking import model_of
+from tests.unit.tiny import DENSE, save_model, tiny_model
 from tests.unit.tokenizer import saved
-
-DENSE = ModelSpec(
-    vocab_size=384,
-    hidden_size=32,
-    num_layers=2,
-    num_heads=2,
-    num_kv_heads=1,
-    head_dim=16,
-    expert_hidden_size=32,
-    num_experts=1,
-    num_experts_per_token=1,
-    max_seq_len=64,
-)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(240)
-def test_dense_to_experts_to_swarm_to_export(tmp_path: Path) -> None:
-    dense = tmp_path / "dense"
-    save_checkpoint(
-        dense,
-        Manifest(name="dense", model=DENSE, data=DataSpec(seq_len=32)),
-        build_model(DENSE, 1).state_dict().items(),
-        {},
-    )
+def test_dense_to_experts_to_swarm_to_transformers(tmp_path: Path) -> None:
+    dense = save_model(tmp_path / "dense", tiny_model(DENSE | {"vocab_size": 384}))
     tokenizer = saved(dense / "tokenizer.json").read_bytes()
     (tmp_path / "rows.jsonl").write_text(
         "\n".join([json.dumps({"text": "area of a circle? 3.14 * r * r"})] * 200)
     )
     with lab(tmp_path) as world:
         (dense / "decentra.json").unlink()  # as it would come from anywhere
-        assert world.run("model", "import", str(dense), str(tmp_path / "mine"), "--json")[0] == 0
         assert world.run(
             "model",
             "upcycle",
-            str(tmp_path / "mine"),
+            str(dense),
             str(tmp_path / "moe"),
             "--experts",
             "4",
@@ -60,6 +40,7 @@ def test_dense_to_experts_to_swarm_to_export(tmp_path: Path) -> None:
         )[1]["is_exact"]
         settings = (
             "name=recipe",
+            "data.seq_len=32",
             "data.bytes_per_domain=60000",
             "data.held_out_bytes=2048",
             "placement.experts_per_peer=4",
@@ -111,26 +92,24 @@ def test_dense_to_experts_to_swarm_to_export(tmp_path: Path) -> None:
             "pieces"
         ]
         assert ctrl_c(host)[0] == 0
-        assert (
-            world.run("export", str(tmp_path / "pulled"), str(tmp_path / "hf"), "--json")[1]["kind"]
-            == "4 experts, 2 per token"
-        )
-        with open_checkpoint(tmp_path / "moe") as before, open_checkpoint(tmp_path / "hf") as after:
-            name = "model.layers.0.mlp.experts.{}.gate_proj.weight"
+        with (
+            open_checkpoint(tmp_path / "moe") as before,
+            open_checkpoint(tmp_path / "pulled") as after,
+        ):
+            name = "model.layers.0.mlp.experts.{}.gate_up_proj.weight"
             assert before(name.format(0)).equal(before(name.format(1))), (
                 "upcycled experts begin as copies"
             )
             assert not after(name.format(0)).equal(after(name.format(1))), (
                 "the swarm made them differ"
             )
-            model = build_model(after.spec, 0)
-            model.load_state_dict(after.state())
+            model = model_of(after.config, after)
         theirs = transformers.AutoModelForCausalLM.from_pretrained(
-            tmp_path / "hf", dtype=torch.float32
+            tmp_path / "pulled", dtype=torch.float32
         )
-        reads = transformers.AutoTokenizer.from_pretrained(tmp_path / "hf")
+        reads = transformers.AutoTokenizer.from_pretrained(tmp_path / "pulled")
         text = "<|im_start|>user\nGr\u00fc\u00dfe<|im_end|>\n"
-        with open_checkpoint(tmp_path / "hf") as after:
+        with open_checkpoint(tmp_path / "pulled") as after:
             assert (
                 reads(text, add_special_tokens=False)["input_ids"]
                 == tensor_of(after.tokenizer().encode(text.encode())).tolist()
@@ -138,5 +117,5 @@ def test_dense_to_experts_to_swarm_to_export(tmp_path: Path) -> None:
         tokens = torch.randint(0, 320, (2, 30))
         with torch.no_grad():
             torch.testing.assert_close(
-                model(tokens).logits_BTV, theirs(tokens).logits, atol=1e-5, rtol=1e-5
+                model(tokens).logits, theirs(tokens).logits, atol=1e-5, rtol=1e-5
             )

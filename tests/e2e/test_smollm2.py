@@ -7,7 +7,6 @@ their own texts for three rounds: a quarter of an hour on two cores.
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 
 import pytest
@@ -18,7 +17,8 @@ from decentra.config import DataSpec
 from decentra.data.domains import embedded_domain
 from decentra.doctor.machine import free_memory_bytes
 from decentra.hf.files import sha256_of
-from decentra.workshop.making import convert
+from decentra.modular.combine import Recipe
+from decentra.workshop.merging import merge
 from tests.smollm2 import Unavailable, smollm2
 
 NEEDED_BYTES = 14 << 30
@@ -77,22 +77,21 @@ def tuned(world: Lab, model: Path) -> dict[str, tuple[float, float]]:
 
 @pytest.fixture(scope="module")
 def folders(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
-    """The model as its makers publish it, and imported and exported again."""
+    """The model as its makers publish it, and merged with itself."""
     root = tmp_path_factory.mktemp("smollm2")
     try:
         source = smollm2(root / "published")
     except Unavailable as why:
         pytest.skip(str(why))
-    convert(source, root / "imported", "import")
-    convert(root / "imported", root / "exported", "export")
-    return source, root / "exported"
+    merge([source, source], root / "merged", Recipe(), None)
+    return source, root / "merged"
 
 
 @pytest.mark.trial
 @pytest.mark.timeout(400)
 def test_a_pretrained_model_comes_out_as_it_went_in(folders: tuple[Path, Path]) -> None:
-    configs = [json.loads((folder / "config.json").read_text()) for folder in folders]
-    assert configs[0] == configs[1]
+    configs = [transformers.AutoConfig.from_pretrained(folder) for folder in folders]
+    assert configs[0].to_diff_dict() == configs[1].to_diff_dict()
     hashes = [sha256_of(folder / "model.safetensors") for folder in folders]
     assert hashes[0] == hashes[1], "names, shapes, numbers and their format"
     chat = [{"role": "user", "content": "What is the capital of France?"}]

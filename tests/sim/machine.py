@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor
 
-from decentra.ids import Buffer, Digest, FragmentId, PeerId, digest_of
+from decentra.ids import Buffer, Digest, FragmentId, PeerId, digest_of, experts_of
 from decentra.member.agent import Agent
 from decentra.member.exchange import Exchange
 from decentra.member.loop import Taken, Totals
@@ -189,6 +189,8 @@ class Training:
         self.at_read: dict[FragmentId, list[Tensor]] = defaultdict(list)
         # ``total`` when live weights were replaced last
         self.at_load: dict[FragmentId, Tensor] = {}
+        self._awaits_load = set[FragmentId]()  # adopted, and trained from their next load on
+        self.expert_tokens_per_step = 8  # fewer where a router sends each expert a part
         self.num_steps = 0
         self._limit: int | None = None
         self.on_steps: Callable[[], None] = lambda: None
@@ -203,7 +205,7 @@ class Training:
             await self._awake()
             if self.is_paused or (self._limit is not None and self.num_steps >= self._limit):
                 continue
-            for fragment in sorted(self.trained):
+            for fragment in sorted(self.trained - self._awaits_load):
                 step_N = (
                     torch.frombuffer(
                         bytearray(self.rng.randbytes(self.values[fragment].numel())),
@@ -219,6 +221,7 @@ class Training:
         self.on_steps()
 
     async def set_trained(self, trained: frozenset[FragmentId]) -> None:
+        self._awaits_load |= trained - self.trained
         self.trained, self.given_up = trained, self.given_up | (self.trained - trained)
 
     async def read(
@@ -237,7 +240,9 @@ class Training:
         return nullcontext()
 
     def taken(self, fragment: FragmentId) -> Taken:
-        return Taken(self.num_steps, (8 * self.num_steps,))
+        is_expert = bool(experts_of(self.layout[fragment].module))
+        tokens_per_step = self.expert_tokens_per_step if is_expert else 8
+        return Taken(self.num_steps, (tokens_per_step * self.num_steps,))
 
     def live(self, fragment: FragmentId) -> Tensor:
         return self.copied[fragment]
@@ -248,6 +253,7 @@ class Training:
 
     def put(self, what: str, fragment: FragmentId, values_N: Tensor) -> None:
         if what == "load":
+            self._awaits_load.discard(fragment)
             self.at_load[fragment] = self.total[fragment].clone()
         for place in (self.values, self.copied):
             if fragment in place:

@@ -5,6 +5,8 @@ moment, have full disks, and train, merge or send far slower than others; old de
 host comes back with an older copy of its log, and may lose the rest; another run answers at its
 address; its clock jumps; the organiser goes back. When the faults are over, every trainer's deltas
 have to count again, and ``stop`` has to end the run with the same weights at all members.
+
+Every third seed is a run with fixed shares and no trunk.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from decentra.ids import PeerId
 from decentra.protocol import log
 from decentra.protocol.events import Role
 from tests.sim.clock import run
-from tests.sim.world import World
+from tests.sim.world import World, experts_only
 
 FAULTS_S = 60.0  # virtual time with faults
 FAULTS = (
@@ -60,6 +62,9 @@ def simulate(seed: int) -> Told:
     """A violation names the promise that was broken, and the seed that shows it."""
     rng = random.Random(seed)
     rules: dict[str, Any] = {"stop": {"date": 1e9 + 1e5}, "rounds": {"overlap": seed % 4 != 3}}
+    if seed % 3 == 2:
+        # one to four trainers come, so some runs have ownerless experts and some have overlaps
+        rules |= experts_only(num_experts=4, num_shares=rng.randrange(1, 5))
     world = World(
         seed, latency_s=rng.choice([0.001, 0.02, 0.2]), step_s=rng.choice([0.05, 0.3, 1.0]), **rules
     )

@@ -24,7 +24,7 @@ from decentra.delta.packet import decode_packet
 from decentra.delta.raw import float_view
 from decentra.errors import DecentraError, Unreachable
 from decentra.identity import Keypair
-from decentra.ids import Digest, FragmentId, PeerId, digest_of
+from decentra.ids import Digest, FragmentId, PeerId, digest_of, is_trained, module_of_fragment
 from decentra.member.agent import Agent
 from decentra.member.exchange import Ports, Sent
 from decentra.modular.layout import Layout, build_layout
@@ -33,12 +33,13 @@ from decentra.protocol.events import Hello, Role
 from tests.sim.machine import Crash, Machine, MemoryJournal, Training
 from tests.sim.network import Away, Line, Network
 
-SHAPES = [
+SHAPES: Shapes = [
     ("embed.weight", (6, 4)),
     ("layers.0.mlp.experts.0.w", (5, 4)),
     ("layers.0.mlp.experts.1.w", (5, 4)),
     ("norm.weight", (4,)),
 ]
+Shapes = list[tuple[str, tuple[int, ...]]]
 # the host's lines, rows and files
 Backup = tuple[dict[int, bytes], dict[str, bytes], dict[str, bytes]]
 CLOSE = 2e-3
@@ -46,15 +47,17 @@ SYNC_S = 0.002  # a write of the host's log; the next events gather meanwhile
 KEY = Keypair.from_seed(bytes(32))  # the service's
 
 
-def small_run(**changes: Any) -> tuple[Manifest, Layout, dict[Digest, bytes]]:
+def small_run(
+    shapes: Shapes | None = None, **changes: Any
+) -> tuple[Manifest, Layout, dict[Digest, bytes]]:
     """Manifest, layout and first weights of a run with two experts. ``changes``: sections of the
-    manifest.
+    manifest. ``shapes``: other parameters than ``SHAPES``.
     """
-    layout = build_layout(SHAPES)
+    layout = build_layout(shapes or SHAPES)
     blobs = {f.id: bytes(float_view(torch.zeros(f.num_elements))) for f in layout.fragments}
     raw: dict[str, Any] = {
         "name": "small",
-        "model": {"num_experts": 2, "num_experts_per_token": 1, "norm_topk_prob": False},
+        "model": {"num_experts": 2},
         "placement": {"experts_per_peer": 1},
         "rounds": {
             "inner_steps": 4,
@@ -73,6 +76,15 @@ def small_run(**changes: Any) -> tuple[Manifest, Layout, dict[Digest, bytes]]:
         layout,
         {digest_of(blob): blob for blob in blobs.values()},
     )
+
+
+def experts_only(num_experts: int, num_shares: int) -> dict[str, Any]:
+    """Returns the arguments of ``World`` for a run with fixed shares and no trunk."""
+    return {
+        "shapes": [(f"layers.0.mlp.experts.{e}.w", (5, 4)) for e in range(num_experts)],
+        "model": {"num_experts": num_experts},
+        "placement": {"num_shares": num_shares, "experts_per_peer": None},
+    }
 
 
 class World:
@@ -195,6 +207,7 @@ class World:
         *,
         num_steps: int | None = None,
         step_s: float | None = None,
+        num_experts: int | None = None,
     ) -> Machine:
         """A member's process, on its machine."""
         peer = PeerId(name)
@@ -237,7 +250,7 @@ class World:
             compute,
             self.emitter(name),
         )
-        hello = Hello(peer, process, role, name)
+        hello = Hello(peer, process, role, name, num_experts=num_experts)
         machine.agent = agent = Agent(
             self.manifest, self.layout, hello, ports, loop, was_welcome=machine.was_welcome
         )
@@ -368,6 +381,8 @@ class World:
             defaultdict[tuple[str, FragmentId], dict[int, Tensor]](dict),
             set[FragmentId](),
         )
+        if self.manifest.placement.has_fixed_shares:
+            check_shares(lines)
         lost, unknown = self._lost_deltas(lines)
         for line in lines:
             for peer, one in log.taken(line.entry):
@@ -471,3 +486,16 @@ class World:
                 assert known.setdefault((fragment, one.entry), data) == data, (
                     f"{machine.peer} {fragment}: other weights than others after entry {one.entry}"
                 )
+
+
+def check_shares(lines: list[log.Line]) -> None:
+    """Shares only grow, and only owners' deltas are in the log. Raises AssertionError."""
+    shares = defaultdict[PeerId, set[int]](set)
+    for line in lines:
+        if isinstance(line.entry, log.Placed):
+            peer, experts = line.entry.peer, set(line.entry.experts)
+            assert shares[peer] <= experts, f"the share of {peer} moved in entry {line.number}"
+            shares[peer] = experts
+        for peer, delta in log.taken(line.entry):
+            is_owner = is_trained(module_of_fragment(delta.fragment), shares[peer])
+            assert is_owner, f"{peer} does not own {delta.fragment} in entry {line.number}"

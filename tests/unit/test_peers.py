@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import tomllib
 from pathlib import Path
 
@@ -14,7 +15,7 @@ from decentra.data.windows import source_for
 from decentra.errors import DecentraError
 from decentra.gossip.address import parse_multiaddr
 from decentra.ids import PeerId
-from decentra.model.decoder import layout_for
+from decentra.models.scratch import DEFAULT_CONFIG
 from decentra.training.create import create
 
 torch.set_num_threads(1)
@@ -47,16 +48,19 @@ def test_host_toml_shows_every_key_with_its_default() -> None:
         "files",
         "hub",
         "sft",
-        "model.sliding_window",
-        "model.query_pre_attn_scalar",
-        "model.rope_local_base_freq",
-        "model.rope_scaling",
         "rounds.every_s",
     }
     left_out |= {
-        "nonce",  # drawn by init
+        "nonce",  # this and the next five are computed by init
+        "recipe",
+        "model.layout",
+        "model.num_experts",
+        "model.is_pretrained",
+        "model.size",
         "codec.name",
         "codec.merged",
+        "placement.num_shares",
+        "placement.experts_per_peer",
     }
     everything = {
         f"{section}.{key}" if isinstance(value, dict) else section
@@ -71,10 +75,18 @@ def test_host_toml_shows_every_key_with_its_default() -> None:
     assert here == {k for k in everything if k not in left_out and not k.startswith("genesis")}
 
 
+def test_host_toml_shows_the_default_model() -> None:
+    section = (
+        (PEERS / "host.toml").read_text().partition("[model.config]")[2].partition("[data]")[0]
+    )
+    shown = tomllib.loads("\n".join(re.findall(r"^# (\w+ = .*)", section, re.MULTILINE)))
+    assert shown | {"model_type": "qwen3_moe"} == DEFAULT_CONFIG
+
+
 def test_host_toml_makes_a_run(tmp_path: Path) -> None:
-    _, manifest = create(tmp_path / "run", PEERS / "host.toml", ())
+    run, manifest = create(tmp_path / "run", PEERS / "host.toml", ())
     assert set(manifest.data.held_out) == set(manifest.data.domains)
-    num_elements = layout_for(manifest).num_elements
+    num_elements = run.layout(manifest).num_elements
     assert f"{num_elements / 1e6:.2f} M parameters" in (PEERS / "host.toml").read_text()
 
 

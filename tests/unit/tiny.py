@@ -1,19 +1,37 @@
-"""The smallest mixture of experts that has everything: grouped-query attention, two layers, experts
-narrower than the model.
-"""
+"""The smallest models that have everything: grouped-query attention, two layers, bytes as tokens."""
 
 from __future__ import annotations
 
-from decentra.config import ModelSpec
+from functools import partial
+from pathlib import Path
+from typing import Any
 
-SPEC = ModelSpec(
-    vocab_size=50,
-    hidden_size=16,
-    num_layers=2,
-    num_heads=4,
-    num_kv_heads=2,
-    head_dim=8,
-    expert_hidden_size=12,
-    num_experts=4,
-    max_seq_len=32,
-)
+from decentra.config import Manifest
+from decentra.models.building import read_tensor
+from decentra.models.folder import save_checkpoint
+from decentra.models.scratch import build_model, make_config
+
+_SHAPE = {
+    "vocab_size": 256,
+    "hidden_size": 16,
+    "num_hidden_layers": 2,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+    "head_dim": 8,
+    "max_position_embeddings": 128,
+}
+# Values for `manifest.model.config`: changes to the default mixture, and a dense model.
+CONFIG: dict[str, Any] = _SHAPE | {"moe_intermediate_size": 12, "num_experts": 4}
+DENSE: dict[str, Any] = _SHAPE | {"model_type": "qwen3", "intermediate_size": 24}
+
+
+def tiny_model(values: dict[str, Any] = CONFIG, seed: int = 0) -> Any:
+    return build_model(make_config(values), seed)
+
+
+def save_model(folder: Path, model: Any, **settings: Any) -> Path:
+    """Writes a folder as `pull` does. `settings` are fields of the manifest."""
+    manifest = Manifest(name=folder.name[:64], **settings)
+    read = partial(read_tensor, model)
+    save_checkpoint(folder, manifest, model.config, read, {"made_by": "a test"})
+    return folder

@@ -72,6 +72,7 @@ function show(run) {
   say("name", run.name);
   say("headline", run.headline);
   say("waits", run.why.charAt(0).toUpperCase() + run.why.slice(1));
+  say("shares", run.shares);
   showMembers(run.members);
   showExperts(run.members, run.num_experts);
 }

@@ -197,7 +197,7 @@ async def world(
     manifest = Manifest(
         name="test",
         admission=AdmissionSpec(mode=mode),
-        model=ModelSpec(num_experts=1, num_experts_per_token=1),
+        model=ModelSpec(num_experts=1),
         genesis={FRAGMENT: HASH},
     )
     with TemporaryDirectory() as folder:

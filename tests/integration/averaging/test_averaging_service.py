@@ -44,7 +44,7 @@ TRUNK, ROUTER, EXPERT = map(FragmentId, ("trunk/0", "router/0", "expert.0/0"))
 MANIFEST = Manifest(
     name="test",
     admission=AdmissionSpec(mode="open"),
-    model=ModelSpec(num_experts=1, num_experts_per_token=1),
+    model=ModelSpec(num_experts=1),
     genesis=dict.fromkeys((TRUNK, ROUTER, EXPERT), Digest("0" * 64)),
 )
 RUN, KEY = MANIFEST.run_id(), Keypair.from_seed(bytes(32))

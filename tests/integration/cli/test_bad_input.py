@@ -500,8 +500,12 @@ def test_toml_that_cannot_be_read(tmp_path: Path) -> None:
     ("setting", "words"),
     [
         ("train.lr=-1", ("train.lr", "greater than 0", "-1")),
-        ("model.num_experts=0", ("model.num_experts", "0")),
-        ("model.num_experts_per_token=99", ("num_experts_per_token 99",)),
+        ("model.num_experts=4", ("model.num_experts", "model.config.KEY=VALUE")),
+        ("model.config.num_expert=4", ("model.config.num_expert'", "did you mean")),
+        ("model.config.num_experts=0", ("num_experts 0",)),
+        ("model.config.num_experts_per_tok=99", ("num_experts_per_tok 99",)),
+        ("model.config.num_experts_per_tok=1", ("norm_topk_prob = false",)),
+        ("model.config.num_key_value_heads=3", ("no multiple of num_key_value_heads 3",)),
         ("codec.name=gzip", ("codec.name", "gzip")),
         ("rounds.inner_steps", ("section.key=value",)),
         ("name.x=1", ("no section",)),
@@ -642,25 +646,14 @@ def test_what_was_read_is_told_and_all_that_was_trained_counts(
 # ---------------------------------------------------------------- models
 
 
-def test_a_checkpoint_that_is_none_or_damaged(tmp_path: Path, offline: RunDir) -> None:
-    from decentra.hf.checkpoint import save_checkpoint
-    from decentra.member.weights import decode_weights
-    from decentra.model.decoder import layout_for
-    from decentra.status.averaged import state_of
+def test_a_checkpoint_that_is_none_or_damaged(tmp_path: Path) -> None:
+    from tests.unit.tiny import save_model, tiny_model
 
     decentra("generate", str(tmp_path / "nothing"), "--json").refused(
         2, "no such folder", "decentra pull"
     )
     decentra("model", "eval", str(tmp_path / "nothing"), "--json").refused(2, "no such folder")
-    manifest, layout = offline.manifest(), layout_for(offline.manifest())
-    blobs = {
-        fragment: (offline.genesis / digest).read_bytes()
-        for fragment, digest in manifest.genesis.items()
-    }
-    state = state_of(
-        layout, {one.id: decode_weights(one, blobs[one.id]) for one in layout.fragments}
-    )
-    save_checkpoint(tmp_path / "model", manifest, state.items(), {"made_by": "init"}, {})
+    save_model(tmp_path / "model", tiny_model())
     assert decentra("generate", str(tmp_path / "model"), "--num-tokens", "4", "--json").json["ok"]
     decentra("generate", str(tmp_path / "model"), "").refused(2, "prompt is empty")
     weights = tmp_path / "model" / "model.safetensors"

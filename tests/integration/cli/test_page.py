@@ -40,6 +40,8 @@ RUN = {
     "headline": "1 member trains. 96 merges done.",
     "is_over": False,
     "members": [MEMBER],
+    "shares": [{"peer": "12D3KooW", "name": "anna <b>", "experts": [0], "is_live": True}],
+    "experts_without_owner": [1],
     "tokens_per_expert": [5, 0],
     "rounds_trunk": 96,
     "held_out_loss": 1.5,
@@ -88,6 +90,7 @@ def test_it_shows_the_run_to_those_who_have_its_address() -> None:
             told = json.loads(
                 (await asyncio.to_thread(get, where + "events"))[2].removeprefix(b"data: ")
             )
+            assert told.pop("shares").startswith("Owners of experts: anna <b> 0.")
             assert told.keys() == {"name", "headline", "why", "is_over", "num_experts", "members"}
             assert MEMBER.keys() - told["members"][0] == {"peer", "position", "addresses"}, (
                 "these are no business of those who look"

@@ -27,9 +27,9 @@ from decentra.errors import ExitCode
 from decentra.gossip.node import MAX_CLOCK_SKEW_S, GossipNode
 from decentra.identity import Keypair
 from decentra.invite import Invite, parse_invite
-from decentra.processes.access import state_dir
 from decentra.processes.service import averaging_service
 from decentra.runs.rundir import RunDir
+from decentra.runs.state import state_dir
 from decentra.training.create import create
 
 torch.set_num_threads(1)
@@ -37,13 +37,13 @@ torch.set_num_threads(1)
 T = TypeVar("T")
 DEADLINE_S = 100.0
 SMALL = (
-    "model.hidden_size=16",
-    "model.num_layers=1",
-    "model.num_heads=1",
-    "model.num_kv_heads=1",
-    "model.head_dim=16",
-    "model.expert_hidden_size=8",
-    "model.num_experts=2",
+    "model.config.hidden_size=16",
+    "model.config.num_hidden_layers=1",
+    "model.config.num_attention_heads=1",
+    "model.config.num_key_value_heads=1",
+    "model.config.head_dim=16",
+    "model.config.moe_intermediate_size=8",
+    "model.config.num_experts=2",
 )
 
 

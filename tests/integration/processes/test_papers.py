@@ -25,12 +25,12 @@ from decentra.wire.trust import TrustChain, token_of
 from tests.recorder import Recorder
 
 SMALL = (
-    "model.hidden_size=16",
-    "model.num_layers=1",
-    "model.num_heads=1",
-    "model.num_kv_heads=1",
-    "model.head_dim=16",
-    "model.num_experts=2",
+    "model.config.hidden_size=16",
+    "model.config.num_hidden_layers=1",
+    "model.config.num_attention_heads=1",
+    "model.config.num_key_value_heads=1",
+    "model.config.head_dim=16",
+    "model.config.num_experts=2",
 )
 
 

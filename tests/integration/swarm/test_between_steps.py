@@ -10,7 +10,7 @@ import os
 import socket
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -64,6 +64,7 @@ async def joined(loop: Loop, layout: Layout, num_members: int = 1) -> AsyncItera
     loop.theirs.close()
     try:
         trainer.start(layout, PeerId("anna"))
+        await trainer.set_trained(frozenset(fragment.id for fragment in layout.fragments))
         await trainer.resume()
         trainer.tell_metrics({"members": num_members})
         await joining
@@ -145,7 +146,8 @@ def test_a_loop_evaluates_the_runs_weights_and_trains_on_with_its_own(
         async with joined(loop, layout) as trainer:
             loop._measures_at, loop._metrics = 0.0, {"rounds": 1.0}
 
-            async def fill() -> None:
+            async def fill(fragments: Collection[FragmentId]) -> None:
+                assert list(fragments) == [TRUNK]
                 trainer.memory.fill(TRUNK, torch.tensor([7.0]))
 
             async def answered() -> None:
@@ -182,7 +184,8 @@ def test_weights_that_come_while_the_loop_of_a_large_model_is_on_hold(tmp_path: 
         async with joined(loop, layout) as trainer:
             loop._measures_at, loop._metrics, trainer.memory.is_large = 0.0, {"rounds": 1.0}, True
 
-            async def fill() -> None:
+            async def fill(fragments: Collection[FragmentId]) -> None:
+                assert list(fragments) == [TRUNK]
                 trainer.memory.fill(TRUNK, torch.tensor([7.0]))
 
             async def answered() -> None:
@@ -270,6 +273,10 @@ def test_a_member_trains_some_of_the_experts(tmp_path: Path) -> None:
             assert (await between(loop, step, snapshot_of(trainer, mine[-1].id))).num_tokens > 0
             await trainer.set_trained(frozenset(f.id for f in layout.fragments))
             await between(loop, step, snapshot_of(trainer, TRUNK))
+            assert not model.experts[3].weight.requires_grad, "its exact weights come first"
+            for fragment in layout.fragments:
+                put(trainer, "load", fragment.id, torch.zeros(fragment.num_elements))
+            await between(loop, step, trainer.settled())
             assert all(p.requires_grad for p in model.parameters()), "placed anew, with all of them"
 
     asyncio.run(story())
@@ -578,7 +585,7 @@ def test_after_the_block_the_model_is_its_owners(tmp_path: Path) -> None:
     async def story() -> None:
         loop = Loop("", model, optimizer)
         async with joined(loop, layout) as trainer:
-            trainer._line.say(others=["bias"])
+            trainer._line.say(others=["bias"], foreign=[])
             trainer._line.say(over="the host is away")
             step = training(model, optimizer)
             while not loop.is_over:

@@ -4,37 +4,29 @@ they say to wrong input.
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
+from typing import Any
 
 import pytest
+import safetensors.torch
 import torch
-import transformers
 from cli_world import decentra
 
-from decentra.config import DataSpec, Manifest, ModelSpec
+from decentra.config import DataSpec, TrainSpec
 from decentra.data.domains import embedded_domain
 from decentra.data.windows import WindowSource
-from decentra.hf.checkpoint import open_checkpoint, save_checkpoint
-from decentra.model.decoder import build_model, model_of
+from decentra.models.folder import open_checkpoint
+from decentra.models.whole import MEMBERS
+from decentra.workshop.looking import model_of
 from tests.training import train
+from tests.unit.mixtures import FAMILIES, mixture
+from tests.unit.tiny import DENSE, save_model, tiny_model
 from tests.unit.tokenizer import saved
 
 DATA = DataSpec(seq_len=64, bytes_per_domain=60_000, held_out_bytes=8192)
-DENSE = ModelSpec(
-    hidden_size=32,
-    num_layers=2,
-    num_heads=2,
-    num_kv_heads=1,
-    head_dim=16,
-    expert_hidden_size=64,
-    num_experts=1,
-    num_experts_per_token=1,
-    max_seq_len=128,
-)
 
 
-def ran(*args: str) -> dict[str, object]:
+def ran(*args: str) -> dict[str, Any]:
     said = decentra(*args, "--json")
     assert said.code == 0, said.err
     return said.json
@@ -45,19 +37,14 @@ def base(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A dense model that has read some prose."""
     torch.set_num_threads(1)
     folder = tmp_path_factory.mktemp("base") / "base"
-    model = build_model(DENSE, 1)
+    model = tiny_model(DENSE, 1)
     train(model, WindowSource([embedded_domain("prose", DATA).train], 64, 0, "base"), 60, lr=4e-3)
-    save_checkpoint(
-        folder,
-        Manifest(name="base", model=DENSE, data=DATA),
-        model.state_dict().items(),
-        {"made_by": "a test"},
-    )
-    return folder
+    return save_model(folder, model, data=DATA)
 
 
-def test_from_a_dense_model_to_experts_and_back(base: Path, tmp_path: Path) -> None:
-    moe, big, hf = (str(tmp_path / name) for name in ("moe", "big", "hf"))
+def test_from_a_dense_model_to_experts(base: Path, tmp_path: Path) -> None:
+    moe = str(tmp_path / "moe")
+    big = str(tmp_path / "big")
     assert ran("model", "verify", str(base))["ok"]
     up = ran("model", "upcycle", str(base), moe, "--experts", "4")
     assert (up["before"], up["after"], up["is_exact"]) == ("dense", "4 experts, 2 per token", True)
@@ -78,12 +65,7 @@ def test_from_a_dense_model_to_experts_and_back(base: Path, tmp_path: Path) -> N
         == "2 experts, 2 per token"
     )
     assert ran("model", "upcycle", moe, big, "--experts", "8")["after"] == "8 experts, 4 per token"
-    assert ran("export", big, hf, "--dtype", "bf16")["kind"] == "8 experts, 4 per token"
-    assert json.loads((tmp_path / "hf" / "config.json").read_text())["num_experts"] == 8
-    card = (tmp_path / "hf" / "README.md").read_text()
-    assert "8 experts of width 64" in card
-    assert "upcycle" in card, "where it comes from is on the model card"
-    assert ran("model", "import", hf, str(tmp_path / "again"))["kind"] == "8 experts, 4 per token"
+    assert "upcycle, upcycle" in (tmp_path / "big" / "README.md").read_text()
     shown = decentra("model", "inspect", moe, "--text", "code", "--text", "prose")
     assert shown.code == 0, shown.err
     assert "max violation" in shown.out
@@ -106,15 +88,9 @@ def test_a_short_file_of_ones_own_is_judged_whole_and_the_same_by_both(
 
 
 def test_models_of_other_words_do_not_merge(tmp_path: Path) -> None:
-    spec = DENSE.model_copy(update={"vocab_size": 384})
     for name, num_tokens in (("one", 320), ("other", 330)):
         folder = tmp_path / name
-        save_checkpoint(
-            folder,
-            Manifest(name=name, model=spec, data=DATA),
-            build_model(spec, 1).state_dict().items(),
-            {},
-        )
+        save_model(folder, tiny_model(DENSE | {"vocab_size": 384}))
         saved(folder / "tokenizer.json", num_tokens)
         # a stranger's model, whose tokenizer is the file beside it
         (folder / "decentra.json").unlink()
@@ -130,16 +106,11 @@ def test_merging(base: Path, tmp_path: Path) -> None:
     models = []
     for number, lr in enumerate((1e-3, 3e-3)):
         with open_checkpoint(base) as opened:
-            model = model_of(opened.state(), opened.spec)
+            model = model_of(opened.config, opened)
         source = WindowSource([embedded_domain("code", DATA).train], 64, number, "merging")
         train(model, source, 15, lr=lr)
         models.append(str(tmp_path / f"m{number}"))
-        save_checkpoint(
-            Path(models[-1]),
-            Manifest(name="m", model=DENSE, data=DATA),
-            model.state_dict().items(),
-            {},
-        )
+        save_model(Path(models[-1]), model, data=DATA)
     assert ran("model", "merge", str(tmp_path / "mean"), *models)["num_models"] == 2
     assert ran(
         "model",
@@ -169,15 +140,15 @@ def test_wrong_input_is_said_in_one_line(base: Path, tmp_path: Path) -> None:
             ("expected one of linear",),
         ),
         (("model", "upcycle", str(tmp_path / "none"), out), ("is no folder",)),
-        (("model", "merge", out, str(base), moe), ("num_experts", "do not merge")),
+        (("model", "merge", out, str(base), moe), ("model_type", "do not merge")),
         (("model", "merge", out, str(base), str(base), "--method", "ties"), ("--base",)),
         (("model", "merge", out, str(base), str(base), "--weights", "a,b"), ("0.5,0.5",)),
         (("model", "merge", out, str(base)), ("is not merged with anything",)),
         (("model", "merge", str(base), moe, moe), ("nothing is written over",)),
-        (("model", "upcycle", str(base), out, "--experts", "5000"), ("num_experts",)),
+        (("model", "upcycle", str(base), out, "--experts", "5000"), ("at most 4096",)),
         (("model", "inspect", moe, "--text", "code", "--text", "code"), ("two texts are called",)),
         (("model", "route", moe, "x"), ("too short",)),
-        (("export", moe, out, "--dtype", "int3"), ("int3", "bf16")),
+        (("model", "route", str(base), "some text"), ("has no experts",)),
     ):
         decentra(*args).refused(2, *words)
     weights = base.parent / "damaged"
@@ -190,54 +161,44 @@ def test_wrong_input_is_said_in_one_line(base: Path, tmp_path: Path) -> None:
 
 
 def test_one_model_for_smaller_budgets(tmp_path: Path) -> None:
-    torch.set_num_threads(1)
-    spec = DENSE.model_copy(update={"num_experts": 4, "num_experts_per_token": 2, "elastic": True})
-    mine, small, hf = (tmp_path / name for name in ("mine", "small", "hf"))
-    save_checkpoint(
-        mine,
-        Manifest(name="mine", model=spec, data=DATA),
-        build_model(spec, 1).state_dict().items(),
-        {"made_by": "a test"},
+    mine = str(
+        save_model(tmp_path / "mine", tiny_model(), data=DATA, train=TrainSpec(elastic=True))
     )
-    found = ran("model", "inspect", str(mine), "--text", "prose")
-    assert ran("model", "slice", str(mine), str(small), "--layers", "1")["layers"] == 1
-    assert (
-        ran("model", "inspect", str(small), "--text", "prose")["loss"]
-        == found["loss_after_layers"]["1"]
-    )  # type: ignore[index]
-    decentra("model", "slice", str(mine), str(tmp_path / "none"), "--layers", "3").refused(
-        2, "has 2"
-    )
-    ran("export", str(small), str(hf))
-    theirs = transformers.AutoModelForCausalLM.from_pretrained(hf, dtype=torch.float32)
-    with open_checkpoint(small) as opened, torch.no_grad():
-        ours = build_model(opened.spec, 0)
-        ours.load_state_dict(opened.state())
-        tokens_BT = torch.randint(0, 256, (2, 30))
-        torch.testing.assert_close(
-            ours.eval()(tokens_BT).logits_BTV, theirs(tokens_BT).logits, atol=1e-5, rtol=1e-5
-        )
+    small = str(tmp_path / "small")
+    early = ran("model", "inspect", mine, "--text", "prose")["loss_after_layers"]
+    assert ran("model", "slice", mine, small, "--layers", "1")["layers"] == 1
+    assert early["1"] == ran("model", "inspect", small, "--text", "prose")["loss"]
+    decentra("model", "slice", mine, str(tmp_path / "none"), "--layers", "3").refused(2, "has 2")
 
 
-def test_a_model_without_a_class_in_transformers_writes_too(tmp_path: Path) -> None:
-    """A mixture of experts with the norms of OLMoE and one expert per token, say."""
-    spec = DENSE.model_copy(
-        update={
-            "num_experts": 2,
-            "num_experts_per_token": 1,
-            "norm_topk_prob": False,
-            "qk_norm": "none",
-        }
-    )
-    save_checkpoint(
-        tmp_path / "own",
-        Manifest(name="own", model=spec, data=DATA),
-        build_model(spec, 1).state_dict().items(),
-        {},
-    )
-    assert json.loads((tmp_path / "own" / "config.json").read_text())["model_type"] == "decentra"
-    said = [
-        ran("generate", str(tmp_path / "own"), "To ", "--num-tokens", "5", *more)["text"]
-        for more in ((), ("--seed", "1"), (), ("--temperature", "0"))
-    ]
-    assert said[0] == said[2] != said[1]
+@pytest.mark.parametrize("family", FAMILIES)
+def test_the_routing_of_any_family_is_shown(tmp_path: Path, family: str) -> None:
+    folder = str(mixture(tmp_path / "moe", family))
+    text = "def area(r): return 3.14"
+    routed = ran("model", "route", folder, text)
+    assert "".join(piece for _, piece in routed["pieces"]) == text
+    assert sum(routed["share_per_expert"]) == pytest.approx(1)
+    assert sum(share > 0 for share in routed["share_per_expert"]) >= 2
+
+
+def test_a_byte_model_writes_more_than_its_positions(base: Path) -> None:
+    def text(*options: str) -> str:
+        return ran("generate", str(base), "To be " * 30, "--num-tokens", "150", *options)["text"]
+
+    assert text() == text() != text("--seed", "1")
+    assert len(text("--temperature", "0")) == 150
+
+
+def test_an_ensemble_is_judged_and_writes(tmp_path: Path) -> None:
+    folder = save_model(tmp_path / "whole", tiny_model(), data=DATA)
+    common = ran("model", "eval", str(folder), "--text", "prose")["loss"]
+    with open_checkpoint(folder) as checkpoint:
+        uniform = {"lm_head.weight": -checkpoint("lm_head.weight")}  # better than random logits
+    (folder / MEMBERS).mkdir()
+    safetensors.torch.save_file(uniform, folder / MEMBERS / "anna.safetensors")
+    judged = ran("model", "eval", str(folder), "--text", "prose")
+    assert judged["loss"] < judged["loss_of_common"] == pytest.approx(common)
+    prompt = embedded_domain("prose", DATA).held_out[:300].decode(errors="ignore")
+    said = decentra("generate", str(folder), "--num-tokens", "4", "--", prompt)
+    assert said.code == 0, said.err
+    assert "the experts of anna" in said.err

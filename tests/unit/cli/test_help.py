@@ -65,12 +65,12 @@ def test_the_help_is_one_screen(args: tuple[str, ...]) -> None:
     assert "..." not in said.out.partition("\n")[2], "a line is cut"
 
 
-def test_every_command_is_in_one_group_and_seven_come_first() -> None:
+def test_every_command_is_in_one_group_and_six_come_first() -> None:
     rows = [names.split(", ") for group in GROUPS.values() for names in group]
     assert sorted(name for row in rows for name in row) == sorted(
         name for name, command in ROOT.commands.items() if not command.hidden
     )
-    assert len(GROUPS["Start here"]) == 7
+    assert len(GROUPS["Start here"]) == 6
 
 
 @pytest.mark.parametrize("name", ["join", "model", "model add-expert"])
@@ -85,15 +85,16 @@ def test_a_group_alone_shows_its_help() -> None:
 
 
 def test_the_promised_commands_exist() -> None:
-    promised = "init host bootstrap keep join invite revoke stop rollback status show pull generate export demo history doctor"
-    modular = "import verify eval upcycle merge soup slice route forget inspect add-expert"
+    promised = "init host bootstrap keep join invite revoke stop rollback status show pull generate demo history doctor"
+    modular = "verify eval upcycle merge soup slice route forget inspect add-expert"
     assert {*promised.split()} | {f"model {name}" for name in modular.split()} <= set(NAMES)
     assert len(ROOT.commands) <= 20
 
 
-@pytest.mark.parametrize("name", [n for n in NAMES if "Example: " in (COMMANDS[n].help or "")])
+@pytest.mark.parametrize("name", [n for n in NAMES if "Example:" in (COMMANDS[n].help or "")])
 def test_examples_are_commands(name: str) -> None:
-    line = (COMMANDS[name].help or "").partition("Example: ")[2].strip()
+    words = COMMANDS[name].help.partition("Example:")[2].split()  # the help wraps lines anew
+    line = " ".join(words)
     assert line.startswith(f"decentra {name} ")
     assert problem_of(line) is None
 

@@ -7,7 +7,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from decentra.config import DataSpec, Manifest, ModelSpec, PeerConfig
+from decentra.config import DataSpec, Manifest, ModelSize, ModelSpec, PeerConfig
 from decentra.data.domains import embedded_domain
 from decentra.data.windows import WindowSource, source_for
 from decentra.errors import ConfigError, DataError
@@ -132,7 +132,7 @@ def test_contradicting_settings_are_refused(tmp_path: Path) -> None:
         (free, PeerConfig(), "give your own text"),
         (free, PeerConfig(data=mine, shared_fraction=0.5), "no common text"),
         (
-            Manifest(name="run", model=ModelSpec(vocab_size=128)),
+            Manifest(name="run", model=ModelSpec(size=ModelSize(vocab_size=128))),
             PeerConfig(),
             "the tokenizer has 256 tokens",
         ),

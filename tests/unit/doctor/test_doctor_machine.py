@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from decentra.doctor import machine
 from decentra.doctor.finding import Finding, Level, as_json, exit_code
 from decentra.doctor.network import MAX_CLOCK_SKEW_S, check_clock
-from decentra.errors import ConfigError, ExitCode
+from decentra.errors import ExitCode
 from decentra.identity import Keypair, save_key
 
 torch.set_num_threads(1)
@@ -90,17 +90,6 @@ def test_memory_is_judged_by_the_model() -> None:
     huge = only(machine.check_memory(10**15, 10**15))
     assert huge.level is Level.FAIL
     assert "at least" in huge.found
-
-
-def test_a_model_gets_as_many_bits_as_fit(monkeypatch: pytest.MonkeyPatch) -> None:
-    for free_gib, expected in ((10, 32), (3, 4)):
-        monkeypatch.setattr(machine, "free_memory_bytes", lambda free=free_gib << 30: free)
-        bits, why = machine.bits_that_fit(1_000_000_000, 100_000_000)
-        assert bits == expected
-        assert f"in {expected} bits needs" in why
-    assert machine.bits_that_fit(10**12, 0, 16)[0] == 16, "as it was asked for"
-    with pytest.raises(ConfigError, match="more memory"):
-        machine.bits_that_fit(10**12, 0)
 
 
 @given(st.floats(-1e6, 1e6))

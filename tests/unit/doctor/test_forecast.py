@@ -2,39 +2,62 @@
 
 from __future__ import annotations
 
-from decentra.config import Manifest, ModelSpec, PlacementSpec, RoundSpec, TrainSpec
-from decentra.doctor.forecast import needs, rate_warning
-from decentra.ids import Digest
-from decentra.model.decoder import layout_for
+import pytest
+
+from decentra.config import Manifest, ModelSize, ModelSpec, PlacementSpec, RoundSpec, TrainSpec
+from decentra.doctor.forecast import Memory, Workload, describe_memory, fit, needs, rate_warning
+from decentra.errors import ConfigError
+from decentra.hf.pretrained import ADAPTER
+from tests.bench.lab import described
+
+WORKLOAD = Workload(num_experts=1, step_tokens=256)
 
 
 def test_a_member_that_trains_less_needs_less() -> None:
-    whole = Manifest(
+    draft = Manifest(
         name="a",
-        model=ModelSpec(),
         rounds=RoundSpec(every_s=10.0),
         placement=PlacementSpec(experts_per_peer=8),
     )
-    layout = layout_for(whole)
-    all_of_it, half = (
-        needs(one, layout)
-        for one in (
-            whole,
-            whole.model_copy(update={"placement": PlacementSpec(experts_per_peer=4)}),
-        )
-    )
+    manifest, _ = described(draft)
+    all_of_it = needs(manifest)
+    half = needs(manifest.model_copy(update={"placement": PlacementSpec(experts_per_peer=4)}))
     assert half["memory_bytes"] < all_of_it["memory_bytes"]
     assert half["up_bytes_per_round"] < all_of_it["up_bytes_per_round"]
-    assert half["up_mb_per_hour"] == half["up_bytes_per_round"] * 360 / 1e6
+    assert half["up_mb_per_hour"] == pytest.approx(half["up_bytes_per_round"] * 360 / 1e6)
+
+
+def adapter_run(num_parameters: int) -> Manifest:
+    """Returns a run that trains an adapter on a dense model, a tenth of which is embeddings."""
+    size = ModelSize(
+        dense_parameters=num_parameters,
+        quantizable_parameters=num_parameters * 9 // 10,
+    )
+    return Manifest(name="a", recipe="finetune", model=ModelSpec(size=size), files={ADAPTER: ()})
+
+
+@pytest.mark.parametrize(("free_gib", "bits"), [(10, 32), (3, 4)])
+def test_a_model_gets_as_many_bits_as_fit(free_gib: int, bits: int) -> None:
+    manifest = adapter_run(10**9)
+    free = Memory(0, free_gib << 30)
+    workload = fit(manifest, WORKLOAD, free, None)
+    assert workload.bits == bits
+    assert f"in {bits} bits, a peer needs" in describe_memory(manifest, workload, free)
+
+
+def test_a_model_that_does_not_fit_is_refused_unless_bits_are_asked_for() -> None:
+    manifest = adapter_run(10**12)
+    free = Memory(0, 3 << 30)
+    assert fit(manifest, WORKLOAD, free, 16).bits == 16
+    with pytest.raises(ConfigError, match="more memory"):
+        fit(manifest, WORKLOAD, free, None)
 
 
 def test_a_rate_that_spoils_a_pretrained_model_is_said() -> None:
-    large = ModelSpec(hidden_size=512)
-    files = {"config.json": (Digest("a" * 64),)}
-    assert "2e-05" not in rate_warning(Manifest(name="a", model=large, train=TrainSpec(lr=1e-3)))
-    assert "2e-5" in rate_warning(
-        Manifest(name="a", model=large, train=TrainSpec(lr=1e-3), files=files)
-    )
-    assert (
-        rate_warning(Manifest(name="a", model=large, train=TrainSpec(lr=2e-5), files=files)) == ""
-    )
+    def warning(lr: float, *, is_pretrained: bool) -> str:
+        model = ModelSpec(is_pretrained=is_pretrained, size=ModelSize(hidden_size=512))
+        return rate_warning(Manifest(name="a", model=model, train=TrainSpec(lr=lr)))
+
+    assert warning(1e-3, is_pretrained=False) == ""
+    assert "2e-5" in warning(1e-3, is_pretrained=True)
+    assert warning(2e-5, is_pretrained=True) == ""

@@ -68,23 +68,14 @@ def test_dare_keeps_the_expectation_and_drops_what_it_says() -> None:
     assert again.equal(drawn[7]), "a seed is a seed"
 
 
-def test_only_what_is_named_is_merged_and_shapes_are_checked() -> None:
+def test_only_what_is_named_is_merged() -> None:
     a, b = (
         {"x.experts.3.w": t, "other": o}
         for t, o in zip(tensors(2, 2, 3), tensors(2, 2, 3, seed=9), strict=True)
     )
-    shapes = {k: tuple(v.shape) for k, v in a.items()}
-    found = dict(
-        merged(
-            shapes, [a.__getitem__, b.__getitem__], None, Recipe("linear", only=("*.experts.3.*",))
-        )
-    )
-    assert found["other"].equal(a["other"])
-    torch.testing.assert_close(
-        found["x.experts.3.w"], (a["x.experts.3.w"] + b["x.experts.3.w"]) / 2
-    )
-    with pytest.raises(ConfigError, match=r"number 2 has \(4,\)"):
-        dict(merged(shapes, [a.__getitem__, lambda _: torch.zeros(4)], None, Recipe("linear")))
+    read = merged([a.__getitem__, b.__getitem__], None, Recipe("linear", only=("*.experts.3.*",)))
+    assert read("other").equal(a["other"])
+    torch.testing.assert_close(read("x.experts.3.w"), (a["x.experts.3.w"] + b["x.experts.3.w"]) / 2)
 
 
 @pytest.mark.parametrize(
@@ -103,14 +94,7 @@ def test_recipes_that_cannot_be_followed(
 ) -> None:
     ones = tensors(count, 2, 2)
     with pytest.raises(ConfigError, match=words):
-        dict(
-            merged(
-                {"w": (2, 2)},
-                [lambda _, t=t: t for t in ones],
-                (lambda _: ones[0] * 0.5) if base else None,
-                recipe,
-            )
-        )
+        merged([lambda _: ones[0]] * count, (lambda _: ones[0]) if base else None, recipe)
 
 
 def test_the_same_as_peft() -> None:

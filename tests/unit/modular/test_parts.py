@@ -1,34 +1,36 @@
-"""Smaller models inside one."""
+"""The first layers of a model are a model of their own."""
 
 from __future__ import annotations
 
+from pathlib import Path
+
+import pytest
 import torch
+from transformers import AutoModelForCausalLM
 
-from decentra.config import ModelSpec
-from decentra.model.decoder import build_model
-from decentra.modular.parts import State, spec_with, with_layers
-from tests.unit import tiny
+from decentra.workshop.making import sliced
+from tests.unit.mixtures import FAMILIES, mixture
+from tests.unit.pretrained import pretrained
 
-SPEC = tiny.SPEC.model_copy(update={"vocab_size": 40, "num_experts": 5})
-STATE: State = {k: v.detach() for k, v in build_model(SPEC, 3).state_dict().items()}
-TOKENS = torch.randint(0, 40, (2, 20), generator=torch.Generator().manual_seed(0))
+TOKENS_BT = torch.randint(1, 300, (2, 12), generator=torch.Generator().manual_seed(0))
 
 
-def logits(state: State, spec: ModelSpec) -> torch.Tensor:
-    model = build_model(spec, 0)
-    model.load_state_dict(state)
-    with torch.no_grad():
-        return model(TOKENS).logits_BTV
-
-
-def test_a_spec_of_fewer_experts_is_one_that_can_be_trained() -> None:
-    assert spec_with(SPEC, 1).num_experts_per_token == 1
-    assert not spec_with(SPEC, 3, 1).norm_topk_prob, "one of several with weight 1 has no gradient"
-    assert spec_with(SPEC, 3).num_experts_per_token == 2
-
-
-def test_the_first_layers_are_a_model_of_their_own() -> None:
-    small = with_layers(SPEC, 1)
-    assert logits(
-        {name: value for name, value in STATE.items() if "layers.1." not in name}, small
-    ).shape == (2, 20, 40)
+@pytest.mark.parametrize("family", [*FAMILIES, "qwen3", "gemma3_text", "smollm3", "gpt2"])
+def test_transformers_loads_a_slice_with_the_same_weights(tmp_path: Path, family: str) -> None:
+    source = tmp_path / "source"
+    if family in FAMILIES:
+        mixture(source, family)
+    else:
+        pretrained(source, family, pad_token_id=0)
+    sliced(source, tmp_path / "small", 1)
+    whole = AutoModelForCausalLM.from_pretrained(source)
+    small, report = AutoModelForCausalLM.from_pretrained(
+        tmp_path / "small",
+        output_loading_info=True,
+    )
+    assert not report["missing_keys"]
+    assert not report["unexpected_keys"]
+    assert small.config.num_hidden_layers == 1
+    expected = whole.state_dict()
+    assert all(value.equal(expected[name]) for name, value in small.state_dict().items())
+    assert small(TOKENS_BT, use_cache=False).logits.isfinite().all()

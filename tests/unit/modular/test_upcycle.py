@@ -1,137 +1,135 @@
-"""More experts: exact where that is said, and what is refused."""
+"""Upcycling is exact where it says so, as transformers computes it, and explains what it refuses."""
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
+from torch import Tensor
+from transformers import AutoModelForCausalLM
 
-from decentra.config import ModelSpec
 from decentra.errors import ConfigError
-from decentra.model.decoder import build_model
-from decentra.modular.parts import State, spec_with
-from decentra.modular.upcycle import grown, upcycled
+from decentra.models.folder import open_checkpoint
+from decentra.models.scratch import make_config
+from decentra.modular.upcycle import MIXTURE_OF, NUM_EXPERTS_KEY, grown
+from decentra.workshop.making import upcycled
+from tests.unit.mixtures import FAMILIES, mixture
+from tests.unit.pretrained import pretrained
+from tests.unit.tiny import CONFIG, DENSE, save_model, tiny_model
 
-DENSE = ModelSpec(
-    vocab_size=40,
-    hidden_size=16,
-    num_layers=2,
-    num_heads=2,
-    num_kv_heads=1,
-    head_dim=8,
-    expert_hidden_size=24,
-    num_experts=1,
-    num_experts_per_token=1,
-    max_seq_len=32,
-)
-STATE: State = {k: v.detach() for k, v in build_model(DENSE, 3).state_dict().items()}
-TOKENS = torch.randint(0, 40, (2, 20), generator=torch.Generator().manual_seed(0))
+TOKENS_BT = torch.randint(1, 256, (2, 20), generator=torch.Generator().manual_seed(0))
+LLAMA3_ROPE = {
+    "rope_type": "llama3",
+    "rope_theta": 500.0,
+    "factor": 8.0,
+    "low_freq_factor": 1.0,
+    "high_freq_factor": 4.0,
+    "original_max_position_embeddings": 8,
+}
+DOWN = "model.layers.1.mlp.experts.{}.down_proj.weight"
 
 
-def logits(state: State, spec: ModelSpec) -> torch.Tensor:
-    model = build_model(spec, 0)
-    model.load_state_dict(state)
+def logits(folder: Path) -> Tensor:
     with torch.no_grad():
-        return model(TOKENS).logits_BTV
+        return AutoModelForCausalLM.from_pretrained(folder)(TOKENS_BT).logits
 
 
-def larger(
-    states: list[State],
-    spec: ModelSpec,
-    num_experts: int,
-    num_chosen: int | None = None,
-    noise: float = 0.0,
-) -> tuple[State, ModelSpec, bool]:
-    new, is_exact = grown(spec, num_experts, num_chosen, num_models=len(states), noise=noise)
-    state = dict(
-        upcycled(states[0], [state.__getitem__ for state in states], spec, new, noise=noise)
-    )
-    assert all(
-        f"model.layers.0.mlp.experts.{expert}.up_proj.weight" in state
-        for expert in range(num_experts)
-    )
-    return state, new, is_exact
-
-
-@pytest.mark.parametrize(("num_experts", "num_chosen"), [(4, None), (5, 3), (2, 2)])
-def test_copies_of_a_dense_model_compute_what_it_did(
-    num_experts: int, num_chosen: int | None
-) -> None:
-    state, spec, is_exact = larger([STATE], DENSE, num_experts, num_chosen)
-    torch.testing.assert_close(logits(state, spec), logits(STATE, DENSE), atol=1e-5, rtol=1e-5)
-    assert is_exact
-
-
-def test_several_dense_models_give_an_expert_each() -> None:
-    other: State = {k: v.detach() for k, v in build_model(DENSE, 4).state_dict().items()}
-    state, _, is_exact = larger([STATE, other], DENSE, 4)
-    name = "model.layers.1.mlp.experts.{}.up_proj.weight"
-    assert [
-        state[name.format(expert)].equal(one[name.format(0)])
-        for expert, one in enumerate((STATE, other, STATE, other))
-    ] == [True] * 4
-    torch.testing.assert_close(
-        state["lm_head.weight"], (STATE["lm_head.weight"] + other["lm_head.weight"]) / 2
-    )
-    assert not is_exact
-    same, spec, _ = larger([STATE, STATE], DENSE, 2)
-    torch.testing.assert_close(logits(same, spec), logits(STATE, DENSE), atol=1e-5, rtol=1e-5)
-
-
-@pytest.mark.parametrize("norm_topk_prob", [True, False])
-def test_a_mixture_grows_and_computes_the_same(norm_topk_prob: bool) -> None:
-    small = spec_with(DENSE, 3, 2, norm_topk_prob=norm_topk_prob)
-    state = {k: v.detach() for k, v in build_model(small, 5).state_dict().items()}
-    grown_state, spec, is_exact = larger([state], small, 6)
-    assert (spec.num_experts, spec.num_experts_per_token, is_exact) == (6, 4, True)
-    torch.testing.assert_close(
-        logits(grown_state, spec), logits(state, small), atol=1e-5, rtol=1e-5
-    )
-    _, cheap, is_exact = larger([state], small, 6, 2, noise=0.01)
-    assert (cheap.num_experts_per_token, is_exact) == (2, False)
-
-
-def test_two_mixtures_keep_their_router_rows() -> None:
-    small = spec_with(DENSE, 2, 2)
-    states = [
-        {k: v.detach() for k, v in build_model(small, seed).state_dict().items()} for seed in (1, 2)
-    ]
-    state, _, _ = larger(states, small, 4, 2)
-    gate, up = "model.layers.0.mlp.gate.weight", "model.layers.0.mlp.experts.{}.up_proj.weight"
-    for expert, (model, number) in enumerate(((0, 0), (1, 0), (0, 1), (1, 1))):
-        assert state[gate][expert].equal(states[model][gate][number])
-        assert state[up.format(expert)].equal(states[model][up.format(number)])
-
-
-def test_a_dense_model_gets_a_balancing_loss_with_its_experts() -> None:
-    assert (
-        grown(ModelSpec(**DENSE.model_dump() | {"aux_loss_weight": 0.0}), 4)[0].aux_loss_weight > 0
-    )
-
-
-def test_one_chosen_alone_still_speaks_with_its_whole_voice() -> None:
-    state, spec, is_exact = larger([STATE], DENSE, 4, 1)
-    quiet = {k: v / 4 if "experts" in k and "down_proj" in k else v for k, v in state.items()}
-    gap, before = ((logits(one, spec) - logits(STATE, DENSE)).norm() for one in (state, quiet))
-    assert float(gap) < 0.5 * float(before), (
-        "its weight is about 1/4, its output four times as large"
-    )
-    assert not is_exact
+def state_in(folder: Path) -> dict[str, Tensor]:
+    with open_checkpoint(folder) as checkpoint:
+        return checkpoint.state()
 
 
 @pytest.mark.parametrize(
-    ("spec", "options", "words"),
+    ("family", "settings", "top_k"),
     [
-        (DENSE, {"num_experts": 1}, "more than 1"),
-        (DENSE, {"num_experts": 4, "num_chosen": 5}, "at most the 4 experts"),
-        (DENSE, {"num_experts": 4, "noise": float("nan")}, "0 or more"),
-        (DENSE, {"num_experts": 5000}, "num_experts"),
-        (DENSE, {"num_experts": 3, "num_models": 2}, "multiple of the 2"),
-        (spec_with(DENSE, 4, 2), {"num_experts": 6}, "multiple of the 4"),
-        (spec_with(DENSE, 4, 2), {"num_experts": 8, "num_chosen": 2}, "--noise 0.01"),
+        ("qwen3", {}, None),
+        ("qwen3", {"tie_word_embeddings": True, "attention_bias": True, "head_dim": 16}, 3),
+        ("llama", {"tie_word_embeddings": True}, None),
+        ("llama", {"rope_parameters": LLAMA3_ROPE}, 1),
+        ("mistral", {"sliding_window": 4}, None),
     ],
 )
-def test_what_cannot_be_done_is_said(spec: ModelSpec, options: dict[str, Any], words: str) -> None:
+def test_copies_of_a_dense_model_compute_what_it_did(
+    tmp_path: Path, family: str, settings: dict[str, Any], top_k: int | None
+) -> None:
+    dense = pretrained(tmp_path / "dense", family, initializer_range=0.1, **settings)
+    assert upcycled(dense, tmp_path / "moe", experts=5, top_k=top_k)["is_exact"]
+    torch.testing.assert_close(logits(tmp_path / "moe"), logits(dense), atol=1e-5, rtol=1e-5)
+    with open_checkpoint(tmp_path / "moe") as checkpoint:
+        assert checkpoint.config.model_type == MIXTURE_OF[family]
+        assert checkpoint.config.router_aux_loss_coef > 0
+
+
+@pytest.mark.parametrize("family", NUM_EXPERTS_KEY)
+def test_a_mixture_grows_and_computes_the_same(tmp_path: Path, family: str) -> None:
+    small = tmp_path / "small"
+    if family in FAMILIES:
+        mixture(small, family)
+    else:
+        sizes = {"moe_intermediate_size": 48, "shared_expert_intermediate_size": 48}
+        pretrained(small, family, num_experts=4, num_experts_per_tok=2, **sizes)
+    result = upcycled(small, tmp_path / "large", experts=8)
+    assert result["after"] == "8 experts, 4 per token"
+    assert result["is_exact"]
+    torch.testing.assert_close(logits(tmp_path / "large"), logits(small), atol=1e-5, rtol=1e-5)
+
+
+def test_noise_makes_copies_differ(tmp_path: Path) -> None:
+    small = save_model(tmp_path / "small", tiny_model())
+    assert not upcycled(small, tmp_path / "large", experts=8, top_k=2, noise=0.01)["is_exact"]
+    state = state_in(tmp_path / "large")
+    difference = state[DOWN.format(4)] - state[DOWN.format(0)]
+    assert float(difference.std() / state[DOWN.format(0)].std()) == pytest.approx(0.01, rel=0.3)
+
+
+def test_several_dense_models_give_an_expert_each(tmp_path: Path) -> None:
+    folders = [save_model(tmp_path / str(seed), tiny_model(DENSE, seed)) for seed in (1, 2)]
+    assert not upcycled(folders[0], tmp_path / "moe", experts=4, others=folders[1:])["is_exact"]
+    state = state_in(tmp_path / "moe")
+    sources = [state_in(folder) for folder in folders]
+    for expert, source in enumerate(sources * 2):
+        assert state[DOWN.format(expert)].equal(source["model.layers.1.mlp.down_proj.weight"])
+    heads = [source["lm_head.weight"] for source in sources]
+    torch.testing.assert_close(state["lm_head.weight"], sum(heads) / 2)
+
+
+def test_two_mixtures_keep_their_router_rows(tmp_path: Path) -> None:
+    folders = [save_model(tmp_path / str(seed), tiny_model(CONFIG, seed)) for seed in (1, 2)]
+    upcycled(folders[0], tmp_path / "moe", experts=8, top_k=2, others=folders[1:])
+    state = state_in(tmp_path / "moe")
+    sources = [state_in(folder) for folder in folders]
+    router = "model.layers.1.mlp.gate.weight"
+    for expert in range(8):
+        source = sources[expert % 2]
+        assert state[router][expert].equal(source[router][expert // 2])
+        assert state[DOWN.format(expert)].equal(source[DOWN.format(expert // 2)])
+
+
+def test_an_expert_that_is_chosen_alone_makes_up_for_its_small_weight(tmp_path: Path) -> None:
+    dense = save_model(tmp_path / "dense", tiny_model(DENSE))
+    assert not upcycled(dense, tmp_path / "moe", experts=4, top_k=1)["is_exact"]
+    expected = logits(dense)
+    assert (logits(tmp_path / "moe") - expected).norm() < 0.05 * expected.norm()
+
+
+@pytest.mark.parametrize(
+    ("values", "options", "words"),
+    [
+        (DENSE, {"num_experts": 1}, "more than 1"),
+        (DENSE, {"num_experts": 4, "top_k": 5}, "at most the 4 experts"),
+        (DENSE, {"num_experts": 4, "noise": float("nan")}, "0 or more"),
+        (DENSE, {"num_experts": 5000}, "at most 4096"),
+        (DENSE, {"num_experts": 3, "num_models": 2}, "multiple of the 2"),
+        (DENSE | {"model_type": "gemma"}, {"num_experts": 4}, "qwen3, llama, mistral"),
+        (DENSE | {"model_type": "llama", "mlp_bias": True}, {"num_experts": 4}, "mlp_bias"),
+        (CONFIG, {"num_experts": 6}, "multiple of the 4"),
+        (CONFIG, {"num_experts": 8, "top_k": 2}, "--noise 0.01"),
+    ],
+)
+def test_what_cannot_be_done_is_explained(
+    values: dict[str, Any], options: dict[str, Any], words: str
+) -> None:
     with pytest.raises(ConfigError, match=words):
-        grown(spec, **options)
+        grown(make_config(values), **options)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection
 from typing import Any
 
 from decentra.config import AdmissionSpec, Manifest, ModelSpec, PlacementSpec, RoundSpec
-from decentra.ids import Digest, FragmentId, PeerId
+from decentra.ids import Digest, FragmentId, PeerId, expert_module
 from decentra.protocol.coordinator import Coordinator
 from decentra.protocol.events import NO_PEER, Check, Hello, Included, Report, Role, Stamp, Task
 from decentra.protocol.members import Effect, Row
@@ -25,7 +25,7 @@ def manifest(
 ) -> Manifest:
     return Manifest(
         name="test",
-        model=ModelSpec(num_experts=num_experts, num_experts_per_token=min(2, num_experts)),
+        model=ModelSpec(num_experts=num_experts),
         placement=PlacementSpec(experts_per_peer=1),
         admission=AdmissionSpec(mode="open", max_members=max_members),
         rounds=RoundSpec(**rounds),
@@ -101,3 +101,18 @@ def merge(
             task.witness, Check(fragment, made.start, made.update, made.weights), now
         )
     return effects + one.commit(now)
+
+
+def with_shares(
+    num_experts: int, num_shares: int, max_members: int = 64, **placement: Any
+) -> Manifest:
+    """Returns a run with fixed shares and no trunk, with two fragments for each group."""
+    rules = manifest((), num_experts, max_members).model_copy(
+        update={"placement": PlacementSpec(num_shares=num_shares, **placement)}
+    )
+    fragments = [
+        FragmentId(f"{expert_module(group[0], group[-1])}/{index}")
+        for group in rules.expert_groups()
+        for index in range(2)
+    ]
+    return rules.model_copy(update={"genesis": dict.fromkeys(fragments, Digest("0"))})

@@ -24,12 +24,15 @@ from decentra.hf.pretrained import load_model, precision
 from decentra.hf.result import FROZEN, merge_adapter, write_result
 from decentra.member.loop import check_parameters
 from decentra.member.weights import decode_weights
+from decentra.models.building import load_tensors
 from decentra.modular.layout import plain_name
 from decentra.runs.rundir import RunDir
 from decentra.status.averaged import state_of
 from decentra.swarm.tensors import frozen_values, shared_tensors
 from decentra.training import Run, create_run, keep_back, warn_of_long_rows
 from decentra.training.callback import _without_adapter
+from decentra.training.create_mixture import Sharing
+from decentra.training.results import Trained, write_merged_mixture, write_mixture
 from tests.unit.pretrained import pretrained
 
 TOKENS = torch.tensor([[1, 5, 9, 42, 7]])
@@ -72,18 +75,23 @@ def fetched(run: RunDir, folder: Path) -> Run:
     return Run(folder, manifest)
 
 
+def trained_of(run: RunDir, state: dict[str, Tensor], folder: Path) -> Trained:
+    """Returns the run's result with these weights. Its files are put into ``folder``."""
+    manifest = fetched(run, folder).manifest
+    files = {name: (folder / name).read_bytes() for name in manifest.small_files}
+    frozen = folder / FROZEN if FROZEN in manifest.files else None
+    return Trained(manifest, files, state, frozen)
+
+
 def pulled(run: RunDir, state: dict[str, Tensor], folder: Path, base: Path | None = None) -> Path:
     """What ``decentra pull`` writes."""
-    model = fetched(run, folder.with_name(f"{folder.name}-fetched")).folder
-    files = {name: (model / name).read_bytes() for name in run.manifest().small_files}
+    trained = trained_of(run, state, folder.with_name(f"{folder.name}-fetched"))
+    base_name = None if base is None else str(base)
     folder.mkdir()
-    write_result(
-        folder,
-        files,
-        state,
-        model / FROZEN if (model / FROZEN).is_file() else None,
-        None if base is None else str(base),
-    )
+    if trained.manifest.shares_out_pretrained_experts:
+        write_mixture(folder, trained, base_name)
+    else:
+        write_result(folder, trained.files, state, trained.frozen, base_name)
     return folder
 
 
@@ -110,7 +118,11 @@ def test_a_result_loads_as_it_is(kind: str, is_full: bool, tmp_path: Path) -> No
     assert (tmp_path / "result" / "tokenizer.model").read_bytes() == b"for llama.cpp"
     if not is_full:
         (tmp_path / "merged").mkdir()
-        merge_adapter(tmp_path / "result", str(source), tmp_path / "merged")
+        if run.manifest().shares_out_pretrained_experts:
+            trained = trained_of(run, state, tmp_path / "fetched")
+            write_merged_mixture(tmp_path / "merged", trained, str(source))
+        else:
+            merge_adapter(tmp_path / "result", str(source), tmp_path / "merged")
         merged = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "merged").eval()
         torch.testing.assert_close(
             merged(TOKENS).logits, result(TOKENS).logits, atol=1e-4, rtol=1e-3
@@ -418,7 +430,7 @@ def test_arguments_of_the_training(tmp_path: Path) -> None:
         str(pretrained(tmp_path / "source")),
         arguments={"packing": False, "learning_rate": 1e-3},
     )
-    run = Run(tmp_path, RunDir(tmp_path / "run").manifest())
+    run = fetched(RunDir(tmp_path / "run"), tmp_path / "fetched")
     chats = Dataset.from_dict({"text": ["one"]})
     found = run.arguments(chats, {"learning_rate": 1e-4})
     assert (found["packing"], found["learning_rate"]) == (False, 1e-4), (
@@ -439,13 +451,15 @@ def test_arguments_of_the_training(tmp_path: Path) -> None:
             run.arguments(chats, wrong)
 
 
-def members_model(folder: Path, source: Path) -> torch.nn.Module:
+def members_model(folder: Path, source: Path, sharing: Sharing | None = None) -> torch.nn.Module:
     """As a member of a run that trains all weights of ``source`` gets it, with the first weights."""
-    create_run(folder / "run", str(source), is_full=True)
+    create_run(folder / "run", str(source), is_full=True, sharing=sharing)
     run = RunDir(folder / "run")
-    model, state = fetched(run, folder / "model").model(), first_weights(run)
-    assert set(state) == {name for name, _ in model.named_parameters()}
-    model.load_state_dict(state, strict=False)
+    model = fetched(run, folder / "model").model(32)
+    state = first_weights(run)
+    assert set(state) == set(shared_tensors(model))
+    assert {name for name, _ in model.named_parameters() if ".frozen." not in name} == set(state)
+    load_tensors(model, state, state.__getitem__)
     pulled(run, state, folder / "result")
     return model.eval()  # type: ignore[no-any-return]
 
@@ -466,7 +480,7 @@ def test_buffers_that_were_trained_come_along(tmp_path: Path) -> None:
         if "correction" in name:
             buffer.normal_()
     before.save_pretrained(source)
-    model = members_model(tmp_path, source)
+    model = members_model(tmp_path, source, Sharing(num_peers=1, trains_shared=True))
     torch.testing.assert_close(model(TOKENS).logits, before(TOKENS).logits)
     result = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "result").eval()
     torch.testing.assert_close(result(TOKENS).logits, before(TOKENS).logits)

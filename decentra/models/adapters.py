@@ -1,0 +1,207 @@
+"""LoRA adapters on single experts, and their way into a file that PEFT loads.
+
+PEFT adapts all experts of a fused tensor or none (`target_parameters`), and forms the adapted
+tensor in each forward pass. Peers therefore train with `experts.LoRA`, and PEFT gets the result.
+
+Shapes: E experts, R rank, O outputs, I inputs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from copy import deepcopy
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import safetensors.torch
+import torch
+from torch import Tensor, nn
+
+from decentra.errors import ConfigError
+from decentra.hf.pretrained import ADAPTER_WEIGHTS, drawn, loader_settings, without_values
+from decentra.models.checkpoints import ReadTensor
+from decentra.models.experts import LoRA, fused_modules, projection_names, projections_of
+
+MAX_RANK = 1024
+
+
+def adapter_config(skeleton: Any, rank: int, *, with_attention: bool = False) -> Any:
+    """Returns the `peft.LoraConfig` for adapters on all experts of a model with fused ones.
+
+    Args:
+        skeleton: The model, usually on the meta device.
+        rank: Of each adapter. Alpha equals it, so that an adapter's scale is 1.
+        with_attention: Also adapt the linear layers of attention, which all peers train.
+    """
+    from peft import LoraConfig
+
+    parameters = {
+        f"{path.rpartition('.')[2]}.{projection}"
+        for path, fused in fused_modules(skeleton).items()
+        for projection in projection_names(fused)
+    }
+    return LoraConfig(
+        r=rank,
+        lora_alpha=rank,
+        target_modules=_attention_layers(skeleton) if with_attention else [],
+        target_parameters=sorted(parameters),
+        task_type="CAUSAL_LM",
+    )
+
+
+def _attention_layers(model: Any) -> list[str]:
+    """Returns the names of the linear layers in the attention of the text decoder."""
+    linear_layers = {
+        layer
+        for module in model.get_decoder().modules()
+        if type(module).__name__.endswith("Attention")
+        for layer in module.children()
+        if type(layer) is nn.Linear  # a subclass may compute something else
+    }
+    return [name for name, module in model.named_modules() if module in linear_layers]
+
+
+def add_adapters(model: Any, config: Any) -> None:
+    """Freezes a model with `Experts`, and adds adapters whose B is zero and trainable.
+
+    As with PEFT, `model.save_pretrained` then writes the adapter, and `model.disable_adapter()` is
+    a context in which the base model answers.
+
+    Args:
+        model: From `building.build_empty` or `building.replace_experts`.
+        config: From `adapter_config`.
+
+    Raises:
+        ConfigError: The configuration does not fit this model.
+    """
+    if not isinstance(config.r, int) or not 1 <= config.r <= MAX_RANK:
+        raise ConfigError(f"expected an adapter of rank 1 to {MAX_RANK}, got {config.r!r:.40}")
+    model.requires_grad_(False)
+    for name, projection in projections_of(model).items():
+        projection.lora = _new_lora(name, projection.shape, config.r, projection.weight.device)
+    modules = dict(model.named_modules())
+    for name in config.target_modules or ():
+        linear = modules.get(name)
+        if not isinstance(linear, nn.Linear):
+            raise ConfigError(
+                f"the adapter is for a linear layer that the model lacks: {name:.200}"
+            )
+        shape = (linear.out_features, linear.in_features)
+        linear.lora = _new_lora(name, shape, config.r, linear.weight.device)
+        linear.register_forward_hook(_apply_lora)
+    model.save_pretrained = partial(_save_adapter, model, config)
+    model.disable_adapter = partial(_adapters_disabled, model)
+
+
+def _new_lora(path: str, shape: tuple[int, int], rank: int, device: torch.device) -> LoRA:
+    num_outputs, num_inputs = shape
+    if device.type == "meta":
+        return LoRA(torch.empty(rank, num_inputs, device=device), num_outputs)
+    return LoRA(_matrix_a(path, rank, num_inputs).to(device), num_outputs)
+
+
+def _matrix_a(path: str, rank: int, num_inputs: int) -> Tensor:
+    """Returns the fixed A of the layer with this name, fp32 [R, I]. It is never sent."""
+    return drawn(f"{path}.lora.A", (rank, num_inputs))
+
+
+def _apply_lora(linear: Any, inputs: tuple[Tensor, ...], output: Tensor) -> Tensor:
+    adapted: Tensor = linear.lora(inputs[0], output)
+    return adapted
+
+
+@contextmanager
+def _adapters_disabled(model: nn.Module) -> Iterator[None]:
+    adapters = [module for module in model.modules() if isinstance(module, LoRA)]
+    for adapter in adapters:
+        adapter.is_enabled = False
+    try:
+        yield
+    finally:
+        for adapter in adapters:
+            adapter.is_enabled = True
+
+
+def _save_adapter(model: Any, config: Any, save_directory: str | Path, **_ignored: Any) -> None:
+    """Stands in for `save_pretrained`, which `Trainer.save_model` calls."""
+    folder = Path(save_directory)
+    replace(config, **loader_settings(model.config.to_dict())).save_pretrained(folder)
+    trained = {
+        name: parameter.detach().cpu()
+        for name, parameter in model.named_parameters()
+        if name.endswith(".lora.B")
+    }
+    write_adapter(folder, model.config, config, trained)
+
+
+def write_adapter(folder: Path, model_config: Any, config: Any, b: Mapping[str, Tensor]) -> None:
+    """Writes the adapters' weights as PEFT loads them. It does not write adapter_config.json.
+
+    Args:
+        folder: An existing folder.
+        model_config: The configuration of the base model.
+        config: From `adapter_config`.
+        b: Each B, [O, R], by its name in a model with `add_adapters`.
+    """
+    tensors = {}
+    for key, paths, num_inputs in _peft_layers(model_config, config):
+        a_ERI = torch.stack([_matrix_a(path, config.r, num_inputs) for path in paths])
+        b_ORE = torch.stack([b[f"{path}.lora.B"].float() for path in paths], dim=-1)
+        # In PEFT the expert is the slowest index of A and the fastest index of B.
+        tensors[f"{key}.lora_A.weight"] = a_ERI.flatten(0, 1)
+        tensors[f"{key}.lora_B.weight"] = b_ORE.flatten(1, 2)
+    safetensors.torch.save_file(tensors, folder / ADAPTER_WEIGHTS, {"format": "pt"})
+    (folder / ADAPTER_WEIGHTS).chmod(0o644)
+
+
+@torch.no_grad()
+def load_adapter(model: Any, config: Any, folder: Path) -> None:
+    """Reads what `write_adapter` wrote into a model with `add_adapters`."""
+    tensors = safetensors.torch.load_file(folder / ADAPTER_WEIGHTS)
+    for key, paths, num_inputs in _peft_layers(model.config, config):
+        a_ERI = tensors[f"{key}.lora_A.weight"].view(len(paths), config.r, num_inputs)
+        b_ORE = tensors[f"{key}.lora_B.weight"].view(-1, config.r, len(paths))
+        for number, path in enumerate(paths):
+            lora = model.get_submodule(f"{path}.lora")
+            lora.A.copy_(a_ERI[number])
+            lora.B.copy_(b_ORE[..., number])
+
+
+def _peft_layers(model_config: Any, config: Any) -> Iterator[tuple[str, list[str], int]]:
+    """Asks PEFT how it names its layers, which depends on the order in which it wraps them.
+
+    Yields:
+        The name of a layer in PEFT's file, the names of our modules in it, and their inputs.
+    """
+    from peft import get_peft_model
+    from peft.tuners.lora.layer import LoraLayer, ParamWrapper
+
+    with torch.device("meta"):
+        adapted = get_peft_model(without_values(model_config), deepcopy(config))
+    for key, layer in adapted.named_modules():
+        if not isinstance(layer, LoraLayer):
+            continue
+        path = key.removeprefix("base_model.model.").replace(".base_layer", "")
+        paths = [path]
+        if isinstance(layer, ParamWrapper):
+            numbers = range(layer.num_experts)
+            paths = [f"{path}.{number}.{layer.parameter_name}" for number in numbers]
+        yield key, paths, layer.in_features or 0
+
+
+def merged_reader(read_base: ReadTensor, b: Mapping[str, Tensor]) -> Callable[[str], Tensor]:
+    """Returns a function that reads `W + B @ A` in the dtype of W, for `write_model`."""
+
+    def read(name: str) -> Tensor:
+        base = read_base(name)
+        path, _, key = name.rpartition(".")
+        b_OR = b.get(f"{path}.lora.B")
+        if key != "weight" or b_OR is None:
+            return base
+        a_RI = _matrix_a(path, b_OR.shape[1], base.shape[1])
+        return torch.addmm(base.float(), b_OR, a_RI).to(base.dtype)
+
+    return read

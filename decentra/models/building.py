@@ -1,0 +1,143 @@
+"""Builds a model of transformers with `Experts` in it, and fills it one tensor at a time.
+
+The fused tensors of transformers are never allocated, so loading needs no more memory than the
+model takes afterwards.
+"""
+
+from __future__ import annotations
+
+import re
+import warnings
+from collections.abc import Iterable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from decentra.hf.pretrained import without_values
+from decentra.models.checkpoints import ReadTensor, write_model
+from decentra.models.experts import (
+    Experts,
+    Projection,
+    fused_modules,
+    fused_tensors,
+    projections_of,
+)
+from decentra.models.frozen import Storage
+
+EXACT = Storage(bits=32)
+CPU = torch.device("cpu")
+META = torch.device("meta")
+
+
+def build_empty(
+    config: Any,
+    storage: Storage = EXACT,
+    *,
+    device: torch.device = CPU,
+    dtype: torch.dtype = torch.float32,
+    **arguments: Any,
+) -> Any:
+    """Returns the model of a configuration, with parameters that are zero and frozen experts.
+
+    Its `save_pretrained` writes an ordinary checkpoint.
+
+    Args:
+        config: A configuration of transformers. The model need not be a mixture.
+        storage: The format and place of frozen experts.
+        device: Where the model computes. On `META` it takes no memory.
+        dtype: Of the dense parameters.
+        **arguments: For `from_config`, such as `attn_implementation`.
+
+    Raises:
+        ConfigError: transformers cannot build this model.
+    """
+    model = without_values(config, dtype=dtype, **arguments)
+    for path, fused in fused_modules(model).items():
+        model.set_submodule(path, Experts(fused, storage, device))
+    if device != META:
+        _allocate_dense_tensors(model, device)
+    model.save_pretrained = partial(save_checkpoint, model)
+    return model
+
+
+def replace_experts(model: Any, storage: Storage = EXACT) -> None:
+    """Puts `Experts` with the same values in the place of a loaded model's fused experts."""
+    tensors = list(fused_tensors(model))
+    stacks = {fused.name: model.get_parameter(fused.name) for fused in tensors}
+    for path, module in fused_modules(model).items():
+        model.set_submodule(path, Experts(module, storage, module.down_proj.device))
+    for fused in tensors:
+        for name, values in zip(fused.expert_names, stacks.pop(fused.name), strict=True):
+            write_tensor(model, name, fused.orient(values.detach()))
+    model.save_pretrained = partial(save_checkpoint, model)
+
+
+def load_tensors(model: nn.Module, names: Iterable[str], read: ReadTensor) -> None:
+    """Reads these tensors into the model. Frozen experts are packed as they come."""
+    for name in names:
+        write_tensor(model, name, read(name))
+
+
+@torch.no_grad()
+def write_tensor(model: nn.Module, name: str, values: Tensor) -> None:
+    """Replaces the values of one tensor of `checkpoints.tensor_shapes`."""
+    path, _, key = name.rpartition(".")
+    owner = model.get_submodule(path)
+    if isinstance(owner, Projection) and key == "weight":
+        owner.write(values)
+    else:
+        getattr(owner, key).copy_(values)
+
+
+def read_tensor(model: nn.Module, name: str) -> Tensor:
+    """Returns one tensor of `checkpoints.tensor_shapes`, on the CPU. Do not write to it."""
+    path, _, key = name.rpartition(".")
+    owner = model.get_submodule(path)
+    if isinstance(owner, Projection) and key == "weight":
+        return owner.read().cpu()
+    tensor: Tensor = getattr(owner, key)
+    return tensor.detach().cpu()
+
+
+def save_checkpoint(model: Any, save_directory: str | Path, **_ignored: Any) -> None:
+    """Stands in for `save_pretrained`, which would write the names of `Experts`.
+
+    Frozen experts are written with the rounding of their format. `decentra pull` gives exact ones.
+    """
+    matrices = projections_of(model).values()
+    if any(matrix.frozen is not None and matrix.storage.bits < 32 for matrix in matrices):
+        warnings.warn(
+            "other peers' experts are saved with the rounding of their frozen copies; "
+            "'decentra pull' gives the exact model",
+            stacklevel=2,
+        )
+    folder = Path(save_directory)
+    folder.mkdir(parents=True, exist_ok=True)
+    write_model(folder, model.config, partial(read_tensor, model))
+    model.config.architectures = [type(model).__name__]
+    model.config.save_pretrained(folder)
+    model.generation_config.save_pretrained(folder)
+
+
+def _allocate_dense_tensors(model: Any, device: torch.device) -> None:
+    """Gives memory to all that is on the meta device, and has transformers compute the buffers."""
+    always_fp32 = model._keep_in_fp32_modules_strict or ()
+    for path, module in model.named_modules():
+        parameters = list(module.named_parameters(recurse=False))
+        buffers = list(module.named_buffers(recurse=False))
+        for key, tensor in parameters + buffers:
+            if not tensor.is_meta:
+                continue
+            is_fp32 = any(re.search(pattern, f"{path}.{key}") for pattern in always_fp32)
+            dtype = torch.float32 if is_fp32 and tensor.is_floating_point() else tensor.dtype
+            zeros = torch.zeros_like(tensor, dtype=dtype, device=device)
+            if isinstance(tensor, nn.Parameter):
+                zeros = nn.Parameter(zeros, tensor.requires_grad)
+            setattr(module, key, zeros)
+    model.tie_weights()
+    for parameter in model.parameters():
+        parameter._is_hf_initialized = True  # drawing values that are replaced would take minutes
+    model.initialize_weights()

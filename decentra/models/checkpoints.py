@@ -1,0 +1,274 @@
+"""Reads and writes the weights of a Hugging Face folder under the names that peers use.
+
+A tensor can have three names. A file may call it `block_sparse_moe.experts.3.w2.weight`.
+transformers loads that into a slice of `mlp.experts.down_proj`. `Experts` calls the slice
+`mlp.experts.3.down_proj.weight`. This module goes between the first and the last, through the
+conversion mapping of transformers, and never holds more than one layer.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from copy import deepcopy
+from dataclasses import dataclass, field
+from itertools import chain
+from pathlib import Path
+from typing import Any, Self
+
+import torch
+from torch import Tensor
+from transformers.conversion_mapping import get_model_conversion_mapping
+from transformers.core_model_loading import (
+    MergeModulelist,
+    WeightConverter,
+    WeightRenaming,
+    dot_natural_key,
+    rename_source_key,
+    revert_weight_conversion,
+)
+
+from decentra.errors import IntegrityError
+from decentra.hf.files import Weights, write_weights
+from decentra.hf.pretrained import config_of, without_values
+from decentra.models.experts import FusedTensor, fused_tensors
+
+ReadTensor = Callable[[str], Tensor]
+Shapes = dict[str, tuple[int, ...]]
+
+_LAYER = re.compile(r".*?\.\d+\.")
+
+
+def tensor_shapes(skeleton: Any) -> Shapes:
+    """Returns the name and shape of each tensor that a checkpoint must have.
+
+    Args:
+        skeleton: A model of transformers with its fused experts, usually on the meta device.
+
+    Returns:
+        Parameters and persistent buffers, with each expert by itself, and tied weights once.
+    """
+    fused = {tensor.name: tensor for tensor in fused_tensors(skeleton)}
+    shapes: Shapes = {}
+    for name, tensor in _untied_state(skeleton).items():
+        if name in fused:
+            shapes |= dict.fromkeys(fused[name].expert_names, fused[name].shape)
+        else:
+            shapes[name] = tuple(tensor.shape)
+    return shapes
+
+
+class ModelFiles:
+    """The weights in a folder. Calling it with a name reads that tensor in the file's dtype.
+
+    Args:
+        folder: A Hugging Face folder with safetensors files.
+
+    Attributes:
+        config: The model's configuration.
+        shapes: The tensors of the model, see `tensor_shapes`.
+        weights: The files, for tensors under the names that they have there.
+        unused: The names of those that the model does not compute with.
+
+    Raises:
+        ConfigError: The folder has no weights, or transformers does not know the model.
+        IntegrityError: A tensor is missing or damaged.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.weights = Weights(folder)
+        self.config = config_of(folder)
+        self._skeleton = without_values(self.config)
+        self._sources = _find_sources(self._skeleton, self.weights)
+        self._converted: dict[str, Tensor] = {}  # the result of the newest conversion
+        self._slices: dict[str, tuple[FusedTensor, int]] = {
+            name: (fused, number)
+            for fused in fused_tensors(self._skeleton)
+            for number, name in enumerate(fused.expert_names)
+        }
+        self._resolve_tied_weights()
+        self.shapes = tensor_shapes(self._skeleton)
+
+        needed = _untied_state(self._skeleton)
+        missing = sorted(needed.keys() - self._sources.keys())
+        if missing:
+            raise IntegrityError(
+                f"{folder} lacks {len(missing)} tensors of its model, such as {missing[0]}: "
+                "the download is incomplete, or config.json is that of another model"
+            )
+        used = {name for target in needed for name in self._sources[target].file_names}
+        self.unused = sorted(set(self.weights) - used)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.weights.__exit__()
+
+    def __call__(self, name: str) -> Tensor:
+        """Returns the tensor of this name in `shapes`. Do not write to it.
+
+        Raises:
+            IntegrityError: Its shape is not the one that config.json implies.
+        """
+        try:
+            tensor = self._read_expert(name) if name in self._slices else self._read(name)
+        except (IndexError, RuntimeError) as error:
+            raise IntegrityError(
+                f"{self.folder}: the tensors for {name} do not fit its config.json: {error}"
+            ) from None
+        if tuple(tensor.shape) != self.shapes[name]:
+            raise IntegrityError(
+                f"{self.folder}: {name} has shape {tuple(tensor.shape)}, "
+                f"but its config.json implies {self.shapes[name]}"
+            )
+        return tensor
+
+    def _read(self, name: str) -> Tensor:
+        source = self._sources[name]
+        if source.converter is None:
+            return self.weights(source.file_names[0])
+        if name not in self._converted:
+            self._converted = source.convert(self._skeleton, self.weights)
+        return self._converted[name]
+
+    def _read_expert(self, name: str) -> Tensor:
+        """Reads only this expert where the files allow it, and else the layer's fused tensor."""
+        fused, number = self._slices[name]
+        source = self._sources[fused.name]
+        if source.converter is None:
+            stack = self.weights(source.file_names[0], slice(number, number + 1))
+            return fused.orient(stack[0])
+        if source.stacks_experts(len(fused.expert_names)):
+            converted = source.convert(self._skeleton, self.weights, slice(number, number + 1))
+            return fused.orient(converted[fused.name][0])
+        return fused.orient(self._read(fused.name)[number])
+
+    def _resolve_tied_weights(self) -> None:
+        """Follows transformers: either of two tied tensors will do, and unequal ones are untied."""
+        for copy, original in self._skeleton.all_tied_weights_keys.items():
+            if copy not in self._sources:
+                continue
+            self._sources.setdefault(original, self._sources[copy])
+            if not torch.equal(self._read(copy), self._read(original)):
+                self.config.tie_word_embeddings = False
+                self._skeleton = without_values(self.config)
+
+
+def write_model(
+    folder: Path,
+    config: Any,
+    read: ReadTensor,
+    *,
+    named_like: Iterable[str] | None = None,
+    extra: Iterable[tuple[str, Tensor]] = (),
+) -> dict[str, str]:
+    """Writes safetensors files that transformers loads. It does not write config.json.
+
+    Args:
+        folder: An existing folder.
+        config: The model's configuration.
+        read: Returns each tensor of `tensor_shapes`, in the dtype in which it is to be written.
+        named_like: The tensor names in another checkpoint of this model, whose convention is kept.
+            Default: the names that `save_pretrained` gives to a new model.
+        extra: More tensors, which are written under their names as they are.
+
+    Returns:
+        The sha256 of each file, by name.
+    """
+    skeleton = without_values(config)
+    if named_like is not None:
+        _find_sources(skeleton, named_like)
+    return write_weights(folder, chain(_file_tensors(skeleton, read), extra))
+
+
+def _file_tensors(skeleton: Any, read: ReadTensor) -> Iterator[tuple[str, Tensor]]:
+    """Converts one layer at a time, since a file may join several of its tensors."""
+    fused = {tensor.name: tensor for tensor in fused_tensors(skeleton)}
+    layers = defaultdict[str, list[str]](list)
+    for name in _untied_state(skeleton):
+        layer = _LAYER.match(name)
+        layers[layer[0] if layer else name].append(name)
+    for names in layers.values():
+        state = {name: _stack(fused[name], read) if name in fused else read(name) for name in names}
+        yield from revert_weight_conversion(skeleton, state).items()
+
+
+def _stack(fused: FusedTensor, read: ReadTensor) -> Tensor:
+    return torch.stack([fused.orient(read(name)) for name in fused.expert_names])
+
+
+def _untied_state(skeleton: Any) -> dict[str, Tensor]:
+    tied = skeleton.all_tied_weights_keys
+    return {name: tensor for name, tensor in skeleton.state_dict().items() if name not in tied}
+
+
+@dataclass
+class _Source:
+    """The tensors in files from which transformers makes one or more tensors of the model.
+
+    Attributes:
+        target: The name of the first of these in the model.
+        converter: None where the tensor is only renamed.
+        names_by_pattern: The names in the files, by the converter's pattern that they match.
+    """
+
+    target: str
+    converter: Any
+    names_by_pattern: dict[str | None, list[str]] = field(default_factory=dict)
+
+    @property
+    def file_names(self) -> list[str]:
+        return list(chain.from_iterable(self.names_by_pattern.values()))
+
+    def stacks_experts(self, num_experts: int) -> bool:
+        """Whether the files have each expert's tensors by themselves."""
+        counts = {len(names) for names in self.names_by_pattern.values()}
+        return isinstance(self.converter.operations[0], MergeModulelist) and counts == {num_experts}
+
+    def convert(
+        self, skeleton: Any, weights: Weights, experts: slice = slice(None)
+    ) -> dict[str, Tensor]:
+        converter = deepcopy(self.converter)
+        for pattern, names in self.names_by_pattern.items():
+            for name in names[experts]:
+                converter.add_tensor(self.target, name, pattern, weights(name))
+        converted = converter.convert(self.target, model=skeleton, config=skeleton.config)
+        return {
+            name: value[0] if isinstance(value, list) else value
+            for name, value in converted.items()
+        }
+
+
+def _find_sources(skeleton: Any, file_names: Iterable[str]) -> dict[str, _Source]:
+    """Returns the source of each tensor of the model, as `from_pretrained` would find it.
+
+    Like `from_pretrained`, it notes in the model which conversions applied, so that
+    `revert_weight_conversion` undoes exactly those.
+    """
+    state = skeleton.state_dict()
+    transforms = get_model_conversion_mapping(skeleton)
+    renamings = [transform for transform in transforms if isinstance(transform, WeightRenaming)]
+    converters = [transform for transform in transforms if isinstance(transform, WeightConverter)]
+    by_pattern: dict[str | None, WeightConverter] = {
+        pattern: converter for converter in converters for pattern in converter.source_patterns
+    }
+    prefix = skeleton.base_model_prefix
+
+    sources: dict[str, _Source] = {}
+    for file_name in sorted(file_names, key=dot_natural_key):
+        target, pattern = rename_source_key(file_name, renamings, converters, prefix, state)
+        if target not in state and file_name in state:
+            target, pattern = file_name, None
+        if target not in state:
+            continue
+        converter = by_pattern.get(pattern)
+        source = sources.setdefault(target, _Source(target, converter))
+        source.names_by_pattern.setdefault(pattern, []).append(file_name)
+        if converter is not None:
+            first, *others = converter.target_patterns
+            sources |= {target.replace(first, other): source for other in others}
+    skeleton._weight_conversions = [transform for transform in transforms if transform.was_used()]
+    return sources

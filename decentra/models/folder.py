@@ -1,0 +1,308 @@
+"""Opens, saves and verifies a model's folder, which is an ordinary Hugging Face folder.
+
+A folder that decentra wrote also has a card, `decentra.json`. It holds the manifest, the sha256 of
+each weights file, and the lineage: what the model was made of, and how.
+"""
+
+from __future__ import annotations
+
+import json
+import tempfile
+from collections.abc import Iterable, Mapping
+from math import prod
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
+
+from decentra.config import DataSpec, Manifest, TrainSpec, manifest_from_bytes
+from decentra.data.tokens import (
+    BYTES,
+    MAX_BYTE_VOCAB,
+    TOKENIZER_FILE,
+    FileTokenizer,
+    Tokenizer,
+    check_vocabulary,
+    load_tokenizer,
+)
+from decentra.errors import ConfigError, IntegrityError
+from decentra.hf.companions import complete, read_companions, without_code
+from decentra.hf.files import CONFIG, Weights, read_json, sha256_of
+from decentra.hf.pretrained import check_generates, config_of, without_values
+from decentra.models.checkpoints import ModelFiles, ReadTensor, tensor_shapes, write_model
+from decentra.models.experts import count_experts
+
+CARD = "decentra.json"
+README = "README.md"
+OLDER_TOKENIZERS = ("tokenizer.model", "vocab.json", "vocab.txt")
+# AdamW's rate for a model that others trained. At the rate of a run from scratch it would forget.
+TUNING_LR = 2e-5
+
+
+class Checkpoint(ModelFiles):
+    """An opened folder, see `open_checkpoint`. Calling it with a name reads that tensor.
+
+    Attributes:
+        manifest: That of the card, or a default one where the folder has no card.
+        lineage: What the model was made of. Empty without a card.
+        hashes: The sha256 of each weights file, as the card gives it. Empty without a card.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        has_card = (folder / CARD).is_file()
+        card = read_json(folder / CARD) if has_card else {}
+        super().__init__(folder)
+        check_generates(self.config)
+        if getattr(self.config, "quantization_config", None):
+            raise ConfigError(
+                f"{folder} has quantised weights (quantization_config in its config.json); "
+                "give the model in 16 or 32 bits"
+            )
+        if has_card:
+            self.manifest = _manifest_in(card, folder)
+        else:
+            self.manifest = _default_manifest(folder, self.config)
+        lineage = card.get("lineage")
+        self.lineage: dict[str, Any] = lineage if isinstance(lineage, dict) else {}
+        self.hashes = _hashes_in(card)
+
+    @property
+    def num_experts(self) -> int:
+        """The experts in a layer; 0 for a dense model."""
+        return count_experts(self._skeleton)
+
+    @property
+    def num_parameters(self) -> int:
+        return sum(prod(shape) for shape in self.shapes.values())
+
+    def state(self) -> dict[str, Tensor]:
+        """Returns all tensors in fp32, by the names of `shapes`."""
+        return {name: self(name).float() for name in self.shapes}
+
+    def tokenizer(self) -> Tokenizer:
+        """Returns the tokenizer with which the model reads text.
+
+        Raises:
+            ConfigError: The model needs a tokenizer, and the folder has none.
+            IntegrityError: The tokenizer is not the one that the manifest names.
+        """
+        digest = self.manifest.data.tokenizer
+        if digest is None:
+            check_vocabulary(BYTES, self.config.get_text_config().vocab_size, str(self.folder))
+            return BYTES
+        path = self.folder / TOKENIZER_FILE
+        converted = None if path.is_file() else _tokenizer_in(self.folder)
+        return converted or load_tokenizer(path, digest)
+
+    def files(self) -> dict[str, bytes]:
+        """Returns the small files beside the weights, by name."""
+        files = read_companions(self.folder)
+        tokenizer = self.tokenizer() if self.manifest.data.tokenizer else None
+        if isinstance(tokenizer, FileTokenizer):
+            files[TOKENIZER_FILE] = tokenizer.data
+        return files
+
+
+def open_checkpoint(folder: Path) -> Checkpoint:
+    """Opens the folder of a causal language model. Use the result in a `with` block.
+
+    Raises:
+        ConfigError: The folder holds no model that transformers knows.
+        IntegrityError: A file or a tensor is missing or damaged.
+    """
+    if not folder.is_dir():
+        raise ConfigError(
+            f"{folder} is no folder; give the folder of a Hugging Face model, "
+            "such as one that 'decentra pull' wrote"
+        )
+    return Checkpoint(folder)
+
+
+def continues_pretraining(folder: str | Path) -> bool:
+    """Whether a folder holds a mixture from a run from scratch, or from upcycling.
+
+    Merges, soups and slices inherit the recipe in the manifest of their first model.
+
+    Raises:
+        ConfigError: The card or config.json cannot be used.
+        IntegrityError: The card is damaged.
+    """
+    path = Path(folder).expanduser()
+    if not (path / CARD).is_file():
+        return False
+    if _manifest_in(read_json(path / CARD), path).recipe != "pretrain":
+        return False
+    return count_experts(without_values(config_of(path))) > 1
+
+
+def verify(folder: Path) -> dict[str, str]:
+    """Compares the weights files with the card.
+
+    Returns:
+        The sha256 of each file, by name.
+
+    Raises:
+        ConfigError: The folder has no card.
+        IntegrityError: A file is missing, was changed, or was added.
+    """
+    hashes = _hashes_in(read_json(folder / CARD))
+    for name, expected in hashes.items():
+        if not (folder / name).is_file():
+            raise IntegrityError(f"{folder / name} is missing, {CARD} names it")
+        digest = sha256_of(folder / name)
+        if digest != expected:
+            raise IntegrityError(
+                f"{folder / name} has sha256 {digest[:12]}, {CARD} says {expected[:12]}: "
+                "it was changed or damaged; pull the model again"
+            )
+    with Weights(folder) as weights:
+        unnamed = sorted(weights.files - hashes.keys())
+    if unnamed:
+        raise IntegrityError(
+            f"{folder}: its tensors would be read from {unnamed[0]}, which {CARD} does not name; "
+            "it was put there later"
+        )
+    return hashes
+
+
+def save_checkpoint(
+    folder: Path,
+    manifest: Manifest,
+    config: Any,
+    read: ReadTensor,
+    lineage: Mapping[str, Any],
+    files: Mapping[str, bytes] = {},
+    *,
+    named_like: Iterable[str] | None = None,
+) -> dict[str, Any]:
+    """Writes a new folder that transformers loads. It gets its name only once it is complete.
+
+    Args:
+        folder: Must not exist, or be empty.
+        manifest: For the card.
+        config: The model's configuration, which becomes config.json.
+        read: Returns each tensor of `tensor_shapes`, in the dtype in which it is to be written.
+        lineage: What the model was made of, with at least the key `made_by`.
+        files: The small files that go with the model, such as its tokenizer, by name.
+        named_like: The tensor names in another checkpoint, whose convention is kept.
+
+    Returns:
+        The card.
+
+    Raises:
+        ConfigError: The folder is not empty, or a tensor has the wrong shape.
+    """
+    check_target(folder)
+    shapes = tensor_shapes(without_values(config))
+
+    def read_checked(name: str) -> Tensor:
+        tensor = read(name).detach()
+        if tuple(tensor.shape) != shapes[name]:
+            raise ConfigError(f"{name}: expected shape {shapes[name]}, got {tuple(tensor.shape)}")
+        return tensor
+
+    vocab_size = config.get_text_config().vocab_size
+    reads_bytes = manifest.data.tokenizer is None and vocab_size <= MAX_BYTE_VOCAB
+    small_files = complete(files, reads_bytes=reads_bytes)
+    small_files[CONFIG] = without_code(CONFIG, config.to_json_string().encode())
+    small_files[README] = _readme(manifest, config, lineage).encode()
+
+    folder.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix=f".{folder.name}.", dir=folder.parent) as temporary:
+        draft = Path(temporary) / "draft"
+        draft.mkdir()
+        card = {
+            "manifest": json.loads(manifest.canonical_bytes()),
+            "files": write_model(draft, config, read_checked, named_like=named_like),
+            "lineage": dict(lineage),
+        }
+        small_files[CARD] = json.dumps(card, indent=1).encode()
+        for name, data in small_files.items():
+            (draft / name).parent.mkdir(exist_ok=True)
+            (draft / name).write_bytes(data)
+        if folder.exists():
+            folder.rmdir()  # it is empty
+        draft.rename(folder)
+    return card
+
+
+def check_target(folder: Path) -> None:
+    """Raises ConfigError if writing a model to `folder` would overwrite anything."""
+    is_empty = folder.is_dir() and not any(folder.iterdir())
+    if folder.is_symlink() or (folder.exists() and not is_empty):
+        raise ConfigError(
+            f"{folder} is there already; nothing is written over: "
+            "give a new folder, or remove that one"
+        )
+
+
+def _manifest_in(card: Mapping[str, Any], folder: Path) -> Manifest:
+    return manifest_from_bytes(json.dumps(card.get("manifest")).encode(), str(folder / CARD))
+
+
+def _default_manifest(folder: Path, config: Any) -> Manifest:
+    tokenizer = _tokenizer_in(folder)
+    seq_len = DataSpec().seq_len
+    num_positions = getattr(config.get_text_config(), "max_position_embeddings", None) or seq_len
+    data = DataSpec(
+        seq_len=max(2, min(seq_len, num_positions)),
+        tokenizer=None if tokenizer is None else tokenizer.digest,
+    )
+    return Manifest(
+        name=folder.resolve().name[:64] or "model",
+        recipe="finetune",
+        data=data,
+        train=TrainSpec(lr=TUNING_LR),
+        licence="unknown",
+    )
+
+
+def _tokenizer_in(folder: Path) -> FileTokenizer | None:
+    """Returns the folder's tokenizer. transformers converts the formats before tokenizer.json."""
+    if (folder / TOKENIZER_FILE).is_file():
+        return load_tokenizer(folder / TOKENIZER_FILE)
+    if not any((folder / name).is_file() for name in OLDER_TOKENIZERS):
+        return None
+    from transformers import AutoTokenizer
+
+    try:
+        loaded = AutoTokenizer.from_pretrained(
+            folder, local_files_only=True, trust_remote_code=False
+        )
+        return FileTokenizer(loaded.backend_tokenizer.to_str().encode(), str(folder))
+    except Exception:  # a library may be missing; commands that read text ask for a tokenizer.json
+        return None
+
+
+def _hashes_in(card: Mapping[str, Any]) -> dict[str, str]:
+    files = card.get("files")
+    if not isinstance(files, dict):
+        return {}
+    outside = [name for name in files if Path(name).name != name]
+    if outside:
+        raise IntegrityError(f"{CARD} names {outside[0][:60]!r}, which is no file of its folder")
+    return {name: str(digest) for name, digest in files.items()}
+
+
+def _readme(manifest: Manifest, config: Any, lineage: Mapping[str, Any]) -> str:
+    """Returns the model card for the Hugging Face Hub."""
+    licence = "other" if manifest.licence == "unknown" else manifest.licence.lower()
+    steps = [*reversed(lineage.get("steps_before", ())), lineage]
+    history = ", ".join(str(step["made_by"]) for step in steps if step.get("made_by"))
+    lines = [
+        "---",
+        f"license: {licence}",
+        "library_name: transformers",
+        "tags: [decentra]",
+        "---",
+        "",
+        f"# {manifest.name}",
+        "",
+        manifest.description or "Made with decentra.",
+        "",
+        f"A model of type `{config.model_type}`; `config.json` has its shape.",
+        "",
+        f"How it was made, in order: {history}. `{CARD}` has the details.",
+        "",
+    ]
+    return "\n".join(lines)

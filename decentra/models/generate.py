@@ -1,0 +1,67 @@
+"""Continues a text with transformers' `generate`, also beyond the positions that a model has.
+
+Shapes: T tokens of the text so far, N new tokens.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from decentra.models.evaluate import check_tokens
+
+
+def max_positions(config: Any) -> int | None:
+    """Returns how many tokens a model reads at most; None if it has no such limit."""
+    limit = getattr(config.get_text_config(), "max_position_embeddings", None)
+    return limit if isinstance(limit, int) and limit > 1 else None
+
+
+def generate(
+    model: Any,
+    prompt_T: Tensor,
+    num_tokens: int,
+    *,
+    temperature: float,
+    top_k: int | None,
+) -> Tensor:
+    """Returns up to `num_tokens` new tokens, int64 [N]. An EOS token ends them earlier.
+
+    When the text fills the model's positions, the model goes on from the last half of them.
+
+    Args:
+        model: A causal language model of transformers.
+        prompt_T: int64 [T], at least one token.
+        num_tokens: The most tokens to add.
+        temperature: 0 always takes the likeliest token.
+        top_k: Sample from this many of the likeliest tokens. None: from all.
+
+    Raises:
+        ConfigError: The model has no embedding for a token of the prompt.
+    """
+    check_tokens(model, prompt_T)
+    sampling: dict[str, Any] = {"do_sample": False}
+    if temperature:
+        sampling = {"do_sample": True, "temperature": temperature, "top_k": top_k or 0}
+    eos = model.generation_config.eos_token_id
+    eos_tokens = eos if isinstance(eos, list) else [eos]
+    length = len(prompt_T) + num_tokens
+    limit = max_positions(model.config) or length
+
+    text_T = prompt_T.to(model.device)
+    while len(text_T) < length:
+        context_T = text_T if len(text_T) < limit else text_T[-(limit // 2) :]
+        num_wanted = min(length - len(text_T), limit - len(context_T))
+        output_1T = model.generate(
+            input_ids=context_T[None],
+            attention_mask=torch.ones_like(context_T[None]),
+            max_new_tokens=num_wanted,
+            **sampling,
+        )
+        new_N = output_1T[0, len(context_T) :]
+        text_T = torch.cat([text_T, new_N])
+        if len(new_N) < num_wanted or int(new_N[-1]) in eos_tokens:
+            break
+    return text_T[len(prompt_T) :].cpu()

@@ -1,0 +1,106 @@
+"""The inner optimizer of runs from scratch: torch's AdamW, with nearly orthogonal steps.
+
+Shapes: B blocks that are processed together, R rows of a block, N its columns.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from decentra.config import TrainSpec
+from decentra.delta.merge import is_hidden, orthogonalised
+
+# These three were chosen in trials: tests/bench/LOG.md, 22 December 2026.
+PERIOD_STEPS = 4
+STRETCH = 2.5
+BLOCK_ROWS = 32
+CPU_BATCH_ELEMENTS = 1 << 16  # few enough to stay in the cache
+DEVICE_BATCH_ELEMENTS = 1 << 22
+
+
+class _Block(NamedTuple):
+    """Some rows of a matrix, with their state in AdamW."""
+
+    num_steps: Tensor
+    weights_RN: Tensor
+    mean_RN: Tensor
+    square_RN: Tensor
+
+
+def make_optimizer(model: nn.Module, train: TrainSpec, *, is_orthogonal: bool) -> torch.optim.AdamW:
+    """Returns AdamW (arXiv 1711.05101) for all parameters that have `requires_grad`.
+
+    That includes frozen experts, which get state only once they have a gradient. Matrices decay;
+    norms and biases do not.
+
+    Args:
+        model: The model to train.
+        train: The rate, the betas and the decay.
+        is_orthogonal: Add `BlockOrthogonalizer` to each step.
+    """
+    trainable = {name: value for name, value in model.named_parameters() if value.requires_grad}
+    matrices = {name: value for name, value in trainable.items() if value.ndim >= 2}
+    vectors = [value for value in trainable.values() if value.ndim < 2]
+    groups = [
+        {"params": list(matrices.values()), "weight_decay": train.weight_decay},
+        {"params": vectors, "weight_decay": 0.0},
+    ]
+    optimizer = torch.optim.AdamW(groups, train.lr, (train.beta1, train.beta2), fused=True)
+    if is_orthogonal:
+        optimizer.register_step_post_hook(BlockOrthogonalizer(matrices))
+    return optimizer
+
+
+class BlockOrthogonalizer:
+    """A hook after the step of AdamW that makes the steps of hidden matrices nearly orthogonal.
+
+    It replaces a matrix's last `PERIOD_STEPS` steps, as the moments estimate them, by an orthogonal
+    step that is `STRETCH` times as long. Muon (kellerjordan.github.io/posts/muon) orthogonalises
+    whole matrices in every step. Here matrices take turns, in blocks of `BLOCK_ROWS`, so the cost
+    of a parameter does not grow with the width of the model.
+
+    Args:
+        matrices: The matrices of the optimizer's first group, by name.
+    """
+
+    def __init__(self, matrices: dict[str, nn.Parameter]) -> None:
+        self._matrices = list(matrices.items())
+        self._num_steps = 0
+
+    @torch.no_grad()
+    def __call__(self, optimizer: torch.optim.Optimizer, *_step_arguments: object) -> None:
+        self._num_steps += 1
+        blocks_by_shape = defaultdict[torch.Size, list[_Block]](list)
+        for name, matrix in self._matrices[self._num_steps % PERIOD_STEPS :: PERIOD_STEPS]:
+            if matrix.grad is not None and is_hidden(name, matrix.shape):
+                for block in _blocks(matrix, optimizer.state[matrix]):
+                    blocks_by_shape[block.weights_RN.shape].append(block)
+
+        for shape, blocks in blocks_by_shape.items():
+            is_on_cpu = blocks[0].weights_RN.is_cpu
+            batch_elements = CPU_BATCH_ELEMENTS if is_on_cpu else DEVICE_BATCH_ELEMENTS
+            batch_size = max(1, batch_elements // shape.numel())
+            for first in range(0, len(blocks), batch_size):
+                _orthogonalize(blocks[first : first + batch_size], optimizer.param_groups[0])
+
+
+def _blocks(matrix: Tensor, state: dict[str, Tensor]) -> list[_Block]:
+    tensors = (matrix.data, state["exp_avg"], state["exp_avg_sq"])
+    pieces = (torch.split(tensor, BLOCK_ROWS) for tensor in tensors)
+    return [_Block(state["step"], *rows) for rows in zip(*pieces, strict=True)]
+
+
+def _orthogonalize(blocks: list[_Block], group: dict[str, Any]) -> None:
+    beta1, beta2 = group["betas"]
+    num_steps_B11 = torch.stack([block.num_steps for block in blocks])[:, None, None]
+    bias_correction_B11 = (1 - beta2**num_steps_B11).sqrt() / (1 - beta1**num_steps_B11)
+    mean_BRN = torch.stack([block.mean_RN for block in blocks])
+    root_BRN = torch.stack([block.square_RN for block in blocks]).sqrt_().add_(group["eps"])
+    step_BRN = mean_BRN.mul_(bias_correction_B11).div_(root_BRN)
+    change_BRN = orthogonalised(step_BRN, 2).mul_(STRETCH).sub_(step_BRN)
+    for block, change_RN in zip(blocks, change_BRN, strict=True):
+        block.weights_RN.sub_(change_RN, alpha=group["lr"] * PERIOD_STEPS)

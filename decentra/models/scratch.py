@@ -1,0 +1,194 @@
+"""A model that is trained from scratch: its default shape, first weights and training loss.
+
+Shapes: B batch, T tokens, V vocabulary, D hidden, E experts, N = B * T.
+"""
+
+from __future__ import annotations
+
+import difflib
+import json
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
+from math import sqrt
+from typing import Any, NamedTuple
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from decentra.config import TrainSpec
+from decentra.delta.merge import is_hidden, is_router
+from decentra.errors import ConfigError
+from decentra.hf.pretrained import check_generates, config_from_bytes, without_values
+from decentra.models.building import CPU, EXACT, build_empty, write_tensor
+from decentra.models.checkpoints import tensor_shapes
+from decentra.models.frozen import Storage
+from decentra.modular.parts import seeded
+
+# A Qwen3-MoE of 1.45 M parameters that reads bytes.
+DEFAULT_CONFIG: Mapping[str, Any] = {
+    "model_type": "qwen3_moe",
+    "vocab_size": 256,
+    "hidden_size": 128,
+    "num_hidden_layers": 4,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+    "head_dim": 32,
+    "moe_intermediate_size": 96,
+    "num_experts": 8,
+    "num_experts_per_tok": 2,
+    "norm_topk_prob": True,
+    "max_position_embeddings": 1024,
+    "router_aux_loss_coef": 0.01,
+}
+# The standard deviation of a hidden matrix, in units of 1 / sqrt(inputs). It was the best of
+# those tried: tests/bench/LOG.md, 17 December 2026.
+HIDDEN_SCALE = 0.5
+EARLY_EXIT_WEIGHT = 0.5
+
+
+def make_config(values: Mapping[str, Any]) -> Any:
+    """Returns the configuration of transformers for a run's `model.config`.
+
+    Args:
+        values: A whole config.json if it has a `model_type`; else changes to `DEFAULT_CONFIG`.
+
+    Raises:
+        ConfigError: transformers has no such model, or it is not a causal language model.
+    """
+    from transformers import CONFIG_MAPPING
+
+    if "model_type" not in values:
+        check_keys(DEFAULT_CONFIG, values)
+        values = {**DEFAULT_CONFIG, **values}
+    model_type = str(values["model_type"])
+    if model_type not in CONFIG_MAPPING:
+        raise ConfigError(f"model.config: transformers has no model_type {model_type!r:.60}")
+    config = config_from_bytes(json.dumps(values).encode())
+    if not getattr(config, "is_encoder_decoder", False):
+        config = config.get_text_config()  # text trains no other part of a multimodal model
+    check_generates(config)
+    config.architectures = [type(without_values(config)).__name__]
+    config.dtype = torch.float32
+    return config
+
+
+def check_keys(config: Mapping[str, Any], changes: Iterable[str]) -> None:
+    """Raises ConfigError for a key that neither this config.json nor its class has.
+
+    transformers accepts any key, so a misspelled one would silently change nothing.
+    """
+    defaults = config_from_bytes(json.dumps(dict(config)).encode())
+    known = {*config, *defaults.to_dict(), *defaults.attribute_map}
+    for key in sorted(set(changes) - known):
+        near = difflib.get_close_matches(key, known, n=1)
+        hint = f"did you mean '{near[0]}'?" if near else f"see {type(defaults).__name__}"
+        raise ConfigError(f"unknown key 'model.config.{key:.60}'; {hint}")
+
+
+def build_model(
+    config: Any, seed: int, storage: Storage = EXACT, device: torch.device = CPU
+) -> Any:
+    """Returns a model with its first weights, which follow from `seed`. Its experts are frozen.
+
+    `decentra.Swarm` unfreezes a peer's own experts; outside a run, `unfreeze_experts` does.
+    """
+    model = build_empty(config, storage, device=device)
+    for module in model.modules():
+        module._is_hf_initialized = False
+    for parameter in model.parameters():
+        parameter._is_hf_initialized = False
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(seed)
+        model.initialize_weights()  # for norms, biases and whatever else a family has
+    for name, shape in tensor_shapes(without_values(config)).items():
+        std = _standard_deviation(model, name, shape)
+        if std is not None:
+            values = torch.empty(shape).normal_(0.0, std, generator=seeded(seed, name))
+            write_tensor(model, name, values)
+    return model
+
+
+def _standard_deviation(model: Any, name: str, shape: tuple[int, ...]) -> float | None:
+    """Returns that of a matrix's first values; None where transformers' values stay."""
+    path, _, key = name.rpartition(".")
+    if len(shape) != 2 or key != "weight":
+        return None
+    owner = model.get_submodule(path)
+    config = model.config.get_text_config()
+    num_inputs = shape[1]
+    if owner is model.get_input_embeddings():
+        is_also_head = owner.weight is model.get_output_embeddings().weight
+        return 1.0 / sqrt(num_inputs) if is_also_head else sqrt(num_inputs) / 128
+    if owner is model.get_output_embeddings() or is_router(name):
+        return 1.0 / sqrt(num_inputs)
+    if not is_hidden(name, shape):
+        return None
+    writes_residual_stream = path.endswith(("o_proj", "down_proj"))
+    depth = 2 * config.num_hidden_layers if writes_residual_stream else 1
+    return HIDDEN_SCALE / sqrt(num_inputs * depth)
+
+
+class Loss(NamedTuple):
+    """`total` is differentiated; `cross_entropy`, in nats per token, is what people read."""
+
+    total: Tensor
+    cross_entropy: Tensor
+
+
+def has_router_losses(config: Any) -> bool:
+    """Whether transformers returns this model's router logits, and a balancing loss."""
+    return hasattr(config.get_text_config(), "output_router_logits")
+
+
+def training_loss(model: Any, tokens_BT1: Tensor, train: TrainSpec) -> Loss:
+    """Returns the next-token loss, and with it the weighted auxiliary losses.
+
+    These are the balancing loss (arXiv 2101.03961, eq. 4-6) with the configuration's
+    `router_aux_loss_coef`, the router z-loss (arXiv 2202.08906, eq. 5), and with `train.elastic`
+    the loss of an answer from a random earlier layer (arXiv 2404.16710, section 4.1.2).
+
+    Args:
+        model: A causal language model of transformers.
+        tokens_BT1: Windows of text, int64 [B, T + 1].
+        train: The run's settings.
+    """
+    config = model.config.get_text_config()
+    targets_N = tokens_BT1[:, 1:].flatten()
+    options = {"output_router_logits": True} if has_router_losses(config) else {}
+    exits_early = train.elastic and config.num_hidden_layers > 1
+    with _early_exit(model) if exits_early else nullcontext():
+        output = model(tokens_BT1[:, :-1], use_cache=False, **options)
+
+    # In fp32 whatever autocast chose: bf16 would round the loss that people compare.
+    last_NV, *early = output.logits.float().flatten(0, 1).split(len(targets_N))
+    cross_entropy = F.cross_entropy(last_NV, targets_N)
+    total = cross_entropy
+    for early_NV in early:
+        total = total + EARLY_EXIT_WEIGHT * F.cross_entropy(early_NV, targets_N)
+    if getattr(output, "aux_loss", None) is not None:
+        total = total + getattr(config, "router_aux_loss_coef", 0.0) * output.aux_loss
+    if getattr(output, "router_logits", None):
+        logits_NE = torch.cat([logits.flatten(0, -2) for logits in output.router_logits])
+        total = total + train.z_loss_weight * logits_NE.float().logsumexp(-1).square().mean()
+    return Loss(total, cross_entropy)
+
+
+@contextmanager
+def _early_exit(model: Any) -> Iterator[None]:
+    """Appends the hidden states after a random layer to the batch that leaves the last layer.
+
+    So the model applies its own final norm, head and scaling to both, whatever its family.
+    """
+    layers: nn.ModuleList = model.get_decoder().layers
+    exit_layer = layers[int(torch.randint(len(layers) - 1, ()))]
+    kept: list[Tensor] = []
+
+    def keep(_layer: nn.Module, _inputs: object, hidden_BTD: Tensor) -> None:
+        kept.append(hidden_BTD)
+
+    def append(_layer: nn.Module, _inputs: object, hidden_BTD: Tensor) -> Tensor:
+        return torch.cat([hidden_BTD, *kept])
+
+    with exit_layer.register_forward_hook(keep), layers[-1].register_forward_hook(append):
+        yield

@@ -1,0 +1,80 @@
+"""Counts what a model is made of, for the forecast of a peer's memory. It needs no values."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from torch import nn
+
+from decentra.config import ModelSize
+from decentra.ids import TRUNK, ModuleId, expert_module
+from decentra.models.experts import fused_modules, projection_names
+
+# The names that configurations have for the number of experts of a token.
+_TOP_K_KEYS = ("num_experts_per_tok", "top_k_experts", "moe_topk", "moe_k", "moe_top_k")
+USUAL_TOP_K = 8
+# A layer has two norms, and each keeps its input and its result for the backward pass.
+NORM_COPIES = 4
+
+
+def size_of(skeleton: Any, *, with_experts: bool = True) -> ModelSize:
+    """Returns the size of a model of transformers.
+
+    Args:
+        skeleton: The model with its fused experts, usually on the meta device.
+        with_experts: Whether `Experts` will take their place. If not, they count as dense.
+    """
+    config = skeleton.config.get_text_config()
+    vocab_size, hidden_size = skeleton.get_input_embeddings().weight.shape
+    num_layers = getattr(config, "num_hidden_layers", 1)
+    head = skeleton.get_output_embeddings()
+    linear_weights = [
+        module.weight
+        for module in skeleton.modules()
+        if module is not head and type(module).__name__ in ("Linear", "Conv1D")
+    ]
+    fused = list(fused_modules(skeleton).values())
+    expert_parameters = sum(map(_own_parameters, fused)) if with_experts else 0
+
+    top_k = next((getattr(config, key) for key in _TOP_K_KEYS if hasattr(config, key)), None)
+    top_k = top_k if isinstance(top_k, int) else USUAL_TOP_K
+    # A product keeps about its input and its output.
+    activations = sum(sum(weight.shape) for weight in linear_weights)
+    for module in fused:
+        matrices = [getattr(module, name) for name in projection_names(module)]
+        activations += top_k * sum(sum(matrix.shape[1:]) for matrix in matrices)
+
+    return ModelSize(
+        dense_parameters=sum(value.numel() for value in skeleton.parameters()) - expert_parameters,
+        quantizable_parameters=sum(weight.numel() for weight in linear_weights),
+        expert_parameters=expert_parameters,
+        num_layers=num_layers,
+        hidden_size=hidden_size,
+        vocab_size=vocab_size,
+        layer_activations=activations // num_layers + NORM_COPIES * hidden_size,
+    )
+
+
+def _own_parameters(module: nn.Module) -> int:
+    return sum(parameter.numel() for parameter in module.parameters(recurse=False))
+
+
+def modules_of(skeleton: Any, names: Iterable[str]) -> dict[str, ModuleId]:
+    """Returns the module of each tensor: its expert, or the shared parameters.
+
+    Args:
+        skeleton: The model with its fused experts.
+        names: Of tensors in the same model with `Experts`.
+    """
+    expert_paths = {
+        f"{path}.{number}.{projection}": expert_module(number)
+        for path, fused in fused_modules(skeleton).items()
+        for number in range(len(fused.down_proj))
+        for projection in projection_names(fused)
+    }
+    modules = {}
+    for name in names:
+        path = name.rpartition(".")[0].removesuffix(".lora")
+        modules[name] = expert_paths.get(path, TRUNK)
+    return modules

@@ -1,0 +1,85 @@
+"""Which experts `pull --without` sets back, and what else is lost with them. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from decentra.errors import ConfigError
+from decentra.ids import name_experts, short
+from decentra.protocol.events import Share
+
+
+@dataclass(frozen=True)
+class Removal:
+    """The experts of some peers, to be set back to those of the base model.
+
+    Attributes:
+        peers: Their names.
+        experts: Their experts.
+        also_lost: For each other peer that trained some of these experts: which ones.
+        has_shared_weights: The peers also trained weights of all, which stay as they are.
+    """
+
+    peers: tuple[str, ...]
+    experts: tuple[int, ...]
+    also_lost: dict[str, tuple[int, ...]]
+    has_shared_weights: bool
+
+    def describe(self) -> str:
+        """Says what the model has lost, and what it may still know."""
+        names = " and ".join(self.peers)
+        lines = [
+            f"without {names}: the base model's weights are back in {name_experts(self.experts)}"
+        ]
+        for name, experts in self.also_lost.items():
+            lines.append(f"what {name} trained in {name_experts(experts)} is lost as well")
+        if self.has_shared_weights:
+            lines.append(f"the weights that all peers trained still hold data of {names}")
+        lines.append(
+            "this is no exact unlearning: the other peers trained beside those experts, "
+            "and may have adapted to what they held"
+        )
+        return "\n".join(lines)
+
+
+def plan_removal(
+    shares: Sequence[Share], names: Sequence[str], *, has_shared_weights: bool
+) -> Removal:
+    """Returns what is set back for these peers.
+
+    Args:
+        shares: Those of all owners in the run.
+        names: Each is a peer's name, its id, or the end of its id that `status` shows.
+        has_shared_weights: Whether the run also trains weights outside the experts.
+
+    Raises:
+        ConfigError: A name is that of no owner, or of several.
+    """
+    removed = list(dict.fromkeys(_find(shares, name) for name in names))
+    experts = {expert for share in removed for expert in share.experts}
+    also_lost = {
+        _label(shares, share): tuple(sorted(experts.intersection(share.experts)))
+        for share in shares
+        if share not in removed and experts.intersection(share.experts)
+    }
+    peers = tuple(_label(shares, share) for share in removed)
+    return Removal(peers, tuple(sorted(experts)), also_lost, has_shared_weights)
+
+
+def _find(shares: Sequence[Share], name: str) -> Share:
+    """Ids come first, so that a peer cannot hide another one by taking its id as a name."""
+    by_id = [share for share in shares if name in (share.peer, short(share.peer))]
+    matches = by_id or [share for share in shares if share.name == name]
+    if len(matches) == 1:
+        return matches[0]
+    if matches:
+        ids = ", ".join(short(share.peer) for share in matches)
+        raise ConfigError(f"--without {name}: several peers have this name; give one of {ids}")
+    owners = ", ".join(_label(shares, share) for share in shares) or "none yet"
+    raise ConfigError(f"--without {name:.80}: no peer of this name owns experts; owners: {owners}")
+
+
+def _label(shares: Sequence[Share], share: Share) -> str:
+    is_unique = sum(other.name == share.name for other in shares) == 1
+    return share.name if is_unique else f"{share.name} ({short(share.peer)})"

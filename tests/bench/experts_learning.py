@@ -1,0 +1,192 @@
+"""What a share of the experts learns beside all experts, and beside an adapter on attention.
+
+Four peers in one process each translate into one language of the system's gettext catalogues. They
+take turns on one copy of the model in 32 bits; there is no codec and no delay. Run it with
+`python -m tests.bench.experts --learning`.
+
+Shapes: B rows, T tokens, E experts.
+"""
+
+from __future__ import annotations
+
+import gettext
+import json
+import random
+import sys
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from transformers import AutoTokenizer
+
+from decentra.hf.pretrained import folder_of, without_values
+from decentra.models.adapters import adapter_config, add_adapters
+from decentra.models.building import build_empty, load_tensors
+from decentra.models.checkpoints import ModelFiles
+from decentra.models.experts import Experts
+
+LANGUAGES = {"pl": "Polish", "fi": "Finnish", "sv": "Swedish", "hu": "Hungarian"}
+ARMS = ("share", "all experts", "share by use", "attention")
+RATES = (1e-3, 5e-4)
+RANK = 16
+NUM_ROUNDS = 4
+INNER_STEPS = 4
+BATCH_SIZE = 4
+NUM_HELD_OUT = 32
+NUM_ROUTED_ROWS = 32  # from which the use of the experts is counted
+OUTER_RATE = 2  # as in a run: a tensor moves by the sum of two of its trainers at most
+
+Parameters = dict[str, nn.Parameter]
+
+
+class Row(NamedTuple):
+    prompt: list[int]
+    answer: list[int]
+
+
+def translations(tokenizer: Any, code: str) -> list[Row]:
+    """Returns short messages of the system's programs with their translations, shuffled."""
+    pairs = {}
+    for path in sorted(Path(f"/usr/share/locale/{code}/LC_MESSAGES").glob("*.mo")):
+        if path.name.startswith("iso"):  # lists of countries and languages
+            continue
+        with path.open("rb") as file:
+            catalogue = gettext.GNUTranslations(file)._catalog
+        for english, answer in catalogue.items():
+            if not isinstance(english, str):  # a plural form
+                continue
+            is_plain = (english + answer).replace(" ", "").isalpha()
+            if is_plain and 18 < len(english) < 32 and len(answer) < 40:
+                pairs[english] = answer
+    rows = [
+        Row(
+            tokenizer(f"English: {english}\n{LANGUAGES[code]}:").input_ids,
+            tokenizer(f" {answer}\n").input_ids,
+        )
+        for english, answer in sorted(pairs.items())
+    ]
+    random.Random(code).shuffle(rows)
+    return rows
+
+
+def answer_loss(model: Any, rows: Sequence[Row]) -> Tensor:
+    """Returns the mean loss of the answers' tokens, in nats."""
+    length = max(len(row.prompt) + len(row.answer) for row in rows)
+    tokens_BT = torch.zeros(len(rows), length, dtype=torch.int64)
+    labels_BT = torch.full_like(tokens_BT, -100)
+    for number, (prompt, answer) in enumerate(rows):
+        end = len(prompt) + len(answer)
+        tokens_BT[number, :end] = torch.tensor(prompt + answer)
+        labels_BT[number, len(prompt) : end] = torch.tensor(answer)
+    return model(tokens_BT, labels=labels_BT, use_cache=False).loss
+
+
+def experts_by_use(model: Any, rows: Sequence[Row], count: int) -> list[str]:
+    """Returns the experts that the router uses most in each layer (ESFT, arXiv 2407.01906)."""
+    layers = {name: module for name, module in model.named_modules() if isinstance(module, Experts)}
+    for layer in layers.values():
+        layer.num_tokens_E = [0] * layer.num_experts
+    model.train()
+    with torch.no_grad():
+        for row in rows:  # one at a time, so that no padding is counted
+            answer_loss(model, [row])
+    return [
+        f"{name}.{expert}."
+        for name, layer in layers.items()
+        for expert in torch.tensor(layer.num_tokens_E).topk(count).indices.tolist()
+    ]
+
+
+def trained_by_peers(model: Any, arm: str, data: Sequence[Sequence[Row]]) -> list[Parameters]:
+    """Returns the parameters that each peer trains in this arm."""
+    adapters = {name: value for name, value in model.named_parameters() if name.endswith("lora.B")}
+    share = model.config.num_local_experts // len(data)
+    trained = []
+    for peer, rows in enumerate(data):
+        if arm == "attention":
+            marks = [".self_attn."]
+        elif arm == "all experts":
+            marks = [".experts."]
+        elif arm == "share":
+            marks = [f".experts.{expert}." for expert in range(peer * share, (peer + 1) * share)]
+        else:
+            marks = experts_by_use(model, rows[:NUM_ROUTED_ROWS], share)
+        names = [name for name in adapters if any(mark in name for mark in marks)]
+        trained.append({name: adapters[name] for name in names})
+    return trained
+
+
+def train(model: Any, peers: list[Parameters], data: Sequence[Sequence[Row]], rate: float) -> None:
+    """Trains from adapters that are zero, and leaves the result in the model."""
+    optimizers = [torch.optim.AdamW(own.values(), rate, weight_decay=0.0) for own in peers]
+    num_trainers = Counter(name for own in peers for name in own)
+    for round_number in range(NUM_ROUNDS):
+        deltas = []
+        for own, rows, optimizer in zip(peers, data, optimizers, strict=True):
+            first = round_number * INNER_STEPS * BATCH_SIZE
+            deltas.append(inner_steps(model, own, rows[first:], optimizer))
+        for own, delta in zip(peers, deltas, strict=True):
+            for name, parameter in own.items():
+                parameter.data += delta[name] * min(1.0, OUTER_RATE / num_trainers[name])
+
+
+def inner_steps(
+    model: Any, own: Parameters, rows: Sequence[Row], optimizer: torch.optim.Optimizer
+) -> dict[str, Tensor]:
+    """Returns one peer's delta, and sets its parameters back."""
+    for name, parameter in model.named_parameters():
+        parameter.requires_grad_(name in own)
+    before = {name: parameter.detach().clone() for name, parameter in own.items()}
+    for step in range(INNER_STEPS):
+        answer_loss(model, rows[step * BATCH_SIZE : (step + 1) * BATCH_SIZE]).backward()
+        nn.utils.clip_grad_norm_(own.values(), 1.0)
+        optimizer.step()
+        optimizer.zero_grad()
+    delta = {name: parameter.detach() - before[name] for name, parameter in own.items()}
+    for name, parameter in own.items():
+        parameter.data.copy_(before[name])
+    return delta
+
+
+def measure(model_name: str, rates: Sequence[float] = RATES) -> dict[str, Any]:
+    """Returns, for each arm and rate, the gain in held-out loss and the loss on other text."""
+    folder, _ = folder_of(model_name, with_weights=True)
+    with ModelFiles(folder) as files:
+        model = build_empty(files.config)
+        load_tensors(model, files.shapes, files)
+    add_adapters(model, adapter_config(without_values(files.config), RANK, with_attention=True))
+    tokenizer = AutoTokenizer.from_pretrained(folder)
+    languages = [translations(tokenizer, code) for code in LANGUAGES]
+    held_out = [rows[:NUM_HELD_OUT] for rows in languages]
+    data = [rows[NUM_HELD_OUT:] for rows in languages]
+    python_code = tokenizer(Path(json.__file__).read_text()).input_ids[:192]
+
+    @torch.no_grad()
+    def losses() -> tuple[float, float]:
+        own = sum(float(answer_loss(model, rows)) for rows in held_out) / len(held_out)
+        return own, float(answer_loss(model, [Row(python_code[:1], python_code[1:])]))
+
+    first, first_other = losses()
+    results = []
+    for arm in ARMS:
+        peers = trained_by_peers(model, arm, data)
+        for rate in rates:
+            train(model, peers, data, rate)
+            loss, other = losses()
+            results.append(
+                {
+                    "arm": arm,
+                    "rate": rate,
+                    "trained_values": sum(value.numel() for value in peers[0].values()),
+                    "gain": round(first - loss, 3),
+                    "forgetting": round(other - first_other, 3),
+                }
+            )
+            print(results[-1], file=sys.stderr, flush=True)
+            for own in peers:
+                for parameter in own.values():
+                    parameter.data.zero_()
+    return {"rows": results, "first_loss": first, "first_loss_on_other_text": first_other}

@@ -1,0 +1,112 @@
+"""What `decentra init` computes for three real mixtures, from their configurations alone.
+
+It prints the table of `docs/experts.md`. Run it with `python -m tests.bench.experts --needs`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import torch
+from transformers import AutoConfig
+
+from decentra.config import Manifest
+from decentra.doctor.forecast import Workload, needs, peer_memory
+from decentra.hf.pretrained import ADAPTER, without_values
+from decentra.models.adapters import adapter_config
+from decentra.models.size import modules_of, size_of
+from decentra.runs.create import FirstWeights, describe, draft_of
+from decentra.training.create_mixture import (
+    ADAPTER_DEFAULTS,
+    DEFAULT_NUM_PEERS,
+    RANK,
+    adapter_shapes,
+)
+
+# The shapes in the config.json of each model on the Hugging Face Hub.
+MODELS: dict[str, dict[str, Any]] = {
+    "Granite 3.1 1B-A400M": {
+        "model_type": "granitemoe",
+        "vocab_size": 49155,
+        "hidden_size": 1024,
+        "intermediate_size": 512,
+        "num_hidden_layers": 24,
+        "num_attention_heads": 16,
+        "num_key_value_heads": 8,
+        "num_local_experts": 32,
+        "num_experts_per_tok": 8,
+        "tie_word_embeddings": True,
+    },
+    "OLMoE 1B-7B": {
+        "model_type": "olmoe",
+        "vocab_size": 50304,
+        "hidden_size": 2048,
+        "intermediate_size": 1024,
+        "num_hidden_layers": 16,
+        "num_attention_heads": 16,
+        "num_experts": 64,
+        "num_experts_per_tok": 8,
+    },
+    "Qwen3-30B-A3B": {
+        "model_type": "qwen3_moe",
+        "vocab_size": 151936,
+        "hidden_size": 2048,
+        "moe_intermediate_size": 768,
+        "num_hidden_layers": 48,
+        "num_attention_heads": 32,
+        "num_key_value_heads": 4,
+        "head_dim": 128,
+        "num_experts": 128,
+        "num_experts_per_tok": 8,
+    },
+}
+
+
+def adapter_run(name: str) -> Manifest:
+    """Returns the manifest of a run with the default settings, without writing the run."""
+    config = AutoConfig.for_model(**MODELS[name])
+    skeleton = without_values(config)
+    shapes = adapter_shapes(config, adapter_config(skeleton, RANK))
+    weights = FirstWeights(shapes, modules_of(skeleton, shapes), lambda _: torch.empty(0))
+    rules = Manifest(name="needs", recipe="finetune", sft={}, files={ADAPTER: ()})
+    draft = draft_of(rules, [*ADAPTER_DEFAULTS, f"placement.num_shares={DEFAULT_NUM_PEERS}"], [])
+    return describe(draft, weights, size_of(skeleton))[0]
+
+
+def figures_of(manifest: Manifest) -> dict[str, str]:
+    size = manifest.model.size
+    on_cpu = Workload(manifest.experts_per_peer, step_tokens=256, bits=4)
+    on_gpu = replace(on_cpu, step_tokens=2048, is_checkpointed=True, has_accelerator=True)
+    need = needs(manifest)
+
+    def memory(workload: Workload) -> str:
+        needed = peer_memory(manifest, workload)
+        host = f"{needed.host_bytes / 2**30:.1f}"
+        if not workload.has_accelerator:
+            return f"{host} GiB"
+        return f"{needed.device_bytes / 2**30:.1f} + {host} GiB"
+
+    return {
+        "parameters": f"{(size.dense_parameters + size.expert_parameters) / 1e9:.1f} B",
+        "experts of a peer": f"{manifest.experts_per_peer} of {manifest.model.num_experts}",
+        "peer, CPU, 256 tokens, 16 bits": memory(replace(on_cpu, bits=16)),
+        "the same in 4 bits": memory(on_cpu),
+        "peer, GPU + RAM, 2,048 tokens, 16 bits": memory(replace(on_gpu, bits=16)),
+        "the same on a GPU in 4 bits": memory(on_gpu),
+        "the same with frozen experts in RAM": memory(replace(on_gpu, place="host")),
+        "peer, disk beside the base model": f"{need['disk_bytes'] / 1e9:.1f} GB",
+        "peer, first download from the host": f"{need['first_download_bytes'] / 1e6:.0f} MB",
+        "peer, sent in a round": f"{need['up_bytes_per_round'] / 1e6:.1f} MB",
+        "peer and host, received in a round": f"{need['down_bytes_per_round'] / 1e6:.1f} MB",
+        "host, memory": f"{need['host_memory_bytes'] / 2**30:.1f} GiB",
+        "host, disk": f"{need['host_disk_bytes'] / 1e9:.1f} GB",
+    }
+
+
+def table() -> str:
+    """Returns the figures of all models in Markdown."""
+    columns = [figures_of(adapter_run(name)) for name in MODELS]
+    rows = [["computed", *MODELS], ["---"] * (len(MODELS) + 1)]
+    rows += [[topic, *(column[topic] for column in columns)] for topic in columns[0]]
+    return "\n".join(f"| {' | '.join(row)} |" for row in rows)

@@ -1,0 +1,54 @@
+from __future__ import annotations
+
+from math import log
+
+import pytest
+import torch
+
+from decentra.config import TrainSpec
+from decentra.errors import DataError
+from decentra.models.evaluate import evaluate
+from decentra.models.scratch import training_loss
+from tests.unit.tiny import tiny_model
+
+
+def test_uniform_logits_cost_log_v() -> None:
+    model = tiny_model()
+    with torch.no_grad():
+        model.lm_head.weight.zero_()
+    assert evaluate(model, bytes(range(256)), 16) == pytest.approx(log(256), abs=1e-5)
+
+
+def test_value_is_the_mean_over_windows_whatever_the_batch_size() -> None:
+    model = tiny_model()
+    tokens_N = torch.randint(0, 256, (100,), generator=torch.Generator().manual_seed(0))
+    with torch.no_grad():
+        singles = [
+            training_loss(model, tokens_N[None, s : s + 17], TrainSpec()).cross_entropy.item()
+            for s in range(0, 83, 16)
+        ]
+    assert len(singles) == 6
+    for batch_size in (1, 4, 16):
+        assert evaluate(model, tokens_N, 16, batch_size) == pytest.approx(
+            sum(singles) / 6, abs=1e-5
+        )
+    assert evaluate(model, tokens_N, 16, max_windows=2) == pytest.approx(
+        (singles[0] + singles[3]) / 2, abs=1e-5
+    )
+    assert evaluate(model, bytes(tokens_N.tolist()), 16) == pytest.approx(
+        sum(singles) / 6, abs=1e-5
+    )
+
+
+def test_training_mode_is_given_back() -> None:
+    model = tiny_model()
+    for mode in (True, False):
+        model.train(mode)
+        evaluate(model, bytes(40), 16)
+        assert model.training is mode
+
+
+@pytest.mark.parametrize("data", [b"", b"x" * 16])
+def test_a_text_shorter_than_a_window_is_refused(data: bytes) -> None:
+    with pytest.raises(DataError, match="16"):
+        evaluate(tiny_model(), data, 16)

@@ -1,0 +1,44 @@
+"""What `pull --without` sets back, and what it says about that."""
+
+from __future__ import annotations
+
+import pytest
+
+from decentra.errors import ConfigError
+from decentra.ids import PeerId
+from decentra.protocol.events import Share
+from decentra.protocol.removal import plan_removal
+
+SHARES = (
+    Share(PeerId("aaaaaaaa"), "anna", (0, 1, 2)),
+    Share(PeerId("bbbbbbbb"), "ben", (3, 4)),
+    Share(PeerId("cccccccc"), "cleo", (1, 2, 3)),
+)
+
+
+def test_it_names_what_others_lose_and_promises_no_exact_unlearning() -> None:
+    removal = plan_removal(SHARES, ["anna"], has_shared_weights=False)
+    assert removal.experts == (0, 1, 2)
+    assert removal.also_lost == {"cleo": (1, 2)}
+    assert "what cleo trained in experts 1-2 is lost" in removal.describe()
+    assert "no exact unlearning" in removal.describe()
+    assert "still hold data" not in removal.describe()
+
+
+def test_it_says_that_shared_weights_stay() -> None:
+    removal = plan_removal(SHARES, ["anna", "cleo", "aaaaaaaa"], has_shared_weights=True)
+    assert removal.also_lost == {"ben": (3,)}
+    assert "still hold data of anna and cleo" in removal.describe()
+
+
+def test_a_name_must_mean_one_owner() -> None:
+    with pytest.raises(ConfigError, match="owners: anna, ben, cleo"):
+        plan_removal(SHARES, ["ana"], has_shared_weights=False)
+    twice = (*SHARES, Share(PeerId("dddddddd"), "anna", (5,)))
+    with pytest.raises(ConfigError, match="aaaaaaaa, dddddddd"):
+        plan_removal(twice, ["anna"], has_shared_weights=False)
+
+
+def test_a_peer_cannot_hide_another_by_taking_its_id_as_a_name() -> None:
+    shares = (*SHARES, Share(PeerId("dddddddd"), "aaaaaaaa", (5,)))
+    assert plan_removal(shares, ["aaaaaaaa"], has_shared_weights=False).experts == (0, 1, 2)

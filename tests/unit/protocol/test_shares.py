@@ -1,0 +1,182 @@
+"""Fixed shares of experts, and rounds and tokens of runs without a trunk."""
+
+from __future__ import annotations
+
+import pytest
+
+from decentra.averaging.service import together
+from decentra.errors import Refused
+from decentra.ids import Digest, FragmentId, PeerId, experts_of, module_of_fragment
+from decentra.protocol import log
+from decentra.protocol.coordinator import Coordinator
+from decentra.protocol.events import Again, Beat, Check, Counters, Hello, Included, Role, Stamp
+from decentra.protocol.members import Effect, Tell
+from tests.unit.protocol.coordinating import HOST, greet, report, started, task_of, with_shares
+
+ANNA, BEN, CLEO = map(PeerId, ("anna", "ben", "cleo"))
+
+
+def experts_of_owners(coordinator: Coordinator) -> list[tuple[int, ...]]:
+    return [share.experts for share in coordinator.swarm().shares]
+
+
+def move(
+    coordinator: Coordinator, name: str, *senders: PeerId, is_reminder: bool = False
+) -> list[Effect]:
+    """Merges a delta of 10 tokens from each sender into a fragment."""
+    fragment = FragmentId(name)
+    num_experts = len(experts_of(module_of_fragment(fragment))) or 1
+    serial = coordinator.number
+    included = tuple(
+        Included(peer, Stamp("p", serial), 10 * num_experts, is_reminder) for peer in senders
+    )
+    tokens = (10 * len(senders),) * num_experts
+    update = report(coordinator, serial, fragment=fragment, included=included, tokens=tokens)
+    task = task_of(coordinator, fragment)
+    effects = coordinator.handle(task.reducer, update, 0.0)
+    check = Check(fragment, update.start, update.update, update.weights)
+    effects += coordinator.handle(task.witness, check, 0.0)
+    return effects + coordinator.commit(0.0)
+
+
+@pytest.mark.parametrize("num_experts", [8, 32, 60, 64, 128])
+@pytest.mark.parametrize("num_shares", range(1, 11))
+def test_default_peers_partition_the_experts(num_experts: int, num_shares: int) -> None:
+    rules = with_shares(num_experts, num_shares)
+    num_owners = min(num_shares, num_experts)
+    coordinator, _ = started(rules, *(f"peer{index}" for index in range(num_owners + 1)))
+    *shares, extra = experts_of_owners(coordinator)
+    assert [expert for share in shares for expert in share] == list(range(num_experts))
+    sizes = [len(share) for share in shares]
+    assert min(sizes) + 1 >= max(sizes) == rules.experts_per_peer
+    assert extra == shares[0]
+    assert len(rules.expert_groups()) < 32 + num_shares
+    assert max(map(len, rules.expert_groups())) <= -(-num_experts // 32)
+
+
+def test_frozen_experts_are_in_no_share_and_in_groups_of_their_own() -> None:
+    frozen = {0, 5, 6, 63}
+    rules = with_shares(64, 3, frozen_experts=tuple(frozen))
+    coordinator, _ = started(rules, ANNA, BEN, CLEO)
+    shares = experts_of_owners(coordinator)
+    assert [len(share) for share in shares] == [20, 20, 20]
+    assert set().union(*shares) == set(range(64)) - frozen
+    for group in rules.expert_groups():
+        assert group == tuple(range(group[0], group[-1] + 1))
+        assert frozen.issuperset(group) or frozen.isdisjoint(group)
+
+
+def test_a_number_of_experts_per_peer_lets_shares_overlap() -> None:
+    coordinator, _ = started(with_shares(8, 4, experts_per_peer=99), ANNA, BEN)
+    assert experts_of_owners(coordinator) == [tuple(range(8))] * 2
+
+
+def test_a_share_is_whole_groups_and_only_grows() -> None:
+    coordinator, _ = started(with_shares(128, 4))
+    greet(coordinator, ANNA, num_experts=5)
+    greet(coordinator, BEN, experts=(9,))
+    greet(coordinator, ANNA, num_experts=1)
+    greet(coordinator, BEN)
+    assert experts_of_owners(coordinator) == [tuple(range(8)), (8, 9, 10, 11)]
+    greet(coordinator, ANNA, num_experts=12)
+    assert experts_of_owners(coordinator)[0] == (*range(8), *range(12, 16))
+
+
+def test_a_peer_without_experts_is_refused() -> None:
+    coordinator, _ = started(with_shares(8, 2))
+    with pytest.raises(Refused, match="would train nothing"):
+        greet(coordinator, ANNA, num_experts=0)
+    with pytest.raises(Refused, match="would train nothing"):
+        greet(coordinator, ANNA, experts=())
+
+
+def test_owners_are_bounded_also_when_they_have_left() -> None:
+    coordinator, _ = started(with_shares(8, 2, max_members=2), ANNA, BEN)
+    coordinator.tick(0.0, 1e4)
+    with pytest.raises(Refused, match="2 peers own experts"):
+        greet(coordinator, CLEO, 1e4)
+    with pytest.raises(Refused, match="2 peers own experts"):  # one that was queued meanwhile
+        coordinator.handle(CLEO, Hello(CLEO, "p", Role.TRAINER, CLEO), 1e4)
+    greet(coordinator, ANNA, 1e4)
+
+
+def test_changes_carry_the_shares_only_when_these_changed() -> None:
+    coordinator, _ = started(with_shares(8, 2), ANNA, BEN)
+    first = coordinator.changes()
+    greet(coordinator, ANNA)
+    second = coordinator.changes()
+    assert first is not None
+    assert second is not None
+    assert [share.name for share in first.shares] == [ANNA, BEN]
+    assert second.shares == ()
+    assert together([first, second]).shares == first.shares
+
+
+def test_a_delta_counts_only_in_its_senders_experts() -> None:
+    coordinator, _ = started(with_shares(2, 2), ANNA, BEN)
+    (effect,) = move(coordinator, "expert.0/0", ANNA, BEN)
+    assert isinstance(effect, Tell)
+    assert isinstance(effect.message, Again)
+    assert [delta.peer for delta in effect.message.stale] == [BEN]
+    assert coordinator.num_merged == 0
+
+
+def test_an_owner_reduces_unless_it_cannot_or_is_slow() -> None:
+    coordinator, _ = started(with_shares(3, 3), ANNA, BEN)
+    greet(coordinator, HOST, role=Role.KEEPER)
+    greet(coordinator, CLEO, may_reduce=False)
+    coordinator.commit(0.0)
+    tasks = [task_of(coordinator, FragmentId(f"expert.{expert}/0")) for expert in range(3)]
+    assert [(task.reducer, task.witness) for task in tasks[:2]] == [(ANNA, HOST), (BEN, HOST)]
+    assert tasks[2].reducer != CLEO
+    coordinator.handle(BEN, Beat(1, Counters(), is_slow=True), 0.0)
+    coordinator.commit(0.0)
+    assert task_of(coordinator, FragmentId("expert.1/0")).reducer != BEN
+
+
+def test_rounds_follow_whoever_trains() -> None:
+    rules = with_shares(3, 3)
+    statistics = FragmentId("statistics/0")
+    rules = rules.model_copy(update={"genesis": rules.genesis | {statistics: Digest("0")}})
+    coordinator, _ = started(rules, ANNA, BEN)
+    rounds = []
+    for fragment, sender in [
+        ("expert.0/0", ANNA),
+        ("expert.0/1", ANNA),
+        (statistics, ANNA),
+        (statistics, BEN),
+        ("expert.0/0", ANNA),
+        ("expert.0/0", ANNA),
+        ("expert.1/0", BEN),
+        ("expert.1/0", BEN),
+    ]:
+        move(coordinator, fragment, sender)
+        rounds.append(coordinator.num_rounds)
+    assert rounds == [1, 1, 1, 1, 2, 3, 3, 4]
+    first_weights = tuple(rules.genesis.items())
+    coordinator.command(log.Returned(first_weights, "back"), 0.0)
+    assert coordinator.num_rounds == 4
+
+
+def test_a_trained_token_counts_once() -> None:
+    coordinator, _ = started(with_shares(128, 2))
+    greet(coordinator, ANNA, experts=(0, 4))
+    greet(coordinator, BEN, experts=(4, 8))
+    coordinator.commit(0.0)
+    for index in range(2):
+        move(coordinator, f"expert.0.3/{index}", ANNA)
+        move(coordinator, f"expert.4.7/{index}", ANNA, BEN)
+        move(coordinator, f"expert.8.11/{index}", BEN)
+    assert (coordinator.num_merged, coordinator.num_tokens) == (6, 20)
+    move(coordinator, "expert.4.7/0", ANNA, BEN, is_reminder=True)
+    assert (coordinator.num_merged, coordinator.num_tokens) == (7, 20)
+
+
+def test_peers_that_are_done_give_up_their_turn() -> None:
+    coordinator, _ = started(with_shares(2, 2), *(f"peer{index}" for index in range(40)))
+    turns = coordinator.plan.turns
+    for peer in turns:
+        coordinator.handle(peer, Beat(1, Counters(), is_done=True), 0.0)
+    coordinator.commit(0.0)
+    assert coordinator.plan.turns
+    assert set(turns).isdisjoint(coordinator.plan.turns)
