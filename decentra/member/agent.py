@@ -165,13 +165,13 @@ class Agent:
                 )
         return why
 
-    def leave(self, why: str) -> None:
-        """Say goodbye and end."""
+    def leave(self, why: str, *, is_crash: bool = False) -> None:
+        """Say goodbye and end. ``is_crash``: see ``Goodbye``."""
         if self._why_left:
             return
         self._why_left = why
         self.connection.say(self._beat_now())
-        self.connection.say(Goodbye(why))
+        self.connection.say(Goodbye(why, is_crash))
         if self._finished is not None and not self._finished.done():
             self._finished.set_result(why)
 

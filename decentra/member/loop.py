@@ -176,7 +176,7 @@ class Line:
     ) -> None:
         self._reader, self._writer, self._hear, self.on_gone = reader, writer, hear, on_gone
         self._answers: dict[int, asyncio.Future[dict[str, Any]]] = {}
-        self._number, self._unsaid, self._is_gone = 0, b"", False
+        self._number, self._unsaid, self.is_gone = 0, b"", False
         self._tasks = (
             asyncio.create_task(self._listen()),
             asyncio.create_task(self._watch(os.getppid())),
@@ -193,14 +193,14 @@ class Line:
         self._unsaid += json.dumps(message).encode() + b"\n"
 
     def _write(self) -> None:
-        if not self._is_gone:
+        if not self.is_gone:
             self._writer.write(self._unsaid)
         self._unsaid = b""
 
     def ask(self, what: Mapping[FragmentId, str], **more: object) -> asyncio.Future[dict[str, Any]]:
         """Have it done between two steps."""
         answer = asyncio.get_running_loop().create_future()
-        if self._is_gone:
+        if self.is_gone:
             answer.set_exception(TrainingError("the training loop is gone"))
             return answer
         self._number += 1
@@ -241,9 +241,9 @@ class Line:
         self._gone(why)
 
     def _gone(self, why: str) -> None:
-        if self._is_gone:
+        if self.is_gone:
             return
-        self._is_gone = True
+        self.is_gone = True
         for answer in self._answers.values():
             if not answer.done():
                 answer.set_exception(TrainingError(why))
@@ -307,6 +307,11 @@ class TrainingLoop:
             if not (line := await streams[0].readline()):
                 raise TrainingError("the training loop ended before it said anything")
         return cls(streams, memory, json.loads(line), on_gone)
+
+    @property
+    def has_crashed(self) -> bool:
+        """Whether the loop went away without a last exchange: it was killed, or it raised."""
+        return self._line.is_gone and not self.is_finished
 
     async def close(self) -> None:
         await self._line.close()

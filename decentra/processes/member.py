@@ -93,7 +93,7 @@ async def run_member(
         if loop is not None:
             loop.start(access.layout, access.key.peer_id)
         agent = await member(stack, access, config, root, events, loop)
-        stop.on_stop(agent.leave)
+        stop.on_stop(lambda why: agent.leave(why, is_crash=loop is not None and loop.has_crashed))
         why = await agent.run()
         result, swarm = _result(agent, invite, root, why, began_s), agent.connection.swarm
         # its model ends with the run's weights where this member has the last ones

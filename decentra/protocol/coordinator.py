@@ -168,11 +168,11 @@ class Coordinator(Members):
                 self.doubted.pop(peer, None)
                 self._greet(message, now)
                 self._adopt_orphans(now)
-            case Goodbye(why):
+            case Goodbye(why, is_crash):
                 self._lose(peer, why)
                 if peer in self.members:
                     self._put(replace(self.members[peer], process=""))
-                    self._adopt_orphans(now, self.members[peer].experts)
+                    self._adopt_orphans(now, () if is_crash else self.members[peer].experts)
             case _ if not self._mark_alive(peer, now):
                 pass
             case Beat():

@@ -152,9 +152,14 @@ class Beat:
 
 @dataclass(frozen=True, slots=True)
 class Goodbye:
-    """The member leaves on purpose, so its experts are given to others at once."""
+    """The member leaves, and its experts are given to others at once.
+
+    ``is_crash``: its training loop died. It may be started again, so its experts wait for
+    ``placement.adopt_s``, as those of a silent member do.
+    """
 
     why: str
+    is_crash: bool = False
 
 
 MemberMessage = Hello | Report | Check | Stuck | Beat | Goodbye

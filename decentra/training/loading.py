@@ -15,7 +15,8 @@ from safetensors import safe_open
 from transformers import GenerationConfig
 
 from decentra.config import Manifest, ModelSpec
-from decentra.doctor.forecast import Memory, Workload, describe_memory, fit, needs
+from decentra.doctor.finding import gib
+from decentra.doctor.forecast import Memory, Workload, describe_memory, fit, needs, peer_memory
 from decentra.doctor.machine import free_memory_bytes
 from decentra.errors import ConfigError, IntegrityError
 from decentra.hf.pretrained import config_of, load_model, precision, weights_folder, without_values
@@ -28,6 +29,8 @@ from decentra.models.frozen import Storage
 from decentra.models.size import size_of
 from decentra.modular.layout import LARGE_ELEMENTS
 from decentra.status.terminal import size
+
+NOTABLE_GROWTH = 1.1
 
 
 def default_device() -> torch.device:
@@ -58,6 +61,22 @@ def plan(
         flush=True,
     )
     return workload
+
+
+def announce_adoption(manifest: Manifest, workload: Workload) -> None:
+    """Prints what a peer needs once it has adopted all experts, where that is much more."""
+    if manifest.placement.has_fixed_shares:
+        return
+    with_all_experts = replace(workload, num_experts=manifest.model.num_experts)
+    usual_bytes = peer_memory(manifest, workload).total_bytes
+    most_bytes = peer_memory(manifest, with_all_experts).total_bytes
+    if most_bytes > NOTABLE_GROWTH * usual_bytes:
+        print(
+            f"it adopts experts that no other peer trains, and then needs up to {gib(most_bytes)}; "
+            f"--num-experts {workload.num_experts} prevents that",
+            file=sys.stderr,
+            flush=True,
+        )
 
 
 def storage_of(workload: Workload, folder: Path) -> Storage:

@@ -114,7 +114,10 @@ def _build(manifest: Manifest, config: PeerConfig, device: torch.device) -> Any:
     folder = model_folder(manifest.run_id())
     num_experts = expected_share_size(manifest, config)
     workload = replace(usual_workload(manifest), num_experts=num_experts)
-    storage = loading.storage_of(loading.plan(manifest, workload, device, config.bits), folder)
+    workload = loading.plan(manifest, workload, device, config.bits)
+    if config.experts is None and config.num_experts is None:
+        loading.announce_adoption(manifest, workload)
+    storage = loading.storage_of(workload, folder)
     if manifest.model.is_pretrained:
         return loading.build_for_whole_weights(folder, storage, device=device)
     return build_model(config_of(folder), manifest.seed, storage, device)

@@ -127,6 +127,18 @@ def test_experts_without_members_are_adopted_and_given_back() -> None:
     )
 
 
+def test_the_experts_of_a_crashed_peer_wait_for_its_restart() -> None:
+    ben = PeerId("ben")
+    coordinator, _ = started(RULES, ANNA, ben)
+    bens_experts = set(coordinator.members[ben].experts)
+
+    coordinator.handle(ben, Goodbye("killed", is_crash=True), 0.0)
+    assert not bens_experts & set(coordinator.members[ANNA].experts)
+
+    greet(coordinator, ANNA, RULES.placement.adopt_s)
+    assert bens_experts <= set(coordinator.members[ANNA].experts)
+
+
 def state(one: Coordinator, names: Iterable[str]) -> dict[str, Any]:
     """What the log decides."""
     known = {
