@@ -178,8 +178,12 @@ class OuterSpec(_Frozen):
     rule: Literal["orthogonal", "average"] = Field(
         "orthogonal", description="orthogonal: hidden matrices move as far in all directions"
     )
-    merge: Literal["mean", "robust"] = Field(
-        "mean", description="robust: by how well the deltas' directions agree"
+    merge: Literal["clipped", "mean", "robust"] = Field(
+        "clipped",
+        description=(
+            "clipped: no peer outweighs two others; mean: by tokens alone, for peers that trust "
+            "each other; robust: by how well the deltas' directions agree"
+        ),
     )
     hostile: float = Field(
         0.375, ge=0, lt=0.5, description="robust: share of the members that may be hostile"
@@ -414,6 +418,14 @@ class Manifest(_Frozen):
         return self.codec.name or (
             "topk256" if bytes_per_s(self.rounds.up) < bytes_per_s("20mbit") else "int2"
         )
+
+    @property
+    def inner_lr(self) -> float | None:
+        """The peers' highest learning rate; None where they bring their own optimizers."""
+        if self.recipe == "pretrain":
+            return self.train.lr
+        rate = (self.sft or {}).get("learning_rate")
+        return rate if isinstance(rate, float) and rate > 0 else None
 
     def outer_of(self, fragment: FragmentId) -> OuterSpec:
         """The outer optimizer of a fragment; of running statistics always the plain mean, since no

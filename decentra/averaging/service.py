@@ -239,6 +239,7 @@ class Service:
         """Read the log, or begin it. Raises IntegrityError when it is not this run's or was edited.
         Blocks. ``now``: the loop's time.
         """
+        secret = self.key.sign("order of reducers", self._run.encode()).hex()
         first, sealed = self.journal.newest()
         if not sealed:
             weights, orders = state_of_older(
@@ -250,6 +251,7 @@ class Service:
                 Plan(self.process),
                 self._recall,
             )
+            self.coordinator.secret = secret
             for order in orders:
                 effects += self.coordinator.command(order, now)
             self.events.emit("service-started", run=self._run)
@@ -272,6 +274,7 @@ class Service:
             Plan(self.process),
             (self.coordinator.num_rounds, set(), 0),
         )
+        self.coordinator.secret = secret
         self._expect(lines, now)
         self.events.emit("service-resumed", num_entries=self._log.number, run=self._run)
 
@@ -480,7 +483,11 @@ class Service:
         )
         counts, why = self._synced or self._counts(), self.why_blocked or one.waits_for(now)
         return one.swarm(), replace(
-            counts, contributed=contributed, held_out=self.held_out(), why=why
+            counts,
+            contributed=contributed,
+            held_out=self.held_out(),
+            why=why,
+            clipped=one.clipped_shares(),
         )
 
     def _counts(self) -> log.Counts:

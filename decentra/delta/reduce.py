@@ -4,94 +4,149 @@ weights and need not repeat its arithmetic.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 import torch
+from torch import Tensor
 
 from decentra.config import Manifest
+from decentra.delta.clipping import Weighted, magnitude_of
 from decentra.delta.codec import COARSE, CODECS
 from decentra.delta.codec.block import BLOCK_ELEMENTS
-from decentra.delta.decoded import Decoded
 from decentra.delta.merge import merge, stretch
 from decentra.delta.packet import decode_packet, encode_packet
 from decentra.ids import STATISTICS, TRUNK, PeerId
+from decentra.magnitude import TOLERANCE, Magnitude
 from decentra.modular.layout import Fragment
 
 # N elements of a fragment, n of a part of it
 
 EXACT = "fp32"  # for running statistics: a variance that rounding makes negative spoils the model
 DENSE = "int4"  # for the last updates of a run with coarse ones: they leave little out
-
-
-@dataclass(frozen=True)
-class Weighted:
-    """One member's delta, with the tokens it was trained on: in all, or for each expert of the
-    fragment. ``is_reminder``: see ``Progress.encode``.
-
-    ``scale``: of its weight beside those of others, which is by tokens.
-    """
-
-    delta: Decoded
-    tokens: tuple[int, ...]
-    is_reminder: bool = False
-    scale: float = 1.0
+# An update of P deltas has a cosine of about 1 / sqrt(P) with each, less what codecs lose.
+MIN_COSINE = 0.01
+ORTHOGONAL_GAIN = 3.0  # by which `stretch` lengthens a mean at most, apart from small tensors
+LENGTH_SLACK = 2.0
 
 
 @dataclass(frozen=True)
 class Update:
-    """``left``: what a coarse codec left out, as a packet; the next update starts with it."""
+    """An outer step, encoded.
+
+    Attributes:
+        packet: What all peers add to their weights.
+        tokens: That it has, for each part of the fragment.
+        magnitude: Of the decoded packet.
+        step_share: Below 1 where it was shortened; it has this share of each delta.
+        left: What a coarse codec left out, as a packet. The next update starts with it.
+    """
 
     packet: bytes
     tokens: tuple[int, ...]
+    magnitude: Magnitude
+    step_share: float = 1.0
     left: bytes = b""
 
 
 def make_update(
     fragment: Fragment,
     manifest: Manifest,
-    sent: dict[PeerId, Weighted],
+    sent: Mapping[PeerId, Weighted],
     *,
     share: float = 1.0,
     left: bytes = b"",
+    step_share: float = 1.0,
+    limit: Magnitude | None = None,
 ) -> Update:
-    """The outer step along the merged deltas, encoded. A delta is what its sender trained: live
-    minus committed weights.
+    """Returns the outer step along the mean of the deltas.
 
-    ``share``: where trainers take turns, the share whose turn it is. An outer learning rate of 1
-    gives the mean of the deltas, a higher one approaches their sum, and no delta is applied more
-    than once.
+    Args:
+        fragment: What the deltas are of.
+        manifest: The run.
+        sent: What each peer trained: its live minus the committed weights.
+        share: Where trainers take turns, the share whose turn it is.
+        left: Of the update before this one.
+        step_share: By which `Clipper` shortens the step.
+        limit: The step is shortened further until the decoded update keeps this.
+
+    Raises:
+        TrainingError: The step is not finite.
     """
-    outer, peers = manifest.outer_of(fragment.id), sorted(sent)
-    tokens = tuple(map(sum, zip(*(sent[p].tokens for p in peers), strict=True)))
-    update_N = torch.zeros(fragment.num_elements)
-    is_plain = manifest.recipe != "pretrain" or any(one.is_reminder for one in sent.values())
-    parts = {
-        p: sent[p].delta.cut(fragment.spans) if len(tokens) > 1 else [sent[p].delta] for p in peers
-    }
-    for index, (part, (start, length)) in enumerate(
-        zip(fragment.parts, fragment.spans, strict=True)
-    ):
-        if total := sum(sent[p].scale * sent[p].tokens[index] for p in peers):
-            weights = {p: sent[p].scale * sent[p].tokens[index] / total for p in peers}
-            merged_n, hostile = (
-                update_N[start : start + length],
-                outer.hostile if outer.merge == "robust" else None,
-            )
-            merge(merged_n, {p: parts[p][index] for p in peers}, weights, hostile=hostile)
-            if outer.rule == "orthogonal" and not is_plain:
-                stretch(
-                    part, merged_n, num_members=1 / sum(weight**2 for weight in weights.values())
-                )
-            if (factor := share * outer.lr / max(1.0, outer.lr * max(weights.values()))) != 1:
-                merged_n.mul_(factor)
-    codec = _codec(fragment, manifest, [sent[p].delta.codec for p in peers])
+    tokens = tuple(map(sum, zip(*(delta.tokens for delta in sent.values()), strict=True)))
+    update_N = _outer_step(fragment, manifest, sent, share)
+    if step_share != 1:
+        update_N.mul_(step_share)
     if left:
         decode_packet(left, fragment).add_to(update_N, 1.0)
-    packet = encode_packet(fragment, update_N, codec)
+    codec = _codec(fragment, manifest, [sent[peer].delta.codec for peer in sorted(sent)])
+
+    # A codec changes the length, so it is the decoded update that is measured.
+    while True:
+        packet = encode_packet(fragment, update_N, codec)
+        decoded_N = decode_packet(packet, fragment).dense()
+        magnitude = magnitude_of(decoded_N, fragment)
+        excess = magnitude.over(limit)
+        if excess <= 1 - TOLERANCE:
+            break
+        shortening = (1 - 5 * TOLERANCE) / excess
+        update_N.mul_(shortening)
+        step_share *= shortening
+
     if codec not in COARSE:
-        return Update(packet, tokens)
-    decode_packet(packet, fragment).add_to(update_N, -1.0)
-    return Update(packet, tokens, encode_packet(fragment, update_N, DENSE))
+        return Update(packet, tokens, magnitude, step_share)
+    left = encode_packet(fragment, update_N.sub_(decoded_N), DENSE)
+    return Update(packet, tokens, magnitude, step_share, left)
+
+
+def _outer_step(
+    fragment: Fragment, manifest: Manifest, sent: Mapping[PeerId, Weighted], share: float
+) -> Tensor:
+    """Returns the step, fp32 [N].
+
+    An outer learning rate of 1 gives the mean of the deltas, a higher one approaches their sum,
+    and no delta is applied more than once.
+    """
+    outer = manifest.outer_of(fragment.id)
+    hostile = outer.hostile if outer.merge == "robust" else None
+    has_reminder = any(delta.is_reminder for delta in sent.values())
+    is_stretched = outer.rule == "orthogonal" and manifest.recipe == "pretrain" and not has_reminder
+    parts = {
+        peer: delta.delta.cut(fragment.spans) if len(fragment.parts) > 1 else [delta.delta]
+        for peer, delta in sent.items()
+    }
+    step_N = torch.zeros(fragment.num_elements)
+    for index, (start, length) in enumerate(fragment.spans):
+        total = sum(sent[peer].weight(index) for peer in sorted(sent))
+        if not total:
+            continue
+        weights = {peer: sent[peer].weight(index) / total for peer in sorted(sent)}
+        step_n = step_N[start : start + length]
+        merge(step_n, {peer: parts[peer][index] for peer in sent}, weights, hostile=hostile)
+        if is_stretched:
+            num_effective = 1 / sum(weight**2 for weight in weights.values())
+            stretch(fragment.parts[index], step_n, num_effective)
+        factor = share * outer.lr / max(1.0, outer.lr * max(weights.values()))
+        if factor != 1:
+            step_n.mul_(factor)
+    return step_N
+
+
+def is_plausible(fragment: Fragment, manifest: Manifest, update_N: Tensor, delta_N: Tensor) -> bool:
+    """Whether an update can be the outer step along this delta and others like it.
+
+    An honest update may fail this for some of its deltas, but not for most of them.
+    """
+    update = magnitude_of(update_N, fragment)
+    delta = magnitude_of(delta_N, fragment)
+    if not delta.rms:
+        return True
+    outer = manifest.outer_of(fragment.id)
+    gain = ORTHOGONAL_GAIN if outer.rule == "orthogonal" else max(1.0, outer.lr)
+    if update.over(delta) > LENGTH_SLACK * gain:
+        return False
+    product = float(update_N @ delta_N) / fragment.num_elements
+    return product > MIN_COSINE * update.rms * delta.rms
 
 
 def _codec(fragment: Fragment, manifest: Manifest, sent: list[str]) -> str:

@@ -284,6 +284,8 @@ class Agent:
         is_further = await follower.step(
             frozenset() if self._offering is None else self._trained[1]
         )
+        while follower.disputes:
+            self.connection.say(follower.disputes.popleft())
         if (
             wanted := (self.connection.plan.tasks, len(follower.weights))
         ) != self._listening or not self._updates.is_listening:

@@ -20,6 +20,7 @@ from torch import Tensor
 from decentra.config import Manifest
 from decentra.delta.packet import decode_packet
 from decentra.delta.raw import FLOAT_BYTES, float_view, floats_at
+from decentra.delta.reduce import is_plausible
 from decentra.errors import DecentraError, IntegrityError, RejectedPayload
 from decentra.ids import Buffer, Digest, FragmentId, PeerId, experts_of
 from decentra.member.exchange import RETRY_S, Ports
@@ -36,7 +37,7 @@ from decentra.member.weights import (
 )
 from decentra.modular.layout import Layout
 from decentra.protocol import canonical, log
-from decentra.protocol.events import NO_DIGEST, Lack
+from decentra.protocol.events import NO_DIGEST, Dispute, Lack
 
 IN_FLIGHT_ELEMENTS = 1 << 25  # about the most that the training loop is handed at a time
 STATE_FILE = "state"
@@ -69,6 +70,7 @@ class Due:
     largest: float = 1.0  # share of the update's tokens that one member has
     # the update is on this member's disk: after a power cut perhaps nowhere else
     is_stored: bool = False
+    names_me: bool = False  # the log says that the update has a delta of this member
 
 
 @dataclass(frozen=True)
@@ -105,6 +107,7 @@ class Follower:
     has_weights: bool = False  # it had those of all fragments at least once
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)  # weights and progress change together
     to_verify: set[FragmentId] = field(default_factory=set)  # whose weights are to be checked
+    disputes: deque[Dispute] = field(default_factory=deque)  # that the service has yet to hear
     # not yet at the newest head: their weights may come from lost entries
     unsettled: set[FragmentId] = field(default_factory=set)
     fetching: dict[FragmentId, asyncio.Task[None]] = field(default_factory=dict)
@@ -199,18 +202,21 @@ class Follower:
             if not (moved := log.after(self.standings, line.number, line.entry)):
                 continue
             self.standings |= moved
+            mine = {
+                delta.fragment: delta for peer, delta in log.taken(line.entry) if peer == self.me
+            }
+            self.taken |= mine
             updates: dict[FragmentId, tuple[Digest, float]] = {}
             for move, senders in log.moves(line.entry):
-                for one in (one for one in senders if one.peer == self.me):
-                    self.taken[move.fragment] = log.Taken(move.fragment, one.process, one.serial)
                 tokens = [one.num_tokens for one in senders]
                 updates[move.fragment] = move.update, max(tokens, default=1) / max(1, sum(tokens))
             for fragment, standing in moved.items():
                 if fragment in self.weights or self._due.get(fragment):
                     update, largest = updates.get(fragment, (None, 1.0))
                     is_stored = update is not None and self.ports.store.has(update)
+                    taken = self.taken.get(fragment)
                     self._add_due(
-                        Due(standing, self.taken.get(fragment), update, largest, is_stored)
+                        Due(standing, taken, update, largest, is_stored, fragment in mine)
                     )
             found.append((line.entry, moved))
         if self.ports.copy is not None:
@@ -450,6 +456,7 @@ class Follower:
         if self.loop is None:
             return
         progress = self.progress.get(fragment)
+        is_reminding = progress is not None and progress.last is not None
         own = None if progress is None else progress.settle(standing, due.taken)
         if change_N is None or (before is not None and standing.num_resets > before.num_resets):
             if progress is not None:
@@ -458,10 +465,15 @@ class Follower:
             if not self.loop.is_paused:
                 self.loop.memory.put("load", fragment, self.weights[fragment].values_N)
             return
-        if own is not None and progress is not None:
-            own.decoded(self.layout[fragment]).add_to(change_N, -1.0)
+        if own is not None and progress is not None and due.taken is not None:
+            own_N = own.decoded(self.layout[fragment]).dense()
+            if due.names_me and not is_plausible(progress.fragment, self.manifest, change_N, own_N):
+                self.disputes.append(Dispute(fragment, standing.entry))
+            change_N.sub_(own_N, alpha=due.taken.step_share)
             if due.update is not None and self.manifest.has_own_part(fragment):
                 progress.keep_part(change_N, own, due.largest)
+        elif due.names_me and not is_reminding:  # the reducer made that delta up
+            self.disputes.append(Dispute(fragment, standing.entry))
         if not self.loop.is_paused:
             self.loop.memory.put("shift", fragment, change_N)
 

@@ -7,18 +7,23 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 
+from decentra.delta.clipping import magnitude_of
+from decentra.delta.packet import decode_packet
 from decentra.delta.raw import float_view
-from decentra.errors import Refused
+from decentra.errors import Refused, RejectedPayload
 from decentra.ids import Buffer, Digest, FragmentId, PeerId, digest_of
+from decentra.magnitude import Magnitude
 from decentra.member.connection import Connection
 from decentra.member.exchange import RETRY_S, Get, Made, Ports, Sent
 from decentra.member.follower import Follower
 from decentra.member.reducer import Reducer
 from decentra.member.updates import Updates
 from decentra.member.versions import Versions
-from decentra.protocol import log
-from decentra.protocol.events import Again, Check, Report, Role, Task
+from decentra.member.weights import Weights
+from decentra.protocol import limits, log
+from decentra.protocol.events import NO_DIGEST, Again, Check, Report, Role, Task
 
 SMALL_ELEMENTS = 1 << 22  # fragments are merged or checked together up to this size
 SMALL_BYTES = 1 << 18  # a smaller packet costs less than its messages
@@ -141,17 +146,24 @@ class Merging:
                 self._connection.for_merging.set_at(min(later))
             return False
         self._awaited |= {task.fragment: mine[task] for task in ready}
-        nums = {
-            task.fragment: len(self._connection.trainers(task.fragment)) if plan.turns else 0
+        merges = [
+            partial(
+                self.reducer.merge,
+                task.fragment,
+                self._connection.trainers(task.fragment),
+                take_turns=bool(plan.turns),
+                limit=self._limit_of(task.fragment),
+            )
             for task in ready
-        }
-        made = await self._ports.compute(
-            lambda: [self.reducer.merge(fragment, num) for fragment, num in nums.items()]
-        )
+        ]
+        made = await self._ports.compute(lambda: [merge() for merge in merges])
         if updates := [one for _, one in made if one is not None]:
             self._updates.keep(updates, is_own=True)
         await self._say_synced([report for report, _ in made], updates, now)
         return True
+
+    def _limit_of(self, fragment: FragmentId) -> Magnitude | None:
+        return limits.limit_of(self._follower.manifest, self._follower.standings[fragment])
 
     async def _say_synced(
         self, found: Sequence[Report | Check], updates: Sequence[Made], began: float = 0.0
@@ -205,20 +217,26 @@ class Merging:
                 found[task] = made
         if not (ready := [found[task] for task in self._together(found)]):
             return False
-        await self._say_synced(await self._ports.compute(self._check, ready), ready)
+        with_limits = [(update, self._limit_of(update.fragment)) for update in ready]
+        checks = await self._ports.compute(self._check, with_limits)
+        await self._say_synced(checks, ready)
         return True
 
-    def _check(self, updates: Iterable[Made]) -> list[Check]:
-        """Checks the updates that lead on from the newest weights. Blocks."""
-        fitting = [
-            (one, weights)
-            for one in updates
-            if (weights := self._follower.weights[one.fragment]).digest == one.start
-        ]
-        return [
-            Check(one.fragment, one.start, one.digest, weights.check(one.digest, one.packet))
-            for one, weights in fitting
-        ]
+    def _check(self, updates: Iterable[tuple[Made, Magnitude | None]]) -> list[Check]:
+        """Checks the updates that lead on from the newest weights, each with its limit. Blocks."""
+        checks = []
+        for update, limit in updates:
+            weights = self._follower.weights[update.fragment]
+            if weights.digest != update.start:
+                continue
+            try:
+                checks.append(_confirmation(weights, update, limit))
+            except RejectedPayload as error:
+                self._ports.events.emit(
+                    "operation-failed", what=f"checking {update.fragment}", why=str(error)
+                )
+                checks.append(Check(update.fragment, update.start, update.digest, NO_DIGEST))
+        return checks
 
     def listen(self) -> None:
         """Have the updates of all reducers sent here. To be called when the plan has changed, or
@@ -286,3 +304,15 @@ class Merging:
                     return bytes(float_view(values_N))
         found: Buffer | None = await self._ports.compute(self._ports.store.read, get.digest)
         return found
+
+
+def _confirmation(weights: Weights, update: Made, limit: Magnitude | None) -> Check:
+    """Raises RejectedPayload for an update that is damaged, not finite, or over the limit."""
+    update_N = decode_packet(update.packet, weights.fragment).dense()
+    magnitude = magnitude_of(update_N, weights.fragment)
+    if magnitude.over(limit) > 1:
+        raise RejectedPayload(
+            "norm", f"the update is {magnitude.over(limit):.3g} times as long as its limit"
+        )
+    after = weights.check(update.digest, update_N)
+    return Check(update.fragment, update.start, update.digest, after, len(update.packet), magnitude)

@@ -7,6 +7,7 @@ fragment. An entry changes them like this:
 | the entry | W | z |
 |---|---|---|
 | has the delta | W + u | z + u - d |
+| has the share s of it, since the update was shortened | W + u | z + u - s d |
 | moves the fragment without it | W + u | z + u |
 | has a reminder of this member, see ``encode`` | W + u | z + u |
 | has a delta of an earlier process of this member | W + u | z + u; the delta on its way does not count any more and is encoded anew |
@@ -20,6 +21,7 @@ feedback (arXiv 1901.09847) without a vector for it.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -56,6 +58,7 @@ class Delta:
     is_reminder: bool = False
     is_coarse: bool = False  # it leaves a part out
     sparse: Decoded | None = field(default=None, compare=False)
+    norm: float = math.inf  # of the progress in it; measured for a last delta only
 
     def decoded(self, fragment: Fragment) -> Decoded:
         """A sparse one is kept, since decoding it takes long. A dense one might need as much memory
@@ -84,6 +87,7 @@ class Progress:
     keep: Callable[[Tensor], Callable[[], Tensor]] = in_memory  # makes ``last``
     part_N: Tensor | None = None  # bf16: moving mean of what ``keep_part`` gets
     num_part_merges: int = 0
+    _shortened_norm: float = math.inf  # of the newest last delta that went in only in part
     # tokens of the last deltas that counted
     _usual: deque[tuple[int, ...]] = field(default_factory=lambda: deque(maxlen=2))
 
@@ -124,8 +128,9 @@ class Progress:
             return None
         packet = encode_packet(self.fragment, progress_N, codec)
         sparse = decode_packet(packet, self.fragment) if codec in SPARSE else None
+        norm = float(progress_N.norm()) if is_last else math.inf
         self.delta = Delta(
-            packet, stamp, tokens, taken.num_steps, is_reminder, codec in COARSE, sparse
+            packet, stamp, tokens, taken.num_steps, is_reminder, codec in COARSE, sparse, norm
         )
         return self.delta
 
@@ -143,6 +148,10 @@ class Progress:
         self.num_steps, self.is_whole = delta.num_steps, delta.is_reminder or not delta.is_coarse
         if delta.is_reminder:
             return None
+        # The rest of a shortened last delta is sent again, as long as that makes it smaller.
+        if newest is not None and newest.step_share < 1 and delta.norm < self._shortened_norm:
+            self.is_whole = False
+            self._shortened_norm = delta.norm
         before = self.counted or (0,) * len(delta.tokens)
         self.counted = tuple(map(sum, zip(before, delta.tokens, strict=True)))
         self._usual.append(delta.tokens)

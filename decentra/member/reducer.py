@@ -6,15 +6,16 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field, replace
-from statistics import median_low
+from dataclasses import dataclass, field
 from typing import Any
 
 from decentra.config import Manifest
+from decentra.delta.clipping import NOTABLE_SHARE, Clipped, Clipper, Weighted
 from decentra.delta.packet import decode_packet, max_packet_bytes
-from decentra.delta.reduce import EXACT, Update, Weighted, make_update
+from decentra.delta.reduce import EXACT, Update, make_update
 from decentra.errors import DecentraError, RejectedPayload
-from decentra.ids import STATISTICS, Digest, FragmentId, PeerId, digest_of, experts_of
+from decentra.ids import STATISTICS, Digest, FragmentId, PeerId, digest_of
+from decentra.magnitude import Magnitude
 from decentra.member.exchange import Made, Sent
 from decentra.member.weights import Weights
 from decentra.modular.layout import Fragment
@@ -24,7 +25,6 @@ from decentra.protocol.gather import Gather
 
 # by which one delta may move a value: far more than training does, and its square is finite
 MAX_CHANGE = 2.0**40
-USUAL_MERGES = 4  # a member's usual tokens are their mean over about this number of merges
 
 
 @dataclass(frozen=True)
@@ -48,8 +48,7 @@ class Reducer:
     _gathers: dict[FragmentId, Gather[PeerId]] = field(default_factory=dict)
     # in the entries of this stream to the service
     taken: dict[FragmentId, dict[PeerId, log.Sender]] = field(default_factory=dict)
-    # moving mean of the tokens that counted
-    _usual: dict[PeerId, dict[FragmentId, float]] = field(default_factory=dict)
+    _clippers: dict[FragmentId, Clipper] = field(default_factory=dict)
     # since it last moved
     _refusals: defaultdict[FragmentId, Counter[PeerId]] = field(
         default_factory=lambda: defaultdict(Counter)
@@ -95,7 +94,7 @@ class Reducer:
 
     def forget(self, peer: PeerId) -> None:
         """It left long ago."""
-        tables: list[dict[PeerId, Any]] = [self._usual, *self.taken.values(), *self.inbox.values()]
+        tables: list[dict[PeerId, Any]] = [*self.taken.values(), *self.inbox.values()]
         for by_peer in tables:
             by_peer.pop(peer, None)
         for gather in self._gathers.values():
@@ -148,74 +147,95 @@ class Reducer:
             trainers, {peer: one.at for peer, one in self.inbox.get(fragment, {}).items()}
         )
 
-    def merge(self, fragment: FragmentId, num_trainers: int) -> tuple[Report, Made | None]:
-        """Make the update and compute the weights after it. Blocks. A delta that is damaged is left
-        out.
+    def merge(
+        self,
+        fragment: FragmentId,
+        trainers: Collection[PeerId] = (),
+        *,
+        take_turns: bool = False,
+        limit: Magnitude | None = None,
+    ) -> tuple[Report, Made | None]:
+        """Makes the update and computes the weights after it. Blocks.
 
-        Members that were refused repeatedly wait for the next update while another was refused less
-        often. ``num_trainers``: where trainers take turns, how many train the fragment in all.
+        Args:
+            fragment: Whose deltas are merged.
+            trainers: All present trainers of the fragment.
+            take_turns: Only some of them offer at a time.
+            limit: On the update, from the log.
+
+        Returns:
+            The report for the service, and the update; None where there is none.
         """
-        weights, sent, refusals = (
-            self.weights[fragment],
-            dict[PeerId, Weighted](),
-            self._refusals[fragment],
-        )
-        arrived = {p: one for p, one in sorted(self.inbox.get(fragment, {}).items()) if one.packet}
-        most_refusals = max(1, min((refusals[peer] for peer in arrived), default=0))
-        for peer, one in (
-            (peer, one) for peer, one in arrived.items() if refusals[peer] <= most_refusals
-        ):
-            try:
-                found = decode_packet(one.packet, weights.fragment, peer=peer)
-                if (most := found.largest()) > MAX_CHANGE:
-                    raise RejectedPayload(
-                        "norm",
-                        f"expected changes below {MAX_CHANGE:.0e}, got {most:.0e}",
-                        peer=peer,
-                    )
-                sent[peer] = Weighted(
-                    found, _checked(one.sent.tokens, weights.fragment), one.sent.is_reminder
-                )
-            except RejectedPayload:
-                self.inbox[fragment].pop(peer, None)
-                refusals[peer] += 1
-        if not sent:
+        weights = self.weights[fragment]
+        arrived = dict(self.inbox.get(fragment, {}))
+        claimed = self._decoded(fragment, arrived)
+        if not claimed:
             return Report(fragment), None  # which is not the fault of this member
-        sent = self._scaled(fragment, sent)
-        share = min(1.0, len(sent) / num_trainers) if num_trainers else 1.0
+        clipped = Clipped(claimed)
+        if self.manifest.outer.merge != "mean":
+            clipper = self._clippers.setdefault(fragment, Clipper(weights.fragment))
+            clipped = clipper.clip(claimed, trainers)
         try:
             made = make_update(
-                weights.fragment, self.manifest, sent, share=share, left=self._left_by(weights)
+                weights.fragment,
+                self.manifest,
+                clipped.deltas,
+                share=min(1.0, len(claimed) / max(1, len(trainers))) if take_turns else 1.0,
+                left=self._left_by(weights),
+                step_share=clipped.step_share,
+                limit=limit,
             )
             update = digest_of(made.packet)
-            after = weights.check(update, made.packet)
+            after = weights.check(update, decode_packet(made.packet, weights.fragment).dense())
         except DecentraError as error:
             return Report(fragment, why=str(error)[:300]), None
         self._made[fragment] = update, made
+        is_shortened = made.step_share < NOTABLE_SHARE * clipped.step_share
         included = tuple(
             Included(
-                peer, arrived[peer].sent.stamp, sum(delta.tokens), arrived[peer].sent.is_reminder
+                peer,
+                arrived[peer].sent.stamp,
+                sum(delta.tokens),
+                delta.is_reminder,
+                delta.is_clipped or is_shortened,
             )
-            for peer, delta in sent.items()
+            for peer, delta in clipped.deltas.items()
         )
         report = Report(
-            fragment, weights.digest, update, len(made.packet), after, included, made.tokens
+            fragment,
+            weights.digest,
+            update,
+            len(made.packet),
+            after,
+            included,
+            made.tokens,
+            magnitude=made.magnitude,
+            step_share=made.step_share,
         )
         return report, Made(fragment, weights.digest, update, made.packet)
 
-    def _scaled(
-        self, fragment: FragmentId, sent: Mapping[PeerId, Weighted]
+    def _decoded(
+        self, fragment: FragmentId, arrived: Mapping[PeerId, Arrived]
     ) -> dict[PeerId, Weighted]:
-        """Limits the weight of a member that trained alone for long: to twice the median of the
-        tokens, or twice its usual ones.
+        """Returns the deltas to merge. One that is damaged is dropped, which counts as a refusal.
+
+        Peers that were refused repeatedly wait for the next update while another was refused less
+        often.
         """
-        middle, scaled = median_low(sum(one.tokens) for one in sent.values()), {}
-        for peer, one in sent.items():
-            usual = (known := self._usual.setdefault(peer, {})).get(fragment, middle)
-            counted = min(sum(one.tokens), 2 * max(middle, usual))
-            known[fragment] = usual + (counted - usual) / USUAL_MERGES
-            scaled[peer] = replace(one, scale=counted / sum(one.tokens))
-        return scaled
+        layout = self.weights[fragment].fragment
+        refusals = self._refusals[fragment]
+        offers = {peer: offer for peer, offer in sorted(arrived.items()) if offer.packet}
+        max_refusals = max(1, min((refusals[peer] for peer in offers), default=0))
+        deltas = {}
+        for peer, offer in offers.items():
+            if refusals[peer] > max_refusals:
+                continue
+            try:
+                deltas[peer] = _checked(peer, offer, layout)
+            except RejectedPayload:
+                self.inbox[fragment].pop(peer, None)
+                refusals[peer] += 1
+        return deltas
 
     def _left_by(self, weights: Weights) -> bytes:
         """The packet of values that are missing from the fragment's newest update."""
@@ -223,12 +243,19 @@ class Reducer:
         return left if steps and steps[-1].update == update else b""
 
 
-def _checked(tokens: tuple[int, ...], fragment: Fragment) -> tuple[int, ...]:
-    """Raises RejectedPayload."""
-    num_parts = len(experts_of(fragment.module)) or 1
+def _checked(peer: PeerId, offer: Arrived, fragment: Fragment) -> Weighted:
+    """Decodes a delta. Raises RejectedPayload."""
+    delta = decode_packet(offer.packet, fragment, peer=peer)
+    largest = delta.largest()
+    if largest > MAX_CHANGE:
+        raise RejectedPayload(
+            "norm", f"expected changes below {MAX_CHANGE:.0e}, got {largest:.0e}", peer=peer
+        )
+    tokens = offer.sent.tokens
+    num_parts = len(fragment.parts)
     if len(tokens) != num_parts or min(tokens) < 0 or not 0 < sum(tokens) < 1 << 40:
         raise RejectedPayload(
             "malformed",
             f"expected the tokens of {num_parts} parts of {fragment.id}, got {tokens[:4]}",
         )
-    return tokens
+    return Weighted(delta, tokens, offer.sent.is_reminder)

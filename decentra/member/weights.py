@@ -132,11 +132,12 @@ class Weights:
         except OSError:
             return values_N
 
-    def check(self, update: Digest, packet: bytes) -> Digest:
-        """Digest of the weights after an update, which is not applied yet. Raises RejectedPayload
-        for one that cannot be.
+    def check(self, update: Digest, update_N: Tensor) -> Digest:
+        """Returns the digest of the weights after an update, which is not applied yet.
+
+        ``update_N``, fp32 [N], is overwritten. Raises RejectedPayload for one that cannot be.
         """
-        after_N = decode_packet(packet, self.fragment).dense().add_(self.values_N)
+        after_N = update_N.add_(self.values_N)
         if not is_finite(after_N):
             raise RejectedPayload(
                 "not-finite", f"weights of {self.fragment.id} would not be finite after this update"

@@ -3,9 +3,9 @@ No I/O, no clock, no randomness, no keys.
 
 It admits members, names a reducer and a witness for each fragment, and decides which updates count.
 It keeps no rounds: a fragment moves whenever its reducer has an update that starts from the
-fragment's newest weights, has deltas that still count, and leads a witness to the same weights. Any
-other update changes nothing, and its reducer merges again. Mistakes of members are effects
-(``Tell``), never exceptions.
+fragment's newest weights, has deltas that still count, keeps the limit on its length, and leads the
+named witness to the same weights. Any other update changes nothing, and its reducer merges again.
+Mistakes of members are effects (``Tell``), never exceptions.
 """
 
 from __future__ import annotations
@@ -28,12 +28,15 @@ from decentra.ids import (
     module_of_fragment,
     short,
 )
-from decentra.protocol import log, placement
+from decentra.magnitude import Magnitude
+from decentra.protocol import limits, log, placement
+from decentra.protocol.disputes import Disputes
 from decentra.protocol.events import (
     NO_PEER,
     Again,
     Beat,
     Check,
+    Dispute,
     Goodbye,
     Hello,
     Included,
@@ -55,6 +58,8 @@ STUCK_S = 120.0  # a complaint counts for this long
 ALL_AT_ONCE = 16  # this many trainers may offer at a time, however few fragments there are
 MAX_DELTAS = 1 << 14  # at a time
 TOGETHER_BYTES = 1 << 18  # updates that one member merges before the next one gets any
+NUM_JUDGED = 32  # a peer's newest deltas, of which ``clipped_shares`` speaks
+MIN_SENDERS = 3  # that can outvote one of them
 NUM_KNOWN = 64  # earlier weights of a fragment that a run can fall back to
 MAX_TOKENS, MAX_BYTES = 1 << 40, 1 << 40  # sums of them stay far inside 63 bits
 
@@ -77,8 +82,12 @@ class Coordinator(Members):
     delays: dict[PeerId, deque[float]] = field(default_factory=dict)
     # by reducer: complaints of members, and until when they count
     stuck: dict[PeerId, dict[PeerId, float]] = field(default_factory=dict)
-    # reducers that a witness, which is replaced now, did not agree with
+    # reducers whose update a witness, which is replaced now, refused or did not check in time
     refuted: dict[FragmentId, PeerId] = field(default_factory=dict)
+    disputes: Disputes = field(default_factory=Disputes)
+    # for each of a trainer's newest deltas, whether it was clipped
+    were_clipped: dict[PeerId, deque[bool]] = field(default_factory=dict)
+    secret: str = ""  # orders equal candidates, so that no peer can choose a key that comes first
     # the newest turn of each member, where there are many
     asked: dict[PeerId, int] = field(default_factory=dict)
     turn: int = 0
@@ -165,7 +174,6 @@ class Coordinator(Members):
             return self._take_effects()
         match message:
             case Hello():
-                self.doubted.pop(peer, None)
                 self._greet(message, now)
                 self._adopt_orphans(now)
             case Goodbye(why, is_crash):
@@ -181,6 +189,8 @@ class Coordinator(Members):
                 self._hear_report(peer, message, now)
             case Check() if message.fragment in self.standings:
                 self.checks.setdefault(message.fragment, {})[peer] = message
+            case Dispute(fragment, entry):
+                self._doubt_reducer(self.disputes.hear(peer, fragment, entry), now)
             case Stuck(reducer) if reducer in self.members:
                 self._hear_stuck(peer, reducer, now)
         return self._take_effects()
@@ -214,12 +224,14 @@ class Coordinator(Members):
             if member.is_live and now - member.heard_at >= self.manifest.rounds.lease_s:
                 self._lose(member.peer, f"silent for {self.manifest.rounds.lease_s:g} s")
         self._forget()
+        for peer in self.were_clipped.keys() - self.members.keys():
+            del self.were_clipped[peer]
         self._adopt_orphans(now)
         self._consider_return(now)
         for fragment, (since, report) in list(self.reports.items()):
             task = self._task(fragment)
             if now >= since + self.manifest.rounds.merge_s and task is not None and task.witness:
-                self._doubt(task.witness, now)
+                self._blame(task, now)
                 self.reports[fragment] = now, report
         for peer in [peer for peer, until in self.doubted.items() if now >= until]:
             del self.doubted[peer]
@@ -240,7 +252,10 @@ class Coordinator(Members):
         if moved and not self.is_over:
             num_before = self.num_rounds
             self._note_delays(moved, now)
-            self._write(self._entry_of(moved))
+            entry = self._entry_of(moved)
+            number = self.number + 1
+            self._write(entry)
+            self._watch_peers(number, entry, now)
             self.merged_at = now
             if self.plan.turns and self.num_rounds > num_before:
                 self.plan = replace(self.plan, turns=self._whose_turn(is_next=True))
@@ -249,15 +264,85 @@ class Coordinator(Members):
 
     def _entry_of(self, reports: Sequence[Report]) -> log.Merged:
         """Returns the entry with these updates; see ``log.num_tokens`` for what it credits."""
-        if log.has_trunk(self.standings):
-            return merged(reports)
-        reports = [_with_trained_tokens(report) for report in reports]
+        has_trunk = log.has_trunk(self.standings)
+        reports = [self._with_bounded_tokens(report) for report in reports]
+        if not has_trunk:
+            reports = [_with_trained_tokens(report) for report in reports]
+        reducers = {task.fragment: task.reducer for task in self.plan.tasks}
         entry = merged(reports)
         moves = tuple(
-            replace(move, num_credited_tokens=self._credit_of(report))
+            replace(
+                move,
+                num_credited_tokens=0 if has_trunk else self._credit_of(report),
+                reducer=reducers[report.fragment],
+                limit=self._limit_after(report),
+            )
             for move, report in zip(entry.moves, reports, strict=True)
         )
         return replace(entry, moves=moves)
+
+    def _with_bounded_tokens(self, report: Report) -> Report:
+        """Returns the report without claims of tokens far beyond the fragment's past."""
+        num_parts = len(report.tokens)
+        max_tokens = num_parts * limits.max_tokens(self.manifest, self.standings[report.fragment])
+        included = tuple(
+            replace(delta, num_tokens=min(delta.num_tokens, max_tokens))
+            for delta in report.included
+        )
+        num_counted = sum(delta.num_tokens for delta in included)
+        num_claimed = max(1, num_counted, sum(report.tokens))
+        tokens = tuple(num * num_counted // num_claimed for num in report.tokens)
+        if sum(report.tokens) <= num_counted:
+            tokens = report.tokens
+        return replace(report, included=included, tokens=tokens)
+
+    def _limit_after(self, report: Report) -> Magnitude | None:
+        is_expert = bool(experts_of(module_of_fragment(report.fragment)))
+        others = []
+        if is_expert and len(report.included) < MIN_SENDERS:
+            others = self._limits_of_other_experts([delta.peer for delta in report.included])
+        standing = self.standings[report.fragment]
+        return limits.next_limit(self.manifest, standing, report.magnitude, others)
+
+    def _limits_of_other_experts(self, peers: Iterable[PeerId]) -> list[Magnitude]:
+        """Returns those of the experts that are being trained, and not by one of these peers."""
+        members = [self.members[peer] for peer in peers if peer in self.members]
+        own_experts = {expert for member in members for expert in member.experts}
+        others = []
+        for task in self.plan.tasks:
+            experts = experts_of(module_of_fragment(task.fragment))
+            limit = self.standings[task.fragment].limit
+            if experts and limit is not None and experts[0] not in own_experts:
+                others.append(limit)
+        return others
+
+    def _watch_peers(self, number: int, entry: log.Merged, now: float) -> None:
+        """Notes whose deltas were clipped, and replaces a reducer that merges only its own."""
+        for sender in entry.senders:
+            recent = self.were_clipped.setdefault(sender.peer, deque(maxlen=NUM_JUDGED))
+            recent.append(sender.is_clipped)
+        for move, senders in log.moves(entry):
+            peers = [sender.peer for sender in senders]
+            self.disputes.note(move.fragment, number, move.reducer, peers)
+            if peers != [move.reducer]:
+                continue
+            module = module_of_fragment(move.fragment)
+            training = [
+                member.peer
+                for member in self.here()
+                if member.role is Role.TRAINER and member.position and not member.is_done
+                if member.peer != move.reducer and is_trained(module, member.experts)
+            ]
+            if self.disputes.ignores_others(move.fragment, move.reducer, len(training)):
+                self._doubt_reducer(move.reducer, now)
+
+    def clipped_shares(self) -> tuple[tuple[PeerId, float], ...]:
+        """Returns the peers with clipped deltas among their newest, and the share of those."""
+        return tuple(
+            (peer, round(sum(recent) / len(recent), 2))
+            for peer, recent in sorted(self.were_clipped.items())
+            if any(recent)
+        )
 
     def _credit_of(self, report: Report) -> int:
         """Returns the new tokens of the senders whose lowest expert begins with this fragment."""
@@ -298,8 +383,9 @@ class Coordinator(Members):
                 )
             )
         else:
-            self.reports[report.fragment] = now, report
-            self.checks.get(report.fragment, {}).pop(peer, None)
+            # a reducer that repeats its report must not put off the witness's deadline
+            since, _ = self.reports.get(report.fragment, (now, report))
+            self.reports[report.fragment] = since, report
 
     def _what_is_wrong(self, report: Report) -> str:
         """With an update's account, which goes into the log; empty if nothing is."""
@@ -317,6 +403,11 @@ class Coordinator(Members):
             0 <= num <= MAX_TOKENS * len(peers) for num in report.tokens
         ):
             return f"expected the tokens of {num_parts} parts, got {len(report.tokens)}"
+        if not 0 <= report.step_share <= 1:
+            return f"expected a share of the step from 0 to 1, got {report.step_share}"
+        limit = limits.limit_of(self.manifest, self.standings[report.fragment])
+        if report.magnitude.over(limit) > 1:
+            return f"it is {report.magnitude.over(limit):.3g} times as long as its limit"
         return (
             ""
             if 0 < report.num_bytes <= MAX_BYTES
@@ -346,29 +437,30 @@ class Coordinator(Members):
         )
 
     def _is_confirmed(self, fragment: FragmentId, report: Report, now: float) -> bool:
-        """Whether the update is on two disks and both members got the same weights, or no second
-        member has the fragment.
-        """
-        task, checks = self._task(fragment), self.checks.get(fragment, {})
-        found = [
-            (peer, check)
-            for peer, check in checks.items()
-            if (check.start, check.update) == (report.start, report.update)
-        ]
-        if any(check.weights == report.weights for _, check in found):
-            return True
-        if task is not None and task.witness in dict(found):
-            self._effects += [
-                Tell(peer, Again(fragment, "two members got different weights"))
-                for peer in (task.reducer, task.witness)
-            ]
-            del self.reports[fragment], self.checks[fragment]
-            # two witnesses say the same: it is the reducer
-            is_second = self.refuted.get(fragment) == task.reducer
-            self.refuted[fragment] = task.reducer
-            self._doubt(task.reducer if is_second else task.witness, now)
+        """Whether the named witness has the update on its disk and agrees with the report."""
+        task = self._task(fragment)
+        if task is None:
             return False
-        return task is not None and not task.witness
+        if not task.witness:
+            # Only the organiser's own process is believed alone. Others wait until it can check.
+            return task.reducer == self.host or not self.host or self.host in self.revoked
+        check = self.checks.get(fragment, {}).get(task.witness)
+        if check is None or (check.start, check.update) != (report.start, report.update):
+            return False
+        is_same = (check.weights, check.num_bytes) == (report.weights, report.num_bytes)
+        if check.weights and is_same and check.magnitude.is_close_to(report.magnitude):
+            return True
+        why = "two members got different weights" if check.weights else "its witness refused it"
+        self._effects += [Tell(peer, Again(fragment, why)) for peer in (task.reducer, task.witness)]
+        del self.reports[fragment], self.checks[fragment]
+        self._blame(task, now)
+        return False
+
+    def _blame(self, task: Task, now: float) -> None:
+        """An update was not confirmed. At first another witness is tried, then another reducer."""
+        is_second = self.refuted.get(task.fragment) == task.reducer
+        self.refuted[task.fragment] = task.reducer
+        self._doubt(task.reducer if is_second else task.witness, now)
 
     # ------------------------------------------------------------ the work for others
 
@@ -376,8 +468,13 @@ class Coordinator(Members):
         return next((task for task in self.plan.tasks if task.fragment == fragment), None)
 
     def _doubt(self, peer: PeerId, now: float) -> None:
-        """Prefer others to this reducer or witness for a while."""
+        """Prefer others to this reducer or witness for a while, also if it connects again."""
         self.doubted[peer], self.is_plan_old = now + DOUBTED_S, True
+
+    def _doubt_reducer(self, reducer: PeerId | None, now: float) -> None:
+        """Trainers say that it does not merge their deltas. Its pending updates do not count."""
+        if reducer is not None and reducer != self.host:
+            self._doubt(reducer, now)
 
     def _note_delays(self, moved: Sequence[Report], now: float) -> None:
         """Replaces a reducer that takes far longer than others to merge its largest fragment and
@@ -441,10 +538,9 @@ class Coordinator(Members):
         }
         keepers = {m.peer for m in here if m.role is Role.KEEPER}
         doubted = {m.peer: 0.0 for m in here if m.is_slow} | self.doubted
-        tasks, turns = (
-            tuple(assign(sizes, able, keepers, doubted, self.plan.tasks, self._owners(trainers))),
-            self._whose_turn(is_next=False),
-        )
+        owners = self._owners(trainers)
+        tasks = tuple(assign(sizes, able, keepers, doubted, self.plan.tasks, owners, self.secret))
+        turns = self._whose_turn(is_next=False)
         if (tasks, turns) != (self.plan.tasks, self.plan.turns):
             for fragment, _ in {(task.fragment, task.reducer) for task in self.plan.tasks} - {
                 (t.fragment, t.reducer) for t in tasks
@@ -637,6 +733,7 @@ def assign(
     doubted: Mapping[PeerId, float] = {},
     before: Iterable[Task] = (),
     owners: Mapping[FragmentId, Collection[PeerId]] = {},
+    secret: str = "",
 ) -> list[Task]:
     """A reducer and a witness for each fragment: work is spread evenly by bytes, and stays where it
     was ``before`` while that is even.
@@ -646,7 +743,7 @@ def assign(
     their times, so that one that has just failed is replaced.
 
     One of a fragment's ``owners`` reduces it if one is able and not doubted, so that a peer's upload
-    follows its share.
+    follows its share. ``secret`` orders peers that are otherwise equal.
     """
     # those of sparse updates vary, which must not move the work
     sizes = {f: 1 << num_bytes.bit_length() for f, num_bytes in sizes.items()}
@@ -665,7 +762,7 @@ def assign(
                 p in doubted,
                 loads[p] // TOGETHER_BYTES,
                 p != was,
-                placement.rendezvous("", p),
+                placement.rendezvous(secret, p),
             ),
         )
         if not order:
@@ -703,13 +800,19 @@ def _with_trained_tokens(report: Report) -> Report:
 
 def merged(reports: Sequence[Report]) -> log.Merged:
     """The entry with these updates."""
-    found = sorted(
-        ((one.peer, one.stamp.process, one.stamp.serial), one.num_tokens)
-        for report in reports
-        for one in report.included
-    )
-    # the last of several equal keys has most tokens
-    senders = [log.Sender(*key, num_tokens) for key, num_tokens in dict(found).items()]
+    by_stamp: dict[tuple[PeerId, str, int], list[Included]] = {}
+    for report in reports:
+        for delta in report.included:
+            key = delta.peer, delta.stamp.process, delta.stamp.serial
+            by_stamp.setdefault(key, []).append(delta)
+    senders = [
+        log.Sender(
+            *key,
+            num_tokens=max(delta.num_tokens for delta in deltas),
+            is_clipped=any(delta.is_clipped for delta in deltas),
+        )
+        for key, deltas in sorted(by_stamp.items())
+    ]
     index = {(one.peer, one.process, one.serial): number for number, one in enumerate(senders)}
     moves = []
     for report in reports:
@@ -724,6 +827,7 @@ def merged(reports: Sequence[Report]) -> log.Merged:
                 report.weights,
                 those,
                 report.tokens,
+                step_share=report.step_share,
             )
         )
     return log.Merged(tuple(senders), tuple(moves))

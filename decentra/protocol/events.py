@@ -12,8 +12,10 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from decentra.ids import Digest, FragmentId, PeerId
+from decentra.magnitude import Magnitude
 
 NO_PEER, NO_DIGEST = PeerId(""), Digest("")
+NO_CHANGE = Magnitude()
 
 
 class Role(StrEnum):
@@ -80,6 +82,7 @@ class Included:
     stamp: Stamp
     num_tokens: int
     is_reminder: bool = False  # a finished peer repeats its progress, so the tokens are not new
+    is_clipped: bool = False  # it weighs less than its sender claimed, see ``delta.clipping``
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,18 +100,30 @@ class Report:
     tokens: tuple[int, ...] = ()
     why: str = ""  # it could not
     took_s: float = 0.0  # to merge the deltas and sync the update
+    magnitude: Magnitude = NO_CHANGE
+    step_share: float = 1.0  # see ``log.Move``
 
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """A second member has the update on its disk, and it leads from the weights ``start`` to
-    ``weights``.
+    """The witness has the update on its disk, and it leads from the weights ``start`` to
+    ``weights``. Without ``weights`` it refuses the update, which is damaged or over the limit.
     """
 
     fragment: FragmentId
     start: Digest
     update: Digest
     weights: Digest
+    num_bytes: int = 0
+    magnitude: Magnitude = NO_CHANGE
+
+
+@dataclass(frozen=True, slots=True)
+class Dispute:
+    """The update in this entry of the log names a delta of this trainer, and was not made of it."""
+
+    fragment: FragmentId
+    entry: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,7 +177,7 @@ class Goodbye:
     is_crash: bool = False
 
 
-MemberMessage = Hello | Report | Check | Stuck | Beat | Goodbye
+MemberMessage = Hello | Report | Check | Dispute | Stuck | Beat | Goodbye
 
 
 # ---------------------------------------------------------------- service -> member

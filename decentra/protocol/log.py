@@ -25,8 +25,9 @@ from decentra.ids import (
     digest_of,
     module_of_fragment,
 )
+from decentra.magnitude import Magnitude
 from decentra.protocol import canonical
-from decentra.protocol.events import Role, Share, Stamp
+from decentra.protocol.events import NO_PEER, Role, Share, Stamp
 
 FIRST = Digest("0" * 64)  # stands for the line before the first one
 MAX_LINE_BYTES = 8 << 20
@@ -67,12 +68,17 @@ class Sender:
     peer: PeerId
     process: str
     serial: int
-    num_tokens: int  # largest of its fragments
+    num_tokens: int  # that counted; largest of its fragments
+    is_clipped: bool = False  # in one of its fragments at least
 
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """One fragment's update: ``weights`` is the digest of the weights after it."""
+    """One fragment's update: ``weights`` is the digest of the weights after it.
+
+    ``step_share``: below 1 where the update was shortened. It has this share of each delta, and
+    the rest is still its trainer's to send.
+    """
 
     fragment: FragmentId
     update: Digest
@@ -81,6 +87,9 @@ class Move:
     senders: tuple[int, ...]  # indices into the entry's senders
     tokens: tuple[int, ...] = ()  # in all, or of each expert where the fragment has several
     num_credited_tokens: int = 0  # what it adds to a run without a trunk, see ``num_tokens``
+    reducer: PeerId = NO_PEER
+    step_share: float = 1.0
+    limit: Magnitude | None = None  # on the next update, see ``limits``
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,6 +146,7 @@ class Standing:
     # Only in a run without a trunk, see ``num_rounds`` and ``num_tokens``:
     round: int = 0  # the round of its newest move
     num_credited_tokens: int = 0  # sum over its moves
+    limit: Magnitude | None = None  # that its newest move set; read it with ``limits.limit_of``
 
     @property
     def num_tokens(self) -> int:
@@ -278,6 +288,7 @@ def _moved(before: Standing, number: int, move: Move, run_round: int | None) -> 
         before.num_resets,
         own_round,
         before.num_credited_tokens + move.num_credited_tokens,
+        move.limit,
     )
 
 
@@ -346,6 +357,7 @@ class Taken:
     fragment: FragmentId
     process: str
     serial: int
+    step_share: float = 1.0  # of the update that has it
 
 
 def moves(entry: Entry) -> list[tuple[Move, list[Sender]]]:
@@ -360,7 +372,7 @@ def moves(entry: Entry) -> list[tuple[Move, list[Sender]]]:
 def taken(entry: Entry) -> Iterator[tuple[PeerId, Taken]]:
     """The deltas in an entry."""
     return (
-        (one.peer, Taken(move.fragment, one.process, one.serial))
+        (one.peer, Taken(move.fragment, one.process, one.serial, move.step_share))
         for move, senders in moves(entry)
         for one in senders
     )
@@ -423,3 +435,4 @@ class Counts:
     # the shared model's mean loss at its members, their first one, and Unix time
     held_out: tuple[float, float, float] | None = None
     why: str = ""
+    clipped: tuple[tuple[PeerId, float], ...] = ()  # the share of a peer's recent deltas, if any

@@ -166,7 +166,7 @@ def shown(snap: Mapping[str, Any]) -> dict[str, Any]:
     members = sorted(snap["members"], key=lambda one: not one["is_live"])[:MAX_MEMBERS]
     return {
         "name": snap["name"],
-        "headline": snap["headline"],
+        "headline": f"{snap['headline']} {snap['clipping']}".strip(),
         "why": "" if snap["is_over"] else snap["round"]["why"],
         "is_over": snap["is_over"],
         "shares": describe_shares(snap),

@@ -25,12 +25,14 @@ from decentra.protocol.log import Counts, Standing
 # a member takes part when it has a delta in one of the newest entries, this many for each fragment
 NUM_RECENT = 2
 MAX_NAMED_OWNERS = 16  # in ``describe_shares``
+OFTEN_CLIPPED = 0.5  # of a peer's recent deltas; honest ones are clipped now and then
 
 
 def snapshot(manifest: Manifest, swarm: SwarmView, counts: Counts) -> dict[str, Any]:
     """Members, modules, rounds and sums. Keys are stable; new ones may be added."""
     names = {m.peer: m.name or m.peer for m in swarm.members}
     contributed = dict(counts.contributed)
+    clipped = dict(counts.clipped)
     active = {
         peer
         for peer, number in contributed.items()
@@ -62,7 +64,7 @@ def snapshot(manifest: Manifest, swarm: SwarmView, counts: Counts) -> dict[str, 
         "num_participating": len(active & {m.peer for m in live}),
         "round": {"number": counts.num_merged, "why": _with_names(counts.why, names)},
         "members": [
-            _member(m, m.peer in active)
+            _member(m, m.peer in active) | {"clipped_share": clipped.get(m.peer, 0.0)}
             for m in sorted(swarm.members, key=lambda m: (m.role, m.name))
         ],
         "modules": _modules(counts.standings, swarm),
@@ -90,7 +92,22 @@ def snapshot(manifest: Manifest, swarm: SwarmView, counts: Counts) -> dict[str, 
         "received_bytes": sum(m.counters.received_bytes for m in swarm.members),
         "log_entries": counts.position,
     }
-    return found | {"headline": headline(found)}
+    return found | {"headline": headline(found), "clipping": describe_clipping(found)}
+
+
+def describe_clipping(snap: Mapping[str, Any]) -> str:
+    """Returns whose deltas are often clipped, for people; empty if nobody's are."""
+    peers = [
+        f"{member['name']} ({member['clipped_share']:.0%})"
+        for member in snap["members"]
+        if member["clipped_share"] >= OFTEN_CLIPPED
+    ]
+    if not peers:
+        return ""
+    return (
+        f"Recent deltas were clipped: {', '.join(peers[:MAX_NAMED_OWNERS])}. "
+        "Such a peer is much faster than the others, pulls against them, or sends false deltas."
+    )
 
 
 def headline(snap: dict[str, Any]) -> str:

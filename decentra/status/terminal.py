@@ -49,6 +49,8 @@ def _headline(snap: dict[str, Any]) -> Text:
             f"\nexperts that no member trains: {few}; the run goes on, another member would take them",
             "yellow",
         )
+    if snap["clipping"]:
+        text.append(f"\n{snap['clipping']}", "yellow")
     return text
 
 

@@ -16,6 +16,7 @@ from decentra.protocol.events import (
     Again,
     Beat,
     Check,
+    Dispute,
     Goodbye,
     Plan,
     Progress,
@@ -29,7 +30,7 @@ from decentra.wire.convert import dump, parse
 from decentra.wire.trust import purpose_of
 
 LOG = "log"
-_FROM_MEMBERS = canonical.kinds_of(Report, Check, Stuck, Beat, Goodbye)
+_FROM_MEMBERS = canonical.kinds_of(Report, Check, Dispute, Stuck, Beat, Goodbye)
 _FROM_SERVICE = canonical.kinds_of(log.Head, Plan, SwarmView, Rejected, Again, log.Counts, Progress)
 
 

@@ -91,7 +91,7 @@ def age(manifest: Manifest, folder: Path, num_merges: int) -> None:
                 Report(task.fragment, start, digest, 10_000, digest, included, tokens),
                 0.0,
             )
-            one.handle(task.witness, Check(task.fragment, start, digest, digest), 0.0)
+            one.handle(task.witness, Check(task.fragment, start, digest, digest, 10_000), 0.0)
         effects += one.commit(0.0)
         if number % BATCH == 0 or number == num_merges:
             rows = {

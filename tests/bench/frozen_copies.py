@@ -20,8 +20,8 @@ import torch
 from torch import Tensor
 
 from decentra.config import Manifest, parse_config
+from decentra.delta.clipping import Weighted
 from decentra.delta.flat import gather, scatter
-from decentra.delta.reduce import Weighted
 from decentra.ids import FragmentId, is_trained
 from decentra.models.frozen import Storage
 from tests.bench.lab import DOMAINS, Member, mean_loss, model_with, rounds, start_weights
@@ -51,9 +51,11 @@ class SharingMember(Member):
     def offer(self, fragment: FragmentId, weights_N: Tensor, number: int) -> Weighted | None:
         return None if fragment in self._exact else super().offer(fragment, weights_N, number)
 
-    def apply(self, fragment: FragmentId, update_N: Tensor, own: Weighted | None) -> None:
+    def apply(
+        self, fragment: FragmentId, update_N: Tensor, own: Weighted | None, step_share: float = 1.0
+    ) -> None:
         if fragment not in self._exact:
-            super().apply(fragment, update_N, own)
+            super().apply(fragment, update_N, own, step_share)
             return
         exact_N = self._exact[fragment].add_(update_N)
         for slot, values in scatter(exact_N, self.progress[fragment].fragment):

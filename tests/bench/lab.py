@@ -11,7 +11,9 @@ from __future__ import annotations
 
 import argparse
 import json
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from itertools import count, islice
 from typing import Any
 
@@ -21,11 +23,12 @@ from torch import Tensor
 from decentra.config import Manifest, PeerConfig, parse_config
 from decentra.data.domains import embedded_domain
 from decentra.data.windows import source_for
+from decentra.delta.clipping import Clipped, Clipper, Weighted
 from decentra.delta.flat import gather, scatter, view_of
 from decentra.delta.packet import decode_packet
-from decentra.delta.reduce import Weighted, make_update
+from decentra.delta.reduce import make_update
 from decentra.hf.pretrained import without_values
-from decentra.ids import FragmentId, PeerId, experts_of
+from decentra.ids import Digest, FragmentId, PeerId, experts_of
 from decentra.member.loop import Taken
 from decentra.member.progress import Progress
 from decentra.models.building import build_empty, load_tensors, read_tensor
@@ -34,8 +37,10 @@ from decentra.models.evaluate import evaluate
 from decentra.models.experts import unfreeze_experts
 from decentra.models.scratch import build_model, make_config
 from decentra.models.size import size_of
-from decentra.modular.layout import Layout
+from decentra.modular.layout import Fragment, Layout
 from decentra.protocol.events import Stamp
+from decentra.protocol.limits import limit_of, next_limit
+from decentra.protocol.log import Standing
 from decentra.runs.create import describe
 from decentra.status.averaged import state_of
 from decentra.training.create import first_weights
@@ -120,11 +125,13 @@ class Member:
         return None if delta is None else Weighted(delta.decoded(one.fragment), delta.tokens)
 
     @torch.no_grad()
-    def apply(self, fragment: FragmentId, update_N: Tensor, own: Weighted | None) -> None:
+    def apply(
+        self, fragment: FragmentId, update_N: Tensor, own: Weighted | None, step_share: float = 1.0
+    ) -> None:
         one = self.progress[fragment]
         shift_N = update_N.clone()
         if own is not None and one.delta is not None:
-            own.delta.add_to(shift_N, -1.0)
+            own.delta.add_to(shift_N, -step_share)
             one.num_steps = one.delta.num_steps
             one.counted, one.delta = (
                 tuple(
@@ -134,6 +141,37 @@ class Member:
             )
         for slot, values in scatter(shift_N, one.fragment):
             view_of(self.parameters[slot.name], slot).add_(values)
+
+
+class OuterLoop:
+    """One fragment at its reducer and in the log: clipping, the outer step, and the next limit."""
+
+    def __init__(self, manifest: Manifest, fragment: Fragment) -> None:
+        self.manifest = manifest
+        self.fragment = fragment
+        self.clipped_peers = Counter[PeerId]()
+        self._clipper = Clipper(fragment)
+        self._standing = Standing(fragment.id, Digest(""))
+        self._left = b""
+
+    def step(self, deltas: Mapping[PeerId, Weighted]) -> tuple[Tensor, float]:
+        """Returns the decoded update, and the share of each delta that it has."""
+        clipped = Clipped(dict(deltas))
+        if self.manifest.outer.merge != "mean":
+            clipped = self._clipper.clip(deltas)
+        self.clipped_peers.update(peer for peer in deltas if clipped.deltas[peer].is_clipped)
+        made = make_update(
+            self.fragment,
+            self.manifest,
+            clipped.deltas,
+            left=self._left,
+            step_share=clipped.step_share,
+            limit=limit_of(self.manifest, self._standing),
+        )
+        self._left = made.left
+        limit = next_limit(self.manifest, self._standing, made.magnitude)
+        self._standing = replace(self._standing, limit=limit)
+        return decode_packet(made.packet, self.fragment).dense(), made.step_share
 
 
 def rounds(
@@ -150,30 +188,24 @@ def rounds(
     mu m + g, update = lr (g + mu m').
     """
     momentum = dict[FragmentId, Tensor]()
-    layout, left = layout_for(manifest), dict[FragmentId, bytes]()
-    weights, updates = (
-        {f.id: gather(dict(start), f) for f in layout.fragments},
-        dict[FragmentId, tuple[Tensor, dict[PeerId, Weighted]]](),
-    )
+    loops = {part.id: OuterLoop(manifest, part) for part in layout_for(manifest).fragments}
+    weights = {name: gather(dict(start), loop.fragment) for name, loop in loops.items()}
+    updates: dict[FragmentId, tuple[Tensor, dict[PeerId, Weighted], float]] = {}
     for number in count():
         for member in members:
             member.train(late)
-            for fragment_id, (update_N, sent) in updates.items():
-                member.apply(fragment_id, update_N, sent.get(member.peer))
+            for name, (update_N, sent, step_share) in updates.items():
+                member.apply(name, update_N, sent.get(member.peer), step_share)
             member.train(manifest.rounds.inner_steps - late)
-        for fragment in layout.fragments:
-            sent = {
-                m.peer: found
-                for m in members
-                if (found := m.offer(fragment.id, weights[fragment.id], number)) is not None
-            }
-            made = make_update(fragment, manifest, sent, left=left.get(fragment.id, b""))
-            update_N, left[fragment.id] = decode_packet(made.packet, fragment).dense(), made.left
+        for name, loop in loops.items():
+            offers = {member.peer: member.offer(name, weights[name], number) for member in members}
+            sent = {peer: delta for peer, delta in offers.items() if delta is not None}
+            update_N, step_share = loop.step(sent)
             if nesterov is not None:
-                momentum[fragment.id] = nesterov[1] * momentum.get(fragment.id, 0.0) + update_N
-                update_N = nesterov[0] * (update_N + nesterov[1] * momentum[fragment.id])
-            weights[fragment.id] = weights[fragment.id] + update_N
-            updates[fragment.id] = update_N, sent
+                momentum[name] = nesterov[1] * momentum.get(name, 0.0) + update_N
+                update_N = nesterov[0] * (update_N + nesterov[1] * momentum[name])
+            weights[name] = weights[name] + update_N
+            updates[name] = update_N, sent, step_share
         yield weights
 
 

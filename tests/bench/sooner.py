@@ -203,7 +203,7 @@ def main(options: argparse.Namespace) -> dict[str, Any]:
                 SINGLE_STEPS[batch],
             )
         if not options.quick:
-            diloco = {"rounds": {"inner_steps": 50}, "outer": {"rule": "average"}}
+            diloco = {"rounds": {"inner_steps": 50}, "outer": {"rule": "average", "merge": "mean"}}
             jobs["DiLoCo", 4, seed] = exact | train | diloco, seed, 4, NUM_STEPS[4], 0, (0.7, 0.9)
     with ProcessPoolExecutor(os.cpu_count()) as pool:
         waiting = {pool.submit(curve, *job): name for name, job in jobs.items()}

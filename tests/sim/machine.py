@@ -191,6 +191,7 @@ class Training:
         self.at_load: dict[FragmentId, Tensor] = {}
         self._awaits_load = set[FragmentId]()  # adopted, and trained from their next load on
         self.expert_tokens_per_step = 8  # fewer where a router sends each expert a part
+        self.drift = 0.0  # that each step adds to every weight, beside its noise
         self.num_steps = 0
         self._limit: int | None = None
         self.on_steps: Callable[[], None] = lambda: None
@@ -212,6 +213,7 @@ class Training:
                         dtype=torch.int8,
                     )
                     / 4096
+                    + self.drift
                 )
                 self.values[fragment] = self.values[fragment] + step_N
                 self.total[fragment] += step_N

@@ -107,6 +107,7 @@ class World:
         self.wall_s = 1e9
         self.lost: set[bytes] = set()  # lines that the host lost with its disk
         self.failures: list[str] = []  # errors that ended a process
+        self.hostile: set[PeerId] = set()  # nothing is promised to these
         self.service: Service | None
 
     def emitter(self, name: str) -> Any:
@@ -154,6 +155,7 @@ class World:
             PeerId("host"),
         )
         service.recover(asyncio.get_running_loop().time())
+        service.coordinator.secret = ""  # so that a peer's name alone decides which tasks it gets
         self._pump = asyncio.ensure_future(self._run_service(service))
 
     async def _run_service(self, service: Service) -> None:
@@ -350,7 +352,7 @@ class World:
             trained = [
                 (m.peer, f)
                 for m in self.machines.values()
-                if m.loop is not None
+                if m.loop is not None and m.peer not in self.hostile
                 for f in m.loop.trained or coordinator.standings
             ]
             for peer, fragment in trained:
@@ -384,8 +386,10 @@ class World:
         if self.manifest.placement.has_fixed_shares:
             check_shares(lines)
         lost, unknown = self._lost_deltas(lines)
+        step_shares: dict[tuple[str, FragmentId], float] = {}  # of each process's newest delta
         for line in lines:
             for peer, one in log.taken(line.entry):
+                step_shares[one.process, one.fragment] = one.step_share
                 deltas = merged[one.process, one.fragment]
                 assert one.serial not in deltas, f"{one} is in the log twice"
                 deltas[one.serial] = self._decoded(peer, one)
@@ -400,6 +404,8 @@ class World:
                 ):
                     delta_N.zero_()
         for peer, process, loop, has_crashed in self.loops:
+            if peer in self.hostile:
+                continue
             machine = self.machines[peer]
             for fragment, total_N in loop.total.items():
                 counted_N = sum(merged[process, fragment].values(), torch.zeros_like(total_N))
@@ -416,7 +422,7 @@ class World:
                     continue
                 if fragment in reset:
                     counted_N += loop.at_load.get(fragment, 0.0)
-                elif has_crashed:
+                elif has_crashed and step_shares.get((process, fragment), 1.0) == 1:
                     options = [torch.zeros_like(total_N), *loop.at_read[fragment]]
                     assert any(torch.allclose(counted_N, one, atol=CLOSE) for one in options), (
                         f"{process} {fragment}: counted wrongly"
@@ -440,9 +446,9 @@ class World:
                     )
 
     def _decoded(self, peer: PeerId, one: log.Taken) -> Tensor:
-        return decode_packet(
-            self.deltas[peer, one.process, one.fragment, one.serial], self.layout[one.fragment]
-        ).dense()
+        """Returns what the log has of a delta."""
+        packet = self.deltas[peer, one.process, one.fragment, one.serial]
+        return one.step_share * decode_packet(packet, self.layout[one.fragment]).dense()
 
     def _lost_deltas(
         self, lines: list[log.Line]

@@ -11,11 +11,12 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from decentra.config import Manifest, parse_config
+from decentra.delta.clipping import Weighted
 from decentra.delta.decoded import Decoded
 from decentra.delta.flat import scatter
 from decentra.delta.merge import HIDDEN_STEP, merge
 from decentra.delta.packet import decode_packet, encode_packet
-from decentra.delta.reduce import Weighted, codec_of_deltas, make_update
+from decentra.delta.reduce import codec_of_deltas, make_update
 from decentra.ids import FragmentId, PeerId
 from decentra.modular.layout import build_layout
 

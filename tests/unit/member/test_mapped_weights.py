@@ -7,7 +7,7 @@ from pathlib import Path
 import psutil
 import torch
 
-from decentra.delta.packet import encode_packet
+from decentra.delta.packet import decode_packet, encode_packet
 from decentra.files import Blobs
 from decentra.ids import digest_of
 from decentra.member.weights import Step, Weights, digest_of_weights
@@ -26,7 +26,7 @@ def test_mapped_weights_have_the_same_bits_and_can_move_into_memory(tmp_path: Pa
     mapped = Weights(fragment, Blobs(tmp_path / "two"), is_large=True, folder=tmp_path)
     for weights in (in_memory, mapped):
         weights.replace_by(1, digest_of_weights(first_N), first_N.clone())
-        after = weights.check(digest_of(packet), packet)
+        after = weights.check(digest_of(packet), decode_packet(packet, weights.fragment).dense())
         weights.apply(Step(2, digest_of(packet), after), packet)
     assert num_mapped_files(tmp_path) == 1
     assert torch.equal(mapped.verify(), in_memory.verify())

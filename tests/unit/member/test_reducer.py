@@ -35,7 +35,7 @@ def test_a_delta_beyond_measure_is_left_out(tmp_path: Path, codec_name: str) -> 
     for peer, size in ((ANNA, 1e-3), (MALLORY, 3.4e38)):
         packet = encode_packet(fragment, vector(fragment.num_elements, 1).sign() * size, codec_name)
         reducer.take(peer, Sent(fragment.id, Stamp(peer, 1), (100,), len(packet)), packet, 0.0)
-    report, made = reducer.merge(fragment.id, 0)
+    report, made = reducer.merge(fragment.id)
     assert made is not None
     assert [one.peer for one in report.included] == [ANNA]
 
@@ -54,7 +54,7 @@ def test_damaged_deltas_do_not_keep_out_a_member_that_was_refused_before(tmp_pat
     reducer.take(ANNA, Sent(fragment.id, Stamp(ANNA, 1), (100,), len(packet)), packet, 0.0)
     for serial in range(3):
         reducer.take(MALLORY, Sent(fragment.id, Stamp(MALLORY, serial), (100,), 4), b"junk", 0.0)
-        included += (one.peer for one in reducer.merge(fragment.id, 0)[0].included)
+        included += (one.peer for one in reducer.merge(fragment.id)[0].included)
     assert included == [ANNA]
 
 

@@ -90,6 +90,18 @@ def report(
     return Report(fragment, **(fields | changes))
 
 
+def check_of(update: Report) -> Check:
+    """What an honest witness says of an honest update."""
+    return Check(
+        update.fragment,
+        update.start,
+        update.update,
+        update.weights,
+        update.num_bytes,
+        update.magnitude,
+    )
+
+
 def merge(
     one: Coordinator, serial: int, *senders: PeerId, fragment: FragmentId = TRUNK, now: float = 0.0
 ) -> list[Effect]:
@@ -97,9 +109,7 @@ def merge(
     task, made = task_of(one, fragment), report(one, serial, *senders, fragment=fragment)
     effects = one.handle(task.reducer, made, now)
     if task.witness != NO_PEER:
-        effects += one.handle(
-            task.witness, Check(fragment, made.start, made.update, made.weights), now
-        )
+        effects += one.handle(task.witness, check_of(made), now)
     return effects + one.commit(now)
 
 

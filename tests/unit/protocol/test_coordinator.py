@@ -35,10 +35,12 @@ from decentra.protocol.events import (
     Stuck,
     Task,
 )
+from decentra.protocol.limits import first_limit
 from decentra.protocol.members import Tell, Write
 from tests.unit.protocol.coordinating import (
     HOST,
     TRUNK,
+    check_of,
     greet,
     manifest,
     merge,
@@ -59,7 +61,7 @@ def test_an_update_counts_once_a_second_member_got_the_same_weights() -> None:
         task, made = task_of(one), report(one, 1, A, B)
         said = [
             (task.reducer, made),
-            (task.witness, Check(TRUNK, made.start, made.update, made.weights)),
+            (task.witness, check_of(made)),
         ]
         for peer, message in reversed(said) if is_check_first else said:
             assert not one.commit(0.0)
@@ -67,7 +69,21 @@ def test_an_update_counts_once_a_second_member_got_the_same_weights() -> None:
         (write,) = one.commit(0.0)
         senders = log.Sender(A, "p", 1, 5), log.Sender(B, "p", 1, 5)
         assert write == Write(
-            log.Merged(senders, (log.Move(TRUNK, made.update, 9, made.weights, (0, 1), (5,)),))
+            log.Merged(
+                senders,
+                (
+                    log.Move(
+                        TRUNK,
+                        made.update,
+                        9,
+                        made.weights,
+                        (0, 1),
+                        (5,),
+                        reducer=task.reducer,
+                        limit=first_limit(one.manifest),
+                    ),
+                ),
+            )
         )
         assert not one.commit(0.0), "once"
 
@@ -78,7 +94,7 @@ def test_an_update_from_other_weights_than_the_newest_changes_nothing() -> None:
     merge(one, 1, B)
     before = dict(one.standings)
     assert one.handle(task_of(one).reducer, late, 0.0) == []
-    one.handle(task_of(one).witness, Check(TRUNK, late.start, late.update, late.weights), 0.0)
+    one.handle(task_of(one).witness, check_of(late), 0.0)
     assert one.commit(0.0) == []
     assert one.standings == before
 
@@ -89,7 +105,7 @@ def test_an_unchecked_update_does_not_count_after_members_gave_the_log_a_later_c
     one.handle(task.reducer, made, 0.0)
     later = replace(one.standings[TRUNK], weights=Digest("later"), entry=900)
     one.follow(1000, replace(one._checkpoint(), standings=(later,)))
-    one.handle(task.witness, Check(TRUNK, made.start, made.update, made.weights), 0.0)
+    one.handle(task.witness, check_of(made), 0.0)
     assert one.commit(0.0) == []
 
 
@@ -97,6 +113,7 @@ def test_deltas_that_do_not_count_are_named() -> None:
     one, _ = started(manifest(), A, B, C, D)
     greet(one, HOST, role=Role.KEEPER)
     one.command(log.Revoked(D, "the organiser revoked it"), 0.0)
+    one.commit(0.0)
     merge(one, 3, A)
     one.command(log.Returned(((TRUNK, Digest("0")),), "back"), 0.0)
     stamps = {
@@ -186,7 +203,7 @@ def test_a_check_of_the_same_update_on_other_weights_does_not_count() -> None:
     one.handle(task.witness, Check(TRUNK, Digest("before"), made.update, Digest("others")), 0.0)
     one.handle(task.reducer, made, 0.0)
     assert one.commit(0.0) == []
-    one.handle(task.witness, Check(TRUNK, made.start, made.update, made.weights), 0.0)
+    one.handle(task.witness, check_of(made), 0.0)
     assert one.commit(0.0)
 
 
@@ -196,7 +213,7 @@ def test_members_that_were_not_asked_move_no_weights() -> None:
     x, y = (peer for peer in (A, B, C, D) if peer not in (task.reducer, task.witness))
     theirs = report(one, 1, x, weights="theirs")
     one.handle(x, theirs, 0.0)
-    one.handle(y, Check(TRUNK, theirs.start, theirs.update, theirs.weights), 0.0)
+    one.handle(y, check_of(theirs), 0.0)
     assert one.commit(0.0) == []
 
 
@@ -209,7 +226,7 @@ def test_members_that_were_not_asked_stop_no_update() -> None:
     assert one.commit(0.0) == []
     one.handle(y, report(one, 2, y), 0.0)
     assert one.commit(0.0) == []
-    one.handle(task.witness, Check(TRUNK, made.start, made.update, made.weights), 0.0)
+    one.handle(task.witness, check_of(made), 0.0)
     assert one.commit(0.0)
     assert one.standings[TRUNK].weights == made.weights
 
@@ -259,18 +276,19 @@ def test_a_witness_that_does_not_check_is_replaced() -> None:
         assert one.commit(now) == []
         assert (task_of(one).witness != task.witness) == is_replaced
     assert task_of(one).reducer == task.reducer
-    one.handle(task_of(one).witness, Check(TRUNK, made.start, made.update, made.weights), now)
+    one.handle(task_of(one).witness, check_of(made), now)
     assert one.commit(now), "the same update counts"
 
 
 def test_a_witness_is_replaced_also_where_all_others_have_failed_before() -> None:
     one, _ = started(manifest(merge_s=10, lease_s=1000), A, B, C)
-    one.handle(task_of(one).reducer, report(one, 1, A), 0.0)
-    for now in (10.0, 20.0, 30.0, 40.0):
+    for serial, now in enumerate((10.0, 20.0, 30.0, 40.0), 1):
         before = task_of(one).witness
+        one.handle(task_of(one).reducer, report(one, serial, A), now - 10)
         one.tick(0.0, now)
         one.commit(now)
         assert task_of(one).witness != before
+        assert merge(one, serial, A, now=now)
 
 
 def test_a_reducer_that_cannot_merge_is_replaced() -> None:
@@ -408,8 +426,9 @@ def test_weights_that_the_log_does_not_name_come_from_the_host_or_else_from_a_me
 
 def test_a_host_alone_waits_for_members_with_newer_weights_until_the_run_is_stopped() -> None:
     one, _ = started(manifest(lease_s=1e6), A)
-    one.host, old = HOST, one.standings[TRUNK]
+    old = one.standings[TRUNK]
     merge(one, 1, A)
+    one.host = HOST
     one.handle(A, Goodbye("good night"), 0.0)
     greet(one, HOST, role=Role.KEEPER, lacks=(Lack(TRUNK, old.entry, old.weights),))
     assert one.tick(0.0, 1.0) + one.tick(0.0, 36_000.0) == []

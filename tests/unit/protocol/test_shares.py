@@ -9,9 +9,17 @@ from decentra.errors import Refused
 from decentra.ids import Digest, FragmentId, PeerId, experts_of, module_of_fragment
 from decentra.protocol import log
 from decentra.protocol.coordinator import Coordinator
-from decentra.protocol.events import Again, Beat, Check, Counters, Hello, Included, Role, Stamp
+from decentra.protocol.events import Again, Beat, Counters, Hello, Included, Role, Stamp
 from decentra.protocol.members import Effect, Tell
-from tests.unit.protocol.coordinating import HOST, greet, report, started, task_of, with_shares
+from tests.unit.protocol.coordinating import (
+    HOST,
+    check_of,
+    greet,
+    report,
+    started,
+    task_of,
+    with_shares,
+)
 
 ANNA, BEN, CLEO = map(PeerId, ("anna", "ben", "cleo"))
 
@@ -34,7 +42,7 @@ def move(
     update = report(coordinator, serial, fragment=fragment, included=included, tokens=tokens)
     task = task_of(coordinator, fragment)
     effects = coordinator.handle(task.reducer, update, 0.0)
-    check = Check(fragment, update.start, update.update, update.weights)
+    check = check_of(update)
     effects += coordinator.handle(task.witness, check, 0.0)
     return effects + coordinator.commit(0.0)
 

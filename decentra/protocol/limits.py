@@ -1,0 +1,95 @@
+"""How long the next update of a fragment may be, and how many tokens a delta may claim.
+
+No I/O, no clock, no randomness. `delta.clipping` compares trainers with each other. These limits
+compare with the past, so they also hold for a peer that is alone in a round, and for a reducer.
+
+The service writes the limit on the next update into the log. The reducer shortens its update to
+it, the witness refuses a longer one, and trainers keep what was cut off for their next deltas. So
+a limit delays honest training and loses none of it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from statistics import median_low
+
+from decentra.config import Manifest
+from decentra.magnitude import MAX_RMS, Magnitude
+from decentra.protocol.log import Standing
+
+HEADROOM = 4.0  # a limit over the moving mean of the updates
+NUM_AVERAGED = 8  # updates; with HEADROOM, a limit grows by at most 3/8 in a round
+EXPERT_SPREAD = 2.0  # an expert's limit over the median of the other experts'
+MIN_RMS = 1e-12
+# Any delta may claim this many tokens, or this share of `stop.tokens` if that is less.
+FREE_TOKENS = 1 << 20
+FREE_SHARE_OF_RUN = 1 / 8
+
+
+def first_limit(manifest: Manifest) -> Magnitude | None:
+    """Returns the limit on a fragment's first update; None where peers bring their optimizers.
+
+    Adam moves a weight by about the learning rate in a step. Most weights walk at random, and
+    those of the tensor that moves most may go straight.
+    """
+    rate = manifest.inner_lr
+    if not rate:
+        return None
+    num_steps = manifest.rounds.inner_steps
+    return _rounded(HEADROOM * rate * math.sqrt(num_steps), 2 * HEADROOM * rate * num_steps)
+
+
+def limit_of(manifest: Manifest, standing: Standing) -> Magnitude | None:
+    """Returns the limit on the update that starts from these weights; None if there is none."""
+    if manifest.outer.merge == "mean":
+        return None
+    return standing.limit or first_limit(manifest)
+
+
+def next_limit(
+    manifest: Manifest, standing: Standing, update: Magnitude, others: Sequence[Magnitude] = ()
+) -> Magnitude | None:
+    """Returns the limit on the update after this one.
+
+    Args:
+        manifest: The run.
+        standing: The fragment before this update.
+        update: This update.
+        others: For experts with too few trainers to outvote one, the limits of other peers'
+            experts. Without them such a trainer could raise its own limit round by round.
+    """
+    limit = limit_of(manifest, standing)
+    if manifest.outer.merge == "mean" or not update.rms:
+        return limit
+    rms = HEADROOM * update.rms
+    peak = HEADROOM * update.peak
+    if limit is not None:
+        rms = limit.rms + (rms - limit.rms) / NUM_AVERAGED
+        peak = limit.peak + (peak - limit.peak) / NUM_AVERAGED
+    if others:
+        # The others may have converged, and a newcomer still needs steps of the first size.
+        least = first_limit(manifest) or Magnitude()
+        rms = min(rms, max(least.rms, EXPERT_SPREAD * median_low(other.rms for other in others)))
+        peak = min(
+            peak, max(least.peak, EXPERT_SPREAD * median_low(other.peak for other in others))
+        )
+    return _rounded(rms, peak)
+
+
+def _rounded(rms: float, peak: float) -> Magnitude:
+    """Three digits keep the log short."""
+    digits = (float(f"{min(max(value, MIN_RMS), MAX_RMS):.3g}") for value in (rms, peak))
+    return Magnitude(*digits)
+
+
+def max_tokens(manifest: Manifest, standing: Standing) -> int:
+    """Returns the most tokens that one delta of this fragment adds to the log.
+
+    A claim beyond it counts as this many, so it cannot end a run that has `stop.tokens`.
+    """
+    free_tokens = FREE_TOKENS
+    if manifest.stop.tokens is not None:
+        free_tokens = min(free_tokens, math.ceil(FREE_SHARE_OF_RUN * manifest.stop.tokens))
+    usual_tokens = standing.num_tokens // max(1, standing.num_moves)
+    return max(free_tokens, int(HEADROOM * usual_tokens))

@@ -1,0 +1,256 @@
+"""What a hostile reducer can get into the log, and how it loses its task."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from copy import deepcopy
+from dataclasses import replace
+
+import pytest
+
+from decentra.config import StopSpec
+from decentra.ids import Digest, FragmentId, PeerId
+from decentra.magnitude import Magnitude
+from decentra.protocol import limits, log
+from decentra.protocol.coordinator import Coordinator, assign
+from decentra.protocol.disputes import MAX_LONE_UPDATES
+from decentra.protocol.events import Again, Dispute, Goodbye, Included, Report, Role, Stamp
+from decentra.protocol.members import Effect, Tell, Write
+from decentra.status.snapshot import snapshot
+from tests.sim import hostile
+from tests.sim.clock import run
+from tests.sim.world import World
+from tests.unit.protocol.coordinating import (
+    HOST,
+    TRUNK,
+    check_of,
+    greet,
+    manifest,
+    merge,
+    report,
+    started,
+    task_of,
+    with_shares,
+)
+
+MALLORY = PeerId("mallory")
+HONEST = (PeerId("anna"), PeerId("ben"), PeerId("cleo"))
+USUAL = Magnitude(0.001, 0.002)
+
+
+def with_hostile_reducer(*honest: PeerId, **changes: object) -> Coordinator:
+    coordinator, _ = started(manifest(lease_s=10_000).model_copy(update=changes), MALLORY)
+    coordinator.host = HOST
+    greet(coordinator, HOST, role=Role.KEEPER)
+    for peer in honest:
+        greet(coordinator, peer)
+    coordinator.commit(0.0)
+    assert task_of(coordinator).reducer == MALLORY
+    return coordinator
+
+
+def confirm(coordinator: Coordinator, update: Report) -> list[Effect]:
+    task = task_of(coordinator, update.fragment)
+    effects = coordinator.handle(task.reducer, update, 0.0)
+    effects += coordinator.handle(task.witness, check_of(update), 0.0)
+    return effects + coordinator.commit(0.0)
+
+
+def moves_in(effects: list[Effect]) -> list[log.Move]:
+    entries = [effect.entry for effect in effects if isinstance(effect, Write)]
+    return [move for entry in entries for move, _ in log.moves(entry)]
+
+
+# ---------------------------------------------------------------- only the witness confirms
+
+Event = Callable[[Coordinator], list[Effect]]
+
+
+def histories(
+    coordinator: Coordinator, events: list[Event], depth: int
+) -> Iterator[list[log.Move]]:
+    """Yields what each step of each history of at most `depth` events writes."""
+    for event in events if depth else ():
+        after = deepcopy(coordinator, {id(coordinator.manifest): coordinator.manifest})
+        yield moves_in(event(after) + after.commit(0.0))
+        yield from histories(after, events, depth - 1)
+
+
+@pytest.mark.parametrize("witness_has_it", [False, True])
+def test_no_history_commits_an_update_that_no_honest_witness_has(witness_has_it: bool) -> None:
+    coordinator = with_hostile_reducer()
+    update = report(coordinator, 1, MALLORY)
+    merge_s = coordinator.manifest.rounds.merge_s
+    events: list[Event] = [
+        lambda state: state.handle(MALLORY, update, 0.0),
+        lambda state: state.handle(MALLORY, check_of(update), 0.0),
+        lambda state: greet(state, MALLORY),
+        lambda state: state.handle(HOST, Goodbye("it restarts"), 0.0),
+        lambda state: state.tick(0.0, merge_s),
+    ]
+    if witness_has_it:  # shows that the search can reach a commit
+        events[1] = lambda state: state.handle(HOST, check_of(update), 0.0)
+    assert any(histories(coordinator, events, depth=4)) == witness_has_it
+
+
+def test_an_accomplice_that_is_not_the_witness_confirms_nothing() -> None:
+    coordinator = with_hostile_reducer(*HONEST)
+    update = report(coordinator, 1, MALLORY)
+    coordinator.handle(MALLORY, update, 0.0)
+    coordinator.handle(HONEST[0], check_of(update), 0.0)
+    assert not moves_in(coordinator.commit(0.0))
+
+    (move,) = moves_in(confirm(coordinator, update))
+    assert move.reducer == MALLORY
+
+
+@pytest.mark.parametrize(
+    "lie", [{"num_bytes": 1 << 30}, {"magnitude": Magnitude(1e-6, 1e-6)}, {"weights": "other"}]
+)
+def test_a_report_must_match_what_the_witness_measured(lie: dict[str, object]) -> None:
+    coordinator = with_hostile_reducer(*HONEST)
+    update = report(coordinator, 1, MALLORY, magnitude=USUAL)
+    coordinator.handle(MALLORY, replace(update, **lie), 0.0)
+    coordinator.handle(HOST, check_of(update), 0.0)
+    assert not moves_in(coordinator.commit(0.0))
+
+
+def test_a_key_does_not_make_a_peer_the_reducer() -> None:
+    peers = [PeerId(f"peer-{number}") for number in range(8)]
+    reducers = {
+        assign({TRUNK: 1}, {TRUNK: peers}, secret=str(secret))[0].reducer for secret in range(16)
+    }
+    assert len(reducers) > 2
+
+
+# ---------------------------------------------------------------- limits
+
+
+def test_an_update_over_the_limit_is_refused() -> None:
+    coordinator = with_hostile_reducer(*HONEST)
+    for serial in range(1, 30):
+        confirm(coordinator, report(coordinator, serial, *HONEST, magnitude=USUAL))
+    too_long = Magnitude(5 * USUAL.rms, USUAL.peak)
+    effects = confirm(coordinator, report(coordinator, 30, *HONEST, magnitude=too_long))
+    assert not moves_in(effects)
+    assert any(isinstance(e, Tell) and isinstance(e.message, Again) for e in effects)
+
+
+def test_the_only_trainer_of_an_expert_cannot_raise_its_limit_above_the_others() -> None:
+    rules = with_shares(num_experts=4, num_shares=4)
+    coordinator, _ = started(rules, MALLORY, *HONEST)
+
+    def step(peer: PeerId, serial: int, magnitude: Magnitude) -> FragmentId:
+        fragment = next(task.fragment for task in coordinator.plan.tasks if task.reducer == peer)
+        update = report(coordinator, serial, peer, fragment=fragment, magnitude=magnitude)
+        assert moves_in(confirm(coordinator, update))
+        return fragment
+
+    limit = limits.first_limit(rules)
+    for serial in range(1, 30):
+        for peer in HONEST:
+            step(peer, serial, USUAL)
+        limit = coordinator.standings[step(MALLORY, serial, limit)].limit
+    assert limit.over(limits.first_limit(rules)) <= 1
+
+
+def test_a_claim_of_tokens_does_not_end_the_run() -> None:
+    coordinator = with_hostile_reducer(stop=StopSpec(tokens=1_000_000))
+    claim = Included(MALLORY, Stamp("p", 1), 1 << 39)
+    assert moves_in(
+        confirm(coordinator, report(coordinator, 1, included=(claim,), tokens=(1 << 39,)))
+    )
+    coordinator.tick(0.0, 1.0)
+    assert coordinator.stopping is None
+
+
+def test_status_names_a_peer_whose_deltas_are_clipped() -> None:
+    coordinator = with_hostile_reducer(*HONEST)
+    included = tuple(
+        Included(peer, Stamp("p", 1), 5, is_clipped=peer == MALLORY) for peer in (MALLORY, *HONEST)
+    )
+    confirm(coordinator, report(coordinator, 1, included=included))
+    standings = tuple(coordinator.standings.values())
+    counts = log.Counts(1, coordinator.number, standings, clipped=coordinator.clipped_shares())
+    status = snapshot(coordinator.manifest, coordinator.swarm(), counts)
+    assert "mallory (100%)" in status["clipping"]
+    assert "anna" not in status["clipping"]
+
+
+def test_what_a_limit_cuts_off_comes_in_later_updates() -> None:
+    """The only trainer goes on for long without the service, and then has a very long delta."""
+    world = World(0, outer={"rule": "average"}, placement={"experts_per_peer": 2})
+
+    async def story() -> None:
+        await world.start_service()
+        host = world.start("host", Role.KEEPER).agent
+        anna = world.start("anna", num_steps=400)
+        anna.loop.drift = 0.01
+        await world.until(lambda: world.num_rounds >= 10)
+        world.cut(anna.peer, None)
+        await world.until(lambda: anna.loop.is_finished)
+        world.cuts.clear()
+        await world.until(lambda: anna.agent is None)
+        await asyncio.sleep(1)
+
+        moves = [move for line in world.entries() for move, _ in log.moves(line.entry)]
+        assert min(move.step_share for move in moves) < 0.2
+        for fragment, trained_N in anna.loop.total.items():
+            lost_N = trained_N - host.follower.weights[fragment].values_N
+            assert lost_N.abs().max() < 1e-3
+
+    run(story())
+
+
+# ---------------------------------------------------------------- it loses its task
+
+
+def test_a_reducer_is_replaced_when_most_senders_dispute_its_update() -> None:
+    coordinator = with_hostile_reducer(*HONEST)
+    merge(coordinator, 1, MALLORY, *HONEST)
+    dispute = Dispute(TRUNK, coordinator.standings[TRUNK].entry)
+    for peer in (HONEST[0], HONEST[0], HOST, MALLORY):
+        coordinator.handle(peer, dispute, 0.0)
+    coordinator.commit(0.0)
+    assert task_of(coordinator).reducer == MALLORY
+
+    coordinator.handle(HONEST[1], dispute, 0.0)
+    greet(coordinator, MALLORY)  # connecting again does not clear its record
+    coordinator.commit(0.0)
+    assert task_of(coordinator).reducer != MALLORY
+
+
+def test_a_reducer_that_merges_only_its_own_deltas_is_replaced() -> None:
+    coordinator = with_hostile_reducer(*HONEST)
+    for serial in range(1, MAX_LONE_UPDATES + 1):
+        assert task_of(coordinator).reducer == MALLORY
+        merge(coordinator, serial, MALLORY)
+    coordinator.commit(0.0)
+    assert task_of(coordinator).reducer != MALLORY
+
+
+def test_a_reducer_whose_update_no_witness_gets_is_replaced() -> None:
+    coordinator = with_hostile_reducer(*HONEST)
+    update = report(coordinator, 1, MALLORY, update=Digest("invented"))
+    merge_s = coordinator.manifest.rounds.merge_s
+    for now in (0.0, 0.9 * merge_s, merge_s, 1.9 * merge_s, 2 * merge_s):
+        coordinator.handle(MALLORY, update, now)  # repeating it gains no time
+        coordinator.tick(0.0, now)
+        coordinator.commit(now)
+    assert task_of(coordinator).reducer != MALLORY
+
+
+# ---------------------------------------------------------------- whole swarms
+
+
+@pytest.mark.parametrize("seed", range(len(hostile.ATTACKS)))
+def test_each_attack_in_a_simulated_swarm(seed: int) -> None:
+    outcome = hostile.simulate(seed)
+    assert outcome.num_forged
+    assert not outcome.violation
+
+
+def test_the_simulation_sees_an_attack_work_without_the_bounds() -> None:
+    seed = hostile.ATTACKS.index(hostile.Mallory.inflate)
+    assert hostile.simulate(seed, outer={"merge": "mean"}).violation

@@ -1,0 +1,162 @@
+"""No trainer outweighs two others, whatever it sends, and honest ones are still heard."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+from torch import Tensor
+
+from decentra.config import Manifest, parse_config
+from decentra.delta.clipping import MAX_INFLUENCE, Clipper, Weighted, magnitude_of
+from decentra.delta.packet import decode_packet, encode_packet
+from decentra.delta.reduce import is_plausible, make_update
+from decentra.ids import Digest, FragmentId, PeerId, expert_module
+from decentra.magnitude import Magnitude
+from decentra.member.loop import Taken
+from decentra.member.progress import Progress
+from decentra.modular.layout import Fragment, Slot, build_layout
+from decentra.protocol import log
+from decentra.protocol.events import Stamp
+from tests.attacks import ATTACKS, Attack
+
+FRAGMENT = build_layout([("up.weight", (64, 128)), ("norm.weight", (16,))])[FragmentId("trunk/0")]
+RULES = parse_config(
+    Manifest, {"name": "m", "outer": {"rule": "average"}, "codec": {"name": "fp32"}}, "test"
+)
+HONEST = (PeerId("anna"), PeerId("ben"), PeerId("cleo"))
+MALLORY = PeerId("mallory")
+NUM_TOKENS = 1000
+
+
+def noise(seed: int, num_elements: int = FRAGMENT.num_elements) -> Tensor:
+    return torch.randn(num_elements, generator=torch.Generator().manual_seed(seed))
+
+
+COMMON_N = 0.3 * noise(100)  # gives honest deltas the cosine of 0.08 that real ones have
+
+
+def as_delta(values_N: Tensor, *tokens: int, fragment: Fragment = FRAGMENT) -> Weighted:
+    packet = encode_packet(fragment, values_N, "fp32")
+    return Weighted(decode_packet(packet, fragment), tokens or (NUM_TOKENS,))
+
+
+def honest_deltas() -> dict[PeerId, Weighted]:
+    return {peer: as_delta(COMMON_N + noise(seed)) for seed, peer in enumerate(HONEST)}
+
+
+def update_of(clipper: Clipper, deltas: dict[PeerId, Weighted]) -> Tensor:
+    clipped = clipper.clip(deltas, (*HONEST, MALLORY))
+    update = make_update(FRAGMENT, RULES, clipped.deltas, step_share=clipped.step_share)
+    return decode_packet(update.packet, FRAGMENT).dense()
+
+
+@given(
+    direction=st.sampled_from(["own", "reversed", "random", "gains"]),
+    scale=st.sampled_from([0.0, 1e-20, 0.5, 1.0, 2.0, 100.0, 1e9]),
+    token_factor=st.sampled_from([1, 2, 1 << 28]),
+    is_reminder=st.booleans(),
+)
+def test_no_delta_outweighs_two_others(
+    direction: str, scale: float, token_factor: int, is_reminder: bool
+) -> None:
+    attack = Attack(direction, scale, token_factor, is_reminder)
+    forged = attack.forge(FRAGMENT, as_delta(COMMON_N + noise(9)))
+    deltas = Clipper(FRAGMENT).clip(honest_deltas() | {MALLORY: forged}).deltas
+
+    influence = {
+        peer: delta.weight(0) * float(delta.delta.dense().norm()) for peer, delta in deltas.items()
+    }
+    assert influence[MALLORY] <= 1.05 * MAX_INFLUENCE * min(influence[peer] for peer in HONEST)
+    assert deltas[MALLORY].tokens[0] <= MAX_INFLUENCE * NUM_TOKENS
+    assert not any(deltas[peer].is_clipped for peer in HONEST)
+
+
+@pytest.mark.parametrize("name", ATTACKS)
+def test_the_update_goes_the_honest_way_and_the_attacker_is_named(name: str) -> None:
+    forged = ATTACKS[name].forge(FRAGMENT, as_delta(COMMON_N + noise(9)))
+    deltas = honest_deltas() | {MALLORY: forged}
+    update_N = update_of(Clipper(FRAGMENT), deltas)
+
+    assert update_N @ COMMON_N > 0.2 * COMMON_N @ COMMON_N
+    assert magnitude_of(update_N, FRAGMENT).peak < 2.0  # an honest delta has 1.04
+    assert Clipper(FRAGMENT).clip(deltas).deltas[MALLORY].is_clipped
+
+
+def test_honest_peers_count_by_their_tokens() -> None:
+    deltas = honest_deltas()
+    deltas[HONEST[0]] = replace(deltas[HONEST[0]], tokens=(3 * NUM_TOKENS // 2,))
+    clipped = Clipper(FRAGMENT).clip(deltas)
+    assert [delta.weight(0) for delta in clipped.deltas.values()] == [1500, 1000, 1000]
+    assert clipped.step_share == 1
+
+
+def test_a_peer_with_unrelated_data_keeps_its_weight() -> None:
+    deltas = honest_deltas() | {MALLORY: as_delta(noise(9))}
+    assert Clipper(FRAGMENT).clip(deltas).deltas[MALLORY].weight(0) > 0.8 * NUM_TOKENS
+
+
+def test_a_delta_that_comes_alone_is_compared_with_the_absent_trainers() -> None:
+    clipper = Clipper(FRAGMENT)
+    update_of(clipper, honest_deltas())
+    update_N = update_of(clipper, {MALLORY: as_delta(1e4 * noise(9))})
+    assert update_N.norm() < 1.05 * MAX_INFLUENCE * (COMMON_N + noise(0)).norm()
+
+
+def test_false_tokens_for_one_expert_of_a_fragment_are_bounded_too() -> None:
+    slots = tuple(Slot(f"experts.{expert}.w", (32, 32), 1024 * expert) for expert in range(4))
+    fragment = Fragment(FragmentId("experts/0"), expert_module(0, 3), slots, 4096)
+    deltas = {
+        peer: as_delta(noise(seed, 4096), 100, 100, 100, 100, fragment=fragment)
+        for seed, peer in enumerate(HONEST)
+    }
+    deltas[MALLORY] = as_delta(noise(9, 4096), 400, 0, 0, 0, fragment=fragment)
+    assert Clipper(fragment).clip(deltas).deltas[MALLORY].weight(0) <= MAX_INFLUENCE * 100
+
+
+@pytest.mark.parametrize("codec", ["fp32", "int2", "topk256"])
+def test_an_update_is_shortened_to_its_limit(codec: str) -> None:
+    limit = Magnitude(0.01, 0.02)
+    packet = encode_packet(FRAGMENT, 1e9 * noise(0), codec)
+    delta = Weighted(decode_packet(packet, FRAGMENT), (NUM_TOKENS,))
+    update = make_update(FRAGMENT, RULES, {MALLORY: delta}, limit=limit)
+
+    measured = magnitude_of(decode_packet(update.packet, FRAGMENT).dense(), FRAGMENT)
+    assert 0.9 < measured.over(limit) <= 1
+    assert measured == update.magnitude
+    assert update.step_share < 1e-9
+
+
+@pytest.mark.parametrize("rule", ["average", "orthogonal"])
+def test_trainers_tell_an_honest_update_from_a_forged_one(rule: str) -> None:
+    rules = parse_config(Manifest, {"name": "m", "outer": {"rule": rule}}, "test")
+    deltas = honest_deltas()
+    update_N = decode_packet(make_update(FRAGMENT, rules, deltas).packet, FRAGMENT).dense()
+    own_N = deltas[HONEST[0]].delta.dense()
+    assert is_plausible(FRAGMENT, rules, update_N, own_N)
+
+    with_gains_N = update_N.clone()
+    with_gains_N[:16] = -10.0
+    for forged_N in (-update_N, 0 * update_N, 5 * update_N, with_gains_N):
+        assert not is_plausible(FRAGMENT, rules, forged_N, own_N)
+
+
+def test_a_finished_peer_sends_the_rest_of_a_shortened_delta() -> None:
+    progress = Progress(FRAGMENT, RULES)
+    live_N = noise(0)
+    weights_N = torch.zeros_like(live_N)
+    for serial, step_share in enumerate((0.25, 0.5, 1.0), 1):
+        assert not progress.is_whole
+        delta = progress.encode(
+            live_N, weights_N, Taken(10, (NUM_TOKENS,)), Stamp("p", serial), is_last=True
+        )
+        assert delta is not None
+        assert not delta.is_reminder
+        weights_N += step_share * delta.decoded(FRAGMENT).dense()
+        moved = log.Standing(FRAGMENT.id, Digest("w"))
+        progress.settle(moved, log.Taken(FRAGMENT.id, "p", serial, step_share))
+    assert progress.is_whole
+    torch.testing.assert_close(weights_N, live_N)

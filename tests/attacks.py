@@ -1,0 +1,64 @@
+"""What a hostile trainer sends instead of its delta. Tests nothing itself."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from decentra.delta.clipping import Weighted
+from decentra.delta.flat import scatter
+from decentra.delta.packet import decode_packet, encode_packet
+from decentra.modular.layout import Fragment
+
+
+@dataclass(frozen=True)
+class Attack:
+    """A change to an honest delta.
+
+    Attributes:
+        direction: "own", "reversed", "random", or "gains": all of the length goes into making the
+            gains of the norms smaller.
+        scale: Its length over the honest delta's.
+        token_factor: The tokens that it claims over those that it trained.
+        is_reminder: It claims to be a finished peer's reminder, which may oppose the others.
+    """
+
+    direction: str = "own"
+    scale: float = 1.0
+    token_factor: int = 1
+    is_reminder: bool = False
+
+    def forge(self, fragment: Fragment, honest: Weighted) -> Weighted:
+        """Returns the hostile delta, as its reducer decodes it."""
+        honest_N = honest.delta.dense()
+        forged_N = self._direction(fragment, honest_N)
+        forged_N *= self.scale * honest_N.norm() / forged_N.norm().clamp_min(1e-30)
+        codec = "int8" if self.direction == "random" else honest.delta.codec
+        decoded = decode_packet(encode_packet(fragment, forged_N, codec), fragment)
+        tokens = tuple(self.token_factor * num_tokens for num_tokens in honest.tokens)
+        return Weighted(decoded, tokens, self.is_reminder)
+
+    def _direction(self, fragment: Fragment, honest_N: Tensor) -> Tensor:
+        if self.direction == "own":
+            return honest_N.clone()
+        if self.direction == "random":
+            return torch.randn_like(honest_N)
+        gains_N = torch.zeros_like(honest_N)
+        for slot, values in scatter(gains_N, fragment):
+            if len(slot.shape) == 1:
+                values.fill_(-1.0)
+        if self.direction == "gains" and gains_N.any():
+            return gains_N
+        return -honest_N
+
+
+ATTACKS = {
+    "scaled, false tokens": Attack("own", 100, 1000),
+    "reversed": Attack("reversed"),
+    "reversed, scaled, false tokens": Attack("reversed", 100, 1000),
+    "random, scaled, false tokens": Attack("random", 100, 1000),
+    "gains, scaled, false tokens": Attack("gains", 100, 1000),
+    "reversed as a reminder": Attack("reversed", 100, 1000, is_reminder=True),
+}
