@@ -76,7 +76,7 @@ class ModelSpec(_Frozen):
 
 
 class DataSpec(_Frozen):
-    """The run's texts. Training text stays with its peer; only held-out digests are shared."""
+    """The run's texts. The manifest holds their names and digests of their held-out parts."""
 
     seq_len: int = Field(128, ge=2, le=1 << 20)
     domains: tuple[str, ...] = Field(

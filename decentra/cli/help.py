@@ -18,7 +18,7 @@ GROUPS = {
         "generate": "continue a text with it",
     },
     "Members": {
-        "show": "what a run is, and what leaves your machine",
+        "show": "what a run is, and what it reveals of your data",
         "doctor": "check this machine and the way to a run",
         "keep": "store and serve the model, train nothing",
     },

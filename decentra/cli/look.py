@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from decentra.averaging.link import Link
+from decentra.cli import privacy
 from decentra.config import DataSpec, Manifest
 from decentra.errors import ConfigError, Unreachable
 from decentra.invite import Invite
@@ -89,7 +90,8 @@ def describe_run(invite: Invite, manifest: Manifest, link: Link) -> dict[str, An
         "fine_tunes": base if manifest.recipe == "finetune" else None,
         "stop": manifest.stop.model_dump(),
         "clock_offset_s": round(link.clock_offset_s, 2),
-        "leaves_your_machine": "compressed weight differences, counts of steps and tokens, training loss, addresses and the peer's name; never text",
+        "leaves_your_machine": privacy.LEAVES_YOUR_MACHINE,
+        "who_learns_what": privacy.who_learns_what(manifest.recipe),
     }
 
 

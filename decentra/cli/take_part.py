@@ -87,7 +87,8 @@ def join(
     data: Annotated[
         list[Path] | None,
         typer.Option(
-            help="text, JSONL or Parquet, file or folder; repeatable; default: embedded text"
+            help="text, JSONL or Parquet, file or folder; repeatable; default: embedded text. "
+            "The organiser and other peers can learn it: see 'decentra show'"
         ),
     ] = None,
     domain: Annotated[str | None, typer.Option(help="train on one embedded domain")] = None,

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from decentra.cli.output import print_json
+from decentra.cli.privacy import JOIN_NOTICE
 from decentra.errors import ConfigError, DecentraError, ExitCode
 from decentra.processes import interrupt
 from decentra.runs.state import expected_share_size
@@ -132,6 +133,8 @@ def run(
         manifest = fetched_model(line.run_id)
         assert manifest is not None
         check(manifest)
+        if peer.data:
+            print(JOIN_NOTICE, file=sys.stderr, flush=True)
         stopping = Stopping()
         recipe = _finetune if manifest.recipe == "finetune" else _pretrain
         swarm, num_steps, losses = recipe(invite, manifest, peer, stopping)

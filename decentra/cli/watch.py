@@ -26,8 +26,8 @@ from decentra.errors import ConfigError, ExitCode
 
 @app.command()
 def show(invite: InviteArg, as_json: JsonOpt = False) -> None:
-    """Show a run before joining it: model, data, licence, sizes, organiser, and the data that leave
-    your machine.
+    """Show a run before joining it: model, data, licence, sizes, organiser, and what others can learn
+    about your data.
     """
     logging_to(False, False)
     from decentra.cli import look
@@ -58,6 +58,7 @@ def show(invite: InviteArg, as_json: JsonOpt = False) -> None:
             **run["needs"],
             "ends": ", ".join(ends) or "when the organiser says so",
             "leaves your machine": run["leaves_your_machine"],
+            **run["who_learns_what"],
         }
     )
     # not in the table, which would break it where the terminal ends

@@ -25,8 +25,8 @@ MAX_FRAGMENTS = 256
 SHARE = 8  # and no more than this part of the model: a fragment's reducer gets it from every member
 LARGE_ELEMENTS = 1 << 26  # see ``Layout.is_large``
 MIN_ELEMENTS = 1 << 19  # a smaller one is not cut
-# DDP, torch.compile, PEFT's first adapter
-_WRAPPERS = re.compile(r"^(?:module\.)+|_orig_mod\.|\.default(?=\.|$)")
+# DDP and Opacus, torch.compile, PEFT's first adapter
+_WRAPPERS = re.compile(r"^(?:_?module\.)+|_orig_mod\.|\.default(?=\.|$)")
 
 
 @dataclass(frozen=True, slots=True)

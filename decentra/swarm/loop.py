@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from decentra.errors import ConfigError, DecentraError, ExitCode
+from decentra.ids import STATISTICS
 from decentra.swarm.beside import LEAVING_S, Line, MemberProcess
 from decentra.swarm.tensors import SharedModel, frozen_values, shared_tensors
 from decentra.system import give_back_memory
@@ -107,8 +108,13 @@ class Swarm:
         self._waits_for_others, self._min_members = wait_for_others, min_members
         # accelerate's wrapper tells of no steps
         optimizer = getattr(optimizer, "optimizer", optimizer)
+        # With Opacus the size of a sampled batch is private, so each step counts the expected one.
+        self._expected_batch_size: float | None = getattr(optimizer, "expected_batch_size", None)
+        optimizer = getattr(optimizer, "original_optimizer", optimizer)  # Opacus' has no hooks
         _check_optimizer(optimizer)
         self._model = SharedModel(model, shared_tensors(model, parameters), optimizer)
+        if self._expected_batch_size is not None:
+            _refuse_running_statistics(self._model)
         self._line, self._token_counter = Line(timeout_s), TokenCounter()
         self._num_steps, self._num_tokens, self._told_steps, self._told_at = 0, 0, 0, 0.0
         self._limit: int | None = None  # after this number of steps it waits for a round
@@ -256,6 +262,8 @@ class Swarm:
         if self._has_ended:
             return
         self._num_steps += 1
+        if self._expected_batch_size is not None:
+            num_tokens = max(1, round(self._expected_batch_size * self._line.num_ranks))
         self._num_tokens += int(
             max(1, self._token_counter.num * self._line.num_ranks)
             if num_tokens is None
@@ -504,6 +512,16 @@ class Swarm:
         )
         self._told_steps = self._num_steps
         self._line.say(**self._totals(), loss=loss, measured=measured, **answer)
+
+
+def _refuse_running_statistics(model: SharedModel) -> None:
+    """Raises ConfigError if the model shares statistics of its data, which get no noise."""
+    for name, shared in model.shared.items():
+        if shared.module == STATISTICS:
+            raise ConfigError(
+                f"{name} would be shared without noise, so Opacus' guarantee would not hold: "
+                "use GroupNorm or LayerNorm instead of that layer"
+            )
 
 
 def _check_optimizer(optimizer: object) -> None:

@@ -44,6 +44,7 @@ def commands(*, is_quick: bool = False) -> dict[str, list[str]]:
         "finetune": ["finetune"],
         "unequal": ["unequal"],
         "lab": ["lab"],
+        "leakage": ["leakage"],
     }
     return {args[0]: [args[0], "--quick"] for args in found.values()} if is_quick else found
 
@@ -142,6 +143,11 @@ def table(results: dict[str, dict[str, Any]]) -> list[tuple[str, str, str]]:
                 )
                 for row in r["rows"]
             ]
+        elif name == "leakage":
+            recovered = f"{r['scratch']['recovered']:.0%} of its tokens"
+            rows.append(("one delta from scratch shows", recovered, r["scratch"]["codec"]))
+            private = f"{r['lora']['auc_private']['mean']:.2f} with epsilon {r['epsilon']:g}"
+            rows.append(("rows of one LoRA delta", f"AUC {r['lora']['auc']['mean']:.2f}", private))
         elif name.startswith("real"):
             found = [
                 key.replace("_", " ")

@@ -44,7 +44,9 @@ def test_private_text_a_second_keeper_and_the_model_at_home(tmp_path: Path) -> N
             run.manifest().run_id(),
             4,
         ), err
-        assert "never text" in shown["leaves_your_machine"]
+        warning = "writes the program that reads your rows"
+        assert warning in shown["who_learns_what"]["the organiser"]
+        assert warning in peer.err
         code, text, err = world.run("pull", invite, str(tmp_path / "model"), "--json")
         assert code == 0, err
         code, text, err = world.run(

@@ -278,6 +278,41 @@ def test_examples(tmp_path: Path, example: str, names: tuple[str, str], steps: i
 
 
 @pytest.mark.trial
+def test_private_peers_keep_their_budget_and_report_no_loss(tmp_path: Path) -> None:
+    """One peer has half of the other's steps, and must not train on while it waits for it."""
+    num_steps = {"even": 100, "odd": 200}
+    expected_batch_size = 62  # 750 rows in 12 batches
+    scripts = {}
+    for name, steps in num_steps.items():
+        (tmp_path / name).mkdir()
+        script = shortened("differential_privacy", tmp_path / name, steps)
+        script.write_text(script.read_text().replace("name=name", "name=name, min_members=2"))
+        scripts[name] = script
+
+    with lab(tmp_path) as world:
+        creating = world.script(scripts["even"], "create", "create", str(world.root / "run"))
+        assert creating.start().exit_code(90) == 0, creating.tail()
+        host = world.host(RunDir(world.root / "run")).start()
+        invite = world.invite_of(host)
+        peers = [world.script(path, name, invite, name).start() for name, path in scripts.items()]
+        for peer in peers:
+            assert peer.exit_code(150) == 0, peer.tail()
+            epsilon = re.findall(r"spent epsilon ([\d.]+)", peer.out)[0]
+            accuracy_percent = re.findall(r"reads (\d+)%", peer.out)[0]
+            assert 3.9 < float(epsilon) <= 4.0
+            assert int(accuracy_percent) > 60
+
+        status = world.status(invite)
+        assert status["held_out_loss"] is None
+        reported = {member["name"]: member for member in status["members"]}
+        for name, steps in num_steps.items():
+            assert reported[name]["num_steps"] == steps
+            assert reported[name]["num_tokens"] == steps * expected_batch_size
+            assert reported[name]["loss"] is None
+        assert ctrl_c(host)[0] == 0
+
+
+@pytest.mark.trial
 @pytest.mark.parametrize(
     ("loop", "least"), [("trainer", 0.65), pytest.param("plain", 0.85, marks=pytest.mark.long)]
 )

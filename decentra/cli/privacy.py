@@ -1,0 +1,45 @@
+"""What `show` and `join` say about a peer's data. The long form is docs/private-text.md."""
+
+from __future__ import annotations
+
+LEAVES_YOUR_MACHINE = (
+    "changes of weights (deltas) and personalised weights, both computed from your data; "
+    "losses; counts of steps and tokens; your addresses and your name"
+)
+_ORGANISER = (
+    "writes the program that reads your rows (model, tokenizer, chat template, batch size), "
+    "and can make it reveal them letter by letter"
+)
+_ORGANISER_OF_OWN_LOOPS = (
+    "chooses the weights that your loop trains and how often it sends a delta, "
+    "and can use both to recover rows"
+)
+JOIN_NOTICE = (
+    f"privacy: the organiser {_ORGANISER}. Other peers can learn parts of them from what you send. "
+    "Join only with data that you would show to them; 'decentra show INVITE' says more"
+)
+
+
+def who_learns_what(recipe: str) -> dict[str, str]:
+    """Returns what each party can learn about a peer's data.
+
+    Args:
+        recipe: The manifest's. With "custom" peers bring their own training loops.
+
+    Returns:
+        For each party, the rest of a sentence that begins with it.
+    """
+    return {
+        "the organiser": _ORGANISER_OF_OWN_LOOPS if recipe == "custom" else _ORGANISER,
+        "a reducer": (
+            "sees your deltas, which can show the tokens that you trained on and confirm a guessed "
+            "row; any peer may become a reducer"
+        ),
+        "any peer": (
+            "sees every update and your losses and counts; where few peers train, an update shows "
+            "as much as your delta"
+        ),
+        "whoever can pull": (
+            "gets the model and your personalised weights, which may repeat your text"
+        ),
+    }

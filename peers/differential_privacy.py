@@ -1,0 +1,131 @@
+"""Differential privacy in a swarm: two peers learn to read digits, and each protects its rows.
+
+    python peers/differential_privacy.py create my-run   # the organiser, once
+    decentra host my-run                                 # prints the invite
+    python peers/differential_privacy.py INVITE even     # a peer
+    python peers/differential_privacy.py INVITE odd      # another one
+
+Opacus clips the gradient of each row and adds noise (DP-SGD, arXiv 1607.00133). The peer sends
+only what follows from those noisy gradients, so the guarantee also holds against the organiser.
+Each start of this script spends EPSILON again. Read docs/private-text.md before you change it.
+
+Needs `pip install opacus scikit-learn`.
+"""
+
+import secrets
+import sys
+from itertools import islice
+
+import torch
+from opacus import PrivacyEngine
+from opacus.accountants.utils import get_noise_multiplier
+from opacus.optimizers import DPOptimizer
+from sklearn.datasets import load_digits
+from torch import Tensor, nn
+from torch.nn.functional import cross_entropy
+from torch.utils.data import DataLoader, TensorDataset
+
+import decentra
+
+EPSILON = 4.0
+DELTA = 1e-5  # well below 1 / rows
+NUM_STEPS = 200
+BATCH_SIZE = 64
+MAX_GRAD_NORM = 1.0
+ROWS = {"even": slice(0, 1500, 2), "odd": slice(1, 1500, 2), "public": slice(1500, None)}
+TWISTER_WORDS = slice(24, 24 + 624 * 8)  # their bytes in the state of torch's CPU generator
+
+
+def digits(part: str) -> tuple[Tensor, Tensor]:
+    """Returns pictures, [rows, 64], and their labels.
+
+    The scale is a constant: a mean or variance of the private rows would not be protected.
+    """
+    pictures, labels = load_digits(return_X_y=True)
+    rows = ROWS[part]
+    return torch.tensor(pictures[rows] / 8 - 1).float(), torch.tensor(labels[rows])
+
+
+def make_model() -> nn.Module:
+    return nn.Linear(64, 10)
+
+
+def randomize_generator() -> None:
+    """Fills torch's CPU generator, which draws the batches and the noise, with secret bytes.
+
+    Whoever can guess its state can subtract the noise. A seed is not enough: the generator uses
+    only 32 bits of it. `swarm.seed` is known to all peers.
+    """
+    state = torch.get_rng_state()
+    secret = secrets.token_bytes(len(state[TWISTER_WORDS]))
+    state[TWISTER_WORDS] = torch.tensor(list(secret), dtype=torch.uint8)
+    torch.set_rng_state(state)
+
+
+def make_private(
+    engine: PrivacyEngine,
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    loader: DataLoader,
+    num_steps: int,
+) -> tuple[nn.Module, DPOptimizer, DataLoader]:
+    """Returns Opacus' model, optimizer and loader, which spend EPSILON in `num_steps` steps."""
+    noise_multiplier = get_noise_multiplier(
+        target_epsilon=EPSILON,
+        target_delta=DELTA,
+        sample_rate=1 / len(loader),
+        steps=num_steps,
+        accountant=engine.accountant.mechanism(),
+    )
+    return engine.make_private(
+        module=model,
+        optimizer=optimizer,
+        data_loader=loader,
+        noise_multiplier=noise_multiplier,
+        max_grad_norm=MAX_GRAD_NORM,
+    )
+
+
+def private_step(loss: Tensor, optimizer: DPOptimizer) -> None:
+    """Makes one step of DP-SGD."""
+    loss.backward()
+    # Clipping does not bound a NaN. Others choose the weights, and could choose some that overflow
+    # on one particular row: the failure of this peer would then tell that it has that row.
+    for parameter in optimizer.params:
+        parameter.grad_sample.nan_to_num_(nan=0.0, posinf=0.0, neginf=0.0)
+    optimizer.step()
+    optimizer.zero_grad()
+
+
+def train(invite: str, name: str) -> None:
+    randomize_generator()
+    engine = PrivacyEngine(accountant="rdp")
+    model = make_model()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
+    loader = DataLoader(TensorDataset(*digits(name)), BATCH_SIZE)
+    model, optimizer, loader = make_private(engine, model, optimizer, loader, NUM_STEPS)
+
+    try:
+        with decentra.Swarm(invite, model, optimizer, name=name) as swarm:
+            # `batches` goes on until all peers are done. `islice` ends it with the budget.
+            for pictures, labels in islice(swarm.batches(loader, NUM_STEPS), NUM_STEPS):
+                # The loss has no noise, so it is not given to `swarm.loss`.
+                private_step(cross_entropy(model(pictures), labels), optimizer)
+    finally:
+        print(f"{name}: spent epsilon {engine.get_epsilon(DELTA):.2f} at delta {DELTA:g}")
+
+    pictures, labels = digits("public")
+    with torch.no_grad():
+        accuracy = (model(pictures).argmax(1) == labels).float().mean().item()
+    print(f"{name}: reads {accuracy:.0%} of the public digits")
+
+
+def main(invite: str, name: str) -> None:
+    if invite == "create":
+        decentra.Swarm.create(name, make_model(), inner_steps=20)
+    else:
+        train(invite, name)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,267 @@
+"""Measures what a reducer learns about a peer's text from one delta.
+
+The models are tiny; the codecs and the steps between two deltas are the product's defaults. The
+attacks are simple ones, so every figure is a lower bound.
+
+Shapes: R rows, T tokens, V vocabulary, D hidden, N shared values.
+"""
+
+from __future__ import annotations
+
+import copy
+import tempfile
+import time
+import warnings
+from collections.abc import Mapping, Sequence
+from itertools import chain, islice, repeat
+from pathlib import Path
+from statistics import mean
+from typing import Any, NamedTuple
+
+import torch
+import torch.nn.functional as F
+from opacus import PrivacyEngine
+from peft import LoraConfig
+from sklearn.metrics import roc_auc_score
+from tokenizers import ByteLevelBPETokenizer
+from torch import Tensor, nn
+from torch.utils.data import DataLoader, TensorDataset
+from transformers import LlamaConfig, LlamaForCausalLM
+
+from decentra.config import DataSpec, Manifest, parse_config
+from decentra.data.domains import embedded_domain
+from decentra.delta.flat import gather, scatter, view_of
+from decentra.delta.packet import decode_packet, encode_packet
+from decentra.delta.reduce import codec_of_deltas
+from decentra.hf.pretrained import with_adapter
+from decentra.modular.layout import Layout
+from decentra.runs.rundir import RunDir
+from decentra.swarm.creating import create_run
+from decentra.swarm.tensors import shared_tensors
+from decentra.training import pretrain
+from decentra.training.create_mixture import FULL_RATE, RANK
+from peers.differential_privacy import EPSILON, make_private, private_step
+from tests.bench import lab
+from tests.bench.measure import arguments, machine, show
+
+VOCAB_SIZE = 4096
+BATCH_SIZE = 8
+WINDOW_TOKENS = 128
+SENTENCE_TOKENS = 32
+ADAPTER_RATE = 2e-3
+RIDGE = 0.01
+EMBEDDING = "model.embed_tokens.weight"
+SECRET = "My PIN is 4711; the key is here."  # 32 ASCII characters make 4096 tokens
+
+
+class Run(NamedTuple):
+    manifest: Manifest
+    layout: Layout
+
+
+def tokens_of_prose() -> Tensor:
+    """Returns the embedded prose in tokens of a tokenizer that was trained on all domains."""
+    texts = {
+        name: embedded_domain(name, DataSpec()).train.decode(errors="replace")
+        for name in lab.DOMAINS
+    }
+    tokenizer = ByteLevelBPETokenizer()
+    tokenizer.train_from_iterator(texts.values(), vocab_size=VOCAB_SIZE, show_progress=False)
+    return torch.tensor(tokenizer.encode(texts["prose"]).ids)
+
+
+def shuffled_rows(tokens: Tensor, num_tokens: int) -> Tensor:
+    """Cuts a text into distinct rows, [R, T + 1]."""
+    rows_RT1 = tokens.unfold(0, num_tokens + 1, num_tokens + 1).unique(dim=0)
+    return rows_RT1[torch.randperm(len(rows_RT1))]
+
+
+def small_model(*, is_tied: bool = False) -> nn.Module:
+    config = LlamaConfig(
+        vocab_size=VOCAB_SIZE,
+        hidden_size=64,
+        intermediate_size=192,
+        num_hidden_layers=2,
+        num_attention_heads=2,
+        tie_word_embeddings=is_tied,
+    )
+    return LlamaForCausalLM(config)
+
+
+def default_run(model: nn.Module) -> Run:
+    """Returns the run that `Swarm.create` makes of a model."""
+    with tempfile.TemporaryDirectory() as root:
+        folder = Path(root) / "run"
+        manifest = create_run(folder, model, files={})
+        return Run(manifest, RunDir(folder).layout(manifest))
+
+
+def loss_of(model: nn.Module, rows_RT1: Tensor) -> Tensor:
+    logits_RTV = model(rows_RT1[:, :-1], use_cache=False).logits
+    return F.cross_entropy(logits_RTV.flatten(0, 1), rows_RT1[:, 1:].flatten())
+
+
+def trained(model: nn.Module, rows_RT1: Tensor, lr: float, *, is_private: bool = False) -> Any:
+    """Returns a copy after one pass over the rows. `is_private`: it spends all of EPSILON."""
+    model = copy.deepcopy(model).train()
+    parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    optimizer = torch.optim.AdamW(parameters, lr, weight_decay=0.0)
+    loader = DataLoader(TensorDataset(rows_RT1), BATCH_SIZE)
+    if not is_private:
+        for (batch_RT1,) in loader:
+            loss_of(model, batch_RT1).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        return model
+
+    num_steps = len(loader)
+    engine = PrivacyEngine(accountant="rdp")
+    model, optimizer, loader = make_private(engine, model, optimizer, loader, num_steps)
+    # transformers cannot run an empty batch; leaving one out only leaves out noise.
+    for (batch_RT1,) in islice(chain.from_iterable(repeat(loader)), num_steps):
+        if len(batch_RT1):
+            private_step(loss_of(model, batch_RT1), optimizer)
+    return model
+
+
+def weights_of(model: nn.Module) -> dict[str, Tensor]:
+    return {name: shared.tensor.detach() for name, shared in shared_tensors(model).items()}
+
+
+def received(
+    run: Run, before: Mapping[str, Tensor], after: Mapping[str, Tensor]
+) -> dict[str, Tensor]:
+    """Returns the delta as a reducer decodes it, by the names of the tensors."""
+    delta = {name: torch.zeros(shape) for name, shape in run.layout.shapes.items()}
+    for fragment in run.layout.fragments:
+        change_N = gather(after, fragment) - gather(before, fragment)
+        packet = encode_packet(fragment, change_N, codec_of_deltas(fragment, run.manifest))
+        for slot, values in scatter(decode_packet(packet, fragment).dense(), fragment):
+            view_of(delta[slot.name], slot).copy_(values)
+    return delta
+
+
+def recovered_tokens(run: Run, delta_VD: Tensor, rows_RT1: Tensor) -> dict[str, Any]:
+    """Counts the peer's tokens whose embedding moved further than that of every other token."""
+    is_used_V = torch.zeros(VOCAB_SIZE, dtype=torch.bool)
+    is_used_V[rows_RT1[:, :-1]] = True
+    distance_V = delta_VD.norm(dim=1)
+    is_recovered = distance_V[is_used_V] > distance_V[~is_used_V].max()
+    return {
+        "codec": run.manifest.codec_name,
+        "num_steps": len(rows_RT1) // BATCH_SIZE,
+        "num_distinct_tokens": int(is_used_V.sum()),
+        "recovered": is_recovered.float().mean().item(),
+    }
+
+
+def from_scratch(rows_RT1: Tensor, uplink: str) -> dict[str, Any]:
+    """Attacks the first delta of the default mixture. The uplink chooses the codec."""
+    settings = {
+        "name": "leakage",
+        "model": {"config": {"vocab_size": VOCAB_SIZE}},
+        "rounds": {"up": uplink},
+    }
+    run = Run(*lab.described(parse_config(Manifest, settings, "leakage")))
+    manifest = run.manifest
+    before = lab.start_weights(manifest)
+    model = lab.trainable_model(manifest, before).train()
+    optimizer = pretrain.optimizer_for(model, manifest)
+    rows_RT1 = rows_RT1[: manifest.rounds.inner_steps * BATCH_SIZE]
+    for step, batch_RT1 in enumerate(rows_RT1.split(BATCH_SIZE)):
+        pretrain.backward(model, batch_RT1, manifest.train)
+        pretrain.update(optimizer, pretrain.learning_rate(manifest, step, 0, 0))
+    delta = received(run, before, dict(model.named_parameters()))
+    return recovered_tokens(run, delta[EMBEDDING], rows_RT1)
+
+
+def whole_weights(base: nn.Module, rows_RT1: Tensor, *, is_private: bool = False) -> dict[str, Any]:
+    run = default_run(base)
+    rows_RT1 = rows_RT1[: run.manifest.rounds.inner_steps * BATCH_SIZE]
+    model = trained(base, rows_RT1, FULL_RATE, is_private=is_private)
+    delta = received(run, weights_of(base), weights_of(model))
+    return recovered_tokens(run, delta[EMBEDDING], rows_RT1)
+
+
+def spelled(base: nn.Module) -> dict[str, Any]:
+    """Plays an organiser whose tokenizer has a token for each position and letter.
+
+    The run sends a delta after each row, so the embeddings that moved spell that row.
+    """
+    tokens = [128 * position + ord(letter) for position, letter in enumerate(SECRET)]
+    model = trained(base, torch.tensor([[*tokens, 0]]), FULL_RATE)
+    delta = received(default_run(base), weights_of(base), weights_of(model))
+    letters = delta[EMBEDDING].norm(dim=1).view(-1, 128).argmax(dim=1)
+    return {"row": SECRET, "read": "".join(map(chr, letters.tolist()))}
+
+
+def regression_on_gradients(model: nn.Module, rows_RT1: Tensor) -> Tensor:
+    """Returns the matrix, [R, N], that gives each row's part in a delta by ridge regression."""
+    parameters = [shared.tensor for shared in shared_tensors(model).values()]
+    gradients = []
+    for row_1T1 in rows_RT1.split(1):
+        parts = torch.autograd.grad(loss_of(model, row_1T1), parameters)
+        gradients.append(torch.cat([part.flatten() for part in parts]))
+    gradients_RN = torch.stack(gradients)
+    # Adam divides each value by the size of its gradients.
+    steps_RN = (gradients_RN.mean(dim=0) - gradients_RN) / gradients_RN.std(dim=0).clamp(min=1e-12)
+    gram_RR = steps_RN @ steps_RN.T
+    ridge_RR = RIDGE * gram_RR.diag().mean() * torch.eye(len(gram_RR))
+    return torch.linalg.solve(gram_RR + ridge_RR, steps_RN)
+
+
+def membership(base: nn.Module, guesses_RT1: Tensor, num_draws: int) -> dict[str, Any]:
+    """Tells the rows behind a LoRA delta from other guesses of the same kind of text."""
+    config = LoraConfig(r=RANK, lora_alpha=RANK, target_modules="all-linear")
+    adapted = with_adapter(copy.deepcopy(base), config)
+    run = default_run(adapted)
+    before = weights_of(adapted)
+    regression_RN = regression_on_gradients(adapted, guesses_RT1)
+    num_rows = run.manifest.rounds.inner_steps * BATCH_SIZE
+
+    def area_under_curve(*, is_private: bool) -> float:
+        is_member_R = torch.randperm(len(guesses_RT1)) < num_rows
+        model = trained(adapted, guesses_RT1[is_member_R], ADAPTER_RATE, is_private=is_private)
+        delta = received(run, before, weights_of(model))
+        delta_N = torch.cat([delta[name].flatten() for name in before])
+        return float(roc_auc_score(is_member_R, regression_RN @ delta_N))
+
+    result = {"codec": run.manifest.codec_name, "num_rows": num_rows}
+    for key, is_private in (("auc", False), ("auc_private", True)):
+        areas = [area_under_curve(is_private=is_private) for _ in range(num_draws)]
+        result[key] = {"mean": mean(areas), "min": min(areas), "max": max(areas)}
+    return result
+
+
+def main(argv: Sequence[str] | None = None) -> None:
+    options = arguments((__doc__ or "").splitlines()[0], argv)
+    warnings.simplefilter("ignore", UserWarning)  # Opacus warns of seeded noise
+    torch.set_num_threads(1)
+    torch.manual_seed(0)
+    num_public_rows = BATCH_SIZE if options.quick else 800
+    num_guesses = 48 if options.quick else 240
+    num_draws = 1 if options.quick else 5
+
+    public, private = tokens_of_prose().chunk(2)
+    public_RT1 = shuffled_rows(public, SENTENCE_TOKENS)[:num_public_rows]
+    windows_RT1 = shuffled_rows(private, WINDOW_TOKENS)
+    sentences_RT1 = shuffled_rows(private, SENTENCE_TOKENS)
+    base = trained(small_model(), public_RT1, 3e-3)
+    tied_base = trained(small_model(is_tied=True), public_RT1, 3e-3)
+    result = {
+        "machine": machine(),
+        "epsilon": EPSILON,
+        "scratch": from_scratch(windows_RT1, "10mbit"),
+        "scratch_fast_uplink": from_scratch(windows_RT1, "20mbit"),
+        "whole": whole_weights(base, sentences_RT1),
+        "whole_tied": whole_weights(tied_base, sentences_RT1),
+        "whole_private": whole_weights(base, sentences_RT1, is_private=True),
+        "lora": membership(base, sentences_RT1[:num_guesses], num_draws),
+        "dishonest_organiser": spelled(base),
+        "cpu_s": time.process_time(),
+    }
+    show(result, options.json)
+
+
+if __name__ == "__main__":
+    main()
