@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from decentra.config import Manifest
-from decentra.delta.clipping import NOTABLE_SHARE, Clipped, Clipper, Weighted
+from decentra.delta.clipping import MIN_VOTERS, NOTABLE_SHARE, Clipped, Clipper, Weighted
 from decentra.delta.packet import decode_packet, max_packet_bytes
 from decentra.delta.reduce import EXACT, Update, make_update
 from decentra.errors import DecentraError, RejectedPayload
@@ -137,15 +137,27 @@ class Reducer:
         """Whether to merge what is here. What finished members repeat makes no update by itself."""
         here = self.inbox.get(fragment, {})
         is_new = any(one.packet and not one.sent.is_reminder for one in here.values())
-        return is_new and self.gather(fragment).is_enough(
-            trainers, {peer: one.at for peer, one in here.items()}, now
-        )
+        came = {peer: offer.at for peer, offer in here.items()}
+        is_enough = self.gather(fragment).is_enough(trainers, came, now)
+        return is_new and is_enough and now >= self._minority_due_at(fragment, trainers)
 
     def due_at(self, fragment: FragmentId, trainers: Collection[PeerId]) -> float:
         """When to merge without the missing ones."""
-        return self.gather(fragment).until(
-            trainers, {peer: one.at for peer, one in self.inbox.get(fragment, {}).items()}
-        )
+        came = {peer: offer.at for peer, offer in self.inbox.get(fragment, {}).items()}
+        until = self.gather(fragment).until(trainers, came)
+        return max(until, self._minority_due_at(fragment, trainers))
+
+    def _minority_due_at(self, fragment: FragmentId, trainers: Collection[PeerId]) -> float:
+        """Returns when fewer than half of the trainers may have a round; 0 if half of them came.
+
+        A forged delta takes no time to make. If the others were not waited for because they seem
+        slow, its sender would outweigh them by the number of its rounds.
+        """
+        num_here = len(self.inbox.get(fragment, {}).keys() & set(trainers))
+        is_bounded = self.manifest.outer.merge != "mean" and len(trainers) >= MIN_VOTERS
+        if not is_bounded or 2 * num_here >= len(trainers):
+            return 0.0
+        return self.gather(fragment).began + self.manifest.rounds.cut_off_s
 
     def merge(
         self,

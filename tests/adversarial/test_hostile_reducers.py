@@ -251,6 +251,11 @@ def test_each_attack_in_a_simulated_swarm(seed: int) -> None:
     assert not outcome.violation
 
 
+def test_a_fast_hostile_peer_gets_no_rounds_of_its_own() -> None:
+    """In this history the honest newcomers seem slow beside it, so they were not waited for."""
+    assert not hostile.simulate(9).violation
+
+
 def test_the_simulation_sees_an_attack_work_without_the_bounds() -> None:
     seed = hostile.ATTACKS.index(hostile.Mallory.inflate)
     assert hostile.simulate(seed, outer={"merge": "mean"}).violation
