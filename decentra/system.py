@@ -6,6 +6,7 @@ import asyncio
 import ctypes
 import fcntl
 import os
+import resource
 import shlex
 import sys
 import time
@@ -14,6 +15,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Protocol
+
+NUM_OPEN_FILES = 1 << 15  # every connection and every stream between peers is a socket
 
 
 def sync(file: int) -> None:
@@ -34,6 +37,19 @@ def sync_dir(path: Path) -> None:
         sync(fd)
     finally:
         os.close(fd)
+
+
+def raise_file_limit() -> int:
+    """Raises this process's limit of open files towards `NUM_OPEN_FILES`, and returns it."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = NUM_OPEN_FILES if hard == resource.RLIM_INFINITY else min(NUM_OPEN_FILES, hard)
+    if soft == resource.RLIM_INFINITY or soft >= wanted:
+        return wanted
+    try:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+    except (OSError, ValueError):
+        return soft
+    return wanted
 
 
 def shell(*words: object) -> str:

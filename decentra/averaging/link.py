@@ -13,13 +13,15 @@ import grpc
 
 from decentra.averaging import rpc
 from decentra.averaging.mapping import calling
-from decentra.averaging.tls import fetch_certificate, fingerprint_of
+from decentra.averaging.ticket import new_ticket
+from decentra.averaging.tls import TLS_NAME, fetch_certificate, fingerprint_of, takes_tickets
 from decentra.errors import (
     ConfigError,
     DecentraError,
     IntegrityError,
     ManifestMismatch,
     Refused,
+    RejectedPayload,
     Unreachable,
     VersionMismatch,
 )
@@ -101,10 +103,11 @@ async def open_link(addresses: Sequence[str], trust: TrustChain, wall: Callable[
 
 
 async def _open_one(address: str, trust: TrustChain, wall: Callable[[], float]) -> Link:
-    pem = await fetch_certificate(address, rpc.CALL_S)
-    channel = grpc.aio.secure_channel(
-        address, grpc.ssl_channel_credentials(pem), options=rpc.CLIENT_OPTIONS
-    )
+    pem = await fetch_certificate(address, new_ticket(trust.run_public), rpc.CALL_S)
+    # An older host has to be reached, too, to learn its version.
+    server_name = new_ticket(trust.run_public) if takes_tickets(pem) else TLS_NAME
+    options = [*rpc.CLIENT_OPTIONS, ("grpc.ssl_target_name_override", server_name)]
+    channel = grpc.aio.secure_channel(address, grpc.ssl_channel_credentials(pem), options=options)
     try:
         return await _check_service(address, channel, fingerprint_of(pem), trust, wall)
     except BaseException:
@@ -129,8 +132,9 @@ async def _check_service(
     if reply.run != trust.run_id:
         raise ManifestMismatch(trust.run_id, reply.run[:64], what=f"the run served at {address}")
     try:
-        certificate = trust.check_certificate(reply.certificate)
-    except Refused as error:
+        signed_certificate = rpc.with_signer(reply.certificate, trust.run_public)
+        certificate = trust.check_certificate(signed_certificate)
+    except (Refused, RejectedPayload) as error:
         raise IntegrityError(
             f"the averaging service at {address} has no valid certificate of the run key: {error}"
         ) from None
@@ -139,4 +143,4 @@ async def _check_service(
             f"the TLS certificate at {address} is not that of the run's service: the connection is intercepted"
         )
     offset_s = reply.server_time_s - (asked_s + now_s) / 2
-    return Link(address, channel, trust.run_id, certificate, reply.certificate, offset_s, wall)
+    return Link(address, channel, trust.run_id, certificate, signed_certificate, offset_s, wall)

@@ -14,6 +14,7 @@ import grpc
 from decentra.averaging.tls import TLS_NAME
 from decentra.pb import averaging_pb2
 from decentra.wire import limits
+from decentra.wire.convert import dump, parse
 
 Metadata = tuple[tuple[str, str | bytes], ...]
 SERVICE = averaging_pb2.DESCRIPTOR.services_by_name["Averaging"]
@@ -56,7 +57,7 @@ _COMMON_OPTIONS = [  # bounded messages and metadata, dead connections noticed
 ]
 SERVER_OPTIONS = [
     *_COMMON_OPTIONS,
-    # otherwise two services could share one port, each with half of the members
+    # otherwise another process could share the port
     ("grpc.so_reuseport", 0),
     ("grpc.max_concurrent_streams", MAX_STREAMS_PER_CONNECTION),
     ("grpc.http2.min_recv_ping_interval_without_data_ms", KEEPALIVE_MS // 2),
@@ -64,9 +65,14 @@ SERVER_OPTIONS = [
     # connection ("too_many_pings").
     ("grpc.http2.max_ping_strikes", 0),
 ]
+STRANGERS_SERVER_OPTIONS = [
+    *SERVER_OPTIONS,
+    # Calls that wait for a handler. gRPC cancels any further ones.
+    ("grpc.server.max_pending_requests", 32),
+    ("grpc.server.max_pending_requests_hard_limit", 64),
+]
 CLIENT_OPTIONS = [
     *_COMMON_OPTIONS,
-    ("grpc.ssl_target_name_override", TLS_NAME),
     ("grpc.default_authority", TLS_NAME),
     ("grpc.enable_http_proxy", 0),
     ("grpc.enable_retries", 0),
@@ -80,16 +86,43 @@ def multicallable(channel: grpc.aio.Channel, name: str) -> Any:
     return getattr(channel, KINDS[name])(f"/{SERVICE.full_name}/{name}")
 
 
-def generic_handler(handlers: dict[str, Any]) -> grpc.GenericRpcHandler:
-    """Handlers by method name, one for each method of the proto file, over raw bytes."""
-    assert handlers.keys() == KINDS.keys(), (
-        f"the proto file has {sorted(KINDS)}, there are handlers for {sorted(handlers)}"
-    )
-    table = {
-        name: getattr(grpc, f"{kind}_rpc_method_handler")(handlers[name])
-        for name, kind in KINDS.items()
-    }
-    return grpc.method_handlers_generic_handler(SERVICE.full_name, table)
+class Handlers(grpc.GenericRpcHandler):  # type: ignore[misc]
+    """The server's handlers, over raw bytes.
+
+    To gRPC every method takes a stream, which looks the same on the wire. So a handler starts with
+    the call's metadata and reads the request itself; gRPC would wait for it without a deadline.
+
+    Args:
+        handlers: One for each method of the proto file, by its name.
+        unknown: Handles calls of any other method.
+    """
+
+    def __init__(self, handlers: dict[str, Any], unknown: Any) -> None:
+        assert handlers.keys() == KINDS.keys(), (
+            f"the proto file has {sorted(KINDS)}, there are handlers for {sorted(handlers)}"
+        )
+        self._unknown = grpc.stream_stream_rpc_method_handler(unknown)
+        self._by_path = {}
+        for method in SERVICE.methods:
+            wrap = getattr(grpc, f"stream_{_ARITY[method.server_streaming]}_rpc_method_handler")
+            self._by_path[f"/{SERVICE.full_name}/{method.name}"] = wrap(handlers[method.name])
+
+    def service(self, details: Any) -> Any:
+        return self._by_path.get(details.method, self._unknown)
+
+
+def with_signer(statement: bytes, signer: bytes) -> bytes:
+    """Returns a signed statement with another public key in it.
+
+    The service leaves the run's key out of what it shows to strangers, since tickets are made with
+    it. The client puts it back from its invite.
+
+    Raises:
+        RejectedPayload: The bytes are no signed statement.
+    """
+    parsed = parse(averaging_pb2.SignedStatement, statement)
+    parsed.signer = signer
+    return dump(parsed)
 
 
 def metadata_of(credentials: bytes = b"", token: bytes = b"") -> Metadata:

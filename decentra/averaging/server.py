@@ -7,7 +7,8 @@ from __future__ import annotations
 import asyncio
 import traceback
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 from weakref import WeakSet
@@ -18,6 +19,7 @@ from google.protobuf.message import Message
 from decentra.averaging import rpc
 from decentra.averaging.mapping import answering
 from decentra.averaging.service import Mailbox, Service
+from decentra.averaging.ticket import TicketChecker
 from decentra.averaging.tls import ServerTls
 from decentra.averaging.tunnel import Tunnel
 from decentra.errors import (
@@ -30,7 +32,7 @@ from decentra.errors import (
     Unreachable,
     VersionMismatch,
 )
-from decentra.hosts import split_address
+from decentra.hosts import LOOPBACK, join_address, split_address
 from decentra.identity import Keypair
 from decentra.ids import PeerId
 from decentra.pb import averaging_pb2 as pb
@@ -39,6 +41,7 @@ from decentra.protocol.events import Hello, Progress, Rejected, Role
 from decentra.wire import limits
 from decentra.wire.convert import dump, parse
 from decentra.wire.frames import frames, parse_member_frame
+from decentra.wire.listener import Connection, Listener, bind
 from decentra.wire.trust import Admission, Command, Join, Reach, TrustChain, seal_paper
 
 Metadata = dict[str, Any]
@@ -47,6 +50,9 @@ PAUSE_S, USUAL_BYTES = 0.002, 2048  # after a frame of a member; a longer one co
 MAX_MALFORMED = 20  # in one stream, before it is ended
 GRACE_S = 0.2  # for calls that are under way when the server closes
 PAGE = 256  # lines of the log in a frame
+# Connections without a ticket. Honest ones only come to learn that this is another run or version.
+MAX_STRANGERS = 16
+MAX_UNADMITTED_CALLS = 16  # on one connection, finished or not
 
 
 @dataclass(frozen=True)
@@ -91,7 +97,8 @@ class AveragingServer:
         self.tunnel: Callable[[PeerId, Tunnel], Awaitable[None]] | None = None
         self._newest: tuple[list[Any], list[bytes]] = ([], [])  # frames
         self._tunnels = Counter[PeerId]()
-        self._server: Any = None
+        self._servers: list[Any] = []
+        self._listener: Listener | None = None
         self._streams: WeakSet[Any] = WeakSet()  # their tasks
         self._is_open = service.manifest.admission.mode == "open"
 
@@ -100,38 +107,53 @@ class AveragingServer:
         ConfigError.
         """
         self.identity.check()
-        split_address(listen)
-        tls = self.identity.tls
-        max_calls = (
-            64 + (4 + rpc.MAX_STREAMS_PER_CONNECTION) * self.service.manifest.admission.max_members
-        )
-        server = grpc.aio.server(options=rpc.SERVER_OPTIONS, maximum_concurrent_rpcs=max_calls)
-        server.add_generic_rpc_handlers((rpc.generic_handler(self._handlers()),))
         try:
-            port = server.add_secure_port(
-                listen, grpc.ssl_server_credentials([(tls.key_pem, tls.certificate_pem)])
-            )
-        except RuntimeError:
+            listening = bind(*split_address(listen))
+        except OSError:
             why = "the port is in use, or it is not this machine's address"
             raise PortTaken(f"cannot listen on {listen}: {why}; see --service-port") from None
-        await server.start()
-        self._server = server
+        port = listening.getsockname()[1]
+        server_port = await self._start_grpc(rpc.SERVER_OPTIONS)
+        # A gRPC server has one queue for new calls, so strangers get a server of their own.
+        strangers_port = await self._start_grpc(rpc.STRANGERS_SERVER_OPTIONS)
+        self._listener = Listener(
+            [listening],
+            server_port,
+            max_strangers=MAX_STRANGERS,
+            strangers_port=strangers_port,
+            has_ticket=TicketChecker(self.identity.chain.run_public).has_ticket,
+        )
         self.service.events.emit(
             "service-listening", address=listen, port=port, run=self.identity.chain.run_id
         )
         return int(port)
 
+    async def _start_grpc(self, options: Sequence[tuple[str, int]]) -> int:
+        """Starts a gRPC server on loopback, and returns its port."""
+        # No limit on all calls together: whoever reached it would lock the organiser out.
+        server = grpc.aio.server(options=options)
+        handlers = rpc.Handlers(self._handlers(), self._stream(self._unknown_method))
+        server.add_generic_rpc_handlers((handlers,))
+        tls = self.identity.tls
+        credentials = grpc.ssl_server_credentials([(tls.key_pem, tls.certificate_pem)])
+        port: int = server.add_secure_port(join_address(LOOPBACK, 0), credentials)
+        await server.start()
+        self._servers.append(server)
+        return port
+
     async def close(self) -> None:
         """Stop listening and end every stream; members come back when a service listens again."""
-        if self._server is not None:
-            await self._server.stop(GRACE_S)
+        if self._listener is not None:
+            self._listener.stop_accepting()
+            await asyncio.gather(*(server.stop(GRACE_S) for server in self._servers))
+            await self._listener.close()
         # gRPC prints a traceback for each one that has not ended when the event loop does
         if self._streams:
             await asyncio.wait(self._streams, timeout=1.0)
 
     # ---------------------------------------------------------------- calls
 
-    async def _describe(self, _data: bytes, metadata: Metadata) -> Message:
+    async def _describe(self, _data: bytes, metadata: Metadata, _context: Any) -> Message:
         version, run, now_s = (
             limits.PROTOCOL_VERSION,
             self.identity.chain.run_id,
@@ -140,7 +162,7 @@ class AveragingServer:
         reply = pb.DescribeReply(
             protocol_version=version,
             run=run,
-            certificate=self.identity.sealed_certificate,
+            certificate=rpc.with_signer(self.identity.sealed_certificate, b""),
             server_time_s=now_s,
         )
         if self._is_open or rpc.CREDENTIALS_KEY in metadata or rpc.TOKEN_KEY in metadata:
@@ -148,7 +170,7 @@ class AveragingServer:
             reply.manifest = self.identity.sealed_manifest
         return reply
 
-    async def _join(self, data: bytes, metadata: Metadata) -> Message:
+    async def _join(self, data: bytes, metadata: Metadata, context: Any) -> Message:
         chain = self.identity.chain
         join, peer = chain.open(Join, data, None, self.service.wall())
         was_member = chain.was_admitted(metadata.get(rpc.CREDENTIALS_KEY, b""), peer, join.role)
@@ -159,23 +181,25 @@ class AveragingServer:
             await self.service.join(
                 peer, join.role, join.process, join.name, *self._check_invite(join, was_member)
             )
+        self._admit(context, f"peer {peer}")
         return pb.JoinReply(
             admission=seal_paper(
                 self.identity.service_key, chain.run_id, Admission(peer, join.role)
             )
         )
 
-    async def _command(self, data: bytes, _metadata: Metadata) -> Message:
+    async def _command(self, data: bytes, _metadata: Metadata, context: Any) -> Message:
         chain = self.identity.chain
         command, _ = chain.open(Command, data, chain.run_public, self.service.wall())
+        self._admit(context, "organiser")
         answer = await self.service.command(command.kind, command.argument)
         # its argument may let in who reads it
         self.service.events.emit("command", kind=command.kind, answer=answer)
         return pb.CommandReply(answer=answer[: limits.MAX_WHY_CHARS])
 
-    async def _read_log(self, data: bytes, metadata: Metadata, context: Any) -> None:
+    async def _read_log(self, metadata: Metadata, context: Any) -> None:
         self._check_reader(metadata)
-        request = parse(pb.LogRequest, data)
+        request = parse(pb.LogRequest, await _read_request(context))
         if request.after < 0 or not 0 < request.limit <= limits.MAX_LINES:
             raise RejectedPayload(
                 "malformed",
@@ -186,20 +210,25 @@ class AveragingServer:
             await self._write(context, [log.Lines(tuple(page))])
             at += len(page)
 
-    async def _read_status(self, _data: bytes, metadata: Metadata, context: Any) -> None:
+    async def _read_status(self, metadata: Metadata, context: Any) -> None:
         self._check_reader(metadata)
+        await _read_request(context)
         swarm, counts = await self.service.status()
         # the next run's invite lets in, and is for members here
         await self._write(context, [replace(swarm, next_run=""), counts])
 
-    async def _restore(self, data: bytes, metadata: Metadata) -> Message:
+    async def _restore(self, data: bytes, metadata: Metadata, _context: Any) -> Message:
         if not self._check_reader(metadata):
             raise Refused("members alone have a copy of the log")
         return pb.LogPosition(number=await self.service.restore(tuple(parse(pb.Frame, data).lines)))
 
-    async def _read_progress(self, _data: bytes, metadata: Metadata, context: Any) -> None:
+    async def _read_progress(self, metadata: Metadata, context: Any) -> None:
         self._check_reader(metadata)
+        await _read_request(context)
         await self._write(context, list(self.progress()))
+
+    async def _unknown_method(self, _metadata: Metadata, _context: Any) -> None:
+        raise Refused("the averaging service has no such method")
 
     async def _write(self, context: Any, messages: list[Any]) -> None:
         if messages != self._newest[0]:  # most members get the same ones
@@ -207,7 +236,7 @@ class AveragingServer:
         for frame in self._newest[1]:
             await context.write(frame)
 
-    async def _attend(self, _requests: Any, metadata: Metadata, context: Any) -> None:
+    async def _attend(self, metadata: Metadata, context: Any) -> None:
         chain = self.identity.chain
         admission = chain.check_credentials(metadata.get(rpc.CREDENTIALS_KEY, b""))
         await context.send_initial_metadata(((rpc.OPEN_KEY, "1"),))
@@ -218,6 +247,7 @@ class AveragingServer:
             raise Refused(
                 f"{admission.peer} was admitted as a {admission.role}, and its hello names {hello.peer[:64]}, a {hello.role}"
             )
+        self._admit(context, f"peer {hello.peer}")
         mailbox = await self.service.attend(hello)
         try:
             async with asyncio.TaskGroup() as group:
@@ -234,12 +264,7 @@ class AveragingServer:
 
     async def _first(self, context: Any) -> bytes:
         """The statement in the first frame of a stream. Raises Refused, RejectedPayload."""
-        try:
-            async with asyncio.timeout(rpc.CALL_S):
-                data = await context.read()
-        except TimeoutError:
-            raise Refused(f"expected a first frame within {rpc.CALL_S:.0f} s, none came") from None
-        return parse(pb.Frame, b"" if data is grpc.aio.EOF else data).hello
+        return parse(pb.Frame, await _read_request(context)).hello
 
     async def _listen(self, mailbox: Mailbox, context: Any) -> None:
         num_malformed = 0
@@ -258,11 +283,12 @@ class AveragingServer:
             await asyncio.sleep(PAUSE_S * (1 + len(data) // USUAL_BYTES))
         mailbox.close("")
 
-    async def _tunnel(self, _requests: Any, metadata: Metadata, context: Any) -> None:
+    async def _tunnel(self, metadata: Metadata, context: Any) -> None:
         """Credentials alone are not enough: members show theirs to each other."""
         chain = self.identity.chain
         _, peer = chain.open(Reach, await self._first(context), None, self.service.wall())
         chain.check_credentials(metadata.get(rpc.CREDENTIALS_KEY, b""), peer)
+        self._admit(context, f"peer {peer}")
         if self.tunnel is None:
             raise Unreachable(
                 "this averaging service has no keeper beside it: 'decentra host' has, some seconds after its start"
@@ -291,12 +317,16 @@ class AveragingServer:
             "ReadProgress": self._stream(self._read_progress),
         }
 
-    def _unary(self, method: Callable[[bytes, Metadata], Awaitable[Message]]) -> Any:
-        async def serve(data: bytes, context: Any) -> bytes:
+    def _unary(self, method: Callable[[bytes, Metadata, Any], Awaitable[Message]]) -> Any:
+        async def serve(_requests: Any, context: Any) -> bytes:
+            self._streams.add(asyncio.current_task())
             async with answering(context, self._on_bug):
+                metadata = self._begin_call(context)
+                # A peer that restores the log sends megabytes, perhaps on a slow link.
+                data = await _read_request(context, rpc.WRITE_S)
                 try:
                     async with asyncio.timeout(rpc.WRITE_S):
-                        return dump(await method(data, _metadata_in(context)))
+                        return dump(await method(data, metadata, context))
                 except TimeoutError:
                     why = self.service.why_blocked or "it is busy"
                     raise Unreachable(
@@ -306,11 +336,11 @@ class AveragingServer:
 
         return serve
 
-    def _stream(self, method: Callable[[Any, Metadata, Any], Awaitable[None]]) -> Any:
-        async def serve(request: Any, context: Any) -> None:
+    def _stream(self, method: Callable[[Metadata, Any], Awaitable[None]]) -> Any:
+        async def serve(_requests: Any, context: Any) -> None:
             self._streams.add(asyncio.current_task())
             async with answering(context, self._on_bug):
-                await method(request, _metadata_in(context), context)
+                await method(self._begin_call(context), context)
 
         return serve
 
@@ -319,6 +349,62 @@ class AveragingServer:
         self.service.events.emit(
             "service-fault", error=repr(error)[:500], trace=trace, run=self.identity.chain.run_id
         )
+
+    # ---------------------------------------------------------------- strangers
+
+    def _begin_call(self, context: Any) -> Metadata:
+        """Admits the call's connection if the metadata allows that, or else counts the call.
+
+        Returns:
+            The call's metadata.
+
+        Raises:
+            Unreachable: The connection has ended, or has made too many calls without credentials.
+            VersionMismatch: The caller speaks another protocol.
+        """
+        connection = self._connection_of(context)
+        if connection is None:
+            raise Unreachable("this connection has ended; connect to the service's port again")
+        if connection.is_admitted:
+            return _metadata_in(context)
+        connection.num_calls += 1
+        if connection.num_calls > MAX_UNADMITTED_CALLS:
+            connection.abort()
+            raise Unreachable("too many calls without credentials; connect again")
+        metadata = _metadata_in(context)
+        owner = self._owner_in(metadata)
+        if owner is None and self._is_open and connection.is_invited:
+            owner = f"readers at {connection.address}"
+        if owner is not None:
+            self._admit(context, owner)
+        return metadata
+
+    def _owner_in(self, metadata: Metadata) -> str | None:
+        """Returns whose valid credentials or token a call shows, if any.
+
+        Peers see each other's credentials. So a connection only counts for the peer itself once it
+        has carried a signature of that peer.
+        """
+        chain = self.identity.chain
+        with suppress(Refused):
+            admission = chain.check_credentials(metadata.get(rpc.CREDENTIALS_KEY, b""))
+            return f"credentials of {admission.peer}"
+        if rpc.TOKEN_KEY in metadata:
+            with suppress(Refused):
+                token = chain.check_token(metadata[rpc.TOKEN_KEY], self.service.wall())
+                return f"invite {token.id}"
+        return None
+
+    def _admit(self, context: Any, owner: str) -> None:
+        connection = self._connection_of(context)
+        if self._listener is not None and connection is not None:
+            self._listener.admit(connection, owner)
+
+    def _connection_of(self, context: Any) -> Connection | None:
+        port = context.peer().rpartition(":")[2]
+        if self._listener is None or not port.isdecimal():
+            return None
+        return self._listener.connection_from(int(port))
 
     # ---------------------------------------------------------------- checks
 
@@ -355,6 +441,22 @@ class AveragingServer:
                 if not was_member:
                     raise
         return "" if was_member else None, 1 << 30
+
+
+async def _read_request(context: Any, timeout_s: float = rpc.CALL_S) -> bytes:
+    """Returns the first message of a call.
+
+    Raises:
+        Unreachable: It did not come in time, or the call ended without one.
+    """
+    try:
+        async with asyncio.timeout(timeout_s):
+            data = await context.read()
+    except TimeoutError:
+        raise Unreachable(f"expected a request within {timeout_s:.0f} s, none came") from None
+    if data is grpc.aio.EOF:
+        raise Unreachable("expected a request, but the call ended without one")
+    return bytes(data)
 
 
 def _metadata_in(context: Any) -> Metadata:

@@ -19,8 +19,9 @@ from decentra.files import Folder
 from decentra.hosts import split_address
 
 # Not a host name: clients pin the certificate itself, so the name only has to be the same on both
-# sides.
+# sides. The certificate also covers all names below it, which are tickets (ticket.py).
 TLS_NAME = "averaging.decentra"
+_TICKET_NAMES = f"*.{TLS_NAME}"
 FILE, _CERTIFICATE_MARK = "tls.pem", b"-----BEGIN CERTIFICATE-----"
 
 
@@ -41,6 +42,11 @@ def fingerprint_of(certificate_pem: bytes) -> bytes:
     return hashlib.sha256(ssl.PEM_cert_to_DER_cert(certificate_pem.decode())).digest()
 
 
+def takes_tickets(certificate_pem: bytes) -> bool:
+    """Returns whether a certificate covers the names of tickets; an older version's does not."""
+    return _TICKET_NAMES.encode() in ssl.PEM_cert_to_DER_cert(certificate_pem.decode())
+
+
 def create_tls() -> ServerTls:
     """A new P-256 key (gRPC's TLS library speaks no Ed25519) and its self-signed certificate."""
     key = ec.generate_private_key(ec.SECP256R1())
@@ -50,9 +56,8 @@ def create_tls() -> ServerTls:
     builder = builder.not_valid_before(datetime(2000, 1, 1, tzinfo=UTC)).not_valid_after(
         datetime(2199, 1, 1, tzinfo=UTC)
     )
-    builder = builder.add_extension(
-        x509.SubjectAlternativeName([x509.DNSName(TLS_NAME)]), critical=False
-    )
+    names = x509.SubjectAlternativeName([x509.DNSName(TLS_NAME), x509.DNSName(_TICKET_NAMES)])
+    builder = builder.add_extension(names, critical=False)
     certificate = builder.add_extension(
         x509.BasicConstraints(ca=False, path_length=None), critical=True
     ).sign(key, hashes.SHA256())
@@ -65,9 +70,7 @@ def create_tls() -> ServerTls:
 def load_or_create_tls(folder: Folder) -> ServerTls:
     """Key and certificate from one file, which is made at the first start. Raises ConfigError."""
     if (stored := folder.read(FILE)) is None:
-        made = create_tls()
-        folder.replace(FILE, made.key_pem, made.certificate_pem)
-        return made
+        return _create_in(folder)
     key_pem, mark, rest = stored.partition(_CERTIFICATE_MARK)
     try:
         serialization.load_pem_private_key(key_pem, password=None)
@@ -76,10 +79,18 @@ def load_or_create_tls(folder: Folder) -> ServerTls:
         raise ConfigError(
             f"{folder.root / FILE} is damaged; restore it from your backup, or delete it where run.key is"
         ) from None
+    if not takes_tickets(mark + rest):
+        return _create_in(folder)
     return ServerTls(key_pem, mark + rest)
 
 
-async def fetch_certificate(address: str, timeout_s: float) -> bytes:
+def _create_in(folder: Folder) -> ServerTls:
+    tls = create_tls()
+    folder.replace(FILE, tls.key_pem, tls.certificate_pem)
+    return tls
+
+
+async def fetch_certificate(address: str, ticket: str, timeout_s: float) -> bytes:
     """The certificate (PEM) of the server at ``host:port``; nothing is sent but the handshake.
     Raises Unreachable.
     """
@@ -93,7 +104,7 @@ async def fetch_certificate(address: str, timeout_s: float) -> bytes:
     try:
         async with asyncio.timeout(timeout_s):
             _, writer = await asyncio.open_connection(
-                host, port, ssl=context, server_hostname=TLS_NAME
+                host, port, ssl=context, server_hostname=ticket
             )
     except (OSError, UnicodeError) as error:
         why = f"no answer within {timeout_s:g} s" if isinstance(error, TimeoutError) else error

@@ -25,8 +25,9 @@ from decentra.errors import RejectedPayload
 
 MAX_EXT_DEPTH = 8
 MAX_SUBKEYS = 128  # per DHT key
-MAX_STORED_BYTES = 128 << 10
-MAX_RECORD_BYTES, MAX_TTL_S = 8 << 10, 600.0
+MAX_STORED_BYTES = 128 << 10  # per DHT key, subkeys included
+MAX_RECORD_BYTES = 2 << 10  # key, subkey and value; a signed address takes about half of it
+MAX_TTL_S = 600.0
 CLOCK_SLACK_S = 60.0  # a storing node's clock may be behind the publisher's
 
 _state = threading.local()
@@ -78,8 +79,13 @@ def _guard_storage() -> None:
     ) -> bool:
         present = self.get(key)
         if present is not None and isinstance(present.value, DictionaryDHTValue):
-            others = [len(item.value) for name, item in present.value.items() if name != subkey]
-            if len(others) >= MAX_SUBKEYS or sum(others) + len(value) > MAX_STORED_BYTES:
+            others = [
+                len(name) + len(item.value)
+                for name, item in present.value.items()
+                if name != subkey
+            ]
+            num_bytes = sum(others) + len(subkey) + len(value)
+            if len(others) >= MAX_SUBKEYS or num_bytes > MAX_STORED_BYTES:
                 # those who are in stay in: a flood of strangers must not push members out
                 return False
         return bool(store_subkey(self, key, subkey, value, expiration_time))
@@ -106,14 +112,17 @@ class RecordValidator(RSASignatureValidator):  # type: ignore[misc]
         )
 
     def validate(self, record: DHTRecord) -> bool:
-        if (
-            len(record.value) > MAX_RECORD_BYTES
-            or record.expiration_time > time.time() + MAX_TTL_S + CLOCK_SLACK_S
-        ):
+        if len(record.key) + len(record.subkey) + len(record.value) > MAX_RECORD_BYTES:
             return False
-        try:  # hivemind would answer no question about a key that has a value which cannot be read
-            return isinstance(MSGPackSerializer.loads(self.strip_value(record)), bytes) and bool(
-                super().validate(record)
-            )
+        # written so that NaN fails, too
+        if not record.expiration_time <= time.time() + MAX_TTL_S + CLOCK_SLACK_S:
+            return False
+        try:
+            # A value without a subkey would replace the records of all publishers.
+            subkey = MSGPackSerializer.loads(record.subkey)
+            # hivemind would answer no question about a key that has a value which cannot be read.
+            value = MSGPackSerializer.loads(self.strip_value(record))
+            is_plain = isinstance(subkey, bytes) and isinstance(value, bytes)
+            return is_plain and bool(super().validate(record))
         except Exception:
             return False

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from hivemind.dht.node import DHTNode
+import hivemind.dht.node as hivemind_node
 from hivemind.dht.routing import DHTID
 from hivemind.p2p import PeerID
 from hivemind.p2p.p2p_daemon_bindings.control import P2PDaemonError
@@ -22,6 +22,7 @@ from hivemind.proto import dht_pb2
 from decentra.errors import ConfigError, DecentraError, Unreachable
 from decentra.gossip.address import dialable, parse_multiaddr
 from decentra.gossip.daemon import Daemon, Stream, StreamHandler
+from decentra.gossip.dht import DHTProtocol, node_id_of
 from decentra.gossip.guard import RecordValidator
 from decentra.identity import load_or_create_key
 from decentra.ids import PeerId
@@ -30,7 +31,6 @@ from decentra.system import Events, growing
 MAX_CLOCK_SKEW_S = 3.0  # more, and other DHT nodes refuse us
 FEW_PEERS = 2
 MAX_KNOWN, NUM_GREETED = 256, 8  # other peers that are remembered, and of these tried at once
-MAX_STORED_KEYS = 4096
 # A cached list hides newcomers until it expires, and one search that fails must not take others
 # along.
 _DHT_OPTIONS = {
@@ -47,6 +47,7 @@ class Timing:
     """How often the node looks after itself."""
 
     ping_s: float = 5.0
+    load_s: float = 0.5  # between two looks at whether p2pd is crowded
     num_missed_pings: int = 3
     connect_s: float = 5.0
     few_s: float = 5.0  # between two looks at the network while few peers are connected
@@ -91,6 +92,7 @@ class GossipNode:
         # p2pd waits longer and longer between two dials of an address, up to 5 min; a new one
         # forgets that
         self._is_stale = False
+        self._is_shielded = False  # for good, once p2pd was crowded; see daemon.py
         self._life: asyncio.Task[None] | None = None
 
     @classmethod
@@ -179,6 +181,11 @@ class GossipNode:
         if self._daemon is not None:
             await self._daemon.serve(protocol, self._handlers[protocol])
 
+    def admit(self, peer: PeerId) -> None:
+        """Call it when ``peer`` has shown valid credentials: its streams are no stranger's."""
+        if self._daemon is not None:
+            self._daemon.admit(peer)
+
     async def close(self) -> None:
         """Leave: when this returns, the daemon has ended and its sockets are gone. Safe to call
         twice.
@@ -192,22 +199,26 @@ class GossipNode:
     # ------------------------------------------------------------ building and rebuilding
 
     async def _build(self) -> None:
+        announce = self._announce
+        if self._is_shielded and not announce:
+            announce = self.addresses  # p2pd would announce its port on loopback
         daemon = self._daemon = await Daemon.start(
-            self._key_file, listen=self._listen, announce=self._announce
+            self._key_file, listen=self._listen, announce=announce, is_shielded=self._is_shielded
         )
         self._listen = daemon.listen
         for protocol, handler in self._handlers.items():
             await daemon.serve(protocol, handler)
         self._dht = await self._create_dht(daemon)
-        self._dht.protocol.storage.maxsize = MAX_STORED_KEYS
+        self._dht.protocol.address_of = daemon.address_of
         self.addresses = await daemon.addresses()
 
     async def _create_dht(self, daemon: Daemon) -> Any:
+        hivemind_node.DHTProtocol = DHTProtocol  # its node takes no argument for that
         try:
             async with asyncio.timeout(4 * self._timing.connect_s):
                 # the same after a restart: others keep their routes
-                node_id = DHTID.generate(source=self.peer_id)
-                return await DHTNode.create(
+                node_id = node_id_of(self.peer_id)
+                return await hivemind_node.DHTNode.create(
                     p2p=daemon.p2p,
                     node_id=node_id,
                     client_mode=self.is_client,
@@ -281,10 +292,13 @@ class GossipNode:
                 await asyncio.sleep(_jittered(self._timing.retry_s))
 
     async def _watch_daemon(self) -> None:
+        was_shielded = self._is_shielded
         why = "p2pd is not running" if self._daemon is None else await self._failure(self._daemon)
-        self.events.emit(
-            "p2p-renewed" if self._is_stale else "p2p-died", why=f"{why}; it is started again"
-        )
+        if self._is_shielded and not was_shielded:
+            self.events.emit("p2p-crowded", why=f"{why}; it restarts with a limit for strangers")
+        else:
+            event = "p2p-renewed" if self._is_stale else "p2p-died"
+            self.events.emit(event, why=f"{why}; it is started again")
         started, pauses, self.is_attached = (
             time.monotonic(),
             growing(self._timing.retry_s, self._timing.retry_max_s),
@@ -313,9 +327,17 @@ class GossipNode:
     async def _failure(self, daemon: Daemon) -> str:
         """Wait until the daemon has ended or stopped answering; why, in words."""
         died, num_missed = asyncio.create_task(daemon.died()), 0
+        crowded = asyncio.create_task(self._until_crowded(daemon))
         try:
             while num_missed < self._timing.num_missed_pings:
-                await asyncio.wait({died}, timeout=self._timing.ping_s)
+                await asyncio.wait(
+                    {died, crowded},
+                    timeout=self._timing.ping_s,
+                    return_when=asyncio.FIRST_COMPLETED,
+                )
+                if crowded.done():
+                    self._is_shielded = True
+                    return crowded.result()
                 if died.done():
                     return died.result()
                 if self._is_stale:
@@ -327,6 +349,16 @@ class GossipNode:
             return f"p2pd did not answer {num_missed} times"
         finally:
             died.cancel()
+            crowded.cancel()
+
+    async def _until_crowded(self, daemon: Daemon) -> str:
+        """Wait until the daemon is overloaded; why, in words."""
+        while True:
+            await asyncio.sleep(self._timing.load_s)
+            daemon.forget_cancelled_calls()
+            why = daemon.overload()
+            if why:
+                return why
 
     # ------------------------------------------------------------ staying attached
 

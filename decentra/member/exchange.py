@@ -24,6 +24,7 @@ from decentra.protocol.events import NO_DIGEST, NO_PEER, Stamp
 from decentra.system import Events
 
 MAX_HEADER_BYTES = 256 << 10
+MAX_INTRODUCTION_BYTES = 8 << 10  # all that is read from a stranger
 CHUNK_BYTES = 1 << 18
 # at a time on a limited uplink: no silence that the other side would give up on
 PACED_BYTES = 8 << 10
@@ -363,7 +364,7 @@ class Exchange:
     async def serve(self, peer: PeerId, line: Line) -> None:
         """Answer a member's requests until it closes the stream, or breaks the rules."""
         try:
-            papers = await self._read(line, IDLE_S)
+            papers = await self._read(line, IDLE_S, MAX_INTRODUCTION_BYTES)
             if not isinstance(papers, Introduction):
                 return
             self.check(peer, papers.credentials)
@@ -471,13 +472,15 @@ class Exchange:
             raise Refused(reply.why)
         return reply
 
-    async def _read(self, line: Line, timeout_s: float | None) -> Any:
+    async def _read(
+        self, line: Line, timeout_s: float | None, max_bytes: int = MAX_HEADER_BYTES
+    ) -> Any:
         """The next header."""
         async with asyncio.timeout(timeout_s):
             num_bytes = int.from_bytes(await line.reader.readexactly(4), "big")
-            if num_bytes > MAX_HEADER_BYTES:
+            if num_bytes > max_bytes:
                 raise RejectedPayload(
-                    "size", f"a header has at most {MAX_HEADER_BYTES} bytes, got {num_bytes}"
+                    "size", f"a header has at most {max_bytes} bytes, got {num_bytes}"
                 )
             return canonical.unpack(await line.reader.readexactly(num_bytes), _KINDS)
 

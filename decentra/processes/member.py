@@ -18,7 +18,7 @@ from decentra.config import PeerConfig, bytes_per_s
 from decentra.errors import ConfigError, DecentraError, ExitCode, IntegrityError, Unreachable
 from decentra.files import Blobs, Folder
 from decentra.identity import Keypair
-from decentra.ids import FragmentId, RunId, digest_of
+from decentra.ids import FragmentId, PeerId, RunId, digest_of
 from decentra.invite import Invite
 from decentra.member.agent import Agent
 from decentra.member.exchange import Pacer, Ports
@@ -38,7 +38,7 @@ from decentra.runs.state import SHARE_FILE, note_share_size, state_dir
 from decentra.status.logs import LogEvents
 from decentra.status.metrics import figures_of
 from decentra.system import Events, Worker
-from decentra.wire.trust import seal_paper
+from decentra.wire.trust import Admission, seal_paper
 
 if TYPE_CHECKING:
     from decentra.gossip.network import GossipNetwork
@@ -226,6 +226,13 @@ async def member(
     network = Network(gossip, access.client, lambda: agent.connection.swarm.host)
     copy = None if host_blobs else stack.enter_context(closing(open_copy(root / COPY_FILE, events)))
     ports = Ports(access.client, network, blobs, Folder(root), copy, worker, events)
+
+    def check_credentials(peer: PeerId, credentials: bytes) -> Admission:
+        admission = access.trust.check_credentials(credentials, peer)
+        if gossip is not None:
+            gossip.node.admit(peer)
+        return admission
+
     agent = Agent(
         access.manifest,
         access.layout,
@@ -234,7 +241,7 @@ async def member(
         loop,
         credentials=lambda: access.client.credentials,
         was_welcome=access.was_member,
-        check=lambda peer, papers: access.trust.check_credentials(papers, peer),
+        check=check_credentials,
         up=None if config.up is None else Pacer(bytes_per_s(config.up)),
         on_revoked=access.trust.revoked.add,
     )

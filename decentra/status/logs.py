@@ -27,6 +27,7 @@ _INFO = frozenset(
         "damaged-file",
         "bootstrap-waiting",
         "bootstrap-attached",
+        "p2p-crowded",
         "p2p-died",
         "p2p-restarted",
         "clock-skew",

@@ -12,7 +12,7 @@ import socket
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
-from functools import cache
+from functools import cache, partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -26,17 +26,19 @@ from starlette.routing import Route
 
 from decentra.averaging.service import Service
 from decentra.files import Folder
-from decentra.hosts import join_address
+from decentra.hosts import LOOPBACK, join_address
 from decentra.status.history import loss_curves
 from decentra.status.metrics import metrics
 from decentra.status.progress import SHARED_NAME, ProgressLog
 from decentra.status.snapshot import describe_shares, snapshot
+from decentra.wire.listener import Listener, bind
 
 PAGE_FILE = "page"  # the secrets in the pages' addresses
 PORT = 7412  # another one is taken where it is in use
 EVERY_S = 2.0  # between two looks at the run
 SHARE = 0.01  # most of the host's time that looks take
 MAX_CURVES, MAX_POINTS, MAX_MEMBERS, MAX_BROWSERS = 20, 300, 200, 50
+MAX_STRANGERS = 8  # connections that ask without a secret; all they get is "not found"
 OF_MEMBERS = (
     "name",
     "role",
@@ -134,31 +136,54 @@ async def page(
     ``secret``: the first part of its path. With ``own_secret`` there instead it also shows the
     invite: that address is the organiser's.
     """
-    listening, over = _listen(listen_host), asyncio.Event()
-    # errors of a browser that leaves are no news
+    known = (secret, own_secret or secret)
+    listening = _listen(listen_host)
+    inner = bind(LOOPBACK, 0)
+    listener = Listener(
+        [listening],
+        inner.getsockname()[1],
+        max_strangers=MAX_STRANGERS,
+        has_ticket=partial(_starts_with_secret, known),
+    )
+
+    def admit(request: Request) -> None:
+        connection = listener.connection_from(request.client.port if request.client else 0)
+        if connection is not None:
+            listener.admit(connection, owner=request.path_params["secret"])
+
+    over = asyncio.Event()
     config = uvicorn.Config(
-        app(look, curves, (secret, own_secret or secret), invite, over),
+        app(look, curves, known, invite, over, admit),
         log_config=None,
-        log_level="critical",
+        log_level="critical",  # errors of a browser that leaves are no news
         lifespan="off",
+        proxy_headers=False,  # every request comes from loopback, but its headers are a stranger's
         timeout_graceful_shutdown=2,
     )
-    serving = asyncio.create_task((server := _Server(config)).serve(sockets=[listening]))
+    server = _Server(config)
+    serving = asyncio.create_task(server.serve(sockets=[inner]))
     try:
         yield f"http://{join_address(public_host, listening.getsockname()[1])}/{secret}/"
     finally:
         over.set()
         server.should_exit = True
+        await listener.close()
         await asyncio.gather(serving, return_exceptions=True)
-        listening.close()
+        inner.close()
 
 
 def _listen(host: str) -> socket.socket:
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
-        return socket.create_server((host, PORT), family=family, dualstack_ipv6=host == "::")
+        return bind(host, PORT)
     except OSError:
-        return socket.create_server((host, 0), family=family, dualstack_ipv6=host == "::")
+        return bind(host, 0)
+
+
+def _starts_with_secret(known: Sequence[str], request: bytes) -> bool:
+    """Returns whether the path in the first bytes of an HTTP request begins with a known secret."""
+    path = request.partition(b" /")[2]
+    first_part = path.partition(b"/")[0]
+    return any(secrets.compare_digest(first_part, secret.encode()) for secret in known)
 
 
 def shown(snap: Mapping[str, Any]) -> dict[str, Any]:
@@ -181,8 +206,11 @@ def app(
     known: tuple[str, str],
     invite: Callable[[], str],
     over: asyncio.Event,
+    admit: Callable[[Request], None],
 ) -> Starlette:
-    """``known``: secrets of the page and of the organiser's. ``over``: ends the streams of events."""
+    """``known``: secrets of the page and of the organiser's. ``over``: ends the streams of events.
+    ``admit``: is called for each request that has one of the secrets.
+    """
     newest, next_look_at, looking, watching = "", 0.0, asyncio.Lock(), set[object]()
 
     async def newest_look() -> str:
@@ -205,6 +233,7 @@ def app(
                 for secret in known
             ):
                 return Response("not found", 404)
+            admit(request)
             response = await answer(request)
             response.headers.update(HEADERS)
             return response

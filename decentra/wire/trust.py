@@ -18,7 +18,7 @@ from pydantic import Field
 from decentra.config import Manifest, manifest_from_bytes
 from decentra.errors import ConfigError, Expired, Refused, RejectedPayload, Revoked
 from decentra.identity import Keypair, is_signed, peer_id_of
-from decentra.ids import PeerId, RunId, digest_of
+from decentra.ids import PeerId, RunId, digest_of, short
 from decentra.invite import Invite
 from decentra.pb import averaging_pb2 as pb
 from decentra.protocol import canonical
@@ -72,8 +72,9 @@ def open_sealed(data: bytes, kind: str, run: RunId, signer: Signer) -> Any:
         raise Refused(
             f"expected a {kind} of run {run}, got a statement for another purpose: {one.purpose[:200]!r}"
         )
-    if expected not in (None, sender):
-        raise Refused(f"expected a {kind} signed by {expected}, it is signed by {sender}")
+    if expected is not None and expected != sender:
+        # A whole id contains its public key, and that of the run is not for strangers.
+        raise Refused(f"expected a {kind} signed by {short(expected)}, it is signed by {sender}")
     if not is_signed(
         one.signer, one.purpose, _signed_bytes(one.not_after_s, one.body), one.signature
     ):

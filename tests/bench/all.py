@@ -43,6 +43,7 @@ def commands(*, is_quick: bool = False) -> dict[str, list[str]]:
         "real-size": ["real_size"],
         "finetune": ["finetune"],
         "unequal": ["unequal"],
+        "strangers": ["strangers"],
         "lab": ["lab"],
         "leakage": ["leakage"],
     }
@@ -143,6 +144,14 @@ def table(results: dict[str, dict[str, Any]]) -> list[tuple[str, str, str]]:
                 )
                 for row in r["rows"]
             ]
+        elif name == "strangers":
+            rows.append(
+                (
+                    f"a stranger with {r['num_connections']} connections at each port",
+                    f"the host grows by {r['growth_mb']} MB",
+                    f"merges work: {r['merges_work']}, stop works: {r['stop_works']}",
+                )
+            )
         elif name == "leakage":
             recovered = f"{r['scratch']['recovered']:.0%} of its tokens"
             rows.append(("one delta from scratch shows", recovered, r["scratch"]["codec"]))

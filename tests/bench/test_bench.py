@@ -21,7 +21,7 @@ from tests.bench.deltas import TINY, bench_manifest
 from tests.bench.lab import layout_for, start_weights, together
 from tests.bench.round import NO_TORCHFT
 
-LONG = ("real_size", "control", "finetune", "unequal", "round")  # swarms
+LONG = ("real_size", "control", "finetune", "unequal", "round", "strangers")  # swarms
 
 
 @pytest.fixture(autouse=True)

@@ -38,6 +38,7 @@ MEMBER = {
 RUN = {
     "name": "my-run",
     "headline": "1 member trains. 96 merges done.",
+    "clipping": "",
     "is_over": False,
     "members": [MEMBER],
     "shares": [{"peer": "12D3KooW", "name": "anna <b>", "experts": [0], "is_live": True}],

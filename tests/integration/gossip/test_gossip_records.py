@@ -15,21 +15,27 @@ from decentra.gossip.guard import MAX_RECORD_BYTES, MAX_TTL_S, RecordValidator
 from decentra.ids import RunId
 
 TEXT = MSGPackSerializer.dumps(b"text")
+NOBODY = MSGPackSerializer.dumps(b"nobody")
 
 
 def test_only_the_publisher_can_replace_a_record() -> None:
     validator, soon = RecordValidator(), time.time() + 60
-    plain = DHTRecord(b"key", validator.local_public_key, TEXT, soon)
+    plain = DHTRecord(b"key", MSGPackSerializer.dumps(validator.local_public_key), TEXT, soon)
     signed = DHTRecord(plain.key, plain.subkey, validator.sign_value(plain), soon)
     assert validator.validate(signed)
+    assert validator.validate(DHTRecord(b"key", NOBODY, TEXT, soon))
     lies = [
         plain,
         DHTRecord(plain.key, plain.subkey, signed.value.replace(b"text", b"lie!"), soon),
         DHTRecord(plain.key, plain.subkey, signed.value, soon + 1),
         DHTRecord(b"other", plain.subkey, signed.value, soon),
-        DHTRecord(b"key", b"nobody", bytes(MAX_RECORD_BYTES + 1), soon),
-        DHTRecord(b"key", b"nobody", b"\xc1", soon),
-        DHTRecord(b"key", b"nobody", TEXT, soon + 2 * MAX_TTL_S),
+        DHTRecord(b"key", NOBODY, MSGPackSerializer.dumps(bytes(MAX_RECORD_BYTES)), soon),
+        DHTRecord(b"key", MSGPackSerializer.dumps(bytes(MAX_RECORD_BYTES)), TEXT, soon),
+        DHTRecord(bytes(MAX_RECORD_BYTES), NOBODY, TEXT, soon),
+        DHTRecord(b"key", MSGPackSerializer.dumps(None), TEXT, soon),
+        DHTRecord(b"key", NOBODY, b"\xc1", soon),
+        DHTRecord(b"key", NOBODY, TEXT, soon + 2 * MAX_TTL_S),
+        DHTRecord(b"key", NOBODY, TEXT, float("nan")),
     ]
     assert not any(map(validator.validate, lies))
 
