@@ -12,13 +12,14 @@ import tomllib
 import unicodedata
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, Literal, TypeVar, get_args
+from typing import Annotated, Any, Literal, TypeVar, get_args
 
 from pydantic import (
     BaseModel,
     ConfigDict,
     Field,
     JsonValue,
+    TypeAdapter,
     ValidationError,
     field_validator,
     model_validator,
@@ -37,6 +38,11 @@ from decentra.ids import (
 )
 
 MAX_CONFIG_BYTES = 1 << 20
+MAX_COUNT = 1 << 50  # of parameters or bytes; products of a few still fit a float
+MAX_DOMAIN_BYTES = 64 << 20
+ADAPTER = "adapter/adapter_config.json"  # the file of a run whose peers train an adapter
+
+Count = Annotated[int, Field(le=MAX_COUNT)]
 
 
 class _Frozen(BaseModel):
@@ -48,18 +54,22 @@ class _Frozen(BaseModel):
 class ModelSize(_Frozen):
     """The counts from which `doctor.forecast` computes a run's memory, disk and traffic."""
 
-    dense_parameters: int = Field(0, ge=0, description="outside the experts")
-    quantizable_parameters: int = Field(0, ge=0, description="dense ones in linear layers")
-    expert_parameters: int = Field(0, ge=0, description="in all experts of all layers")
-    num_layers: int = Field(1, ge=1)
-    hidden_size: int = Field(0, ge=0)
-    vocab_size: int = Field(256, ge=2)
-    layer_activations: int = Field(0, ge=0, description="values that a token leaves in a layer")
-    logged_dense: int = Field(0, ge=0, description="values in the log that all peers train")
-    logged_experts: int = Field(0, ge=0, description="values in the log that belong to experts")
-    file_bytes: int = Field(0, ge=0, description="size of the files that the host serves")
-    dense_delta_bytes: int = Field(0, ge=0, description="a delta of the former, encoded")
-    expert_delta_bytes: int = Field(0, ge=0, description="a delta of all experts, encoded")
+    dense_parameters: Count = Field(0, ge=0, description="outside the experts")
+    quantizable_parameters: Count = Field(0, ge=0, description="dense ones in linear layers")
+    expert_parameters: Count = Field(0, ge=0, description="in all experts of all layers")
+    num_layers: Count = Field(1, ge=1)
+    hidden_size: Count = Field(0, ge=0)
+    vocab_size: Count = Field(256, ge=2)
+    layer_activations: Count = Field(0, ge=0, description="values that a token leaves in a layer")
+    logged_dense: Count = Field(0, ge=0, description="values in the log that all peers train")
+    logged_experts: Count = Field(0, ge=0, description="values in the log that belong to experts")
+    dense_delta_bytes: Count = Field(0, ge=0, description="a delta of the former, encoded")
+    expert_delta_bytes: Count = Field(0, ge=0, description="a delta of all experts, encoded")
+
+    @property
+    def logged_bytes(self) -> int:
+        """One copy of the weights in the log, which are fp32."""
+        return 4 * (self.logged_dense + self.logged_experts)
 
 
 class ModelSpec(_Frozen):
@@ -81,10 +91,13 @@ class DataSpec(_Frozen):
     seq_len: int = Field(128, ge=2, le=1 << 20)
     domains: tuple[str, ...] = Field(
         ("code", "prose", "headers", "math"),
+        max_length=64,
         description="names of the embedded domains, or free names",
     )
-    bytes_per_domain: int = Field(400_000, ge=1024)
-    held_out_bytes: int = Field(32_768, ge=1024, description="tail of each domain, not trained on")
+    bytes_per_domain: int = Field(400_000, ge=1024, le=MAX_DOMAIN_BYTES)
+    held_out_bytes: int = Field(
+        32_768, ge=1024, le=MAX_DOMAIN_BYTES, description="tail of each domain, not trained on"
+    )
     shared_fraction: float = Field(
         0.3, ge=0, le=1, description="share of a peer's windows drawn from all domains"
     )
@@ -262,36 +275,76 @@ class StopSpec(_Frozen):
     date: float | None = Field(None, description="Unix time in seconds")
 
 
-_FILE_NAME = re.compile(r"(?:[A-Za-z0-9_][A-Za-z0-9_.-]*/)?[A-Za-z0-9_][\w .+-]*", re.ASCII)
-_CODE_SUFFIXES = (".py", ".pyc", ".so", ".bin", ".pt", ".pth", ".ckpt", ".pkl", ".pickle")
-# Arguments of trl.SFTConfig that say how to train. Others name files, devices, or places to send
-# things to: these are each member's own.
-SHARED_SFT_ARGUMENTS = {
-    "learning_rate",
-    "lr_scheduler_type",
-    "warmup_steps",
-    "weight_decay",
-    "max_grad_norm",
-    "adam_beta1",
-    "adam_beta2",
-    "adam_epsilon",
-    "per_device_train_batch_size",
-    "gradient_accumulation_steps",
-    "max_length",
-    "packing",
-    "packing_strategy",
-    "completion_only_loss",
-    "assistant_only_loss",
-    "label_smoothing_factor",
-    "neftune_noise_alpha",
-    "loss_type",
-    "eos_token",
-    "pad_token",
-    "router_aux_loss_coef",
+_PINNED_HUB_NAME = re.compile(r"\w[\w.-]{0,95}/\w[\w.-]{0,95}@[0-9a-f]{40}", re.ASCII)
+
+
+def _between(kind: Any, least: float, most: float) -> Any:
+    return Annotated[kind, Field(ge=least, le=most)]
+
+
+_Name = Annotated[str, Field(pattern=r"^[a-z_]{1,40}$")]
+_Token = Annotated[str, Field(max_length=200)] | None
+# Arguments of trl.SFTConfig that say how to train, and their values. Others name files, devices,
+# or places to send things to: these are each member's own.
+SHARED_SFT_ARGUMENTS: dict[str, Any] = {
+    "learning_rate": _between(float, 0, 10),
+    "lr_scheduler_type": _Name,
+    "warmup_steps": _between(float, 0, 1e9),
+    "weight_decay": _between(float, 0, 10),
+    "max_grad_norm": _between(float, 0, 1e9),
+    "adam_beta1": _between(float, 0, 1),
+    "adam_beta2": _between(float, 0, 1),
+    "adam_epsilon": _between(float, 0, 1),
+    "per_device_train_batch_size": _between(int, 1, 65536),
+    "gradient_accumulation_steps": _between(int, 1, 1024),
+    "max_length": _between(int, 1, 1 << 20) | None,
+    "packing": bool,
+    "packing_strategy": _Name,
+    "completion_only_loss": bool | None,
+    "assistant_only_loss": bool,
+    "label_smoothing_factor": _between(float, 0, 1),
+    "neftune_noise_alpha": _between(float, 0, 1000) | None,
+    "loss_type": _Name,
+    "eos_token": _Token,
+    "pad_token": _Token,
+    "router_aux_loss_coef": _between(float, 0, 1000) | None,
 }
 MAX_EXPERT_GROUPS = 8  # where a peer trains enough of them
 MAX_FIXED_GROUPS = 32  # with fixed shares; the end of each share may add one
 DEFAULT_EXPERTS_PER_PEER = 4  # where placement moves
+
+
+def is_pinned_hub_name(text: str) -> bool:
+    """Whether a text is `owner/name@commit`: one version of a model on the Hugging Face Hub."""
+    return _PINNED_HUB_NAME.fullmatch(text) is not None and ".." not in text
+
+
+def _check_sft(arguments: dict[str, Any]) -> None:
+    """Raises ValueError for an argument or a value that a run may not set for its peers."""
+    for name, value in sorted(arguments.items()):
+        if name not in SHARED_SFT_ARGUMENTS:
+            near = difflib.get_close_matches(name, SHARED_SFT_ARGUMENTS, n=1)
+            known = ", ".join(sorted(SHARED_SFT_ARGUMENTS))
+            hint = f"did you mean '{near[0]}'?" if near else f"a run can set {known}"
+            raise ValueError(
+                f"sft.{name:.80} cannot be set for all members; {hint}. "
+                "Each member sets others with 'join --sft'"
+            )
+        try:
+            TypeAdapter(SHARED_SFT_ARGUMENTS[name]).validate_python(value, strict=True)
+        except ValidationError as error:
+            raise ValueError(f"sft.{name}: {error.errors()[0]['msg']}, got {value!r:.80}") from None
+
+
+def _check_printable(value: Any, key: str) -> None:
+    """Raises ValueError for text, at any depth, that could move a terminal's cursor."""
+    if isinstance(value, str) and not value.isprintable():
+        raise ValueError(f"{key}: expected one line of printable text, got {value!r:.80}")
+    if isinstance(value, dict):
+        value = list(value.items())
+    if isinstance(value, list | tuple):
+        for item in value:
+            _check_printable(item, key)
 
 
 def _cut_evenly(experts: tuple[int, ...], num_parts: int) -> list[tuple[int, ...]]:
@@ -335,10 +388,12 @@ class Manifest(_Frozen):
     files: dict[str, tuple[Digest, ...]] = Field(
         default_factory=dict, description="the model's files: name -> digests of its parts"
     )
+    file_sizes: dict[str, Annotated[Count, Field(ge=0)]] = Field(
+        default_factory=dict, description="name -> bytes; a peer refuses a file of another size"
+    )
     hub: str | None = Field(
         None,
-        max_length=300,
-        description="name@revision of the pretrained model on the Hugging Face Hub",
+        description="owner/name@commit of the pretrained model on the Hugging Face Hub",
     )
     sft: dict[str, bool | int | float | str | None] | None = Field(
         None, description="arguments of trl.SFTConfig for all members"
@@ -346,27 +401,13 @@ class Manifest(_Frozen):
 
     @model_validator(mode="after")
     def _check(self) -> Manifest:
-        if unsafe := next(
-            (
-                name
-                for name in self.files
-                if not _FILE_NAME.fullmatch(name) or name.endswith(_CODE_SUFFIXES)
-            ),
-            None,
-        ):
+        for key, value in self.model_dump().items():
+            _check_printable(value, key)
+        if self.hub is not None and not is_pinned_hub_name(self.hub):
             raise ValueError(
-                f"files: {unsafe[:80]!r} is not the name of a model's file; code and pickles are never sent"
+                f"hub: expected owner/name@commit with 40 hex digits, got {self.hub!r:.80}"
             )
-        if self.sft and (private := sorted(set(self.sft) - SHARED_SFT_ARGUMENTS)):
-            near = difflib.get_close_matches(private[0], SHARED_SFT_ARGUMENTS, n=1)
-            hint = (
-                f"did you mean '{near[0]}'?"
-                if near
-                else f"a run can set {', '.join(sorted(SHARED_SFT_ARGUMENTS))}"
-            )
-            raise ValueError(
-                f"sft.{private[0]} cannot be set for all members; {hint}. Each member sets others with 'join --sft'"
-            )
+        _check_sft(self.sft or {})
         if self.model.layout is None:  # the number of experts is not known before 'init'
             return self
         if outside := [
@@ -394,7 +435,12 @@ class Manifest(_Frozen):
     @property
     def is_adapter(self) -> bool:
         """Whether peers train adapters on a frozen model, not whole weights."""
-        return any(name.endswith("adapter_config.json") for name in self.files)
+        return ADAPTER in self.files
+
+    @property
+    def file_bytes(self) -> int:
+        """The size of all files that the host serves with the model."""
+        return sum(self.file_sizes.values())
 
     @property
     def shares_out_pretrained_experts(self) -> bool:
@@ -533,6 +579,9 @@ class PeerConfig(_Frozen):
     sft: dict[str, Any] = Field(
         default_factory=dict,
         description="arguments of trl.SFTConfig, in a run that fine-tunes a pretrained model",
+    )
+    trust_tokenizer: bool = Field(
+        False, description="use a run's tokenizer and chat template where they are not the Hub's"
     )
     bits: Literal[32, 16, 8, 4] | None = Field(
         None,

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import os
 import secrets
+import shutil
 import threading
 import time
 from collections import Counter
@@ -139,6 +140,18 @@ class Blobs:
                 if path.name not in self._pins and path.stat().st_mtime < old_s:
                     self._lasting.discard(Digest(path.name))
                     path.unlink()
+
+
+def check_free_disk(folder: Path, num_bytes: int, what: str) -> None:
+    """Raises ConfigError if the disk of a folder, which need not exist, lacks room for `what`."""
+    wanted = folder.absolute()
+    existing = next(path for path in (wanted, *wanted.parents) if path.is_dir())
+    free_bytes = shutil.disk_usage(existing).free
+    if num_bytes > free_bytes:
+        raise ConfigError(
+            f"{what} needs {num_bytes / 1e9:.2f} GB in {folder}, and {free_bytes / 1e9:.2f} GB "
+            "are free there. Free some space, or use another disk"
+        )
 
 
 def _write(path: Path, parts: Sequence[Buffer], *, is_synced: bool = False) -> None:

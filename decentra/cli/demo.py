@@ -8,7 +8,6 @@ import asyncio
 import contextlib
 import json
 import os
-import shutil
 import signal
 import sys
 import time
@@ -19,9 +18,10 @@ from typing import Any
 from decentra.averaging.client import AveragingClient
 from decentra.cli import look
 from decentra.cli.pull import pull
-from decentra.errors import ConfigError, DecentraError, Unreachable
+from decentra.errors import DecentraError, Unreachable
 from decentra.files import Folder
 from decentra.invite import parse_invite
+from decentra.output_folder import OutputFolder
 from decentra.processes.running import StopRequest, die_with_parent
 from decentra.runs.rundir import RunDir
 from decentra.status import reading
@@ -39,7 +39,7 @@ KILL_AT, BACK_AFTER, EXPERT_SHARE = 0.35, 0.12, 0.6
 # a shorter demo has no fixed end, since the killed member may need more merges to come back
 LONG_ROUNDS = 24
 LOOK_S, SAY_S, READY_S, DEADLINE_S = 1.0, 10.0, 120.0, 1500.0
-MARKER = "decentra-demo.json"
+RESULT_FILE = "decentra-demo.json"
 HOST = "--address 127.0.0.1 --listen 127.0.0.1 --bootstrap-port 0 --service-port 0 --json"
 MEMBER = "--listen /ip4/127.0.0.1/tcp/0 --threads 1 --json"
 
@@ -111,7 +111,15 @@ class Demo:
     async def run(
         self, source: Path | None, settings: Sequence[str], stop: StopRequest
     ) -> dict[str, Any]:
-        self._empty()
+        peers = [f"peer-{number}" for number in range(1, self.num_peers + 1)]
+        names = ["run", "logs", "model", "invite.txt", RESULT_FILE, *peers]
+        with OutputFolder(self.root, "demo").writing(names):
+            (self.root / "logs").mkdir(exist_ok=True)
+            return await self._run(source, settings, stop)
+
+    async def _run(
+        self, source: Path | None, settings: Sequence[str], stop: StopRequest
+    ) -> dict[str, Any]:
         base = [] if source is not None else list(DEMO_SETTINGS)
         if source is None and self.num_rounds >= LONG_ROUNDS:
             # so that the learning rate falls towards the end
@@ -130,16 +138,6 @@ class Demo:
             await asyncio.gather(
                 *(child.end(10.0) for child in self._children), return_exceptions=True
             )
-
-    def _empty(self) -> None:
-        if self.root.exists():
-            if any(self.root.iterdir()) and not (self.root / MARKER).exists():
-                raise ConfigError(
-                    f"{self.root} is not empty and not an earlier demo; choose another --dir"
-                )
-            shutil.rmtree(self.root)
-        (self.root / "logs").mkdir(parents=True)
-        (self.root / MARKER).write_text("{}")
 
     async def _story(self, run: RunDir, domains: Sequence[str]) -> dict[str, Any]:
         invite = await self._start_all(run.root, domains)
@@ -174,7 +172,7 @@ class Demo:
             and self._is_enough()
             and (not first or found["loss_end"] < found["loss_start"])
         )
-        (self.root / MARKER).write_text(json.dumps(found, indent=1))
+        (self.root / RESULT_FILE).write_text(json.dumps(found, indent=1))
         return found
 
     async def _start_all(self, run: Path, domains: Sequence[str]) -> str:

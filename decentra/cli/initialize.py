@@ -94,7 +94,6 @@ def init(
     from decentra.training.create import create
     from decentra.training.create_mixture import DEFAULT_NUM_PEERS, Sharing
 
-    warnings.formatwarning = lambda message, *_: f"{message}\n"
     defaults = [] if upload is None else [f'rounds.up="{upload}"']
     settings = settings or []
 

@@ -119,9 +119,9 @@ def generate_text(
     """
     import transformers
 
+    from decentra.hf.tokenizer import load_tokenizer
     from decentra.models.generate import generate
     from decentra.models.whole import peer_files
-    from decentra.training.run import load_tokenizer
     from decentra.workshop.adapters import Model, is_parts
 
     prompt = prompt.encode(errors="replace").decode()  # arguments may hold bytes that are no UTF-8
@@ -156,9 +156,13 @@ def _check_model(folder: Path) -> None:
 
 def _encode_prompt(tokenizer: Any, prompt: str) -> Any:
     """Returns the tokens, int64 [T], in the tokenizer's chat template if it has one."""
+    from decentra.hf.tokenizer import try_template
+
     if tokenizer.chat_template:
+        chat = [{"role": "user", "content": prompt}]
+        try_template(tokenizer, [chat])
         encoded = tokenizer.apply_chat_template(
-            [{"role": "user", "content": prompt}],
+            chat,
             add_generation_prompt=True,
             return_tensors="pt",
             return_dict=True,

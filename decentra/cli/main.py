@@ -11,6 +11,7 @@ import gc
 import os
 import sys
 import tempfile
+import warnings
 from itertools import pairwise
 
 from decentra.processes import interrupt
@@ -49,6 +50,7 @@ def run() -> int:
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
     # else it prints each connection that breaks, as after a laptop slept
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
+    _print_warnings_once()
     from decentra.cli.commands import app
     from decentra.cli.output import fail
     from decentra.errors import ConfigError, DecentraError
@@ -73,6 +75,18 @@ def run() -> int:
             raise
         usage = ConfigError(f"{error.format_message().rstrip('.')}; see 'decentra --help'")
         return fail(usage, as_json="--json" in sys.argv)
+
+
+def _print_warnings_once() -> None:
+    """Prints each warning as one line. Python repeats them whenever an import adds a filter."""
+    seen: set[str] = set()
+
+    def format_warning(message: object, *_: object) -> str:
+        is_new = str(message) not in seen
+        seen.add(str(message))
+        return f"{message}\n" if is_new else ""
+
+    warnings.formatwarning = format_warning  # type: ignore[assignment]
 
 
 def in_ascii(error: UnicodeError) -> tuple[str, int]:

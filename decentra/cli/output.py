@@ -26,6 +26,8 @@ def fail(error: DecentraError | OSError, *, as_json: bool = False) -> int:
         if error.filename
         else str(error)
     )
+    # Errors quote files and messages of others, which may hold escapes for the terminal.
+    text = "".join(char if char.isprintable() or char in "\n\t" else "?" for char in text)
     print(f"decentra: {text}", file=sys.stderr, flush=True)
     if as_json:
         print_json(

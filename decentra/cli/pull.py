@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
-import tempfile
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
@@ -19,8 +17,11 @@ from torch import Tensor
 
 from decentra.config import Manifest
 from decentra.delta.packet import decode_packet, max_packet_bytes
+from decentra.doctor.machine import check_room
 from decentra.errors import ConfigError, RejectedPayload, Unreachable
+from decentra.hf.hub import weights_folder
 from decentra.hf.result import FROZEN, copy_model, merge_adapter, write_result
+from decentra.hf.tokenizer import try_template_files
 from decentra.ids import FragmentId, experts_of
 from decentra.invite import Invite
 from decentra.member.exchange import Get
@@ -28,12 +29,14 @@ from decentra.member.versions import Version
 from decentra.member.weights import decode_weights
 from decentra.models.whole import MEMBERS
 from decentra.modular.layout import Fragment, Layout, unpack_layout
+from decentra.output_folder import OutputFolder
 from decentra.processes.access import patiently
 from decentra.protocol import log
 from decentra.protocol.log import Standing
 from decentra.protocol.removal import Removal, plan_removal
 from decentra.status.averaged import NUM_LINES, mean_of_last, state_of, updates_before
 from decentra.status.reading import fetch_status
+from decentra.training.announced import max_weights_bytes
 from decentra.training.fetch import PATIENCE_S, Reader, fetch_model, reading
 from decentra.training.results import Trained, write_merged_mixture, write_mixture, write_pretrained
 
@@ -52,7 +55,7 @@ async def pull(
 
     Args:
         invite: Leads to the run.
-        target: The folder.
+        target: A folder that is new or empty, or that an earlier pull wrote.
         is_merged: Write one whole model instead of an adapter.
         is_last: Take the newest weights. A run that pretrains otherwise gives the mean of the last.
         member: Take the version of this peer.
@@ -60,15 +63,20 @@ async def pull(
         without: Peers whose experts are set back to those of the base model.
 
     Raises:
-        ConfigError: The options do not fit the run.
+        ConfigError: The options do not fit the run, or files of the user are in the way.
         Unreachable: The host does not answer.
     """
+    output = OutputFolder(target, "pull")
     async with reading(invite) as run:
         manifest = run.manifest
         _check_options(manifest, is_merged, member is not None, is_whole, bool(without))
         versions = await _versions(run, member) if member is not None or is_whole else {}
+        weights_bytes = manifest.model.size.logged_bytes
+        num_models = 1 + len(versions) if is_whole else 1
+        disk_bytes = num_models * (weights_bytes + manifest.file_bytes)
+        check_room(manifest, target, disk_bytes, weights_bytes)
         absolute = await asyncio.to_thread(target.absolute)
-        with written_whole(target) as folder:
+        with output.replacing() as folder:
             await _last_rounds(run)
             layout = unpack_layout(await run.file(manifest.layout_digest), manifest)
             vectors, standings = await _newest_weights(run, layout)
@@ -172,11 +180,13 @@ async def _set_back(
 
 async def _trained(run: Reader, folder: Path, state: Mapping[str, Tensor]) -> Trained:
     """Fetches what goes with the trained tensors. Large files are put beside `folder`."""
+    files = await run.small_files()
+    try_template_files(files)
     frozen = None
     if FROZEN in run.manifest.files:
         frozen = folder.with_name(FROZEN)
         await run.save(FROZEN, frozen)
-    return Trained(run.manifest, await run.small_files(), state, frozen)
+    return Trained(run.manifest, files, state, frozen)
 
 
 async def _lineage(run: Reader, about: Mapping[str, Any]) -> dict[str, Any]:
@@ -213,6 +223,7 @@ async def _write_merged(invite: Invite, folder: Path, trained: Trained) -> None:
     if trained.manifest.shares_out_pretrained_experts:
         write_merged_mixture(folder, trained, base)
         return
+    weights_folder(base, max_weights_bytes(trained.manifest))
     adapter = folder.with_name("adapter")
     adapter.mkdir()
     _write_trained(adapter, trained, base)
@@ -329,34 +340,3 @@ async def _last_rounds(run: Reader) -> None:
         "waiting",
         why="the run's last rounds take longer; this is its newest model, pull again for the last one",
     )
-
-
-@contextmanager
-def written_whole(target: Path) -> Iterator[Path]:
-    """A folder to write into, whose files are ``target``'s once the block is done; until then, and
-    after an error, ``target`` is as it was.
-    """
-    if target.exists() and not target.is_dir():
-        raise ConfigError(f"{target} is a file; give a folder that is new or may be written over")
-    target.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(
-        prefix=f".{target.name}.", dir=target if target.is_dir() else target.parent
-    ) as scratch:
-        made = Path(scratch) / "made"
-        made.mkdir()
-        yield made
-        target.mkdir(exist_ok=True)
-        # transformers would load an adapter, or parts of it, together with the new model
-        for old in target.iterdir():
-            if old.name in ("base", MEMBERS) and old.is_dir():
-                shutil.rmtree(old)
-            elif (
-                old.name.startswith("adapter_")
-                or ".safetensors" in old.name
-                or old.name in ("config.json", "decentra.json")
-            ):
-                old.unlink()
-        for file in made.iterdir():
-            if (target / file.name).is_dir():
-                shutil.rmtree(target / file.name)
-            file.replace(target / file.name)

@@ -116,6 +116,13 @@ def join(
             help="precision of frozen weights: 32, 16, 8 (experts only) or 4; default: as many as fit"
         ),
     ] = None,
+    trust_tokenizer: Annotated[
+        bool,
+        typer.Option(
+            "--trust-tokenizer",
+            help="use the run's tokenizer and chat template where they are not the Hub's",
+        ),
+    ] = False,
     min_members: Annotated[
         int | None, typer.Option(min=1, help="wait for this number of members before training")
     ] = None,
@@ -150,17 +157,18 @@ def join(
         "up": up,
         "sft": sft_arguments(sft),
         "bits": bits,
+        "trust_tokenizer": trust_tokenizer or None,
         "min_members": min_members,
     }
     peer = _peer_config(config, given)
 
     def log(line: Any) -> None:
-        from decentra.runs.state import state_dir
+        from decentra.runs.state import claim_state_dir
         from decentra.status.logs import LOG_FILE, log_few_lines
 
         logging_to(verbose, log_json)
         if not (verbose or log_json):
-            log_few_lines(state_dir(line.run_id, peer) / LOG_FILE)
+            log_few_lines(claim_state_dir(line.run_id, peer) / LOG_FILE)
 
     if attach is None:
         _train(invite, peer, outbound_only, patience_s, as_json, log)

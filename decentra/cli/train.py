@@ -9,7 +9,6 @@ import signal
 import socket
 import sys
 import time
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import redirect_stdout
 from typing import TYPE_CHECKING, Any
@@ -119,7 +118,6 @@ def run(
     """
     began_s, (socket_, memory, process) = time.monotonic(), fork_member(member)
     beside = processes[invite, peer.name or "peer"] = MemberProcess(socket_, memory, process)
-    warnings.formatwarning = lambda message, *_: f"{message}\n"
     stopping: Stopping | None = None
     try:
         first = beside.hear(float("inf")) or {}
@@ -239,6 +237,19 @@ def _pretrain(
     return swarm, losses[-1][0], [loss for step, loss in losses if step]
 
 
+def _ask_about_tokenizer(invite: str) -> bool:
+    """Returns whether the user accepts a tokenizer that is not the Hub's. It needs a terminal."""
+    from decentra.training.run import fetch_run
+
+    if not (sys.stdin and sys.stdin.isatty() and sys.stderr.isatty()):
+        return False
+    warning = fetch_run(invite).tokenizer_warning()
+    if not warning:
+        return False
+    print(f"{warning}.\nTrain with them? [y/N] ", end="", file=sys.stderr, flush=True)
+    return sys.stdin.readline().strip().lower() in ("y", "yes")
+
+
 def _finetune(
     invite: str, manifest: Manifest, peer: PeerConfig, stopping: Stopping
 ) -> tuple[Swarm, int, list[float]]:
@@ -275,6 +286,7 @@ def _finetune(
     )
     if peer.device.startswith("cuda:"):
         os.environ["CUDA_VISIBLE_DEVICES"] = peer.device.removeprefix("cuda:")
+    trust_tokenizer = peer.trust_tokenizer or _ask_about_tokenizer(invite)
     member = stopping.swarm = Member(
         invite,
         name=peer.name or "peer",
@@ -290,6 +302,7 @@ def _finetune(
                 [member],
                 peer.bits,
                 expected_share_size(manifest, peer),
+                trust_tokenizer,
                 **{"disable_tqdm": True} | arguments | peer.sft,
             )
             if trainer.eval_dataset is not None and member.swarm is not None:

@@ -120,7 +120,10 @@ def history(
 @app.command()
 def pull(
     invite: InviteArg,
-    target: Annotated[Path, typer.Argument(help="folder for the model", metavar="DIR")],
+    target: Annotated[
+        Path,
+        typer.Argument(help="a new or empty folder, or that of an earlier pull", metavar="DIR"),
+    ],
     merge: Annotated[
         bool, typer.Option("--merge", help="write one whole model instead of an adapter")
     ] = False,

@@ -290,7 +290,7 @@ def needs(manifest: Manifest, workload: Workload | None = None) -> dict[str, flo
     up_bytes = up_bytes_per_round(manifest, workload.num_experts)
     update_bytes = _update_over_delta(manifest) * (size.dense_delta_bytes + size.expert_delta_bytes)
     host_copies = SIDECAR_COPIES * (num_logged - num_mapped)
-    files_bytes = size.file_bytes
+    files_bytes = manifest.file_bytes
     if workload.place == "disk":
         files_bytes += round(size.expert_parameters * BYTES_PER_WEIGHT[workload.bits])
     figures = {
@@ -298,10 +298,10 @@ def needs(manifest: Manifest, workload: Workload | None = None) -> dict[str, flo
         "disk_bytes": FLOAT_BYTES * (DISK_COPIES * num_logged + num_mapped) + files_bytes,
         "up_bytes_per_round": up_bytes,
         "down_bytes_per_round": update_bytes + size.dense_delta_bytes,
-        "first_download_bytes": FLOAT_BYTES * num_logged + size.file_bytes,
+        "first_download_bytes": FLOAT_BYTES * num_logged + manifest.file_bytes,
         "host_memory_bytes": HOST_PROCESS_BYTES + FLOAT_BYTES * host_copies,
         "host_disk_bytes": FLOAT_BYTES * (HOST_DISK_COPIES * num_logged + num_mapped)
-        + size.file_bytes,
+        + manifest.file_bytes,
         "host_down_bytes_per_round": update_bytes,
     }
     if manifest.rounds.every_s:

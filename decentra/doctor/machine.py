@@ -1,6 +1,6 @@
 """Checks that need this machine only: disk, memory, ports, keys. Blocking; opens no connection.
 
-Every check returns findings and raises nothing. torch, hivemind and grpc are imported inside, so
+Every check of `doctor` returns findings and raises nothing. torch, hivemind and grpc are imported inside, so
 that a broken installation is a finding too.
 """
 
@@ -16,8 +16,10 @@ from typing import Any
 
 import psutil
 
+from decentra.config import Manifest
 from decentra.doctor.finding import Finding, Level, failure, gib
-from decentra.errors import DecentraError, PortTaken
+from decentra.errors import ConfigError, DecentraError, PortTaken
+from decentra.files import check_free_disk
 from decentra.system import shell
 
 CGROUPS = Path("/sys/fs/cgroup")
@@ -105,6 +107,28 @@ def free_memory_bytes(groups: Path = GROUPS, cgroups: Path = CGROUPS) -> int:
     found = [psutil.virtual_memory().available + own.rss]
     found += [left + own.rss for _, left in _in_groups(groups, cgroups)]
     return max(0, min([*found, *_own_limits(own)]))
+
+
+def check_room(manifest: Manifest, folder: Path, disk_bytes: int, memory_bytes: int) -> None:
+    """Compares the least that a run takes with what this machine has, before it is fetched.
+
+    Args:
+        manifest: The run.
+        folder: Where its files go.
+        disk_bytes: What will be written there.
+        memory_bytes: What will be in memory at one time.
+
+    Raises:
+        ConfigError: The disk or the memory is too small.
+    """
+    what = f"run '{manifest.name}'"
+    check_free_disk(folder, disk_bytes, what)
+    free_bytes = free_memory_bytes()
+    if memory_bytes > free_bytes:
+        raise ConfigError(
+            f"{what} needs {gib(memory_bytes)} of memory or more, and {gib(free_bytes)} are free. "
+            "Close other programs, or take a machine with more memory"
+        )
 
 
 def _own_limits(own: Any) -> list[int]:

@@ -1,5 +1,5 @@
 """The files beside a model's weights, such as its tokenizer, chat template and licence. They go
-where the model goes, and nothing in them is executed.
+where the model goes, and `gate.py` says which of them may.
 
 In a run each file is one blob, or several parts of ``PART_BYTES``; the manifest names them.
 """
@@ -9,60 +9,16 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Mapping
 from functools import cache
-from pathlib import Path
 
 from decentra.config import Manifest
 from decentra.data.tokens import NUM_BYTE_TOKENS, TOKENIZER_FILE
 from decentra.errors import IntegrityError
-from decentra.hf.files import INDEX
+from decentra.hf import gate
+from decentra.hf.gate import TOKENIZER_CONFIG
 from decentra.ids import Digest, digest_of
 
-TOKENIZER_CONFIG = "tokenizer_config.json"
 PART_BYTES = 64 << 20
-WEIGHTS = (".safetensors", INDEX)
-LEFT_OUT = (
-    ".py",
-    ".pyc",
-    ".bin",
-    ".pt",
-    ".pth",
-    ".ckpt",
-    ".pkl",
-    ".pickle",
-    ".h5",
-    ".msgpack",
-    ".onnx",
-    ".onnx_data",
-    ".gguf",
-    ".ot",
-    ".tflite",
-    ".npz",
-    ".zip",
-)
-_NAMES_OF_CODE = ("auto_map", "auto_mapping", "megatron_config", "megatron_core")
-_OURS = ("README.md", "decentra.json")  # written anew for each model
-
-
-def files_beside(folder: Path) -> dict[str, Path]:
-    """By name. Left out: weights of any format, code, hidden files, and the model card."""
-    found = sorted([*folder.glob("*"), *folder.glob("additional_chat_templates/*")])
-    names = {
-        path.relative_to(folder).as_posix(): path
-        for path in found
-        if path.is_file() and not path.name.startswith(".")
-    }
-    return {
-        name: path
-        for name, path in names.items()
-        if name not in _OURS and not name.endswith((*WEIGHTS, *LEFT_OUT))
-    }
-
-
-def read_companions(folder: Path) -> dict[str, bytes]:
-    """File name -> contents."""
-    return {
-        name: without_code(name, path.read_bytes()) for name, path in files_beside(folder).items()
-    }
+MAX_SMALL_FILES_BYTES = 256 << 20  # all together; they are in memory at one time
 
 
 def parts_of(data: bytes) -> Iterator[bytes]:
@@ -77,48 +33,37 @@ def pack(files: Mapping[str, bytes]) -> tuple[dict[str, tuple[Digest, ...]], dic
     return named, {digest_of(part): part for several in parts.values() for part in several}
 
 
-def digests_of(manifest: Manifest) -> tuple[Digest, ...]:
-    """The blobs of a run that go with its weights."""
-    named = (
-        manifest.data.tokenizer,
-        manifest.model.layout,
-        *(part for parts in manifest.small_files.values() for part in parts),
-    )
-    return tuple(dict.fromkeys(digest for digest in named if digest is not None))
+def files_to_fetch(manifest: Manifest) -> list[str]:
+    """Returns the names of a run's files that the gate allows. A peer never asks for others."""
+    return [name for name in manifest.files if gate.is_run_file(name)]
 
 
-def companions_of(manifest: Manifest, blobs: Mapping[Digest, bytes]) -> dict[str, bytes]:
-    """File name -> contents, of files whose blobs are all there. They came from others, so
-    references to code are removed. Raises IntegrityError.
+def small_files_to_fetch(manifest: Manifest) -> list[str]:
+    """Returns `files_to_fetch` without weights.
+
+    Raises:
+        IntegrityError: They are larger than those of any real model.
     """
-    whole = {
-        name: parts
-        for name, parts in manifest.small_files.items()
-        if all(part in blobs for part in parts)
-    }
-    return {
-        name: without_code(name, b"".join(blobs[part] for part in parts))
-        for name, parts in whole.items()
-    }
+    names = [name for name in files_to_fetch(manifest) if name in manifest.small_files]
+    num_bytes = sum(manifest.file_sizes.get(name, 0) for name in names)
+    if num_bytes > MAX_SMALL_FILES_BYTES:
+        raise IntegrityError(
+            f"run '{manifest.name}' has {num_bytes} bytes of files beside its weights; "
+            f"expected {MAX_SMALL_FILES_BYTES} at most. Tell its organiser"
+        )
+    return names
 
 
-def without_code(name: str, data: bytes) -> bytes:
-    """A JSON file without the entries that name code which transformers or PEFT would import.
-    Raises IntegrityError.
-    """
-    if not name.endswith(".json") or not any(key.encode() in data for key in _NAMES_OF_CODE):
-        return data
-    try:
-        found = json.loads(data)
-    except (ValueError, RecursionError) as error:
-        raise IntegrityError(f"the model's {name} is not JSON: {error}") from None
-    if not isinstance(found, dict) or not any(found.get(key) for key in _NAMES_OF_CODE):
-        return data
-    return json.dumps(
-        {key: value for key, value in found.items() if key not in _NAMES_OF_CODE},
-        indent=2,
-        ensure_ascii=False,
-    ).encode()
+def check_part(manifest: Manifest, name: str, index: int, part: bytes) -> None:
+    """Raises IntegrityError unless a part fits the size that the manifest gives for its file."""
+    num_bytes = manifest.file_sizes.get(name, 0)
+    num_parts = max(1, -(-num_bytes // PART_BYTES))
+    expected_bytes = min(PART_BYTES, num_bytes - index * PART_BYTES)
+    if len(manifest.files[name]) != num_parts or len(part) != expected_bytes:
+        raise IntegrityError(
+            f"{name} of run '{manifest.name}' does not have the {num_bytes} bytes that the run "
+            "announces. Tell its organiser"
+        )
 
 
 def complete(companions: Mapping[str, bytes], *, reads_bytes: bool) -> dict[str, bytes]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -23,6 +24,12 @@ from decentra.errors import ConfigError, IntegrityError
 ONE, INDEX, CONFIG = "model.safetensors", "model.safetensors.index.json", "config.json"
 SHARD_BYTES = 2 << 30
 MAX_JSON_BYTES = 64 << 20
+_WEIGHTS_NAME = re.compile(r"\w[\w.-]{0,200}\.safetensors", re.ASCII)
+
+
+def is_weights_name(name: object) -> bool:
+    """Whether a name is that of a safetensors file, without a folder."""
+    return isinstance(name, str) and _WEIGHTS_NAME.fullmatch(name) is not None
 
 
 def read_json(path: Path) -> dict[str, Any]:
@@ -54,10 +61,10 @@ class Weights:
         self.folder = folder
         self._files: dict[str, Any] = {}  # the opened file of each tensor
         index = read_json(folder / INDEX).get("weight_map") if (folder / INDEX).is_file() else {}
-        if not isinstance(index, dict) or not all(
-            isinstance(f, str) and "/" not in f and f != ".." for f in index.values()
-        ):
-            raise IntegrityError(f"{folder / INDEX} has no weight_map of file names")
+        if not isinstance(index, dict) or not all(map(is_weights_name, index.values())):
+            raise IntegrityError(
+                f"{folder / INDEX} has no weight_map of file names that end in .safetensors"
+            )
         self.files = set(index.values()) or {ONE}
         missing = set(index)
         with ExitStack() as stack:

@@ -1,16 +1,15 @@
 """Pretrained models as transformers and PEFT know them: from a folder or the Hub, without values,
-and with an adapter. Remote code is never run.
+and with an adapter. All files pass `gate.py` first.
 """
 
 from __future__ import annotations
 
 import json
-import tempfile
 import zlib
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from copy import deepcopy
-from fnmatch import fnmatch
-from functools import partial
+from functools import lru_cache
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -19,76 +18,21 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from decentra.errors import ConfigError
-from decentra.hf.companions import LEFT_OUT
-from decentra.hf.files import CONFIG, INDEX, ONE, read_json
+from decentra.errors import ConfigError, IntegrityError
+from decentra.hf import gate
+from decentra.hf.files import CONFIG, INDEX, ONE, Weights, read_json
+from decentra.hf.hub import config_folder, weights_folder
+from decentra.hf.limits import try_limited
 from decentra.modular.layout import plain_name
 
-ADAPTER = "adapter/adapter_config.json"
-ADAPTER_WEIGHTS = "adapter_model.safetensors"
-# files in a repository on the Hub
-NOT_NEEDED = [f"*{suffix}" for suffix in LEFT_OUT] + ["onnx/*", "original/*"]
+MAX_LAYERS = 2048
+BUILD_CPU_S = 60
+BUILD_MEMORY_BYTES = 1 << 30
+MAX_PARAMETERS_PER_BYTE = 4  # of a checkpoint; quantised ones have two
+SPARE_PARAMETERS = 1 << 20
+SPARE_BUFFER_BYTES = 1 << 29  # for masks and tables of positions
 MAX_HEADER_BYTES = 100 << 20  # the safetensors library has the same limit
 _DTYPES = {"F64": torch.float64, "F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
-
-
-def folder_of(model: str, *, with_weights: bool) -> tuple[Path, str | None]:
-    """A model's local folder, and NAME@COMMIT if it is from the Hub. Raises ConfigError."""
-    from huggingface_hub import HfApi, constants, hf_hub_download
-
-    if (folder := Path(model).expanduser()).is_dir():
-        return folder, None
-    name, _, revision = model.partition("@")
-    left_out = NOT_NEEDED if with_weights else [*NOT_NEEDED, "*.safetensors"]
-    try:
-        folder = Path(hf_hub_download(name, CONFIG, revision=revision or None)).parent
-        found = (
-            ()
-            if constants.is_offline_mode()
-            else HfApi().model_info(name, revision=folder.name).siblings or ()
-        )
-        for file in (
-            one.rfilename
-            for one in found
-            if not any(fnmatch(one.rfilename, pattern) for pattern in left_out)
-        ):
-            hf_hub_download(name, file, revision=folder.name)
-    except Exception as error:  # the Hub's client raises errors of a dozen classes
-        reason = str(error).strip().splitlines()[0][:200]
-        raise ConfigError(
-            f"{model}: no such folder, and the Hugging Face Hub gives no model of this name ({reason})"
-        ) from None
-    return folder, f"{name}@{folder.name}"
-
-
-def weights_folder(source: str) -> Path:
-    """Returns the folder with a model's weights, and downloads those that the cache lacks.
-
-    Args:
-        source: A folder, or NAME@COMMIT on the Hub.
-
-    Raises:
-        ConfigError: The Hub does not give them.
-    """
-    from huggingface_hub import hf_hub_download
-    from huggingface_hub.errors import EntryNotFoundError
-
-    if Path(source).is_dir():
-        return Path(source)
-    name, _, revision = source.partition("@")
-    download = partial(hf_hub_download, name, revision=revision or None)
-    try:
-        folder = Path(download(CONFIG)).parent
-        try:
-            file_names = set(read_json(Path(download(INDEX)))["weight_map"].values())
-        except EntryNotFoundError:
-            file_names = {ONE}
-        for file_name in sorted(file_names):
-            download(file_name)
-    except Exception as error:  # the Hub's client raises errors of a dozen classes
-        reason = str(error).strip()[:500]
-        raise ConfigError(f"{source}: the Hugging Face Hub gives no weights: {reason}") from None
-    return folder
 
 
 def found_as(name: str, known: Collection[str]) -> str | None:
@@ -107,7 +51,8 @@ def first_rows(
     Names that are in no file are left out. Raises ConfigError where there are no weights in
     safetensors.
     """
-    places = read_json(folder / INDEX).get("weight_map", {}) if (folder / INDEX).is_file() else {}
+    has_index = (folder / INDEX).is_file()
+    places = json.loads(gate.read(folder, INDEX))["weight_map"] if has_index else {}
     files: dict[str, list[str]] = {}
     for name in names:
         if not places or (theirs := found_as(name, places)) is not None:
@@ -124,6 +69,8 @@ def first_rows(
                 ) == 2:
                     opened.seek(8 + size + entry["data_offsets"][0])
                     rows, width = min(num_rows, entry["shape"][0]), entry["shape"][1]
+                    if not 0 < rows * width * dtype.itemsize <= MAX_HEADER_BYTES:
+                        continue
                     found[name] = torch.frombuffer(
                         bytearray(opened.read(rows * width * dtype.itemsize)), dtype=dtype
                     ).view(rows, width)
@@ -217,41 +164,105 @@ def _built(config: Any, **arguments: Any) -> Any:
 
 
 def config_of(source: Path | str) -> Any:
-    """The configuration of the model in a folder, or NAME@COMMIT on the Hub. Raises ConfigError."""
-    from transformers import AutoConfig
+    """Returns the configuration of the model in a folder, or NAME@COMMIT on the Hub.
 
+    Raises:
+        ConfigError: There is none, or transformers refuses it.
+        IntegrityError: It does not pass the gate, or building its model exceeds the limits.
+    """
+    folder = config_folder(source)
+    read_json(folder / CONFIG)  # for its errors, which name the folder
     try:
-        return AutoConfig.from_pretrained(**_place(source))
-    except (OSError, ValueError, KeyError, ImportError) as error:
-        raise ConfigError(
-            f"{source}: transformers cannot load this model: {str(error).strip()[:500]}"
-        ) from None
+        config = config_from_bytes((folder / CONFIG).read_bytes())
+    except ConfigError as error:
+        raise ConfigError(f"{source}: {error}") from None
+    config.name_or_path = _name_of(source)
+    return config
+
+
+def _name_of(source: Path | str) -> str:
+    return str(source) if Path(source).is_dir() else str(source).partition("@")[0]
 
 
 def config_from_bytes(data: bytes) -> Any:
-    """Returns the configuration that a config.json describes. Raises ConfigError."""
+    """Returns the configuration that a config.json describes. Raises as `config_of`."""
+    allowed = gate.admit(CONFIG, data)
+    _try_building(allowed)
+    return _parse_config(allowed)
+
+
+def _parse_config(allowed: bytes) -> Any:
     from transformers import AutoConfig
 
-    with tempfile.TemporaryDirectory() as folder:
-        (Path(folder) / CONFIG).write_bytes(data)
+    with gate.view({CONFIG: allowed}) as folder:
         try:
             config = AutoConfig.from_pretrained(folder, trust_remote_code=False)
         except Exception as error:  # configuration classes raise errors of many types
             reason = str(error).strip()[:500]
-            raise ConfigError(f"transformers refuses this configuration: {reason}") from None
+            raise ConfigError(f"transformers cannot load this model: {reason}") from None
     config.name_or_path = ""
     return config
 
 
-def _place(source: Path | str) -> dict[str, Any]:
-    name, _, revision = (
-        (str(source), "", "") if Path(source).exists() else str(source).partition("@")
-    )
-    return {
-        "pretrained_model_name_or_path": name,
-        "revision": revision or None,
-        "trust_remote_code": False,
-    }
+@lru_cache(maxsize=64)
+def _try_building(allowed: bytes) -> None:
+    """Raises IntegrityError for a config.json that takes much time or memory even without values."""
+    import transformers
+    from transformers import CONFIG_MAPPING, MODEL_FOR_CAUSAL_LM_MAPPING
+
+    values = json.loads(allowed)
+    num_layers = values.get("num_hidden_layers")
+    if isinstance(num_layers, int) and num_layers > MAX_LAYERS:
+        raise IntegrityError(f"expected a model of {MAX_LAYERS} layers at most, got {num_layers}")
+    # Import the model's module here, or both the child and this process would.
+    with suppress(KeyError, TypeError, ImportError):
+        MODEL_FOR_CAUSAL_LM_MAPPING[CONFIG_MAPPING[values["model_type"]]]
+    with suppress(LookupError, TypeError, ImportError):
+        getattr(transformers, values["architectures"][0], None)
+
+    def has_large_buffers() -> bool:
+        skeleton = without_values(_parse_config(allowed))
+        buffer_bytes = sum(buffer.nbytes for buffer in skeleton.buffers())
+        return bool(buffer_bytes > _count_parameters(skeleton) + SPARE_BUFFER_BYTES)
+
+    what = f"building the model of this {CONFIG}"
+    if try_limited(what, has_large_buffers, cpu_s=BUILD_CPU_S, memory_bytes=BUILD_MEMORY_BYTES):
+        raise IntegrityError(
+            f"the model of this {CONFIG} has far larger masks or tables than weights; "
+            "ask whoever gave you this model"
+        )
+
+
+def _count_parameters(model: Any) -> int:
+    return sum(parameter.numel() for parameter in model.parameters())
+
+
+def check_fits_weights(skeleton: Any, weights: Weights) -> None:
+    """Raises IntegrityError for a model far larger than its files: building it would fill memory."""
+    num_bytes = sum((weights.folder / name).stat().st_size for name in weights.files)
+    num_parameters = _count_parameters(skeleton)
+    if num_parameters > MAX_PARAMETERS_PER_BYTE * num_bytes + SPARE_PARAMETERS:
+        raise IntegrityError(
+            f"{weights.folder}: its {CONFIG} has {num_parameters} parameters, and its weights "
+            f"have only {num_bytes} bytes; it is that of another model"
+        )
+
+
+def generation_config_of(folder: Path) -> Any:
+    """Returns a folder's settings for generating text; None if it has none.
+
+    Raises:
+        ConfigError: transformers refuses them.
+        IntegrityError: Their file is damaged.
+    """
+    from transformers import GenerationConfig
+
+    if not (folder / gate.GENERATION_CONFIG).is_file():
+        return None
+    try:
+        return GenerationConfig.from_dict(json.loads(gate.read(folder, gate.GENERATION_CONFIG)))
+    except (ValueError, TypeError) as error:
+        raise ConfigError(f"{folder / gate.GENERATION_CONFIG}: {str(error)[:500]}") from None
 
 
 def precision(bits: int) -> dict[str, Any]:
@@ -276,21 +287,102 @@ def precision(bits: int) -> dict[str, Any]:
 
 
 def load_model(source: Path | str, **arguments: Any) -> Any:
-    """The model in a folder, or NAME@COMMIT on the Hub. ``arguments``: of ``from_pretrained``, such
-    as those of ``precision``. Raises ConfigError.
+    """Returns the model in a folder, or NAME@COMMIT on the Hub.
+
+    Args:
+        source: The folder or the name.
+        **arguments: For `from_pretrained`, such as those of `precision`.
+
+    Raises:
+        ConfigError: transformers cannot load it.
+        IntegrityError: Its files do not pass the gate, or config.json is of a larger model.
     """
     config = config_of(source)
-    try:
-        return class_of(config).from_pretrained(
-            **_place(source), config=config, use_safetensors=True, **arguments
-        )
-    except (OSError, ValueError, KeyError, ImportError, RuntimeError) as error:
-        raise ConfigError(
-            f"{source}: transformers cannot load this model: {str(error).strip()[:500]}"
-        ) from None
+    folder = weights_folder(source)
+    with Weights(folder) as weights:
+        shards = [folder / name for name in weights.files]
+    check_fits_weights(without_values(config), weights)
+    names = [name for name in (CONFIG, INDEX, gate.GENERATION_CONFIG) if (folder / name).is_file()]
+    with gate.view({name: gate.read(folder, name) for name in names}, shards) as view:
+        try:
+            model = class_of(config).from_pretrained(
+                view, config=config, use_safetensors=True, trust_remote_code=False, **arguments
+            )
+        except (OSError, ValueError, KeyError, ImportError, RuntimeError) as error:
+            reason = str(error).strip()[:500]
+            raise ConfigError(f"{source}: transformers cannot load this model: {reason}") from None
+    model.name_or_path = _name_of(source)
+    model.config.name_or_path = model.name_or_path
+    return model
 
 
 # ---------------------------------------------------------------- adapters
+
+
+def adapter_config_of(folder: Path) -> Any:
+    """Returns the PEFT configuration in an adapter's folder.
+
+    Raises:
+        ConfigError: There is none, or PEFT refuses it.
+        IntegrityError: It does not pass the gate.
+    """
+    from peft import get_peft_config
+
+    try:
+        return get_peft_config(json.loads(gate.read(folder, gate.ADAPTER_CONFIG)))
+    except (OSError, ValueError, TypeError) as error:
+        raise ConfigError(f"{folder}: PEFT cannot load it: {str(error).strip()[:500]}") from None
+
+
+def try_adapter(config: Any, adapter: Any, max_parameters: int) -> None:
+    """Builds an adapter without values, under limits.
+
+    Args:
+        config: The base model's configuration.
+        adapter: From `adapter_config_of`.
+        max_parameters: The most that the adapter may add to the model.
+
+    Raises:
+        IntegrityError: It adds more, or exceeds the limits.
+    """
+    from peft import get_peft_model
+
+    def count_added() -> int:
+        skeleton = without_values(config)
+        num_before = _count_parameters(skeleton)
+        with torch.device("meta"):
+            return _count_parameters(get_peft_model(skeleton, adapter)) - num_before
+
+    what = "building the adapter"
+    num_added = try_limited(what, count_added, cpu_s=BUILD_CPU_S, memory_bytes=BUILD_MEMORY_BYTES)
+    if (num_added or 0) > max_parameters + SPARE_PARAMETERS:
+        raise IntegrityError(
+            f"the adapter's configuration has {num_added} parameters, and its weights allow for "
+            f"{max_parameters} at most; ask whoever gave you this adapter"
+        )
+
+
+@contextmanager
+def adapter_view(folder: Path, config: Any) -> Iterator[str]:
+    """Yields a folder from which PEFT can load the adapter in `folder`.
+
+    Args:
+        folder: The adapter's folder.
+        config: The base model's configuration.
+
+    Raises:
+        ConfigError: The folder has no adapter with weights in safetensors.
+        IntegrityError: The adapter does not pass the gate, or exceeds the limits.
+    """
+    weights = folder / gate.ADAPTER_WEIGHTS
+    if not weights.is_file():
+        raise ConfigError(
+            f"{folder} has no {weights.name}; convert its weights, other formats can hold code"
+        )
+    try_adapter(config, adapter_config_of(folder), weights.stat().st_size)
+    files = {gate.ADAPTER_CONFIG: gate.read(folder, gate.ADAPTER_CONFIG)}
+    with gate.view(files, [weights]) as view:
+        yield str(view)
 
 
 def with_adapter(model: Any, config: Any) -> Any:

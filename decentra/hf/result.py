@@ -12,6 +12,7 @@ import shutil
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from copy import deepcopy
+from math import prod
 from pathlib import Path
 from typing import Any
 
@@ -20,23 +21,17 @@ import safetensors.torch
 import torch
 from torch import Tensor, nn
 
+from decentra.config import ADAPTER
 from decentra.data.files import is_hub_name
-from decentra.errors import ConfigError
-from decentra.hf.companions import WEIGHTS, files_beside, without_code
-from decentra.hf.files import CONFIG, write_weights
-from decentra.hf.pretrained import (
-    ADAPTER,
-    ADAPTER_WEIGHTS,
-    adapter_json,
-    drawn,
-    load_model,
-    loader_settings,
-)
+from decentra.errors import ConfigError, IntegrityError
+from decentra.hf import gate
+from decentra.hf.files import CONFIG, INDEX, Weights, write_weights
+from decentra.hf.gate import ADAPTER_WEIGHTS, NAMES
+from decentra.hf.pretrained import adapter_json, adapter_view, drawn, load_model, loader_settings
 
-# for each tensor that members train: its name in the result -> name in the run, number format,
-# shape
-NAMES = "names.json"
 FROZEN = "frozen.safetensors"  # the result's other tensors
+# A result has tied tensors several times, and an A for each B of an adapter.
+MAX_RESULT_FACTOR = 16
 
 Names = dict[str, tuple[str, str, Sequence[int]]]
 
@@ -114,10 +109,7 @@ def files_of(model: nn.Module, tokenizer: Any = None) -> dict[str, bytes]:
         for part in (config, getattr(base, "generation_config", None), tokenizer):
             if part is not None and hasattr(part, "save_pretrained"):
                 part.save_pretrained(folder)
-        files = {
-            name: without_code(name, path.read_bytes())
-            for name, path in files_beside(folder).items()
-        }
+        files = gate.read_companions(folder)
     if is_adapted(whole):
         adapter = whole.peft_config["default"]
         name = adapter.base_model_name_or_path or getattr(base, "name_or_path", "") or ""
@@ -148,6 +140,7 @@ def write_result(
     """
     files = dict(files)
     names: Names = json.loads(files.pop(NAMES))
+    _check_names(names, state)
     tensors = _tensors(names, state, frozen)
     if ADAPTER in files:
         contiguous = {name: value.contiguous() for name, value in tensors}
@@ -172,14 +165,27 @@ def write_files(folder: Path, files: Mapping[str, bytes], base: str | None) -> s
         if base is not None:
             name, _, revision = (base, "", "") if Path(base).is_absolute() else base.partition("@")
             config |= {"base_model_name_or_path": name, "revision": revision or None}
-        needed = config["base_model_name_or_path"] or ""
+        needed = config.setdefault("base_model_name_or_path", None) or ""
         files["adapter_config.json"] = json.dumps(config, indent=2).encode()
         files.pop(CONFIG, None)  # transformers would take the folder for a whole model
-    for name, data in files.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_bytes(data)
+    gate.write(folder, files)
     (folder / "README.md").write_text(_card(config))
     return needed
+
+
+def _check_names(names: Names, state: Mapping[str, Tensor]) -> None:
+    """Raises IntegrityError if a run's list of tensors would make far more than was trained."""
+    num_trained = sum(tensor.numel() for tensor in state.values())
+    num_written = 0
+    for name, _, shape in names.values():
+        if name not in state and (len(shape) != 2 or not all(shape)):
+            raise IntegrityError(f"the run's {NAMES} lists {name!r:.80}, which the run lacks")
+        num_written += state[name].numel() if name in state else prod(shape)
+    if num_written > MAX_RESULT_FACTOR * num_trained:
+        raise IntegrityError(
+            f"the run's {NAMES} lists far more than the {num_trained} values that were trained; "
+            "tell its organiser"
+        )
 
 
 def _tensors(
@@ -198,31 +204,26 @@ def merge_adapter(adapter: Path, base: str, folder: Path) -> None:
     """
     from peft import PeftModel
 
-    merged: Any = PeftModel.from_pretrained(
-        load_model(base, dtype="auto"), str(adapter)
-    ).merge_and_unload()
+    model = load_model(base, dtype="auto")
+    with adapter_view(adapter, model.config) as view:
+        merged: Any = PeftModel.from_pretrained(model, view).merge_and_unload()
     merged.save_pretrained(folder)
-    files = [
-        path
-        for path in adapter.rglob("*")
-        if path.is_file() and not path.name.startswith(("adapter_", "README"))
-    ]
-    for path in files:
-        (folder / path.relative_to(adapter)).parent.mkdir(parents=True, exist_ok=True)
-        shutil.copyfile(path, folder / path.relative_to(adapter))
+    gate.write(folder, gate.read_companions(adapter))
     (folder / "README.md").write_text(_card(merged.config.to_dict()))
 
 
 def copy_model(source: Path, target: Path) -> None:
     """Its weights and small files, without taking the space twice where the file system can."""
-    for name, path in files_beside(source).items() | {
-        (path.name, path) for path in source.iterdir() if path.name.endswith(WEIGHTS)
-    }:
-        (target / name).parent.mkdir(parents=True, exist_ok=True)
+    gate.write(target, gate.read_companions(source))
+    if (source / INDEX).is_file():
+        gate.write(target, {INDEX: gate.read(source, INDEX)})
+    with Weights(source) as weights:
+        names = weights.files
+    for name in names:
         try:
-            os.link(path.resolve(), target / name)
+            os.link((source / name).resolve(), target / name)
         except OSError:
-            shutil.copyfile(path, target / name)
+            shutil.copyfile(source / name, target / name)
 
 
 def _card(config: Mapping[str, Any]) -> str:

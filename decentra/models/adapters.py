@@ -21,11 +21,10 @@ import torch
 from torch import Tensor, nn
 
 from decentra.errors import ConfigError
-from decentra.hf.pretrained import ADAPTER_WEIGHTS, drawn, loader_settings, without_values
+from decentra.hf.gate import ADAPTER_WEIGHTS, MAX_RANK
+from decentra.hf.pretrained import drawn, loader_settings, without_values
 from decentra.models.checkpoints import ReadTensor
 from decentra.models.experts import LoRA, fused_modules, projection_names, projections_of
-
-MAX_RANK = 1024
 
 
 def adapter_config(skeleton: Any, rank: int, *, with_attention: bool = False) -> Any:

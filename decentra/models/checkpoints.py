@@ -31,7 +31,7 @@ from transformers.core_model_loading import (
 
 from decentra.errors import IntegrityError
 from decentra.hf.files import Weights, write_weights
-from decentra.hf.pretrained import config_of, without_values
+from decentra.hf.pretrained import check_fits_weights, config_of, without_values
 from decentra.models.experts import FusedTensor, fused_tensors
 
 ReadTensor = Callable[[str], Tensor]
@@ -98,6 +98,7 @@ class ModelFiles:
                 f"{folder} lacks {len(missing)} tensors of its model, such as {missing[0]}: "
                 "the download is incomplete, or config.json is that of another model"
             )
+        check_fits_weights(self._skeleton, self.weights)
         used = {name for target in needed for name in self._sources[target].file_names}
         self.unused = sorted(set(self.weights) - used)
 

@@ -26,9 +26,12 @@ from decentra.data.tokens import (
     load_tokenizer,
 )
 from decentra.errors import ConfigError, IntegrityError
-from decentra.hf.companions import complete, read_companions, without_code
+from decentra.hf import gate
+from decentra.hf.companions import complete
 from decentra.hf.files import CONFIG, Weights, read_json, sha256_of
 from decentra.hf.pretrained import check_generates, config_of, without_values
+from decentra.hf.tokenizer import load_tokenizer as load_hf_tokenizer
+from decentra.hf.tokenizer import try_tokenizer_file
 from decentra.models.checkpoints import ModelFiles, ReadTensor, tensor_shapes, write_model
 from decentra.models.experts import count_experts
 
@@ -92,11 +95,13 @@ class Checkpoint(ModelFiles):
             return BYTES
         path = self.folder / TOKENIZER_FILE
         converted = None if path.is_file() else _tokenizer_in(self.folder)
-        return converted or load_tokenizer(path, digest)
+        tokenizer = converted or load_tokenizer(path, digest)
+        try_tokenizer_file(tokenizer.data)
+        return tokenizer
 
     def files(self) -> dict[str, bytes]:
         """Returns the small files beside the weights, by name."""
-        files = read_companions(self.folder)
+        files = gate.read_companions(self.folder)
         tokenizer = self.tokenizer() if self.manifest.data.tokenizer else None
         if isinstance(tokenizer, FileTokenizer):
             files[TOKENIZER_FILE] = tokenizer.data
@@ -204,7 +209,7 @@ def save_checkpoint(
     vocab_size = config.get_text_config().vocab_size
     reads_bytes = manifest.data.tokenizer is None and vocab_size <= MAX_BYTE_VOCAB
     small_files = complete(files, reads_bytes=reads_bytes)
-    small_files[CONFIG] = without_code(CONFIG, config.to_json_string().encode())
+    small_files[CONFIG] = gate.admit(CONFIG, config.to_json_string().encode())
     small_files[README] = _readme(manifest, config, lineage).encode()
 
     folder.parent.mkdir(parents=True, exist_ok=True)
@@ -217,9 +222,7 @@ def save_checkpoint(
             "lineage": dict(lineage),
         }
         small_files[CARD] = json.dumps(card, indent=1).encode()
-        for name, data in small_files.items():
-            (draft / name).parent.mkdir(exist_ok=True)
-            (draft / name).write_bytes(data)
+        gate.write(draft, small_files)
         if folder.exists():
             folder.rmdir()  # it is empty
         draft.rename(folder)
@@ -263,12 +266,8 @@ def _tokenizer_in(folder: Path) -> FileTokenizer | None:
         return load_tokenizer(folder / TOKENIZER_FILE)
     if not any((folder / name).is_file() for name in OLDER_TOKENIZERS):
         return None
-    from transformers import AutoTokenizer
-
     try:
-        loaded = AutoTokenizer.from_pretrained(
-            folder, local_files_only=True, trust_remote_code=False
-        )
+        loaded = load_hf_tokenizer(folder)
         return FileTokenizer(loaded.backend_tokenizer.to_str().encode(), str(folder))
     except Exception:  # a library may be missing; commands that read text ask for a tokenizer.json
         return None

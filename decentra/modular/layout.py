@@ -24,6 +24,7 @@ MAX_ELEMENTS = 4 << 20  # of a fragment: memory is needed for one at a time, sev
 MAX_FRAGMENTS = 256
 SHARE = 8  # and no more than this part of the model: a fragment's reducer gets it from every member
 LARGE_ELEMENTS = 1 << 26  # see ``Layout.is_large``
+MAX_DIMENSIONS = 8
 MIN_ELEMENTS = 1 << 19  # a smaller one is not cut
 # DDP and Opacus, torch.compile, PEFT's first adapter
 _WRAPPERS = re.compile(r"^(?:_?module\.)+|_orig_mod\.|\.default(?=\.|$)")
@@ -219,6 +220,7 @@ def unpack_layout(data: bytes, manifest: Manifest) -> Layout:
         shapes = [(str(name), tuple(map(int, shape))) for name, shape, _ in told["shared"]]
         if any(size < 0 for _, shape in shapes for size in shape):
             raise ValueError("a negative size")
+        _check_announced(shapes, module_of, manifest)
         layout = build_layout(
             shapes, module_of=module_of.__getitem__, groups=manifest.expert_groups()
         )
@@ -230,6 +232,28 @@ def unpack_layout(data: bytes, manifest: Manifest) -> Layout:
         raise IntegrityError(
             f"the layout that run '{manifest.name}' names cannot be read: {error}"
         ) from None
+
+
+def _check_announced(
+    shapes: Sequence[tuple[str, tuple[int, ...]]],
+    module_of: Mapping[str, ModuleId],
+    manifest: Manifest,
+) -> None:
+    """Raises ValueError if a layout has more values or experts than the manifest announces."""
+    size = manifest.model.size
+    num_announced = size.logged_dense + size.logged_experts
+    if any(len(shape) > MAX_DIMENSIONS for _, shape in shapes):
+        raise ValueError(f"a tensor with more than {MAX_DIMENSIONS} dimensions")
+    num_values = sum(prod(shape) for _, shape in shapes)
+    if num_values > num_announced:
+        raise ValueError(f"it has more than the {num_announced} values that the run announces")
+    for name, shape in shapes:
+        module = module_of[name]
+        numbers = [int(number) for number in module.split(".")[1:] if module.startswith("expert.")]
+        if module == EXPERTS:
+            numbers = [size - 1 for size in shape[:1]]
+        if not all(0 <= number < manifest.model.num_experts for number in numbers):
+            raise ValueError(f"{name!r:.80} is of an expert that the run does not announce")
 
 
 def _module_order(module: ModuleId) -> tuple[int, int, str]:

@@ -17,6 +17,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from decentra.averaging.client import AveragingClient
 from decentra.config import Manifest, PeerConfig, manifest_from_bytes
+from decentra.doctor.forecast import FLOAT_BYTES
+from decentra.doctor.machine import check_room
 from decentra.errors import AlreadyHere, ConfigError, DecentraError, Revoked, RunOver, Unreachable
 from decentra.files import Folder
 from decentra.hosts import split_address
@@ -120,6 +122,9 @@ async def open_access(
         return manifest
 
     manifest = await patiently(enter, patience_s, events)
+    if stored is None:  # a peer that returns has its weights on disk already
+        size = manifest.model.size
+        check_room(manifest, root, size.logged_bytes, FLOAT_BYTES * size.logged_dense)
     layout = await _layout_of(manifest, client, folder, patience_s, events)
     return RunAccess(
         invite, manifest, layout, key, trust, client, process, was_member=bool(credentials)

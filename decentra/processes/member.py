@@ -34,7 +34,7 @@ from decentra.processes.access import (
 )
 from decentra.processes.running import StopRequest, locked_dir, run_beside
 from decentra.protocol.events import NO_PEER, Hello, Role
-from decentra.runs.state import SHARE_FILE, note_share_size, state_dir
+from decentra.runs.state import SHARE_FILE, claim_state_dir, note_share_size
 from decentra.status.logs import LogEvents
 from decentra.status.metrics import figures_of
 from decentra.system import Events, Worker
@@ -83,7 +83,7 @@ async def run_member(
         if loop is not None:
             stack.push_async_callback(loop.close)
         root, config = (
-            state_dir(invite.run_id, config),
+            claim_state_dir(invite.run_id, config),
             config.model_copy(update={"name": config.name or own_name()}),
         )
         events, began_s = LogEvents(run=invite.run_id[:8], peer=config.name), time.monotonic()

@@ -10,6 +10,7 @@ import tempfile
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from math import prod
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +27,7 @@ from decentra.delta.raw import float_view
 from decentra.doctor.forecast import for_home_lines, with_log_sizes
 from decentra.errors import ConfigError
 from decentra.files import Blobs, Folder
+from decentra.hf import gate
 from decentra.hf.companions import PART_BYTES, pack
 from decentra.hf.result import FROZEN
 from decentra.identity import Keypair, save_key
@@ -35,12 +37,17 @@ from decentra.runs.rundir import RunDir
 
 
 def new_run(root: Path) -> RunDir:
-    """Raises ConfigError for a folder that holds one."""
+    """Raises ConfigError for a folder that holds a run, or files that a run would replace."""
     if (root / "manifest.json").exists():
         raise ConfigError(
             f"{root} holds a run already; its manifest is frozen. Choose another directory"
         )
-    return RunDir(root)
+    run = RunDir(root)
+    if run.host.exists():  # a host replaces and deletes files there
+        raise ConfigError(
+            f"{run.host} exists, and a run needs that name for its host. Choose another directory"
+        )
+    return run
 
 
 @dataclass(frozen=True)
@@ -102,7 +109,9 @@ def describe(
     layout_file = pack_layout(tensors, weights.frozen_values)
     raw = draft.model_dump()
     raw["model"] |= {"layout": digest_of(layout_file), "num_experts": weights.num_experts}
-    raw["model"]["size"] = size.model_dump()
+    # `with_log_sizes` moves the values of experts to their own count.
+    num_logged = sum(map(prod, weights.shapes.values()))
+    raw["model"]["size"] = size.model_dump() | {"logged_dense": num_logged}
     manifest = parse_config(Manifest, raw, "init")
     layout = unpack_layout(layout_file, manifest)
     return with_log_sizes(manifest, layout), layout, layout_file
@@ -129,9 +138,11 @@ def freeze(
     Raises:
         ConfigError: The rules do not fit the model. Nothing is written then.
     """
-    file_bytes = sum(map(_size_of_file, files.values()))
-    file_bytes += sum(tensor.nbytes for tensor in weights.others.values())
-    size = size.model_copy(update={"file_bytes": file_bytes})
+    files = {
+        name: gate.admit(name, file) if isinstance(file, bytes) else file
+        for name, file in files.items()
+    }
+    sizes = {name: _size_of_file(file) for name, file in files.items()}
     manifest, layout, layout_file = describe(draft, weights, size)
     named, parts = pack({name: data for name, data in files.items() if isinstance(data, bytes)})
     run.root.mkdir(parents=True, exist_ok=True)
@@ -154,8 +165,14 @@ def freeze(
             }
             safetensors.torch.save_file(others, Path(scratch) / FROZEN)
             named[FROZEN] = _store_file(store, Path(scratch) / FROZEN)
+            sizes[FROZEN] = _size_of_file(Path(scratch) / FROZEN)
 
-    computed = {"nonce": secrets.randbits(53), "genesis": genesis, "files": named}
+    computed = {
+        "nonce": secrets.randbits(53),
+        "genesis": genesis,
+        "files": named,
+        "file_sizes": sizes,
+    }
     manifest = parse_config(
         Manifest, for_home_lines(manifest, layout).model_dump() | computed, "init"
     )
@@ -244,6 +261,7 @@ def to_toml(manifest: Manifest) -> str:
         "recipe": True,
         "genesis": True,
         "files": True,
+        "file_sizes": True,
         "hub": True,
         "model": {"layout", "num_experts", "is_pretrained", "size"},
         "data": {"held_out", "tokenizer"},

@@ -7,15 +7,41 @@ from pathlib import Path
 import platformdirs
 
 from decentra.config import Manifest, PeerConfig
+from decentra.errors import ConfigError
 from decentra.files import Folder
 from decentra.ids import RunId
 
 SHARE_FILE = "share"  # the number of experts that the peer owns
+CLAIM_FILE = ".decentra-peer"  # marks a folder in which a peer may replace and delete files
+_MAY_BE_THERE = ("identity.key", "lost+found")
 
 
 def state_dir(run: RunId, config: PeerConfig) -> Path:
     """Returns the folder in which this peer keeps its key and weights."""
     return config.dir or platformdirs.user_state_path("decentra") / run[:16] / config.peer_name
+
+
+def claim_state_dir(run: RunId, config: PeerConfig) -> Path:
+    """Returns `state_dir` for a peer that is about to write there.
+
+    Raises:
+        ConfigError: The folder that the user chose has files, and was not a peer's before.
+    """
+    root = state_dir(run, config)
+    if config.dir is None or (root / CLAIM_FILE).is_file():
+        return root
+    folder = Folder(root)
+    for path in sorted(root.iterdir()):
+        # A peer has no hidden files, and the folder may stand in for a home directory.
+        is_safe = path.name.startswith(".") or path.name in _MAY_BE_THERE
+        is_empty_lock = path.name == "lock" and not path.lstat().st_size
+        if not (is_safe or is_empty_lock):
+            raise ConfigError(
+                f"{root} has files that are not a peer's, such as {path.name}; "
+                "give a folder that is new or empty with --dir"
+            )
+    folder.replace(CLAIM_FILE)
+    return root
 
 
 def note_share_size(root: Path, num_experts: int) -> None:

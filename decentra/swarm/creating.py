@@ -16,7 +16,8 @@ from torch import Tensor, nn
 from decentra.config import Manifest, ModelSize
 from decentra.delta.flat import gather
 from decentra.errors import ConfigError
-from decentra.hf.result import NAMES, saved_as
+from decentra.hf.gate import NAMES
+from decentra.hf.result import saved_as
 from decentra.ids import STATISTICS, TRUNK
 from decentra.modular.layout import Fragment, module_among
 from decentra.runs.create import FirstWeights, draft_of, freeze, new_run, rules_of

@@ -12,9 +12,10 @@ from typing import Any
 
 import torch
 
-from decentra.config import Manifest
+from decentra.config import ADAPTER, Manifest
 from decentra.hf import pretrained
 from decentra.hf.files import CONFIG, read_json
+from decentra.hf.gate import CHECKPOINT_FORMAT
 from decentra.ids import TRUNK
 from decentra.models.adapters import adapter_config, add_adapters
 from decentra.models.building import META, build_empty
@@ -30,7 +31,6 @@ from decentra.swarm.creating import (
 )
 from decentra.swarm.tensors import NUM_ROWS, as_text, frozen_matrices
 
-CHECKPOINT_FORMAT = "checkpoint_format.json"  # the tensor names and the dtype of the base's files
 DEFAULT_NUM_PEERS = 4
 RANK = 16
 FULL_RATE = 2e-5
@@ -150,7 +150,7 @@ def create_mixture_run(
             files |= _format_files(checkpoint, base.config, weights)
             return freeze(run, draft, weights, size_of(skeleton), files)
     adapter = adapter_config(skeleton, RANK, with_attention=sharing.trains_shared)
-    files[pretrained.ADAPTER] = pretrained.adapter_json(adapter)
+    files[ADAPTER] = pretrained.adapter_json(adapter)
     return freeze(run, draft, _adapters(base, skeleton, adapter), size, files)
 
 

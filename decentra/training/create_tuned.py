@@ -13,12 +13,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decentra.config import Manifest
+from decentra.config import ADAPTER, Manifest
 from decentra.delta.flat import scatter
 from decentra.errors import ConfigError
-from decentra.hf import pretrained
-from decentra.hf.companions import TOKENIZER_CONFIG, files_beside
+from decentra.hf import gate, pretrained
 from decentra.hf.files import CONFIG, INDEX, Weights, read_json
+from decentra.hf.gate import GENERATION_CONFIG, TEMPLATE_FILE, TOKENIZER_CONFIG
+from decentra.hf.hub import folder_of
+from decentra.hf.tokenizer import PLAIN_TEMPLATE, load_tokenizer, try_template
 from decentra.models.size import size_of
 from decentra.modular.layout import Fragment
 from decentra.swarm.creating import Values
@@ -32,18 +34,12 @@ from decentra.training.create_mixture import (
     create_mixture_run,
     why_not_shared_out,
 )
-from decentra.training.run import check_arguments, load_tokenizer
+from decentra.training.run import check_arguments
 
 EMBEDDING = "model.embed_tokens.weight"
 HEAD = "lm_head.weight"
 SCHEDULE = {"lr_scheduler_type": "constant_with_warmup", "warmup_steps": 10}
 ADAPTER_RATE = 1.2  # over the width of the model (tests/bench/LOG.md, 21 December 2026)
-TEMPLATE_FILE = "chat_template.jinja"
-# for models that have none: marks of their own would be new to them
-TEMPLATE = (
-    "{% for message in messages %}{{ message['role'].capitalize() }}: {{ message['content'] }}"
-    "{{ eos_token if message['role'] == 'assistant' else '' }}\n{% endfor %}{% if add_generation_prompt %}Assistant:{% endif %}"
-)
 
 
 def create_run(
@@ -71,7 +67,7 @@ def create_run(
         ConfigError: The model cannot be fine-tuned like this.
     """
     check_arguments(arguments)
-    source, hub = pretrained.folder_of(model, with_weights=is_full)
+    source, hub = folder_of(model, with_weights=is_full)
     if (source / "adapter_config.json").is_file():
         raise ConfigError(
             f"{source} is an adapter; begin with a whole model, such as 'decentra pull --merge' writes"
@@ -82,11 +78,10 @@ def create_run(
         )
     config, tokenizer = pretrained.config_of(source), load_tokenizer(source)
     pretrained.check_generates(config)
-    files: dict[str, bytes | Path] = {
-        name: path.read_bytes() for name, path in files_beside(source).items()
-    }
+    files = dict[str, bytes | Path](gate.read_companions(source))
     if chat_template is not None or not tokenizer.chat_template:
-        tokenizer.chat_template = chat_template or TEMPLATE
+        tokenizer.chat_template = chat_template or PLAIN_TEMPLATE
+        try_template(tokenizer)
         files[TEMPLATE_FILE] = tokenizer.chat_template.encode()
         if chat_template is None:
             warnings.warn(
@@ -94,7 +89,7 @@ def create_run(
                 "'Assistant: ...' (another one: --chat-template FILE)",
                 stacklevel=2,
             )
-    files["generation_config.json"] = _ending_answers(source, config, tokenizer)
+    files[GENERATION_CONFIG] = _ending_answers(source, config, tokenizer)
     # older ones have their class from config.json, which is not beside an adapter
     if (path := source / TOKENIZER_CONFIG).is_file():
         files[TOKENIZER_CONFIG] = json.dumps(
@@ -132,7 +127,7 @@ def create_run(
         built, values = _whole(source, config, files)
     else:
         built, values = _adapted(source, hub, config)
-        files[pretrained.ADAPTER] = pretrained.adapter_json(built.peft_config["default"])
+        files[ADAPTER] = pretrained.adapter_json(built.peft_config["default"])
     size = size_of(pretrained.without_values(config), with_experts=False)
     rate = FULL_RATE if is_full else round(ADAPTER_RATE / size.hidden_size, 5)
     return create(
@@ -224,12 +219,7 @@ def _ending_answers(source: Path, config: Any, tokenizer: Any) -> bytes:
     from transformers import GenerationConfig
     from trl.chat_template_utils import get_chat_template_end_of_turn_token_id
 
-    has_own = (source / "generation_config.json").is_file()
-    found = (
-        GenerationConfig.from_pretrained(source)
-        if has_own
-        else GenerationConfig.from_model_config(config)
-    )
+    found = pretrained.generation_config_of(source) or GenerationConfig.from_model_config(config)
     known = found.eos_token_id if isinstance(found.eos_token_id, list) else [found.eos_token_id]
     marks = (*known, tokenizer.eos_token_id, get_chat_template_end_of_turn_token_id(tokenizer))
     found.eos_token_id = list(dict.fromkeys(token for token in marks if token is not None)) or None

@@ -21,9 +21,13 @@ from filelock import FileLock, Timeout
 from decentra.averaging.client import AveragingClient
 from decentra.config import Manifest
 from decentra.data.tokens import TOKENIZER_FILE
-from decentra.errors import ConfigError, Refused
+from decentra.doctor.forecast import FLOAT_BYTES
+from decentra.doctor.machine import check_room
+from decentra.errors import ConfigError, IntegrityError, Refused
 from decentra.files import Folder
-from decentra.hf.companions import PART_BYTES, companions_of, digests_of
+from decentra.hf import gate
+from decentra.hf.companions import PART_BYTES, check_part, files_to_fetch, small_files_to_fetch
+from decentra.hf.files import INDEX
 from decentra.identity import Keypair
 from decentra.ids import Digest, short
 from decentra.invite import Invite
@@ -32,7 +36,7 @@ from decentra.member.versions import Version
 from decentra.processes.access import HOST, files_of_host, patiently
 from decentra.protocol.events import Role
 from decentra.status.logs import LogEvents
-from decentra.training.folder import MODEL_MANIFEST, fetched_model, model_folder
+from decentra.training.folder import MODEL_MANIFEST, fetched_model, missing_files, model_folder
 from decentra.wire.trust import TrustChain
 
 PATIENCE_S = 120.0
@@ -55,17 +59,23 @@ class Reader:
             lambda: self.host.fetch(Get(digest), PART_BYTES), PATIENCE_S, self.events
         )
 
+    async def part(self, name: str, index: int) -> bytes:
+        """Returns a part of a file. Raises IntegrityError if it is not of the announced size."""
+        data = await self.file(self.manifest.files[name][index])
+        check_part(self.manifest, name, index, data)
+        return data
+
     async def save(self, name: str, path: Path) -> None:
         """A large one, a part at a time. Whole parts that came before an interruption are kept.
-        Raises Unreachable, OSError.
+        Raises Unreachable, IntegrityError, OSError.
         """
         parts, begun = self.manifest.files[name], path.with_name(f"{path.name}.part")
         with begun.open("ab") as file:
             num_done = file.tell() // PART_BYTES
             file.truncate(num_done * PART_BYTES)
-            for number, digest in enumerate(parts[num_done:], num_done + 1):
-                file.write(await self.file(digest))
-                self.events.emit("fetching-model", file=name, part=f"{number} of {len(parts)}")
+            for index in range(num_done, len(parts)):
+                file.write(await self.part(name, index))
+                self.events.emit("fetching-model", file=name, part=f"{index + 1} of {len(parts)}")
         begun.replace(path)
 
     async def versions(self) -> dict[str, Version]:
@@ -87,13 +97,23 @@ class Reader:
             for v, peer in found
         }
 
+    async def small_file(self, name: str) -> bytes:
+        """Returns a file that is not weights, after the gate. Raises Unreachable, IntegrityError."""
+        if len(self.manifest.files[name]) != 1:
+            raise IntegrityError(
+                f"{name} of run '{self.manifest.name}': expected {PART_BYTES} bytes at most"
+            )
+        return gate.admit(name, await self.part(name, 0))
+
     async def small_files(self) -> dict[str, bytes]:
-        """Files beside the model's weights, by name."""
-        blobs = {digest: await self.file(digest) for digest in digests_of(self.manifest)}
-        tokenizer = self.manifest.data.tokenizer
-        return ({} if tokenizer is None else {TOKENIZER_FILE: blobs[tokenizer]}) | companions_of(
-            self.manifest, blobs
-        )
+        """Returns the files beside the model's weights, by name. Raises as `small_file`."""
+        unknown = sorted(self.manifest.files.keys() - set(files_to_fetch(self.manifest)))
+        gate.warn_of_dropped("ignoring files of the run that are not a model's", unknown)
+        files = {name: await self.small_file(name) for name in small_files_to_fetch(self.manifest)}
+        digest = self.manifest.data.tokenizer
+        if digest is not None:
+            files[TOKENIZER_FILE] = gate.admit(TOKENIZER_FILE, await self.file(digest))
+        return files
 
 
 @asynccontextmanager
@@ -159,18 +179,22 @@ async def _fetch_model(invite: Invite, with_weights: bool) -> Path:
     folder.mkdir(parents=True, exist_ok=True)
     async with _locked(folder.with_suffix(".lock")):
         manifest = fetched_model(invite.run_id)
-        if manifest is None or (
-            with_weights and not all((folder / name).is_file() for name in manifest.files)
-        ):
+        if manifest is None or (with_weights and missing_files(manifest, folder)):
             async with reading(invite) as run:
-                for name, data in (await run.small_files()).items():
-                    (folder / name).parent.mkdir(parents=True, exist_ok=True)
-                    (folder / name).write_bytes(data)
-                Folder(folder.parent).replace(MODEL_MANIFEST, run.manifest.canonical_bytes())
-                for name in [
-                    name
-                    for name in run.manifest.files
-                    if with_weights and not (folder / name).is_file()
-                ]:
-                    await run.save(name, folder / name)
+                await _fetch_files(run, folder, with_weights)
     return folder
+
+
+async def _fetch_files(run: Reader, folder: Path, with_weights: bool) -> None:
+    manifest = run.manifest
+    missing = missing_files(manifest, folder)
+    num_bytes = sum(manifest.file_sizes.get(name, 0) for name in missing)
+    check_room(manifest, folder, num_bytes, FLOAT_BYTES * manifest.model.size.logged_dense)
+    gate.write(folder, await run.small_files())
+    Folder(folder.parent).replace(MODEL_MANIFEST, manifest.canonical_bytes())
+    if not with_weights:
+        return
+    if INDEX in missing:
+        Folder(folder).replace(INDEX, await run.small_file(INDEX))
+    for name in missing_files(manifest, folder):
+        await run.save(name, folder / name)

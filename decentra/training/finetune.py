@@ -19,6 +19,7 @@ def train(
     callbacks: list[Any],
     bits: int | None = None,
     num_experts: int | None = None,
+    trust_tokenizer: bool = False,
     **arguments: Any,
 ) -> SFTTrainer:
     """Trains until the run ends, and returns the trainer.
@@ -29,17 +30,20 @@ def train(
         callbacks: For the trainer; one of them is a `decentra.SwarmCallback`.
         bits: Of frozen weights; default: as many as fit.
         num_experts: The share of a mixture that the callback asks for; default: the run's.
+        trust_tokenizer: Use the run's tokenizer and chat template where they are not the Hub's.
         **arguments: Of `SFTConfig`, over those that the run sets for all peers.
     """
-    run = fetch_run(invite)  # from the Hugging Face Hub, or else from the host
-    rows, kept = keep_back(read_rows(data))
+    run = fetch_run(invite, trust_tokenizer=trust_tokenizer)
+    all_rows = read_rows(data)
+    tokenizer = run.tokenizer(all_rows)
+    rows, kept = keep_back(all_rows)
     arguments = run.arguments(rows, {"do_eval": kept is not None} | arguments)
     trainer = SFTTrainer(
         model=run.model(bits, run.workload(rows, arguments, num_experts)),
         args=SFTConfig(**arguments),
         train_dataset=rows,
         eval_dataset=kept,  # on these the shared model is measured
-        processing_class=run.tokenizer(),
+        processing_class=tokenizer,
         callbacks=callbacks,
     )
     warn_of_long_rows(rows, trainer)

@@ -12,19 +12,28 @@ import torch
 from rich.console import Console
 from rich.progress import track
 from safetensors import safe_open
-from transformers import GenerationConfig
 
 from decentra.config import Manifest, ModelSpec
 from decentra.doctor.finding import gib
 from decentra.doctor.forecast import Memory, Workload, describe_memory, fit, needs, peer_memory
 from decentra.doctor.machine import free_memory_bytes
 from decentra.errors import ConfigError, IntegrityError
-from decentra.hf.pretrained import config_of, load_model, precision, weights_folder, without_values
+from decentra.hf.gate import ADAPTER_CONFIG
+from decentra.hf.hub import weights_folder
+from decentra.hf.pretrained import (
+    adapter_config_of,
+    adapter_view,
+    config_of,
+    generation_config_of,
+    load_model,
+    precision,
+    without_values,
+)
 from decentra.hf.result import FROZEN
 from decentra.models.adapters import add_adapters, load_adapter
 from decentra.models.building import build_empty, load_tensors
 from decentra.models.checkpoints import ModelFiles
-from decentra.models.experts import count_experts
+from decentra.models.experts import count_experts, projections_of
 from decentra.models.frozen import Storage
 from decentra.models.size import size_of
 from decentra.modular.layout import LARGE_ELEMENTS
@@ -152,44 +161,50 @@ def load_for_inference(source: Path | str) -> Any:
     Raises:
         ConfigError: It cannot be loaded, or does not fit.
     """
-    from peft import PeftConfig, PeftModel
+    folder = Path(source)
+    if (folder / ADAPTER_CONFIG).is_file():
+        model = _load_adapted(folder)
+    else:
+        model = _load_fitting(source)
+    model.generation_config = generation_config_of(folder) or model.generation_config
+    return model.eval()
 
-    adapter: Any = None
-    base = str(source)
-    if (Path(source) / "adapter_config.json").is_file():
-        adapter = PeftConfig.from_pretrained(base)
-        parts = [adapter.base_model_name_or_path, adapter.revision]
-        base = "@".join(part for part in parts if part)
-        if not base:
-            raise ConfigError(f"{source} is an adapter that does not name its base model")
-    device = default_device()
-    workload = _fit_for_inference(config_of(base), device)
+
+def _load_adapted(folder: Path) -> Any:
+    from peft import PeftModel
+
+    adapter = adapter_config_of(folder)
+    if not isinstance(adapter.base_model_name_or_path, str) or not adapter.base_model_name_or_path:
+        raise ConfigError(f"{folder} is an adapter that does not name its base model")
+    base = adapter.base_model_name_or_path
+    if adapter.revision:
+        base = f"{base}@{adapter.revision}"
     adapts_experts = bool(getattr(adapter, "target_parameters", None))
 
-    fits_unpacked = (
-        workload.bits >= 8 * compute_dtype(device).itemsize and workload.place == "device"
-    )
-    if workload.num_experts and not fits_unpacked:
-        storage = storage_of(workload, Path(tempfile.gettempdir()))
-        model = load_base(weights_folder(base), storage, device=device, dtype=compute_dtype(device))
-        if adapts_experts:
+    with adapter_view(folder, config_of(base)) as view:
+        model = _load_fitting(base)
+        if adapts_experts and projections_of(model):  # its experts are packed
             add_adapters(model, adapter)
-            load_adapter(model, adapter, Path(source))
-            adapter = None
-    else:
-        model = load_model(base, **precision(workload.bits))
-    if adapter is not None:
+            load_adapter(model, adapter, Path(view))
+            return model
         try:
-            model = PeftModel.from_pretrained(model, str(source))
+            model = PeftModel.from_pretrained(model, view)
         except (OSError, ValueError, KeyError, RuntimeError) as error:
-            raise ConfigError(
-                f"{source}: PEFT cannot load it: {str(error).strip()[:500]}"
-            ) from None
-        if adapts_experts:  # PEFT would add the adapter to all experts again for each token
-            model = model.merge_and_unload()
-    if (Path(source) / "generation_config.json").is_file():
-        model.generation_config = GenerationConfig.from_pretrained(source)
-    return model.eval()
+            reason = str(error).strip()[:500]
+            raise ConfigError(f"{folder}: PEFT cannot load it: {reason}") from None
+    # PEFT would add the adapter to all experts again for each token.
+    return model.merge_and_unload() if adapts_experts else model
+
+
+def _load_fitting(source: Path | str) -> Any:
+    device = default_device()
+    dtype = compute_dtype(device)
+    workload = _fit_for_inference(config_of(source), device)
+    fits_unpacked = workload.bits >= 8 * dtype.itemsize and workload.place == "device"
+    if fits_unpacked or not workload.num_experts:
+        return load_model(source, **precision(workload.bits))
+    storage = storage_of(workload, Path(tempfile.gettempdir()))
+    return load_base(weights_folder(source), storage, device=device, dtype=dtype)
 
 
 def _fit_for_inference(config: Any, device: torch.device) -> Workload:

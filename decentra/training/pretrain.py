@@ -22,6 +22,7 @@ from decentra.data.windows import source_for
 from decentra.doctor.forecast import usual_workload
 from decentra.errors import ConfigError, DecentraError
 from decentra.hf.pretrained import config_of
+from decentra.hf.tokenizer import try_tokenizer_file
 from decentra.ids import PeerId
 from decentra.models.evaluate import evaluate
 from decentra.models.experts import tokens_per_expert
@@ -30,6 +31,7 @@ from decentra.models.scratch import build_model, training_loss
 from decentra.runs.state import expected_share_size
 from decentra.swarm.loop import Swarm
 from decentra.training import loading
+from decentra.training.announced import check_size
 from decentra.training.folder import model_folder
 
 LOSS_DECAY = 0.95
@@ -40,11 +42,11 @@ NUM_BAD_STEPS = 5  # in a row with numbers that are not finite: the run's weight
 def tokenizer_of(manifest: Manifest) -> Tokenizer:
     """The tokenizer of a run whose files were fetched. Raises ConfigError."""
     digest = manifest.data.tokenizer
-    return (
-        BYTES
-        if digest is None
-        else load_tokenizer(model_folder(manifest.run_id()) / TOKENIZER_FILE, digest)
-    )
+    if digest is None:
+        return BYTES
+    tokenizer = load_tokenizer(model_folder(manifest.run_id()) / TOKENIZER_FILE, digest)
+    try_tokenizer_file(tokenizer.data)
+    return tokenizer
 
 
 def device_of(name: str) -> torch.device:
@@ -112,6 +114,8 @@ def update(optimizer: torch.optim.Optimizer, lr: float) -> None:
 def _build(manifest: Manifest, config: PeerConfig, device: torch.device) -> Any:
     """Returns the model with the run's first weights if it began from scratch, else with zeros."""
     folder = model_folder(manifest.run_id())
+    model_config = config_of(folder)
+    check_size(manifest, model_config)
     num_experts = expected_share_size(manifest, config)
     workload = replace(usual_workload(manifest), num_experts=num_experts)
     workload = loading.plan(manifest, workload, device, config.bits)
@@ -120,7 +124,7 @@ def _build(manifest: Manifest, config: PeerConfig, device: torch.device) -> Any:
     storage = loading.storage_of(workload, folder)
     if manifest.model.is_pretrained:
         return loading.build_for_whole_weights(folder, storage, device=device)
-    return build_model(config_of(folder), manifest.seed, storage, device)
+    return build_model(model_config, manifest.seed, storage, device)
 
 
 def train(

@@ -12,15 +12,17 @@ import safetensors.torch
 import torch
 from torch import Tensor
 
-from decentra.config import Manifest
+from decentra.config import ADAPTER, Manifest
 from decentra.errors import IntegrityError
 from decentra.hf.files import CONFIG
-from decentra.hf.pretrained import ADAPTER, config_from_bytes, weights_folder
+from decentra.hf.gate import CHECKPOINT_FORMAT
+from decentra.hf.hub import weights_folder
+from decentra.hf.pretrained import config_from_bytes
 from decentra.hf.result import write_files
 from decentra.models.adapters import merged_reader, write_adapter
 from decentra.models.checkpoints import ModelFiles, write_model
 from decentra.models.folder import save_checkpoint
-from decentra.training.create_mixture import CHECKPOINT_FORMAT
+from decentra.training.announced import check_size, max_weights_bytes
 
 _DTYPES = {"bfloat16": torch.bfloat16, "float16": torch.float16}
 
@@ -44,7 +46,7 @@ class Trained:
 
 def write_pretrained(folder: Path, trained: Trained, lineage: Mapping[str, Any]) -> None:
     """Writes the model of a run that pretrains, with its card, into an empty folder."""
-    config = config_from_bytes(trained.files[CONFIG])
+    config = _config_of(trained)
     tensors = _all_tensors(trained)
     save_checkpoint(folder, trained.manifest, config, tensors.__getitem__, lineage, trained.files)
 
@@ -63,11 +65,11 @@ def write_mixture(folder: Path, trained: Trained, base: str | None) -> str | Non
     from peft import LoraConfig
 
     files = dict(trained.files)
-    config = config_from_bytes(files[CONFIG])
+    config = _config_of(trained)
     if trained.manifest.is_adapter:
         settings = json.loads(files[ADAPTER])
         keys = ("r", "lora_alpha", "target_modules", "target_parameters", "task_type")
-        adapter = LoraConfig(**{key: settings[key] for key in keys})
+        adapter = LoraConfig(**{key: settings[key] for key in keys if key in settings})
         write_adapter(folder, config, adapter, trained.state)
     else:
         tensors = _all_tensors(trained)
@@ -89,12 +91,22 @@ def write_merged_mixture(folder: Path, trained: Trained, base: str) -> None:
     Raises:
         ConfigError: The base model cannot be had.
     """
-    with ModelFiles(weights_folder(base)) as checkpoint:
+    source = weights_folder(base, max_weights_bytes(trained.manifest))
+    with ModelFiles(source) as checkpoint:
         read = merged_reader(checkpoint, trained.state)
         unused = ((name, checkpoint.weights(name)) for name in checkpoint.unused)
         write_model(folder, checkpoint.config, read, named_like=checkpoint.weights, extra=unused)
     files = {name: data for name, data in trained.files.items() if name != ADAPTER}
     write_files(folder, files, None)
+
+
+def _config_of(trained: Trained) -> Any:
+    """Raises IntegrityError unless the run has the configuration that it announces."""
+    if CONFIG not in trained.files:
+        raise IntegrityError(f"run '{trained.manifest.name}' has no {CONFIG}; tell its organiser")
+    config = config_from_bytes(trained.files[CONFIG])
+    check_size(trained.manifest, config)
+    return config
 
 
 def _all_tensors(trained: Trained) -> dict[str, Tensor]:

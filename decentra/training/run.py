@@ -10,14 +10,14 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, fields, replace
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 import safetensors.torch
 import torch
-from transformers import GenerationConfig
 
 from decentra.config import Manifest
 from decentra.doctor.forecast import (
@@ -28,16 +28,20 @@ from decentra.doctor.forecast import (
     usual_workload,
 )
 from decentra.doctor.machine import free_memory_bytes
-from decentra.errors import ConfigError
+from decentra.errors import ConfigError, IntegrityError
+from decentra.hf.hub import folder_of, weights_folder
 from decentra.hf.pretrained import (
+    adapter_config_of,
     config_of,
+    generation_config_of,
     load_model,
     precision,
-    weights_folder,
+    try_adapter,
     with_adapter,
     with_random_values,
 )
-from decentra.hf.result import FROZEN
+from decentra.hf.result import FROZEN, MAX_RESULT_FACTOR
+from decentra.hf.tokenizer import PLAIN_TEMPLATE, Chat, differences, load_tokenizer, try_template
 from decentra.ids import digest_of
 from decentra.invite import is_invite
 from decentra.models.adapters import add_adapters
@@ -45,7 +49,8 @@ from decentra.models.building import replace_experts
 from decentra.models.frozen import Storage
 from decentra.runs.rundir import read_invite
 from decentra.training import loading
-from decentra.training.folder import fetched_model, model_folder
+from decentra.training.announced import check_size, max_weights_bytes
+from decentra.training.folder import fetched_model, missing_files, model_folder
 
 ACTIVATIONS_SHARE = 0.25  # activations above this share of free memory are checkpointed
 NUM_LONGEST_ROWS = 16  # by characters; their tokens are counted
@@ -57,13 +62,19 @@ LEAST_ROWS, LOOKED_AT_ROWS, KEPT_ROWS = 200, 2000, 50
 
 @dataclass(frozen=True)
 class Run:
-    """``folder``: the model's small files. ``invite``: leads to its weights, where the host has
-    them.
+    """A run that fine-tunes, see `fetch_run`.
+
+    Attributes:
+        folder: The model's small files.
+        manifest: The run's rules.
+        invite: Leads to the model's weights, where the host has them.
+        trust_tokenizer: Use the run's tokenizer and chat template where they are not the Hub's.
     """
 
     folder: Path
     manifest: Manifest
     invite: str = ""
+    trust_tokenizer: bool = False
 
     def model(
         self, bits: int | None = None, workload: Workload | None = None, **arguments: Any
@@ -80,24 +91,31 @@ class Run:
 
         Raises:
             ConfigError: The model does not fit this machine. Nothing of it was fetched then.
+            IntegrityError: The model is not the one that the run announces.
         """
+        check_size(self.manifest, config_of(self._source))
         workload = workload or self.workload(None, self.arguments(None, {}))
         device = loading.default_device()
         if self.manifest.shares_out_pretrained_experts:
             workload = loading.plan(self.manifest, workload, device, bits)
             model = self._mixture(workload, device, arguments)
-            model.generation_config = GenerationConfig.from_pretrained(self.folder)
+            model.generation_config = generation_config_of(self.folder) or model.generation_config
             return model
         if not arguments.keys() & {"quantization_config", "dtype"}:
             workload = loading.plan(self.manifest, workload, device, bits)
             arguments = precision(workload.bits) | arguments
         self._fetch_weights()
         if self.manifest.is_adapter:
-            return self.adapted(load_model(self.manifest.hub or self.folder, **arguments))
+            return self.adapted(load_model(self._source, **arguments))
         model = with_random_values(config_of(self.folder))
         if (self.folder / FROZEN).is_file():
             model.load_state_dict(safetensors.torch.load_file(self.folder / FROZEN), strict=False)
         return model
+
+    @property
+    def _source(self) -> Path | str:
+        """Where the model that this peer builds has its configuration and its frozen weights."""
+        return (self.manifest.hub if self.manifest.is_adapter else None) or self.folder
 
     def _mixture(self, workload: Workload, device: torch.device, arguments: dict[str, Any]) -> Any:
         if "quantization_config" in arguments:
@@ -109,7 +127,7 @@ class Run:
         arguments = {"device": device, "dtype": dtype} | arguments
         if not self.manifest.is_adapter:
             return loading.build_for_whole_weights(self.folder, storage, **arguments)
-        base = weights_folder(self.manifest.hub or str(self.folder))
+        base = weights_folder(self._source)
         model = loading.load_base(base, storage, **arguments)
         add_adapters(model, self._adapter_config())
         return model
@@ -129,9 +147,14 @@ class Run:
         return model
 
     def _adapter_config(self) -> Any:
-        from peft import PeftConfig
-
-        config = PeftConfig.from_pretrained(str(self.folder / "adapter"))
+        config = adapter_config_of(self.folder / "adapter")
+        if config.peft_type != "LORA":
+            raise IntegrityError(
+                f"run '{self.manifest.name}': expected a LoRA adapter, got {config.peft_type}"
+            )
+        size = self.manifest.model.size
+        max_parameters = MAX_RESULT_FACTOR * (size.logged_dense + size.logged_experts)
+        try_adapter(config_of(self._source), config, max_parameters)
         if self.manifest.shares_out_pretrained_experts:  # for dense models PEFT fills these in
             name, _, revision = (self.manifest.hub or "").partition("@")
             config.base_model_name_or_path = name or str(self.folder)
@@ -168,13 +191,56 @@ class Run:
         return max(map(len, self.tokenizer()(longest, verbose=False).input_ids))
 
     def _fetch_weights(self) -> None:
-        """Those that the host has."""
-        if not all((self.folder / name).is_file() for name in self.manifest.files):
+        """Fetches the model's frozen weights from the host or the Hub."""
+        if missing_files(self.manifest, self.folder):
             fetch(self.invite, "--weights")
+        weights_folder(self._source, max_weights_bytes(self.manifest))
 
-    def tokenizer(self) -> Any:
-        """The model's own, with its chat template."""
-        return load_tokenizer(self.folder)
+    def tokenizer(self, rows: Any = None) -> Any:
+        """Returns the model's tokenizer with its chat template: of a model on the Hub, the Hub's.
+
+        Args:
+            rows: This peer's data set. The template is tried on its chats, under limits.
+
+        Raises:
+            ConfigError: The run has another one than the Hub, and `trust_tokenizer` is not set.
+            IntegrityError: The tokenizer or the template exceeds the limits.
+        """
+        if rows is not None and "text" not in rows.column_names:
+            try_template(self._tokenizer, _chats_in(rows), len(rows))
+        return self._tokenizer
+
+    def tokenizer_warning(self) -> str:
+        """Says how the run's tokenizer differs from that on the Hub; empty if it does not."""
+        if self._hub_folder is None:
+            return ""
+        names = differences(self.folder, self._hub_folder)
+        if not names:
+            return ""
+        return (
+            f"run '{self.manifest.name}' has another tokenizer or chat template than "
+            f"{self.manifest.hub}: see {', '.join(names)} in {self.folder}. These files read your "
+            "rows, and can be made so that the organiser reads your text from what you send"
+        )
+
+    @cached_property
+    def _hub_folder(self) -> Path | None:
+        hub = self.manifest.hub
+        return None if hub is None else folder_of(hub, with_weights=False)[0]
+
+    @cached_property
+    def _tokenizer(self) -> Any:
+        warning = self.tokenizer_warning()
+        if warning and not self.trust_tokenizer:
+            raise ConfigError(
+                f"{warning}. If you trust the organiser, give 'join' the option "
+                "--trust-tokenizer, or fetch_run the argument trust_tokenizer=True"
+            )
+        if warning or self._hub_folder is None:
+            return load_tokenizer(self.folder)
+        tokenizer = load_tokenizer(self._hub_folder)
+        tokenizer.chat_template = tokenizer.chat_template or PLAIN_TEMPLATE
+        return tokenizer
 
     def arguments(self, rows: Any, own: Mapping[str, Any]) -> dict[str, Any]:
         """For SFTConfig: the run's, over them this member's ``own``. Without a number of steps the
@@ -208,6 +274,15 @@ class Run:
                 )
             found["max_steps"] = NO_END
         return found
+
+
+def _chats_in(rows: Any) -> Iterator[Chat]:
+    """Yields each list of messages that TRL gives to the chat template."""
+    for row in rows:
+        chats = [row.get("messages"), row.get("prompt")]
+        if isinstance(row.get("prompt"), list) and isinstance(row.get("completion"), list):
+            chats.append(row["prompt"] + row["completion"])
+        yield from (chat for chat in chats if isinstance(chat, list) and chat)
 
 
 def keep_back(rows: Any) -> tuple[Any, Any]:
@@ -274,23 +349,17 @@ def check_arguments(arguments: Mapping[str, Any]) -> None:
             )
 
 
-def load_tokenizer(folder: Path) -> Any:
-    """Raises ConfigError."""
-    from transformers import AutoTokenizer
+def fetch_run(invite: str | Path, *, trust_tokenizer: bool = False) -> Run:
+    """Returns the run that an invite leads to.
 
-    try:
-        return AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
-    except (OSError, ValueError, KeyError, ImportError) as error:
-        raise ConfigError(
-            f"{folder}: transformers cannot load this model's tokenizer: {str(error).strip()[:500]}"
-        ) from None
+    Its pretrained model comes when it is asked for: from the Hugging Face Hub, or else the host.
 
+    Args:
+        invite: The line that `decentra host` printed, or a file with it.
+        trust_tokenizer: Use the run's tokenizer and chat template where they are not the Hub's.
 
-def fetch_run(invite: str | Path) -> Run:
-    """The run that an invite leads to. Its pretrained model comes when it is asked for: from the
-    Hugging Face Hub, or else from the host. Raises ConfigError.
-
-    ``invite``: the line that ``decentra host`` printed, or a file with it.
+    Raises:
+        ConfigError: The run cannot be fetched, or does not fine-tune.
     """
     invite = os.fspath(invite)
     run = read_invite(invite).run_id
@@ -303,7 +372,7 @@ def fetch_run(invite: str | Path) -> Run:
             f"run '{manifest.name}' does not fine-tune a pretrained model: take part with "
             "'decentra join', or put decentra.Swarm(INVITE, model, optimizer) around your own loop"
         )
-    return Run(model_folder(run), manifest, invite)
+    return Run(model_folder(run), manifest, invite, trust_tokenizer)
 
 
 def fetch(invite: str, *options: str) -> None:

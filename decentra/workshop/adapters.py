@@ -27,8 +27,11 @@ from decentra.data.files import path_of
 from decentra.data.questions import COMMON
 from decentra.data.rows import read_rows
 from decentra.errors import ConfigError, IntegrityError
+from decentra.hf import gate as file_gate
 from decentra.hf.files import read_json, sha256_of
-from decentra.hf.pretrained import folder_of, load_model
+from decentra.hf.hub import adapter_folder, folder_of
+from decentra.hf.pretrained import adapter_view, load_model
+from decentra.hf.tokenizer import load_tokenizer
 from decentra.models.folder import check_target
 
 CARD, GATE, PARTS = "decentra-parts.json", "gate.safetensors", "parts"
@@ -129,7 +132,8 @@ def add(
                 num_before += len(one_ND)
             tensors |= {f"{name}/{number}": one_MD.half() for number, one_MD in enumerate(own)}
             (place := made / PARTS / name).mkdir(parents=True)
-            for file in (CONFIG, WEIGHTS, README):
+            (place / CONFIG).write_bytes(file_gate.read(source, CONFIG))
+            for file in (WEIGHTS, README):
                 if (source / file).is_file():
                     shutil.copyfile(source / file, place / file)
             card["parts"][name] = {
@@ -139,12 +143,11 @@ def add(
             }
         for name, source in adapters.items():  # the last thing: layers of the model change
             try:
-                adapted = (
-                    PeftModel.from_pretrained(states.model, str(source), name)
-                    if adapted is None
-                    else adapted
-                )
-                adapted.load_adapter(str(source), name)
+                with adapter_view(source, states.model.config) as view:
+                    if adapted is None:
+                        adapted = PeftModel.from_pretrained(states.model, view, name)
+                    else:
+                        adapted.load_adapter(view, name)
             except (RuntimeError, ValueError) as error:
                 raise ConfigError(
                     f"{source} is an adapter of another model than {base}: {str(error)[:200]}"
@@ -234,13 +237,8 @@ class States:
     """
 
     def __init__(self, base: str, load: Load) -> None:
-        from transformers import AutoTokenizer
-
-        name, _, revision = (base, "", "") if Path(base).exists() else base.partition("@")
+        self.tokenizer = load_tokenizer(folder_of(base, with_weights=False)[0])
         self.model = load(base).eval()
-        self.tokenizer: Any = AutoTokenizer.from_pretrained(
-            name, revision=revision or None, trust_remote_code=False
-        )
 
     def tokens(self, text: str) -> list[int]:
         found: list[int] = self.tokenizer(text, add_special_tokens=False)["input_ids"]
@@ -309,12 +307,11 @@ class Model:
                 raise IntegrityError(
                     f"{path} is not the adapter that {CARD} names; it was changed or damaged"
                 )
-            if self._adapted is None:
-                self._adapted = PeftModel.from_pretrained(
-                    self.states.model, str(path), adapter_name=name
-                )
-            else:
-                self._adapted.load_adapter(str(path), name)
+            with adapter_view(path, self.states.model.config) as view:
+                if self._adapted is None:
+                    self._adapted = PeftModel.from_pretrained(self.states.model, view, name)
+                else:
+                    self._adapted.load_adapter(view, name)
         self._adapted.base_model.enable_adapter_layers()
         self._adapted.set_adapter(name)
         return self._adapted
@@ -352,15 +349,7 @@ def _named(given: str) -> tuple[str, Path]:
     if is_named and not _NAME.fullmatch(name):
         raise ConfigError(f"--expert {given}: a name has letters, digits, '-' and '_' only")
     place = place or given
-    if not (folder := path_of(place)).is_dir():
-        from huggingface_hub import snapshot_download
-
-        try:
-            folder = Path(snapshot_download(place, allow_patterns=[CONFIG, WEIGHTS, README]))
-        except Exception as error:  # the Hub's client raises errors of a dozen classes
-            raise ConfigError(
-                f"{place}: no such folder, and no adapter on the Hugging Face Hub ({str(error).splitlines()[0][:200]})"
-            ) from None
+    folder = adapter_folder(place)
     return name if is_named else re.sub(r"[^\w-]+", "-", Path(place).resolve().name)[:64], folder
 
 

@@ -41,7 +41,8 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 from transformers.utils import logging
 
-from decentra.hf.pretrained import weights_folder, without_values
+from decentra.hf.hub import weights_folder
+from decentra.hf.pretrained import without_values
 from decentra.models.adapters import adapter_config, add_adapters
 from decentra.models.frozen import Storage
 from decentra.training.create_mixture import RANK

@@ -22,7 +22,8 @@ import torch
 from torch import Tensor, nn
 from transformers import AutoTokenizer
 
-from decentra.hf.pretrained import folder_of, without_values
+from decentra.hf.hub import folder_of
+from decentra.hf.pretrained import without_values
 from decentra.models.adapters import adapter_config, add_adapters
 from decentra.models.building import build_empty, load_tensors
 from decentra.models.checkpoints import ModelFiles

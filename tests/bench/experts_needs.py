@@ -11,9 +11,9 @@ from typing import Any
 import torch
 from transformers import AutoConfig
 
-from decentra.config import Manifest
+from decentra.config import ADAPTER, Manifest
 from decentra.doctor.forecast import Workload, needs, peer_memory
-from decentra.hf.pretrained import ADAPTER, without_values
+from decentra.hf.pretrained import without_values
 from decentra.models.adapters import adapter_config
 from decentra.models.size import modules_of, size_of
 from decentra.runs.create import FirstWeights, describe, draft_of

@@ -46,6 +46,7 @@ def test_host_toml_shows_every_key_with_its_default() -> None:
         "stop.tokens",
         "stop.date",
         "files",
+        "file_sizes",
         "hub",
         "sft",
         "rounds.every_s",

@@ -4,10 +4,17 @@ from __future__ import annotations
 
 import pytest
 
-from decentra.config import Manifest, ModelSize, ModelSpec, PlacementSpec, RoundSpec, TrainSpec
+from decentra.config import (
+    ADAPTER,
+    Manifest,
+    ModelSize,
+    ModelSpec,
+    PlacementSpec,
+    RoundSpec,
+    TrainSpec,
+)
 from decentra.doctor.forecast import Memory, Workload, describe_memory, fit, needs, rate_warning
 from decentra.errors import ConfigError
-from decentra.hf.pretrained import ADAPTER
 from tests.bench.lab import described
 
 WORKLOAD = Workload(num_experts=1, step_tokens=256)

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decentra.config import Manifest
+from decentra.config import Manifest, ModelSize, ModelSpec
 from decentra.errors import IntegrityError
 from decentra.ids import (
     STATISTICS,
@@ -162,6 +162,9 @@ def test_a_model_of_any_size_has_no_more_fragments_than_an_offer_can_name() -> N
     assert MAX_FRAGMENTS / 2 < len(layout.fragments) <= 1.1 * MAX_FRAGMENTS
 
 
+OWN = Manifest(name="own", model=ModelSpec(size=ModelSize(logged_dense=17)))
+
+
 def test_a_layout_travels_as_a_blob() -> None:
     shared = [
         ("b.weight", (3, 4), TRUNK),
@@ -170,7 +173,7 @@ def test_a_layout_travels_as_a_blob() -> None:
     ]
     blob = pack_layout(shared, {"c.weight": "3f80"})
     assert blob == pack_layout(reversed(shared), {"c.weight": "3f80"})
-    layout = unpack_layout(blob, Manifest(name="own"))
+    layout = unpack_layout(blob, OWN)
     assert layout.frozen == (("c.weight", "3f80"),)
     assert {s.name: (s.shape, f.module) for f in layout.fragments for s in f.slots} == {
         name: (shape, module) for name, shape, module in shared
@@ -193,4 +196,4 @@ def test_a_layout_travels_as_a_blob() -> None:
 )
 def test_a_spoilt_layout_is_refused(blob: bytes) -> None:
     with pytest.raises(IntegrityError, match="layout"):
-        unpack_layout(blob, Manifest(name="own"))
+        unpack_layout(blob, OWN)

@@ -19,7 +19,6 @@ from torch import Tensor
 
 import decentra
 from decentra.errors import ConfigError, ManifestMismatch
-from decentra.hf.companions import companions_of, digests_of
 from decentra.hf.pretrained import load_model, precision
 from decentra.hf.result import FROZEN, merge_adapter, write_result
 from decentra.member.loop import check_parameters
@@ -61,13 +60,9 @@ def first_weights(run: RunDir) -> dict[str, Tensor]:
 def fetched(run: RunDir, folder: Path) -> Run:
     """As a member gets it from the run's host."""
     manifest = run.manifest()
-    files = companions_of(
-        manifest, {digest: (run.genesis / digest).read_bytes() for digest in digests_of(manifest)}
-    )
-    files |= {
+    files = {
         name: b"".join((run.genesis / part).read_bytes() for part in parts)
         for name, parts in manifest.files.items()
-        if name not in files
     }
     for name, data in files.items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
@@ -157,19 +152,13 @@ def test_an_adapters_tokenizer_keeps_its_class(tmp_path: Path) -> None:
     """
     source = pretrained(tmp_path / "source", "gpt2", **KINDS["gpt2"])
     (source / "tokenizer_config.json").write_text('{"model_max_length": 64}')
-    manifest = create_run(tmp_path / "run", str(source))
-    files = companions_of(
-        manifest,
-        {
-            digest: (tmp_path / "run/genesis" / digest).read_bytes()
-            for digest in digests_of(manifest)
-        },
-    )
+    create_run(tmp_path / "run", str(source))
+    folder = fetched(RunDir(tmp_path / "run"), tmp_path / "fetched").folder
     expected = {
         "tokenizer_class": type(transformers.AutoTokenizer.from_pretrained(source)).__name__,
         "model_max_length": 64,
     }
-    assert json.loads(files["tokenizer_config.json"]) == expected
+    assert json.loads((folder / "tokenizer_config.json").read_text()) == expected
 
 
 def test_a_run_made_from_a_script_knows_its_model(tmp_path: Path) -> None:

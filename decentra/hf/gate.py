@@ -1,0 +1,500 @@
+"""The gate for a model's files, whether they come from a run, the Hub or a folder.
+
+It allows what is known: file names, and the keys and values in each JSON file. What is unknown is
+dropped and named. A file is refused if dropping would change what the model computes.
+
+Files pass `admit` before decentra writes them. transformers and PEFT never see a folder itself,
+only its `view`, so they cannot find a file or a key that did not pass.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import re
+import tempfile
+import warnings
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from decentra.config import ADAPTER
+from decentra.data.tokens import MAX_TOKENIZER_BYTES, TOKENIZER_FILE
+from decentra.errors import IntegrityError
+from decentra.hf.config_keys import Json, allowed_config, has_only, plain_entries
+from decentra.hf.files import CONFIG, INDEX, is_weights_name
+
+ADAPTER_CONFIG = "adapter_config.json"
+ADAPTER_WEIGHTS = "adapter_model.safetensors"
+GENERATION_CONFIG = "generation_config.json"
+TOKENIZER_CONFIG = "tokenizer_config.json"
+TEMPLATE_FILE = "chat_template.jinja"
+TEMPLATES_FOLDER = "additional_chat_templates"
+# for each tensor that peers train: its name in the result -> name in the run, dtype, shape
+NAMES = "names.json"
+CHECKPOINT_FORMAT = "checkpoint_format.json"  # the tensor names and the dtype of the base's files
+
+MAX_FILE_BYTES = MAX_TOKENIZER_BYTES  # of any file but weights
+MAX_SETTINGS_BYTES = 16 << 20  # of a JSON file that is not a vocabulary
+MAX_RANK = 1024
+MAX_BEAMS = 16
+NUM_NAMED = 12  # dropped keys or files in a warning
+
+# Tokenizers read these as data. The names are those of `vocab_files_names` in transformers.
+_VOCABULARY_FILES = frozenset(
+    {
+        "bpe.codes",
+        "byte_maps.json",
+        "dict.txt",
+        "emoji.json",
+        "entity_vocab.json",
+        "merges.txt",
+        "prophetnet.tokenizer",
+        "sentencepiece.bpe.model",
+        "sentencepiece.model",
+        "source.spm",
+        "spiece.model",
+        "spm.model",
+        "spm_char.model",
+        "target.spm",
+        "tekken.json",
+        "tiktoken.model",
+        "tokenizer.model",
+        "vocab-src.json",
+        "vocab-tgt.json",
+        "vocab.json",
+        "vocab.txt",
+    }
+)
+_TOKENIZER_SETTINGS = (TOKENIZER_CONFIG, "special_tokens_map.json", "added_tokens.json")
+_TEMPLATE = re.compile(rf"chat_template\.jinja|{TEMPLATES_FOLDER}/[\w-]{{1,64}}\.jinja", re.ASCII)
+_LICENCE = re.compile(r"(LICEN[CS]E|NOTICE|USE_POLICY)([_-][A-Z]{1,20})?(\.txt|\.md)?", re.I | re.A)
+_WORD = re.compile(r"[\w-]{0,64}", re.ASCII)
+_HUB_NAME = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*", re.ASCII)
+_ANY_TEXT = re.compile(r".*", re.DOTALL)
+# Libraries write these into every file, and nobody misses them.
+_UNREMARKABLE = {"_name_or_path", "_from_model_config", "_commit_hash", "name_or_path"}
+_UNREMARKABLE |= {
+    "is_local",
+    "local_files_only",
+    "megatron_core",
+    "prompt_tuning_init",
+    "auto_mapping",
+}
+
+
+# ---------------------------------------------------------------- file names
+
+
+def is_template_file(name: str) -> bool:
+    return _TEMPLATE.fullmatch(name) is not None
+
+
+def is_tokenizer_file(name: str) -> bool:
+    """Whether a tokenizer or its chat templates are read from a file of this name."""
+    is_listed = name in (TOKENIZER_FILE, *_TOKENIZER_SETTINGS) or name in _VOCABULARY_FILES
+    return is_listed or is_template_file(name)
+
+
+def is_companion(name: str) -> bool:
+    """Whether a file of this name may accompany a model's weights."""
+    is_settings = name in _FILTERS and name not in (INDEX, ADAPTER_CONFIG, *_ONLY_IN_RUNS)
+    return is_settings or is_tokenizer_file(name) or _LICENCE.fullmatch(name) is not None
+
+
+def is_run_file(name: str) -> bool:
+    """Whether a peer fetches a file of this name from a run."""
+    return is_companion(name) or is_weights_name(name) or name in (INDEX, *_ONLY_IN_RUNS)
+
+
+def warn_of_dropped(what: str, names: Iterable[str]) -> None:
+    """Names what did not pass. `what` is the start of the sentence."""
+    names = [name for name in names if name.rpartition(".")[2] not in _UNREMARKABLE]
+    if not names:
+        return
+    shown = ", ".join(f"{name!r:.80}" for name in names[:NUM_NAMED])
+    more = f" and {len(names) - NUM_NAMED} more" if len(names) > NUM_NAMED else ""
+    warnings.warn(f"{what}: {shown}{more}", stacklevel=1)
+
+
+# ---------------------------------------------------------------- contents
+
+
+def admit(name: str, data: bytes) -> bytes:
+    """Returns a small file as it may be written or loaded. Settings are parsed and written anew.
+
+    Args:
+        name: The file's name in the model's folder or in the run.
+        data: Its contents.
+
+    Raises:
+        IntegrityError: The file is too large or malformed, or cannot pass without changing what
+            the model computes.
+    """
+    _check_size(name, len(data))
+    if name == TOKENIZER_FILE:
+        _check_tokenizer(_parse(name, data))
+    if name not in _FILTERS:
+        return data
+    dropped: list[str] = []
+    values = _parse(name, data)
+    try:
+        allowed = _FILTERS[name](values, dropped)
+    except RecursionError:
+        raise IntegrityError(f"the model's {name} is nested too deeply") from None
+    warn_of_dropped(f"{name}{_newer_version(values)}: ignoring keys that are not known", dropped)
+    return json.dumps(allowed, indent=2).encode()
+
+
+def read(folder: Path, name: str) -> bytes:
+    """Returns a file of a folder after `admit`. Raises IntegrityError, OSError."""
+    _check_size(name, (folder / name).stat().st_size)
+    return admit(name, (folder / name).read_bytes())
+
+
+def read_companions(folder: Path, is_wanted: Callable[[str], bool] = bool) -> dict[str, bytes]:
+    """Returns the files that accompany the weights in a folder, by name, after `admit`.
+
+    Raises:
+        IntegrityError: One of them does not pass.
+    """
+    paths = sorted([*folder.glob("*"), *folder.glob(f"{TEMPLATES_FOLDER}/*")])
+    names = [path.relative_to(folder).as_posix() for path in paths if path.is_file()]
+    return {name: read(folder, name) for name in names if is_companion(name) and is_wanted(name)}
+
+
+def write(folder: Path, files: Mapping[str, bytes]) -> None:
+    """Writes files that have passed into a folder of ours."""
+    for name, data in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_bytes(data)
+
+
+@contextmanager
+def view(files: Mapping[str, bytes], weights: Iterable[Path] = ()) -> Iterator[Path]:
+    """Yields a temporary folder with files that have passed, and links to safetensors files."""
+    with tempfile.TemporaryDirectory(prefix="decentra-") as temporary:
+        write(Path(temporary), files)
+        for path in weights:
+            (Path(temporary) / path.name).symlink_to(path.absolute())
+        yield Path(temporary)
+
+
+def _check_size(name: str, num_bytes: int) -> None:
+    is_settings = name in _FILTERS and name not in (INDEX, NAMES, CHECKPOINT_FORMAT)
+    limit = MAX_SETTINGS_BYTES if is_settings else MAX_FILE_BYTES
+    if num_bytes > limit:
+        raise IntegrityError(f"the model's {name} has {num_bytes} bytes; expected {limit} at most")
+
+
+def _parse(name: str, data: bytes) -> Json:
+    try:
+        values = json.loads(data)
+    except (ValueError, RecursionError):
+        raise IntegrityError(
+            f"the model's {name} is not JSON, it is damaged; pull the model again, or fetch it anew"
+        ) from None
+    if not isinstance(values, dict):
+        raise IntegrityError(f"the model's {name}: expected a JSON object")
+    return values
+
+
+def _newer_version(values: Json) -> str:
+    """Returns a remark if a newer transformers wrote a file, since that may use the lost keys."""
+    import transformers
+
+    def numbers(version: Any) -> list[int]:
+        return [int(number) for number in re.findall(r"\d{1,4}", str(version), re.ASCII)[:2]]
+
+    theirs = numbers(values.get("transformers_version"))
+    if theirs <= numbers(transformers.__version__):
+        return ""
+    return (
+        f" is from transformers {'.'.join(map(str, theirs))}; update yours, "
+        f"{transformers.__version__}, or the model may compute differently here"
+    )
+
+
+def _select(values: Json, passes: Callable[[str, Any], bool], dropped: list[str]) -> Json:
+    allowed = {key: value for key, value in values.items() if passes(key, value)}
+    dropped += [key for key in values if key not in allowed]
+    return allowed
+
+
+# ---------------------------------------------------------------- tokenizers
+
+_TOKENIZER_CLASS = re.compile(r"\w+(Tokenizer|TokenizerFast|Backend)", re.ASCII)
+_TOKEN_FIELDS = {"content", "lstrip", "rstrip", "normalized", "single_word", "special", "__type"}
+_TOKEN_LISTS = ("additional_special_tokens", "extra_special_tokens")
+_TOKEN_TABLES = ("added_tokens_decoder", "extra_special_tokens", "model_specific_special_tokens")
+_TOKENIZER_NUMBERS = ("model_max_length", "max_len", "extra_ids", "offset", "vocab_size")
+_TOKENIZER_WORDS = (
+    "backend",
+    "errors",
+    "language",
+    "model_input_names",
+    "padding_side",
+    "prepend_scheme",
+    "processor_class",
+    "src_lang",
+    "task",
+    "tgt_lang",
+    "truncation_side",
+)
+_TOKENIZER_SWITCHES = (
+    "add_bos_token",
+    "add_eos_token",
+    "add_prefix_space",
+    "clean_up_tokenization_spaces",
+    "do_basic_tokenize",
+    "do_lower_case",
+    "fix_mistral_regex",
+    "keep_accents",
+    "legacy",
+    "remove_space",
+    "sanitize_control_tokens",
+    "spaces_between_special_tokens",
+    "split_by_punct",
+    "split_special_tokens",
+    "strip_accents",
+    "tokenize_chinese_chars",
+    "trim_offsets",
+    "use_default_system_prompt",
+)
+
+
+def _check_tokenizer(values: Json) -> None:
+    """transformers would take a text in place of the vocabulary for the path of a file."""
+    model = values.get("model")
+    tables = [model.get("vocab"), model.get("merges")] if isinstance(model, dict) else [""]
+    if not all(isinstance(table, dict | list | None) for table in tables):
+        raise IntegrityError(f"the model's {TOKENIZER_FILE} holds no vocabulary; fetch it again")
+
+
+def _is_token(value: Any) -> bool:
+    if isinstance(value, dict):
+        return value.keys() <= _TOKEN_FIELDS and isinstance(value.get("content"), str)
+    return isinstance(value, str | None)
+
+
+def _is_template(value: Any) -> bool:
+    """A template, or a list of named ones. `save_pretrained` makes file names of the names."""
+    if not isinstance(value, list):
+        return isinstance(value, str | None)
+    return all(
+        isinstance(item, dict)
+        and isinstance(item.get("template"), str)
+        and is_template_file(f"{TEMPLATES_FOLDER}/{item.get('name')}.jinja")
+        for item in value
+    )
+
+
+def _is_tokenizer_setting(key: str, value: Any) -> bool:
+    if key in _TOKENIZER_SWITCHES:
+        return isinstance(value, bool | None)
+    if key in _TOKENIZER_NUMBERS:
+        return isinstance(value, int | float | None)
+    if key in _TOKENIZER_WORDS:
+        return not isinstance(value, dict) and has_only(value, _WORD)
+    if key in _TOKEN_LISTS and isinstance(value, list):
+        return all(map(_is_token, value))
+    if key in _TOKEN_TABLES and isinstance(value, dict):
+        has_token_names = all(name.isdecimal() or name.endswith("_token") for name in value)
+        return has_token_names and all(map(_is_token, value.values()))
+    if key == "tokenizer_class":
+        return isinstance(value, str) and has_only(value, _TOKENIZER_CLASS)
+    if key == "chat_template":
+        return _is_template(value)
+    if key == "chat_control_tokens":
+        return has_only(value, _ANY_TEXT)
+    return key.endswith("_token") and _is_token(value)
+
+
+def _allowed_tokenizer_settings(values: Json, dropped: list[str]) -> Json:
+    return _select(values, _is_tokenizer_setting, dropped)
+
+
+def _allowed_added_tokens(values: Json, dropped: list[str]) -> Json:
+    return _select(values, lambda _token, number: isinstance(number, int), dropped)
+
+
+# ---------------------------------------------------------------- generation and processors
+
+# Others choose a cache, a compiler or a decoding method with code on the Hub.
+_GENERATION_KEYS = (
+    "alignment_heads",
+    "bad_words_ids",
+    "begin_suppress_tokens",
+    "do_sample",
+    "early_stopping",
+    "forced_decoder_ids",
+    "is_multilingual",
+    "lang_to_id",
+    "length_penalty",
+    "max_initial_timestamp_index",
+    "max_length",
+    "max_new_tokens",
+    "min_length",
+    "min_new_tokens",
+    "min_p",
+    "no_repeat_ngram_size",
+    "output_attentions",
+    "output_hidden_states",
+    "repetition_penalty",
+    "suppress_tokens",
+    "task_to_id",
+    "temperature",
+    "top_k",
+    "top_p",
+    "typical_p",
+    "use_cache",
+)
+
+
+def _is_generation_setting(key: str, value: Any) -> bool:
+    if key == "transformers_version":
+        return isinstance(value, str)
+    if key == "num_beams":
+        return isinstance(value, int) and value <= MAX_BEAMS
+    return (key in _GENERATION_KEYS or key.endswith("_token_id")) and has_only(value, None)
+
+
+def _allowed_generation(values: Json, dropped: list[str]) -> Json:
+    return _select(values, _is_generation_setting, dropped)
+
+
+def _allowed_processor(values: Json, dropped: list[str]) -> Json:
+    """decentra loads no processor, but the users of a multimodal model do."""
+    tokens = {
+        key: value
+        for key, value in values.items()
+        if key.endswith("_token") and isinstance(value, str)
+    }
+    others = {key: value for key, value in values.items() if key not in tokens}
+    return plain_entries(others, None, dropped) | tokens
+
+
+# ---------------------------------------------------------------- adapters
+
+# Other types read files or repositories that their configuration names.
+ADAPTER_TYPES = (
+    "LORA",
+    "ADALORA",
+    "IA3",
+    "LN_TUNING",
+    "LOHA",
+    "LOKR",
+    "OFT",
+    "VERA",
+    "PREFIX_TUNING",
+    "PROMPT_TUNING",
+)
+_ADAPTER_TEXTS = {
+    "alpha_pattern": None,
+    "base_model_name_or_path": _ANY_TEXT,
+    "bias": _WORD,
+    "exclude_modules": _ANY_TEXT,
+    "feedforward_modules": _ANY_TEXT,
+    "init_lora_weights": _WORD,
+    "layers_pattern": _ANY_TEXT,
+    "modules_to_save": _ANY_TEXT,
+    "peft_type": _WORD,
+    "peft_version": _ANY_TEXT,
+    "rank_pattern": None,
+    "revision": _HUB_NAME,
+    "target_modules": _ANY_TEXT,
+    "target_parameters": _ANY_TEXT,
+    "task_type": _WORD,
+    "trainable_token_indices": None,
+}
+_ADAPTER_NOTES = ("auto_mapping", "eva_config", "runtime_config")  # not needed to compute
+
+
+def _allowed_adapter(values: Json, dropped: list[str]) -> Json:
+    from peft import PEFT_TYPE_TO_CONFIG_MAPPING
+
+    kind = values.get("peft_type")
+    if kind not in ADAPTER_TYPES:
+        raise IntegrityError(
+            f"expected an adapter of type {', '.join(ADAPTER_TYPES)}, got {kind!r:.40}"
+        )
+    rank = values.get("r", 1)
+    if not isinstance(rank, int) or not 1 <= rank <= MAX_RANK:
+        raise IntegrityError(f"expected an adapter of rank 1 to {MAX_RANK}, got {rank!r:.40}")
+    fields = {field.name for field in dataclasses.fields(PEFT_TYPE_TO_CONFIG_MAPPING[kind])}
+
+    def passes(key: str, value: Any) -> bool:
+        if key not in fields or key in _ADAPTER_NOTES:
+            return False
+        if key not in _ADAPTER_TEXTS and isinstance(value, dict) and value:
+            raise IntegrityError(
+                f"the adapter has a {key}, which decentra does not load; take a plain adapter"
+            )
+        return has_only(value, _ADAPTER_TEXTS.get(key))
+
+    # A null is no loss, and PEFT writes dozens of them.
+    given = {key: value for key, value in values.items() if value is not None or passes(key, None)}
+    return _select(given, passes, dropped)
+
+
+def _allowed_run_adapter(values: Json, dropped: list[str]) -> Json:
+    """A run may name a base model on the Hub, but no path on the peer's machine."""
+    base = values.get("base_model_name_or_path")
+    if not (isinstance(base, str) and _HUB_NAME.fullmatch(base)):
+        values = values | {"base_model_name_or_path": None}
+    return _allowed_adapter(values, dropped)
+
+
+# ---------------------------------------------------------------- lists of tensors
+
+_TENSOR_DTYPE = re.compile(r"(b?float|u?int|complex)\d+|bool")
+
+
+def _allowed_index(values: Json, _dropped: list[str]) -> Json:
+    """transformers unpickles a shard whose name does not end in .safetensors."""
+    shards = values.get("weight_map")
+    if not isinstance(shards, dict) or not all(map(is_weights_name, shards.values())):
+        raise IntegrityError(
+            f"the model's {INDEX} has no weight_map of file names that end in .safetensors"
+        )
+    metadata = values.get("metadata")
+    numbers = plain_entries(metadata, (), []) if isinstance(metadata, dict) else {}
+    return {"metadata": numbers, "weight_map": shards}
+
+
+def _allowed_names(values: Json, _dropped: list[str]) -> Json:
+    for key, entry in values.items():
+        match entry:
+            case [str(), str(dtype), list(shape)] if _TENSOR_DTYPE.fullmatch(dtype):
+                if all(isinstance(size, int) and size >= 0 for size in shape):
+                    continue
+        raise IntegrityError(f"the run's {NAMES} has no name, dtype and shape for {key!r:.80}")
+    return values
+
+
+def _allowed_format(values: Json, _dropped: list[str]) -> Json:
+    match values:
+        case {"names": list(names), "dtype": str(dtype)}:
+            if all(isinstance(name, str) for name in names):
+                return {"names": names, "dtype": dtype}
+    raise IntegrityError(f"the run's {CHECKPOINT_FORMAT} has no tensor names and dtype")
+
+
+_ONLY_IN_RUNS = (ADAPTER, NAMES, CHECKPOINT_FORMAT)
+_FILTERS: dict[str, Callable[[Json, list[str]], Json]] = {
+    CONFIG: allowed_config,
+    GENERATION_CONFIG: _allowed_generation,
+    TOKENIZER_CONFIG: _allowed_tokenizer_settings,
+    "special_tokens_map.json": _allowed_tokenizer_settings,  # transformers takes any key there too
+    "chat_template.json": _allowed_tokenizer_settings,
+    "added_tokens.json": _allowed_added_tokens,
+    "preprocessor_config.json": _allowed_processor,
+    "processor_config.json": _allowed_processor,
+    "video_preprocessor_config.json": _allowed_processor,
+    ADAPTER_CONFIG: _allowed_adapter,
+    ADAPTER: _allowed_run_adapter,
+    INDEX: _allowed_index,
+    NAMES: _allowed_names,
+    CHECKPOINT_FORMAT: _allowed_format,
+}

@@ -1,0 +1,181 @@
+"""Downloads a model's files from the Hugging Face Hub into its cache.
+
+Only files with names that the gate allows are fetched, each after its size was checked. Their
+contents pass the gate when they are loaded.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from decentra.config import is_pinned_hub_name
+from decentra.errors import ConfigError, DecentraError, IntegrityError
+from decentra.files import check_free_disk
+from decentra.hf import gate
+from decentra.hf.files import CONFIG, INDEX, ONE
+
+MAX_COMPANIONS = 64
+LISTING_TIMEOUT_S = 60.0
+
+
+def folder_of(model: str, *, with_weights: bool) -> tuple[Path, str | None]:
+    """Returns a model's folder with its small files, and `owner/name@commit` if it is on the Hub.
+
+    Args:
+        model: A folder, or a name on the Hub with an optional `@revision`.
+        with_weights: Also download the weights.
+
+    Raises:
+        ConfigError: There is no such model, or the disk has no room for it.
+        IntegrityError: A file is larger than files of its kind are.
+    """
+    local = _local_folder(model)
+    if local is not None:
+        return local, None
+    with _explained(f"{model}: no such folder, and the Hugging Face Hub gives no model"):
+        name, _, revision = model.partition("@")
+        folder = _download(name, revision or None, [CONFIG])
+        full_name, file_names = _listing(name, folder)
+        if full_name != name:  # older models also have a name without an owner
+            folder = _download(full_name, folder.name, [CONFIG])
+        companions = sorted(filter(gate.is_companion, file_names))[:MAX_COMPANIONS]
+        index = [INDEX] if INDEX in file_names else []
+        _download(full_name, folder.name, [CONFIG, *companions, *index])
+    pinned = f"{full_name}@{folder.name}"
+    return (weights_folder(pinned) if with_weights else folder), pinned
+
+
+def config_folder(source: Path | str) -> Path:
+    """Returns the folder with a model's config.json. Raises as `folder_of`."""
+    local = _local_folder(source)
+    if local is not None:
+        return local
+    name, _, revision = str(source).partition("@")
+    with _explained(f"{source}: no such folder, and the Hugging Face Hub gives no model"):
+        return _download(name, revision or None, [CONFIG])
+
+
+def weights_folder(source: Path | str, max_bytes: int | None = None) -> Path:
+    """Returns the folder with a model's weights, and downloads those that the cache lacks.
+
+    Args:
+        source: A folder, or NAME@COMMIT on the Hub.
+        max_bytes: The most that may be downloaded; default: what the disk has room for.
+
+    Raises:
+        ConfigError: The Hub does not give them, or the disk has no room for them.
+        IntegrityError: They are larger than `max_bytes`, or not in safetensors.
+    """
+    local = _local_folder(source)
+    if local is not None:
+        return local
+    name = str(source).partition("@")[0]
+    folder = config_folder(source)
+    with _explained(f"{source}: the Hugging Face Hub gives no weights"):
+        if not (folder / ONE).is_file():
+            _download_if_listed(name, folder, [INDEX, gate.GENERATION_CONFIG])
+        shards = {ONE}
+        if (folder / INDEX).is_file():
+            shards = set(json.loads(gate.read(folder, INDEX))["weight_map"].values())
+        return _download(name, folder.name, sorted(shards), max_bytes)
+
+
+def adapter_folder(source: str) -> Path:
+    """Returns the folder with an adapter and its model card. Raises as `folder_of`."""
+    local = _local_folder(source)
+    if local is not None:
+        return local
+    name, _, revision = source.partition("@")
+    with _explained(f"{source}: no such folder, and no adapter on the Hugging Face Hub"):
+        folder = _download(name, revision or None, [gate.ADAPTER_CONFIG])
+        gate.read(folder, gate.ADAPTER_CONFIG)
+        _download_if_listed(name, folder, ["README.md"])
+        return _download(name, folder.name, [gate.ADAPTER_WEIGHTS])
+
+
+def _local_folder(source: Path | str) -> Path | None:
+    """A run names its model as `owner/name@commit`, and that is never taken for a path."""
+    if isinstance(source, Path):
+        return source
+    folder = Path(source).expanduser()
+    return folder if not is_pinned_hub_name(source) and folder.is_dir() else None
+
+
+def _listing(name: str, folder: Path) -> tuple[str, list[str]]:
+    """Returns a repository's name with its owner, and the files of the commit in `folder`.
+
+    Without the Hub it lists no files, and those from an earlier download have to do.
+    """
+    from huggingface_hub import HfApi, constants
+
+    if constants.is_offline_mode():
+        return name, []
+    try:
+        info = HfApi().model_info(name, revision=folder.name, timeout=LISTING_TIMEOUT_S)
+    except Exception:  # the Hub's client raises errors of a dozen classes
+        if not (folder / gate.TOKENIZER_CONFIG).is_file():
+            raise
+        return name, []
+    file_names = [file.rfilename for file in info.siblings or ()]
+    return (name if "/" in name else info.id), file_names
+
+
+def _download_if_listed(name: str, folder: Path, file_names: Collection[str]) -> None:
+    _, listed = _listing(name, folder)
+    for file_name in set(file_names) & set(listed):
+        _download(name, folder.name, [file_name])
+
+
+def _download(
+    name: str,
+    revision: str | None,
+    file_names: Collection[str],
+    max_bytes: int | None = None,
+) -> Path:
+    """Downloads some files if all of them fit. Returns the commit's folder in the cache."""
+    from huggingface_hub import constants, hf_hub_download
+
+    sizes = {file: _bytes_to_download(name, revision, file) for file in file_names}
+    for file, num_bytes in sizes.items():
+        if not file.endswith(".safetensors") and num_bytes > gate.MAX_FILE_BYTES:
+            raise IntegrityError(
+                f"{file} of {name} has {num_bytes} bytes; expected {gate.MAX_FILE_BYTES} at most"
+            )
+    total_bytes = sum(sizes.values())
+    if max_bytes is not None and total_bytes > max_bytes:
+        raise IntegrityError(
+            f"the weights of {name} have {total_bytes} bytes, and a model of the announced size "
+            f"has {max_bytes} at most; tell the run's organiser"
+        )
+    check_free_disk(Path(constants.HF_HUB_CACHE), total_bytes, name)
+    paths = {file: Path(hf_hub_download(name, file, revision=revision)) for file in file_names}
+    file, path = next(iter(paths.items()))
+    return path.parents[file.count("/")]
+
+
+def _bytes_to_download(name: str, revision: str | None, file_name: str) -> int:
+    from huggingface_hub import (
+        constants,
+        get_hf_file_metadata,
+        hf_hub_url,
+        try_to_load_from_cache,
+    )
+
+    is_cached = try_to_load_from_cache(name, file_name, revision=revision) is not None
+    if is_cached or constants.is_offline_mode():
+        return 0
+    return get_hf_file_metadata(hf_hub_url(name, file_name, revision=revision)).size or 0
+
+
+@contextmanager
+def _explained(problem: str) -> Iterator[None]:
+    try:
+        yield
+    except DecentraError:
+        raise
+    except Exception as error:  # the Hub's client raises errors of a dozen classes
+        reason = " ".join(str(error).split())[:300]
+        raise ConfigError(f"{problem} ({reason})") from None

@@ -1,0 +1,169 @@
+"""A model on the Hub passes the same gate, and its tokenizer is the Hub's unless the peer agrees."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import pty
+import sys
+import threading
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+
+import pytest
+from huggingface_hub import constants
+
+from decentra.cli.train import _ask_about_tokenizer
+from decentra.errors import ConfigError, IntegrityError
+from decentra.hf import gate
+from decentra.hf.tokenizer import PLAIN_TEMPLATE
+from decentra.invite import Invite
+from decentra.training import Run, create_run
+from decentra.training.folder import MODEL_MANIFEST, model_folder
+from tests.unit.pretrained import TEMPLATE, pretrained
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*(ignoring|no chat template)")
+
+NAME = "owner/model"
+COMMIT = "1" * 40
+SPELLING = "{% for letter in messages[0].content %}{{ letter }} {% endfor %}"
+
+
+@dataclass
+class Hub:
+    """A stand-in that serves one model, and notes the requests."""
+
+    folder: Path
+    requests: list[str] = field(default_factory=list)
+    claimed_bytes: dict[str, int] = field(default_factory=dict)
+
+    def answer(self, request: BaseHTTPRequestHandler) -> None:
+        self.requests.append(f"{request.command} {request.path}")
+        name = request.path.rpartition("/")[2]
+        data = b""
+        if request.path.startswith(f"/api/models/{NAME}"):
+            siblings = [{"rfilename": path.name} for path in self.folder.iterdir()]
+            data = json.dumps({"id": NAME, "sha": COMMIT, "siblings": siblings}).encode()
+        elif request.path.startswith(f"/{NAME}/") and (self.folder / name).is_file():
+            data = (self.folder / name).read_bytes()
+        request.send_response(200 if data else 404)
+        request.send_header("Content-Length", str(self.claimed_bytes.get(name, len(data))))
+        request.send_header("X-Repo-Commit", COMMIT)
+        request.send_header("ETag", hashlib.sha256(data).hexdigest())
+        request.end_headers()
+        if request.command == "GET":
+            request.wfile.write(data)
+
+
+@pytest.fixture
+def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
+    hub = Hub(pretrained(tmp_path / "hub"))
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            hub.answer(self)
+
+        do_HEAD = do_GET
+
+        def log_message(self, *_: Any) -> None:
+            pass
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        endpoint = f"http://127.0.0.1:{server.server_port}"
+        template = endpoint + "/{repo_id}/resolve/{revision}/{filename}"
+        monkeypatch.setattr(constants, "ENDPOINT", endpoint)
+        monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", template)
+        monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
+        monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
+        monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+        yield hub
+        server.shutdown()
+
+
+def run_of(hub: Hub, **options: Any) -> Run:
+    """Makes a run of the Hub's model, and puts its files where a peer has them."""
+    root = hub.folder.with_name("run")
+    manifest = create_run(root, str(hub.folder), **options)
+    files = {name: parts for name, parts in manifest.files.items() if name in manifest.small_files}
+    manifest = manifest.model_copy(update={"hub": f"{NAME}@{COMMIT}", "files": files})
+    folder = model_folder(manifest.run_id())
+    gate.write(folder, {name: (root / "genesis" / files[name][0]).read_bytes() for name in files})
+    (folder.parent / MODEL_MANIFEST).write_bytes(manifest.canonical_bytes())
+    return Run(folder, manifest)
+
+
+def change_config(hub: Hub, **changes: Any) -> None:
+    values = json.loads((hub.folder / "config.json").read_text())
+    (hub.folder / "config.json").write_text(json.dumps(values | changes))
+
+
+def test_nothing_but_the_model_is_fetched_from_the_hub(hub: Hub) -> None:
+    run = run_of(hub)
+    change_config(hub, attn_implementation=f"publisher/attention@{COMMIT}")
+    for name in ("modeling.py", "pytorch_model.bin", "adapter_config.json"):
+        (hub.folder / name).write_text("{}")
+    run.tokenizer()
+    model = run.model(32)
+    assert model.config._attn_implementation == "sdpa"
+    assert model.peft_config["default"].base_model_name_or_path == NAME
+    for word in ("publisher", ".py", ".bin", "adapter"):
+        assert not [request for request in hub.requests if word in request]
+
+
+@pytest.mark.parametrize("lie", ["config", "weights"])
+def test_a_larger_model_than_announced_is_not_downloaded(lie: str, hub: Hub) -> None:
+    run = run_of(hub)
+    if lie == "config":
+        change_config(hub, vocab_size=10**9)
+    else:
+        hub.claimed_bytes["model.safetensors"] = 10**12
+    with pytest.raises(IntegrityError, match="announce"):
+        run.model(32)
+    assert not [line for line in hub.requests if "GET" in line and "safetensors" in line]
+
+
+@pytest.mark.parametrize("has_template", [True, False])
+def test_an_unchanged_tokenizer_comes_from_the_hub(has_template: bool, hub: Hub) -> None:
+    if not has_template:
+        (hub.folder / "chat_template.jinja").unlink()
+    tokenizer = run_of(hub).tokenizer()
+    assert tokenizer.name_or_path.endswith(COMMIT)
+    assert tokenizer.chat_template == (TEMPLATE if has_template else PLAIN_TEMPLATE)
+
+
+@pytest.mark.parametrize("name", ["chat_template.jinja", "tokenizer.json", "added_tokens.json"])
+def test_another_tokenizer_needs_consent(name: str, hub: Hub) -> None:
+    run = run_of(hub)
+    contents = {
+        "chat_template.jinja": SPELLING,
+        "tokenizer.json": (run.folder / "tokenizer.json").read_text().replace("eot", "end"),
+        "added_tokens.json": '{"a secret": 383}',
+    }
+    (run.folder / name).write_text(contents[name])
+    with pytest.raises(ConfigError, match=f"see {name} in .*--trust-tokenizer"):
+        run.tokenizer()
+    assert replace(run, trust_tokenizer=True).tokenizer().name_or_path == str(run.folder)
+
+
+def test_join_asks_only_at_a_terminal(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+    run = run_of(hub, chat_template=SPELLING)
+    invite = Invite(run.manifest.run_id(), bytes(32), (), ("127.0.0.1:1",), b"token").encode()
+    assert not _ask_about_tokenizer(invite)
+    keyboard, terminal = pty.openpty()
+    with (
+        open(terminal) as stdin,
+        open(os.dup(terminal), "w") as stderr,
+        monkeypatch.context() as patch,
+    ):
+        patch.setattr(sys, "stdin", stdin)
+        patch.setattr(sys, "stderr", stderr)
+        for answer, is_accepted in ((b"\n", False), (b"y\n", True)):
+            os.write(keyboard, answer)
+            assert _ask_about_tokenizer(invite) == is_accepted
+        assert b"chat_template.jinja" in os.read(keyboard, 4096)
+    os.close(keyboard)

@@ -1,0 +1,294 @@
+"""An organiser's files cannot make a peer run code, read its own files, or run out of memory."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from cli_world import decentra
+from datasets import Dataset
+from processes import lab
+
+from decentra.cli.pull import pull
+from decentra.config import ADAPTER, Manifest, manifest_from_bytes
+from decentra.errors import ConfigError, IntegrityError
+from decentra.hf import gate
+from decentra.hf.companions import PART_BYTES, check_part
+from decentra.hf.pretrained import config_from_bytes, load_model
+from decentra.hf.result import write_result
+from decentra.hf.tokenizer import load_tokenizer
+from decentra.ids import TRUNK, Digest, ModuleId, digest_of
+from decentra.invite import parse_invite
+from decentra.modular.layout import pack_layout, unpack_layout
+from decentra.runs.rundir import RunDir
+from decentra.training import Run, create_run
+from decentra.training.fetch import fetch_model
+from tests.unit.pretrained import pretrained
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*ignoring")
+
+
+@pytest.fixture(autouse=True)
+def _no_unpickling(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch, "load", lambda *_, **__: pytest.fail("torch.load was called"))
+
+
+@pytest.fixture(scope="module")
+def honest(tmp_path_factory: pytest.TempPathFactory) -> RunDir:
+    root = tmp_path_factory.mktemp("honest")
+    create_run(root / "run", str(pretrained(root / "base")))
+    return RunDir(root / "run")
+
+
+@pytest.fixture
+def run(honest: RunDir, tmp_path: Path) -> Run:
+    """A peer's copy of the run, whose files a test replaces as if they had not passed the gate."""
+    manifest = honest.manifest()
+    files = {name: (honest.genesis / part).read_bytes() for name, (part,) in manifest.files.items()}
+    gate.write(tmp_path / "peer", files)
+    return Run(tmp_path / "peer", manifest)
+
+
+def change(path: Path, **changes: Any) -> None:
+    values = json.loads(path.read_text()) if path.exists() else {}
+    path.write_text(json.dumps(values | changes))
+
+
+# ---------------------------------------------------------------- code and local files
+
+
+@pytest.mark.parametrize("shard", ["weights.dat", "../model.safetensors", "/etc/a.safetensors"])
+def test_an_index_names_only_safetensors_in_its_folder(shard: str, run: Run) -> None:
+    (run.folder / "weights.dat").write_bytes(b"a pickle")
+    change(run.folder / "model.safetensors.index.json", weight_map={"lm_head.weight": shard})
+    with pytest.raises(IntegrityError, match=r"\.safetensors"):
+        run.model(32)
+
+
+def test_an_adapter_beside_a_model_is_not_loaded_with_it(run: Run) -> None:
+    shutil.copy(run.folder / ADAPTER, run.folder)
+    (run.folder / "adapter_model.bin").write_bytes(b"a pickle")
+    assert not any("lora" in name for name in load_model(run.folder).state_dict())
+
+
+@pytest.mark.parametrize("file", ["tokenizer_config.json", "special_tokens_map.json"])
+@pytest.mark.parametrize("key", ["vocab", "vocab_file", "init_inputs"])
+def test_a_tokenizer_reads_no_local_file(file: str, key: str, tmp_path: Path) -> None:
+    notes = tmp_path / "notes.txt"
+    notes.write_text("[UNK]\nsecret\n")
+    change(tmp_path / "tokenizer_config.json", tokenizer_class="BertTokenizer")
+    change(tmp_path / file, **{key: [str(notes)] if key == "init_inputs" else str(notes)})
+    assert "secret" not in load_tokenizer(tmp_path).get_vocab()
+
+
+def test_a_vocabulary_is_no_path(run: Run) -> None:
+    change(run.folder / "tokenizer.json", model={"type": "WordPiece", "vocab": "/etc/passwd"})
+    with pytest.raises(IntegrityError, match="holds no vocabulary"):
+        run.tokenizer()
+
+
+@pytest.mark.parametrize(
+    ("changes", "words"),
+    [
+        ({"peft_type": "MULTITASK_PROMPT_TUNING"}, "expected an adapter of type"),
+        ({"peft_type": "PROMPT_TUNING", "num_virtual_tokens": 3}, "expected a LoRA adapter"),
+        ({"megatron_config": {"a": 1}, "megatron_core": "os"}, "megatron_config"),
+        ({"corda_config": {"cache_file": "notes"}}, "corda_config"),
+        ({"r": 10**9}, "rank 1 to"),
+        ({"rank_pattern": {"q_proj": 10**8}}, "parameters"),
+    ],
+)
+def test_a_peer_builds_only_a_plain_lora_adapter(
+    changes: dict[str, Any], words: str, run: Run
+) -> None:
+    change(run.folder / ADAPTER, **changes)
+    with pytest.raises(IntegrityError, match=words):
+        run.model(32)
+
+
+def test_a_run_names_no_local_base_model_and_no_way_to_generate() -> None:
+    adapter = {"peft_type": "LORA", "base_model_name_or_path": "/models/private"}
+    assert b"private" not in gate.admit(ADAPTER, json.dumps(adapter).encode())
+    settings = {"top_p": 0.9, "num_beams": 10**6, "cache_implementation": "quantized"}
+    settings |= {"custom_generate": "someone/code", "num_return_sequences": 10**6}
+    allowed = gate.admit("generation_config.json", json.dumps(settings).encode())
+    assert json.loads(allowed) == {"top_p": 0.9}
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"hub": "/models/private"},
+        {"hub": "models/private"},
+        {"hub": "owner/name@main"},
+        {"hub": "../name@" + "1" * 40},
+        {"name": "run\x1b[2J"},
+        {"description": "nice\rlicence: none"},
+        {"data": {"domains": ["\x1b]0;title\x07"]}},
+        {"data": {"bytes_per_domain": 10**12}},
+        {"sft": {"report_to": "wandb"}},
+        {"sft": {"chat_template_path": "someone/repo"}},
+        {"sft": {"loss_type": "someone/repo"}},
+        {"sft": {"per_device_train_batch_size": -1}},
+        {"sft": {"gradient_accumulation_steps": 10**9}},
+        {"model": {"size": {"dense_parameters": 10**400}}},
+    ],
+    ids=lambda fields: ascii(fields)[:50],
+)
+def test_a_hostile_manifest_is_refused(fields: dict[str, Any]) -> None:
+    with pytest.raises(ConfigError) as refusal:
+        manifest_from_bytes(json.dumps({"name": "run"} | fields).encode())
+    assert str(refusal.value).isprintable()
+
+
+# ---------------------------------------------------------------- sizes
+
+
+@pytest.mark.parametrize(
+    ("changes", "words"),
+    [
+        ({"num_hidden_layers": 10**9}, "layers at most"),
+        ({"num_hidden_layers": 3}, "announces dense_parameters"),
+        ({"vocab_size": 10**10}, "announces dense_parameters"),
+    ],
+)
+def test_a_model_of_another_size_than_announced_is_refused(
+    changes: dict[str, Any], words: str, run: Run
+) -> None:
+    change(run.folder / "config.json", **changes)
+    with pytest.raises(IntegrityError, match=words):
+        run.model(32)
+    if changes.get("vocab_size"):
+        with pytest.raises(IntegrityError, match="that of another model"):
+            load_model(run.folder)
+        decentra("model", "eval", str(run.folder)).refused(5, "that of another model")
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        {"model_type": "llava", "text_config": {"model_type": "qwen2", "num_hidden_layers": 10**9}},
+        {"model_type": "gpt_neo", "max_position_embeddings": 10**6},
+    ],
+    ids=["lists", "masks"],
+)
+def test_a_configuration_is_built_under_limits(
+    values: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("decentra.hf.pretrained.BUILD_CPU_S", 2)
+    with pytest.raises(IntegrityError, match=r"MiB of memory|larger masks"):
+        config_from_bytes(json.dumps(values).encode())
+
+
+@pytest.mark.parametrize(
+    "template",
+    [
+        "{{ 'a' * 500000000 }}",
+        "{{ messages[0].content * 10000 }}",
+        "{% for a in range(99999) %}{% for b in range(99999) %}{% endfor %}{% endfor %}",
+        "{% if 'secret' in messages[0].content %}{{ messages[0].content * 10**9 }}{% endif %}",
+    ],
+    ids=["memory", "length", "time", "only on real rows"],
+)
+def test_a_chat_template_is_tried_under_limits(
+    template: str, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("decentra.hf.tokenizer.TEMPLATE_CPU_S", 1)
+    (run.folder / "chat_template.jinja").write_text(template)
+    rows = Dataset.from_list([{"messages": [{"role": "user", "content": "a secret"}]}])
+    with pytest.raises(IntegrityError, match="the chat template"):
+        run.tokenizer(rows)
+
+
+def test_a_tokenizer_is_tried_under_limits(run: Run) -> None:
+    grow = {"type": "Replace", "pattern": {"String": "a"}, "content": "a" * 50}
+    change(
+        run.folder / "tokenizer.json", normalizer={"type": "Sequence", "normalizers": [grow] * 3}
+    )
+    with pytest.raises(IntegrityError, match="the tokenizer"):
+        run.tokenizer()
+
+
+@pytest.mark.parametrize(
+    ("shape", "module"),
+    [((10**6, 10**6), TRUNK), ((10**9, 0), "experts"), ((1,), "expert.0.999999999")],
+)
+def test_a_layout_is_no_larger_than_announced(
+    shape: tuple[int, ...], module: str, honest: RunDir
+) -> None:
+    with pytest.raises(IntegrityError, match="announce"):
+        unpack_layout(pack_layout([("a", shape, ModuleId(module))], {}), honest.manifest())
+
+
+def test_a_list_of_tensors_makes_no_more_than_was_trained(tmp_path: Path) -> None:
+    names = json.dumps({"a": ["unknown", "float32", [10**6, 10**6]]}).encode()
+    with pytest.raises(IntegrityError, match="far more"):
+        write_result(tmp_path, {gate.NAMES: names}, {"b": torch.zeros(4)}, None, None)
+
+
+def test_one_part_cannot_be_named_many_times() -> None:
+    files = {"model.safetensors": (Digest("a" * 64),) * 1000}
+    manifest = Manifest(name="run", files=files, file_sizes={"model.safetensors": PART_BYTES})
+    with pytest.raises(IntegrityError, match="announces"):
+        check_part(manifest, "model.safetensors", 0, bytes(PART_BYTES))
+
+
+# ---------------------------------------------------------------- from a real host
+
+
+def put(run: RunDir, name: str, data: bytes, num_bytes: int | None = None) -> None:
+    """The organiser edits the run before hosting it. `num_bytes` is the size that it announces."""
+    (run.genesis / digest_of(data)).write_bytes(data)
+    manifest = json.loads((run.root / "manifest.json").read_text())
+    manifest["files"][name] = [digest_of(data)]
+    manifest["file_sizes"][name] = len(data) if num_bytes is None else num_bytes
+    (run.root / "manifest.json").write_text(json.dumps(manifest))
+
+
+@pytest.fixture
+def hostile(honest: RunDir, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunDir:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    return RunDir(Path(shutil.copytree(honest.root, tmp_path / "run")))
+
+
+@pytest.fixture
+def host(tmp_path: Path) -> Iterator[Any]:
+    """Returns a function that hosts a run and returns its invite."""
+    with lab(tmp_path) as world:
+        yield lambda run: world.invite_of(world.host(run).start())
+
+
+@pytest.mark.slow
+def test_only_known_files_and_keys_reach_the_disk(
+    hostile: RunDir, host: Any, tmp_path: Path
+) -> None:
+    config = (hostile.genesis / hostile.manifest().files["config.json"][0]).read_bytes()
+    put(hostile, "config.json", b'{"\\u0061uto_map": {"AutoModel": "a/b--c.D"},' + config[1:])
+    unknown = ["Makefile", "../outside", "custom_generate/generate.py", "adapter_config.json"]
+    for name in unknown:
+        put(hostile, name, b"{}")
+    put(hostile, "model.safetensors", b"longer than announced", num_bytes=4)
+    invite = parse_invite(host(hostile))
+
+    with pytest.warns(UserWarning, match="ignoring files.*Makefile"):
+        folder = asyncio.run(fetch_model(invite))
+    assert not any((folder / name).exists() for name in unknown)
+    assert "auto_map" not in json.loads((folder / "config.json").read_text())
+    with pytest.raises(IntegrityError, match="does not have the 4 bytes"):
+        asyncio.run(pull(invite, tmp_path / "pulled"))
+    assert not (tmp_path / "pulled").exists()
+
+
+@pytest.mark.trial
+def test_a_run_that_does_not_fit_is_not_fetched(hostile: RunDir, host: Any, tmp_path: Path) -> None:
+    put(hostile, "model.safetensors", b"a part", num_bytes=1 << 50)
+    invite = host(hostile)
+    decentra("fetch-model", invite).refused(2, "GB are free")
+    decentra("pull", invite, str(tmp_path / "pulled")).refused(2, "GB are free")
+    assert not list((tmp_path / "state").rglob("*.json"))

@@ -1,0 +1,121 @@
+"""No command deletes or replaces a file that it did not write."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from cli_world import decentra
+
+from decentra.config import PeerConfig
+from decentra.errors import ConfigError
+from decentra.ids import RunId
+from decentra.invite import Invite
+from decentra.output_folder import LIST_FILE, SCRATCH_PREFIX, OutputFolder
+from decentra.runs.state import claim_state_dir
+from tests.unit.pretrained import pretrained
+
+
+def write(folder: Path, files: Mapping[str, str]) -> None:
+    for name, text in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(text)
+
+
+def contents(folder: Path) -> dict[str, str]:
+    paths = [path for path in folder.rglob("*") if path.is_file() and path.name != LIST_FILE]
+    return {path.relative_to(folder).as_posix(): path.read_text() for path in paths}
+
+
+def pull(target: Path, files: Mapping[str, str]) -> None:
+    with OutputFolder(target, "pull").replacing() as draft:
+        write(draft, files)
+
+
+def test_a_second_pull_replaces_only_its_own_files(tmp_path: Path) -> None:
+    pull(tmp_path, {"adapter_config.json": "1", "base/config.json": "1", "old/a": "1"})
+    own = {"base/notes.txt": "mine", "other.safetensors": "mine"}
+    write(tmp_path, own)
+    pull(tmp_path, {"config.json": "2"})
+    assert contents(tmp_path) == own | {"config.json": "2"}
+    assert not (tmp_path / "old").exists()
+
+
+@pytest.mark.parametrize("name", ["README.md", "LICENSE", "base", "config.json/diary.txt"])
+def test_a_file_of_the_user_in_the_way_stops_the_pull(name: str, tmp_path: Path) -> None:
+    pull(tmp_path, {"README.md": "1", "model.safetensors": "1"})
+    write(tmp_path, {name: "mine"})
+    before = contents(tmp_path)
+    with pytest.raises(ConfigError, match="is in the way"):
+        pull(tmp_path, dict.fromkeys(["README.md", "LICENSE", "base/a", "config.json"], "2"))
+    assert contents(tmp_path) == before
+
+
+def test_links_and_forged_lists_do_not_lead_out_of_the_folder(tmp_path: Path) -> None:
+    write(tmp_path, {"outside/diary.txt": "mine"})
+    diary = tmp_path / "outside/diary.txt"
+    target = tmp_path / "model"
+    target.mkdir()
+    (target / "base").symlink_to(diary.parent)
+    names = ["../outside/diary.txt", "base/diary.txt", str(diary)]
+    files = [[name, diary.stat().st_size, diary.stat().st_mtime_ns] for name in names]
+    (target / LIST_FILE).write_text(json.dumps({"command": "pull", "files": files}))
+    with pytest.raises(ConfigError, match="is in the way"):
+        pull(target, {"base/diary.txt": "theirs"})
+    pull(target, {"config.json": "1"})
+    assert diary.read_text() == "mine"
+
+
+def test_an_interrupted_pull_changes_nothing(tmp_path: Path) -> None:
+    (tmp_path / f"{SCRATCH_PREFIX}of-a-killed-pull").mkdir()
+    pull(tmp_path, {"config.json": "1"})
+    with suppress(KeyboardInterrupt), OutputFolder(tmp_path, "pull").replacing() as draft:
+        write(draft, {"config.json": "half"})
+        raise KeyboardInterrupt
+    assert contents(tmp_path) == {"config.json": "1"}
+
+
+def test_a_file_is_no_place_for_a_model(tmp_path: Path) -> None:
+    write(tmp_path, {"notes": "mine"})
+    with pytest.raises(ConfigError, match="is a file"):
+        OutputFolder(tmp_path / "notes", "pull")
+
+
+def test_a_second_demo_keeps_what_the_user_added(tmp_path: Path) -> None:
+    with OutputFolder(tmp_path, "demo").writing(["model"]):
+        write(tmp_path, {"model/config.json": "1", "notes.txt": "written meanwhile"})
+    with pytest.raises(ConfigError, match="not empty"):
+        OutputFolder(tmp_path, "pull")
+    with OutputFolder(tmp_path, "demo").writing(["model"]):
+        assert contents(tmp_path) == {"notes.txt": "written meanwhile"}
+    write(tmp_path, {"model/mine.safetensors": "mine"})
+    decentra("demo", "--dir", str(tmp_path)).refused(2, "mine.safetensors is in the way")
+
+
+def test_commands_leave_a_folder_of_the_user_alone(tmp_path: Path) -> None:
+    model = str(pretrained(tmp_path / "model"))
+    invite = Invite(RunId("a" * 64), bytes(32), (), ("127.0.0.1:1",), b"token").encode()
+    own = {"config.json": "mine", "blobs/a": "mine", "host/blobs/a": "mine", "lock": "mine"}
+    work = tmp_path / "work"
+    write(work, own)
+    for command in (
+        ("pull", invite, str(work)),
+        ("demo", "--dir", str(work)),
+        ("init", str(work)),
+        ("keep", invite, "--wait", "0", "--dir", str(work)),
+        ("model", "slice", model, str(work), "--layers", "1"),
+        ("model", "upcycle", model, str(work)),
+        ("model", "merge", str(work), model, model),
+    ):
+        decentra(*command).refused(2, str(work))
+        assert contents(work) == own, command
+
+
+def test_a_peer_returns_to_its_state_directory(tmp_path: Path) -> None:
+    config = PeerConfig(dir=tmp_path)
+    claim_state_dir(RunId("a" * 64), config)
+    write(tmp_path, {"state": "1"})
+    assert claim_state_dir(RunId("b" * 64), config) == tmp_path
