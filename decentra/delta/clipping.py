@@ -5,7 +5,7 @@ trainer's. Bounding each factor by itself is not enough: twice the weight and tw
 outweigh three honest peers. So the weight is lowered until the product is at most
 
     2      if the delta agrees with the others about as well as they agree with each other,
-    1      if it is unrelated to theirs,
+    1      if it is unrelated to theirs, or the reminder of a peer that has finished,
     1 / 2  if it opposes them.
 
 No delta is dropped, so an honest peer with other data is still heard. A median needs three
@@ -231,10 +231,10 @@ def _has_direction(delta: Weighted, part: _Measured) -> bool:
 
 
 def _influence_caps(
-    peers: Collection[PeerId], cosine_sums: Mapping[PeerId, float]
+    deltas: Mapping[PeerId, Weighted], cosine_sums: Mapping[PeerId, float]
 ) -> dict[PeerId, float]:
     """Returns the most influence that each delta may have, by its agreement with the others."""
-    caps = dict.fromkeys(peers, MAX_INFLUENCE)
+    caps = {peer: 1.0 if delta.is_reminder else MAX_INFLUENCE for peer, delta in deltas.items()}
     num_others = len(cosine_sums) - 1
     if num_others < 1:
         return caps

@@ -106,7 +106,8 @@ def describe_clipping(snap: Mapping[str, Any]) -> str:
         return ""
     return (
         f"Recent deltas were clipped: {', '.join(peers[:MAX_NAMED_OWNERS])}. "
-        "Such a peer is much faster than the others, pulls against them, or sends false deltas."
+        "Such a peer is much faster than the others, pulls against them, or sends false deltas. "
+        "A run with outer.merge = 'mean' clips nothing."
     )
 
 

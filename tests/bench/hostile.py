@@ -8,8 +8,9 @@ fragments from the first step on. Each figure is the held-out loss over that of 
 as the mean over the seeds.
 
 worst_over_honest   the worst of the attacks in `tests.attacks`; baseline: three honest peers
-clipping_cost       the worst of four honest peers with the same text, with a text each, and with
-                    batches of 4, 8, 8 and 16; baseline: `outer.merge = "mean"`
+clipping_cost       the worst of four honest peers with the same text, with a text each, with
+                    batches of 4, 8, 8 and 16, and with a text each of which one finishes half-way;
+                    baseline: `outer.merge = "mean"`
 fast_peer_cost      four honest peers, one of which makes ten times the steps; the same baseline
 robust_over_honest  three hostile peers of eight with `outer.merge = "robust"`; baseline: five
 """
@@ -32,6 +33,9 @@ from decentra.config import Manifest, PeerConfig, parse_config
 from decentra.data.domains import embedded_domain
 from decentra.data.windows import source_for
 from decentra.delta.clipping import Weighted
+from decentra.delta.flat import gather
+from decentra.delta.packet import decode_packet, encode_packet
+from decentra.delta.reduce import codec_of_deltas
 from decentra.ids import FragmentId, PeerId
 from decentra.models.evaluate import evaluate
 from tests.attacks import ATTACKS, Attack
@@ -58,6 +62,7 @@ class Peer:
     domain: str | None = None  # None: all texts
     batch_size: int = 8
     speed: int = 1
+    num_rounds: int = NUM_ROUNDS  # after these it sends reminders
     attack: Attack | None = None
 
 
@@ -81,11 +86,16 @@ class LabPeer(Member):
         self.batch_size = peer.batch_size
         self._spec = peer
         self._honest: dict[FragmentId, Weighted | None] = {}
+        self._is_finished = False
 
     def train(self, num_steps: int) -> None:
-        super().train(self._spec.speed * num_steps)
+        if not self._is_finished:
+            super().train(self._spec.speed * num_steps)
 
     def offer(self, fragment: FragmentId, weights_N: Tensor, number: int) -> Weighted | None:
+        self._is_finished = number >= self._spec.num_rounds
+        if self._is_finished:
+            return self._reminder(fragment, weights_N)
         honest = super().offer(fragment, weights_N, number)
         self._honest[fragment] = honest
         if honest is None or self._spec.attack is None:
@@ -95,7 +105,15 @@ class LabPeer(Member):
     def apply(
         self, fragment: FragmentId, update_N: Tensor, own: Weighted | None, step_share: float = 1.0
     ) -> None:
-        super().apply(fragment, update_N, self._honest[fragment], step_share)
+        if not self._is_finished:
+            super().apply(fragment, update_N, self._honest[fragment], step_share)
+
+    def _reminder(self, fragment: FragmentId, weights_N: Tensor) -> Weighted:
+        """Returns the way back to its last weights, as `Progress.encode` does."""
+        layout = self.progress[fragment].fragment
+        way_back_N = gather(self.parameters, layout) - weights_N
+        packet = encode_packet(layout, way_back_N, codec_of_deltas(layout, self.manifest))
+        return Weighted(decode_packet(packet, layout), self._honest[fragment].tokens, True)
 
 
 def held_out_loss(setting: Setting, seed: int) -> float:
@@ -136,6 +154,9 @@ def comparisons(group: str) -> dict[str, tuple[Setting, Setting]]:
         "the same text": Setting(honest * 4),
         "a text each": Setting(tuple(Peer(domain) for domain in DOMAINS)),
         "unequal batches": Setting(tuple(Peer(batch_size=size) for size in (4, 8, 8, 16))),
+        "one finishes early": Setting(
+            (Peer(DOMAINS[0], num_rounds=NUM_ROUNDS // 2), *map(Peer, DOMAINS[1:]))
+        ),
     }
     if group == "fast":
         settings = {"one ten times as fast": Setting((Peer(speed=10), *honest * 3), num_rounds=24)}
