@@ -4,19 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from functools import lru_cache
-from typing import NewType
+from typing import Annotated, NewType
 
+from annotated_types import MaxLen
 from blake3 import blake3
 
 Buffer = bytes | bytearray | memoryview
-RunId = NewType("RunId", str)  # digest of the genesis manifest
-PeerId = NewType("PeerId", str)  # libp2p peer id in base58; it encodes the Ed25519 public key
+_Id = Annotated[str, MaxLen(64)]  # checked wherever a message is parsed
+RunId = NewType("RunId", _Id)  # digest of the genesis manifest
+PeerId = NewType("PeerId", _Id)  # libp2p peer id in base58; it encodes the Ed25519 public key
 # hex blake3 of a blob: three to five times as fast as sha256, and all weights are hashed in every
 # round
-Digest = NewType("Digest", str)
+Digest = NewType("Digest", _Id)
 # "trunk" | "router" | "expert.3" | "expert.8.15", which is experts 8 to 15
-ModuleId = NewType("ModuleId", str)
-FragmentId = NewType("FragmentId", str)  # "<module>/<index>", for example "expert.3/0"
+ModuleId = NewType("ModuleId", _Id)
+FragmentId = NewType("FragmentId", _Id)  # "<module>/<index>", for example "expert.3/0"
 
 TRUNK = ModuleId("trunk")
 ROUTER = ModuleId("router")

@@ -29,6 +29,7 @@ _CHECKSUM_BYTES = 6
 _BETWEEN = re.compile(r"[^A-Za-z0-9_-]+")  # line breaks and quotation marks of programs for mail
 _PREFIX = re.compile(r"\s*".join(PREFIX))  # a mail program may wrap it
 _ANY_PREFIX = re.compile(r"decentra([0-9]{1,4})_")
+_IN_TEXT = re.compile(r"decentra[0-9]{1,4}_[A-Za-z0-9_-]{40,}")
 
 
 @dataclass(frozen=True)
@@ -64,6 +65,11 @@ def is_invite(text: str) -> bool:
     return _ANY_PREFIX.search(text) is not None and not os.path.exists(
         os.path.expanduser(text.strip())
     )
+
+
+def without_invites(text: str) -> str:
+    """Returns the text with three stars in place of each invite, for logs and error messages."""
+    return _IN_TEXT.sub("***", text)
 
 
 def parse_invite(text: str) -> Invite:

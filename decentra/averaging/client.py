@@ -16,6 +16,7 @@ from google.protobuf.message import Message
 from decentra.averaging import rpc
 from decentra.averaging.link import Link, open_link
 from decentra.averaging.mapping import calling, ending_of
+from decentra.averaging.service import together
 from decentra.averaging.tunnel import Tunnel
 from decentra.config import Manifest
 from decentra.errors import (
@@ -34,10 +35,17 @@ from decentra.protocol.log import Counts
 from decentra.wire import limits
 from decentra.wire.convert import dump, parse
 from decentra.wire.frames import frames
-from decentra.wire.trust import Command, Join, Reach, TrustChain, pack_credentials
+from decentra.wire.trust import (
+    Command,
+    Join,
+    Ownership,
+    Reach,
+    TrustChain,
+    pack_credentials,
+    seal_paper,
+)
 
 CLOSE_S = 1.0
-MAX_TIME_S = 253_402_300_800.0  # the year 10000, which no calendar here knows
 
 
 class GrpcSession:
@@ -145,6 +153,7 @@ class AveragingClient:
         # what this member shows at every door; empty before ``join``
         self.credentials = credentials
         self._trust, self._key, self._token, self._wall = trust, key, token, wall
+        self._ownership = b"" if key is None else seal_paper(key, trust.run_id, Ownership())
         self._link: Link | None = None
         self._session: GrpcSession | None = None
         self._lock = asyncio.Lock()
@@ -218,33 +227,24 @@ class AveragingClient:
                 await link.call("Restore", dump(pb.Frame(lines=lines)), self._papers),
             ).number
 
-    async def status(self) -> tuple[SwarmView, Counts]:
-        """The members, and counts, as the service sees them. Raises Refused, Unreachable,
-        IntegrityError.
+    async def status(self, *, with_figures: bool = True) -> tuple[SwarmView, Counts]:
+        """The members, and counts, as the service sees them; see ``Service.status``. Raises Refused,
+        Unreachable, IntegrityError.
         """
-        found = {type(one): one for one in await self._read("ReadStatus", pb.Empty())}
-        try:
-            return found[SwarmView], found[Counts]
-        except KeyError as missing:
+        messages = await self._read(
+            "ReadStatus", pb.StatusRequest(without_figures=not with_figures)
+        )
+        views = [message for message in messages if isinstance(message, SwarmView)]
+        if not views or not isinstance(messages[-1], Counts):
             raise RejectedPayload(
-                "malformed", f"expected a status with {missing}", peer="the averaging service"
-            ) from None
+                "malformed", "expected members and counts", peer="the averaging service"
+            )
+        return together(views), messages[-1]
 
     async def progress(self) -> list[Progress]:
         """Each member's steps and losses over time. Raises Refused, Unreachable, RejectedPayload."""
-        told = [
-            one for one in await self._read("ReadProgress", pb.Empty()) if isinstance(one, Progress)
-        ]
-        if not all(
-            one.points and all(0 <= point.time_s < MAX_TIME_S for point in one.points)
-            for one in told
-        ):
-            raise RejectedPayload(
-                "malformed",
-                "expected points between the years 1970 and 9999",
-                peer="the averaging service",
-            )
-        return told
+        messages = await self._read("ReadProgress", pb.Empty())
+        return [message for message in messages if isinstance(message, Progress)]
 
     async def log(self, after: int = 0, limit: int = 1000) -> list[bytes]:
         """At most ``limit`` lines of the log after number ``after`` (0: from the first). Raises
@@ -271,8 +271,13 @@ class AveragingClient:
         """A byte stream to the host's keeper. Raises Refused, Unreachable."""
         async with self._using() as link:
             call = rpc.multicallable(link.channel, "Tunnel")(metadata=self._papers)
-            with calling(link.address, call):
-                await call.write(dump(pb.Frame(hello=link.seal(self._key, Reach()))))
+            try:
+                # it waits while the link has too many streams; a new link has none
+                async with asyncio.timeout(rpc.WRITE_S + rpc.CALL_S):
+                    with calling(link.address, call):
+                        await call.write(dump(pb.Frame(hello=link.seal(self._key, Reach()))))
+            except TimeoutError:
+                raise Unreachable(f"the host at {link.address} opened no tunnel in time") from None
             return Tunnel(call.read, call.write, call.cancel)
 
     async def close(self) -> None:
@@ -306,4 +311,4 @@ class AveragingClient:
 
     @property
     def _papers(self) -> rpc.Metadata:
-        return rpc.metadata_of(self.credentials, self._token)
+        return rpc.metadata_of(self.credentials, self._token, self._ownership)

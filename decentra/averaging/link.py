@@ -28,6 +28,7 @@ from decentra.errors import (
 from decentra.identity import Keypair
 from decentra.ids import RunId
 from decentra.pb import averaging_pb2 as pb
+from decentra.protocol.bounds import MAX_TIME_S
 from decentra.wire import limits
 from decentra.wire.convert import dump, parse
 from decentra.wire.frames import parse_service_frame
@@ -141,6 +142,11 @@ async def _check_service(
     if certificate.tls_fingerprint != fingerprint:
         raise IntegrityError(
             f"the TLS certificate at {address} is not that of the run's service: the connection is intercepted"
+        )
+    if not 0 <= reply.server_time_s <= MAX_TIME_S:
+        raise IntegrityError(
+            f"expected a Unix time from the averaging service at {address}, "
+            f"got {reply.server_time_s}; check its clock"
         )
     offset_s = reply.server_time_s - (asked_s + now_s) / 2
     return Link(address, channel, trust.run_id, certificate, signed_certificate, offset_s, wall)

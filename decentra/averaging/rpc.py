@@ -30,6 +30,7 @@ PROTOCOL_KEY, CREDENTIALS_KEY, TOKEN_KEY = (
     "decentra-credentials-bin",
     "decentra-token-bin",
 )
+OWNERSHIP_KEY = "decentra-ownership-bin"
 # the answer to a member that may greet: one refused while it writes would only see a broken stream
 OPEN_KEY = "decentra-open"
 
@@ -125,9 +126,9 @@ def with_signer(statement: bytes, signer: bytes) -> bytes:
     return dump(parsed)
 
 
-def metadata_of(credentials: bytes = b"", token: bytes = b"") -> Metadata:
+def metadata_of(credentials: bytes = b"", token: bytes = b"", ownership: bytes = b"") -> Metadata:
     """Metadata of a call; empty papers are left out."""
-    papers = ((CREDENTIALS_KEY, credentials), (TOKEN_KEY, token))
+    papers = ((CREDENTIALS_KEY, credentials), (TOKEN_KEY, token), (OWNERSHIP_KEY, ownership))
     return (
         (PROTOCOL_KEY, str(limits.PROTOCOL_VERSION)),
         *((key, value) for key, value in papers if value),

@@ -9,7 +9,7 @@ import traceback
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 from weakref import WeakSet
 
@@ -18,13 +18,12 @@ from google.protobuf.message import Message
 
 from decentra.averaging import rpc
 from decentra.averaging.mapping import answering
-from decentra.averaging.service import Mailbox, Service
+from decentra.averaging.service import Mailbox, Service, in_parts
 from decentra.averaging.ticket import TicketChecker
 from decentra.averaging.tls import ServerTls
 from decentra.averaging.tunnel import Tunnel
 from decentra.errors import (
     ConfigError,
-    Expired,
     PortTaken,
     Refused,
     RejectedPayload,
@@ -42,13 +41,14 @@ from decentra.wire import limits
 from decentra.wire.convert import dump, parse
 from decentra.wire.frames import frames, parse_member_frame
 from decentra.wire.listener import Connection, Listener, bind
-from decentra.wire.trust import Admission, Command, Join, Reach, TrustChain, seal_paper
+from decentra.wire.trust import Admission, Command, Join, Ownership, Reach, TrustChain, seal_paper
 
 Metadata = dict[str, Any]
 
 PAUSE_S, USUAL_BYTES = 0.002, 2048  # after a frame of a member; a longer one counts as several
 MAX_MALFORMED = 20  # in one stream, before it is ended
 GRACE_S = 0.2  # for calls that are under way when the server closes
+ANY_USES = 1 << 30
 PAGE = 256  # lines of the log in a frame
 # Connections without a ticket. Honest ones only come to learn that this is another run or version.
 MAX_STRANGERS = 16
@@ -96,7 +96,7 @@ class AveragingServer:
         identity.chain.revoked = service.coordinator.revoked
         self.tunnel: Callable[[PeerId, Tunnel], Awaitable[None]] | None = None
         self._newest: tuple[list[Any], list[bytes]] = ([], [])  # frames
-        self._tunnels = Counter[PeerId]()
+        self._tunnels = Counter[str]()
         self._servers: list[Any] = []
         self._listener: Listener | None = None
         self._streams: WeakSet[Any] = WeakSet()  # their tasks
@@ -173,19 +173,22 @@ class AveragingServer:
     async def _join(self, data: bytes, metadata: Metadata, context: Any) -> Message:
         chain = self.identity.chain
         join, peer = chain.open(Join, data, None, self.service.wall())
-        was_member = chain.was_admitted(metadata.get(rpc.CREDENTIALS_KEY, b""), peer, join.role)
-        if (
-            not (was_member and join.is_returning)
-            or self.service.coordinator.known(peer) is not None
-        ):
-            await self.service.join(
-                peer, join.role, join.process, join.name, *self._check_invite(join, was_member)
-            )
+        earlier = chain.earlier_admission(metadata.get(rpc.CREDENTIALS_KEY, b""), peer)
+        is_known = self.service.coordinator.known(peer) is not None
+        if earlier is not None and earlier.role is join.role:
+            # it needs no valid invite any more, and stays bound to the one that it came with
+            chain.check_credentials(metadata[rpc.CREDENTIALS_KEY], peer)
+            token: str | None = earlier.token
+            if is_known or not join.is_returning:
+                await self.service.join(peer, join.role, join.process, join.name, token, ANY_USES)
+        else:
+            token, most_uses = self._check_invite(join)
+            await self.service.join(peer, join.role, join.process, join.name, token, most_uses)
+        member = self.service.coordinator.known(peer)
+        admission = Admission(peer, join.role, (token or "") if member is None else member.token)
         self._admit(context, f"peer {peer}")
         return pb.JoinReply(
-            admission=seal_paper(
-                self.identity.service_key, chain.run_id, Admission(peer, join.role)
-            )
+            admission=seal_paper(self.identity.service_key, chain.run_id, admission)
         )
 
     async def _command(self, data: bytes, _metadata: Metadata, context: Any) -> Message:
@@ -212,10 +215,9 @@ class AveragingServer:
 
     async def _read_status(self, metadata: Metadata, context: Any) -> None:
         self._check_reader(metadata)
-        await _read_request(context)
-        swarm, counts = await self.service.status()
-        # the next run's invite lets in, and is for members here
-        await self._write(context, [replace(swarm, next_run=""), counts])
+        request = parse(pb.StatusRequest, await _read_request(context))
+        swarm, counts = await self.service.status(with_figures=not request.without_figures)
+        await self._write(context, [*in_parts([swarm]), counts])
 
     async def _restore(self, data: bytes, metadata: Metadata, _context: Any) -> Message:
         if not self._check_reader(metadata):
@@ -287,19 +289,21 @@ class AveragingServer:
         """Credentials alone are not enough: members show theirs to each other."""
         chain = self.identity.chain
         _, peer = chain.open(Reach, await self._first(context), None, self.service.wall())
-        chain.check_credentials(metadata.get(rpc.CREDENTIALS_KEY, b""), peer)
+        admission = chain.check_credentials(metadata.get(rpc.CREDENTIALS_KEY, b""), peer)
         self._admit(context, f"peer {peer}")
         if self.tunnel is None:
             raise Unreachable(
                 "this averaging service has no keeper beside it: 'decentra host' has, some seconds after its start"
             )
-        if self._tunnels[peer] >= rpc.MAX_STREAMS_PER_CONNECTION:
+        # an invite admits any number of observers, so they share its tunnels
+        holder = admission.token if admission.role is Role.WATCHER else peer
+        if self._tunnels[holder] >= rpc.MAX_STREAMS_PER_CONNECTION:
             raise Refused("this member has too many tunnels already")
-        self._tunnels[peer] += 1
+        self._tunnels[holder] += 1
         try:
             await self.tunnel(peer, Tunnel(context.read, context.write, lambda: None))
         finally:
-            self._tunnels -= Counter([peer])  # which also forgets who has none
+            self._tunnels -= Counter([holder])  # which also forgets who has none
 
     # ---------------------------------------------------------------- from gRPC to the methods
     # above
@@ -415,7 +419,10 @@ class AveragingServer:
         chain = self.identity.chain
         try:
             if credentials := metadata.get(rpc.CREDENTIALS_KEY, b""):
-                return chain.check_credentials(credentials).role is not Role.WATCHER
+                admission = chain.check_credentials(credentials)
+                # a revoked peer has seen the credentials of all others
+                chain.open(Ownership, metadata.get(rpc.OWNERSHIP_KEY, b""), admission.peer)
+                return admission.role is not Role.WATCHER
         except Refused:
             if not self._is_open:
                 raise
@@ -425,22 +432,17 @@ class AveragingServer:
             chain.check_token(token, self.service.wall())
         return False
 
-    def _check_invite(self, join: Join, was_member: bool) -> tuple[str | None, int]:
-        """The token's id, None without one, and how many may come with it. A member that the
-        service forgot, as it was restored, needs no valid one.
-        """
-        if join.token:
-            try:
-                token = self.identity.chain.check_token(join.token, self.service.wall())
-                if token.role not in (None, join.role):
-                    raise Refused(
-                        f"this invite is for a {token.role}; join as a {token.role} or ask for another invite"
-                    )
-                return token.id, 1 << 30 if was_member else token.uses
-            except Expired:
-                if not was_member:
-                    raise
-        return "" if was_member else None, 1 << 30
+    def _check_invite(self, join: Join) -> tuple[str | None, int]:
+        """The token's id, None without one, and how many may come with it."""
+        if not join.token:
+            return None, ANY_USES
+        token = self.identity.chain.check_token(join.token, self.service.wall())
+        if token.role not in (None, join.role):
+            raise Refused(
+                f"this invite is for a {token.role}; "
+                f"join as a {token.role} or ask for another invite"
+            )
+        return token.id, token.uses
 
 
 async def _read_request(context: Any, timeout_s: float = rpc.CALL_S) -> bytes:

@@ -16,15 +16,17 @@ from typing import Any
 
 from decentra.averaging.journal_sqlite import SqliteJournal
 from decentra.config import Manifest
-from decentra.errors import LogBehind, Refused, Unreachable
+from decentra.errors import ConfigError, LogBehind, Refused, Unreachable
 from decentra.identity import Keypair, is_peer_id
-from decentra.ids import Digest, FragmentId, PeerId, digest_of, is_digest, short
+from decentra.ids import Digest, FragmentId, PeerId, digest_of, short
+from decentra.invite import without_invites
 from decentra.protocol import canonical, log
 from decentra.protocol.coordinator import Coordinator, Order
 from decentra.protocol.events import (
     NO_PEER,
     Again,
     Beat,
+    Counters,
     Hello,
     MemberMessage,
     MemberView,
@@ -35,6 +37,7 @@ from decentra.protocol.events import (
     SwarmView,
 )
 from decentra.protocol.members import Effect, Row, Tell, Write
+from decentra.protocol.names import Kind, Subject, is_invite_id
 from decentra.system import Events, growing
 from decentra.wire.frames import open_line, seal_line
 
@@ -52,6 +55,7 @@ MAX_QUEUED = 1 << 14
 MAX_MISSED = 512  # entries that a member gets one by one; with more it fetches whole weights
 MAX_VIEWS = 64  # in a mailbox; more are joined into one
 PART_MEMBERS = 128
+NEXT_RUN_KEY = "next-run"  # of the row beside the log that has the order to go on in another run
 REVOKED = "the organiser revoked this peer"
 STARTING = "the host has just started; waits for members to come back"
 DISK_FULL = "the host cannot write its log: merges wait until its disk has room"
@@ -109,7 +113,7 @@ class Mailbox:
             found.append(log.Lines(lines))
         found += [
             *self._others.values(),
-            *_parts(self._swarm),
+            *in_parts(self._swarm),
             *([] if self._plan is None else [self._plan]),
         ]
         self._log, self._plan, self._swarm, self._others = [], None, [], {}
@@ -124,7 +128,7 @@ class Mailbox:
         self._wake.set()
 
 
-def _parts(views: Sequence[SwarmView]) -> Iterator[SwarmView]:
+def in_parts(views: Sequence[SwarmView]) -> Iterator[SwarmView]:
     """These views as one, in parts: that of very many members is longer than a message may be."""
     if views:
         view = together(views)
@@ -274,6 +278,7 @@ class Service:
             Plan(self.process),
             (self.coordinator.num_rounds, set(), 0),
         )
+        self.coordinator.next_order = self.journal.row(NEXT_RUN_KEY) or b""
         self.coordinator.secret = secret
         self._expect(lines, now)
         self.events.emit("service-resumed", num_entries=self._log.number, run=self._run)
@@ -294,8 +299,8 @@ class Service:
     def _open(self, sealed: bytes) -> bytes:
         return open_line(self.key.public, self._run, sealed)
 
-    def _recall(self, peer: PeerId) -> Row | None:
-        data = self.journal.row(peer)
+    def _recall(self, key: str) -> Row | None:
+        data = None if key == NEXT_RUN_KEY else self.journal.row(key)
         return None if data is None else canonical.from_bytes(Row, data)
 
     async def run(self) -> None:
@@ -318,7 +323,8 @@ class Service:
             effects += self.coordinator.commit(now)
             if lines := self._lines(effects):
                 rows = (row for one in effects if isinstance(one, Write) for row in one.rows)
-                await self._keep(lines, {row.peer: canonical.to_bytes(row) for row in rows}, before)
+                by_key = {key: canonical.to_bytes(row) for row in rows for key in row.keys}
+                await self._keep(lines, by_key, before)
             num_notified = self._publish(effects, lines)
             for work in batch:
                 if work.done is not None and not work.done.done():
@@ -469,12 +475,22 @@ class Service:
 
     # ------------------------------------------------------------ readers and the organiser
 
-    async def status(self) -> tuple[SwarmView, log.Counts]:
-        """For people and ``pull``: no weights that the log on disk does not name."""
+    async def status(self, *, with_figures: bool = True) -> tuple[SwarmView, log.Counts]:
+        """For people and ``pull``: no weights that the log on disk does not name, and no invite.
+
+        ``with_figures``: also what peers say about themselves, which ``pull`` must not depend on.
+        """
         if self.why_blocked:
-            return self._status()
-        found: tuple[SwarmView, log.Counts] = await self._do(lambda _: [], self._status)
-        return found
+            swarm, counts = self._status()
+        else:
+            swarm, counts = await self._do(lambda _: [], self._status)
+        swarm = replace(swarm, next_run=b"")
+        if with_figures:
+            return swarm, replace(counts, held_out=self.held_out())
+        members = tuple(
+            replace(member, counters=Counters(), addresses=()) for member in swarm.members
+        )
+        return replace(swarm, members=members), counts
 
     def _status(self) -> tuple[SwarmView, log.Counts]:
         one, now = self.coordinator, asyncio.get_running_loop().time()
@@ -485,7 +501,6 @@ class Service:
         return one.swarm(), replace(
             counts,
             contributed=contributed,
-            held_out=self.held_out(),
             why=why,
             clipped=one.clipped_shares(),
         )
@@ -509,23 +524,16 @@ class Service:
             case "next" | "return" if self.coordinator.is_over:
                 raise Refused("the run is over already, and does not change any more")
             case "stop":
-                await self._order(log.Stopping(argument))
-                return f"the run ends: {argument}"
+                why = without_invites(argument)
+                await self._order(log.Stopping(why))
+                return f"the run ends: {why}"
             case "next":
-                await self._order(
-                    log.Over(self.coordinator.stopping or "it goes on as another run", argument)
-                )
-                return "members follow into the next run"
+                return await self._order_next_run(argument)
             case "revoke":
-                subject = self._subject(argument)
-                await self._order(log.Revoked(subject, "the organiser revoked it"))
-                names = sorted(
-                    m.name for m in self.coordinator.members.values() if m.token == subject
-                )
-                return f"revoked {subject}" + (
-                    f", and the members that came with it: {', '.join(names)}" if names else ""
-                )
+                return await self._revoke(Subject.parse(argument))
             case "return":
+                if not argument.isdecimal() or len(argument) > 18:
+                    raise Refused(f"expected the number of an entry, got {argument[:40]!r}")
                 if (found := self.weights_until(int(argument))) is None:
                     raise Unreachable(
                         "the host has just started and still loads its weights; try again in a moment"
@@ -543,25 +551,62 @@ class Service:
     async def _order(self, order: Any) -> None:
         await self._do(partial(self.coordinator.command, order))
 
-    def _subject(self, name: str) -> str:
-        """A token id as it is, or the peer id of a member. Raises Refused."""
-        found = [
-            m.peer
-            for m in self.coordinator.members.values()
-            if name in (m.name, m.peer, short(m.peer))
-        ]
-        is_token = len(name) == 16 and is_digest(name.ljust(64, "0"))
-        if not found and (
-            is_token or is_peer_id(name) or self.coordinator.known(PeerId(name)) is not None
-        ):
-            return name  # readers are on no list
-        if not found:
-            raise Refused(f"no member is called {name!r}; 'decentra status' shows their names")
-        if len(found) > 1:
-            raise Refused(
-                f"{len(found)} members are called {name!r}: {', '.join(map(short, found))}; give one of these ids instead"
+    async def _order_next_run(self, argument: str) -> str:
+        """``argument``: a signed ``trust.NextRun`` in hex. Peers check it; readers never get it."""
+        try:
+            order = bytes.fromhex(argument)
+        except ValueError:
+            raise Refused("expected a signed order to go on in another run") from None
+        try:
+            await self.compute(self.journal.append, (), {NEXT_RUN_KEY: order})
+        except OSError:
+            raise Unreachable(DISK_FULL) from None
+        self.coordinator.next_order = order
+        await self._order(log.Over("it goes on as another run", digest_of(order)))
+        return (
+            "the run is over. Peers without data of their own follow into the next run, and "
+            "those that joined with --follow; the others are told how to"
+        )
+
+    async def _revoke(self, subject: Subject) -> str:
+        if subject.kind is Kind.INVITE:
+            return await self._revoke_invite(subject.value)
+        peer = self._peer_of(subject)
+        member = self.coordinator.known(peer)
+        await self._order(log.Revoked(peer, "the organiser revoked it"))
+        if member is None:
+            return f"revoked the peer {peer}"
+        answer = f"revoked the peer {member.name} ({peer})"
+        if is_invite_id(member.token) and member.token not in self.coordinator.revoked:
+            answer += (
+                ". Whoever has its invite can still read, and join if the invite has places left; "
+                f"revoking invite:{member.token} ends that, and all peers that came with it"
             )
-        return found[0]
+        return answer
+
+    async def _revoke_invite(self, token: str) -> str:
+        if not is_invite_id(token):
+            raise Refused(f"expected the id of an invite, 16 hex digits, got {token[:40]!r}")
+        await self._order(log.Revoked(token, "the organiser revoked it"))
+        names = sorted(m.name for m in self.coordinator.members.values() if m.token == token)
+        answer = f"revoked the invite {token}"
+        return f"{answer}, and the peers that came with it: {', '.join(names)}" if names else answer
+
+    def _peer_of(self, subject: Subject) -> PeerId:
+        """Raises Refused."""
+        if subject.kind is Kind.ID and is_peer_id(subject.value):
+            return PeerId(subject.value)  # observers are on no list
+        names = self.coordinator.names_in_memory() | self.coordinator.names_like(subject.value)
+        try:
+            peer = subject.find(names)
+        except ConfigError as error:
+            raise Refused(str(error)) from None
+        if peer is None:
+            raise Refused(
+                f"no peer has the {subject.kind} {subject.value[:80]!r}; 'decentra status' shows "
+                "their names. For the end of an id write id:END"
+            )
+        return peer
 
     # ------------------------------------------------------------ parts
 

@@ -8,7 +8,9 @@ import codecs
 import errno
 import fcntl
 import gc
+import json
 import os
+import re
 import sys
 import tempfile
 import warnings
@@ -16,9 +18,12 @@ from itertools import pairwise
 
 from decentra.processes import interrupt
 
+HIDDEN_VARIABLE = "DECENTRA_HIDDEN_ARGUMENTS"
+
 
 def main() -> None:
     """Entry point of the process."""
+    hide_invites()
     interrupt.listen()
     codecs.register_error("decentra", in_ascii)
     for stream in filter(None, (sys.stdout, sys.stderr)):
@@ -40,6 +45,29 @@ def main() -> None:
     # last word
     gc.freeze()
     sys.exit(code)
+
+
+def hide_invites() -> None:
+    """Starts this process again without the invites in its arguments, which all users can read.
+
+    They travel in the environment, which only this user can read, and return to ``sys.argv``. So
+    they are not on the command line of the forked sidecar either.
+    """
+    if HIDDEN_VARIABLE in os.environ:
+        hidden = json.loads(os.environ.pop(HIDDEN_VARIABLE))
+        sys.argv[:] = [hidden.get(word, word) for word in sys.argv]
+        return
+    placeholders = {
+        word: f"INVITE-{index}"
+        for index, word in enumerate(sys.argv[1:], 1)
+        if re.search(r"decentra[0-9]{1,4}_", word) and word in sys.orig_argv
+    }
+    if not placeholders:
+        return
+    hidden = {placeholder: word for word, placeholder in placeholders.items()}
+    words = [placeholders.get(word, word) for word in sys.orig_argv[1:]]
+    environment = {**os.environ, HIDDEN_VARIABLE: json.dumps(hidden)}
+    os.execve(sys.executable, [sys.executable, *words], environment)
 
 
 def run() -> int:

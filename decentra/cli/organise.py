@@ -4,6 +4,7 @@ one call out.
 
 from __future__ import annotations
 
+import os
 import socket
 import sys
 from contextlib import suppress
@@ -106,7 +107,12 @@ def host(
         if line is None:
             joining = "run.key is not here: make invites where it is with 'decentra invite'"
         else:
-            joining = f"Others join with this line ({shell('decentra', 'show', run_dir)} prints it again):\n\n{join_line(line, is_brought)}"
+            joining = (
+                f"Whoever has the invite below can take all its {uses} places. For people that you "
+                f"hardly know, make one each: {shell('decentra', 'invite', run_dir)}\n"
+                f"Others join with this line ({shell('decentra', 'show', run_dir)} prints it again):"
+                f"\n\n{join_line(line, is_brought)}"
+            )
         # at once: log lines come between
         print(
             f"\nbootstrap {bootstrap}\naveraging service {service}\n\n{shown}{joining}\n",
@@ -209,8 +215,10 @@ def invite(
         )
     else:
         print(made.encode())
+        revoke_line = shell("decentra", "revoke", run_dir, f"invite:{token_id}")
         print(
-            f"valid for {uses} member{'' if uses == 1 else 's'} and {days:g} days; take it back with: {shell('decentra', 'revoke', run_dir, token_id)}",
+            f"valid for {uses} member{'' if uses == 1 else 's'} and {days:g} days; "
+            f"take it back with: {revoke_line}",
             file=sys.stderr,
         )
 
@@ -245,18 +253,22 @@ def revoke(
     subject: Annotated[
         str,
         typer.Argument(
-            help="an invite or a file with it, its token id, or a member's name or peer id"
+            help="name:NAME, id:PEER or invite:ID; also an invite, a file with it, "
+            "a whole id or a name alone"
         ),
     ],
     service: ServiceOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Take back an invite or a peer's admission."""
-    if is_invite(subject) or Path(subject).is_file():
-        from decentra.wire.trust import token_of
+    """Take back a peer's admission, or an invite and all peers and observers that came with it."""
+    from decentra.protocol.names import Kind, Subject
+    from decentra.wire.trust import token_of
 
-        subject = token_of(invite_of(subject)).id
-    _say(_command(run_dir, "revoke", subject, service), as_json)
+    meant = Subject.parse(subject)
+    is_plain = meant.kind is Kind.NAME and not subject.startswith("name:")
+    if is_plain and (is_invite(subject) or os.path.isfile(subject)):
+        meant = Subject(Kind.INVITE, token_of(invite_of(subject)).id)
+    _say(_command(run_dir, "revoke", str(meant), service), as_json)
 
 
 @app.command()
@@ -268,7 +280,9 @@ def stop(
     next_run: Annotated[
         str | None,
         typer.Option(
-            "--next", help="the run that this one goes on as, its folder or invite: members follow"
+            "--next",
+            help="the run that this one goes on as, its folder or invite; "
+            "peers with own data follow only if they joined with --follow",
         ),
     ] = None,
     service: ServiceOpt = None,
@@ -277,8 +291,15 @@ def stop(
     """End the run: members exchange once more, then leave."""
     if next_run is None:
         _say(_command(run_dir, "stop", why, service), as_json)
-    else:
-        _say(_command(run_dir, "next", invite_of(next_run).encode(), service), as_json)
+        return
+    from decentra.runs.rundir import RunDir
+    from decentra.wire.trust import NextRun, seal_paper
+
+    run = RunDir(run_dir)
+    order = seal_paper(
+        run.run_key(), run.manifest().run_id(), NextRun(invite_of(next_run).encode())
+    )
+    _say(_command(run_dir, "next", order.hex(), service), as_json)
 
 
 @app.command()
@@ -290,7 +311,9 @@ def rollback(
     before: Annotated[
         str | None,
         typer.Option(
-            "--before", help="as it was before this member's first delta counted", metavar="PEER"
+            "--before",
+            help="as it was before this member's first delta counted; NAME or id:ID",
+            metavar="PEER",
         ),
     ] = None,
     service: ServiceOpt = None,

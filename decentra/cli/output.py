@@ -9,6 +9,7 @@ import sys
 from typing import Any
 
 from decentra.errors import DecentraError, ExitCode
+from decentra.invite import without_invites
 
 
 def print_json(value: dict[str, Any]) -> None:
@@ -26,6 +27,7 @@ def fail(error: DecentraError | OSError, *, as_json: bool = False) -> int:
         if error.filename
         else str(error)
     )
+    text = without_invites(text)  # an error may quote an argument
     # Errors quote files and messages of others, which may hold escapes for the terminal.
     text = "".join(char if char.isprintable() or char in "\n\t" else "?" for char in text)
     print(f"decentra: {text}", file=sys.stderr, flush=True)

@@ -32,10 +32,11 @@ from decentra.modular.layout import Fragment, Layout, unpack_layout
 from decentra.output_folder import OutputFolder
 from decentra.processes.access import patiently
 from decentra.protocol import log
+from decentra.protocol.events import Role
 from decentra.protocol.log import Standing
+from decentra.protocol.names import Subject
 from decentra.protocol.removal import Removal, plan_removal
 from decentra.status.averaged import NUM_LINES, mean_of_last, state_of, updates_before
-from decentra.status.reading import fetch_status
 from decentra.training.announced import max_weights_bytes
 from decentra.training.fetch import PATIENCE_S, Reader, fetch_model, reading
 from decentra.training.results import Trained, write_merged_mixture, write_mixture, write_pretrained
@@ -58,7 +59,7 @@ async def pull(
         target: A folder that is new or empty, or that an earlier pull wrote.
         is_merged: Write one whole model instead of an adapter.
         is_last: Take the newest weights. A run that pretrains otherwise gives the mean of the last.
-        member: Take the version of this peer.
+        member: Take the version of this peer, given by its name or id.
         is_whole: Also write the versions of all peers.
         without: Peers whose experts are set back to those of the base model.
 
@@ -89,7 +90,8 @@ async def pull(
             if manifest.recipe == "pretrain" and not is_last:
                 num_averaged = await _average(run, layout, vectors, standings)
             if member is not None:
-                changes = await _changes(run, layout, standings, versions[member])
+                (chosen,) = versions.values()
+                changes = await _changes(run, layout, standings, chosen)
                 for fragment, change_N in changes.items():
                     vectors[fragment].add_(change_N)
             if without:
@@ -164,7 +166,7 @@ async def _set_back(
     run: Reader, layout: Layout, vectors: dict[FragmentId, Tensor], names: Sequence[str]
 ) -> Removal:
     """Gives the experts of these peers the weights with which the run began."""
-    swarm, _ = await run.client.status()
+    swarm, _ = await run.client.status(with_figures=False)
     removal = plan_removal(
         swarm.shares, names, has_shared_weights=run.manifest.model.size.logged_dense > 0
     )
@@ -190,12 +192,12 @@ async def _trained(run: Reader, folder: Path, state: Mapping[str, Tensor]) -> Tr
 
 
 async def _lineage(run: Reader, about: Mapping[str, Any]) -> dict[str, Any]:
-    _, status = await fetch_status(run.client, run.manifest)
+    swarm, counts = await run.client.status(with_figures=False)
     of_run = {
         "id": run.manifest.run_id(),
         "name": run.manifest.name,
-        "num_members": sum(member["role"] == "trainer" for member in status["members"]),
-        "num_tokens": status["num_tokens"],
+        "num_members": sum(member.role is Role.TRAINER for member in swarm.members),
+        "num_tokens": log.num_tokens(counts.standings),
     }
     return {"made_by": "swarm", "run": of_run | dict(about)}
 
@@ -231,12 +233,22 @@ async def _write_merged(invite: Invite, folder: Path, trained: Trained) -> None:
 
 
 async def _versions(run: Reader, member: str | None) -> dict[str, Version]:
-    """Those that the host has. Raises ConfigError where it lacks the one of ``member``."""
-    found = await run.versions()
-    if member is not None and member not in found:
-        here = f"it has those of {', '.join(found) or 'no member'}; members that train experts or an adapter hand in theirs when they leave"
-        raise ConfigError(f"the host has no version of {member}: {here}")
-    return found
+    """Returns the versions that the host has by name; with `member`, only that peer's.
+
+    Raises ConfigError where the host lacks that one.
+    """
+    versions = await run.versions()
+    names = {peer: version.name for peer, version in versions.items()}
+    if member is None:
+        return {version.name: version for version in versions.values()}
+    peer = Subject.parse(member).find(names)
+    if peer is None:
+        raise ConfigError(
+            f"the host has no version of {member}: it has those of "
+            f"{', '.join(names.values()) or 'no member'}; members that train experts or an adapter "
+            "hand in theirs when they leave"
+        )
+    return {names[peer]: versions[peer]}
 
 
 async def _changes(
@@ -289,7 +301,9 @@ async def _newest(run: Reader, fragment: Fragment) -> tuple[Tensor, Standing]:
 
     async def ask() -> tuple[bytes, Standing]:
         standing = next(
-            one for one in (await run.client.status())[1].standings if one.fragment == fragment.id
+            one
+            for one in (await run.client.status(with_figures=False))[1].standings
+            if one.fragment == fragment.id
         )
         return await run.host.fetch(
             Get(standing.weights, fragment.id), 4 * fragment.num_elements
@@ -329,7 +343,7 @@ async def _last_rounds(run: Reader) -> None:
     """Wait for the end of a run that is ending, so that the model has its last rounds."""
     deadline, is_said = time.monotonic() + PATIENCE_S, False
     while time.monotonic() < deadline:
-        swarm, _ = await run.client.status()
+        swarm, _ = await run.client.status(with_figures=False)
         if not swarm.is_stopping or swarm.is_over:
             return
         if not is_said:

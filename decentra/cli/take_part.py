@@ -126,6 +126,13 @@ def join(
     min_members: Annotated[
         int | None, typer.Option(min=1, help="wait for this number of members before training")
     ] = None,
+    follow: Annotated[
+        bool,
+        typer.Option(
+            "--follow",
+            help="if the organiser goes on in another run, train on your --data there as well",
+        ),
+    ] = False,
     attach: Annotated[
         str | None,
         typer.Option(
@@ -171,7 +178,7 @@ def join(
             log_few_lines(claim_state_dir(line.run_id, peer) / LOG_FILE)
 
     if attach is None:
-        _train(invite, peer, outbound_only, patience_s, as_json, log)
+        _train(invite, peer, outbound_only, patience_s, as_json, follow, log)
         return
     from decentra.processes.member import telling
 
@@ -188,6 +195,7 @@ def _train(
     outbound_only: bool,
     patience_s: float,
     as_json: bool,
+    may_follow: bool,
     log: Callable[[Any], None],
 ) -> None:
     """This process trains, the one beside it exchanges."""
@@ -207,7 +215,13 @@ def _train(
         return 0
 
     train.run(
-        invite, line, peer, member, lambda manifest: _check_options(manifest, peer), as_json=as_json
+        invite,
+        line,
+        peer,
+        member,
+        lambda manifest: _check_options(manifest, peer),
+        as_json=as_json,
+        may_follow=may_follow,
     )
 
 
@@ -280,6 +294,8 @@ def keep(
     }
     result = _take_part(invite_of(invite), _peer_config(config, given), False, patience_s)
     print_json(result) if as_json else print(_thanks(result), file=sys.stderr)
+    if next_invite := result["next_invite_file"]:
+        print(f"the run goes on as another one; its invite is in {next_invite}", file=sys.stderr)
 
 
 def _thanks(result: dict[str, Any]) -> str:

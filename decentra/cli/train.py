@@ -11,7 +11,7 @@ import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import redirect_stdout
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import torch
 
@@ -21,6 +21,7 @@ from decentra.errors import ConfigError, DecentraError, ExitCode
 from decentra.processes import interrupt
 from decentra.runs.state import expected_share_size
 from decentra.swarm.beside import MemberProcess, processes, shared_memory
+from decentra.system import shell
 from decentra.training.folder import fetched_model
 
 if TYPE_CHECKING:
@@ -112,9 +113,10 @@ def run(
     check: Callable[[Manifest], None],
     *,
     as_json: bool,
+    may_follow: bool,
 ) -> None:
     """Train until the run is over or Ctrl-C. ``check`` raises ConfigError where the options are not
-    for this run. Raises DecentraError.
+    for this run. ``may_follow``: the user's data may go into a next run. Raises DecentraError.
     """
     began_s, (socket_, memory, process) = time.monotonic(), fork_member(member)
     beside = processes[invite, peer.name or "peer"] = MemberProcess(socket_, memory, process)
@@ -145,10 +147,16 @@ def run(
         beside.close(5.0)
     if not swarm.result and not stopping.why:
         raise _ended(swarm.why, swarm.exit_code)
-    if (next_run := swarm.result.get("next_run")) and not stopping.why:
-        print("the run goes on as another one; this member follows", file=sys.stderr, flush=True)
-        words = [next_run if word == invite else word for word in sys.argv[1:]]
-        os.execv(sys.executable, [sys.executable, "-P", "-m", "decentra.cli.main", *words])
+    next_invite_file = swarm.result.get("next_invite_file")
+    if next_invite_file and not stopping.why:
+        if may_follow or not peer.data:
+            _join_instead(invite, next_invite_file)
+        print(
+            "the run goes on as another one, which may have other rules and peers. Your data goes "
+            f"there only with --follow. Look at it with {shell('decentra', 'show', next_invite_file)}"
+            ", and give that file to 'decentra join' to take part",
+            file=sys.stderr,
+        )
     measured = {"shared_loss": swarm.shared_loss, "first_loss": swarm.first_loss}
     if None not in measured.values() and not as_json:
         losses_said = f"{swarm.shared_loss:.3f}, {swarm.first_loss:.3f} at first"
@@ -174,6 +182,13 @@ def run(
             f"left after {num_steps} steps in {seconds:.0f} s: {why}. 'decentra pull INVITE my-model' gets the model",
             file=sys.stderr,
         )
+
+
+def _join_instead(invite: str, next_invite_file: str) -> NoReturn:
+    """Replaces this process by the same command for another run."""
+    print("the run goes on as another one; this member follows", file=sys.stderr, flush=True)
+    words = [next_invite_file if word == invite else word for word in sys.argv[1:]]
+    os.execv(sys.executable, [sys.executable, "-P", "-m", "decentra.cli.main", *words])
 
 
 def _ended(why: str, exit_code: int) -> DecentraError:

@@ -130,7 +130,8 @@ def pull(
     member: Annotated[
         str | None,
         typer.Option(
-            help="this member's version: the common model and what sets it apart", metavar="NAME"
+            help="this member's version: the common model and what sets it apart; NAME or id:ID",
+            metavar="PEER",
         ),
     ] = None,
     whole: Annotated[
@@ -143,7 +144,8 @@ def pull(
     without: Annotated[
         list[str] | None,
         typer.Option(
-            help="set back the experts that this peer trained; repeatable", metavar="NAME"
+            help="set back the experts that this peer trained; NAME or id:ID; repeatable",
+            metavar="PEER",
         ),
     ] = None,
     last: Annotated[

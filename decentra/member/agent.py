@@ -30,6 +30,7 @@ from decentra.member.updates import Updates
 from decentra.member.versions import Versions
 from decentra.modular.layout import Layout
 from decentra.protocol import log
+from decentra.protocol.bounds import as_count, as_loss, as_rate
 from decentra.protocol.events import (
     Again,
     Beat,
@@ -66,17 +67,19 @@ class Agent:
         loop: TrainingLoop | None = None,
         *,
         credentials: Callable[[], bytes] = bytes,
-        check: Callable[[PeerId, bytes], object] = lambda _peer, _papers: None,
+        check: Callable[[PeerId, bytes], str] = lambda _peer, _papers: "",
         up: Pacer | None = None,
-        on_revoked: Callable[[PeerId], None] = lambda _: None,
+        revoked: set[str] | None = None,
         was_welcome: bool = False,
     ) -> None:
-        """``credentials``: shown to other members. ``check``: raises Refused for a peer that is
-        none. ``up``: a limit to its uploads.
+        """``credentials``: shown to other members. ``check``: see ``Exchange``. ``up``: a limit
+        to its uploads. ``revoked``: the ids of revoked peers and invites; it adds those it hears of.
 
         ``was_welcome``: the run let this member in before.
         """
-        self.hello, self.ports, self._on_revoked = hello, ports, on_revoked
+        self.hello = hello
+        self.ports = ports
+        self._revoked = set() if revoked is None else revoked
         self.connection = connection = Connection(
             hello.peer,
             ports.service,
@@ -105,7 +108,7 @@ class Agent:
         self._share = ShareNotices(manifest, hello)
         self._offering = None
         if ports.copy is None:  # beside the log
-            self.merging.kept = Versions(ports.disk, ports.store)
+            self.merging.kept = Versions(ports.disk, ports.store, self._revoked)
         if loop is not None:
             self._offering = Offering(
                 loop, self.follower, self.exchange, connection, ports, hello.process, self._beat_now
@@ -253,8 +256,10 @@ class Agent:
                     # a restored service knows fewer deltas, and members number theirs as it does
                     self.merging.reducer.taken.clear()
                     self.connection.say(self._beat_now())
-                for peer in message.revoked:
-                    self._on_revoked(peer)
+                    self._tell_name(message)
+                self._revoked.update(message.revoked)
+                for subject in message.revoked:
+                    self.merging.reducer.forget(PeerId(subject))
                 for peer in message.gone:
                     self.merging.reducer.forget(peer)
                 for notice in self._share.update(message.shares):
@@ -267,6 +272,20 @@ class Agent:
                 self.merging.hear(message)
             case Rejected(reason, detail):
                 self.ports.events.emit("rejected", reason=reason, detail=detail)
+
+    def _tell_name(self, view: SwarmView) -> None:
+        for member in view.members:
+            if member.peer == self.hello.peer and member.name != self.hello.name:
+                why = (
+                    f"the run knows this peer as {member.name}: "
+                    "a name is given once, and to one peer only"
+                )
+                self.ports.events.emit("renamed", why=why)
+
+    @property
+    def name(self) -> str:
+        """The name that the run gave this member; until it is known, the one that it asked for."""
+        return self.connection.member(self.hello.peer).name or self.hello.name
 
     async def _follow(self) -> bool:
         """Apply what the log has."""
@@ -377,16 +396,17 @@ class Agent:
             self.exchange,
         )
         return Counters(
-            totals.num_steps,
-            totals.num_tokens,
+            as_count(totals.num_steps),
+            as_count(totals.num_tokens),
             exchange.sent_bytes,
             exchange.received_bytes,
-            totals.loss,
-            totals.tokens_per_s,
+            as_loss(totals.loss),
+            as_rate(totals.tokens_per_s),
             self.state(),
-            tuple(sorted(totals.expert_tokens.items())),
+            tuple((expert, as_count(num)) for expert, num in sorted(totals.expert_tokens.items())),
             0.0 if exchange.up is None else exchange.up.bytes_per_s,
-            *totals.measured,
+            as_loss(totals.measured[0]),
+            as_loss(totals.measured[1]),
         )
 
     def state(self) -> str:

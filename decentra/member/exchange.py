@@ -4,7 +4,7 @@ send a file. Decides nothing about merges.
 A stream carries one request at a time, and is used again. Frame: length of the header u32,
 big-endian; header; the bodies whose lengths the header names. The header is the name of a request
 or reply and its fields as canonical JSON. libp2p authenticates both sides; the first frame has the
-sender's credentials.
+sender's credentials. They are checked with each request, so a revocation also ends open streams.
 """
 
 from __future__ import annotations
@@ -13,13 +13,17 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
-from typing import Any, Protocol
+from functools import partial
+from typing import Annotated, Any, Protocol
+
+from pydantic import Field
 
 from decentra.errors import DecentraError, Refused, RejectedPayload, Unreachable
 from decentra.files import Blobs, Folder
 from decentra.ids import Buffer, Digest, FragmentId, PeerId, digest_of, short
 from decentra.member.connection import AveragingService
 from decentra.protocol import canonical
+from decentra.protocol.bounds import Count, Many, PerExpert, PerFragment, Signed, Text
 from decentra.protocol.events import NO_DIGEST, NO_PEER, Stamp
 from decentra.system import Events
 
@@ -38,7 +42,7 @@ SHUN_S = 30.0  # a member that could not be reached is not dialled again for thi
 class Introduction:
     """First on each stream."""
 
-    credentials: bytes
+    credentials: Signed
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,8 +51,8 @@ class Sent:
 
     fragment: FragmentId
     stamp: Stamp
-    tokens: tuple[int, ...] = ()
-    num_bytes: int = 0
+    tokens: PerExpert[Count] = ()
+    num_bytes: Count = 0
     is_reminder: bool = False
 
 
@@ -57,7 +61,7 @@ class Push:
     """Deltas for a reducer. ``to``: the host passes them on to this member."""
 
     sender: PeerId
-    deltas: tuple[Sent, ...]
+    deltas: PerFragment[Sent]
     to: PeerId = NO_PEER
 
 
@@ -69,15 +73,15 @@ class Want:
     The first ones lead on from these weights, or come after these updates.
     """
 
-    fragments: tuple[tuple[FragmentId, Digest], ...]
+    fragments: PerFragment[tuple[FragmentId, Digest]]
 
 
 @dataclass(frozen=True, slots=True)
 class HandIn:
     """A member's version of the model, for the host: a signed paper, and the sizes of its packets."""
 
-    version: bytes
-    packets: tuple[tuple[FragmentId, int], ...]
+    version: Annotated[bytes, Field(max_length=MAX_HEADER_BYTES)]
+    packets: PerFragment[tuple[FragmentId, Count]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +104,7 @@ class Blob:
     """
 
     digest: Digest
-    num_bytes: int
+    num_bytes: Count
     fragment: FragmentId = FragmentId("")  # noqa: RUF009
     start: Digest = NO_DIGEST
 
@@ -110,8 +114,8 @@ class Reply:
     """``why``: refused, or the reason why there is no more."""
 
     is_refused: bool = False
-    why: str = ""
-    blobs: tuple[Blob, ...] = ()
+    why: Text = ""
+    blobs: Many[Blob] = ()
 
 
 _KINDS = canonical.kinds_of(Introduction, Push, Want, HandIn, ListVersions, Get, Reply)
@@ -178,6 +182,10 @@ class Local(Protocol):
         """Largest packet; 0 for a fragment that this member does not have."""
         ...
 
+    def check_sender(self, sender: PeerId, fragment: FragmentId) -> None:
+        """Raises Refused unless this peer may send a delta of the fragment."""
+        ...
+
     def take_delta(self, sender: PeerId, one: Sent, packet: bytes) -> None:
         """Raises Refused."""
         ...
@@ -195,9 +203,13 @@ class Local(Protocol):
     async def file(self, get: Get) -> Buffer | None: ...
 
     async def take_version(
-        self, peer: PeerId, version: bytes, packets: AsyncIterator[tuple[FragmentId, bytes]]
+        self,
+        peer: PeerId,
+        token: str,
+        version: bytes,
+        packets: AsyncIterator[tuple[FragmentId, bytes]],
     ) -> None:
-        """``packets`` come one after the other. Raises Refused."""
+        """``token``: see ``Exchange.check``. ``packets`` come one after the other. Raises Refused."""
         ...
 
     def versions(self) -> Sequence[bytes]: ...
@@ -210,7 +222,8 @@ class Exchange:
     me: PeerId
     network: Network
     credentials: Callable[[], bytes]
-    check: Callable[[PeerId, bytes], object]  # raises Refused for a peer that is no member
+    # returns the id of the invite in a peer's credentials; raises Refused unless they hold
+    check: Callable[[PeerId, bytes], str]
     addresses: Callable[[PeerId], Sequence[str]]
     host: Callable[[], PeerId] = lambda: NO_PEER  # passes deltas on
     up: Pacer | None = None
@@ -367,9 +380,10 @@ class Exchange:
             papers = await self._read(line, IDLE_S, MAX_INTRODUCTION_BYTES)
             if not isinstance(papers, Introduction):
                 return
-            self.check(peer, papers.credentials)
+            check = partial(self.check, peer, papers.credentials)
+            check()
             while not line.reader.at_eof():
-                await self._answer(peer, line, await self._read(line, None))
+                await self._answer(peer, line, await self._read(line, None), check)
         except DecentraError as error:
             with suppress(Exception):
                 await self._send(line, Reply(True, str(error)[:500]))
@@ -378,23 +392,21 @@ class Exchange:
         finally:
             line.abort()
 
-    async def _answer(self, peer: PeerId, line: Line, request: Any) -> None:
+    async def _answer(
+        self, peer: PeerId, line: Line, request: Any, check: Callable[[], str]
+    ) -> None:
+        token = check()
         match request:
             case Push():
                 if request.sender != peer and peer != self.host():
                     raise Refused("a member brings its own deltas")
+                if request.to not in (NO_PEER, self.me) and self.me != self.host():
+                    raise Refused("only the host passes deltas on")
                 await self._send(line, await self._take(line, request))
             case Want():
-                await self._send_updates(peer, line, request)
+                await self._send_updates(peer, line, request, check)
             case HandIn():
-                if len({fragment for fragment, _ in request.packets}) < len(request.packets):
-                    raise RejectedPayload("malformed", "expected each fragment once", peer=peer)
-                packets = (
-                    (f, await self._body(line, num_bytes, self.local.max_bytes(f)))
-                    for f, num_bytes in request.packets
-                )
-                await self.local.take_version(peer, request.version, packets)
-                await self._send(line, Reply())
+                await self._send(line, await self._take_version(peer, token, line, request))
             case ListVersions():
                 papers = self.local.versions()
                 await self._send(
@@ -410,7 +422,9 @@ class Exchange:
             case _:
                 raise RejectedPayload("malformed", "expected a request", peer=peer)
 
-    async def _send_updates(self, peer: PeerId, line: Line, want: Want) -> None:
+    async def _send_updates(
+        self, peer: PeerId, line: Line, want: Want, check: Callable[[], str]
+    ) -> None:
         """Until the stream breaks, or the member wants them on another one."""
         key, number = (peer, frozenset(fragment for fragment, _ in want.fragments)), 0
         if (before := self._wanted.get(key)) is not None:
@@ -419,6 +433,7 @@ class Exchange:
         try:
             while self._wanted.get(key) is line and not line.reader.at_eof():
                 number, found = await self.local.updates(want, number)
+                check()
                 blobs = tuple(
                     Blob(one.digest, len(one.packet), one.fragment, one.start) for one in found
                 )
@@ -427,12 +442,27 @@ class Exchange:
             if self._wanted.get(key) is line:
                 del self._wanted[key]
 
+    async def _take_version(self, peer: PeerId, token: str, line: Line, request: HandIn) -> Reply:
+        packets = (
+            (fragment, await self._body(line, num_bytes, self.local.max_bytes(fragment)))
+            for fragment, num_bytes in request.packets
+        )
+        try:
+            await self.local.take_version(peer, token, request.version, packets)
+        except Refused as error:
+            # the sender reads the reason only after it has written all
+            async for _ in packets:
+                pass
+            return Reply(True, str(error))
+        return Reply()
+
     async def _take(self, line: Line, push: Push) -> Reply:
         """Each delta as soon as it has come. All are read, so that the stream can be used again."""
         why = ""
         for one in push.deltas:
             packet = await self._body(line, one.num_bytes, self.local.max_bytes(one.fragment))
             try:
+                self.local.check_sender(push.sender, one.fragment)
                 if push.to not in (NO_PEER, self.me):
                     await self._hand(
                         push.to,

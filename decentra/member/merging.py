@@ -13,14 +13,14 @@ from decentra.delta.clipping import magnitude_of
 from decentra.delta.packet import decode_packet
 from decentra.delta.raw import float_view
 from decentra.errors import Refused, RejectedPayload
-from decentra.ids import Buffer, Digest, FragmentId, PeerId, digest_of
+from decentra.ids import Buffer, Digest, FragmentId, PeerId, is_trained, module_of_fragment
 from decentra.magnitude import Magnitude
 from decentra.member.connection import Connection
 from decentra.member.exchange import RETRY_S, Get, Made, Ports, Sent
 from decentra.member.follower import Follower
 from decentra.member.reducer import Reducer
 from decentra.member.updates import Updates
-from decentra.member.versions import Versions
+from decentra.member.versions import Versions, check_version
 from decentra.member.weights import Weights
 from decentra.protocol import limits, log
 from decentra.protocol.events import NO_DIGEST, Again, Check, Report, Role, Task
@@ -262,6 +262,16 @@ class Merging:
         if not all(self._follower.is_newest(one.fragment) for one in updates):
             self._connection.signal.set()
 
+    def check_sender(self, sender: PeerId, fragment: FragmentId) -> None:
+        member = self._connection.member(sender)
+        if member.role is not Role.TRAINER or not member.is_live:
+            raise Refused("only trainers that are present in the run send deltas")
+        # where experts move, a delta may be older than the move
+        has_fixed_shares = self._follower.manifest.placement.has_fixed_shares
+        is_limited = has_fixed_shares and fragment in self._follower.weights
+        if is_limited and not is_trained(module_of_fragment(fragment), member.experts):
+            raise Refused(f"only the owners of {fragment} send deltas of it")
+
     def take_delta(self, sender: PeerId, one: Sent, packet: bytes) -> None:
         if one.fragment not in self._follower.weights:
             raise Refused(f"this member does not have {one.fragment}")
@@ -270,18 +280,20 @@ class Merging:
         self._connection.for_merging.set()
 
     async def take_version(
-        self, peer: PeerId, version: bytes, packets: AsyncIterator[tuple[FragmentId, bytes]]
+        self,
+        peer: PeerId,
+        token: str,
+        version: bytes,
+        packets: AsyncIterator[tuple[FragmentId, bytes]],
     ) -> None:
-        if self.kept is None or self._connection.member(peer).role is not Role.TRAINER:
+        sender = self._connection.member(peer)
+        if self.kept is None or sender.role is not Role.TRAINER:
             raise Refused("versions are of members that train, and for the host")
-        digests = []
+        parts = check_version(self._follower.manifest, sender, version).parts
         try:
-            async for fragment, packet in packets:
-                if not self._follower.manifest.has_own_part(fragment):
-                    raise Refused(f"members keep no part of {fragment}")
-                digests.append(digest_of(packet))
-                await self._ports.compute(self._ports.store.put, digests[-1], packet)
-            await self._ports.compute(self.kept.take, peer, version, digests)
+            await self.kept.receive(peer, token, version, parts, packets, self._ports.compute)
+        except TimeoutError:
+            raise Refused("the version did not arrive in time") from None
         except OSError as error:
             self._ports.events.emit(
                 "operation-failed", what="storing a member's version", why=str(error)
@@ -289,12 +301,7 @@ class Merging:
             raise Refused(f"the host cannot store it: {error.strerror}") from None
 
     def versions(self) -> Sequence[bytes]:
-        revoked = self._connection.swarm.revoked
-        return (
-            []
-            if self.kept is None
-            else [sealed for peer, sealed in self.kept.all().items() if peer not in revoked]
-        )
+        return [] if self.kept is None else list(self.kept.all().values())
 
     async def file(self, get: Get) -> Buffer | None:
         if get.fragment and (mine := self._follower.weights.get(get.fragment)) is not None:

@@ -56,6 +56,12 @@ class JoinReply(_message.Message):
     admission: bytes
     def __init__(self, admission: _Optional[bytes] = ...) -> None: ...
 
+class StatusRequest(_message.Message):
+    __slots__ = ("without_figures",)
+    WITHOUT_FIGURES_FIELD_NUMBER: _ClassVar[int]
+    without_figures: bool
+    def __init__(self, without_figures: bool = ...) -> None: ...
+
 class LogRequest(_message.Message):
     __slots__ = ("after", "limit")
     AFTER_FIELD_NUMBER: _ClassVar[int]

@@ -94,7 +94,7 @@ async def open_access(
         Folder(root),
     )
     credentials = folder.read(CREDENTIALS_FILE) or b""
-    if not trust.was_admitted(credentials, key.peer_id):
+    if trust.earlier_admission(credentials, key.peer_id) is None:
         credentials = b""
     client = AveragingClient(
         invite.services, trust, key=key, token=invite.token, credentials=credentials
@@ -205,7 +205,7 @@ def files_of_host(client: AveragingClient) -> Exchange:
         PeerId("reader"),
         network,
         lambda: client.credentials,
-        lambda *_: None,
+        lambda *_: "",
         lambda _: (),
         lambda: HOST,
     )

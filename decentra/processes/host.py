@@ -24,6 +24,7 @@ from decentra.processes import interrupt
 from decentra.processes.running import StopRequest, locked_dir, run_beside
 from decentra.processes.service import Running, averaging_service
 from decentra.protocol.events import Role
+from decentra.protocol.names import HOST_NAME
 from decentra.runs.rundir import INVITE_FILE, RunDir, check_genesis
 from decentra.system import Events, shell
 from decentra.wire.trust import Admission, pack_credentials, seal_paper, token_of
@@ -121,7 +122,9 @@ async def _keeper(
     await asyncio.to_thread(check_genesis, run.genesis, running.service.manifest)
     access = await _own_access(running, run, listen_host)
     stack.push_async_callback(access.client.close)
-    config = PeerConfig(name="host", role="keeper", listen=listen_multiaddresses(listen_host, port))
+    config = PeerConfig(
+        name=HOST_NAME, role="keeper", listen=listen_multiaddresses(listen_host, port)
+    )
     blobs = Blobs(run.host / "blobs", also=(run.genesis,))
     try:
         agent = await member(stack, access, config, run.host, events, host_blobs=blobs)
@@ -165,7 +168,9 @@ async def _own_access(running: Running, run: RunDir, listen_host: str) -> RunAcc
     client = AveragingClient(
         (join_address(own_address, running.port),), chain, key=key, credentials=credentials
     )
-    await running.service.join(key.peer_id, Role.KEEPER, process, "host", f"host-{key.peer_id}", 1)
+    await running.service.join(
+        key.peer_id, Role.KEEPER, process, HOST_NAME, f"host-{key.peer_id}", 1
+    )
     layout = await asyncio.to_thread(run.layout, manifest)
     return RunAccess(
         Invite(chain.run_id, chain.run_public), manifest, layout, key, chain, client, process

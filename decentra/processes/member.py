@@ -19,7 +19,7 @@ from decentra.errors import ConfigError, DecentraError, ExitCode, IntegrityError
 from decentra.files import Blobs, Folder
 from decentra.identity import Keypair
 from decentra.ids import FragmentId, PeerId, RunId, digest_of
-from decentra.invite import Invite
+from decentra.invite import Invite, parse_invite
 from decentra.member.agent import Agent
 from decentra.member.exchange import Pacer, Ports
 from decentra.member.loop import TrainingLoop
@@ -33,18 +33,20 @@ from decentra.processes.access import (
     own_name,
 )
 from decentra.processes.running import StopRequest, locked_dir, run_beside
+from decentra.protocol.bounds import as_addresses
 from decentra.protocol.events import NO_PEER, Hello, Role
 from decentra.runs.state import SHARE_FILE, claim_state_dir, note_share_size
 from decentra.status.logs import LogEvents
 from decentra.status.metrics import figures_of
 from decentra.system import Events, Worker
-from decentra.wire.trust import Admission, seal_paper
+from decentra.wire.trust import NextRun, open_paper, seal_paper
 
 if TYPE_CHECKING:
     from decentra.gossip.network import GossipNetwork
 
 METRICS_S, SWEEP_S = 1.0, 300.0
 COPY_FILE = "log.db"
+NEXT_INVITE_FILE = "next-invite"
 HAND_IN_S = 90.0  # less than ``swarm.beside.LEAVING_S``
 HERE_ALREADY = "a member of this name takes part from this machine already; give this one another --name or --dir"
 
@@ -133,7 +135,7 @@ async def _hand_in(agent: Agent, key: Keypair, run: RunId) -> None:
                     for fragment, packet in packets.items()
                 )
                 version, size_mb = (
-                    Version(agent.hello.name, parts),
+                    Version(agent.name, parts),
                     sum(map(len, packets.values())) / 1e6,
                 )
                 agent.ports.events.emit(
@@ -156,9 +158,9 @@ def _result(agent: Agent, invite: Invite, root: Path, why: str, began_s: float) 
         "why": why,
         "exit_code": int(ExitCode.OK),
         "run": invite.run_id,
-        "next_run": swarm.next_run,
+        "next_invite_file": _save_next_invite(swarm.next_run, invite, root, agent.ports.events),
         "peer": me,
-        "name": agent.hello.name,
+        "name": agent.name,
         "num_steps": counters.num_steps,
         "num_tokens": counters.num_tokens,
         "loss": counters.loss,
@@ -169,6 +171,23 @@ def _result(agent: Agent, invite: Invite, root: Path, why: str, began_s: float) 
         "weights": {f: one.digest for f, one in agent.follower.weights.items()},
         "state_dir": str(root),
     }
+
+
+def _save_next_invite(order: bytes, invite: Invite, root: Path, events: Events) -> str:
+    """Checks the order to go on in another run, and writes its invite where only this user reads.
+
+    Returns the path of that file; empty without an order that the run key has signed.
+    """
+    if not order:
+        return ""
+    try:
+        next_run, _ = open_paper(NextRun, order, invite.run_id, invite.run_public)
+        Folder(root).replace(NEXT_INVITE_FILE, parse_invite(next_run.invite).encode().encode())
+    except (DecentraError, OSError) as error:
+        why = f"ignores the order to go on in another run: {error}"
+        events.emit("operation-failed", what="reading the next run's invite", why=why)
+        return ""
+    return str((root / NEXT_INVITE_FILE).absolute())
 
 
 def begin_anew_for(root: Path, run: RunId) -> None:
@@ -210,7 +229,7 @@ async def member(
                 "through-host",
                 why=f"p2p does not run on this machine ({error}); the host relays all traffic of this member",
             )
-    addresses = () if gossip is None else gossip.node.addresses
+    addresses = () if gossip is None else as_addresses(gossip.node.addresses)
     hello = Hello(
         access.key.peer_id,
         access.process,
@@ -227,11 +246,14 @@ async def member(
     copy = None if host_blobs else stack.enter_context(closing(open_copy(root / COPY_FILE, events)))
     ports = Ports(access.client, network, blobs, Folder(root), copy, worker, events)
 
-    def check_credentials(peer: PeerId, credentials: bytes) -> Admission:
+    def check_credentials(peer: PeerId, credentials: bytes) -> str:
         admission = access.trust.check_credentials(credentials, peer)
+        # the host's keeper shares the service's list of revocations
+        if host_blobs is None and not agent.connection.members:
+            raise Unreachable("this peer has just started and does not know yet who is revoked")
         if gossip is not None:
             gossip.node.admit(peer)
-        return admission
+        return admission.token
 
     agent = Agent(
         access.manifest,
@@ -243,7 +265,7 @@ async def member(
         was_welcome=access.was_member,
         check=check_credentials,
         up=None if config.up is None else Pacer(bytes_per_s(config.up)),
-        on_revoked=access.trust.revoked.add,
+        revoked=access.trust.revoked,
     )
     run_beside(stack, _sweep(worker, blobs, events))
     if gossip is not None:

@@ -57,7 +57,7 @@ async def averaging_service(
         service = Service(manifest, journal, events, worker, identity.service_key, time.time, host)
         await asyncio.to_thread(service.recover, asyncio.get_running_loop().time())
         progress = ProgressLog(
-            lambda: service.coordinator.members.values(),
+            service.coordinator.admitted_trainers,
             Folder(run.host),
             events,
             manifest.rounds.heartbeat_s,

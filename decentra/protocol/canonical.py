@@ -27,6 +27,11 @@ def _adapter(cls: Any) -> TypeAdapter[Any]:
     return TypeAdapter(tuple[cls], config=_STRICT)
 
 
+def schema_of(cls: Any) -> dict[str, Any]:
+    """Returns the JSON Schema of what ``from_bytes`` takes for a class, in a list of one."""
+    return _adapter(cls).json_schema()
+
+
 def to_bytes(value: Any) -> bytes:
     """UTF-8 JSON of a dataclass, fields in their order, without spaces: equal values give equal
     bytes.
@@ -45,12 +50,13 @@ def from_bytes(cls: type[T], data: bytes, *, max_bytes: int = 1 << 20) -> T:
         )
     kind: Any = cls
     try:
-        if b"\\" in data or not data.isascii():
+        if b"\\" in data or b"\x7f" in data or not data.isascii():
             data = json.dumps(_printable(json.loads(data))).encode()
         value: T = _adapter(kind).validate_json(b"[" + data + b"]")[0]
     except ValidationError as error:
         first = error.errors(include_url=False, include_context=False)[0]
-        where = ".".join(map(str, (cls.__name__, *first["loc"][1:])))
+        # an unknown key is the sender's text
+        where = _printable(".".join(map(str, (cls.__name__, *first["loc"][1:])))[:200])
         raise RejectedPayload(
             "malformed", f"{where}: {first['msg']}, got {str(first['input'])[:40]!r}"
         ) from None

@@ -58,6 +58,7 @@ STUCK_S = 120.0  # a complaint counts for this long
 ALL_AT_ONCE = 16  # this many trainers may offer at a time, however few fragments there are
 MAX_DELTAS = 1 << 14  # at a time
 TOGETHER_BYTES = 1 << 18  # updates that one member merges before the next one gets any
+SERIALS_PER_ENTRY = 1 << 20  # far more deltas than a trainer encodes between two entries
 NUM_JUDGED = 32  # a peer's newest deltas, of which ``clipped_shares`` speaks
 MIN_SENDERS = 3  # that can outvote one of them
 NUM_KNOWN = 64  # earlier weights of a fragment that a run can fall back to
@@ -114,7 +115,7 @@ class Coordinator(Members):
         manifest: Manifest,
         entries: Iterable[tuple[int, log.Entry]],
         now: float,
-        recall: Callable[[PeerId], Row | None] = lambda _: None,
+        recall: Callable[[str], Row | None] = lambda _: None,
     ) -> Coordinator:
         """After a restart, from the newest checkpoint on. Raises IntegrityError."""
         made = Coordinator(manifest, recall, merged_at=now)
@@ -429,6 +430,9 @@ class Coordinator(Members):
             owned = self.shares[one.peer].experts if one.peer in self.shares else ()
             if not is_trained(module_of_fragment(standing.fragment), owned):
                 return False
+        # a reducer could name the largest serial for a trainer, which then has no next one
+        if one.stamp.serial > self.number * SERIALS_PER_ENTRY:
+            return False
         is_current = (one.stamp.process, one.stamp.service) == (sender.greeted, self.plan.service)
         return (
             is_current

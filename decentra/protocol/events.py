@@ -4,15 +4,36 @@ randomness.
 Members report facts. The service sends entries of the log, each once and in order, and state: the
 newest plan counts, and each member's newest view. A member acts on the difference between that and
 what it has, so lost messages, restarts and newcomers need no messages of their own.
+
+Every field has a type with bounds, see ``bounds``.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import StrEnum
+from typing import Annotated
+
+from pydantic import Field
 
 from decentra.ids import Digest, FragmentId, PeerId
 from decentra.magnitude import Magnitude
+from decentra.protocol.bounds import (
+    Addresses,
+    Count,
+    Expert,
+    Fraction,
+    Label,
+    Loss,
+    Many,
+    PerExpert,
+    PerFragment,
+    Rate,
+    Seconds,
+    ShortText,
+    Signed,
+    Text,
+)
 
 NO_PEER, NO_DIGEST = PeerId(""), Digest("")
 NO_CHANGE = Magnitude()
@@ -33,10 +54,10 @@ class Stamp:
     ``service``: see ``Plan``; it is set with each offer.
     """
 
-    process: str  # differs each time the member starts
-    serial: int
-    num_returns: int = 0
-    service: str = ""
+    process: Label  # differs each time the member starts
+    serial: Count
+    num_returns: Count = 0
+    service: Label = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +67,7 @@ class Lack:
     """
 
     fragment: FragmentId
-    entry: int = 0
+    entry: Count = 0
     weights: Digest = NO_DIGEST
 
 
@@ -56,21 +77,21 @@ class Lack:
 @dataclass(frozen=True, slots=True)
 class Hello:
     """First message of a member's stream. ``position``: number of the newest entry that it has
-    heard of, ``line`` its hash; 0: none.
+    heard of, ``line`` its hash; 0: none. ``name`` counts only if it has to be admitted again.
     """
 
     peer: PeerId
-    process: str
+    process: Label
     role: Role
-    name: str
-    addresses: tuple[str, ...] = ()
-    position: int = 0
-    line: str = ""
-    experts: tuple[int, ...] | None = None  # that it insists on
-    num_experts: int | None = None  # that it wants
+    name: Label
+    addresses: Addresses = ()
+    position: Count = 0
+    line: Label = ""
+    experts: PerExpert[Expert] | None = None  # that it insists on
+    num_experts: Count | None = None  # that it wants
     # false where others cannot connect to it, or its owner limits the uplink
     may_reduce: bool = True
-    lacks: tuple[Lack, ...] = ()
+    lacks: PerFragment[Lack] = ()
     has_weights: bool = False
 
 
@@ -80,7 +101,7 @@ class Included:
 
     peer: PeerId
     stamp: Stamp
-    num_tokens: int
+    num_tokens: Count
     is_reminder: bool = False  # a finished peer repeats its progress, so the tokens are not new
     is_clipped: bool = False  # it weighs less than its sender claimed, see ``delta.clipping``
 
@@ -94,14 +115,14 @@ class Report:
     fragment: FragmentId
     start: Digest = NO_DIGEST
     update: Digest = NO_DIGEST
-    num_bytes: int = 0
+    num_bytes: Count = 0
     weights: Digest = NO_DIGEST
-    included: tuple[Included, ...] = ()
-    tokens: tuple[int, ...] = ()
-    why: str = ""  # it could not
-    took_s: float = 0.0  # to merge the deltas and sync the update
+    included: Many[Included] = ()
+    tokens: PerExpert[Count] = ()
+    why: Text = ""  # it could not
+    took_s: Seconds = 0.0  # to merge the deltas and sync the update
     magnitude: Magnitude = NO_CHANGE
-    step_share: float = 1.0  # see ``log.Move``
+    step_share: Fraction = 1.0  # see ``log.Move``
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +135,7 @@ class Check:
     start: Digest
     update: Digest
     weights: Digest
-    num_bytes: int = 0
+    num_bytes: Count = 0
     magnitude: Magnitude = NO_CHANGE
 
 
@@ -123,7 +144,7 @@ class Dispute:
     """The update in this entry of the log names a delta of this trainer, and was not made of it."""
 
     fragment: FragmentId
-    entry: int
+    entry: Count
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,24 +152,24 @@ class Stuck:
     """Deltas of this member do not get into the log through this reducer."""
 
     reducer: PeerId
-    why: str
+    why: Text
 
 
 @dataclass(frozen=True, slots=True)
 class Counters:
     """A member's work since it joined the run, as it says itself."""
 
-    num_steps: int = 0
-    num_tokens: int = 0
-    sent_bytes: int = 0
-    received_bytes: int = 0
-    loss: float | None = None
-    tokens_per_s: float = 0.0
-    state: str = ""  # for people: "training", "fetching weights", ...
-    expert_tokens: tuple[tuple[int, int], ...] = ()  # (expert, tokens routed to it)
-    max_up: float = 0.0  # bytes a second that it sends at most; 0: no limit
-    shared_loss: float | None = None  # the run's weights on text that this member does not train on
-    first_loss: float | None = None  # and of its first weights
+    num_steps: Count = 0
+    num_tokens: Count = 0
+    sent_bytes: Count = 0
+    received_bytes: Count = 0
+    loss: Loss | None = None
+    tokens_per_s: Rate = 0.0
+    state: ShortText = ""  # for people: "training", "fetching weights", ...
+    expert_tokens: PerExpert[tuple[Expert, Count]] = ()  # (expert, tokens routed to it)
+    max_up: Rate = 0.0  # bytes a second that it sends at most; 0: no limit
+    shared_loss: Loss | None = None  # the run's weights on text that this member does not train on
+    first_loss: Loss | None = None  # and of its first weights
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,10 +178,10 @@ class Beat:
     yet.
     """
 
-    position: int
+    position: Count
     counters: Counters
     is_done: bool = False  # merges have all that it was to train
-    lacks: tuple[Lack, ...] = ()
+    lacks: PerFragment[Lack] = ()
     # its machine sleeps now and then, or has too much to do to merge for others
     is_slow: bool = False
 
@@ -173,7 +194,7 @@ class Goodbye:
     ``placement.adopt_s``, as those of a silent member do.
     """
 
-    why: str
+    why: ShortText
     is_crash: bool = False
 
 
@@ -198,9 +219,9 @@ class Task:
 class Plan:
     """The work for others. ``turns``: the trainers that offer now, where there are many; none: all."""
 
-    service: str = ""  # differs each time the service starts
-    tasks: tuple[Task, ...] = ()
-    turns: tuple[PeerId, ...] = ()
+    service: Label = ""  # differs each time the service starts
+    tasks: PerFragment[Task] = ()
+    turns: Many[PeerId] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,14 +229,14 @@ class MemberView:
     """One member as the service sees it."""
 
     peer: PeerId
-    name: str
+    name: Label
     role: Role
     is_live: bool
-    process: str = ""
-    addresses: tuple[str, ...] = ()
-    experts: tuple[int, ...] = ()
+    process: Label = ""
+    addresses: Addresses = ()
+    experts: PerExpert[Expert] = ()
     counters: Counters = field(default_factory=Counters)
-    position: int = 0
+    position: Count = 0
     may_reduce: bool = True
     is_done: bool = False
 
@@ -225,26 +246,26 @@ class Share:
     """The experts that a peer owns for good. ``name``: the one that it was admitted with."""
 
     peer: PeerId
-    name: str
-    experts: tuple[int, ...]
+    name: Label
+    experts: PerExpert[Expert]
 
 
 @dataclass(frozen=True, slots=True)
 class SwarmView:
     """The run's state and its members: all of them, or those that changed (``is_change``)."""
 
-    members: tuple[MemberView, ...] = ()
-    gone: tuple[PeerId, ...] = ()  # left out from now on
+    members: Many[MemberView] = ()
+    gone: Many[PeerId] = ()  # left out from now on
     is_change: bool = False
     is_stopping: bool = False
     is_over: bool = False
-    why: str = ""
-    # their admission was taken back; empty in a change that adds none
-    revoked: tuple[PeerId, ...] = ()
-    next_run: str = ""  # an invite
+    why: Text = ""
+    # ids of revoked peers and invites; empty in a change that adds none
+    revoked: Many[Label] = ()
+    next_run: Signed = b""  # a ``trust.NextRun``, for the peers of the run only
     host: PeerId = NO_PEER  # the keeper beside the service, which every member can reach
     # all owners of fixed shares, present or not, oldest first; empty in a change that alters none
-    shares: tuple[Share, ...] = ()
+    shares: Many[Share] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -254,16 +275,16 @@ class Again:
     """
 
     fragment: FragmentId
-    why: str
-    stale: tuple[Included, ...] = ()
+    why: Text
+    stale: Many[Included] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class Rejected:
     """The service refused a message of this member, or the member itself."""
 
-    reason: str
-    detail: str
+    reason: Label
+    detail: Text
 
 
 # ---------------------------------------------------------------- for people
@@ -273,10 +294,10 @@ class Rejected:
 class ProgressPoint:
     """A member's counters at a Unix time."""
 
-    time_s: float
-    num_steps: int
-    num_tokens: int
-    loss: float
+    time_s: Seconds
+    num_steps: Count
+    num_tokens: Count
+    loss: Loss
 
 
 @dataclass(frozen=True, slots=True)
@@ -284,5 +305,5 @@ class Progress:
     """One member's counters over time, oldest first, as it said them itself."""
 
     peer: PeerId
-    name: str
-    points: tuple[ProgressPoint, ...]
+    name: Label
+    points: Annotated[Many[ProgressPoint], Field(min_length=1)]

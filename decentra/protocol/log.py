@@ -27,7 +27,20 @@ from decentra.ids import (
 )
 from decentra.magnitude import Magnitude
 from decentra.protocol import canonical
-from decentra.protocol.events import NO_PEER, Role, Share, Stamp
+from decentra.protocol.bounds import (
+    Count,
+    Expert,
+    Fraction,
+    Label,
+    Loss,
+    Many,
+    PerExpert,
+    PerFragment,
+    Seconds,
+    Text,
+    Total,
+)
+from decentra.protocol.events import NO_DIGEST, NO_PEER, Role, Share, Stamp
 
 FIRST = Digest("0" * 64)  # stands for the line before the first one
 MAX_LINE_BYTES = 8 << 20
@@ -36,27 +49,27 @@ MAX_LINE_BYTES = 8 << 20
 @dataclass(frozen=True, slots=True)
 class Started:
     run: RunId
-    weights: tuple[tuple[FragmentId, Digest], ...]
+    weights: PerFragment[tuple[FragmentId, Digest]]
 
 
 @dataclass(frozen=True, slots=True)
 class Admitted:
     peer: PeerId
     role: Role
-    name: str
-    token: str = ""
+    name: Label
+    token: Label = ""
 
 
 @dataclass(frozen=True, slots=True)
 class Placed:
     peer: PeerId
-    experts: tuple[int, ...]
+    experts: PerExpert[Expert]
 
 
 @dataclass(frozen=True, slots=True)
 class Revoked:
-    subject: str  # a token id or a peer id
-    why: str
+    subject: Label  # a token id or a peer id
+    why: Text
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,9 +79,9 @@ class Sender:
     """
 
     peer: PeerId
-    process: str
-    serial: int
-    num_tokens: int  # that counted; largest of its fragments
+    process: Label
+    serial: Count
+    num_tokens: Count  # that counted; largest of its fragments
     is_clipped: bool = False  # in one of its fragments at least
 
 
@@ -82,13 +95,13 @@ class Move:
 
     fragment: FragmentId
     update: Digest
-    num_bytes: int
+    num_bytes: Count
     weights: Digest
-    senders: tuple[int, ...]  # indices into the entry's senders
-    tokens: tuple[int, ...] = ()  # in all, or of each expert where the fragment has several
-    num_credited_tokens: int = 0  # what it adds to a run without a trunk, see ``num_tokens``
+    senders: Many[Count]  # indices into the entry's senders
+    tokens: PerExpert[Count] = ()  # in all, or of each expert where the fragment has several
+    num_credited_tokens: Total = 0  # what it adds to a run without a trunk, see ``num_tokens``
     reducer: PeerId = NO_PEER
-    step_share: float = 1.0
+    step_share: Fraction = 1.0
     limit: Magnitude | None = None  # on the next update, see ``limits``
 
 
@@ -96,8 +109,8 @@ class Move:
 class Merged:
     """These fragments moved. No delta is merged twice."""
 
-    senders: tuple[Sender, ...]
-    moves: tuple[Move, ...]
+    senders: Many[Sender]
+    moves: PerFragment[Move]
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,8 +122,8 @@ class Returned:
     it.
     """
 
-    weights: tuple[tuple[FragmentId, Digest], ...]
-    why: str
+    weights: PerFragment[tuple[FragmentId, Digest]]
+    why: Text
     keeps_progress: bool = False
 
 
@@ -118,15 +131,17 @@ class Returned:
 class Stopping:
     """The run ends: each member offers once more."""
 
-    why: str
+    why: Text
 
 
 @dataclass(frozen=True, slots=True)
 class Over:
-    """The last entry. ``next_run``: an invite to the run that this one continues as."""
+    """The last entry. ``next_run``: digest of the order to go on in another run, which holds an
+    invite and is therefore not in the log.
+    """
 
-    why: str
-    next_run: str = ""
+    why: Text
+    next_run: Digest = NO_DIGEST
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,15 +152,15 @@ class Standing:
 
     fragment: FragmentId
     weights: Digest
-    entry: int = 0
-    num_moves: int = 0  # merges so far
-    tokens: tuple[int, ...] = (0,)  # inside merges: in all, or of each expert
-    num_bytes: int = 0  # size of the newest update
-    num_returns: int = 0  # how often the weights went back
-    num_resets: int = 0  # and how often members dropped their progress with that
+    entry: Count = 0
+    num_moves: Count = 0  # merges so far
+    tokens: PerExpert[Total] = (0,)  # inside merges: in all, or of each expert
+    num_bytes: Count = 0  # size of the newest update
+    num_returns: Count = 0  # how often the weights went back
+    num_resets: Count = 0  # and how often members dropped their progress with that
     # Only in a run without a trunk, see ``num_rounds`` and ``num_tokens``:
-    round: int = 0  # the round of its newest move
-    num_credited_tokens: int = 0  # sum over its moves
+    round: Count = 0  # the round of its newest move
+    num_credited_tokens: Total = 0  # sum over its moves
     limit: Magnitude | None = None  # that its newest move set; read it with ``limits.limit_of``
 
     @property
@@ -163,12 +178,12 @@ class Checkpoint:
     """
 
     run: RunId
-    standings: tuple[Standing, ...]
-    num_merged: int
-    uses: tuple[tuple[str, int], ...] = ()
-    revoked: tuple[str, ...] = ()
-    stopping: str | None = None
-    shares: tuple[Share, ...] = ()  # oldest first
+    standings: PerFragment[Standing]
+    num_merged: Count
+    uses: Many[tuple[Label, Count]] = ()
+    revoked: Many[Label] = ()
+    stopping: Text | None = None
+    shares: Many[Share] = ()  # oldest first
 
 
 Entry = Started | Admitted | Placed | Revoked | Merged | Returned | Stopping | Over | Checkpoint
@@ -355,9 +370,9 @@ class Taken:
     """The newest delta of a member that the log has of a fragment."""
 
     fragment: FragmentId
-    process: str
-    serial: int
-    step_share: float = 1.0  # of the update that has it
+    process: Label
+    serial: Count
+    step_share: Fraction = 1.0  # of the update that has it
 
 
 def moves(entry: Entry) -> list[tuple[Move, list[Sender]]]:
@@ -409,10 +424,10 @@ class Head:
     this member.
     """
 
-    number: int
+    number: Count
     digest: Digest
-    standings: tuple[Standing, ...]
-    taken: tuple[Taken, ...] = ()
+    standings: PerFragment[Standing]
+    taken: PerFragment[Taken] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -428,11 +443,11 @@ class Counts:
     for.
     """
 
-    num_merged: int
-    position: int
-    standings: tuple[Standing, ...]
-    contributed: tuple[tuple[PeerId, int], ...] = ()
-    # the shared model's mean loss at its members, their first one, and Unix time
-    held_out: tuple[float, float, float] | None = None
-    why: str = ""
-    clipped: tuple[tuple[PeerId, float], ...] = ()  # the share of a peer's recent deltas, if any
+    num_merged: Count
+    position: Count
+    standings: PerFragment[Standing]
+    contributed: Many[tuple[PeerId, Count]] = ()
+    # the shared model's median loss at its members, their first one, and Unix time
+    held_out: tuple[Loss, Loss, Seconds] | None = None
+    why: Text = ""
+    clipped: Many[tuple[PeerId, Fraction]] = ()  # the share of a peer's recent deltas, if any

@@ -14,9 +14,10 @@ from dataclasses import dataclass, field, replace
 
 from decentra.config import Manifest
 from decentra.errors import AlreadyHere, ConfigError, NotAMember, Refused, Revoked, RunOver
-from decentra.ids import Digest, FragmentId, PeerId, short
-from decentra.protocol import log, placement
+from decentra.ids import Digest, FragmentId, PeerId, digest_of, short
+from decentra.protocol import log, names, placement
 from decentra.protocol.events import (
+    NO_DIGEST,
     NO_PEER,
     Again,
     Beat,
@@ -34,7 +35,6 @@ PLACE_KEPT_S = 600.0
 DETACHED_S = 3.0  # a member whose stream ended is not waited for after this
 NUM_ABSENT = 64  # members that left lately and are still shown
 CHECKPOINT_EVERY = 1000  # entries
-MAX_STATE_CHARS, MAX_ADDRESS_CHARS, NUM_ADDRESSES = 100, 300, 32
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +48,15 @@ class Row:
     experts: tuple[int, ...] = ()
     taken: tuple[log.Taken, ...] = ()
     contributed: int = 0  # the newest merge with a delta of this member
+
+    @property
+    def keys(self) -> tuple[str, str]:
+        """The disk has the row under both: the peer's id, and its name."""
+        return self.peer, _name_key(self.name)
+
+
+def _name_key(name: str) -> str:
+    return f"name:{names.skeleton(name)}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,11 +99,11 @@ class Member(MemberView):
 @dataclass
 class Members:
     """The half of ``Coordinator`` that knows members. ``number``: of the newest entry in the log.
-    ``recall``: gives the row of a member that was forgotten.
+    ``recall``: gives the row of a member that was forgotten, by one of ``Row.keys``.
     """
 
     manifest: Manifest
-    recall: Callable[[PeerId], Row | None] = lambda _: None
+    recall: Callable[[str], Row | None] = lambda _: None
     number: int = 0
     standings: dict[FragmentId, log.Standing] = field(default_factory=dict)
     members: dict[PeerId, Member] = field(default_factory=dict)
@@ -109,7 +118,8 @@ class Members:
     num_merged: int = 0
     stopping: str | None = None  # why the run ends
     is_over: bool = False
-    next_run: str = ""
+    next_run: Digest = NO_DIGEST  # see ``log.Over``
+    next_order: bytes = b""  # the signed order; it counts once the log has its digest
     host: PeerId = NO_PEER  # the keeper beside the service
     is_plan_old: bool = True  # members came, left or changed what they have
     _changed: set[PeerId] = field(default_factory=set)  # others have to hear of
@@ -133,6 +143,14 @@ class Members:
 
     def here(self) -> list[Member]:
         return [m for m in self.members.values() if m.is_live]
+
+    def admitted_trainers(self) -> list[Member]:
+        """Returns the trainers that are present or left lately, without the revoked ones."""
+        return [
+            member
+            for member in self.members.values()
+            if member.role is Role.TRAINER and member.peer not in self.revoked
+        ]
 
     # ------------------------------------------------------------ what follows from an event
 
@@ -274,6 +292,39 @@ class Members:
             self.taken.pop(one.peer, None)
             self._changed.add(one.peer)
 
+    # ------------------------------------------------------------ names
+
+    def names_in_memory(self) -> dict[PeerId, str]:
+        """Returns the names of all peers whose rows the disk may lack, and of some more."""
+        peers: list[Share | Row | Member] = [
+            *self.shares.values(),
+            *self._rows.values(),
+            *self.members.values(),
+        ]
+        return {peer.peer: peer.name for peer in peers}
+
+    def names_like(self, name: str) -> dict[PeerId, str]:
+        """Returns the peers, present or not, whose names look like this one."""
+        skeleton = names.skeleton(name)
+        alike = {
+            peer: other
+            for peer, other in self.names_in_memory().items()
+            if names.skeleton(other) == skeleton
+        }
+        row = self.recall(_name_key(name))
+        return alike if row is None else {row.peer: row.name} | alike
+
+    def _free_name(self, wanted: str, peer: PeerId) -> str:
+        """Returns the name that a newcomer keeps for good. Raises Refused."""
+        if peer in self.shares:  # a restored host lacks its row
+            return self.shares[peer].name
+        is_guest = self.host not in (NO_PEER, peer)
+        for name in names.candidates(wanted, peer):
+            is_reserved = is_guest and names.skeleton(name) == names.HOST_NAME
+            if not is_reserved and not self.names_like(name):
+                return name
+        raise Refused(f"other peers have the name {wanted!r}; choose another one with --name")
+
     # ------------------------------------------------------------ coming in
 
     def admit(
@@ -287,13 +338,17 @@ class Members:
         now: float,
     ) -> list[Effect]:
         """Let a peer in, or raise Refused with the reason. Admitting a member again changes
-        nothing.
+        nothing, not even its name. A newcomer whose name is taken gets one with a number.
         """
         known, is_watcher = self.known(peer), role is Role.WATCHER
         if peer in self.revoked:
             raise Revoked(f"the organiser revoked {short(peer)}")
         if self.is_over and not is_watcher and peer != self.host:
             raise RunOver(f"the run is over ({self.stopping}); 'decentra pull' gets its result")
+        # a member needs no valid invite any more: it stays in until it is revoked, or the invite
+        # that it came with
+        if (token if known is None else known.token) in self.revoked:
+            raise Revoked("the organiser revoked this invite; ask for a new one")
         if self.manifest.admission.mode == "invited":
             self._check_token(known, is_watcher, token, most_uses)
         if known is not None:
@@ -309,7 +364,7 @@ class Members:
         )
         if num_places >= self.manifest.admission.max_members and peer != self.host:
             raise Refused(f"the run is full: {self.manifest.admission.max_members} members")
-        self._write(log.Admitted(peer, role, name, token or ""))
+        self._write(log.Admitted(peer, role, self._free_name(name, peer), token or ""))
         self._put(replace(self.members[peer], heard_at=now))
         return self._take_effects()
 
@@ -318,10 +373,6 @@ class Members:
     ) -> None:
         if token is None and known is None:
             raise Refused("this run admits invited peers only; ask its organiser for an invite")
-        # a member needs no valid invite any more: it stays in until it is revoked, or the invite
-        # that it came with
-        if (token if known is None else known.token) in self.revoked:
-            raise Revoked("the organiser revoked this invite; ask for a new one")
         if known is None and not is_watcher and self.uses[token or ""] >= most_uses:
             raise Refused(
                 f"this invite is used up ({most_uses} of {most_uses} peers); ask for a new one"
@@ -386,29 +437,26 @@ class Members:
     def _greet(self, hello: Hello, now: float) -> None:
         peer, member = hello.peer, self.known(hello.peer)
         assert member is not None, "see ``check_hello``"
+        if member.token in self.revoked:  # while its hello was queued
+            raise Revoked("the organiser revoked the invite that this member came with")
         if (
             hello.role is Role.TRAINER
             and (experts := self._experts_for(hello, member, now)) != member.experts
         ):
             self._write(log.Placed(peer, experts))
         position = int(hello.has_weights)  # its first beat says how far it has applied the log
-        # they go to all members
-        addresses = tuple(
-            one for one in hello.addresses[:NUM_ADDRESSES] if len(one) <= MAX_ADDRESS_CHARS
-        )
         self._put(
             replace(
                 self.members[peer],
-                name=hello.name[:MAX_STATE_CHARS],
-                process=hello.process[:MAX_STATE_CHARS],
-                addresses=addresses,
+                process=hello.process,
+                addresses=hello.addresses,
                 position=position,
                 may_reduce=hello.may_reduce,
                 insists=hello.experts is not None or hello.num_experts is not None,
                 lacks=hello.lacks,
                 is_slow=False,
                 heard_at=now,
-                greeted=hello.process[:MAX_STATE_CHARS],
+                greeted=hello.process,
                 is_live=True,
                 is_done=False,
             )
@@ -417,11 +465,8 @@ class Members:
 
     def _hear_beat(self, peer: PeerId, beat: Beat) -> None:
         before, told = self.members[peer], beat.counters  # which go to all members
-        counters = replace(
-            told,
-            expert_tokens=told.expert_tokens[: self.manifest.model.num_experts],
-            state=told.state[:MAX_STATE_CHARS],
-        )
+        expert_tokens = told.expert_tokens[: self.manifest.model.num_experts]
+        counters = replace(told, expert_tokens=expert_tokens)
         after = replace(
             before,
             counters=counters,
@@ -579,13 +624,14 @@ class Members:
         )
 
     def _state(self, subjects: Iterable[str]) -> SwarmView:
-        revoked = tuple(sorted(map(PeerId, subjects)))
+        revoked = tuple(sorted(subjects))
+        has_next_run = self.is_over and digest_of(self.next_order) == self.next_run
         return SwarmView(
             is_stopping=self.stopping is not None,
             is_over=self.is_over,
             why=self.stopping or "",
             revoked=revoked,
-            next_run=self.next_run,
+            next_run=self.next_order if has_next_run else b"",
             host=self.host,
         )
 

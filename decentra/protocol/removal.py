@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from decentra.errors import ConfigError
 from decentra.ids import name_experts, short
 from decentra.protocol.events import Share
+from decentra.protocol.names import Subject
 
 
 @dataclass(frozen=True)
@@ -50,7 +51,7 @@ def plan_removal(
 
     Args:
         shares: Those of all owners in the run.
-        names: Each is a peer's name, its id, or the end of its id that `status` shows.
+        names: Each is a peer's name or id, see `Subject.parse`.
         has_shared_weights: Whether the run also trains weights outside the experts.
 
     Raises:
@@ -67,17 +68,15 @@ def plan_removal(
     return Removal(peers, tuple(sorted(experts)), also_lost, has_shared_weights)
 
 
-def _find(shares: Sequence[Share], name: str) -> Share:
-    """Ids come first, so that a peer cannot hide another one by taking its id as a name."""
-    by_id = [share for share in shares if name in (share.peer, short(share.peer))]
-    matches = by_id or [share for share in shares if share.name == name]
-    if len(matches) == 1:
-        return matches[0]
-    if matches:
-        ids = ", ".join(short(share.peer) for share in matches)
-        raise ConfigError(f"--without {name}: several peers have this name; give one of {ids}")
-    owners = ", ".join(_label(shares, share) for share in shares) or "none yet"
-    raise ConfigError(f"--without {name:.80}: no peer of this name owns experts; owners: {owners}")
+def _find(shares: Sequence[Share], text: str) -> Share:
+    subject = Subject.parse(text)
+    peer = subject.find({share.peer: share.name for share in shares})
+    if peer is None:
+        owners = ", ".join(_label(shares, share) for share in shares) or "none yet"
+        raise ConfigError(
+            f"--without {text:.80}: no peer of this {subject.kind} owns experts; owners: {owners}"
+        )
+    return next(share for share in shares if share.peer == peer)
 
 
 def _label(shares: Sequence[Share], share: Share) -> str:

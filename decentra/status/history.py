@@ -15,6 +15,7 @@ from decentra.errors import ConfigError
 from decentra.ids import TRUNK, Digest, FragmentId, PeerId, experts_of, module_of_fragment, short
 from decentra.protocol import log
 from decentra.protocol.events import Progress
+from decentra.protocol.names import Kind, Subject
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,19 +128,24 @@ def entry_then(lines: Iterable[log.Line], to: int | None, before: str | None) ->
     """Number of the last entry before the merge that follows round ``to``, or before a
     member's first delta. Raises ConfigError.
     """
-    names, num_merges = dict[str, str](), 0
+    lines = list(lines)
+    names = {
+        line.entry.peer: line.entry.name for line in lines if isinstance(line.entry, log.Admitted)
+    }
+    peer = None
+    if before is not None:
+        subject = Subject.parse(before)
+        # a restored log may lack the admission
+        peer = subject.find(names) or (subject.value if subject.kind is Kind.ID else None)
+    num_merges = 0
     has_trunk = False
     for line, num_after, moved in _replayed(lines):
         has_trunk = has_trunk or log.has_trunk(standing.fragment for standing in moved)
         # without a trunk a round is counted when it opens, and lasts until the next one does
         is_next_round = num_merges == to and (has_trunk or num_after > num_merges)
-        if isinstance(line.entry, log.Admitted):
-            names[line.entry.peer] = line.entry.name
         senders = line.entry.senders if isinstance(line.entry, log.Merged) else ()
         if senders and (
-            is_next_round
-            if before is None
-            else any(before in (one.peer, names.get(one.peer)) for one in senders)
+            is_next_round if before is None else any(sender.peer == peer for sender in senders)
         ):
             return line.number - 1
         num_merges = num_after

@@ -16,6 +16,8 @@ from typing import Any
 
 import structlog
 
+from decentra.invite import without_invites
+
 # Events for people who watch; all others are DEBUG.
 _INFO = frozenset(
     {
@@ -43,6 +45,7 @@ _INFO = frozenset(
         "admitted",
         "placed",
         "share",
+        "renamed",
         "service-started",
         "service-resumed",
         "rejected",
@@ -133,7 +136,11 @@ class _OneRecovery:
 
 def redacted(fields: Mapping[str, Any]) -> dict[str, Any]:
     """Without keys, tokens and invites."""
-    return {name: "***" if name in _SECRET else value for name, value in fields.items()}
+    return {name: "***" if name in _SECRET else _redact(value) for name, value in fields.items()}
+
+
+def _redact(value: Any) -> Any:
+    return without_invites(value) if isinstance(value, str) else value
 
 
 class LogEvents:
@@ -159,6 +166,7 @@ _LINES = {
         "{why}",
     ),
     "share": "{why}",
+    "renamed": "{why}",
     "returned": "the run goes on from other weights: {why}",
 }
 
@@ -179,7 +187,7 @@ class FewLines:
         if not line or (self._last.get(kind) == line and event != "returned"):
             raise structlog.DropEvent
         self._last[kind] = line
-        return f"decentra: {fields.get('peer', 'this member')}: {line}"
+        return f"decentra: {fields.get('peer', 'this member')}: {without_invites(line)}"
 
 
 class LogFile(RotatingFileHandler):

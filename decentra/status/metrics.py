@@ -7,6 +7,7 @@ format 0.0.4.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from statistics import median
 from typing import TYPE_CHECKING, Any
 
 from decentra.ids import short
@@ -58,7 +59,7 @@ def figures_of(agent: Agent) -> dict[str, float]:
         "run_tokens": log.num_tokens(standings),
         "sent_bytes": own.sent_bytes,
         "received_bytes": own.received_bytes,
-        **({"loss": sum(losses) / len(losses)} if losses else {}),
+        **({"loss": median(losses)} if losses else {}),
     }
 
 

@@ -10,6 +10,7 @@ import time
 import zlib
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
+from statistics import median
 from typing import Any
 
 from decentra.files import Folder
@@ -19,7 +20,7 @@ from decentra.protocol.members import Member
 from decentra.system import Events
 
 FILE = "progress.log"
-# the shared model's mean loss at its members, and that of its first weights, are kept like a
+# the shared model's median loss at its members, and that of its first weights, are kept like a
 # member's
 SHARED, SHARED_NAME = PeerId("shared"), "shared model, held-out text"
 FIRST, FIRST_NAME = PeerId("first"), "first weights, held-out text"
@@ -146,11 +147,14 @@ class ProgressLog:
         ]
 
     def _measured(self) -> list[Progress]:
-        """The losses of the shared model, if there are new ones: their mean over the members that
+        """The losses of the shared model, if there are new ones: their median over the members that
         measured it lately.
         """
         now_s = self._now_s()
-        for m in self._members():
+        members = {member.peer: member for member in self._members()}
+        # what revoked peers said does not count any more
+        self._measures = {peer: last for peer, last in self._measures.items() if peer in members}
+        for m in members.values():
             losses = m.counters.shared_loss, m.counters.first_loss
             if None not in losses and self._measures.get(m.peer, (0.0, ()))[1] != losses:
                 self._measures[m.peer] = now_s, losses
@@ -160,7 +164,7 @@ class ProgressLog:
         since_s = newest_s - LATELY * (newest_s - known[0].time_s) if known else 0.0
         lately = [losses for at, losses in self._measures.values() if at >= since_s]
         shared, first = (
-            ProgressPoint(newest_s, 0, 0, round(sum(some) / len(some), 4))
+            ProgressPoint(newest_s, 0, 0, round(median(some), 4))
             for some in zip(*lately, strict=True)
         )
         if known and known[-1].loss == shared.loss:

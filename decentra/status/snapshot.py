@@ -4,8 +4,10 @@ No I/O.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from datetime import datetime
+from statistics import median
 from typing import Any
 
 from decentra.config import Manifest
@@ -39,7 +41,8 @@ def snapshot(manifest: Manifest, swarm: SwarmView, counts: Counts) -> dict[str, 
         if number > counts.num_merged - NUM_RECENT * len(counts.standings)
     }
     live = [m for m in swarm.members if m.is_live]
-    losses = [m.counters.loss for m in live if m.counters.loss is not None]
+    trainers = [m for m in live if m.role is Role.TRAINER]
+    losses = [m.counters.loss for m in trainers if m.counters.loss is not None]
     rounds = {one.fragment: one.num_moves for one in counts.standings}
     now, first, at_s = counts.held_out or (None, None, None)
     frozen = manifest.placement.frozen_experts
@@ -82,7 +85,7 @@ def snapshot(manifest: Manifest, swarm: SwarmView, counts: Counts) -> dict[str, 
             (n for f, n in rounds.items() if set(experts_of(module_of_fragment(f))) & set(trained)),
             default=0,
         ),
-        "loss": round(sum(losses) / len(losses), 4) if losses else None,
+        "loss": round(median(losses), 4) if losses else None,
         "held_out_loss": now,
         "held_out_first_loss": first,
         "held_out_at": at_s,
@@ -211,9 +214,9 @@ def _shares(swarm: SwarmView) -> list[dict[str, Any]]:
 
 def _with_names(why: str, names: dict[PeerId, str]) -> str:
     """The service speaks of members by the end of their id; people know them by name."""
-    for peer, name in names.items():
-        why = why.replace(short(peer), name)
-    return why
+    by_id = {short(peer): name for peer, name in names.items()}
+    # in one pass: a name may contain the ids of other members
+    return re.sub(r"[\w-]+", lambda word: by_id.get(word[0], word[0]), why)
 
 
 def _modules(standings: tuple[Standing, ...], swarm: SwarmView) -> list[dict[str, Any]]:

@@ -7,13 +7,12 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import re
 import socket
 import time
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from filelock import FileLock, Timeout
@@ -29,11 +28,12 @@ from decentra.hf import gate
 from decentra.hf.companions import PART_BYTES, check_part, files_to_fetch, small_files_to_fetch
 from decentra.hf.files import INDEX
 from decentra.identity import Keypair
-from decentra.ids import Digest, short
+from decentra.ids import Digest, PeerId, short
 from decentra.invite import Invite
 from decentra.member.exchange import Exchange, Get
 from decentra.member.versions import Version
 from decentra.processes.access import HOST, files_of_host, patiently
+from decentra.protocol import names
 from decentra.protocol.events import Role
 from decentra.status.logs import LogEvents
 from decentra.training.folder import MODEL_MANIFEST, fetched_model, missing_files, model_folder
@@ -78,24 +78,20 @@ class Reader:
                 self.events.emit("fetching-model", file=name, part=f"{index + 1} of {len(parts)}")
         begun.replace(path)
 
-    async def versions(self) -> dict[str, Version]:
-        """Members' versions by name; where that is not enough, or cannot name a file, the end of
-        the member's id is added.
-        """
-        found = []
-        for sealed in await patiently(
-            lambda: self.host.list_versions(HOST), PATIENCE_S, self.events
-        ):
+    async def versions(self) -> dict[PeerId, Version]:
+        """Members' versions by their signers. Each has a name of its own that can name a file."""
+        listed = await patiently(lambda: self.host.list_versions(HOST), PATIENCE_S, self.events)
+        versions = {}
+        for sealed in listed:
             with suppress(Refused):
-                found.append(self.trust.open(Version, sealed, None))
-        names = Counter(version.name for version, _ in found)
-        is_fit = re.compile(r"[^./\\][^/\\]{0,63}").fullmatch
-        return {
-            v.name
-            if names[v.name] == 1 and is_fit(v.name)
-            else f"{re.sub(r'[./]', '', v.name)[:40]} {short(peer)}": v
-            for v, peer in found
-        }
+                version, peer = self.trust.open(Version, sealed, None)
+                versions[peer] = replace(version, name=names.clean(version.name))
+        # a host that was restored from an older copy can have given a name twice
+        num_alike = Counter(names.skeleton(version.name) for version in versions.values())
+        for peer, version in versions.items():
+            if num_alike[names.skeleton(version.name)] > 1:
+                versions[peer] = replace(version, name=names.clean(version.name, f"-{short(peer)}"))
+        return versions
 
     async def small_file(self, name: str) -> bytes:
         """Returns a file that is not weights, after the gate. Raises Unreachable, IntegrityError."""

@@ -8,9 +8,8 @@ MAX_MESSAGE_BYTES = 4 << 20
 MAX_METADATA_BYTES = 8 << 10
 # a member's message after the hello; a report of a fragment with many senders
 MAX_FRAME_BYTES = 256 << 10
-MAX_NAME_CHARS = 64
 MAX_WHY_CHARS = 1000
-MAX_ARGUMENT_CHARS = 8 << 10  # an order; the invite to the next run is the longest
+MAX_ARGUMENT_CHARS = 16 << 10  # an order; the one to go on in another run is the longest
 MAX_LINES = 100_000  # in one call
 
 # Statements that prove presence (hello, join, command) live this long: enough for a slow link,

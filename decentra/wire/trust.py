@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Annotated, Any, TypeVar
 
 import msgpack
@@ -19,9 +20,10 @@ from decentra.config import Manifest, manifest_from_bytes
 from decentra.errors import ConfigError, Expired, Refused, RejectedPayload, Revoked
 from decentra.identity import Keypair, is_signed, peer_id_of
 from decentra.ids import PeerId, RunId, digest_of, short
-from decentra.invite import Invite
+from decentra.invite import MAX_INVITE_CHARS, Invite
 from decentra.pb import averaging_pb2 as pb
 from decentra.protocol import canonical
+from decentra.protocol.bounds import Count, Label, Signed
 from decentra.protocol.events import Role
 from decentra.wire import limits
 from decentra.wire.convert import dump, parse
@@ -29,9 +31,9 @@ from decentra.wire.convert import dump, parse
 T = TypeVar("T")
 Signer = bytes | PeerId | None  # a public key or peer id; None: any
 Key = Annotated[bytes, Field(min_length=32, max_length=32)]
-Name = Annotated[str, Field(max_length=limits.MAX_NAME_CHARS)]
 
 MAX_CREDENTIALS_BYTES = 4096
+NUM_CACHED_ADMISSIONS = 1024  # credentials are checked with every request
 MANIFEST, TOKEN = "manifest", "token"
 
 
@@ -64,6 +66,9 @@ def open_sealed(data: bytes, kind: str, run: RunId, signer: Signer) -> Any:
         one = parse(pb.SignedStatement, data)
     except RejectedPayload as error:
         raise Refused(f"{kind}: {error.detail}") from None
+    # before the signer is written in base58, which takes quadratic time
+    if len(one.signer) > 32:
+        raise Refused(f"{kind}: expected a signer's key of 32 bytes, got {len(one.signer)}")
     sender, expected = (
         peer_id_of(one.signer),
         peer_id_of(signer) if isinstance(signer, bytes) else signer,
@@ -91,16 +96,18 @@ class Certificate:
 
     service_public: Key
     tls_fingerprint: Key
-    expires_at_s: int = 0  # written by older versions; it holds as long as the run
+    expires_at_s: Count = 0  # written by older versions; it holds as long as the run
 
 
 @dataclass(frozen=True, slots=True)
 class Admission:
-    """The service's word for a member."""
+    """The service's word for a member or an observer. ``token``: the id of the invite that it came
+    with, empty without one. The admission ends when either is revoked.
+    """
 
     peer: PeerId
     role: Role
-    expires_at_s: int = 0  # as above
+    token: Label = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,9 +117,9 @@ class Join:
     """
 
     role: Role
-    process: Name
-    name: Name
-    token: bytes = b""
+    process: Label
+    name: Label
+    token: Signed = b""
     # if a restored service does not know it, its hello comes first: it may have the entries that
     # are missing
     is_returning: bool = False
@@ -124,10 +131,24 @@ class Reach:
 
 
 @dataclass(frozen=True, slots=True)
+class Ownership:
+    """A peer has the key that its credentials name. It shows this to the service only, while it
+    shows its credentials to all peers.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class NextRun:
+    """The organiser's order to go on in the run of this invite."""
+
+    invite: Annotated[str, Field(max_length=MAX_INVITE_CHARS, repr=False)]
+
+
+@dataclass(frozen=True, slots=True)
 class Command:
     """An order of the organiser."""
 
-    kind: Name
+    kind: Label
     argument: Annotated[str, Field(max_length=limits.MAX_ARGUMENT_CHARS)]
 
 
@@ -148,6 +169,38 @@ def seal_paper(key: Keypair, run: RunId, paper: Any, expires_at_s: float = 0) ->
     return seal(
         key, type(paper).__name__.lower(), run, canonical.to_bytes(paper), not_after_s=expires_at_s
     )
+
+
+def open_paper(
+    cls: type[T], sealed: bytes, run: RunId, signer: Signer, now_s: float | None = None
+) -> tuple[T, PeerId]:
+    """Inverse of ``seal_paper``.
+
+    Args:
+        cls: The kind of statement that is expected.
+        sealed: The signed statement.
+        run: The run for which it has to be signed.
+        signer: Who has to have signed it.
+        now_s: Unix time, for a statement that has to expire soon, since it proves that its signer
+            is there.
+
+    Returns:
+        The statement, and the peer that signed it.
+
+    Raises:
+        Refused: It is malformed, forged, of another signer or expired.
+    """
+    kind = cls.__name__.lower()
+    statement = open_sealed(sealed, kind, run, signer)
+    if now_s is not None and not now_s <= statement.not_after_s <= now_s + limits.MAX_FRESH_S:
+        raise Expired(
+            f"a {kind} has to expire within {limits.MAX_FRESH_S:.0f} s, "
+            "this one expired or lasts longer; check the clocks"
+        )
+    try:
+        return canonical.from_bytes(cls, statement.body), peer_id_of(statement.signer)
+    except RejectedPayload as error:
+        raise Refused(f"{kind}: {error.detail}") from None
 
 
 def seal_manifest(run_key: Keypair, manifest: Manifest) -> bytes:
@@ -180,41 +233,33 @@ class TrustChain:
     def __init__(self, run_id: RunId, run_public: bytes) -> None:
         self.run_id, self.run_public = run_id, run_public
         self.revoked: set[str] = set()  # ids of peers and of tokens
+        self._admission_in = lru_cache(NUM_CACHED_ADMISSIONS)(self._open_admission)
 
     def open(
         self, cls: type[T], sealed: bytes, signer: Signer, now_s: float | None = None
     ) -> tuple[T, PeerId]:
-        """A paper, and the peer that sealed it. ``now_s``: for one that has to expire soon, since
-        it proves that its signer is there.
-        """
-        kind = cls.__name__.lower()
-        one = open_sealed(sealed, kind, self.run_id, signer)
-        if now_s is not None and not now_s <= one.not_after_s <= now_s + limits.MAX_FRESH_S:
-            raise Expired(
-                f"a {kind} has to expire within {limits.MAX_FRESH_S:.0f} s, this one expired or lasts longer; check the clocks"
-            )
-        try:
-            return canonical.from_bytes(cls, one.body), peer_id_of(one.signer)
-        except RejectedPayload as error:
-            raise Refused(f"{kind}: {error.detail}") from None
+        """See ``open_paper``."""
+        return open_paper(cls, sealed, self.run_id, signer, now_s)
 
     def check_certificate(self, sealed: bytes) -> Certificate:
         return self.open(Certificate, sealed, self.run_public)[0]
 
     def check_credentials(self, credentials: bytes, peer: PeerId | None = None) -> Admission:
         """The admission inside. ``peer``: its owner, known already from a stream or signature;
-        without it that is enough to read only.
+        without it the caller has yet to check who showed them.
         """
         admission = self._admission_in(credentials)
         if admission.peer in self.revoked:
             raise Revoked(f"the organiser revoked {admission.peer}")
+        if admission.token in self.revoked:
+            raise Revoked("the organiser revoked the invite that this peer came with")
         if peer not in (None, admission.peer):
             raise Refused(
                 f"these credentials belong to {admission.peer}, {peer} showed them; a peer shows its own"
             )
         return admission
 
-    def _admission_in(self, credentials: bytes) -> Admission:
+    def _open_admission(self, credentials: bytes) -> Admission:
         if not credentials:
             raise Refused("no credentials were shown; join the run first")
         try:
@@ -225,13 +270,13 @@ class TrustChain:
             Admission, papers.admission, self.check_certificate(papers.certificate).service_public
         )[0]
 
-    def was_admitted(self, credentials: bytes, peer: PeerId, role: Role | None = None) -> bool:
-        """Whether a service of this run admitted ``peer`` once; that may have been revoked."""
+    def earlier_admission(self, credentials: bytes, peer: PeerId) -> Admission | None:
+        """Returns the admission of ``peer`` in these credentials, revoked or not; None without one."""
         try:
             admission = self._admission_in(credentials)
-            return admission.peer == peer and role in (None, admission.role)
         except Refused:
-            return False
+            return None
+        return admission if admission.peer == peer else None
 
     def check_token(self, sealed: bytes, now_s: float) -> Token:
         signature, body = sealed[:64], sealed[64:]

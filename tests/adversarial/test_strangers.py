@@ -148,13 +148,13 @@ def test_many_calls_without_credentials_end_the_connection() -> None:
 def test_a_large_request_is_only_read_with_credentials() -> None:
     async def story() -> None:
         async with world() as w:
-            credentials = (await w.member()).credentials
+            metadata = (await w.member())._papers
             large = bytes(1 << 20)
             async with w.client(token=b"")._using() as link:
                 with pytest.raises(grpc.aio.AioRpcError, match="DEADLINE_EXCEEDED"):
                     await rpc.multicallable(link.channel, "Describe")(large, timeout=1.0)
             async with w.client(token=b"")._using() as link:
-                assert await link.call("Describe", large, rpc.metadata_of(credentials))
+                assert await link.call("Describe", large, metadata)
 
     run(story())
 

@@ -395,8 +395,8 @@ def test_a_revoked_invite_ends_the_admission_of_its_members_at_once() -> None:
     async def story() -> None:
         async with world() as w:
             alice, bob = await w.member(), await w.member(BOB)
-            session = await meet(bob, hello(BOB, name="bob"))
-            assert "bob" in await alice.command(
+            session = await meet(bob, hello(BOB))
+            assert "somebody-2" in await alice.command(
                 RUN_KEY, "revoke", w.service.coordinator.members[BOB.peer_id].token
             )
             with pytest.raises(Refused, match="revoked"):

@@ -35,6 +35,9 @@ class Local:
     def max_bytes(self, _fragment: FragmentId) -> int:
         return 2 << 20
 
+    def check_sender(self, _sender: PeerId, _fragment: FragmentId) -> None:
+        pass
+
     def take_delta(self, sender: PeerId, one: Sent, packet: bytes) -> None:
         if packet:
             self.deltas.append((sender, one.stamp.serial, packet))
@@ -53,9 +56,10 @@ class Local:
         return UPDATE if get.digest == digest_of(UPDATE) else None
 
 
-def check(_peer: PeerId, papers: bytes) -> None:
+def check(_peer: PeerId, papers: bytes) -> str:
     if papers != b"admitted":
         raise Refused("join the run first")
+    return ""
 
 
 async def member(

@@ -23,7 +23,7 @@ def files(folder: Path) -> set[str]:
 def take(kept: Versions, store: Blobs, peer: PeerId, sealed: bytes, *packets: bytes) -> None:
     for packet in packets:
         store.put(digest_of(packet), packet)
-    kept.take(peer, sealed, [digest_of(packet) for packet in packets])
+    kept.take(peer, "", sealed, [digest_of(packet) for packet in packets])
 
 
 def test_the_newest_version_of_each_member_stays(tmp_path: Path) -> None:
@@ -61,6 +61,6 @@ def test_a_full_disk_changes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
     monkeypatch.setattr(os, "replace", full)
     with pytest.raises(OSError, match="no space"):
-        kept.take(A, b"second", [digest_of(b"1")])
+        kept.take(A, "", b"second", [digest_of(b"1")])
     assert kept.all() == {A: b"first"}
     assert files(tmp_path) == {digest_of(b"1")}

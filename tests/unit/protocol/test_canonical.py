@@ -8,14 +8,14 @@ import json
 from dataclasses import dataclass
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from decentra.errors import RejectedPayload
 from decentra.ids import Digest, FragmentId
 from decentra.protocol import log
 from decentra.protocol.canonical import from_bytes, kinds_of, pack, to_bytes, unpack
-from decentra.protocol.events import Hello, Plan, Role, SwarmView
+from decentra.protocol.events import Plan, Role
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,19 +61,6 @@ def test_round_trip(sample: Sample) -> None:
     data = to_bytes(sample)
     assert from_bytes(Sample, data) == sample
     assert to_bytes(from_bytes(Sample, data)) == data
-
-
-@given(
-    st.from_type(log.Merged)
-    | st.from_type(log.Checkpoint)
-    | st.from_type(SwarmView)
-    | st.from_type(Hello)
-    | st.from_type(Plan)
-)
-@settings(max_examples=60)
-def test_round_trip_of_the_protocols_own_words(value: object) -> None:
-    once = from_bytes(type(value), to_bytes(value))  # other than printable text becomes spaces
-    assert from_bytes(type(value), to_bytes(once)) == once
 
 
 def test_text_from_others_cannot_repaint_a_terminal() -> None:

@@ -26,7 +26,7 @@ def test_it_names_what_others_lose_and_promises_no_exact_unlearning() -> None:
 
 
 def test_it_says_that_shared_weights_stay() -> None:
-    removal = plan_removal(SHARES, ["anna", "cleo", "aaaaaaaa"], has_shared_weights=True)
+    removal = plan_removal(SHARES, ["anna", "cleo", "id:aaaaaaaa"], has_shared_weights=True)
     assert removal.also_lost == {"ben": (3,)}
     assert "still hold data of anna and cleo" in removal.describe()
 
@@ -35,10 +35,10 @@ def test_a_name_must_mean_one_owner() -> None:
     with pytest.raises(ConfigError, match="owners: anna, ben, cleo"):
         plan_removal(SHARES, ["ana"], has_shared_weights=False)
     twice = (*SHARES, Share(PeerId("dddddddd"), "anna", (5,)))
-    with pytest.raises(ConfigError, match="aaaaaaaa, dddddddd"):
+    with pytest.raises(ConfigError, match="id:aaaaaaaa, id:dddddddd"):
         plan_removal(twice, ["anna"], has_shared_weights=False)
 
 
 def test_a_peer_cannot_hide_another_by_taking_its_id_as_a_name() -> None:
     shares = (*SHARES, Share(PeerId("dddddddd"), "aaaaaaaa", (5,)))
-    assert plan_removal(shares, ["aaaaaaaa"], has_shared_weights=False).experts == (0, 1, 2)
+    assert plan_removal(shares, ["id:aaaaaaaa"], has_shared_weights=False).experts == (0, 1, 2)

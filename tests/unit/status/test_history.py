@@ -74,7 +74,7 @@ def lines_of(*later: log.Entry) -> list[log.Line]:
 
 def test_the_entry_to_go_back_to() -> None:
     assert [entry_then(lines_of(), to, None) for to in range(4)] == [2, 3, 4, 5]
-    assert entry_then(lines_of(), None, "ben") == entry_then(lines_of(), None, B) == 4
+    assert entry_then(lines_of(), None, "ben") == entry_then(lines_of(), None, f"id:{B}") == 4
     with pytest.raises(ConfigError, match="which is 4, got 9"):
         entry_then(lines_of(), 9, None)
 

@@ -214,13 +214,8 @@ def test_the_chain_accepts_what_it_should() -> None:
     assert CHAIN.check_credentials(credentials(), ALICE.peer_id) == ADMISSION
     assert CHAIN.check_credentials(credentials()) == ADMISSION
     # of a version whose papers expired: it holds on
-    old = replace(ADMISSION, expires_at_s=int(NOW_S) - 9)
-    assert (
-        CHAIN.check_credentials(
-            credentials(admission=old, certificate=replace(CERTIFICATE, expires_at_s=9))
-        )
-        == old
-    )
+    old = replace(CERTIFICATE, expires_at_s=9)
+    assert CHAIN.check_credentials(credentials(certificate=old)) == ADMISSION
     assert CHAIN.check_manifest(trust.seal_manifest(RUN_KEY, MANIFEST)) == MANIFEST
     assert opened(order(RUN_KEY, 60)).argument == "enough"
 

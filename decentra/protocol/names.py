@@ -1,0 +1,148 @@
+"""The names of peers, and what an order means by a word. No I/O.
+
+The service gives a peer its name once, at admission. No two names of a run look alike, and no name
+looks like an id. So what a word means follows from its form, whatever peers call themselves.
+"""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from enum import StrEnum
+from functools import lru_cache
+
+from decentra.errors import ConfigError
+from decentra.identity import is_peer_id
+from decentra.ids import PeerId, short
+from decentra.protocol.bounds import MAX_NAME_CHARS
+
+HOST_NAME = "host"
+MAX_NAME_BYTES = 200  # a name becomes that of a file in `pull --whole`
+MAX_NUMBER = 9  # after "anna-9" the end of the peer's id is appended
+
+_NOT_IN_FILE_NAMES = frozenset('/\\<>:"|?*')
+_INVITE_ID = re.compile(r"[0-9a-f]{16}")
+# Hangul fillers, which count as letters and show nothing.
+_BLANK_LETTERS = dict.fromkeys((0x115F, 0x1160, 0x3164, 0xFFA0))
+# For each ASCII letter, digits and Latin, Greek, Cyrillic or Armenian letters that look like it.
+_LOOK_ALIKES = {
+    "a": "\u0251\u0391\u03b1\u0410\u0430",
+    "b": "\u0392\u0412\u042c",
+    "c": "\u03f2\u0421\u0441\u1d04",
+    "d": "\u0501",
+    "e": "\u0395\u0415\u0435",
+    "g": "\u0261\u0581",
+    "h": "\u0397\u041d\u04bb\u0570",
+    "j": "\u0237\u03f3\u0408\u0458",
+    "k": "\u039a\u03ba\u041a\u043a",
+    "l": "1Ii\u0131\u01c0\u0269\u0399\u03b9\u0406\u0456\u04c0\u04cf",
+    "m": "\u039c\u041c",
+    "n": "\u039d\u0578",
+    "o": "0\u039f\u03bf\u041e\u043e\u0555\u0585\u1d0f",
+    "p": "\u03a1\u03c1\u0420\u0440",
+    "q": "\u051b",
+    "s": "\u0405\u0455",
+    "t": "\u03a4\u0422",
+    "u": "\u03c5\u057d",
+    "v": "\u03bd\u0475",
+    "w": "\u051c\u051d",
+    "x": "\u03a7\u0425\u0445",
+    "y": "\u03a5\u03b3\u0423\u0443\u04ae",
+    "z": "\u0396",
+}
+_TO_ASCII = {ord(char): letter for letter, chars in _LOOK_ALIKES.items() for char in chars}
+
+
+@lru_cache(maxsize=1 << 14)
+def skeleton(name: str) -> str:
+    """Returns what is left of a name without case, accents, punctuation and look-alike letters.
+
+    Two names with the same skeleton count as the same. The idea is that of Unicode TS 39.
+    """
+    letters = unicodedata.normalize("NFKD", name).translate(_BLANK_LETTERS)
+    letters = "".join(char for char in letters if not unicodedata.category(char).startswith("M"))
+    letters = letters.translate(_TO_ASCII).casefold().translate(_TO_ASCII)
+    return "-".join(re.findall(r"[^\W_]+", letters)).replace("rn", "m")
+
+
+def clean(name: str, suffix: str = "") -> str:
+    """Returns the name, with `suffix`, in a form that is safe in a terminal and as a file name."""
+    safe = "".join(
+        char if char.isprintable() and char not in _NOT_IN_FILE_NAMES else "_"
+        for char in unicodedata.normalize("NFC", name)
+    )
+    safe = safe.lstrip(" .-")[: MAX_NAME_CHARS - len(suffix)]
+    safe = safe.encode()[: MAX_NAME_BYTES - len(suffix)].decode(errors="ignore").rstrip()
+    return (safe or "peer") + suffix
+
+
+def candidates(wanted: str, peer: PeerId) -> Iterator[str]:
+    """Yields the names that a peer can get, the best first: "anna", "anna-2", "anna-3" and so on."""
+    suffixes = ["", *(f"-{number}" for number in range(2, MAX_NUMBER + 1)), f"-{short(peer)}"]
+    for suffix in suffixes:
+        name = clean(wanted, suffix)
+        if Subject.parse(name).kind is Kind.NAME:
+            yield name
+
+
+class Kind(StrEnum):
+    INVITE = "invite"
+    ID = "id"
+    NAME = "name"
+
+
+@dataclass(frozen=True, slots=True)
+class Subject:
+    """What an order is about: an invite by its id, or a peer by its id or its name."""
+
+    kind: Kind
+    value: str
+
+    def __str__(self) -> str:
+        return f"{self.kind}:{self.value}"
+
+    @staticmethod
+    def parse(text: str) -> Subject:
+        """Reads `invite:ID`, `id:PEER` or `name:NAME`.
+
+        Without such a prefix, a whole id of a peer or an invite is that, and all else is a name.
+        """
+        prefix, _, value = text.partition(":")
+        if value and prefix in list(Kind):
+            return Subject(Kind(prefix), unicodedata.normalize("NFC", value))
+        if is_invite_id(text):
+            return Subject(Kind.INVITE, text)
+        if is_peer_id(text):
+            return Subject(Kind.ID, text)
+        return Subject(Kind.NAME, unicodedata.normalize("NFC", text))
+
+    def find(self, names: Mapping[PeerId, str]) -> PeerId | None:
+        """Looks for the peer that is meant. After `id:` the end of an id is enough, see `short`.
+
+        Args:
+            names: The peers to choose from.
+
+        Returns:
+            None if it is none of them.
+
+        Raises:
+            ConfigError: This is an invite, or several peers fit. A host that was restored from an
+                older copy can have given a name twice.
+        """
+        if self.kind is Kind.INVITE:
+            raise ConfigError(f"expected a peer's name or id, got the id of an invite: {self}")
+        if self.kind is Kind.ID:
+            peers = [peer for peer in names if self.value in (peer, short(peer))]
+        else:
+            peers = [peer for peer, name in names.items() if name == self.value]
+        if len(peers) > 1:
+            choices = ", ".join(f"id:{peer}" for peer in peers[:8])
+            raise ConfigError(f"{self} fits {len(peers)} peers; give one of {choices}")
+        return peers[0] if peers else None
+
+
+def is_invite_id(text: str) -> bool:
+    """Returns whether the text has the form of the id that `decentra invite` prints."""
+    return _INVITE_ID.fullmatch(text) is not None

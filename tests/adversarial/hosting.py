@@ -1,0 +1,174 @@
+"""A real service or host of a tiny run in the test's process, and peers that say what they like."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from functools import cache
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from decentra.averaging.client import AveragingClient, GrpcSession
+from decentra.errors import DecentraError
+from decentra.identity import Keypair
+from decentra.invite import Invite
+from decentra.member.agent import Agent
+from decentra.member.exchange import Exchange
+from decentra.processes import host
+from decentra.processes.access import files_of_host
+from decentra.processes.running import run_beside
+from decentra.processes.service import Running, averaging_service
+from decentra.protocol.events import Hello, Role, SwarmView
+from decentra.runs.rundir import RunDir
+from decentra.training.create import create
+from decentra.wire.trust import TrustChain, token_of
+from tests.recorder import Recorder
+
+DEADLINE_S = 60.0
+SHAPE = {
+    "hidden_size": 16,
+    "num_hidden_layers": 1,
+    "num_attention_heads": 1,
+    "num_key_value_heads": 1,
+    "head_dim": 16,
+    "moe_intermediate_size": 16,
+    "num_experts": 2,
+}
+
+
+def run_story(story: Coroutine[Any, Any, None]) -> None:
+    asyncio.run(asyncio.wait_for(story, 100))
+
+
+async def until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(DEADLINE_S):
+        while not condition():  # noqa: ASYNC110 - the state of other tasks has no event
+            await asyncio.sleep(0.005)
+
+
+@cache
+def _template() -> TemporaryDirectory[str]:
+    folder = TemporaryDirectory()
+    settings = [f"model.config.{key}={value}" for key, value in SHAPE.items()]
+    create(Path(folder.name) / "run", None, settings)
+    return folder
+
+
+def new_run(folder: Path) -> RunDir:
+    """Returns a run that no host has served yet."""
+    return RunDir(shutil.copytree(Path(_template().name) / "run", folder / "run"))
+
+
+@dataclass
+class Guest:
+    """A peer or an observer without an agent. `views` has what its stream has brought."""
+
+    key: Keypair
+    client: AveragingClient
+    session: GrpcSession | None = None
+    views: list[SwarmView] = field(default_factory=list)
+
+    @property
+    def to_host(self) -> Exchange:
+        exchange = files_of_host(self.client)
+        exchange.me = self.key.peer_id
+        return exchange
+
+    async def listen(self) -> None:
+        assert self.session is not None
+        with suppress(DecentraError):
+            async for message in self.session.messages():
+                if isinstance(message, SwarmView):
+                    self.views.append(message)
+
+
+@dataclass
+class Hosted:
+    """`keeper` is the host's, where one was asked for."""
+
+    run: RunDir
+    running: Running
+    stack: AsyncExitStack
+    keeper: Agent | None = None
+
+    @property
+    def address(self) -> str:
+        return f"127.0.0.1:{self.running.port}"
+
+    def invite(self, uses: int = 8, role: str | None = None) -> Invite:
+        bootstrap = () if self.keeper is None else self.keeper.hello.addresses[:1]
+        return self.run.make_invite(uses, bootstrap=bootstrap, services=(self.address,), role=role)
+
+    def client(self, key: Keypair | None = None, **papers: bytes) -> AveragingClient:
+        trust = TrustChain(self.run.manifest().run_id(), self.run.run_key().public)
+        client = AveragingClient((self.address,), trust, key=key, **papers)
+        self.stack.push_async_callback(client.close)
+        return client
+
+    async def admit(
+        self, invite: Invite, name: str, role: Role = Role.TRAINER, key: Keypair | None = None
+    ) -> Guest:
+        key = key or Keypair.generate()
+        client = self.client(key, token=invite.token)
+        await client.join(role, "p", name)
+        return Guest(key, client)
+
+    async def greet(self, guest: Guest, hello: Hello) -> None:
+        guest.session = await guest.client.attend(hello)
+        self.stack.push_async_callback(guest.session.close)
+        run_beside(self.stack, guest.listen())
+        if self.keeper is not None:
+            connection = self.keeper.connection
+            await until(lambda: connection.member(hello.peer).is_live)
+
+    async def enter(self, invite: Invite, name: str, role: Role = Role.TRAINER) -> Guest:
+        """Returns a present peer that has no weights."""
+        guest = await self.admit(invite, name, role)
+        await self.greet(guest, Hello(guest.key.peer_id, "p", role, name, may_reduce=False))
+        return guest
+
+    async def order(self, kind: str, argument: str) -> str:
+        return await self.client().command(self.run.run_key(), kind, argument)
+
+    async def revoke(self, invite: Invite) -> str:
+        return await self.order("revoke", f"invite:{token_of(invite).id}")
+
+    def name_of(self, guest: Guest) -> str:
+        member = self.running.service.coordinator.known(guest.key.peer_id)
+        assert member is not None
+        return member.name
+
+    async def forget_peers(self) -> None:
+        """Writes a checkpoint. After a restart only the rows on disk know the peers."""
+        coordinator = self.running.service.coordinator
+        coordinator._checkpoint_at = coordinator.number
+        await self.revoke(self.invite())
+
+    def skip_wait(self) -> None:
+        """A restarted service waits for its peers for some seconds before it writes."""
+        self.running.service._is_open.set()
+
+
+@asynccontextmanager
+async def hosted(run: RunDir, *, with_keeper: bool = False) -> AsyncIterator[Hosted]:
+    """Serves a run. No call may make the service fail."""
+    events = Recorder()
+    async with AsyncExitStack() as stack:
+        service = averaging_service(run, run.manifest(), "127.0.0.1:0", events)
+        served = Hosted(run, await stack.enter_async_context(service), stack)
+        served.skip_wait()
+        tasks = [served.running.pump]
+        if with_keeper:
+            keeper = await host._keeper(stack, served.running, run, "127.0.0.1", 0, events)
+            served.keeper = keeper
+            tasks.append(run_beside(stack, keeper.run()))
+            await until(lambda: keeper.follower.has_weights)
+        yield served
+        for task in tasks:
+            if task.done():
+                task.result()
+    assert not events.named("service-fault")

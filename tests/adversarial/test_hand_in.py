@@ -1,0 +1,114 @@
+"""A host checks the versions that peers hand in, and keeps nothing of those that it refuses."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+
+import pytest
+import torch
+
+from decentra.cli.pull import pull
+from decentra.delta.packet import encode_packet
+from decentra.errors import ConfigError, Refused
+from decentra.files import Blobs, Folder
+from decentra.identity import Keypair
+from decentra.ids import FragmentId, PeerId, digest_of, short
+from decentra.member import versions
+from decentra.member.exchange import HandIn
+from decentra.member.versions import Part, Version, Versions
+from decentra.processes.access import HOST
+from decentra.protocol.events import Role
+from decentra.runs.rundir import RunDir
+from decentra.wire.trust import seal_paper
+from tests.adversarial.hosting import hosted, new_run, run_story, until
+
+Packets = Mapping[FragmentId, bytes]
+
+
+def packets_of(run: RunDir) -> dict[FragmentId, bytes]:
+    return {
+        fragment.id: encode_packet(fragment, torch.randn(fragment.num_elements), "int8")
+        for fragment in run.layout(run.manifest()).fragments
+        if run.manifest().has_own_part(fragment.id)
+    }
+
+
+def signed(run: RunDir, key: Keypair, name: str, packets: Packets) -> bytes:
+    parts = tuple(Part(fragment, digest_of(packet), 0) for fragment, packet in packets.items())
+    return seal_paper(key, run.manifest().run_id(), Version(name, parts))
+
+
+def test_a_version_is_its_senders_and_has_the_packets_that_it_names(tmp_path: Path) -> None:
+    async def story() -> None:
+        run = new_run(tmp_path)
+        async with hosted(run, with_keeper=True) as host:
+            invite = host.invite()
+            alice = await host.enter(host.invite(), "alice")
+            mallory = await host.enter(invite, "mallory")
+            observer = await host.admit(invite, "observer", Role.WATCHER)
+            packets = packets_of(run)
+            first, last = packets
+            own = signed(run, mallory.key, "mallory", packets)
+            trunk = {FragmentId("trunk/0"): b"x"}
+            attempts = [
+                (observer, signed(run, observer.key, "", packets), packets),
+                (mallory, signed(run, mallory.key, "alice", packets), packets),
+                (mallory, signed(run, alice.key, "alice", packets), packets),
+                (mallory, signed(run, alice.key, "mallory", packets), packets),
+                (mallory, signed(run, mallory.key, "mallory", trunk), trunk),
+                (mallory, own, packets | {last: os.urandom(100)}),
+                (mallory, own, packets | trunk),
+                (mallory, own, {first: packets[first]}),
+            ]
+            store = host.keeper.ports.store
+            for guest, version, sent in attempts:
+                with pytest.raises(Refused):
+                    await guest.to_host.hand_in(HOST, version, sent)
+                assert not any(store.has(digest_of(packet)) for packet in sent.values())
+            assert await alice.to_host.list_versions(HOST) == []
+
+            await mallory.to_host.hand_in(HOST, own, packets)
+            with pytest.raises(ConfigError, match="no version of alice"):
+                await pull(host.invite(), tmp_path / "model", member="alice")
+            by_id = f"id:{short(mallory.key.peer_id)}"
+            pulled = await pull(host.invite(), tmp_path / "model", member=by_id)
+            assert pulled["versions"] == ["mallory"]
+            await host.revoke(invite)
+            assert await alice.to_host.list_versions(HOST) == []
+
+    run_story(story())
+
+
+def test_a_peer_sends_one_version_at_a_time_and_a_broken_one_leaves_nothing(tmp_path: Path) -> None:
+    async def story() -> None:
+        run = new_run(tmp_path)
+        async with hosted(run, with_keeper=True) as host:
+            mallory = await host.enter(host.invite(), "mallory")
+            packets = packets_of(run)
+            version = signed(run, mallory.key, "mallory", packets)
+            sizes = tuple((fragment, len(packet)) for fragment, packet in packets.items())
+            first = next(iter(packets.values()))
+            store = host.keeper.ports.store
+
+            exchange = mallory.to_host
+            stream = await exchange._open(HOST)
+            await exchange._send(stream, HandIn(version, sizes), first)
+            await until(lambda: store.has(digest_of(first)))
+            with pytest.raises(Refused, match="one version at a time"):
+                await exchange.hand_in(HOST, version, packets)
+            stream.abort()
+            await until(lambda: not store.has(digest_of(first)))
+            await exchange.hand_in(HOST, version, packets)
+
+    run_story(story())
+
+
+def test_the_holder_of_one_invite_cannot_push_out_the_versions_of_others(tmp_path: Path) -> None:
+    kept = Versions(Folder(tmp_path), Blobs(tmp_path / "blobs"))
+    kept.take(PeerId("anna"), "her invite", b"signed", [])
+    for number in range(versions.MOST + 1):
+        kept.take(PeerId(f"mallory-{number}"), "his invite", b"signed", [])
+    assert len(kept.all()) == versions.MOST
+    assert "anna" in kept.all()

@@ -1,0 +1,74 @@
+"""Private data goes into another run only with consent, and no invite is shown to others."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+from decentra.identity import Keypair
+from decentra.invite import PREFIX, Invite, parse_invite
+from decentra.processes.member import _save_next_invite
+from decentra.protocol.events import Hello, Role
+from decentra.status.logs import redacted
+from decentra.wire.trust import NextRun, seal_paper
+from tests.adversarial.hosting import hosted, new_run, run_story, until
+from tests.recorder import Recorder
+
+OTHER = Invite("ab" * 32, bytes(32), (), ("127.0.0.1:1",), b"a secret token")
+
+
+def test_the_order_reaches_peers_after_a_restart_and_never_readers(tmp_path: Path) -> None:
+    async def story() -> None:
+        run = new_run(tmp_path)
+        order = seal_paper(run.run_key(), run.manifest().run_id(), NextRun(OTHER.encode()))
+        async with hosted(run) as host:
+            away = await host.admit(host.invite(), "away")
+            present = await host.enter(host.invite(), "present")
+            await host.order("stop", f"go to {OTHER.encode()}")
+            await host.order("next", order.hex())
+            await until(lambda: present.views and present.views[-1].next_run == order)
+        async with hosted(run) as host:
+            reader = host.client(token=host.invite(role="watcher").token)
+            readable = repr([await reader.status(), await reader.log()])
+            assert PREFIX not in readable
+            assert PREFIX.encode().hex() not in readable
+            away.client = host.client(away.key, credentials=away.client.credentials)
+            await host.greet(away, Hello(away.key.peer_id, "p", Role.TRAINER, "away"))
+            await until(lambda: away.views)
+            assert away.views[-1].next_run == order
+
+    run_story(story())
+
+
+def test_a_peer_takes_the_order_only_from_the_run_key_and_for_this_run(tmp_path: Path) -> None:
+    run_key = Keypair.generate()
+    invite = Invite("cd" * 32, run_key.public)
+    order = NextRun(OTHER.encode())
+    for forged in (
+        OTHER.encode().encode(),
+        seal_paper(Keypair.generate(), invite.run_id, order),
+        seal_paper(run_key, OTHER.run_id, order),
+    ):
+        assert _save_next_invite(forged, invite, tmp_path, Recorder()) == ""
+    signed = seal_paper(run_key, invite.run_id, order)
+    file = Path(_save_next_invite(signed, invite, tmp_path, Recorder()))
+    assert parse_invite(file.read_text()) == OTHER
+    assert file.stat().st_mode & 0o077 == 0
+
+
+def test_an_invite_leaves_the_command_line_and_is_in_no_error(tmp_path: Path) -> None:
+    shows = (
+        "import atexit, psutil; from decentra.cli.main import main; "
+        "atexit.register(lambda: print(psutil.Process().cmdline())); main()"
+    )
+    command = [sys.executable, "-c", shows, "status", OTHER.encode(), OTHER.encode()]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert "'status'" in result.stdout
+    assert "argument" in result.stderr
+    assert "***" in result.stderr, "the command got the invite"
+    assert PREFIX not in result.stdout + result.stderr
+
+
+def test_an_invite_is_in_no_log_line() -> None:
+    assert redacted({"why": f"cannot use {OTHER.encode()} now"}) == {"why": "cannot use *** now"}
