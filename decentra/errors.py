@@ -4,7 +4,16 @@ of the command it ends.
 
 from __future__ import annotations
 
+import re
 from enum import IntEnum
+
+_COLOUR = re.compile(r"\x1b\[[0-9;]*m")
+_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")  # all but tab and line feed
+
+
+def without_escapes(text: str) -> str:
+    """Returns text from others without the characters that a terminal takes for commands."""
+    return _CONTROL.sub("?", _COLOUR.sub("", text).replace("\r\n", "\n"))
 
 
 class ExitCode(IntEnum):

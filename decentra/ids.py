@@ -25,6 +25,7 @@ ROUTER = ModuleId("router")
 EXPERTS = ModuleId("experts")  # of a tensor whose rows are the experts
 # running means and variances, which are measured and not trained
 STATISTICS = ModuleId("statistics")
+_MAX_EXPERTS = 4096  # as in the manifest
 
 
 def digest_of(data: Buffer) -> Digest:
@@ -47,7 +48,8 @@ def experts_of(module: ModuleId) -> tuple[int, ...]:
     if not module.startswith("expert."):
         return ()
     first, _, last = module[7:].partition(".")
-    return tuple(range(int(first), int(last or first) + 1))
+    experts = range(int(first), int(last or first) + 1)
+    return tuple(experts[:_MAX_EXPERTS])  # the name may be from a dishonest host
 
 
 def is_trained(module: ModuleId, experts: Collection[int]) -> bool:

@@ -100,15 +100,18 @@ class OutputFolder:
             self._write_list(file for file in files if file.name.partition("/")[0] in names)
 
     def _check_free(self, names: Collection[str]) -> None:
-        """Raises ConfigError if a file of the user's is at, above or below one of these names."""
-        paths = set(map(Path, names))
+        """Raises ConfigError if a file of the user's is at, above or below one of these names.
+
+        Case does not count, as on the disks of macOS.
+        """
+        paths = {Path(name.casefold()) for name in names}
         folders = {parent for path in paths for parent in path.parents}
         for file in sorted(_files_in(self.root) - self._listed):
-            path = Path(file.name)
+            path = Path(file.name.casefold())
             if path in folders or not paths.isdisjoint([path, *path.parents]):
                 raise ConfigError(
-                    f"{self.root / path} is in the way: 'decentra {self._command}' did not write "
-                    "it, or it was changed since. Move it away, or give another folder"
+                    f"{self.root / file.name} is in the way: 'decentra {self._command}' did not "
+                    "write it, or it was changed since. Move it away, or give another folder"
                 )
 
     def _delete_listed(self) -> None:

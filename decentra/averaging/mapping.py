@@ -12,7 +12,7 @@ from typing import Any
 import grpc
 
 from decentra import errors
-from decentra.errors import DecentraError, LogBehind, RejectedPayload, Unreachable
+from decentra.errors import DecentraError, LogBehind, RejectedPayload, Unreachable, without_escapes
 
 MAX_DETAIL_CHARS = 1000
 ERROR_KEY, REASON_KEY = "decentra-error", "decentra-reason"
@@ -83,7 +83,8 @@ def error_of(code: Any, details: str | None, metadata: Any, address: str) -> Dec
     """The error behind a failed call's status: the service's own, or what gRPC says of the
     connection.
     """
-    told, detail = {str(key): str(value) for key, value in metadata or ()}, details or "no details"
+    told = {str(key): without_escapes(str(value)) for key, value in metadata or ()}
+    detail = without_escapes(details or "no details")
     kind = getattr(errors, told.get(ERROR_KEY, ""), None)
     if kind is RejectedPayload:
         return RejectedPayload(

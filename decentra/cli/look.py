@@ -161,12 +161,15 @@ def _encode_prompt(tokenizer: Any, prompt: str) -> Any:
     if tokenizer.chat_template:
         chat = [{"role": "user", "content": prompt}]
         try_template(tokenizer, [chat])
-        encoded = tokenizer.apply_chat_template(
-            chat,
-            add_generation_prompt=True,
-            return_tensors="pt",
-            return_dict=True,
-        )
+        try:
+            encoded = tokenizer.apply_chat_template(
+                chat,
+                add_generation_prompt=True,
+                return_tensors="pt",
+                return_dict=True,
+            )
+        except Exception as error:  # a template is a program, and can fail in any way
+            raise ConfigError(f"the model's chat template fails: {error!s:.500}") from None
     else:
         encoded = tokenizer(prompt, return_tensors="pt")
     prompt_T = encoded["input_ids"][0]

@@ -9,13 +9,16 @@ import errno
 import fcntl
 import gc
 import json
+import logging
 import os
 import re
 import sys
 import tempfile
+import traceback
 import warnings
 from itertools import pairwise
 
+from decentra.errors import ConfigError, DecentraError, without_escapes
 from decentra.processes import interrupt
 
 HIDDEN_VARIABLE = "DECENTRA_HIDDEN_ARGUMENTS"
@@ -78,10 +81,11 @@ def run() -> int:
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
     # else it prints each connection that breaks, as after a laptop slept
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
+    # Libraries quote a model's files in their warnings, logs and exceptions.
     _print_warnings_once()
+    logging.setLogRecordFactory(_RecordWithoutEscapes)
     from decentra.cli.commands import app
     from decentra.cli.output import fail
-    from decentra.errors import ConfigError, DecentraError
 
     try:
         if not is_usable(os.path.expanduser("~")):
@@ -103,6 +107,17 @@ def run() -> int:
             raise
         usage = ConfigError(f"{error.format_message().rstrip('.')}; see 'decentra --help'")
         return fail(usage, as_json="--json" in sys.argv)
+    finally:
+        sys.excepthook = _print_traceback  # only now, because Typer sets its own
+
+
+class _RecordWithoutEscapes(logging.LogRecord):
+    def getMessage(self) -> str:
+        return without_escapes(super().getMessage())
+
+
+def _print_traceback(_kind: object, error: BaseException, _traceback: object) -> None:
+    sys.stderr.write(without_escapes("".join(traceback.format_exception(error))))
 
 
 def _print_warnings_once() -> None:
@@ -112,7 +127,7 @@ def _print_warnings_once() -> None:
     def format_warning(message: object, *_: object) -> str:
         is_new = str(message) not in seen
         seen.add(str(message))
-        return f"{message}\n" if is_new else ""
+        return without_escapes(f"{message}\n") if is_new else ""
 
     warnings.formatwarning = format_warning  # type: ignore[assignment]
 

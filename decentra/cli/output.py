@@ -8,7 +8,7 @@ import json
 import sys
 from typing import Any
 
-from decentra.errors import DecentraError, ExitCode
+from decentra.errors import DecentraError, ExitCode, without_escapes
 from decentra.invite import without_invites
 
 
@@ -47,5 +47,5 @@ def print_table(rows: dict[str, Any]) -> None:
     table.add_column(style="dim", no_wrap=True)
     table.add_column()
     for key, value in rows.items():
-        table.add_row(key, str(value))
+        table.add_row(without_escapes(key), without_escapes(str(value)))
     Console(markup=False).print(table)

@@ -20,6 +20,7 @@ from decentra.delta.packet import decode_packet, max_packet_bytes
 from decentra.doctor.machine import check_room
 from decentra.errors import ConfigError, RejectedPayload, Unreachable
 from decentra.hf.hub import weights_folder
+from decentra.hf.pretrained import config_of
 from decentra.hf.result import FROZEN, copy_model, merge_adapter, write_result
 from decentra.hf.tokenizer import try_template_files
 from decentra.ids import FragmentId, experts_of
@@ -37,7 +38,7 @@ from decentra.protocol.log import Standing
 from decentra.protocol.names import Subject
 from decentra.protocol.removal import Removal, plan_removal
 from decentra.status.averaged import NUM_LINES, mean_of_last, state_of, updates_before
-from decentra.training.announced import max_weights_bytes
+from decentra.training.announced import check_size, max_weights_bytes
 from decentra.training.fetch import PATIENCE_S, Reader, fetch_model, reading
 from decentra.training.results import Trained, write_merged_mixture, write_mixture, write_pretrained
 
@@ -221,11 +222,17 @@ def _write_trained(folder: Path, trained: Trained, base: str | None) -> str | No
 
 
 async def _write_merged(invite: Invite, folder: Path, trained: Trained) -> None:
-    base = trained.manifest.hub or str(await fetch_model(invite, with_weights=True))
-    if trained.manifest.shares_out_pretrained_experts:
+    manifest = trained.manifest
+    size = manifest.model.size
+    model_bytes = 2 * (size.dense_parameters + size.expert_parameters)  # in 16 bits
+    is_written_by_layer = manifest.shares_out_pretrained_experts
+    check_room(manifest, folder, model_bytes, 0 if is_written_by_layer else model_bytes)
+    base = manifest.hub or str(await fetch_model(invite, with_weights=True))
+    check_size(manifest, config_of(base))
+    if is_written_by_layer:
         write_merged_mixture(folder, trained, base)
         return
-    weights_folder(base, max_weights_bytes(trained.manifest))
+    weights_folder(base, max_weights_bytes(manifest))
     adapter = folder.with_name("adapter")
     adapter.mkdir()
     _write_trained(adapter, trained, base)

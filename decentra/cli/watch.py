@@ -21,7 +21,7 @@ from decentra.cli.app import (
     model_app,
 )
 from decentra.cli.output import print_json, print_table
-from decentra.errors import ConfigError, ExitCode
+from decentra.errors import ConfigError, ExitCode, without_escapes
 
 
 @app.command()
@@ -242,7 +242,10 @@ def generate(
     if not prompt:
         raise ConfigError("the prompt is empty; give at least one character")
     text = look.generate_text(checkpoint, prompt, num_tokens, temperature, top_k, seed)
-    print_json({"ok": True, "prompt": prompt, "text": text}) if as_json else print(prompt + text)
+    if as_json:
+        print_json({"ok": True, "prompt": prompt, "text": text})
+    else:
+        print(prompt + without_escapes(text))
 
 
 @model_app.command("eval")

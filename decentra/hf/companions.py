@@ -14,11 +14,10 @@ from decentra.config import Manifest
 from decentra.data.tokens import NUM_BYTE_TOKENS, TOKENIZER_FILE
 from decentra.errors import IntegrityError
 from decentra.hf import gate
-from decentra.hf.gate import TOKENIZER_CONFIG
+from decentra.hf.gate import MAX_SMALL_FILES_BYTES, TOKENIZER_CONFIG
 from decentra.ids import Digest, digest_of
 
 PART_BYTES = 64 << 20
-MAX_SMALL_FILES_BYTES = 256 << 20  # all together; they are in memory at one time
 
 
 def parts_of(data: bytes) -> Iterator[bytes]:

@@ -37,6 +37,7 @@ CHECKPOINT_FORMAT = "checkpoint_format.json"  # the tensor names and the dtype o
 
 MAX_FILE_BYTES = MAX_TOKENIZER_BYTES  # of any file but weights
 MAX_SETTINGS_BYTES = 16 << 20  # of a JSON file that is not a vocabulary
+MAX_SMALL_FILES_BYTES = 256 << 20  # all together; they are in memory at one time
 MAX_RANK = 1024
 MAX_BEAMS = 16
 NUM_NAMED = 12  # dropped keys or files in a warning
@@ -144,7 +145,18 @@ def admit(name: str, data: bytes) -> bytes:
     except RecursionError:
         raise IntegrityError(f"the model's {name} is nested too deeply") from None
     warn_of_dropped(f"{name}{_newer_version(values)}: ignoring keys that are not known", dropped)
-    return json.dumps(allowed, indent=2).encode()
+    return _encode(name, allowed)
+
+
+def _encode(name: str, values: Json) -> bytes:
+    """Checks the size on the way: indenting makes deeply nested lists hundreds of times as long."""
+    data = bytearray()
+    limit = _max_bytes(name)
+    for piece in json.JSONEncoder(indent=2).iterencode(values):
+        data += piece.encode()
+        if len(data) > limit:
+            raise IntegrityError(f"the model's {name} is too long; expected {limit} bytes at most")
+    return bytes(data)
 
 
 def read(folder: Path, name: str) -> bytes:
@@ -181,9 +193,13 @@ def view(files: Mapping[str, bytes], weights: Iterable[Path] = ()) -> Iterator[P
         yield Path(temporary)
 
 
-def _check_size(name: str, num_bytes: int) -> None:
+def _max_bytes(name: str) -> int:
     is_settings = name in _FILTERS and name not in (INDEX, NAMES, CHECKPOINT_FORMAT)
-    limit = MAX_SETTINGS_BYTES if is_settings else MAX_FILE_BYTES
+    return MAX_SETTINGS_BYTES if is_settings else MAX_FILE_BYTES
+
+
+def _check_size(name: str, num_bytes: int) -> None:
+    limit = _max_bytes(name)
     if num_bytes > limit:
         raise IntegrityError(f"the model's {name} has {num_bytes} bytes; expected {limit} at most")
 
@@ -443,6 +459,10 @@ def _allowed_run_adapter(values: Json, dropped: list[str]) -> Json:
     base = values.get("base_model_name_or_path")
     if not (isinstance(base, str) and _HUB_NAME.fullmatch(base)):
         values = values | {"base_model_name_or_path": None}
+    else:  # without a revision, a folder of that name would be loaded
+        revision = values.get("revision")
+        is_named = isinstance(revision, str) and _HUB_NAME.fullmatch(revision)
+        values = values | {"revision": revision if is_named else "main"}
     return _allowed_adapter(values, dropped)
 
 

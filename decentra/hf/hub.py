@@ -144,11 +144,17 @@ def _download(
             raise IntegrityError(
                 f"{file} of {name} has {num_bytes} bytes; expected {gate.MAX_FILE_BYTES} at most"
             )
+    small_bytes = sum(size for file, size in sizes.items() if not file.endswith(".safetensors"))
+    if small_bytes > gate.MAX_SMALL_FILES_BYTES:
+        raise IntegrityError(
+            f"{name} has {small_bytes} bytes of files beside its weights; "
+            f"expected {gate.MAX_SMALL_FILES_BYTES} at most"
+        )
     total_bytes = sum(sizes.values())
     if max_bytes is not None and total_bytes > max_bytes:
         raise IntegrityError(
             f"the weights of {name} have {total_bytes} bytes, and a model of the announced size "
-            f"has {max_bytes} at most; tell the run's organiser"
+            f"has {max_bytes} at most; ask whoever gave you this model"
         )
     check_free_disk(Path(constants.HF_HUB_CACHE), total_bytes, name)
     paths = {file: Path(hf_hub_download(name, file, revision=revision)) for file in file_names}

@@ -30,6 +30,9 @@ BUILD_CPU_S = 60
 BUILD_MEMORY_BYTES = 1 << 30
 MAX_PARAMETERS_PER_BYTE = 4  # of a checkpoint; quantised ones have two
 SPARE_PARAMETERS = 1 << 20
+# Checkpoints have fp32 at most, and may have tensors that the model does not use.
+MAX_BYTES_PER_PARAMETER = 8
+SPARE_CHECKPOINT_BYTES = 64 << 20
 SPARE_BUFFER_BYTES = 1 << 29  # for masks and tables of positions
 MAX_HEADER_BYTES = 100 << 20  # the safetensors library has the same limit
 _DTYPES = {"F64": torch.float64, "F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
@@ -214,6 +217,11 @@ def _try_building(allowed: bytes) -> None:
     num_layers = values.get("num_hidden_layers")
     if isinstance(num_layers, int) and num_layers > MAX_LAYERS:
         raise IntegrityError(f"expected a model of {MAX_LAYERS} layers at most, got {num_layers}")
+    if _names_backbone(values):
+        raise IntegrityError(
+            f"this {CONFIG} names another model as its backbone, which transformers would load; "
+            "ask whoever gave you this model"
+        )
     # Import the model's module here, or both the child and this process would.
     with suppress(KeyError, TypeError, ImportError):
         MODEL_FOR_CAUSAL_LM_MAPPING[CONFIG_MAPPING[values["model_type"]]]
@@ -231,6 +239,23 @@ def _try_building(allowed: bytes) -> None:
             f"the model of this {CONFIG} has far larger masks or tables than weights; "
             "ask whoever gave you this model"
         )
+
+
+def _names_backbone(values: Any) -> bool:
+    """Vision models take even a plain word there for a folder or a name on the Hub."""
+    if not isinstance(values, dict):
+        return False
+    return isinstance(values.get("backbone"), str) or any(map(_names_backbone, values.values()))
+
+
+def max_checkpoint_bytes(num_parameters: int) -> int:
+    """Returns the most that the weights files of a model of this size can have."""
+    return MAX_BYTES_PER_PARAMETER * num_parameters + SPARE_CHECKPOINT_BYTES
+
+
+def weights_folder_for(source: Path | str, skeleton: Any) -> Path:
+    """As `weights_folder`, but downloads no more than a model like `skeleton` can have."""
+    return weights_folder(source, max_checkpoint_bytes(_count_parameters(skeleton)))
 
 
 def _count_parameters(model: Any) -> int:
@@ -298,10 +323,11 @@ def load_model(source: Path | str, **arguments: Any) -> Any:
         IntegrityError: Its files do not pass the gate, or config.json is of a larger model.
     """
     config = config_of(source)
-    folder = weights_folder(source)
+    skeleton = without_values(config)
+    folder = weights_folder_for(source, skeleton)
     with Weights(folder) as weights:
         shards = [folder / name for name in weights.files]
-    check_fits_weights(without_values(config), weights)
+    check_fits_weights(skeleton, weights)
     names = [name for name in (CONFIG, INDEX, gate.GENERATION_CONFIG) if (folder / name).is_file()]
     with gate.view({name: gate.read(folder, name) for name in names}, shards) as view:
         try:
@@ -343,6 +369,7 @@ def try_adapter(config: Any, adapter: Any, max_parameters: int) -> None:
         max_parameters: The most that the adapter may add to the model.
 
     Raises:
+        ConfigError: PEFT cannot build it.
         IntegrityError: It adds more, or exceeds the limits.
     """
     from peft import get_peft_model
@@ -351,11 +378,24 @@ def try_adapter(config: Any, adapter: Any, max_parameters: int) -> None:
         skeleton = without_values(config)
         num_before = _count_parameters(skeleton)
         with torch.device("meta"):
-            return _count_parameters(get_peft_model(skeleton, adapter)) - num_before
+            return _count_parameters(get_peft_model(skeleton, deepcopy(adapter))) - num_before
 
     what = "building the adapter"
     num_added = try_limited(what, count_added, cpu_s=BUILD_CPU_S, memory_bytes=BUILD_MEMORY_BYTES)
-    if (num_added or 0) > max_parameters + SPARE_PARAMETERS:
+    if num_added is None:
+        # With values PEFT would fill the memory before it meets the same error.
+        try:
+            num_added = count_added()
+        except Exception as error:  # PEFT meets a wrong configuration in many ways
+            raise ConfigError(
+                f"PEFT cannot build this adapter; it may be of another model: {error!s:.500}"
+            ) from None
+    check_adapter_size(num_added, max_parameters)
+
+
+def check_adapter_size(num_added: int, max_parameters: int) -> None:
+    """Raises IntegrityError if an adapter adds more parameters to its model than it may."""
+    if num_added > max_parameters + SPARE_PARAMETERS:
         raise IntegrityError(
             f"the adapter's configuration has {num_added} parameters, and its weights allow for "
             f"{max_parameters} at most; ask whoever gave you this adapter"

@@ -8,7 +8,7 @@ Shapes: E experts, R rank, O outputs, I inputs.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import replace
@@ -22,7 +22,7 @@ from torch import Tensor, nn
 
 from decentra.errors import ConfigError
 from decentra.hf.gate import ADAPTER_WEIGHTS, MAX_RANK
-from decentra.hf.pretrained import drawn, loader_settings, without_values
+from decentra.hf.pretrained import check_adapter_size, drawn, loader_settings, without_values
 from decentra.models.checkpoints import ReadTensor
 from decentra.models.experts import LoRA, fused_modules, projection_names, projections_of
 
@@ -63,7 +63,7 @@ def _attention_layers(model: Any) -> list[str]:
     return [name for name, module in model.named_modules() if module in linear_layers]
 
 
-def add_adapters(model: Any, config: Any) -> None:
+def add_adapters(model: Any, config: Any, max_parameters: int | None = None) -> None:
     """Freezes a model with `Experts`, and adds adapters whose B is zero and trainable.
 
     As with PEFT, `model.save_pretrained` then writes the adapter, and `model.disable_adapter()` is
@@ -72,27 +72,40 @@ def add_adapters(model: Any, config: Any) -> None:
     Args:
         model: From `building.build_empty` or `building.replace_experts`.
         config: From `adapter_config`.
+        max_parameters: The most that the adapters may have, if others wrote the configuration.
 
     Raises:
         ConfigError: The configuration does not fit this model.
+        IntegrityError: The adapters would have more than `max_parameters`.
     """
     if not isinstance(config.r, int) or not 1 <= config.r <= MAX_RANK:
         raise ConfigError(f"expected an adapter of rank 1 to {MAX_RANK}, got {config.r!r:.40}")
+    projections = projections_of(model)
+    linears = _linear_layers(model, config.target_modules or ())
+    if max_parameters is not None:
+        widths = [sum(projection.shape) for projection in projections.values()]
+        widths += [linear.out_features + linear.in_features for linear in linears.values()]
+        check_adapter_size(config.r * sum(widths), max_parameters)
+
     model.requires_grad_(False)
-    for name, projection in projections_of(model).items():
+    for name, projection in projections.items():
         projection.lora = _new_lora(name, projection.shape, config.r, projection.weight.device)
-    modules = dict(model.named_modules())
-    for name in config.target_modules or ():
-        linear = modules.get(name)
-        if not isinstance(linear, nn.Linear):
-            raise ConfigError(
-                f"the adapter is for a linear layer that the model lacks: {name:.200}"
-            )
+    for name, linear in linears.items():
         shape = (linear.out_features, linear.in_features)
         linear.lora = _new_lora(name, shape, config.r, linear.weight.device)
         linear.register_forward_hook(_apply_lora)
     model.save_pretrained = partial(_save_adapter, model, config)
     model.disable_adapter = partial(_adapters_disabled, model)
+
+
+def _linear_layers(model: Any, names: Collection[str]) -> dict[str, nn.Linear]:
+    modules = dict(model.named_modules())
+    for name in names:
+        if not isinstance(modules.get(name), nn.Linear):
+            raise ConfigError(
+                f"the adapter is for a linear layer that the model lacks: {name:.200}"
+            )
+    return {name: modules[name] for name in names}
 
 
 def _new_lora(path: str, shape: tuple[int, int], rank: int, device: torch.device) -> LoRA:

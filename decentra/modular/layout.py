@@ -25,6 +25,7 @@ MAX_FRAGMENTS = 256
 SHARE = 8  # and no more than this part of the model: a fragment's reducer gets it from every member
 LARGE_ELEMENTS = 1 << 26  # see ``Layout.is_large``
 MAX_DIMENSIONS = 8
+MAX_TENSORS = 1 << 20  # with each expert by itself; the largest mixtures have a fifth of it
 MIN_ELEMENTS = 1 << 19  # a smaller one is not cut
 # DDP and Opacus, torch.compile, PEFT's first adapter
 _WRAPPERS = re.compile(r"^(?:_?module\.)+|_orig_mod\.|\.default(?=\.|$)")
@@ -254,6 +255,11 @@ def _check_announced(
             numbers = [size - 1 for size in shape[:1]]
         if not all(0 <= number < manifest.model.num_experts for number in numbers):
             raise ValueError(f"{name!r:.80} is of an expert that the run does not announce")
+    num_tensors = sum(
+        prod(shape[:1]) if module_of[name] == EXPERTS else 1 for name, shape in shapes
+    )
+    if num_tensors > MAX_TENSORS:
+        raise ValueError(f"it has {num_tensors} tensors, where {MAX_TENSORS} are the most")
 
 
 def _module_order(module: ModuleId) -> tuple[int, int, str]:

@@ -46,7 +46,9 @@ if TYPE_CHECKING:
 
 METRICS_S, SWEEP_S = 1.0, 300.0
 COPY_FILE = "log.db"
-NEXT_INVITE_FILE = "next-invite"
+NEXT_INVITE_PREFIX = "next-invite-"
+RUN_FILE = "run"
+RUN_KEY_FILE = "run-public-key"
 HAND_IN_S = 90.0  # less than ``swarm.beside.LEAVING_S``
 HERE_ALREADY = "a member of this name takes part from this machine already; give this one another --name or --dir"
 
@@ -90,7 +92,7 @@ async def run_member(
         )
         events, began_s = LogEvents(run=invite.run_id[:8], peer=config.name), time.monotonic()
         stack.enter_context(locked_dir(root, HERE_ALREADY))
-        begin_anew_for(root, invite.run_id)
+        begin_anew_for(root, invite, is_chosen_by_user=config.dir is not None)
         access = await open_access(stack, invite, config, root, events, patience_s)
         if loop is not None:
             loop.start(access.layout, access.key.peer_id)
@@ -182,22 +184,41 @@ def _save_next_invite(order: bytes, invite: Invite, root: Path, events: Events) 
         return ""
     try:
         next_run, _ = open_paper(NextRun, order, invite.run_id, invite.run_public)
-        Folder(root).replace(NEXT_INVITE_FILE, parse_invite(next_run.invite).encode().encode())
+        line = parse_invite(next_run.invite).encode().encode()
+        # The user may have joined with an earlier such file, which must keep leading to its run.
+        name = NEXT_INVITE_PREFIX + digest_of(line)[:32]
+        Folder(root).replace(name, line)
     except (DecentraError, OSError) as error:
         why = f"ignores the order to go on in another run: {error}"
         events.emit("operation-failed", what="reading the next run's invite", why=why)
         return ""
-    return str((root / NEXT_INVITE_FILE).absolute())
+    return str((root / name).absolute())
 
 
-def begin_anew_for(root: Path, run: RunId) -> None:
-    """A folder that another run used: its weights go, the identity stays."""
+def begin_anew_for(root: Path, invite: Invite, *, is_chosen_by_user: bool) -> None:
+    """Deletes the weights of another run in a folder that the user chose. The identity stays.
+
+    Raises:
+        ConfigError: The invite imitates the run that has this folder. Whoever has seen a run can
+            write an invite with its id, or with the start of it, which names the default folder.
+    """
     folder = Folder(root)
-    if (folder.read("run") or b"").decode(errors="replace") != run:
+    earlier_run = folder.read(RUN_FILE)
+    is_same_run = earlier_run == invite.run_id.encode()
+    is_same_key = folder.read(RUN_KEY_FILE) in (None, invite.run_public)
+    has_other_key = is_same_run and not is_same_key
+    has_similar_id = earlier_run is not None and not is_same_run and not is_chosen_by_user
+    if has_other_key or has_similar_id:
+        raise ConfigError(
+            f"{root} belongs to another run than this invite, although their ids look the same. "
+            "One of the two invites is forged: ask the organiser which one is real"
+        )
+    folder.replace(RUN_KEY_FILE, invite.run_public)
+    if not is_same_run:
         shutil.rmtree(root / "blobs", ignore_errors=True)
         for name in ("state", "layout", COPY_FILE, SHARE_FILE):
             folder.delete(name)
-        folder.replace("run", run.encode())
+        folder.replace(RUN_FILE, invite.run_id.encode())
 
 
 async def member(

@@ -9,6 +9,8 @@ from collections.abc import Mapping, Sequence
 from rich.table import Table
 from rich.text import Text
 
+from decentra.errors import without_escapes
+
 PALETTE = (
     "#4e79a7",
     "#f28e2b",
@@ -31,7 +33,7 @@ def coloured(pieces: Sequence[tuple[int, str]]) -> Text:
     """(expert, text) of neighbouring tokens, and which colour is whose."""
     legend = [(expert, f" {expert} ") for expert in sorted({expert for expert, _ in pieces})]
     text, shown = (
-        [(piece, f"black on {colour(expert)}") for expert, piece in some]
+        [(without_escapes(piece), f"black on {colour(expert)}") for expert, piece in some]
         for some in (pieces, legend)
     )
     return Text.assemble(*text, "\n", *shown)

@@ -213,7 +213,7 @@ def to_csv(progress: Sequence[Progress]) -> str:
     writer = csv.writer(out)
     writer.writerow(("time", "member", "name", "steps", "tokens", "loss"))
     rows = [
-        (p.time_s, one.peer, _no_formula(one.name), p.num_steps, p.num_tokens, p.loss)
+        (p.time_s, _no_formula(one.peer), _no_formula(one.name), p.num_steps, p.num_tokens, p.loss)
         for one in progress
         for p in one.points
     ]

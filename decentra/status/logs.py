@@ -16,6 +16,7 @@ from typing import Any
 
 import structlog
 
+from decentra.errors import without_escapes
 from decentra.invite import without_invites
 
 # Events for people who watch; all others are DEBUG.
@@ -135,12 +136,12 @@ class _OneRecovery:
 
 
 def redacted(fields: Mapping[str, Any]) -> dict[str, Any]:
-    """Without keys, tokens and invites."""
+    """Without keys, tokens, invites and escapes for the terminal."""
     return {name: "***" if name in _SECRET else _redact(value) for name, value in fields.items()}
 
 
 def _redact(value: Any) -> Any:
-    return without_invites(value) if isinstance(value, str) else value
+    return without_escapes(without_invites(value)) if isinstance(value, str) else value
 
 
 class LogEvents:
@@ -187,7 +188,7 @@ class FewLines:
         if not line or (self._last.get(kind) == line and event != "returned"):
             raise structlog.DropEvent
         self._last[kind] = line
-        return f"decentra: {fields.get('peer', 'this member')}: {without_invites(line)}"
+        return f"decentra: {fields.get('peer', 'this member')}: {_redact(line)}"
 
 
 class LogFile(RotatingFileHandler):

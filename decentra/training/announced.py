@@ -10,16 +10,14 @@ from typing import Any
 
 from decentra.config import Manifest
 from decentra.errors import IntegrityError
-from decentra.hf.pretrained import check_generates, without_values
+from decentra.hf.pretrained import check_generates, max_checkpoint_bytes, without_values
+from decentra.hf.result import MAX_RESULT_FACTOR
 from decentra.models.experts import count_experts
 from decentra.models.size import size_of
 
 TOLERANCE = 0.01  # versions of transformers may differ in a few small tensors
 EXACT_COUNTS = ("dense_parameters", "expert_parameters", "num_layers", "hidden_size", "vocab_size")
 ROUGH_FACTOR = 2  # for counts that depend on how a version of transformers arranges its layers
-# Checkpoints have fp32 at most, and may have tensors that the model does not use.
-MAX_BYTES_PER_PARAMETER = 8
-SPARE_BYTES = 64 << 20
 
 
 def check_size(manifest: Manifest, config: Any) -> None:
@@ -72,4 +70,10 @@ def check_size(manifest: Manifest, config: Any) -> None:
 def max_weights_bytes(manifest: Manifest) -> int:
     """Returns the most that the checkpoint of a model with the announced size can have."""
     size = manifest.model.size
-    return MAX_BYTES_PER_PARAMETER * (size.dense_parameters + size.expert_parameters) + SPARE_BYTES
+    return max_checkpoint_bytes(size.dense_parameters + size.expert_parameters)
+
+
+def max_adapter_parameters(manifest: Manifest) -> int:
+    """Returns the most that a run's adapter can have, with the matrices that are not trained."""
+    size = manifest.model.size
+    return MAX_RESULT_FACTOR * (size.logged_dense + size.logged_experts)

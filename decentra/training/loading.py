@@ -18,8 +18,7 @@ from decentra.doctor.finding import gib
 from decentra.doctor.forecast import Memory, Workload, describe_memory, fit, needs, peer_memory
 from decentra.doctor.machine import free_memory_bytes
 from decentra.errors import ConfigError, IntegrityError
-from decentra.hf.gate import ADAPTER_CONFIG
-from decentra.hf.hub import weights_folder
+from decentra.hf.gate import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from decentra.hf.pretrained import (
     adapter_config_of,
     adapter_view,
@@ -27,6 +26,7 @@ from decentra.hf.pretrained import (
     generation_config_of,
     load_model,
     precision,
+    weights_folder_for,
     without_values,
 )
 from decentra.hf.result import FROZEN
@@ -184,7 +184,7 @@ def _load_adapted(folder: Path) -> Any:
     with adapter_view(folder, config_of(base)) as view:
         model = _load_fitting(base)
         if adapts_experts and projections_of(model):  # its experts are packed
-            add_adapters(model, adapter)
+            add_adapters(model, adapter, (folder / ADAPTER_WEIGHTS).stat().st_size)
             load_adapter(model, adapter, Path(view))
             return model
         try:
@@ -199,12 +199,14 @@ def _load_adapted(folder: Path) -> Any:
 def _load_fitting(source: Path | str) -> Any:
     device = default_device()
     dtype = compute_dtype(device)
-    workload = _fit_for_inference(config_of(source), device)
+    config = config_of(source)
+    workload = _fit_for_inference(config, device)
     fits_unpacked = workload.bits >= 8 * dtype.itemsize and workload.place == "device"
     if fits_unpacked or not workload.num_experts:
         return load_model(source, **precision(workload.bits))
     storage = storage_of(workload, Path(tempfile.gettempdir()))
-    return load_base(weights_folder(source), storage, device=device, dtype=dtype)
+    folder = weights_folder_for(source, without_values(config))
+    return load_base(folder, storage, device=device, dtype=dtype)
 
 
 def _fit_for_inference(config: Any, device: torch.device) -> Workload:

@@ -17,12 +17,12 @@ from decentra.errors import IntegrityError
 from decentra.hf.files import CONFIG
 from decentra.hf.gate import CHECKPOINT_FORMAT
 from decentra.hf.hub import weights_folder
-from decentra.hf.pretrained import config_from_bytes
+from decentra.hf.pretrained import config_from_bytes, try_adapter
 from decentra.hf.result import write_files
 from decentra.models.adapters import merged_reader, write_adapter
 from decentra.models.checkpoints import ModelFiles, write_model
 from decentra.models.folder import save_checkpoint
-from decentra.training.announced import check_size, max_weights_bytes
+from decentra.training.announced import check_size, max_adapter_parameters, max_weights_bytes
 
 _DTYPES = {"bfloat16": torch.bfloat16, "float16": torch.float16}
 
@@ -70,6 +70,7 @@ def write_mixture(folder: Path, trained: Trained, base: str | None) -> str | Non
         settings = json.loads(files[ADAPTER])
         keys = ("r", "lora_alpha", "target_modules", "target_parameters", "task_type")
         adapter = LoraConfig(**{key: settings[key] for key in keys if key in settings})
+        try_adapter(config, adapter, max_adapter_parameters(trained.manifest))
         write_adapter(folder, config, adapter, trained.state)
     else:
         tensors = _all_tensors(trained)

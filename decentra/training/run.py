@@ -40,7 +40,7 @@ from decentra.hf.pretrained import (
     with_adapter,
     with_random_values,
 )
-from decentra.hf.result import FROZEN, MAX_RESULT_FACTOR
+from decentra.hf.result import FROZEN
 from decentra.hf.tokenizer import PLAIN_TEMPLATE, Chat, differences, load_tokenizer, try_template
 from decentra.ids import digest_of
 from decentra.invite import is_invite
@@ -49,7 +49,7 @@ from decentra.models.building import replace_experts
 from decentra.models.frozen import Storage
 from decentra.runs.rundir import read_invite
 from decentra.training import loading
-from decentra.training.announced import check_size, max_weights_bytes
+from decentra.training.announced import check_size, max_adapter_parameters, max_weights_bytes
 from decentra.training.folder import fetched_model, missing_files, model_folder
 
 ACTIVATIONS_SHARE = 0.25  # activations above this share of free memory are checkpointed
@@ -129,7 +129,7 @@ class Run:
             return loading.build_for_whole_weights(self.folder, storage, **arguments)
         base = weights_folder(self._source)
         model = loading.load_base(base, storage, **arguments)
-        add_adapters(model, self._adapter_config())
+        add_adapters(model, self._adapter_config(), max_adapter_parameters(self.manifest))
         return model
 
     def adapted(self, model: Any) -> Any:
@@ -143,7 +143,7 @@ class Run:
         if not self.manifest.shares_out_pretrained_experts:
             return with_adapter(model, self._adapter_config())
         replace_experts(model, Storage(bits=8 * model.dtype.itemsize))
-        add_adapters(model, self._adapter_config())
+        add_adapters(model, self._adapter_config(), max_adapter_parameters(self.manifest))
         return model
 
     def _adapter_config(self) -> Any:
@@ -152,9 +152,7 @@ class Run:
             raise IntegrityError(
                 f"run '{self.manifest.name}': expected a LoRA adapter, got {config.peft_type}"
             )
-        size = self.manifest.model.size
-        max_parameters = MAX_RESULT_FACTOR * (size.logged_dense + size.logged_experts)
-        try_adapter(config_of(self._source), config, max_parameters)
+        try_adapter(config_of(self._source), config, max_adapter_parameters(self.manifest))
         if self.manifest.shares_out_pretrained_experts:  # for dense models PEFT fills these in
             name, _, revision = (self.manifest.hub or "").partition("@")
             config.base_model_name_or_path = name or str(self.folder)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import json
 import os
@@ -17,13 +18,16 @@ from typing import Any
 import pytest
 from huggingface_hub import constants
 
+from decentra.cli.pull import _write_merged
 from decentra.cli.train import _ask_about_tokenizer
 from decentra.errors import ConfigError, IntegrityError
 from decentra.hf import gate
+from decentra.hf.pretrained import load_model
 from decentra.hf.tokenizer import PLAIN_TEMPLATE
 from decentra.invite import Invite
 from decentra.training import Run, create_run
 from decentra.training.folder import MODEL_MANIFEST, model_folder
+from decentra.training.results import Trained
 from tests.unit.pretrained import TEMPLATE, pretrained
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*(ignoring|no chat template)")
@@ -125,6 +129,30 @@ def test_a_larger_model_than_announced_is_not_downloaded(lie: str, hub: Hub) -> 
     with pytest.raises(IntegrityError, match="announce"):
         run.model(32)
     assert not [line for line in hub.requests if "GET" in line and "safetensors" in line]
+
+
+def test_the_base_of_an_adapter_is_no_larger_than_its_configuration(hub: Hub) -> None:
+    hub.claimed_bytes["model.safetensors"] = 10**12
+    with pytest.raises(IntegrityError, match="announced size"):
+        load_model(f"{NAME}@{COMMIT}")
+
+
+def test_a_larger_model_than_announced_is_not_merged(hub: Hub, tmp_path: Path) -> None:
+    manifest = run_of(hub).manifest
+    change_config(hub, vocab_size=10**9)
+    invite = Invite(manifest.run_id(), bytes(32))
+    with pytest.raises(IntegrityError, match="announces dense_parameters"):
+        asyncio.run(_write_merged(invite, tmp_path / "merged", Trained(manifest, {}, {})))
+    assert not [line for line in hub.requests if "safetensors" in line]
+
+
+def test_many_small_files_are_not_downloaded(hub: Hub) -> None:
+    run = run_of(hub)
+    for letter in "ABCDE":
+        (hub.folder / f"LICENSE-{letter}").write_text("a licence")
+        hub.claimed_bytes[f"LICENSE-{letter}"] = gate.MAX_FILE_BYTES
+    with pytest.raises(IntegrityError, match="beside its weights"):
+        run.tokenizer()
 
 
 @pytest.mark.parametrize("has_template", [True, False])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from itertools import pairwise
 from pathlib import Path
 
 from decentra.identity import Keypair
@@ -55,6 +56,17 @@ def test_a_peer_takes_the_order_only_from_the_run_key_and_for_this_run(tmp_path:
     file = Path(_save_next_invite(signed, invite, tmp_path, Recorder()))
     assert parse_invite(file.read_text()) == OTHER
     assert file.stat().st_mode & 0o077 == 0
+
+
+def test_a_later_order_does_not_change_the_invite_that_a_peer_joined_with(tmp_path: Path) -> None:
+    """With `--dir` all runs have one folder, and the user repeats the command with that file."""
+    run_key = Keypair.generate()
+    runs = [Invite(digit * 64, run_key.public) for digit in "123"]
+    files = []
+    for invite, following in pairwise(runs):
+        order = seal_paper(run_key, invite.run_id, NextRun(following.encode()))
+        files.append(Path(_save_next_invite(order, invite, tmp_path, Recorder())))
+    assert [parse_invite(file.read_text()) for file in files] == runs[1:]
 
 
 def test_an_invite_leaves_the_command_line_and_is_in_no_error(tmp_path: Path) -> None:

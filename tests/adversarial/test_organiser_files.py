@@ -13,6 +13,7 @@ import pytest
 import torch
 from cli_world import decentra
 from datasets import Dataset
+from huggingface_hub import constants
 from processes import lab
 
 from decentra.cli.pull import pull
@@ -20,15 +21,24 @@ from decentra.config import ADAPTER, Manifest, manifest_from_bytes
 from decentra.errors import ConfigError, IntegrityError
 from decentra.hf import gate
 from decentra.hf.companions import PART_BYTES, check_part
-from decentra.hf.pretrained import config_from_bytes, load_model
-from decentra.hf.result import write_result
+from decentra.hf.pretrained import (
+    adapter_config_of,
+    config_from_bytes,
+    config_of,
+    load_model,
+    try_adapter,
+)
+from decentra.hf.result import write_files, write_result
 from decentra.hf.tokenizer import load_tokenizer
-from decentra.ids import TRUNK, Digest, ModuleId, digest_of
+from decentra.ids import TRUNK, Digest, ModuleId, digest_of, experts_of
 from decentra.invite import parse_invite
 from decentra.modular.layout import pack_layout, unpack_layout
 from decentra.runs.rundir import RunDir
 from decentra.training import Run, create_run
 from decentra.training.fetch import fetch_model
+from decentra.training.loading import load_for_inference
+from decentra.training.results import Trained, write_mixture
+from tests.unit.mixtures import mixture
 from tests.unit.pretrained import pretrained
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*ignoring")
@@ -48,6 +58,10 @@ def honest(tmp_path_factory: pytest.TempPathFactory) -> RunDir:
 
 @pytest.fixture
 def run(honest: RunDir, tmp_path: Path) -> Run:
+    return copy_of(honest, tmp_path)
+
+
+def copy_of(honest: RunDir, tmp_path: Path) -> Run:
     """A peer's copy of the run, whose files a test replaces as if they had not passed the gate."""
     manifest = honest.manifest()
     files = {name: (honest.genesis / part).read_bytes() for name, (part,) in manifest.files.items()}
@@ -119,6 +133,25 @@ def test_a_run_names_no_local_base_model_and_no_way_to_generate() -> None:
     settings |= {"custom_generate": "someone/code", "num_return_sequences": 10**6}
     allowed = gate.admit("generation_config.json", json.dumps(settings).encode())
     assert json.loads(allowed) == {"top_p": 0.9}
+
+
+def test_the_base_of_a_pulled_adapter_is_no_folder_of_the_user(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    pretrained(tmp_path / "models/private")
+    run.model(32).save_pretrained(tmp_path / "pulled")
+    change(run.folder / ADAPTER, base_model_name_or_path="models/private")
+    write_files(tmp_path / "pulled", {ADAPTER: gate.read(run.folder, ADAPTER)}, None)
+    with pytest.raises(ConfigError, match="Hub gives no model"):
+        load_for_inference(tmp_path / "pulled")
+
+
+def test_a_configuration_names_no_other_one() -> None:
+    values = {"model_type": "llava", "vision_config": {"model_type": "dpt", "backbone": "notes"}}
+    with pytest.raises(IntegrityError, match="backbone"):
+        config_from_bytes(json.dumps(values).encode())
 
 
 @pytest.mark.parametrize(
@@ -224,6 +257,44 @@ def test_a_layout_is_no_larger_than_announced(
 ) -> None:
     with pytest.raises(IntegrityError, match="announce"):
         unpack_layout(pack_layout([("a", shape, ModuleId(module))], {}), honest.manifest())
+
+
+def test_empty_tensors_do_not_make_a_layout_large(honest: RunDir) -> None:
+    manifest = honest.manifest()
+    model = manifest.model.model_copy(update={"num_experts": 4096})
+    tensors = [(str(number), (4096, 0), ModuleId("experts")) for number in range(257)]
+    with pytest.raises(IntegrityError, match="tensors, where"):
+        unpack_layout(pack_layout(tensors, {}), manifest.model_copy(update={"model": model}))
+
+
+def test_the_name_of_a_fragment_does_not_fill_memory() -> None:
+    """`status` and `history` read such names from the host."""
+    assert len(experts_of(ModuleId("expert.0.999999"))) <= 4096
+
+
+def test_settings_do_not_grow_without_bounds_in_the_gate() -> None:
+    nested = b'{"top_k":' + b"[" * 200 + b"0," * 50_000 + b"0" + b"]" * 200 + b"}"
+    with pytest.raises(IntegrityError, match="at most"):
+        gate.admit("generation_config.json", nested)
+
+
+def test_an_adapter_does_not_pass_its_trial_by_failing_in_it(run: Run) -> None:
+    """PEFT would fill the huge matrices first, and only then refuse."""
+    change(run.folder / ADAPTER, rank_pattern={"q_proj": 10**8}, init_lora_weights="corda")
+    with pytest.raises(ConfigError, match="PEFT cannot build"):
+        try_adapter(config_of(run.folder), adapter_config_of(run.folder / "adapter"), 1000)
+
+
+def test_the_adapters_of_experts_are_no_larger_than_announced(tmp_path: Path) -> None:
+    create_run(tmp_path / "run", str(mixture(tmp_path / "base")))
+    run = copy_of(RunDir(tmp_path / "run"), tmp_path)
+    # PEFT would follow the pattern, but decentra builds these adapters itself.
+    change(run.folder / ADAPTER, r=1024, rank_pattern={".*": 1})
+    with pytest.raises(IntegrityError, match="parameters"):
+        run.model(32)
+    files = {name: gate.read(run.folder, name) for name in run.manifest.small_files}
+    with pytest.raises(IntegrityError, match="parameters"):
+        write_mixture(tmp_path, Trained(run.manifest, files, {}), None)
 
 
 def test_a_list_of_tensors_makes_no_more_than_was_trained(tmp_path: Path) -> None:

@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 from cli_world import decentra
@@ -15,7 +17,7 @@ from decentra.errors import ConfigError
 from decentra.ids import RunId
 from decentra.invite import Invite
 from decentra.output_folder import LIST_FILE, SCRATCH_PREFIX, OutputFolder
-from decentra.runs.state import claim_state_dir
+from decentra.runs.state import claim_state_dir, state_dir
 from tests.unit.pretrained import pretrained
 
 
@@ -52,6 +54,14 @@ def test_a_file_of_the_user_in_the_way_stops_the_pull(name: str, tmp_path: Path)
     with pytest.raises(ConfigError, match="is in the way"):
         pull(tmp_path, dict.fromkeys(["README.md", "LICENSE", "base/a", "config.json"], "2"))
     assert contents(tmp_path) == before
+
+
+def test_a_name_in_other_case_is_in_the_way(tmp_path: Path) -> None:
+    """On macOS it is the same file."""
+    pull(tmp_path, {"config.json": "1"})
+    write(tmp_path, {"notice.txt": "mine"})
+    with pytest.raises(ConfigError, match="is in the way"):
+        pull(tmp_path, {"NOTICE.txt": "theirs"})
 
 
 def test_links_and_forged_lists_do_not_lead_out_of_the_folder(tmp_path: Path) -> None:
@@ -119,3 +129,21 @@ def test_a_peer_returns_to_its_state_directory(tmp_path: Path) -> None:
     claim_state_dir(RunId("a" * 64), config)
     write(tmp_path, {"state": "1"})
     assert claim_state_dir(RunId("b" * 64), config) == tmp_path
+
+
+@pytest.mark.parametrize(
+    "forged",
+    [{"run_id": "a" * 16 + "b" * 48}, {"run_public": bytes([1] * 32)}],
+    ids=["start of the id", "same id with another key"],
+)
+def test_a_forged_invite_does_not_get_the_state_of_a_real_run(
+    forged: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    real = Invite(RunId("a" * 64), bytes(32), (), ("127.0.0.1:1",))
+    decentra("keep", real.encode(), "--wait", "0").refused(3)
+    root = state_dir(real.run_id, PeerConfig(name="keeper"))
+    write(root, {"blobs/weights": "the only copy"})
+    result = decentra("keep", replace(real, **forged).encode(), "--wait", "0")
+    assert (root / "blobs/weights").is_file()
+    result.refused(2, "another run")
