@@ -396,7 +396,9 @@ def test_what_does_not_fit_is_refused(tmp_path: Path) -> None:
         other = world.script(LOOP, "other", invite, "other", "0", "wide").start()
         assert other.exit_code(60) == 1
         assert "0.weight [48, 32] / [32, 32]" in other.err
-        code, _, said = world.run("join", invite, "--name", "none", "--dir", str(tmp_path / "none"))
-        assert (code, "decentra.Swarm(INVITE, model, optimizer)" in said) == (2, True), said
+        # A process of its own: `join` forks, which hangs where earlier tests left threads of gRPC.
+        without_model = world.member("join", invite, "none").start()
+        assert without_model.exit_code(60) == 2
+        assert "decentra.Swarm(INVITE, model, optimizer)" in without_model.err
         assert ctrl_c(host)[0] == 0
         world.assert_nothing_left()
