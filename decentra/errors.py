@@ -4,6 +4,7 @@ of the command it ends.
 
 from __future__ import annotations
 
+import traceback
 from enum import IntEnum
 
 
@@ -130,3 +131,10 @@ class ManifestMismatch(DecentraError):
 
 class TrainingError(DecentraError):
     """The local trainer cannot go on (loss not finite for many steps, out of memory)."""
+
+
+def is_raised_by_decentra(error: BaseException) -> bool:
+    """Whether the innermost frame of an exception is in this package, not in a library."""
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    module = frames[-1].f_globals.get("__name__", "") if frames else ""
+    return str(module).startswith("decentra.")

@@ -6,6 +6,7 @@ import asyncio
 import ctypes
 import fcntl
 import os
+import random
 import resource
 import shlex
 import sys
@@ -57,11 +58,18 @@ def shell(*words: object) -> str:
     return shlex.join(map(str, words))
 
 
-def growing(first_s: float, most_s: float) -> Iterator[float]:
-    """Seconds to wait before each next attempt: twice as long as the last time, ``most_s`` at most."""
+def backoff(first_s: float, max_s: float, jitter: random.Random | None = None) -> Iterator[float]:
+    """Yields the seconds to wait before each next attempt, doubling from `first_s` to `max_s`.
+
+    Args:
+        first_s: The first pause.
+        max_s: The longest pause.
+        jitter: Shortens each pause by up to half, so that peers do not all retry at one moment.
+    """
+    pause_s = first_s
     while True:
-        yield first_s
-        first_s = min(most_s, 2 * first_s)
+        yield pause_s if jitter is None else pause_s * jitter.uniform(0.5, 1.0)
+        pause_s = min(max_s, 2 * pause_s)
 
 
 class Events(Protocol):

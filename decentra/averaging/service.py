@@ -38,7 +38,7 @@ from decentra.protocol.events import (
 )
 from decentra.protocol.members import Effect, Row, Tell, Write
 from decentra.protocol.names import Kind, Subject, is_invite_id
-from decentra.system import Events, growing
+from decentra.system import Events, backoff
 from decentra.wire.frames import open_line, seal_line
 
 KNOCKS_S = 12.0  # members try to reach a service that was away for seconds at least this often
@@ -339,7 +339,7 @@ class Service:
     ) -> None:
         """Nothing leaves this service before it is on disk. While that is full, members train on."""
         self._has_gone_on = True
-        for pause_s in growing(1.0, 10.0):
+        for pause_s in backoff(1.0, 10.0):
             try:
                 await self.compute(self.journal.append, lines, rows)
                 self._synced = None

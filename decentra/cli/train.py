@@ -17,7 +17,7 @@ import torch
 
 from decentra.cli.output import print_json
 from decentra.cli.privacy import JOIN_NOTICE
-from decentra.errors import ConfigError, DecentraError, ExitCode
+from decentra.errors import ConfigError, DecentraError, ExitCode, is_raised_by_decentra
 from decentra.processes import interrupt
 from decentra.runs.state import expected_share_size
 from decentra.swarm.beside import MemberProcess, processes, shared_memory
@@ -322,13 +322,11 @@ def _finetune(
             )
             if trainer.eval_dataset is not None and member.swarm is not None:
                 member.swarm.measure(lambda: float(trainer.evaluate()["eval_loss"]))
-    except (
-        ValueError,
-        TypeError,
-        LookupError,
-        AttributeError,
-    ) as error:  # arguments or rows that TRL cannot use
-        raise ConfigError(f"TRL cannot train this: {str(error)[:1000]}") from error
+    except (ValueError, TypeError, LookupError, AttributeError) as error:
+        if is_raised_by_decentra(error):
+            raise  # a bug of ours, not arguments or rows that TRL cannot use
+        reason = f"{type(error).__name__}: {str(error)[:1000]}"
+        raise ConfigError(f"TRL cannot train this: {reason}") from error
     assert member.swarm is not None
     return (
         member.swarm,

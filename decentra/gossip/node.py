@@ -26,7 +26,7 @@ from decentra.gossip.dht import DHTProtocol, node_id_of
 from decentra.gossip.guard import RecordValidator
 from decentra.identity import load_or_create_key
 from decentra.ids import PeerId
-from decentra.system import Events, growing
+from decentra.system import Events, backoff
 
 MAX_CLOCK_SKEW_S = 3.0  # more, and other DHT nodes refuse us
 FEW_PEERS = 2
@@ -301,7 +301,7 @@ class GossipNode:
             self.events.emit(event, why=f"{why}; it is started again")
         started, pauses, self.is_attached = (
             time.monotonic(),
-            growing(self._timing.retry_s, self._timing.retry_max_s),
+            backoff(self._timing.retry_s, self._timing.retry_max_s),
             False,
         )
         while True:
@@ -367,10 +367,10 @@ class GossipNode:
         none answers.
         """
         timing = self._timing
-        pauses, reached_at = growing(timing.retry_s, timing.retry_max_s), time.monotonic()
+        pauses, reached_at = backoff(timing.retry_s, timing.retry_max_s), time.monotonic()
         while self._daemon is not None:  # else its watcher attaches the next one
             if self.is_attached:
-                pauses, reached_at = growing(timing.retry_s, timing.retry_max_s), time.monotonic()
+                pauses, reached_at = backoff(timing.retry_s, timing.retry_max_s), time.monotonic()
                 pause_s = (
                     timing.calm_s if len(await self.daemon.peers()) >= FEW_PEERS else timing.few_s
                 )

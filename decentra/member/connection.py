@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import random
 import zlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -23,7 +24,7 @@ from decentra.errors import (
 )
 from decentra.ids import FragmentId, PeerId, is_trained, module_of_fragment
 from decentra.protocol.events import Hello, MemberMessage, MemberView, Plan, Role, SwarmView
-from decentra.system import Events, growing
+from decentra.system import Events, backoff
 
 # no longer: a service that starts again waits for members a moment only
 FIRST_PAUSE_S, MAX_PAUSE_S = 1.0, 8.0
@@ -133,12 +134,13 @@ class Connection:
         """Until it is cancelled. Raises Revoked and RunOver; whatever else keeps this member out
         ends it only before it was let in.
         """
-        pauses = growing(FIRST_PAUSE_S, MAX_PAUSE_S)
+        jitter = random.Random(self.me)
+        pauses = backoff(FIRST_PAUSE_S, MAX_PAUSE_S, jitter)
         while True:
             try:
                 session = await self._service.attend(self._hello())
                 self._events.emit("service-connected")
-                pauses = growing(FIRST_PAUSE_S, MAX_PAUSE_S)
+                pauses = backoff(FIRST_PAUSE_S, MAX_PAUSE_S, jitter)
                 await self._listen(session)
                 why = "the service closed the stream"
             except Unreachable as error:
@@ -159,7 +161,7 @@ class Connection:
                 self.is_open = False
                 self.signal.set()
             pause_s = next(pauses)
-            self._events.emit("service-away", why=why, retry_s=pause_s)
+            self._events.emit("service-away", why=why, retry_s=round(pause_s, 1))
             await asyncio.sleep(pause_s)
 
     async def _give_lines(self, number: int) -> bool:

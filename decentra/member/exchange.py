@@ -343,8 +343,10 @@ class Exchange:
         """A stream for one request: given back when that is answered, ended when anything goes
         wrong.
         """
-        line = await self._open(peer)
+        line, is_new = await self._open(peer)
         try:
+            if is_new:
+                await self._send(line, Introduction(self.credentials()))
             yield line
         except BaseException as error:
             line.abort()
@@ -358,7 +360,8 @@ class Exchange:
             raise
         self.network.give_back(peer, line)
 
-    async def _open(self, peer: PeerId) -> Line:
+    async def _open(self, peer: PeerId) -> tuple[Line, bool]:
+        """Returns a stream, and whether it is new. Raises Unreachable."""
         now = asyncio.get_running_loop().time()
         if self._shunned.get(peer, 0.0) > now:
             raise Unreachable(f"{short(peer)} did not answer a moment ago")
@@ -368,9 +371,7 @@ class Exchange:
             self._shunned[peer] = now + SHUN_S
             raise
         self._shunned.pop(peer, None)
-        if is_new:
-            await self._send(line, Introduction(self.credentials()))
-        return line
+        return line, is_new
 
     # ------------------------------------------------------------ answering
 

@@ -133,14 +133,12 @@ class Follower:
         """The newest entry whose weights are here; 0 before the first ones."""
         if not self.has_weights:
             return 0
-        return min(
-            (
-                queue[0].standing.entry - 1
-                for f, queue in self._due.items()
-                if queue and f in self.weights
-            ),
-            default=self._log.number,
-        )
+        waiting = [due for due in self._all_due() if due.standing.fragment in self.weights]
+        return min((due.standing.entry - 1 for due in waiting), default=self._log.number)
+
+    def _all_due(self) -> list[Due]:
+        """Returns a copy, since the worker thread takes entries out of the queues at any moment."""
+        return [due for queue in self._due.values() for due in tuple(queue)]
 
     @property
     def is_up_to_date(self) -> bool:
@@ -170,7 +168,7 @@ class Follower:
             return None
         return {
             f: found[1]
-            for f, one in self.weights.items()
+            for f, one in list(self.weights.items())
             if (found := newest_until(one.record, number)) is not None
         }
 
@@ -189,7 +187,7 @@ class Follower:
             # an entry that is due may be in the worker thread right now
             others = [
                 f
-                for f in self.weights
+                for f in list(self.weights)
                 if self._due.get(f) or self.applied.get(f) != self.standings[f]
             ]
             self.unsettled, self._due = set(others), {}
@@ -228,9 +226,10 @@ class Follower:
         fragment = due.standing.fragment
         queue = self._due.setdefault(fragment, deque())
         queue.append(due)
+        waiting = tuple(queue)  # the worker thread may take the first one meanwhile
         missing = [
             one
-            for one in queue
+            for one in waiting
             if one.update is None or not (one.is_stored or self.sources.find(fragment, one.update))
         ]
         # a keeper serves the updates of the last merges
@@ -242,8 +241,8 @@ class Follower:
         ):
             self._skip(fragment)
             # a slow line would never finish them
-            if queue[0].update is None and (fragment in self.fetching or fragment in self._here):
-                self._due[fragment].appendleft(queue[0])
+            if waiting[0].update is None and (fragment in self.fetching or fragment in self._here):
+                self._due[fragment].appendleft(waiting[0])
 
     def _skip(self, fragment: FragmentId) -> None:
         """Go on with the newest weights: other members may not have older ones any more."""
@@ -583,8 +582,8 @@ class Follower:
 
     def state(self) -> State:
         """For ``save``, all of one moment."""
-        records = tuple(one.record for one in self.weights.values())
-        due = tuple(one for queue in self._due.values() for one in queue)
+        records = tuple(one.record for one in list(self.weights.values()))
+        due = tuple(self._all_due())
         return State(
             *self.heard, tuple(self.standings.values()), records, tuple(self.taken.values()), due
         )

@@ -28,7 +28,7 @@ from decentra.invite import Invite
 from decentra.member.exchange import Exchange, Get
 from decentra.modular.layout import Layout, unpack_layout
 from decentra.protocol.events import Role
-from decentra.system import Events, growing
+from decentra.system import Events, backoff
 from decentra.wire.trust import TrustChain
 
 if TYPE_CHECKING:  # hivemind is not on every machine
@@ -155,7 +155,7 @@ async def patiently(ask: Callable[[], Awaitable[T]], patience_s: float, events: 
     """Ask again while the host does not answer, or takes a killed process of this member for a
     running one. Raises the last error after ``patience_s``.
     """
-    deadline, pauses = time.monotonic() + patience_s, growing(1.0, 5.0)
+    deadline, pauses = time.monotonic() + patience_s, backoff(1.0, 5.0)
     while True:
         try:
             return await ask()

@@ -21,7 +21,7 @@ from decentra.hosts import join_address, listen_multiaddresses, multiaddress
 from decentra.identity import load_or_create_key
 from decentra.invite import Invite
 from decentra.processes import interrupt
-from decentra.processes.running import StopRequest, locked_dir, run_beside
+from decentra.processes.running import StopRequest, locked_dir, run_beside, run_chore
 from decentra.processes.service import Running, averaging_service
 from decentra.protocol.events import Role
 from decentra.protocol.names import HOST_NAME
@@ -95,7 +95,7 @@ async def run_host(
             )
             on_ready(invite, bootstrap, service, await stack.enter_async_context(pages))
             network: Any = agent.ports.network  # a keeper has a p2p node
-            run_beside(stack, _beacon(network.gossip.node, running, service))
+            run_chore(stack, _beacon(network.gossip.node, running, service), events)
             stop.on_stop(agent.leave)
             serving = run_beside(stack, _serve(agent, stop, events))
             ended, _ = await asyncio.wait(

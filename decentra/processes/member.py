@@ -32,7 +32,7 @@ from decentra.processes.access import (
     open_access,
     own_name,
 )
-from decentra.processes.running import StopRequest, locked_dir, run_beside
+from decentra.processes.running import StopRequest, locked_dir, run_chore
 from decentra.protocol.bounds import as_addresses
 from decentra.protocol.events import NO_PEER, Hello, Role
 from decentra.runs.state import SHARE_FILE, claim_state_dir, note_share_size
@@ -267,16 +267,16 @@ async def member(
         up=None if config.up is None else Pacer(bytes_per_s(config.up)),
         revoked=access.trust.revoked,
     )
-    run_beside(stack, _sweep(worker, blobs, events))
+    run_chore(stack, _sweep(worker, blobs, events), events)
     if gossip is not None:
         await gossip.serve(agent.exchange.serve)
         stack.callback(gossip.close)
-        run_beside(stack, follow_service(access, gossip.node, events))
+        run_chore(stack, follow_service(access, gossip.node, events), events)
     if loop is not None:
-        run_beside(stack, _tell_metrics(agent, loop))
-        run_beside(stack, _show_weights(agent, loop))
+        run_chore(stack, _tell_metrics(agent, loop), events)
+        run_chore(stack, _show_weights(agent, loop), events)
         if access.manifest.placement.has_fixed_shares:
-            run_beside(stack, _note_share(agent, root))
+            run_chore(stack, _note_share(agent, root), events)
     return agent
 
 

@@ -22,6 +22,7 @@ from filelock import FileLock, Timeout
 
 from decentra.errors import ConfigError, DecentraError
 from decentra.processes import interrupt
+from decentra.system import Events
 
 T = TypeVar("T")
 LEAVING_S = 1.0  # an end that takes longer is explained
@@ -123,11 +124,27 @@ def _first_of_ours(group: BaseExceptionGroup[BaseException]) -> BaseException:
 
 
 def run_beside(stack: AsyncExitStack, job: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-    """Run it until the stack is closed."""
+    """Runs a job until the stack is closed. The caller has to look at the task's result."""
     task = asyncio.create_task(job)
     stack.push_async_callback(lambda: asyncio.gather(task, return_exceptions=True))
     stack.callback(task.cancel)
     return task
+
+
+def run_chore(
+    stack: AsyncExitStack, job: Coroutine[Any, Any, None], events: Events
+) -> asyncio.Task[None]:
+    """Runs a job that the process can go on without. If it fails, `events` gets the reason."""
+
+    async def run_and_report() -> None:
+        try:
+            await job
+        except Exception as error:  # task boundary
+            why = f"{type(error).__name__}: {error}; it does not run again in this process"
+            events.emit("operation-failed", what=job.__name__.strip("_"), why=why)
+
+    stack.callback(job.close)  # if the task is cancelled before it has begun
+    return run_beside(stack, run_and_report())
 
 
 @contextmanager

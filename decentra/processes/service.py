@@ -19,7 +19,7 @@ from decentra.errors import ConfigError, ManifestMismatch
 from decentra.files import Folder
 from decentra.identity import load_or_create_key
 from decentra.ids import digest_of
-from decentra.processes.running import run_beside
+from decentra.processes.running import run_beside, run_chore
 from decentra.runs.rundir import RunDir
 from decentra.status.progress import ProgressLog
 from decentra.system import Events, Worker, shell
@@ -68,7 +68,7 @@ async def averaging_service(
         port = await server.start(listen)
         stack.push_async_callback(server.close)
         pump = run_beside(stack, service.run())
-        run_beside(stack, progress.run())
+        run_chore(stack, progress.run(), events)
         yield Running(service, server, port, pump, progress)
 
 

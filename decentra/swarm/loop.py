@@ -33,7 +33,7 @@ MEASURED_S, MEASURED_SHARE = 10.0, 0.02
 
 class TokenCounter:
     """Counts what a model is given to learn from, before each forward: whole numbers are tokens, of
-    others each row is an example.
+    others each row is an example. Padding, as an ``attention_mask`` names it, is left out.
 
     Knows nothing else, since whoever copies or pickles the model takes it along.
     """
@@ -47,8 +47,16 @@ class TokenCounter:
             for value in (batch.get("input_ids"), *args, *batch.values())
             if isinstance(value, Tensor) and value.ndim
         ]
-        if found and torch.is_grad_enabled():
-            self.num += len(found[0]) if found[0].is_floating_point() else found[0].numel()
+        if not found or not torch.is_grad_enabled():
+            return
+        inputs = found[0]
+        mask = batch.get("attention_mask")
+        if inputs.is_floating_point():
+            self.num += len(inputs)
+        elif isinstance(mask, Tensor) and mask.shape == inputs.shape:
+            self.num += int(mask.count_nonzero())
+        else:
+            self.num += inputs.numel()
 
 
 class Swarm:

@@ -27,7 +27,7 @@ from decentra.member.loop import Taken, TrainingLoop
 from decentra.modular.layout import Fragment, Layout
 from decentra.runs.rundir import RunDir
 from decentra.swarm.beside import MemberProcess, shared_memory
-from decentra.swarm.loop import Swarm
+from decentra.swarm.loop import Swarm, TokenCounter
 from decentra.swarm.tensors import shared_tensors
 
 torch.set_num_threads(1)
@@ -689,5 +689,30 @@ def test_another_base_model_is_refused_and_another_precision_is_not(tmp_path: Pa
         with pytest.raises(ManifestMismatch, match=r"frozen differs.*0\.weight"):
             async with joined(Loop("", adapted(1)), layout):
                 raise AssertionError("it took part")
+
+    asyncio.run(story())
+
+
+def test_padding_is_not_counted_as_training() -> None:
+    counter = TokenCounter()
+    batch = {
+        "input_ids": torch.zeros(2, 8, dtype=torch.int64),
+        "attention_mask": torch.tensor([[1] * 8, [1] * 3 + [0] * 5]),
+    }
+    counter(nn.Identity(), (), batch)
+    assert counter.num == 11
+
+
+def test_a_new_sidecar_knows_the_tokens_that_the_loop_has_trained(tmp_path: Path) -> None:
+    """Else its first delta would claim them again."""
+    model = nn.Linear(1, 1, bias=False)
+    layout = layout_of(model, tmp_path)
+
+    async def story() -> None:
+        loop = Loop("", model)
+        loop._num_steps = 1000
+        loop._num_tokens = 512_000
+        async with joined(loop, layout) as trainer:
+            assert trainer.taken(TRUNK) == Taken(1000, (512_000,))
 
     asyncio.run(story())
