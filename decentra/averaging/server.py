@@ -186,7 +186,7 @@ class AveragingServer:
             await self.service.join(peer, join.role, join.process, join.name, token, most_uses)
         member = self.service.coordinator.known(peer)
         admission = Admission(peer, join.role, (token or "") if member is None else member.token)
-        self._admit(context, f"peer {peer}")
+        self._admit(context, _owner_of(admission, "peer"))
         return pb.JoinReply(
             admission=seal_paper(self.identity.service_key, chain.run_id, admission)
         )
@@ -249,7 +249,7 @@ class AveragingServer:
             raise Refused(
                 f"{admission.peer} was admitted as a {admission.role}, and its hello names {hello.peer[:64]}, a {hello.role}"
             )
-        self._admit(context, f"peer {hello.peer}")
+        self._admit(context, _owner_of(admission, "peer"))
         mailbox = await self.service.attend(hello)
         try:
             async with asyncio.TaskGroup() as group:
@@ -290,7 +290,7 @@ class AveragingServer:
         chain = self.identity.chain
         _, peer = chain.open(Reach, await self._first(context), None, self.service.wall())
         admission = chain.check_credentials(metadata.get(rpc.CREDENTIALS_KEY, b""), peer)
-        self._admit(context, f"peer {peer}")
+        self._admit(context, _owner_of(admission, "peer"))
         if self.tunnel is None:
             raise Unreachable(
                 "this averaging service has no keeper beside it: 'decentra host' has, some seconds after its start"
@@ -392,7 +392,7 @@ class AveragingServer:
         chain = self.identity.chain
         with suppress(Refused):
             admission = chain.check_credentials(metadata.get(rpc.CREDENTIALS_KEY, b""))
-            return f"credentials of {admission.peer}"
+            return _owner_of(admission, "credentials of")
         if rpc.TOKEN_KEY in metadata:
             with suppress(Refused):
                 token = chain.check_token(metadata[rpc.TOKEN_KEY], self.service.wall())
@@ -443,6 +443,15 @@ class AveragingServer:
                 f"join as a {token.role} or ask for another invite"
             )
         return token.id, token.uses
+
+
+def _owner_of(admission: Admission, kind: str) -> str:
+    """Returns whom a connection counts for. An invite admits any number of observers, so they share
+    one budget.
+    """
+    if admission.role is Role.WATCHER:
+        return f"observers of invite {admission.token}"
+    return f"{kind} {admission.peer}"
 
 
 async def _read_request(context: Any, timeout_s: float = rpc.CALL_S) -> bytes:

@@ -142,10 +142,13 @@ class Clipper:
             if len(votes) >= MIN_VOTERS:
                 caps = _influence_caps(deltas, cosine_sums[index])
                 counted, part_weights, part_share = _clip_part(part, parts, votes, caps)
-                step_share = min(step_share, part_share)
             else:
                 counted = {peer: delta.num_tokens for peer, delta in parts.items()}
                 part_weights = self._without_majority(index, counted)
+                bounds, part_share = _bound_reminders(part, deltas, parts, votes)
+                for peer, bound in bounds.items():
+                    part_weights[peer] = min(part_weights[peer], bound)
+            step_share = min(step_share, part_share)
             for peer in deltas:
                 tokens[peer].append(counted[peer])
                 weights[peer].append(part_weights[peer])
@@ -249,6 +252,27 @@ def _influence_caps(
     return caps
 
 
+def _bound_reminders(
+    part: Fragment,
+    deltas: Mapping[PeerId, Weighted],
+    measured: Mapping[PeerId, _Measured],
+    votes: Collection[_Measured],
+) -> tuple[dict[PeerId, float], float]:
+    """Returns the most weight of each reminder beside two voters, and the share of the step.
+
+    Any peer can call its delta a reminder. The third trainer would then not vote, and so end the
+    clipping. It is measured against the longer of the two other deltas instead.
+    """
+    reminders = {peer: measured[peer] for peer, delta in deltas.items() if delta.is_reminder}
+    if not reminders or len(votes) < MIN_VOTERS - 1:
+        return {}, 1.0
+    longest = max(votes, key=lambda vote: vote.norm)
+    caps = dict.fromkeys(reminders, MAX_INFLUENCE)
+    _, weights, step_share = _clip_part(part, reminders, [longest], caps)
+    has_others = any(measured[peer].num_tokens for peer in deltas.keys() - reminders.keys())
+    return weights, 1.0 if has_others else step_share
+
+
 def _clip_part(
     part: Fragment,
     deltas: Mapping[PeerId, _Measured],
@@ -265,13 +289,17 @@ def _clip_part(
 
     counted = {}
     weights = {}
+    total_influence = 0.0
     for peer, delta in deltas.items():
         counted[peer] = min(delta.num_tokens, int(MAX_INFLUENCE * usual_tokens))
         longest_tensor = float((delta.norms_T / usual_norms_T.clamp_min(TINY)).max())
         length = max(delta.norm / max(usual_norm, TINY), longest_tensor, TINY)
         weights[peer] = min(counted[peer], caps[peer] * usual_tokens / length)
+        total_influence += weights[peer] * length
 
     # A mean divides by the sum of its weights, which would undo the clipping of a lone delta.
-    least_weight = min(usual_tokens, sum(counted.values()))
+    least_weight: float = min(usual_tokens, sum(counted.values()))
+    # A claim of very few tokens must not make room for a very long delta.
+    least_weight = max(least_weight, total_influence / (MAX_INFLUENCE * len(deltas)))
     step_share = min(1.0, sum(weights.values()) / least_weight) if least_weight else 1.0
     return counted, weights, step_share

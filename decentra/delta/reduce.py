@@ -132,10 +132,18 @@ def _outer_step(
     return step_N
 
 
-def is_plausible(fragment: Fragment, manifest: Manifest, update_N: Tensor, delta_N: Tensor) -> bool:
+def is_plausible(
+    fragment: Fragment,
+    manifest: Manifest,
+    update_N: Tensor,
+    delta_N: Tensor,
+    step_share: float = 1.0,
+) -> bool:
     """Whether an update can be the outer step along this delta and others like it.
 
-    An honest update may fail this for some of its deltas, but not for most of them.
+    An honest update may fail this for some of its deltas, but not for most of them. `step_share`
+    is the share of the delta that the log says it has. Trainers send the rest again, so a reducer
+    that understates it would have the same training applied many times.
     """
     update = magnitude_of(update_N, fragment)
     delta = magnitude_of(delta_N, fragment)
@@ -143,7 +151,7 @@ def is_plausible(fragment: Fragment, manifest: Manifest, update_N: Tensor, delta
         return True
     outer = manifest.outer_of(fragment.id)
     gain = ORTHOGONAL_GAIN if outer.rule == "orthogonal" else max(1.0, outer.lr)
-    if update.over(delta) > LENGTH_SLACK * gain:
+    if update.over(delta) > LENGTH_SLACK * gain * step_share:
         return False
     product = float(update_N @ delta_N) / fragment.num_elements
     return product > MIN_COSINE * update.rms * delta.rms
@@ -155,13 +163,17 @@ def _codec(fragment: Fragment, manifest: Manifest, sent: list[str]) -> str:
     """
     if fragment.module == STATISTICS:
         return EXACT
-    codec: str = manifest.codec.merged or min(
-        sent, key=lambda name: CODECS[name].max_size(((0, 1 << 20),))
-    )
+    # one trainer must not make the updates of all coarser than the run's deltas are
+    smallest = max(min(sent, key=_size_of), manifest.codec_name, key=_size_of)
+    codec: str = manifest.codec.merged or smallest
     is_last = manifest.codec_name in COARSE and 2 * sum(name not in COARSE for name in sent) >= len(
         sent
     )
     return DENSE if codec in COARSE and is_last else codec
+
+
+def _size_of(codec: str) -> int:
+    return CODECS[codec].max_size(((0, 1 << 20),))
 
 
 def codec_of_deltas(fragment: Fragment, manifest: Manifest, *, is_last: bool = False) -> str:

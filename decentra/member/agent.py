@@ -20,7 +20,7 @@ from decentra.config import Manifest
 from decentra.errors import DecentraError
 from decentra.ids import FragmentId, PeerId, is_trained
 from decentra.member.connection import Connection
-from decentra.member.exchange import RETRY_S, Exchange, Pacer, Ports
+from decentra.member.exchange import MAX_KEPT, RETRY_S, Exchange, Pacer, Ports
 from decentra.member.follower import Follower
 from decentra.member.loop import Totals, TrainingLoop
 from decentra.member.merging import Merging
@@ -91,7 +91,8 @@ class Agent:
         )
         where = (lambda peer: connection.member(peer).addresses), lambda: connection.swarm.host
         self.exchange = Exchange(hello.peer, ports.network, credentials, check, *where, up)
-        self._updates = Updates(connection, self.exchange, ports, 1 if layout.is_large else 2)
+        num_kept = 1 if layout.is_large else MAX_KEPT
+        self._updates = Updates(connection, self.exchange, ports, num_kept)
         self.follower = Follower(
             manifest,
             layout,

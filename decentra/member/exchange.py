@@ -30,6 +30,7 @@ from decentra.system import Events
 MAX_HEADER_BYTES = 256 << 10
 MAX_INTRODUCTION_BYTES = 8 << 10  # all that is read from a stranger
 CHUNK_BYTES = 1 << 18
+MAX_KEPT = 2  # updates of each fragment that a member has in memory, and sends at a time
 # at a time on a limited uplink: no silence that the other side would give up on
 PACED_BYTES = 8 << 10
 IDLE_S = 20.0  # longest silence inside a frame
@@ -274,6 +275,13 @@ class Exchange:
             while True:
                 found: list[Made] = []
                 blobs = (await self._reply(line, None)).blobs
+                if len(blobs) > MAX_KEPT * len(wanted):
+                    raise RejectedPayload(
+                        "size",
+                        f"expected at most {MAX_KEPT * len(wanted)} updates at a time, "
+                        f"got {len(blobs)}",
+                        peer=peer,
+                    )
                 self.coming |= {blob.digest for blob in blobs}
                 try:
                     for blob in blobs:

@@ -467,9 +467,12 @@ class Follower:
             return
         if own is not None and progress is not None and due.taken is not None:
             own_N = own.decoded(self.layout[fragment]).dense()
-            if due.names_me and not is_plausible(progress.fragment, self.manifest, change_N, own_N):
+            step_share = due.taken.step_share
+            if due.names_me and not is_plausible(
+                progress.fragment, self.manifest, change_N, own_N, step_share
+            ):
                 self.disputes.append(Dispute(fragment, standing.entry))
-            change_N.sub_(own_N, alpha=due.taken.step_share)
+            change_N.sub_(own_N, alpha=step_share)
             if due.update is not None and self.manifest.has_own_part(fragment):
                 progress.keep_part(change_N, own, due.largest)
         elif due.names_me and not is_reminding:  # the reducer made that delta up

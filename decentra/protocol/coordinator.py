@@ -79,6 +79,8 @@ class Coordinator(Members):
     known_weights: dict[FragmentId, deque[Digest]] = field(default_factory=dict)  # newest last
     # reducers and witnesses that failed, and until when others are preferred
     doubted: dict[PeerId, float] = field(default_factory=dict)
+    # Those of them that failed as reducers. They come last: a reducer can get each witness doubted.
+    failed_reducers: set[PeerId] = field(default_factory=set)
     # each reducer's last merges: seconds per TOGETHER_BYTES
     delays: dict[PeerId, deque[float]] = field(default_factory=dict)
     # by reducer: complaints of members, and until when they count
@@ -236,6 +238,7 @@ class Coordinator(Members):
                 self.reports[fragment] = now, report
         for peer in [peer for peer, until in self.doubted.items() if now >= until]:
             del self.doubted[peer]
+            self.failed_reducers.discard(peer)
             self.is_plan_old = True
         return self._take_effects()
 
@@ -322,20 +325,17 @@ class Coordinator(Members):
         for sender in entry.senders:
             recent = self.were_clipped.setdefault(sender.peer, deque(maxlen=NUM_JUDGED))
             recent.append(sender.is_clipped)
+        trainers = [
+            member
+            for member in self.here()
+            if member.role is Role.TRAINER and member.position and not member.is_done
+        ]
         for move, senders in log.moves(entry):
-            peers = [sender.peer for sender in senders]
-            self.disputes.note(move.fragment, number, move.reducer, peers)
-            if peers != [move.reducer]:
-                continue
             module = module_of_fragment(move.fragment)
-            training = [
-                member.peer
-                for member in self.here()
-                if member.role is Role.TRAINER and member.position and not member.is_done
-                if member.peer != move.reducer and is_trained(module, member.experts)
-            ]
-            if self.disputes.ignores_others(move.fragment, move.reducer, len(training)):
-                self._doubt_reducer(move.reducer, now)
+            training = [member.peer for member in trainers if is_trained(module, member.experts)]
+            peers = [sender.peer for sender in senders]
+            reported = self.disputes.note(move.fragment, number, move.reducer, peers, training)
+            self._doubt_reducer(reported, now)
 
     def clipped_shares(self) -> tuple[tuple[PeerId, float], ...]:
         """Returns the peers with clipped deltas among their newest, and the share of those."""
@@ -465,6 +465,8 @@ class Coordinator(Members):
         is_second = self.refuted.get(task.fragment) == task.reducer
         self.refuted[task.fragment] = task.reducer
         self._doubt(task.reducer if is_second else task.witness, now)
+        if is_second:
+            self.failed_reducers.add(task.reducer)
 
     # ------------------------------------------------------------ the work for others
 
@@ -479,6 +481,7 @@ class Coordinator(Members):
         """Trainers say that it does not merge their deltas. Its pending updates do not count."""
         if reducer is not None and reducer != self.host:
             self._doubt(reducer, now)
+            self.failed_reducers.add(reducer)
 
     def _note_delays(self, moved: Sequence[Report], now: float) -> None:
         """Replaces a reducer that takes far longer than others to merge its largest fragment and
@@ -523,7 +526,7 @@ class Coordinator(Members):
         others = [m.peer for m in self.here() if m.role is Role.TRAINER and m.peer != reducer]
         if reducer != self.host and 2 * len(reports.keys() & set(others)) > len(others):
             del self.stuck[reducer]
-            self._doubt(reducer, now)
+            self._doubt_reducer(reducer, now)
 
     def _replan(self) -> None:
         """Members that have something to do hear of it if it changed."""
@@ -543,7 +546,18 @@ class Coordinator(Members):
         keepers = {m.peer for m in here if m.role is Role.KEEPER}
         doubted = {m.peer: 0.0 for m in here if m.is_slow} | self.doubted
         owners = self._owners(trainers)
-        tasks = tuple(assign(sizes, able, keepers, doubted, self.plan.tasks, owners, self.secret))
+        tasks = tuple(
+            assign(
+                sizes,
+                able,
+                keepers,
+                doubted,
+                self.plan.tasks,
+                owners,
+                self.secret,
+                self.failed_reducers,
+            )
+        )
         turns = self._whose_turn(is_next=False)
         if (tasks, turns) != (self.plan.tasks, self.plan.turns):
             for fragment, _ in {(task.fragment, task.reducer) for task in self.plan.tasks} - {
@@ -738,13 +752,15 @@ def assign(
     before: Iterable[Task] = (),
     owners: Mapping[FragmentId, Collection[PeerId]] = {},
     secret: str = "",
+    failed_reducers: Collection[PeerId] = (),
 ) -> list[Task]:
     """A reducer and a witness for each fragment: work is spread evenly by bytes, and stays where it
     was ``before`` while that is even.
 
     Small updates go to one member, since each message costs more than their bytes. Keepers check,
     since they store every update anyway. The ``doubted`` come last; as witnesses in the order of
-    their times, so that one that has just failed is replaced.
+    their times, so that one that has just failed is replaced. Among them the ``failed_reducers``
+    are the last choice for a reducer.
 
     One of a fragment's ``owners`` reduces it if one is able and not doubted, so that a peer's upload
     follows its share. ``secret`` orders peers that are otherwise equal.
@@ -764,6 +780,7 @@ def assign(
             able[fragment],
             key=lambda p: (
                 p in doubted,
+                p in failed_reducers,
                 loads[p] // TOGETHER_BYTES,
                 p != was,
                 placement.rendezvous(secret, p),

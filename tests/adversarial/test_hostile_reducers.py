@@ -15,7 +15,7 @@ from decentra.magnitude import Magnitude
 from decentra.protocol import limits, log
 from decentra.protocol.coordinator import Coordinator, assign
 from decentra.protocol.disputes import MAX_LONE_UPDATES
-from decentra.protocol.events import Again, Dispute, Goodbye, Included, Report, Role, Stamp
+from decentra.protocol.events import Again, Dispute, Goodbye, Included, Report, Role, Stamp, Stuck
 from decentra.protocol.members import Effect, Tell, Write
 from decentra.status.snapshot import snapshot
 from tests.sim import hostile
@@ -230,6 +230,59 @@ def test_a_reducer_that_merges_only_its_own_deltas_is_replaced() -> None:
     assert task_of(coordinator).reducer != MALLORY
 
 
+def test_honest_updates_in_between_do_not_excuse_lone_ones() -> None:
+    coordinator = with_hostile_reducer(*HONEST)
+    for serial in range(1, 2 * MAX_LONE_UPDATES, 2):
+        merge(coordinator, serial, MALLORY, *HONEST)
+        merge(coordinator, serial + 1, MALLORY)
+    coordinator.commit(0.0)
+    assert task_of(coordinator).reducer != MALLORY
+
+
+def with_absent_trainers() -> tuple[Coordinator, list[PeerId]]:
+    absent = [PeerId(f"gone-{number}") for number in range(3)]
+    coordinator = with_hostile_reducer(*HONEST, *absent)
+    for peer in absent:
+        coordinator.handle(peer, Goodbye("done"), 0.0)
+    return coordinator, absent
+
+
+def test_naming_absent_trainers_does_not_excuse_lone_updates() -> None:
+    coordinator, absent = with_absent_trainers()
+    for serial in range(1, MAX_LONE_UPDATES + 1):
+        merge(coordinator, serial, *absent)
+    coordinator.commit(0.0)
+    assert task_of(coordinator).reducer != MALLORY
+
+
+def test_naming_absent_trainers_does_not_outvote_disputes() -> None:
+    coordinator, absent = with_absent_trainers()
+    merge(coordinator, 1, *HONEST, *absent)
+    for peer in HONEST:
+        coordinator.handle(peer, Dispute(TRUNK, coordinator.standings[TRUNK].entry), 0.0)
+    coordinator.commit(0.0)
+    assert task_of(coordinator).reducer != MALLORY
+
+
+@pytest.mark.parametrize("is_stalling", [False, True])
+def test_a_reducer_cannot_keep_its_task_by_getting_all_witnesses_doubted(is_stalling: bool) -> None:
+    coordinator = with_hostile_reducer(*HONEST)
+    for serial in range(1, len(HONEST) + 2):
+        update = report(coordinator, serial, *HONEST)
+        coordinator.handle(MALLORY, replace(update, weights=Digest("other")), 0.0)
+        coordinator.handle(task_of(coordinator).witness, check_of(update), 0.0)
+        coordinator.commit(0.0)
+        coordinator.commit(0.0)
+        merge(coordinator, serial, *HONEST)
+    assert coordinator.doubted.keys() == {HOST, *HONEST}
+
+    dispute = Dispute(TRUNK, coordinator.standings[TRUNK].entry)
+    for peer in HONEST:
+        coordinator.handle(peer, Stuck(MALLORY, "no update") if is_stalling else dispute, 0.0)
+    coordinator.commit(0.0)
+    assert task_of(coordinator).reducer != MALLORY
+
+
 def test_a_reducer_whose_update_no_witness_gets_is_replaced() -> None:
     coordinator = with_hostile_reducer(*HONEST)
     update = report(coordinator, 1, MALLORY, update=Digest("invented"))
@@ -247,6 +300,12 @@ def test_a_reducer_whose_update_no_witness_gets_is_replaced() -> None:
 @pytest.mark.parametrize("seed", range(len(hostile.ATTACKS)))
 def test_each_attack_in_a_simulated_swarm(seed: int) -> None:
     outcome = hostile.simulate(seed)
+    assert outcome.num_forged
+    assert not outcome.violation
+
+
+def test_a_reducer_cannot_have_the_same_training_applied_again_and_again() -> None:
+    outcome = hostile.simulate(0, hostile.Mallory.deny_step)
     assert outcome.num_forged
     assert not outcome.violation
 

@@ -99,11 +99,30 @@ def test_a_peer_with_unrelated_data_keeps_its_weight() -> None:
     assert Clipper(FRAGMENT).clip(deltas).deltas[MALLORY].weight(0) > 0.8 * NUM_TOKENS
 
 
-def test_a_delta_that_comes_alone_is_compared_with_the_absent_trainers() -> None:
+@pytest.mark.parametrize("num_tokens", [1, NUM_TOKENS])
+def test_a_delta_that_comes_alone_is_compared_with_the_absent_trainers(num_tokens: int) -> None:
     clipper = Clipper(FRAGMENT)
     update_of(clipper, honest_deltas())
-    update_N = update_of(clipper, {MALLORY: as_delta(1e4 * noise(9))})
+    update_N = update_of(clipper, {MALLORY: as_delta(1e4 * noise(9), num_tokens)})
     assert update_N.norm() < 1.05 * MAX_INFLUENCE * (COMMON_N + noise(0)).norm()
+
+
+def test_one_of_three_trainers_does_not_escape_by_calling_its_delta_a_reminder() -> None:
+    forged = ATTACKS["reversed as a reminder"].forge(FRAGMENT, as_delta(COMMON_N + noise(9)))
+    deltas = honest_deltas() | {MALLORY: forged}
+    del deltas[HONEST[0]]
+    honest_norm = (COMMON_N + noise(1)).norm()
+    clipper = Clipper(FRAGMENT)
+    assert update_of(clipper, deltas).norm() < 1.5 * honest_norm
+    assert update_of(clipper, {MALLORY: forged}).norm() < 1.05 * MAX_INFLUENCE * honest_norm
+
+
+@pytest.mark.parametrize("codec", ["int4", "topk512"])
+def test_one_trainer_does_not_choose_a_coarser_codec_for_the_update(codec: str) -> None:
+    packet = encode_packet(FRAGMENT, noise(9), codec)
+    forged = Weighted(decode_packet(packet, FRAGMENT), (1,))
+    update = make_update(FRAGMENT, RULES, honest_deltas() | {MALLORY: forged})
+    assert decode_packet(update.packet, FRAGMENT).codec == RULES.codec_name
 
 
 def test_false_tokens_for_one_expert_of_a_fragment_are_bounded_too() -> None:
@@ -119,10 +138,12 @@ def test_false_tokens_for_one_expert_of_a_fragment_are_bounded_too() -> None:
 
 @pytest.mark.parametrize("codec", ["fp32", "int2", "topk256"])
 def test_an_update_is_shortened_to_its_limit(codec: str) -> None:
+    settings = {"name": "m", "outer": {"rule": "average"}, "codec": {"name": codec}}
+    rules = parse_config(Manifest, settings, "test")
     limit = Magnitude(0.01, 0.02)
     packet = encode_packet(FRAGMENT, 1e9 * noise(0), codec)
     delta = Weighted(decode_packet(packet, FRAGMENT), (NUM_TOKENS,))
-    update = make_update(FRAGMENT, RULES, {MALLORY: delta}, limit=limit)
+    update = make_update(FRAGMENT, rules, {MALLORY: delta}, limit=limit)
 
     measured = magnitude_of(decode_packet(update.packet, FRAGMENT).dense(), FRAGMENT)
     assert 0.9 < measured.over(limit) <= 1

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from decentra.config import PeerConfig
-from decentra.errors import Refused, Revoked, Unreachable
+from decentra.errors import Refused, RejectedPayload, Revoked, Unreachable
 from decentra.identity import load_key
 from decentra.ids import FragmentId, PeerId, digest_of
 from decentra.member.exchange import Exchange, Get, Made, Sent, Want
@@ -163,6 +163,44 @@ def test_a_revocation_ends_a_subscription_to_updates(tmp_path: Path) -> None:
             host.keeper.merging.keep([Made(TRUNK, start, digest_of(b"new"), b"new")])
             with pytest.raises(Refused, match="revoked"):
                 await following
+
+    run_story(story())
+
+
+def test_a_reducer_cannot_fill_the_memory_of_its_listeners(tmp_path: Path) -> None:
+    async def story() -> None:
+        async with hosted(new_run(tmp_path), with_keeper=True) as host:
+            start = host.run.manifest().genesis[TRUNK]
+
+            async def flood(_want: Want, after: int) -> tuple[int, list[Made]]:
+                if after:
+                    raise Refused("the listener took them all")
+                return 1, 1000 * [Made(TRUNK, start, digest_of(b"new"), b"new")]
+
+            host.keeper.merging.updates = flood
+            listener = (await host.admit(host.invite(), "anna")).to_host
+            listener.local = host.keeper.merging
+            with pytest.raises(RejectedPayload, match="updates at a time"):
+                await listener.follow(HOST, Want(((TRUNK, start),)))
+
+    run_story(story())
+
+
+def test_the_observers_of_one_invite_do_not_push_out_the_peers(tmp_path: Path) -> None:
+    async def story() -> None:
+        async with hosted(new_run(tmp_path)) as host:
+            admitted = host.running.server._listener._admitted
+            admitted._max_items = 8
+            admitted._grace_s = 0.0
+            anna = await host.enter(host.invite(), "anna")
+            owner = f"peer {anna.key.peer_id}"
+            connections = admitted.held_by(owner)
+            assert connections
+
+            invite = host.invite(role="watcher")
+            for _ in range(12):
+                await host.admit(invite, "observer", Role.WATCHER)
+            assert admitted.held_by(owner) == connections
 
     run_story(story())
 

@@ -157,6 +157,10 @@ class Mallory:
 
         reducer.merge = merge
 
+    def deny_step(self) -> None:
+        """As a reducer, says that its updates have none of the deltas, so they are sent again."""
+        self._forge(Report, lambda report: [replace(report, step_share=0.0)])
+
     def merge_alone(self) -> None:
         """As a reducer, ignores the others' deltas."""
         reducer: Any = self.agent.merging.reducer
@@ -212,10 +216,16 @@ ATTACKS = (
 )
 
 
-def simulate(seed: int, **rules: Any) -> Outcome:
-    """Returns what happened. `rules` are sections of the manifest that differ from the default."""
+def simulate(seed: int, first: Callable[[Mallory], None] | None = None, **rules: Any) -> Outcome:
+    """Returns what happened.
+
+    Args:
+        seed: Chooses the history and the attacks.
+        first: An attack in place of the first one that the seed chooses.
+        rules: Sections of the manifest that differ from the default.
+    """
     rng = random.Random(seed)
-    attacks = [ATTACKS[seed % len(ATTACKS)]]
+    attacks = [first or ATTACKS[seed % len(ATTACKS)]]
     if seed >= len(ATTACKS):
         attacks.append(rng.choice([attack for attack in ATTACKS if attack not in attacks]))
     settings = {
