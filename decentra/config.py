@@ -159,6 +159,13 @@ class RoundSpec(_Frozen):
     every_s: float | None = Field(
         None, ge=0, description="least time between two rounds; default: as ``up`` says"
     )
+    reducers: Literal["host", "peers"] | None = Field(
+        None,
+        description=(
+            "who merges deltas: peers share the traffic, and a hostile one can forge updates; "
+            "default: the host where a round is small"
+        ),
+    )
     cut_off_s: float = Field(60.0, gt=0, description="longest wait of a reducer for missing deltas")
     heartbeat_s: float = Field(5.0, gt=0)
     lease_s: float = Field(

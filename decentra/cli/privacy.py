@@ -33,7 +33,7 @@ def who_learns_what(recipe: str) -> dict[str, str]:
         "the organiser": _ORGANISER_OF_OWN_LOOPS if recipe == "custom" else _ORGANISER,
         "a reducer": (
             "sees your deltas, which can show the tokens that you trained on and confirm a guessed "
-            "row; any peer may become a reducer"
+            "row; in larger runs any peer may become a reducer"
         ),
         "any peer": (
             "sees every update and your losses and counts; where few peers train, an update shows "

@@ -21,6 +21,7 @@ FLOAT_BYTES = 4
 BYTES_PER_WEIGHT = {32: 4.0, 16: 2.0, 8: 1.01, 4: 0.5625}  # with their scales
 SPARSE_SHARE = 0.85  # a usual sparse packet over the largest one
 HOUR_S = 3600.0
+SMALL_ROUND_BYTES = 400_000  # of a delta of the whole model
 # Smaller models are trained with rates that are wrong for larger ones.
 LARGE_HIDDEN_SIZE = 256
 MAX_TUNING_LR = 2e-4
@@ -309,12 +310,24 @@ def needs(manifest: Manifest, workload: Workload | None = None) -> dict[str, flo
     return figures
 
 
+def _with_reducers(manifest: Manifest) -> Manifest:
+    """The host merges small rounds. One peer would get all of them anyway, and it could cheat."""
+    if manifest.rounds.reducers is not None:
+        return manifest
+    size = manifest.model.size
+    is_small = size.dense_delta_bytes + size.expert_delta_bytes <= SMALL_ROUND_BYTES
+    has_owners = manifest.placement.has_fixed_shares  # an owner reduces its own experts
+    reducers = "host" if is_small and not has_owners else "peers"
+    rounds = manifest.rounds.model_copy(update={"reducers": reducers})
+    return manifest.model_copy(update={"rounds": rounds})
+
+
 def for_home_lines(manifest: Manifest, layout: Layout) -> Manifest:
-    """Returns the manifest with its sizes, and with default times that a home link can keep.
+    """Returns the manifest with its sizes, and with default reducers and times for home links.
 
     Rounds are so far apart that packets take half of a peer's uplink.
     """
-    manifest = with_log_sizes(manifest, layout)
+    manifest = _with_reducers(with_log_sizes(manifest, layout))
     rounds = manifest.rounds
     if rounds.every_s is not None or not rounds.overlap:
         return manifest

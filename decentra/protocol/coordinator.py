@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import chain
 from statistics import median_high
 
@@ -462,6 +463,9 @@ class Coordinator(Members):
 
     def _blame(self, task: Task, now: float) -> None:
         """An update was not confirmed. At first another witness is tried, then another reducer."""
+        if self._is_host_the_reducer:
+            self._doubt(task.witness, now)
+            return
         is_second = self.refuted.get(task.fragment) == task.reducer
         self.refuted[task.fragment] = task.reducer
         self._doubt(task.reducer if is_second else task.witness, now)
@@ -469,6 +473,10 @@ class Coordinator(Members):
             self.failed_reducers.add(task.reducer)
 
     # ------------------------------------------------------------ the work for others
+
+    @property
+    def _is_host_the_reducer(self) -> bool:
+        return self.manifest.rounds.reducers == "host" and bool(self.host)
 
     def _task(self, fragment: FragmentId) -> Task | None:
         return next((task for task in self.plan.tasks if task.fragment == fragment), None)
@@ -511,7 +519,10 @@ class Coordinator(Members):
                 }
                 others = [min(some) for some in self.delays.values() if some is not own]
                 if min(own) > (SLOW_FACTOR * median_high(others) if others else SLOW_S):
-                    self._doubt(task.reducer, now)
+                    if self._is_host_the_reducer:
+                        own.clear()  # it stays, and is measured again with the next witness
+                    else:
+                        self._doubt(task.reducer, now)
                     if task.witness and self.members[task.witness].role is Role.TRAINER:
                         self._doubt(task.witness, now)
 
@@ -545,19 +556,21 @@ class Coordinator(Members):
         }
         keepers = {m.peer for m in here if m.role is Role.KEEPER}
         doubted = {m.peer: 0.0 for m in here if m.is_slow} | self.doubted
-        owners = self._owners(trainers)
-        tasks = tuple(
-            assign(
-                sizes,
-                able,
-                keepers,
-                doubted,
-                self.plan.tasks,
-                owners,
-                self.secret,
-                self.failed_reducers,
+        if self._is_host_the_reducer:
+            tasks = assign_to_host(sizes, able, self.host, keepers, doubted, self.secret)
+        else:
+            tasks = tuple(
+                assign(
+                    sizes,
+                    able,
+                    keepers,
+                    doubted,
+                    self.plan.tasks,
+                    self._owners(trainers),
+                    self.secret,
+                    self.failed_reducers,
+                )
             )
-        )
         turns = self._whose_turn(is_next=False)
         if (tasks, turns) != (self.plan.tasks, self.plan.turns):
             for fragment, _ in {(task.fragment, task.reducer) for task in self.plan.tasks} - {
@@ -796,14 +809,36 @@ def assign(
         stays = was in candidates and was not in doubted and loads[was] + size <= fair
         reducer = has_room[0] if has_room else was if stays else candidates[0]
         others = [p for p in order if p != reducer]
-        witness = min(
-            others,
-            key=lambda p: (p in doubted, doubted.get(p, 0.0), p not in keepers),
-            default=NO_PEER,
-        )
-        tasks.append(Task(fragment, reducer, witness))
+        tasks.append(Task(fragment, reducer, _best_witness(others, keepers, doubted)))
         loads[reducer] += size
     return sorted(tasks, key=lambda task: task.fragment)
+
+
+def assign_to_host(
+    fragments: Iterable[FragmentId],
+    able: Mapping[FragmentId, Collection[PeerId]],
+    host: PeerId,
+    keepers: Collection[PeerId],
+    doubted: Mapping[PeerId, float],
+    secret: str,
+) -> tuple[Task, ...]:
+    """As ``assign``, with the host as the only reducer. A fragment waits while the host lacks it."""
+    tasks = []
+    for fragment in sorted(fragments):
+        if host in able[fragment]:
+            others = sorted(set(able[fragment]) - {host}, key=partial(placement.rendezvous, secret))
+            tasks.append(Task(fragment, host, _best_witness(others, keepers, doubted)))
+    return tuple(tasks)
+
+
+def _best_witness(
+    peers: Sequence[PeerId], keepers: Collection[PeerId], doubted: Mapping[PeerId, float]
+) -> PeerId:
+    return min(
+        peers,
+        key=lambda peer: (peer in doubted, doubted.get(peer, 0.0), peer not in keepers),
+        default=NO_PEER,
+    )
 
 
 def _with_trained_tokens(report: Report) -> Report:

@@ -9,7 +9,8 @@ from dataclasses import replace
 
 import pytest
 
-from decentra.config import StopSpec
+from decentra.config import Manifest, ModelSpec, StopSpec
+from decentra.doctor.forecast import for_home_lines
 from decentra.ids import Digest, FragmentId, PeerId
 from decentra.magnitude import Magnitude
 from decentra.protocol import limits, log
@@ -18,6 +19,7 @@ from decentra.protocol.disputes import MAX_LONE_UPDATES
 from decentra.protocol.events import Again, Dispute, Goodbye, Included, Report, Role, Stamp, Stuck
 from decentra.protocol.members import Effect, Tell, Write
 from decentra.status.snapshot import snapshot
+from tests.bench.lab import described
 from tests.sim import hostile
 from tests.sim.clock import run
 from tests.sim.world import World
@@ -122,6 +124,33 @@ def test_a_key_does_not_make_a_peer_the_reducer() -> None:
         assign({TRUNK: 1}, {TRUNK: peers}, secret=str(secret))[0].reducer for secret in range(16)
     }
     assert len(reducers) > 2
+
+
+def test_no_peer_becomes_a_reducer_where_the_host_is_to_merge() -> None:
+    rules = manifest(lease_s=10_000, reducers="host")
+    coordinator, _ = started(rules)
+    coordinator.host = HOST
+    for peer in (MALLORY, *HONEST):
+        greet(coordinator, peer)
+    coordinator.commit(0.0)
+    assert not coordinator.plan.tasks
+
+    greet(coordinator, HOST, role=Role.KEEPER)
+    coordinator.commit(0.0)
+    coordinator.handle(HOST, report(coordinator, 1, MALLORY), 0.0)
+    witnesses = set()
+    for number in range(1, 5):  # none of them answers
+        witnesses.add(task_of(coordinator).witness)
+        coordinator.tick(0.0, number * rules.rounds.merge_s)
+        coordinator.commit(number * rules.rounds.merge_s)
+        assert task_of(coordinator).reducer == HOST
+    assert witnesses == {MALLORY, *HONEST}
+
+
+@pytest.mark.parametrize(("hidden_size", "reducers"), [(128, "host"), (1024, "peers")])
+def test_the_host_merges_small_rounds_by_default(hidden_size: int, reducers: str) -> None:
+    rules = Manifest(name="m", model=ModelSpec(config={"hidden_size": hidden_size}))
+    assert for_home_lines(*described(rules)).rounds.reducers == reducers
 
 
 # ---------------------------------------------------------------- limits

@@ -234,6 +234,8 @@ def simulate(seed: int, first: Callable[[Mallory], None] | None = None, **rules:
         "outer": {"rule": "average"},
         "stop": {"tokens": 1 << 30},
     }
+    if seed >= len(ATTACKS) and seed % 4 == 3:
+        settings["rounds"] = {"reducers": "host"}
     for section, values in rules.items():
         settings[section] = settings.get(section, {}) | values
     world = World(seed, latency_s=rng.choice([0.001, 0.02, 0.1]), shapes=SHAPES, **settings)
@@ -261,6 +263,7 @@ def simulate(seed: int, first: Callable[[Mallory], None] | None = None, **rules:
 async def _start(world: World, rng: random.Random, *, is_reducer: bool) -> None:
     """Starts all peers. The hostile one is lucky: it gets the reducer's task, or the witness's."""
     await world.start_service()
+    is_reducer &= world.manifest.rounds.reducers != "host"
     wanted = [MALLORY] if is_reducer else [HOST, MALLORY]
     peers = (HOST, MALLORY, *HONEST)
     for secret in map(str, count()):

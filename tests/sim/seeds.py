@@ -6,7 +6,7 @@ host comes back with an older copy of its log, and may lose the rest; another ru
 address; its clock jumps; the organiser goes back. When the faults are over, every trainer's deltas
 have to count again, and ``stop`` has to end the run with the same weights at all members.
 
-Every third seed is a run with fixed shares and no trunk.
+Every third seed is a run with fixed shares and no trunk, and in every fifth the host is the reducer.
 """
 
 from __future__ import annotations
@@ -62,6 +62,8 @@ def simulate(seed: int) -> Told:
     """A violation names the promise that was broken, and the seed that shows it."""
     rng = random.Random(seed)
     rules: dict[str, Any] = {"stop": {"date": 1e9 + 1e5}, "rounds": {"overlap": seed % 4 != 3}}
+    if seed % 5 == 1:
+        rules["rounds"]["reducers"] = "host"
     if seed % 3 == 2:
         # one to four trainers come, so some runs have ownerless experts and some have overlaps
         rules |= experts_only(num_experts=4, num_shares=rng.randrange(1, 5))

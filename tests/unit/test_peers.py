@@ -60,6 +60,7 @@ def test_host_toml_shows_every_key_with_its_default() -> None:
         "model.size",
         "codec.name",
         "codec.merged",
+        "rounds.reducers",
         "placement.num_shares",
         "placement.experts_per_peer",
     }
