@@ -30,6 +30,7 @@ from decentra.system import Events
 MAX_HEADER_BYTES = 256 << 10
 MAX_INTRODUCTION_BYTES = 8 << 10  # all that is read from a stranger
 CHUNK_BYTES = 1 << 18
+MAX_KEPT = 2  # updates of each fragment that a member has in memory, and sends at a time
 # at a time on a limited uplink: no silence that the other side would give up on
 PACED_BYTES = 8 << 10
 IDLE_S = 20.0  # longest silence inside a frame
@@ -274,6 +275,13 @@ class Exchange:
             while True:
                 found: list[Made] = []
                 blobs = (await self._reply(line, None)).blobs
+                if len(blobs) > MAX_KEPT * len(wanted):
+                    raise RejectedPayload(
+                        "size",
+                        f"expected at most {MAX_KEPT * len(wanted)} updates at a time, "
+                        f"got {len(blobs)}",
+                        peer=peer,
+                    )
                 self.coming |= {blob.digest for blob in blobs}
                 try:
                     for blob in blobs:
@@ -343,8 +351,10 @@ class Exchange:
         """A stream for one request: given back when that is answered, ended when anything goes
         wrong.
         """
-        line = await self._open(peer)
+        line, is_new = await self._open(peer)
         try:
+            if is_new:
+                await self._send(line, Introduction(self.credentials()))
             yield line
         except BaseException as error:
             line.abort()
@@ -358,7 +368,8 @@ class Exchange:
             raise
         self.network.give_back(peer, line)
 
-    async def _open(self, peer: PeerId) -> Line:
+    async def _open(self, peer: PeerId) -> tuple[Line, bool]:
+        """Returns a stream, and whether it is new. Raises Unreachable."""
         now = asyncio.get_running_loop().time()
         if self._shunned.get(peer, 0.0) > now:
             raise Unreachable(f"{short(peer)} did not answer a moment ago")
@@ -368,9 +379,7 @@ class Exchange:
             self._shunned[peer] = now + SHUN_S
             raise
         self._shunned.pop(peer, None)
-        if is_new:
-            await self._send(line, Introduction(self.credentials()))
-        return line
+        return line, is_new
 
     # ------------------------------------------------------------ answering
 

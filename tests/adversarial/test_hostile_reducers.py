@@ -9,15 +9,17 @@ from dataclasses import replace
 
 import pytest
 
-from decentra.config import StopSpec
+from decentra.config import Manifest, ModelSpec, StopSpec
+from decentra.doctor.forecast import for_home_lines
 from decentra.ids import Digest, FragmentId, PeerId
 from decentra.magnitude import Magnitude
 from decentra.protocol import limits, log
 from decentra.protocol.coordinator import Coordinator, assign
 from decentra.protocol.disputes import MAX_LONE_UPDATES
-from decentra.protocol.events import Again, Dispute, Goodbye, Included, Report, Role, Stamp
+from decentra.protocol.events import Again, Dispute, Goodbye, Included, Report, Role, Stamp, Stuck
 from decentra.protocol.members import Effect, Tell, Write
 from decentra.status.snapshot import snapshot
+from tests.bench.lab import described
 from tests.sim import hostile
 from tests.sim.clock import run
 from tests.sim.world import World
@@ -122,6 +124,33 @@ def test_a_key_does_not_make_a_peer_the_reducer() -> None:
         assign({TRUNK: 1}, {TRUNK: peers}, secret=str(secret))[0].reducer for secret in range(16)
     }
     assert len(reducers) > 2
+
+
+def test_no_peer_becomes_a_reducer_where_the_host_is_to_merge() -> None:
+    rules = manifest(lease_s=10_000, reducers="host")
+    coordinator, _ = started(rules)
+    coordinator.host = HOST
+    for peer in (MALLORY, *HONEST):
+        greet(coordinator, peer)
+    coordinator.commit(0.0)
+    assert not coordinator.plan.tasks
+
+    greet(coordinator, HOST, role=Role.KEEPER)
+    coordinator.commit(0.0)
+    coordinator.handle(HOST, report(coordinator, 1, MALLORY), 0.0)
+    witnesses = set()
+    for number in range(1, 5):  # none of them answers
+        witnesses.add(task_of(coordinator).witness)
+        coordinator.tick(0.0, number * rules.rounds.merge_s)
+        coordinator.commit(number * rules.rounds.merge_s)
+        assert task_of(coordinator).reducer == HOST
+    assert witnesses == {MALLORY, *HONEST}
+
+
+@pytest.mark.parametrize(("hidden_size", "reducers"), [(128, "host"), (1024, "peers")])
+def test_the_host_merges_small_rounds_by_default(hidden_size: int, reducers: str) -> None:
+    rules = Manifest(name="m", model=ModelSpec(config={"hidden_size": hidden_size}))
+    assert for_home_lines(*described(rules)).rounds.reducers == reducers
 
 
 # ---------------------------------------------------------------- limits
@@ -230,6 +259,59 @@ def test_a_reducer_that_merges_only_its_own_deltas_is_replaced() -> None:
     assert task_of(coordinator).reducer != MALLORY
 
 
+def test_honest_updates_in_between_do_not_excuse_lone_ones() -> None:
+    coordinator = with_hostile_reducer(*HONEST)
+    for serial in range(1, 2 * MAX_LONE_UPDATES, 2):
+        merge(coordinator, serial, MALLORY, *HONEST)
+        merge(coordinator, serial + 1, MALLORY)
+    coordinator.commit(0.0)
+    assert task_of(coordinator).reducer != MALLORY
+
+
+def with_absent_trainers() -> tuple[Coordinator, list[PeerId]]:
+    absent = [PeerId(f"gone-{number}") for number in range(3)]
+    coordinator = with_hostile_reducer(*HONEST, *absent)
+    for peer in absent:
+        coordinator.handle(peer, Goodbye("done"), 0.0)
+    return coordinator, absent
+
+
+def test_naming_absent_trainers_does_not_excuse_lone_updates() -> None:
+    coordinator, absent = with_absent_trainers()
+    for serial in range(1, MAX_LONE_UPDATES + 1):
+        merge(coordinator, serial, *absent)
+    coordinator.commit(0.0)
+    assert task_of(coordinator).reducer != MALLORY
+
+
+def test_naming_absent_trainers_does_not_outvote_disputes() -> None:
+    coordinator, absent = with_absent_trainers()
+    merge(coordinator, 1, *HONEST, *absent)
+    for peer in HONEST:
+        coordinator.handle(peer, Dispute(TRUNK, coordinator.standings[TRUNK].entry), 0.0)
+    coordinator.commit(0.0)
+    assert task_of(coordinator).reducer != MALLORY
+
+
+@pytest.mark.parametrize("is_stalling", [False, True])
+def test_a_reducer_cannot_keep_its_task_by_getting_all_witnesses_doubted(is_stalling: bool) -> None:
+    coordinator = with_hostile_reducer(*HONEST)
+    for serial in range(1, len(HONEST) + 2):
+        update = report(coordinator, serial, *HONEST)
+        coordinator.handle(MALLORY, replace(update, weights=Digest("other")), 0.0)
+        coordinator.handle(task_of(coordinator).witness, check_of(update), 0.0)
+        coordinator.commit(0.0)
+        coordinator.commit(0.0)
+        merge(coordinator, serial, *HONEST)
+    assert coordinator.doubted.keys() == {HOST, *HONEST}
+
+    dispute = Dispute(TRUNK, coordinator.standings[TRUNK].entry)
+    for peer in HONEST:
+        coordinator.handle(peer, Stuck(MALLORY, "no update") if is_stalling else dispute, 0.0)
+    coordinator.commit(0.0)
+    assert task_of(coordinator).reducer != MALLORY
+
+
 def test_a_reducer_whose_update_no_witness_gets_is_replaced() -> None:
     coordinator = with_hostile_reducer(*HONEST)
     update = report(coordinator, 1, MALLORY, update=Digest("invented"))
@@ -247,6 +329,12 @@ def test_a_reducer_whose_update_no_witness_gets_is_replaced() -> None:
 @pytest.mark.parametrize("seed", range(len(hostile.ATTACKS)))
 def test_each_attack_in_a_simulated_swarm(seed: int) -> None:
     outcome = hostile.simulate(seed)
+    assert outcome.num_forged
+    assert not outcome.violation
+
+
+def test_a_reducer_cannot_have_the_same_training_applied_again_and_again() -> None:
+    outcome = hostile.simulate(0, hostile.Mallory.deny_step)
     assert outcome.num_forged
     assert not outcome.violation
 

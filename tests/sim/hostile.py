@@ -157,6 +157,10 @@ class Mallory:
 
         reducer.merge = merge
 
+    def deny_step(self) -> None:
+        """As a reducer, says that its updates have none of the deltas, so they are sent again."""
+        self._forge(Report, lambda report: [replace(report, step_share=0.0)])
+
     def merge_alone(self) -> None:
         """As a reducer, ignores the others' deltas."""
         reducer: Any = self.agent.merging.reducer
@@ -212,10 +216,16 @@ ATTACKS = (
 )
 
 
-def simulate(seed: int, **rules: Any) -> Outcome:
-    """Returns what happened. `rules` are sections of the manifest that differ from the default."""
+def simulate(seed: int, first: Callable[[Mallory], None] | None = None, **rules: Any) -> Outcome:
+    """Returns what happened.
+
+    Args:
+        seed: Chooses the history and the attacks.
+        first: An attack in place of the first one that the seed chooses.
+        rules: Sections of the manifest that differ from the default.
+    """
     rng = random.Random(seed)
-    attacks = [ATTACKS[seed % len(ATTACKS)]]
+    attacks = [first or ATTACKS[seed % len(ATTACKS)]]
     if seed >= len(ATTACKS):
         attacks.append(rng.choice([attack for attack in ATTACKS if attack not in attacks]))
     settings = {
@@ -224,6 +234,8 @@ def simulate(seed: int, **rules: Any) -> Outcome:
         "outer": {"rule": "average"},
         "stop": {"tokens": 1 << 30},
     }
+    if seed >= len(ATTACKS) and seed % 4 == 3:
+        settings["rounds"] = {"reducers": "host"}
     for section, values in rules.items():
         settings[section] = settings.get(section, {}) | values
     world = World(seed, latency_s=rng.choice([0.001, 0.02, 0.1]), shapes=SHAPES, **settings)
@@ -251,6 +263,7 @@ def simulate(seed: int, **rules: Any) -> Outcome:
 async def _start(world: World, rng: random.Random, *, is_reducer: bool) -> None:
     """Starts all peers. The hostile one is lucky: it gets the reducer's task, or the witness's."""
     await world.start_service()
+    is_reducer &= world.manifest.rounds.reducers != "host"
     wanted = [MALLORY] if is_reducer else [HOST, MALLORY]
     peers = (HOST, MALLORY, *HONEST)
     for secret in map(str, count()):
