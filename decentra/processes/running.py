@@ -141,7 +141,8 @@ def run_chore(
             await job
         except Exception as error:  # task boundary
             why = f"{type(error).__name__}: {error}; it does not run again in this process"
-            events.emit("operation-failed", what=job.__name__.strip("_"), why=why)
+            name = getattr(job, "__name__", "a chore").strip("_")
+            events.emit("operation-failed", what=name, why=why)
 
     stack.callback(job.close)  # if the task is cancelled before it has begun
     return run_beside(stack, run_and_report())
