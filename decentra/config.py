@@ -38,7 +38,7 @@ from decentra.ids import (
 )
 
 MAX_CONFIG_BYTES = 1 << 20
-MAX_COUNT = 1 << 50  # of parameters or bytes; products of a few still fit a float
+MAX_COUNT = 1 << 50  # parameters or bytes; products of a few still fit a float
 MAX_DOMAIN_BYTES = 64 << 20
 ADAPTER = "adapter/adapter_config.json"  # the file of a run whose peers train an adapter
 
@@ -162,7 +162,7 @@ class RoundSpec(_Frozen):
     reducers: Literal["host", "peers"] | None = Field(
         None,
         description=(
-            "who merges deltas: peers share the traffic, and a hostile one can forge updates; "
+            "the host or the peers merge deltas: peers share the traffic, and a hostile one can forge updates; "
             "default: the host where a round is small"
         ),
     )

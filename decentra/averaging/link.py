@@ -105,7 +105,7 @@ async def open_link(addresses: Sequence[str], trust: TrustChain, wall: Callable[
 
 async def _open_one(address: str, trust: TrustChain, wall: Callable[[], float]) -> Link:
     pem = await fetch_certificate(address, new_ticket(trust.run_public), rpc.CALL_S)
-    # An older host has to be reached, too, to learn its version.
+    # A client must also reach an older host, to learn its version.
     server_name = new_ticket(trust.run_public) if takes_tickets(pem) else TLS_NAME
     options = [*rpc.CLIENT_OPTIONS, ("grpc.ssl_target_name_override", server_name)]
     channel = grpc.aio.secure_channel(address, grpc.ssl_channel_credentials(pem), options=options)

@@ -130,7 +130,7 @@ class AveragingServer:
 
     async def _start_grpc(self, options: Sequence[tuple[str, int]]) -> int:
         """Starts a gRPC server on loopback, and returns its port."""
-        # No limit on all calls together: whoever reached it would lock the organiser out.
+        # No limit on all calls together: a stranger that reached it would lock the organiser out.
         server = grpc.aio.server(options=options)
         handlers = rpc.Handlers(self._handlers(), self._stream(self._unknown_method))
         server.add_generic_rpc_handlers((handlers,))

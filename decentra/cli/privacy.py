@@ -1,4 +1,4 @@
-"""What `show` and `join` say about a peer's data. The long form is docs/private-text.md."""
+"""The statements of `show` and `join` about a peer's data. The long form is docs/private-text.md."""
 
 from __future__ import annotations
 

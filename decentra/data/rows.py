@@ -183,7 +183,7 @@ def _rows(parts: list[Known], form: tuple[str, ...], is_chat: bool) -> Iterator[
 
 
 class _Unusable(Exception):
-    """Of a row; says why."""
+    """A row cannot be used; the message says why."""
 
 
 def _row(raw: Any, form: tuple[str, ...], is_chat: bool) -> dict[str, Any]:

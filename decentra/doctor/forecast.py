@@ -21,7 +21,7 @@ FLOAT_BYTES = 4
 BYTES_PER_WEIGHT = {32: 4.0, 16: 2.0, 8: 1.01, 4: 0.5625}  # with their scales
 SPARSE_SHARE = 0.85  # a usual sparse packet over the largest one
 HOUR_S = 3600.0
-SMALL_ROUND_BYTES = 400_000  # of a delta of the whole model
+SMALL_ROUND_BYTES = 400_000  # the size of a delta of the whole model
 # Smaller models are trained with rates that are wrong for larger ones.
 LARGE_HIDDEN_SIZE = 256
 MAX_TUNING_LR = 2e-4

@@ -44,7 +44,7 @@ STARTUP_S = 60.0
 CONTROL_S = 10.0
 CLOSE_S = 3.0
 READ_BUFFER_BYTES = 128 << 10
-CROWDED_FILES = 512  # connections and streams; about a hundred honest peers reach it, too
+CROWDED_FILES = 512  # connections and streams; about a hundred honest peers also reach it
 CROWDED_MEMORY_BYTES = 128 << 20  # it takes 62 MB when idle, 73 MB with a large model
 # Streams and libp2p's own DHT records inside p2pd have no other bound than its restart.
 MAX_SHIELDED_MEMORY_BYTES = 512 << 20

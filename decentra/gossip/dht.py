@@ -24,7 +24,7 @@ from decentra.gossip.guard import CLOCK_SLACK_S, MAX_TTL_S
 from decentra.ids import PeerId
 from decentra.wire.budget import Budget
 
-MAX_RECORDS = 2048  # of `guard.MAX_RECORD_BYTES` each: 4 MB
+MAX_RECORDS = 2048  # with `guard.MAX_RECORD_BYTES` each, 4 MB in all
 MAX_RECORDS_PER_ADDRESS = 32  # too few to fill a key
 MAX_UNFINISHED_STORES = 16
 MAX_ROUTES = 1024
@@ -127,7 +127,7 @@ class DHTProtocol(protocol.DHTProtocol):  # type: ignore[misc]
         present = self._subkeys_of(key).get(subkey)
         if present is not None and present.expiration_time >= record.expiration_time:
             return False
-        # Whoever stored a record first goes on paying for it, so nobody can take its place away.
+        # A record stays in the budget of its first sender, so no other node can get it evicted.
         place = (key, subkey)
         if not self._records.renew(place) and not self._records.add(place, address):
             return False

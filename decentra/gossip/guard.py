@@ -114,7 +114,7 @@ class RecordValidator(RSASignatureValidator):  # type: ignore[misc]
     def validate(self, record: DHTRecord) -> bool:
         if len(record.key) + len(record.subkey) + len(record.value) > MAX_RECORD_BYTES:
             return False
-        # written so that NaN fails, too
+        # written so that NaN also fails
         if not record.expiration_time <= time.time() + MAX_TTL_S + CLOCK_SLACK_S:
             return False
         try:

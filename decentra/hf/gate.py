@@ -35,8 +35,8 @@ TEMPLATES_FOLDER = "additional_chat_templates"
 NAMES = "names.json"
 CHECKPOINT_FORMAT = "checkpoint_format.json"  # the tensor names and the dtype of the base's files
 
-MAX_FILE_BYTES = MAX_TOKENIZER_BYTES  # of any file but weights
-MAX_SETTINGS_BYTES = 16 << 20  # of a JSON file that is not a vocabulary
+MAX_FILE_BYTES = MAX_TOKENIZER_BYTES  # applies to every file but weights
+MAX_SETTINGS_BYTES = 16 << 20  # applies to JSON files other than vocabularies
 MAX_SMALL_FILES_BYTES = 256 << 20  # all together; they are in memory at one time
 MAX_RANK = 1024
 MAX_BEAMS = 16
@@ -74,7 +74,7 @@ _LICENCE = re.compile(r"(LICEN[CS]E|NOTICE|USE_POLICY)([_-][A-Z]{1,20})?(\.txt|\
 _WORD = re.compile(r"[\w-]{0,64}", re.ASCII)
 _HUB_NAME = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*", re.ASCII)
 _ANY_TEXT = re.compile(r".*", re.DOTALL)
-# Libraries write these into every file, and nobody misses them.
+# Libraries write these into every file, so dropping them is not worth a warning.
 _UNREMARKABLE = {"_name_or_path", "_from_model_config", "_commit_hash", "name_or_path"}
 _UNREMARKABLE |= {
     "is_local",

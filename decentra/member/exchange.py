@@ -87,7 +87,7 @@ class HandIn:
 
 @dataclass(frozen=True, slots=True)
 class ListVersions:
-    """The signed papers of all members' versions."""
+    """Asks the host for the signed descriptions of all members' versions."""
 
 
 @dataclass(frozen=True, slots=True)

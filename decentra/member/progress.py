@@ -58,7 +58,7 @@ class Delta:
     is_reminder: bool = False
     is_coarse: bool = False  # it leaves a part out
     sparse: Decoded | None = field(default=None, compare=False)
-    norm: float = math.inf  # of the progress in it; measured for a last delta only
+    norm: float = math.inf  # the length of its progress, measured for a last delta only
 
     def decoded(self, fragment: Fragment) -> Decoded:
         """A sparse one is kept, since decoding it takes long. A dense one might need as much memory
@@ -87,7 +87,7 @@ class Progress:
     keep: Callable[[Tensor], Callable[[], Tensor]] = in_memory  # makes ``last``
     part_N: Tensor | None = None  # bf16: moving mean of what ``keep_part`` gets
     num_part_merges: int = 0
-    _shortened_norm: float = math.inf  # of the newest last delta that went in only in part
+    _shortened_norm: float = math.inf  # the norm of the newest last delta that was shortened
     # tokens of the last deltas that counted
     _usual: deque[tuple[int, ...]] = field(default_factory=lambda: deque(maxlen=2))
 

@@ -40,7 +40,7 @@ class Part:
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """What a member signs. ``name``: the one that it was admitted with."""
+    """The statement that a member signs. ``name``: the one that it was admitted with."""
 
     name: Label
     parts: PerFragment[Part]
@@ -74,7 +74,7 @@ def check_version(manifest: Manifest, sender: MemberView, sealed: bytes) -> Vers
 
 class _Kept(NamedTuple):
     sealed_hex: str
-    digests: list[Digest]  # of its packets
+    digests: list[Digest]  # the digests of its packets
     token: str  # id of the invite that its peer came with
 
 

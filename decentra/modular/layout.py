@@ -49,7 +49,7 @@ class Slot:
 
     @property
     def whole_shape(self) -> tuple[int, ...]:
-        """Of the parameter."""
+        """The shape of the parameter, with all its rows."""
         return self.shape if self.rows is None else (self.rows[1], *self.shape[1:])
 
 

@@ -5,7 +5,7 @@ them. Trainers can: an honest update points along most of its deltas, and is not
 (`delta.reduce.is_plausible`). A reducer is reported if
 
 - most of the other senders of one update dispute it, or
-- it makes several lone updates while others train: updates that nobody could dispute.
+- it makes several lone updates while others train: updates that no trainer could dispute.
 
 Only senders that are present and still train count. The others check nothing, and a reducer could
 name them to outvote those who do.
@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from decentra.ids import FragmentId, PeerId
 
 NUM_DISPUTABLE = 16  # the newest updates of each fragment
-MAX_LONE_UPDATES = 4  # of a fragment by one reducer, also with others in between
+MAX_LONE_UPDATES = 4  # for each fragment and reducer, also with others in between
 MIN_IGNORED = 2  # other trainers
 
 
@@ -36,7 +36,7 @@ class _Update:
 
 @dataclass
 class Disputes:
-    """The newest updates of each fragment, and who disputed them."""
+    """The newest updates of each fragment, and the trainers that disputed them."""
 
     _updates: dict[FragmentId, deque[_Update]] = field(default_factory=dict)
     _num_lone: Counter[tuple[FragmentId, PeerId]] = field(default_factory=Counter)

@@ -332,7 +332,7 @@ def num_rounds(standings: Collection[Standing]) -> int:
     With a trunk, these are the moves of its slowest fragment. Without one, they are a logical
     clock: a fragment that moves while it is behind the run's round catches up with it, and one
     that is in that round already opens the next. So the clock follows the fastest peer that is
-    present, and experts that nobody trains hold nothing up.
+    present, and experts without a trainer hold nothing up.
 
     Args:
         standings: Those of all fragments of the run.
@@ -372,7 +372,7 @@ class Taken:
     fragment: FragmentId
     process: Label
     serial: Count
-    step_share: Fraction = 1.0  # of the update that has it
+    step_share: Fraction = 1.0  # see ``Move``
 
 
 def moves(entry: Entry) -> list[tuple[Move, list[Sender]]]:

@@ -95,7 +95,7 @@ class Kind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Subject:
-    """What an order is about: an invite by its id, or a peer by its id or its name."""
+    """The subject of an order: an invite by its id, or a peer by its id or its name."""
 
     kind: Kind
     value: str

@@ -23,7 +23,7 @@ def rendezvous(*parts: str) -> int:
     return int.from_bytes(hashlib.sha256("\0".join(parts).encode()).digest()[:8], "big")
 
 
-Groups = Sequence[tuple[int, ...]]  # of experts that are placed together
+Groups = Sequence[tuple[int, ...]]  # the experts of a group are placed together
 
 
 def check_experts(
@@ -90,7 +90,7 @@ def grow_share(
         count: The number of experts to reach.
         groups: The run's groups of experts.
         shares: The experts of every owner, present or not.
-        frozen: Experts that nobody gets.
+        frozen: Experts that no peer gets.
 
     Returns:
         The share, sorted. It has fewer than ``count`` experts only if the run has no more.

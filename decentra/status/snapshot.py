@@ -27,7 +27,7 @@ from decentra.protocol.log import Counts, Standing
 # a member takes part when it has a delta in one of the newest entries, this many for each fragment
 NUM_RECENT = 2
 MAX_NAMED_OWNERS = 16  # in ``describe_shares``
-OFTEN_CLIPPED = 0.5  # of a peer's recent deltas; honest ones are clipped now and then
+OFTEN_CLIPPED = 0.5  # a share of a peer's recent deltas; honest ones are clipped now and then
 
 
 def snapshot(manifest: Manifest, swarm: SwarmView, counts: Counts) -> dict[str, Any]:
@@ -99,7 +99,7 @@ def snapshot(manifest: Manifest, swarm: SwarmView, counts: Counts) -> dict[str, 
 
 
 def describe_clipping(snap: Mapping[str, Any]) -> str:
-    """Returns whose deltas are often clipped, for people; empty if nobody's are."""
+    """Names the peers whose deltas are often clipped, for people; empty if there are none."""
     peers = [
         f"{member['name']} ({member['clipped_share']:.0%})"
         for member in snap["members"]

@@ -33,9 +33,9 @@ MAX_UNADMITTED_BYTES = 64 << 10
 MAX_SILENT = 512
 MAX_INVITED = 128
 MAX_PER_OWNER = 64
-TICKET_BYTES = 4096  # a ticket is within so many first bytes
+TICKET_BYTES = 4096  # the number of first bytes that are searched for a ticket
 # Accepting is paced. A stranger that reconnects at once then waits in the kernel's queue like
-# everybody else, and cannot take all of the event loop's time.
+# any other caller, and cannot take all of the event loop's time.
 ACCEPTS_PER_BATCH = 64
 ACCEPT_PAUSE_S = 0.025
 BACKLOG = 1 << 16  # the kernel cuts it to its own limit
@@ -307,7 +307,7 @@ class Listener:
             except ConnectionError:
                 continue  # it left while it waited
             except OSError:
-                break  # nobody else waits, or there is no descriptor for now
+                break  # no other caller waits, or there is no descriptor for now
             caller.setblocking(False)
             self._look_at(caller, holder_of_address(source[0]))
         self._loop.remove_reader(listening.fileno())

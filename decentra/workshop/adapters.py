@@ -198,7 +198,7 @@ def forget(folder: Path, target: Path, owner: str) -> Result:
 
 
 def routed(folder: Path, question: str, load: Load = load_model) -> Result:
-    """Whose adapter answers, and how far the question is above each owner's threshold."""
+    """Returns the owner whose adapter answers, and how far the question is above each owner's threshold."""
     found = Model(folder, load).route(question)
     return {
         "ok": True,
@@ -232,7 +232,7 @@ def evaluate(folder: Path, texts: Mapping[str, str], load: Load = load_model) ->
 
 
 class States:
-    """What a base model makes of a question, [N, D] without the first token, whose state is the
+    """Returns a base model's states of a question, [N, D] without the first token, whose state is the
     same for all texts and very large.
     """
 
