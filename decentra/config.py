@@ -162,8 +162,8 @@ class RoundSpec(_Frozen):
     reducers: Literal["host", "peers"] | None = Field(
         None,
         description=(
-            "the host or the peers merge deltas: peers share the traffic, and a hostile one can forge updates; "
-            "default: the host where a round is small"
+            "the host or the peers merge deltas. Peers share the traffic, but a hostile one can "
+            "forge updates; default: the host where a round is small"
         ),
     )
     cut_off_s: float = Field(60.0, gt=0, description="longest wait of a reducer for missing deltas")

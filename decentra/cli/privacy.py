@@ -1,4 +1,4 @@
-"""The statements of `show` and `join` about a peer's data. The long form is docs/private-text.md."""
+"""The statements of `show` and `join` about a peer's data; see docs/private-text.md for more."""
 
 from __future__ import annotations
 

@@ -198,7 +198,7 @@ def forget(folder: Path, target: Path, owner: str) -> Result:
 
 
 def routed(folder: Path, question: str, load: Load = load_model) -> Result:
-    """Returns the owner whose adapter answers, and how far the question is above each owner's threshold."""
+    """Returns the owner that answers, and the question's margin over each owner's threshold."""
     found = Model(folder, load).route(question)
     return {
         "ok": True,
@@ -232,7 +232,7 @@ def evaluate(folder: Path, texts: Mapping[str, str], load: Load = load_model) ->
 
 
 class States:
-    """Returns a base model's states of a question, [N, D] without the first token, whose state is the
+    """A base model's states of a question, [N, D] without the first token, whose state is the
     same for all texts and very large.
     """
 
