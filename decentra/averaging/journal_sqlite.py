@@ -20,7 +20,7 @@ from decentra.protocol.log import is_beginning
 from decentra.system import sync_dir
 
 _APPLICATION_ID = 0x44454354  # "DECT"
-_FORMAT, _OLDEST = 6, 5
+_FORMAT = 7
 # larger files are checked as they are read: a host is to start within seconds
 CHECKED_BYTES = 32 << 20
 _MOST_COPIED = 100_000  # lines in a member's copy
@@ -136,13 +136,12 @@ class SqliteJournal:
                 raise VersionMismatch(
                     f"log {self._path} has format {version}, this version reads {_FORMAT}: pip install -U decentra"
                 )
-            if 0 < version < _OLDEST:
-                way = "use the one that began the run, or pull its model there and begin a run here with 'decentra init NEW --model FOLDER'"
-                raise VersionMismatch(
-                    f"log {self._path} has format {version}, this version reads {_OLDEST} and newer: {way}"
-                )
             if 0 < version < _FORMAT:
-                self._db.execute(f"ALTER TABLE line RENAME TO line_{version}")  # see ``older``
+                raise VersionMismatch(
+                    f"log {self._path} has format {version}, this version reads {_FORMAT}: use the "
+                    "one that began the run, or pull its model there and begin a run here with "
+                    "'decentra init NEW --model FOLDER'"
+                )
             columns = (
                 "number INTEGER PRIMARY KEY, body BLOB NOT NULL, is_beginning INTEGER NOT NULL"
             )
@@ -160,17 +159,6 @@ class SqliteJournal:
             and (verdict := self._db.execute("PRAGMA quick_check(1)").fetchone()[0]) != "ok"
         ):
             raise sqlite3.DatabaseError(str(verdict))
-
-    def older(self) -> Iterator[bytes]:
-        """Lines that an older decentra wrote, newest first."""
-        with self._lock, self._explained():
-            (name,) = self._db.execute(
-                "SELECT max(name) FROM sqlite_master WHERE name GLOB 'line_?'"
-            ).fetchone()
-            for (body,) in (
-                self._db.execute(f"SELECT body FROM {name} ORDER BY number DESC") if name else ()
-            ):
-                yield zlib.decompress(body)
 
     @contextmanager
     def _explained(self) -> Iterator[None]:

@@ -5,10 +5,9 @@ has views for each member. No gRPC, no tensors.
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -21,7 +20,7 @@ from decentra.identity import Keypair, is_peer_id
 from decentra.ids import Digest, FragmentId, PeerId, digest_of, short
 from decentra.invite import without_invites
 from decentra.protocol import canonical, log
-from decentra.protocol.coordinator import Coordinator, Order
+from decentra.protocol.coordinator import Coordinator
 from decentra.protocol.events import (
     NO_PEER,
     Again,
@@ -143,31 +142,6 @@ def in_parts(views: Sequence[SwarmView]) -> Iterator[SwarmView]:
             )
 
 
-def state_of_older(
-    lines: Iterable[bytes], fragments: Collection[FragmentId]
-) -> tuple[dict[FragmentId, Digest], list[Order]]:
-    """The newest weights in the log of an older decentra, whose lines come newest first, and the
-    orders that still count.
-    """
-    found, orders = dict[FragmentId, Digest](), list[Order]()
-    for line in lines:
-        _, _, kind, body = line.split(b" ", 3)
-        entry = json.loads(body)
-        if kind == b"Revoked":
-            orders.insert(0, log.Revoked(entry["subject"], "the organiser revoked it"))
-        elif kind == b"Over":
-            orders.append(log.Over("an older version of decentra ended it"))
-        moved = [
-            (move["fragment"], move["weights"]) for move in entry.get("moves", ())
-        ] or entry.get("weights", ())
-        found = {
-            FragmentId(fragment): Digest(digest)
-            for fragment, digest in moved
-            if fragment in fragments
-        } | found
-    return found, orders
-
-
 def together(views: Sequence[SwarmView]) -> SwarmView:
     """The newest view of each member in all of these, at least one."""
     if len(views) == 1:
@@ -246,24 +220,14 @@ class Service:
         secret = self.key.sign("order of reducers", self._run.encode()).hex()
         first, sealed = self.journal.newest()
         if not sealed:
-            weights, orders = state_of_older(
-                map(self._open, self.journal.older()), self.manifest.genesis
-            )
-            self.coordinator, effects = Coordinator.start(self.manifest, now, weights)
+            self.coordinator, effects = Coordinator.start(self.manifest, now)
             self.coordinator.host, self.coordinator.plan, self.coordinator.recall = (
                 self.host,
                 Plan(self.process),
                 self._recall,
             )
             self.coordinator.secret = secret
-            for order in orders:
-                effects += self.coordinator.command(order, now)
             self.events.emit("service-started", run=self._run)
-            if weights:
-                self.events.emit(
-                    "run-continued",
-                    why="it goes on from the log of an older decentra. Members need this version as well",
-                )
             self.journal.append(self._lines(effects))
             self._is_open.set()
             return

@@ -101,16 +101,10 @@ class Coordinator(Members):
     lost_since: dict[FragmentId, float] = field(default_factory=dict)
 
     @staticmethod
-    def start(
-        manifest: Manifest, now: float, weights: Mapping[FragmentId, Digest] | None = None
-    ) -> tuple[Coordinator, list[Effect]]:
-        """A new run, and the entry that begins its log. ``weights``: where it is not to begin with
-        the manifest's.
-        """
+    def start(manifest: Manifest, now: float) -> tuple[Coordinator, list[Effect]]:
+        """A new run, and the entry that begins its log."""
         made = Coordinator(manifest, merged_at=now)
-        made._write(
-            log.Started(manifest.run_id(), tuple(sorted((weights or manifest.genesis).items())))
-        )
+        made._write(log.Started(manifest.run_id(), tuple(sorted(manifest.genesis.items()))))
         return made, made._take_effects()
 
     @staticmethod

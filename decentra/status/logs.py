@@ -38,7 +38,6 @@ _INFO = frozenset(
         "disk-full",
         "log-restored",
         "log-lost",
-        "run-continued",
         "returned",
         "run-over",
         "run-stopping",

@@ -6,7 +6,7 @@ import asyncio
 import math
 import random
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from types import MappingProxyType
@@ -144,9 +144,6 @@ class MemoryJournal:
 
     def row(self, peer: str) -> bytes | None:
         return self.rows.get(peer)
-
-    def older(self) -> Iterable[bytes]:
-        return ()
 
 
 # ---------------------------------------------------------------- its training loop

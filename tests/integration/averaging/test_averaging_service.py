@@ -5,9 +5,6 @@ versions, and what waits for a member.
 from __future__ import annotations
 
 import asyncio
-import json
-import sqlite3
-import zlib
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -21,7 +18,7 @@ from decentra.averaging import rpc
 from decentra.averaging.journal_sqlite import SqliteJournal
 from decentra.averaging.service import NUM_ASKS, Mailbox, Service
 from decentra.config import AdmissionSpec, Manifest, ModelSpec
-from decentra.errors import IntegrityError, LogBehind, Refused, Revoked, Unreachable
+from decentra.errors import IntegrityError, LogBehind, Refused, Unreachable
 from decentra.identity import Keypair
 from decentra.ids import Digest, FragmentId, PeerId, digest_of
 from decentra.protocol import log
@@ -36,7 +33,6 @@ from decentra.protocol.events import (
     Stamp,
     SwarmView,
 )
-from decentra.wire.frames import seal_line
 from tests.recorder import Recorder
 from tests.sim.clock import run
 
@@ -329,102 +325,6 @@ def test_a_member_that_is_revoked_while_it_connects_hears_nothing(tmp_path: Path
 
 def full_disk(*_args: Any, **_named: Any) -> None:
     raise OSError(28, "no space left")
-
-
-# ---------------------------------------------------------------- a log of an older version
-
-
-def write_format_5(path: Path, *entries: tuple[str, dict[str, Any]]) -> None:
-    """A log as decentra wrote it until December 2026."""
-    book = log.Log()
-    with sqlite3.connect(path) as db:
-        db.execute("CREATE TABLE line(number INTEGER PRIMARY KEY, body BLOB NOT NULL) STRICT")
-        db.execute(f"PRAGMA application_id = {0x44454354}")
-        db.execute("PRAGMA user_version = 5")
-        for number, (kind, fields) in enumerate(entries, 1):
-            line = f"{number} {book.digest} {kind} {json.dumps(fields)}".encode()
-            db.execute(
-                "INSERT INTO line(body) VALUES (?)", (zlib.compress(seal_line(KEY, RUN, line)),)
-            )
-    db.close()
-
-
-def moved(round_number: int, **weights: str) -> tuple[str, dict[str, Any]]:
-    moves = [
-        {
-            "fragment": f"{module}/0",
-            "update": "u",
-            "num_bytes": 1,
-            "weights": digest,
-            "senders": [0],
-            "tokens": [1],
-        }
-        for module, digest in weights.items()
-    ]
-    return "Merged", {
-        "round": round_number,
-        "senders": [{"peer": ANNA, "process": "p", "num_tokens": 1}],
-        "moves": moves,
-    }
-
-
-STARTED = "Started", {"run": RUN, "weights": [[TRUNK, "t0"], [ROUTER, "r0"], [EXPERT, "e0"]]}
-OLD_REVOKED = "Revoked", {"subject": BEN, "why": "the organiser revoked it"}
-
-
-def test_a_run_of_an_older_version_goes_on_with_its_newest_weights(tmp_path: Path) -> None:
-    async def story() -> None:
-        returned = "Returned", {"weights": [[TRUNK, "t1"]], "why": "back", "keeps_progress": False}
-        write_format_5(
-            tmp_path / "log.db",
-            STARTED,
-            moved(1, trunk="t1", router="r1"),
-            moved(2, trunk="t2"),
-            returned,
-            moved(3, router="r3"),
-        )
-        for num_continued in (1, 0):  # the second start reads the new log
-            async with serving(tmp_path) as (service, _, events):
-                standings = service.coordinator.standings
-                assert {f: one.weights for f, one in standings.items()} == {
-                    TRUNK: "t1",
-                    ROUTER: "r3",
-                    EXPERT: "e0",
-                }
-                assert len(events.named("run-continued")) == num_continued
-
-    run(story())
-
-
-def test_a_run_that_an_older_version_ended_stays_over(tmp_path: Path) -> None:
-    async def story() -> None:
-        write_format_5(
-            tmp_path / "log.db",
-            STARTED,
-            moved(1, trunk="t1"),
-            ("Over", {"why": "enough", "next_run": ""}),
-        )
-        async with serving(tmp_path) as (service, _, _):
-            assert service.coordinator.is_over
-            assert service.coordinator.standings[TRUNK].weights == "t1"
-
-    run(story())
-
-
-def test_a_peer_that_an_older_version_revoked_stays_out(tmp_path: Path) -> None:
-    async def story() -> None:
-        write_format_5(
-            tmp_path / "log.db",
-            STARTED,
-            OLD_REVOKED,
-            moved(1, trunk="t1", router="r1"),
-            moved(2, **{"expert.0": "e1"}),
-        )
-        async with serving(tmp_path) as (service, _, _):
-            with pytest.raises(Revoked):
-                await join(service, BEN)
-
-    run(story())
 
 
 # ---------------------------------------------------------------- what waits for a member

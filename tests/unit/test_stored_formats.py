@@ -1,0 +1,90 @@
+"""A log, a manifest and packets as an earlier commit wrote them.
+
+Names of classes and fields are the format on disk and on the wire, so a rename changes it. After a
+change on purpose, raise `PROTOCOL_VERSION` and the journal's format, and write the files anew:
+
+    python -m tests.unit.test_stored_formats
+"""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import get_args
+
+import pytest
+import torch
+
+from decentra.config import Manifest, manifest_from_bytes
+from decentra.delta.codec import CODECS
+from decentra.delta.packet import decode_packet, encode_packet
+from decentra.ids import Digest, FragmentId, PeerId
+from decentra.magnitude import Magnitude
+from decentra.member.weights import digest_of_weights
+from decentra.modular.layout import build_layout
+from decentra.protocol import log
+from decentra.protocol.events import Role, Share
+
+STORED = Path(__file__).parent / "stored"
+TRUNK = FragmentId("trunk/0")
+ANNA = PeerId("anna")
+FRAGMENT = build_layout([("up.weight", (8, 128)), ("norm.weight", (8,))])[TRUNK]
+STORED_CODECS = ("int8", "int4", "int2", "topk256")
+
+MANIFEST = Manifest(name="stored", genesis={TRUNK: Digest("0" * 64)})
+LIMIT = Magnitude(0.01, 0.02)
+MOVE = log.Move(TRUNK, Digest("u1"), 5, Digest("w1"), (0,), (9,), reducer=ANNA, limit=LIMIT)
+STANDING = log.Standing(TRUNK, Digest("w0"), entry=5, num_moves=1, tokens=(9,), limit=LIMIT)
+ENTRIES: list[log.Entry] = [
+    log.Started(MANIFEST.run_id(), ((TRUNK, Digest("w0")),)),
+    log.Admitted(ANNA, Role.TRAINER, "anna", "invite"),
+    log.Placed(ANNA, (0, 1)),
+    log.Merged((log.Sender(ANNA, "process", 1, 9),), (MOVE,)),
+    log.Returned(((TRUNK, Digest("w0")),), "back"),
+    log.Revoked(ANNA, "it lied"),
+    log.Checkpoint(MANIFEST.run_id(), (STANDING,), 1, shares=(Share(ANNA, "anna", (0, 1)),)),
+    log.Stopping("enough"),
+    log.Over("enough"),
+]
+
+
+def log_lines() -> list[bytes]:
+    chain = log.Log()
+    return [chain.append(entry) for entry in ENTRIES]
+
+
+def test_the_stored_log_is_read_and_written_byte_for_byte() -> None:
+    lines = (STORED / "log.txt").read_bytes().splitlines()
+    chain = log.Log()
+    assert [chain.accept(line).entry for line in lines] == ENTRIES
+    assert log_lines() == lines
+    assert {type(entry) for entry in ENTRIES} == set(get_args(log.Entry))
+
+
+def test_the_stored_manifest_keeps_its_bytes_and_so_its_run_id() -> None:
+    stored = (STORED / "manifest.json").read_bytes()
+    assert manifest_from_bytes(stored).canonical_bytes() == stored
+
+
+@pytest.mark.parametrize("codec", STORED_CODECS)
+def test_a_stored_packet_decodes_to_the_same_bits(codec: str) -> None:
+    stored = json.loads((STORED / "packets.json").read_text())[codec]
+    decoded = decode_packet(bytes.fromhex(stored["packet"]), FRAGMENT)
+    assert decoded.codec == CODECS[codec].name
+    assert digest_of_weights(decoded.dense()) == stored["digest"]
+
+
+def write_stored_files() -> None:
+    (STORED / "log.txt").write_bytes(b"".join(line + b"\n" for line in log_lines()))
+    (STORED / "manifest.json").write_bytes(MANIFEST.canonical_bytes())
+    values_N = torch.randn(FRAGMENT.num_elements, generator=torch.Generator().manual_seed(0))
+    packets = {}
+    for codec in STORED_CODECS:
+        packet = encode_packet(FRAGMENT, values_N, codec)
+        digest = digest_of_weights(decode_packet(packet, FRAGMENT).dense())
+        packets[codec] = {"packet": packet.hex(), "digest": digest}
+    (STORED / "packets.json").write_text(json.dumps(packets, indent=2) + "\n")
+
+
+if __name__ == "__main__":
+    write_stored_files()
