@@ -10,8 +10,8 @@ sender's credentials. They are checked with each request, so a revocation also e
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Annotated, Any, Protocol
@@ -216,6 +216,20 @@ class Local(Protocol):
     def versions(self) -> Sequence[bytes]: ...
 
 
+@contextmanager
+def _aborted_on_error(peer: PeerId, line: Line) -> Iterator[None]:
+    """Ends the stream when anything goes wrong. Errors of the network become Unreachable."""
+    try:
+        yield
+    except BaseException as error:
+        line.abort()
+        if isinstance(error, TimeoutError):
+            raise Unreachable(f"{short(peer)} is too slow") from None
+        if isinstance(error, OSError | asyncio.IncompleteReadError):
+            raise Unreachable(f"{short(peer)} broke off ({type(error).__name__})") from None
+        raise
+
+
 @dataclass
 class Exchange:
     """``up``: a limit to all uploads together."""
@@ -351,25 +365,13 @@ class Exchange:
         """A stream for one request: given back when that is answered, ended when anything goes
         wrong.
         """
-        line, is_new = await self._open(peer)
-        try:
-            if is_new:
-                await self._send(line, Introduction(self.credentials()))
+        line = await self._open(peer)
+        with _aborted_on_error(peer, line):
             yield line
-        except BaseException as error:
-            line.abort()
-            if isinstance(error, OSError | asyncio.IncompleteReadError):
-                why = (
-                    "is too slow"
-                    if isinstance(error, TimeoutError)
-                    else f"broke off ({type(error).__name__})"
-                )
-                raise Unreachable(f"{short(peer)} {why}") from None
-            raise
         self.network.give_back(peer, line)
 
-    async def _open(self, peer: PeerId) -> tuple[Line, bool]:
-        """Returns a stream, and whether it is new. Raises Unreachable."""
+    async def _open(self, peer: PeerId) -> Line:
+        """Returns a stream on which this member has shown its credentials. Raises Unreachable."""
         now = asyncio.get_running_loop().time()
         if self._shunned.get(peer, 0.0) > now:
             raise Unreachable(f"{short(peer)} did not answer a moment ago")
@@ -379,7 +381,10 @@ class Exchange:
             self._shunned[peer] = now + SHUN_S
             raise
         self._shunned.pop(peer, None)
-        return line, is_new
+        if is_new:
+            with _aborted_on_error(peer, line):
+                await self._send(line, Introduction(self.credentials()))
+        return line
 
     # ------------------------------------------------------------ answering
 

@@ -54,6 +54,7 @@ async def until(condition: Callable[[], object]) -> None:
 def _template() -> TemporaryDirectory[str]:
     folder = TemporaryDirectory()
     settings = [f"model.config.{key}={value}" for key, value in SHAPE.items()]
+    settings.append("rounds.reducers=peers")  # so that a hostile guest gets tasks
     create(Path(folder.name) / "run", None, settings)
     return folder
 
