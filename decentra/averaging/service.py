@@ -529,7 +529,7 @@ class Service:
         await self._order(log.Over("it goes on as another run", digest_of(order)))
         return (
             "the run is over. Peers without data of their own follow into the next run, and "
-            "those that joined with --follow; the others are told how to"
+            "those that joined with --follow; the others print instructions"
         )
 
     async def _revoke(self, subject: Subject) -> str:
@@ -543,7 +543,7 @@ class Service:
         answer = f"revoked the peer {member.name} ({peer})"
         if is_invite_id(member.token) and member.token not in self.coordinator.revoked:
             answer += (
-                ". Whoever has its invite can still read, and join if the invite has places left; "
+                ". Holders of its invite can still read, and join if the invite has places left; "
                 f"revoking invite:{member.token} ends that, and all peers that came with it"
             )
         return answer

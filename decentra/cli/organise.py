@@ -108,7 +108,7 @@ def host(
             joining = "run.key is not here: make invites where it is with 'decentra invite'"
         else:
             joining = (
-                f"Whoever has the invite below can take all its {uses} places. For people that you "
+                f"One holder of this invite can take all its {uses} places. For people that you "
                 f"hardly know, make one each: {shell('decentra', 'invite', run_dir)}\n"
                 f"Others join with this line ({shell('decentra', 'show', run_dir)} prints it again):"
                 f"\n\n{join_line(line, is_brought)}"

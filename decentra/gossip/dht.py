@@ -1,6 +1,6 @@
 """hivemind's DHT protocol with a budget for what other nodes store here, ask for and announce.
 
-Anybody may use the DHT, so every sender counts as a stranger. Records that this node publishes
+Any node may use the DHT, so every sender counts as a stranger. Records that this node publishes
 itself are outside of the budget.
 """
 

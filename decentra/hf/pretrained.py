@@ -28,7 +28,7 @@ from decentra.modular.layout import plain_name
 MAX_LAYERS = 2048
 BUILD_CPU_S = 60
 BUILD_MEMORY_BYTES = 1 << 30
-MAX_PARAMETERS_PER_BYTE = 4  # of a checkpoint; quantised ones have two
+MAX_PARAMETERS_PER_BYTE = 4  # a 4-bit checkpoint has two
 SPARE_PARAMETERS = 1 << 20
 # Checkpoints have fp32 at most, and may have tensors that the model does not use.
 MAX_BYTES_PER_PARAMETER = 8

@@ -147,7 +147,7 @@ class Versions:
             await compute(self.take, peer, token, sealed, pinned)
         finally:
             self._senders.remove(peer)
-            # Deletes the packets, unless ``take`` has pinned them, too. A tunnel that its sender
+            # Deletes the packets, unless ``take`` has also pinned them. A tunnel that its sender
             # breaks off first ends, and then cancels this task, which must not drop the job.
             await asyncio.shield(compute(lambda: self._store.pin(instead_of=pinned)))
 

@@ -199,7 +199,7 @@ def begin_anew_for(root: Path, invite: Invite, *, is_chosen_by_user: bool) -> No
     """Deletes the weights of another run in a folder that the user chose. The identity stays.
 
     Raises:
-        ConfigError: The invite imitates the run that has this folder. Whoever has seen a run can
+        ConfigError: The invite imitates the run that has this folder. Any observer of a run can
             write an invite with its id, or with the start of it, which names the default folder.
     """
     folder = Folder(root)

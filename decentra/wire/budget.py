@@ -21,10 +21,10 @@ class _Entry:
 
 
 class Budget(Generic[Item]):
-    """At most so many items, in all and per holder, each until a deadline.
+    """Limits the number of items, in total and per holder, and gives each a deadline.
 
-    A full budget makes room by evicting the oldest item of the holder that has most. So whoever
-    fills it loses its own items first, and cannot keep a newcomer out by holding on to them.
+    A full budget makes room by evicting the oldest item of the holder that has most. So a holder
+    that fills it loses its own items first, and cannot keep a newcomer out by holding on to them.
 
     Args:
         evict: Ends an item that has lost its place.
