@@ -1,0 +1,104 @@
+"""Seeded runs in one process, which a refactoring must leave as they are.
+
+They cover the model, the inner optimizer, the codecs, clipping and the outer step. The test
+compares losses, because the last bits of a matrix product depend on the CPU. On one machine the
+digests are exact, too:
+
+    python -m tests.unit.test_seeded_run           # compares the digests
+    python -m tests.unit.test_seeded_run --write   # after a change on purpose
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from decentra.config import Manifest, parse_config
+from decentra.ids import digest_of
+from decentra.models.evaluate import evaluate
+from tests.bench import lab
+from tests.unit.tiny import CONFIG
+
+RECORD = Path(__file__).parent / "stored" / "seeded_runs.json"
+NUM_ROUNDS = 6
+LOSS_TOLERANCE = 0.01  # with and without vector instructions the losses differ by up to 0.2 %
+# Not the embedded domains: those are read from the machine, and differ between machines.
+TEXTS = {
+    "sums": "".join(f"{n} + {n} = {2 * n}\n" for n in range(500)),
+    "squares": "".join(f"the square of {n} is {n * n}. " for n in range(500)),
+    "hex": "".join(f"0x{n * 7919:x}, " for n in range(500)),
+}
+SETTINGS: dict[str, dict[str, Any]] = {
+    "sparse": {"codec": {"name": "topk256"}},
+    "int8": {"codec": {"name": "int8"}, "outer": {"merge": "mean"}},
+    "int4": {"codec": {"name": "int4"}, "outer": {"merge": "robust"}},
+}
+
+
+class SeededWindows:
+    """Draws windows of one text, in place of a peer's own data."""
+
+    def __init__(self, text: str, seq_len: int) -> None:
+        self._windows = torch.tensor(list(text.encode())).unfold(0, seq_len + 1, 1)
+        self._generator = torch.Generator().manual_seed(0)
+
+    def next_batch(self, batch_size: int) -> torch.Tensor:
+        starts = torch.randint(len(self._windows), (batch_size,), generator=self._generator)
+        return self._windows[starts]
+
+
+def run_seeded(name: str) -> dict[str, Any]:
+    """Returns the loss and the digest of the weights after each round of three peers."""
+    values = {
+        "name": "seeded",
+        "model": {"config": CONFIG},
+        "data": {"seq_len": 32},
+        "train": {"batch_size": 4, "warmup_steps": 2},
+        "rounds": {"inner_steps": 3, "up": "1gbit"},
+        **SETTINGS[name],
+    }
+    manifest = parse_config(Manifest, values, name)
+    start = lab.start_weights(manifest)
+    peers = []
+    for domain, text in zip(lab.DOMAINS, TEXTS.values(), strict=False):
+        peer = lab.Member(manifest, domain, start)
+        peer.source = SeededWindows(text, manifest.data.seq_len)
+        peers.append(peer)
+    held_out = "".join(text[:200] for text in TEXTS.values())
+    held_out_tokens = torch.tensor(list(held_out.encode()))
+
+    losses = []
+    digests = []
+    for weights in islice(lab.rounds(manifest, peers, start, late=1), NUM_ROUNDS):
+        model = lab.model_with(manifest, weights)
+        losses.append(evaluate(model, held_out_tokens, manifest.data.seq_len))
+        values_N = torch.nn.utils.parameters_to_vector(model.parameters()).detach()
+        digests.append(digest_of(values_N.numpy().tobytes())[:16])
+    return {"losses": losses, "digests": digests}
+
+
+@pytest.mark.parametrize("name", SETTINGS)
+def test_a_seeded_run_has_its_recorded_losses(name: str) -> None:
+    recorded = json.loads(RECORD.read_text())[name]
+    assert run_seeded(name)["losses"] == pytest.approx(recorded["losses"], rel=LOSS_TOLERANCE)
+
+
+def main() -> None:
+    torch.set_num_threads(1)
+    runs = {name: run_seeded(name) for name in SETTINGS}
+    if "--write" in sys.argv:
+        RECORD.write_text(json.dumps(runs, indent=2) + "\n")
+    elif runs == json.loads(RECORD.read_text()):
+        print("All losses and digests are the recorded ones.")
+    else:
+        sys.exit(f"The runs differ from {RECORD.name}: {json.dumps(runs)}")
+
+
+if __name__ == "__main__":
+    main()
