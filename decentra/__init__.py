@@ -9,11 +9,11 @@ __version__ = "0.2.0"
 __all__ = ["Swarm", "SwarmCallback"]
 
 if TYPE_CHECKING:
-    from decentra.swarm.loop import Swarm
-    from decentra.training.callback import SwarmCallback
+    from decentra.swarm.callback import SwarmCallback
+    from decentra.swarm.swarm import Swarm
 
 
-_PLACES = {"Swarm": "decentra.swarm.loop", "SwarmCallback": "decentra.training.callback"}
+_PLACES = {"Swarm": "decentra.swarm.swarm", "SwarmCallback": "decentra.swarm.callback"}
 
 
 def __getattr__(name: str) -> Any:

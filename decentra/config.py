@@ -115,7 +115,7 @@ class TrainSpec(_Frozen):
     batch_size: int = Field(8, ge=1, le=65536)
     lr: float = Field(1.4e-3, gt=0, le=10)
     warmup_steps: int = Field(20, ge=0, description="counted in each peer's own steps")
-    falls_over: float = Field(
+    decay_fraction: float = Field(
         0.25,
         ge=0,
         lt=1,
@@ -154,7 +154,7 @@ class RoundSpec(_Frozen):
         5, ge=1, le=100_000, description="H: inner steps between two outer steps of a fragment"
     )
     up: str = Field(
-        "10mbit", description="a usual member's uplink, of which packets take half at most"
+        "10mbit", description="a usual peer's uplink, of which packets take half at most"
     )
     every_s: float | None = Field(
         None, ge=0, description="least time between two rounds; default: as ``up`` says"
@@ -168,14 +168,12 @@ class RoundSpec(_Frozen):
     )
     cut_off_s: float = Field(60.0, gt=0, description="longest wait of a reducer for missing deltas")
     heartbeat_s: float = Field(5.0, gt=0)
-    lease_s: float = Field(
-        15.0, gt=0, description="a member silent for this long is not waited for"
-    )
+    lease_s: float = Field(15.0, gt=0, description="a peer silent for this long is not waited for")
     merge_s: float = Field(
         20.0, gt=0, description="a witness that has not checked an update after this is replaced"
     )
     rollback_s: float = Field(
-        60.0, gt=0, description="weights that no present member has are given up after this"
+        60.0, gt=0, description="weights that no present peer has are given up after this"
     )
     overlap: bool = Field(
         True,
@@ -206,20 +204,20 @@ class OuterSpec(_Frozen):
         ),
     )
     hostile: float = Field(
-        0.375, ge=0, lt=0.5, description="robust: share of the members that may be hostile"
+        0.375, ge=0, lt=0.5, description="robust: share of the peers that may be hostile"
     )
     lr: float = Field(
         1.0,
         gt=0,
         le=10,
-        description="above 1, for rule average: from the mean of the members' progress towards its sum",
+        description="above 1, for rule average: from the mean of the peers' progress towards its sum",
     )
 
     @model_validator(mode="after")
     def _check(self) -> OuterSpec:
         if self.rule == "orthogonal" and self.lr > 1:
             raise ValueError(
-                f"lr {self.lr:g} needs rule = 'average': the orthogonal step adds up what members learnt by itself"
+                f"lr {self.lr:g} needs rule = 'average': the orthogonal step adds up what peers learnt by itself"
             )
         return self
 
@@ -257,7 +255,7 @@ class PlacementSpec(_Frozen):
     adopt_s: float = Field(
         120.0,
         gt=0,
-        description="an expert that no present member trains for this long is given to another one",
+        description="an expert that no present peer trains for this long is given to another one",
     )
     frozen_experts: tuple[int, ...] = Field(
         (), description="experts that stay as the run began; their router rows learn on"
@@ -271,13 +269,13 @@ class PlacementSpec(_Frozen):
 
 class AdmissionSpec(_Frozen):
     mode: Literal["open", "invited"] = "invited"
-    max_members: int = Field(64, ge=1, le=4096)
+    max_peers: int = Field(64, ge=1, le=4096)
 
 
 class StopSpec(_Frozen):
     """The run ends at whichever comes first; peers then drain and leave."""
 
-    rounds: int | None = Field(None, ge=1, description="confirmed rounds of the trunk")
+    rounds: int | None = Field(None, ge=1, description="confirmed rounds of the dense")
     tokens: int | None = Field(None, ge=1)
     date: float | None = Field(None, description="Unix time in seconds")
 
@@ -292,7 +290,7 @@ def _between(kind: Any, least: float, most: float) -> Any:
 _Name = Annotated[str, Field(pattern=r"^[a-z_]{1,40}$")]
 _Token = Annotated[str, Field(max_length=200)] | None
 # Arguments of trl.SFTConfig that say how to train, and their values. Others name files, devices,
-# or places to send things to: these are each member's own.
+# or places to send things to: these are each peer's own.
 SHARED_SFT_ARGUMENTS: dict[str, Any] = {
     "learning_rate": _between(float, 0, 10),
     "lr_scheduler_type": _Name,
@@ -334,8 +332,8 @@ def _check_sft(arguments: dict[str, Any]) -> None:
             known = ", ".join(sorted(SHARED_SFT_ARGUMENTS))
             hint = f"did you mean '{near[0]}'?" if near else f"a run can set {known}"
             raise ValueError(
-                f"sft.{name:.80} cannot be set for all members; {hint}. "
-                "Each member sets others with 'join --sft'"
+                f"sft.{name:.80} cannot be set for all peers; {hint}. "
+                "Each peer sets others with 'join --sft'"
             )
         try:
             TypeAdapter(SHARED_SFT_ARGUMENTS[name]).validate_python(value, strict=True)
@@ -403,7 +401,7 @@ class Manifest(_Frozen):
         description="owner/name@commit of the pretrained model on the Hugging Face Hub",
     )
     sft: dict[str, bool | int | float | str | None] | None = Field(
-        None, description="arguments of trl.SFTConfig for all members"
+        None, description="arguments of trl.SFTConfig for all peers"
     )
 
     @model_validator(mode="after")
@@ -456,7 +454,7 @@ class Manifest(_Frozen):
 
     @property
     def small_files(self) -> dict[str, tuple[Digest, ...]]:
-        """``files`` without weights."""
+        """``storage.files`` without weights."""
         return {
             name: parts
             for name, parts in self.files.items()
@@ -489,7 +487,7 @@ class Manifest(_Frozen):
         )
 
     def has_own_part(self, fragment: FragmentId) -> bool:
-        """Whether members keep a part of what they learn there: in experts and adapters."""
+        """Whether peers keep a part of what they learn there: in experts and adapters."""
         module = module_of_fragment(fragment)
         return module != STATISTICS and (self.is_adapter or bool(experts_of(module)))
 
@@ -565,7 +563,7 @@ class PeerConfig(_Frozen):
     dir: Path | None = Field(
         None, description="state directory; default: the user state directory by run and name"
     )
-    role: Literal["trainer", "keeper", "watcher"] = "trainer"
+    role: Literal["trainer", "storage", "observer"] = "trainer"
     device: str = "auto"
     threads: int = Field(1, ge=1, le=1024, description="torch threads of the trainer")
     experts: tuple[int, ...] | None = Field(
@@ -594,10 +592,10 @@ class PeerConfig(_Frozen):
         None,
         description="precision of frozen weights; default: as many as fit",
     )
-    min_members: int | None = Field(
+    min_peers: int | None = Field(
         None,
         ge=1,
-        description="wait for this number of members before training, in a fine-tuning run",
+        description="wait for this number of peers before training, in a fine-tuning run",
     )
     listen: tuple[str, ...] = Field(
         ("/ip4/0.0.0.0/tcp/0",), description="p2p listen addresses; empty: outbound only"

@@ -73,7 +73,7 @@ class Revoked(Refused):
     """The organiser took this peer's admission back, or the invite that it came with."""
 
 
-class NotAMember(Refused):
+class NotAdmitted(Refused):
     """The service does not know this peer: it never joined, or another machine took over from a
     copy that lacks its admission.
     """
@@ -86,17 +86,17 @@ class AlreadyHere(Refused):
 
 
 class LogBehind(Refused):
-    """A service that has just started has an older log than this member. ``number``: of its newest
+    """A service that has just started has an older log than this peer. ``number``: of its newest
     entry.
     """
 
-    def __init__(self, why: str, number: int = 0) -> None:
-        super().__init__(why)
+    def __init__(self, reason: str, number: int = 0) -> None:
+        super().__init__(reason)
         self.number = number
 
 
 class Expired(Refused):
-    """Papers or an order that held until some time ago."""
+    """Credentials or an order that held until some time ago."""
 
 
 class IntegrityError(DecentraError):

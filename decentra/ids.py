@@ -6,6 +6,7 @@ from collections.abc import Collection
 from functools import lru_cache
 from typing import Annotated, NewType
 
+import base58
 from annotated_types import MaxLen
 from blake3 import blake3
 
@@ -16,15 +17,17 @@ PeerId = NewType("PeerId", _Id)  # libp2p peer id in base58; it encodes the Ed25
 # hex blake3 of a blob: three to five times as fast as sha256, and all weights are hashed in every
 # round
 Digest = NewType("Digest", _Id)
-# "trunk" | "router" | "expert.3" | "expert.8.15", which is experts 8 to 15
+# "dense" | "router" | "expert.3" | "expert.8.15", which is experts 8 to 15
 ModuleId = NewType("ModuleId", _Id)
 FragmentId = NewType("FragmentId", _Id)  # "<module>/<index>", for example "expert.3/0"
 
-TRUNK = ModuleId("trunk")
+DENSE = ModuleId("dense")
 ROUTER = ModuleId("router")
 EXPERTS = ModuleId("experts")  # of a tensor whose rows are the experts
 # running means and variances, which are measured and not trained
 STATISTICS = ModuleId("statistics")
+# A libp2p peer id is the identity multihash of the protobuf PublicKey{type: Ed25519, data}.
+PEER_ID_PREFIX = bytes([0x00, 0x24, 0x08, 0x01, 0x12, 0x20])
 _MAX_EXPERTS = 4096  # as in the manifest
 
 
@@ -37,6 +40,15 @@ def is_digest(text: str) -> bool:
     return len(text) == 64 and all(c in "0123456789abcdef" for c in text)
 
 
+def is_peer_id(text: str) -> bool:
+    """Whether this is the id of an Ed25519 key."""
+    try:
+        raw = base58.b58decode(text[:128])
+    except ValueError:
+        return False
+    return len(raw) == 38 and raw.startswith(PEER_ID_PREFIX)
+
+
 def expert_module(first: int, last: int | None = None) -> ModuleId:
     """One expert, or all from ``first`` to ``last``."""
     return ModuleId(f"expert.{first}" if last in (None, first) else f"expert.{first}.{last}")
@@ -44,7 +56,7 @@ def expert_module(first: int, last: int | None = None) -> ModuleId:
 
 @lru_cache(maxsize=1 << 14)
 def experts_of(module: ModuleId) -> tuple[int, ...]:
-    """The experts of a module; none for the trunk and the router."""
+    """The experts of a module; none for the dense module and the router."""
     if not module.startswith("expert."):
         return ()
     first, _, last = module[7:].partition(".")
@@ -53,7 +65,7 @@ def experts_of(module: ModuleId) -> tuple[int, ...]:
 
 
 def is_trained(module: ModuleId, experts: Collection[int]) -> bool:
-    """Whether a member with these experts trains the module."""
+    """Whether a peer with these experts trains the module."""
     return all(expert in experts for expert in experts_of(module))
 
 

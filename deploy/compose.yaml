@@ -1,10 +1,10 @@
 # Organiser, once:   docker compose -f deploy/compose.yaml run --rm init
 # Organiser:         DECENTRA_ADDRESS=my.public.name docker compose -f deploy/compose.yaml up -d host
 #                    docker compose -f deploy/compose.yaml logs host     shows the invite
-# Member, elsewhere: put the invite line into deploy/secrets/invite (user 10001 has to be able to read it), then
+# Peer, elsewhere: put the invite line into deploy/secrets/invite (user 10001 has to be able to read it), then
 #                    docker compose -f deploy/compose.yaml up -d trainer
-# A second keeper that others can reach (open port 7420 to it):
-#                    DECENTRA_ANNOUNCE=/dns4/my.other.name/tcp/7420 docker compose -f deploy/compose.yaml up -d keeper
+# A second storage peer that others can reach (open port 7420 to it):
+#                    DECENTRA_ANNOUNCE=/dns4/my.other.name/tcp/7420 docker compose -f deploy/compose.yaml up -d storage
 name: decentra
 
 x-decentra: &decentra
@@ -47,16 +47,16 @@ services:
       start_period: 60s
       retries: 3
 
-  keeper:
+  storage:
     <<: *decentra
-    profiles: [member]
+    profiles: [peer]
     restart: on-failure:10  # a run that is over ends the container with 0
-    command: ["keep", "/run/secrets/invite", "--dir", "/state/keeper", "--listen", "/ip4/0.0.0.0/tcp/7420",
+    command: ["store", "/run/secrets/invite", "--dir", "/state/storage", "--listen", "/ip4/0.0.0.0/tcp/7420",
               "--announce", "${DECENTRA_ANNOUNCE:-/ip4/127.0.0.1/tcp/7420}"]
     ports: ["7420:7420"]
-    volumes: ["keeper:/state"]
+    volumes: ["storage:/state"]
     secrets: [invite]
-    healthcheck: &member-health  # its p2p daemon accepts connections
+    healthcheck: &peer-health  # its p2p daemon accepts connections
       test: ["CMD", "python", "-c", "import socket; socket.create_connection(('127.0.0.1', 7420), 3).close()"]
       interval: 30s
       timeout: 5s
@@ -65,18 +65,18 @@ services:
 
   trainer:
     <<: *decentra
-    profiles: [member]
+    profiles: [peer]
     restart: on-failure:10  # a run that is over ends the container with 0
     command: ["join", "/run/secrets/invite", "--config", "/peers/trainer-cpu.toml", "--dir", "/state/trainer", "--listen", "/ip4/0.0.0.0/tcp/7420"]
     volumes:
       - trainer:/state
       - ../peers:/peers:ro
     secrets: [invite]
-    healthcheck: *member-health
+    healthcheck: *peer-health
 
 volumes:
   host:
-  keeper:
+  storage:
   trainer:
 
 secrets:

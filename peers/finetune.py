@@ -1,1 +1,1 @@
-../decentra/training/finetune.py
+../decentra/recipes/finetune.py

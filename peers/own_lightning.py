@@ -1,7 +1,7 @@
-"""A LightningModule in a swarm: two members learn sums, each from numbers of its own range.
+"""A LightningModule in a swarm: two peers learn sums, each from numbers of its own range.
 
     python peers/own_lightning.py create my-run      # the organiser, once; then 'decentra host my-run' prints the invite
-    python peers/own_lightning.py INVITE small       # a member
+    python peers/own_lightning.py INVITE small       # a peer
     python peers/own_lightning.py INVITE large       # another one
 
 ``InSwarm`` is all there is about it: copy it. Needs `pip install lightning`.

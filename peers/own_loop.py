@@ -1,8 +1,8 @@
-"""A training loop of your own in a swarm: read letters in all fonts, while each member has pictures
+"""A training loop of your own in a swarm: read letters in all fonts, while each peer has pictures
 of one kind of font only.
 
     python peers/own_loop.py create my-run      # the organiser, once; then 'decentra host my-run' prints the invite
-    python peers/own_loop.py INVITE serif       # a member
+    python peers/own_loop.py INVITE serif       # a peer
     python peers/own_loop.py INVITE sans        # another one
 
 Only the lines with ``swarm`` in them are about it. The fonts are those that matplotlib brings

@@ -1,8 +1,8 @@
-"""A table in a swarm: heights of the land around Vancouver, of which each member has measured one
+"""A table in a swarm: heights of the land around Vancouver, of which each peer has measured one
 half, and both end with one map.
 
     python peers/own_table.py create my-run      # the organiser, once; then 'decentra host my-run' prints the invite
-    python peers/own_table.py INVITE west        # a member
+    python peers/own_table.py INVITE west        # a peer
     python peers/own_table.py INVITE east        # another one
 
 The table comes with matplotlib: 10,920 rows of longitude, latitude and metres above the sea.

@@ -1,7 +1,7 @@
 """``decentra`` with a changed loss, for tests and benchmarks: ``python -m tests.altered pad_s=0.1
 join INVITE``.
 
-pad_s=SECONDS      every training step takes this much longer, so that many members fit on one machine
+pad_s=SECONDS      every training step takes this much longer, so that many peers fit on one machine
 nan_steps=A-B      the loss of these training steps is NaN
 climbs=1           gradients point the wrong way
 """
@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from decentra.cli.main import main
 from decentra.config import TrainSpec
 from decentra.models.scratch import Loss, training_loss
-from decentra.training import pretrain
+from decentra.recipes import pretrain
 
 PLAIN = ("-m", "decentra.cli.main")
 

@@ -7,10 +7,10 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from decentra.delta.clipping import Weighted
-from decentra.delta.flat import scatter
-from decentra.delta.packet import decode_packet, encode_packet
-from decentra.modular.layout import Fragment
+from decentra.compression.packet import decode_packet, encode_packet
+from decentra.fragments.flatten import scatter
+from decentra.fragments.layout import Fragment
+from decentra.outer.clipping import Weighted
 
 
 @dataclass(frozen=True)

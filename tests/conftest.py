@@ -28,7 +28,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--other-torch",
         metavar="FOLDER",
-        help="of 'pip install --target FOLDER torch==...': a member trains with that version",
+        help="of 'pip install --target FOLDER torch==...': a peer trains with that version",
     )
 
 

@@ -21,7 +21,7 @@ from typing import TypeVar
 
 import uvloop
 
-from decentra.system import raise_file_limit
+from decentra.runtime.system import raise_file_limit
 
 T = TypeVar("T")
 

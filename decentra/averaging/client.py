@@ -1,4 +1,4 @@
-"""The member's side of the averaging service over gRPC. It checks the service's certificate and
+"""The peer's side of the averaging service over gRPC. It checks the service's certificate and
 signatures; it decides nothing about rounds.
 """
 
@@ -13,49 +13,49 @@ from typing import Any
 import grpc
 from google.protobuf.message import Message
 
-from decentra.averaging import rpc
-from decentra.averaging.link import Link, open_link
-from decentra.averaging.mapping import calling, ending_of
-from decentra.averaging.service import together
-from decentra.averaging.tunnel import Tunnel
-from decentra.config import Manifest
-from decentra.errors import (
-    DecentraError,
-    Expired,
-    NotAMember,
-    Refused,
-    RejectedPayload,
-    Unreachable,
-)
-from decentra.identity import Keypair
-from decentra.pb import averaging_pb2 as pb
-from decentra.protocol import log
-from decentra.protocol.events import Hello, MemberMessage, Progress, Role, SwarmView
-from decentra.protocol.log import Counts
-from decentra.wire import limits
-from decentra.wire.convert import dump, parse
-from decentra.wire.frames import frames
-from decentra.wire.trust import (
+from decentra.auth.credentials import (
     Command,
     Join,
     Ownership,
     Reach,
     TrustChain,
     pack_credentials,
-    seal_paper,
+    sign_statement,
 )
+from decentra.auth.keys import Keypair
+from decentra.averaging import rpc
+from decentra.averaging.channel import PinnedChannel, open_link
+from decentra.averaging.error_mapping import calling, ending_of
+from decentra.averaging.frames import frames
+from decentra.averaging.service import together
+from decentra.averaging.tunnel import Tunnel
+from decentra.config import Manifest
+from decentra.errors import (
+    DecentraError,
+    Expired,
+    NotAdmitted,
+    Refused,
+    RejectedPayload,
+    Unreachable,
+)
+from decentra.pb import averaging_pb2 as pb
+from decentra.protocol import log
+from decentra.protocol.log import RunSummary
+from decentra.protocol.messages import Hello, PeerMessage, PeerProgress, Role, SwarmView
+from decentra.transport import limits
+from decentra.transport.protobuf import dump, parse
 
 CLOSE_S = 1.0
 
 
 class GrpcSession:
-    """One open stream; a ``Session`` of member/connection.py."""
+    """One open stream; a ``Session`` of peer/session.py."""
 
-    def __init__(self, link: Link, call: Any) -> None:
+    def __init__(self, link: PinnedChannel, call: Any) -> None:
         self._link, self._call = link, call
         self._reading: asyncio.Task[bytes | None] | None = None
 
-    async def send(self, *messages: MemberMessage) -> None:
+    async def send(self, *messages: PeerMessage) -> None:
         """Raises Unreachable when the stream broke or is stuck, Refused when the service ended it
         on purpose.
         """
@@ -135,7 +135,7 @@ class GrpcSession:
 
 
 class AveragingClient:
-    """An ``AveragingService`` of member/connection.py. Without ``key`` it can only read.
+    """An ``AveragingService`` of peer/session.py. Without ``key`` it can only read.
     ``credentials`` of an earlier join may be handed in.
     """
 
@@ -150,11 +150,11 @@ class AveragingClient:
         wall: Callable[[], float] = time.time,
     ) -> None:
         self.addresses = tuple(addresses)  # a service there has to show the run's certificate
-        # what this member shows at every door; empty before ``join``
+        # what this peer shows at every door; empty before ``join``
         self.credentials = credentials
         self._trust, self._key, self._token, self._wall = trust, key, token, wall
-        self._ownership = b"" if key is None else seal_paper(key, trust.run_id, Ownership())
-        self._link: Link | None = None
+        self._ownership = b"" if key is None else sign_statement(key, trust.run_id, Ownership())
+        self._link: PinnedChannel | None = None
         self._session: GrpcSession | None = None
         self._lock = asyncio.Lock()
 
@@ -163,13 +163,13 @@ class AveragingClient:
         """Whether the last stream that was opened is still open."""
         return self._session is not None and not self._session._call.done()
 
-    async def describe(self) -> tuple[Manifest, Link]:
+    async def describe(self) -> tuple[Manifest, PinnedChannel]:
         """The run's manifest, and the way to its service, both checked against the run key. Raises
         what ``open_link`` raises, and Refused.
         """
         async with self._using() as link:
             reply = parse(
-                pb.DescribeReply, await link.call("Describe", dump(pb.Empty()), self._papers)
+                pb.DescribeReply, await link.call("Describe", dump(pb.Empty()), self._credentials)
             )
             if not reply.manifest:
                 raise Refused(
@@ -180,13 +180,13 @@ class AveragingClient:
     async def join(
         self, role: Role, process: str, name: str, *, is_returning: bool = False
     ) -> None:
-        """Ask to be admitted; keeps the credentials. ``process`` differs each time the member
+        """Ask to be admitted; keeps the credentials. ``process`` differs each time the peer
         starts. Raises Refused, Unreachable.
         """
         async with self._using() as link:
-            sealed = link.seal(self._key, Join(role, process, name, self._token, is_returning))
-            reply = parse(pb.JoinReply, await link.call("Join", sealed, self._papers))
-            credentials = pack_credentials(link.sealed_certificate, reply.admission)
+            signed = link.seal(self._key, Join(role, process, name, self._token, is_returning))
+            reply = parse(pb.JoinReply, await link.call("Join", signed, self._credentials))
+            credentials = pack_credentials(link.signed_certificate, reply.admission)
             self._trust.check_credentials(credentials)
         self.credentials = credentials
 
@@ -195,18 +195,18 @@ class AveragingClient:
         IntegrityError.
 
         Joins first where that is needed: a service that took over from a copy may not know this
-        member.
+        peer.
         """
         try:
             return await self._attend(hello)
-        except NotAMember:
+        except NotAdmitted:
             await self.join(hello.role, hello.process, hello.name)
         return await self._attend(hello)
 
     async def _attend(self, hello: Hello) -> GrpcSession:
         # A link of its own: a stream must not die because some other call found the service slow.
         link = await self._open()
-        call = rpc.multicallable(link.channel, "Attend")(metadata=self._papers)
+        call = rpc.multicallable(link.channel, "Attend")(metadata=self._credentials)
         session = GrpcSession(link, call)
         try:
             await session._greet(link.seal(self._key, hello))
@@ -224,38 +224,38 @@ class AveragingClient:
         async with self._using() as link:
             return parse(
                 pb.LogPosition,
-                await link.call("Restore", dump(pb.Frame(lines=lines)), self._papers),
+                await link.call("Restore", dump(pb.Frame(lines=lines)), self._credentials),
             ).number
 
-    async def status(self, *, with_figures: bool = True) -> tuple[SwarmView, Counts]:
-        """The members, and counts, as the service sees them; see ``Service.status``. Raises Refused,
+    async def status(self, *, with_figures: bool = True) -> tuple[SwarmView, RunSummary]:
+        """The peers, and counts, as the service sees them; see ``Service.status``. Raises Refused,
         Unreachable, IntegrityError.
         """
         messages = await self._read(
             "ReadStatus", pb.StatusRequest(without_figures=not with_figures)
         )
         views = [message for message in messages if isinstance(message, SwarmView)]
-        if not views or not isinstance(messages[-1], Counts):
+        if not views or not isinstance(messages[-1], RunSummary):
             raise RejectedPayload(
-                "malformed", "expected members and counts", peer="the averaging service"
+                "malformed", "expected peers and counts", peer="the averaging service"
             )
         return together(views), messages[-1]
 
-    async def progress(self) -> list[Progress]:
-        """Each member's steps and losses over time. Raises Refused, Unreachable, RejectedPayload."""
+    async def progress(self) -> list[PeerProgress]:
+        """Each peer's steps and losses over time. Raises Refused, Unreachable, RejectedPayload."""
         messages = await self._read("ReadProgress", pb.Empty())
-        return [message for message in messages if isinstance(message, Progress)]
+        return [message for message in messages if isinstance(message, PeerProgress)]
 
     async def log(self, after: int = 0, limit: int = 1000) -> list[bytes]:
         """At most ``limit`` lines of the log after number ``after`` (0: from the first). Raises
         Refused, Unreachable, IntegrityError.
         """
         found = await self._read("ReadLog", pb.LogRequest(after=after, limit=limit))
-        return [line for one in found if isinstance(one, log.Lines) for line in one.lines]
+        return [line for one in found if isinstance(one, log.SignedEntries) for line in one.lines]
 
     async def _read(self, name: str, request: Message) -> list[Any]:
         async with self._using() as link:
-            return await link.read(name, dump(request), self._papers)
+            return await link.read(name, dump(request), self._credentials)
 
     async def command(self, run_key: Keypair, kind: str, argument: str = "") -> str:
         """Give an order of the organiser, see ``Service.command``, and return what was done. Raises
@@ -268,9 +268,9 @@ class AveragingClient:
             ).answer
 
     async def open_tunnel(self) -> Tunnel:
-        """A byte stream to the host's keeper. Raises Refused, Unreachable."""
+        """A byte stream to the host's storage peer. Raises Refused, Unreachable."""
         async with self._using() as link:
-            call = rpc.multicallable(link.channel, "Tunnel")(metadata=self._papers)
+            call = rpc.multicallable(link.channel, "Tunnel")(metadata=self._credentials)
             try:
                 # it waits while the link has too many streams; a new link has none
                 async with asyncio.timeout(rpc.WRITE_S + rpc.CALL_S):
@@ -287,7 +287,7 @@ class AveragingClient:
             await link.channel.close()
 
     @asynccontextmanager
-    async def _using(self) -> AsyncIterator[Link]:
+    async def _using(self) -> AsyncIterator[PinnedChannel]:
         """The link for single calls, opened when needed and dropped once it turned out dead."""
         async with self._lock:
             link = self._link = self._link or await self._open()
@@ -301,7 +301,7 @@ class AveragingClient:
                 await self.close()
             raise
 
-    async def _open(self) -> Link:
+    async def _open(self) -> PinnedChannel:
         """A new link. The address that answered last is tried first from then on: a machine that is
         gone costs its whole deadline.
         """
@@ -310,5 +310,5 @@ class AveragingClient:
         return link
 
     @property
-    def _papers(self) -> rpc.Metadata:
+    def _credentials(self) -> rpc.Metadata:
         return rpc.metadata_of(self.credentials, self._token, self._ownership)

@@ -13,8 +13,8 @@ import grpc
 
 from decentra.averaging.tls import TLS_NAME
 from decentra.pb import averaging_pb2
-from decentra.wire import limits
-from decentra.wire.convert import dump, parse
+from decentra.transport import limits
+from decentra.transport.protobuf import dump, parse
 
 Metadata = tuple[tuple[str, str | bytes], ...]
 SERVICE = averaging_pb2.DESCRIPTOR.services_by_name["Averaging"]
@@ -31,11 +31,11 @@ PROTOCOL_KEY, CREDENTIALS_KEY, TOKEN_KEY = (
     "decentra-token-bin",
 )
 OWNERSHIP_KEY = "decentra-ownership-bin"
-# the answer to a member that may greet: one refused while it writes would only see a broken stream
+# the answer to a peer that may greet: one refused while it writes would only see a broken stream
 OPEN_KEY = "decentra-open"
 
 CALL_S = 10.0
-# for a call that writes the log: longer than a restarted service waits for its members,
+# for a call that writes the log: longer than a restarted service waits for its peers,
 # ``service.KNOCKS_S``
 WRITE_S = 20.0
 KEEPALIVE_MS = 30_000
@@ -127,7 +127,7 @@ def with_signer(statement: bytes, signer: bytes) -> bytes:
 
 
 def metadata_of(credentials: bytes = b"", token: bytes = b"", ownership: bytes = b"") -> Metadata:
-    """Metadata of a call; empty papers are left out."""
+    """Metadata of a call; empty credentials are left out."""
     papers = ((CREDENTIALS_KEY, credentials), (TOKEN_KEY, token), (OWNERSHIP_KEY, ownership))
     return (
         (PROTOCOL_KEY, str(limits.PROTOCOL_VERSION)),

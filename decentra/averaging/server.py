@@ -16,8 +16,19 @@ from weakref import WeakSet
 import grpc
 from google.protobuf.message import Message
 
+from decentra.auth.credentials import (
+    Admission,
+    Command,
+    Join,
+    Ownership,
+    Reach,
+    TrustChain,
+    sign_statement,
+)
+from decentra.auth.keys import Keypair
 from decentra.averaging import rpc
-from decentra.averaging.mapping import answering
+from decentra.averaging.error_mapping import answering
+from decentra.averaging.frames import frames, parse_peer_frame
 from decentra.averaging.service import Mailbox, Service, in_parts
 from decentra.averaging.ticket import TicketChecker
 from decentra.averaging.tls import ServerTls
@@ -31,21 +42,18 @@ from decentra.errors import (
     Unreachable,
     VersionMismatch,
 )
-from decentra.hosts import LOOPBACK, join_address, split_address
-from decentra.identity import Keypair
 from decentra.ids import PeerId
 from decentra.pb import averaging_pb2 as pb
 from decentra.protocol import log
-from decentra.protocol.events import Hello, Progress, Rejected, Role
-from decentra.wire import limits
-from decentra.wire.convert import dump, parse
-from decentra.wire.frames import frames, parse_member_frame
-from decentra.wire.listener import Connection, Listener, bind
-from decentra.wire.trust import Admission, Command, Join, Ownership, Reach, TrustChain, seal_paper
+from decentra.protocol.messages import Hello, PeerProgress, Rejected, Role
+from decentra.transport import limits
+from decentra.transport.hostnames import LOOPBACK, join_address, split_address
+from decentra.transport.listener import Connection, Listener, bind
+from decentra.transport.protobuf import dump, parse
 
 Metadata = dict[str, Any]
 
-PAUSE_S, USUAL_BYTES = 0.002, 2048  # after a frame of a member; a longer one counts as several
+PAUSE_S, USUAL_BYTES = 0.002, 2048  # after a frame of a peer; a longer one counts as several
 MAX_MALFORMED = 20  # in one stream, before it is ended
 GRACE_S = 0.2  # for calls that are under way when the server closes
 ANY_USES = 1 << 30
@@ -60,15 +68,15 @@ class ServiceIdentity:
     """A service's run, the documents signed by the run key, and the service's own two keys."""
 
     chain: TrustChain
-    sealed_manifest: bytes
-    sealed_certificate: bytes
+    signed_manifest: bytes
+    signed_certificate: bytes
     service_key: Keypair
     tls: ServerTls
 
     def check(self) -> None:
         """Raises ConfigError when keys and certificate do not belong together."""
         try:
-            certificate = self.chain.check_certificate(self.sealed_certificate)
+            certificate = self.chain.check_certificate(self.signed_certificate)
         except Refused as error:
             raise ConfigError(f"{error}") from None
         if (certificate.service_public, certificate.tls_fingerprint) != (
@@ -81,15 +89,15 @@ class ServiceIdentity:
 
 
 class AveragingServer:
-    """Serves one run. ``tunnel``: serves a byte stream of a member that reaches no other, once the
-    host has started its keeper.
+    """Serves one run. ``tunnel``: serves a byte stream of a peer that reaches no other, once the
+    host has started its storage peer.
     """
 
     def __init__(
         self,
         identity: ServiceIdentity,
         service: Service,
-        progress: Callable[[], Iterable[Progress]] = tuple,
+        progress: Callable[[], Iterable[PeerProgress]] = tuple,
     ) -> None:
         self.identity, self.service, self.progress = identity, service, progress
         # the same set: revocations count as soon as the log has them
@@ -110,8 +118,8 @@ class AveragingServer:
         try:
             listening = bind(*split_address(listen))
         except OSError:
-            why = "the port is in use, or it is not this machine's address"
-            raise PortTaken(f"cannot listen on {listen}: {why}; see --service-port") from None
+            reason = "the port is in use, or it is not this machine's address"
+            raise PortTaken(f"cannot listen on {listen}: {reason}; see --service-port") from None
         port = listening.getsockname()[1]
         server_port = await self._start_grpc(rpc.SERVER_OPTIONS)
         # A gRPC server has one queue for new calls, so strangers get a server of their own.
@@ -142,7 +150,7 @@ class AveragingServer:
         return port
 
     async def close(self) -> None:
-        """Stop listening and end every stream; members come back when a service listens again."""
+        """Stop listening and end every stream; peers come back when a service listens again."""
         if self._listener is not None:
             self._listener.stop_accepting()
             await asyncio.gather(*(server.stop(GRACE_S) for server in self._servers))
@@ -162,12 +170,12 @@ class AveragingServer:
         reply = pb.DescribeReply(
             protocol_version=version,
             run=run,
-            certificate=rpc.with_signer(self.identity.sealed_certificate, b""),
+            certificate=rpc.with_signer(self.identity.signed_certificate, b""),
             server_time_s=now_s,
         )
         if self._is_open or rpc.CREDENTIALS_KEY in metadata or rpc.TOKEN_KEY in metadata:
             self._check_reader(metadata)
-            reply.manifest = self.identity.sealed_manifest
+            reply.manifest = self.identity.signed_manifest
         return reply
 
     async def _join(self, data: bytes, metadata: Metadata, context: Any) -> Message:
@@ -188,7 +196,7 @@ class AveragingServer:
         admission = Admission(peer, join.role, (token or "") if member is None else member.token)
         self._admit(context, _owner_of(admission, "peer"))
         return pb.JoinReply(
-            admission=seal_paper(self.identity.service_key, chain.run_id, admission)
+            admission=sign_statement(self.identity.service_key, chain.run_id, admission)
         )
 
     async def _command(self, data: bytes, _metadata: Metadata, context: Any) -> Message:
@@ -210,7 +218,7 @@ class AveragingServer:
             )
         at, end = request.after, request.after + request.limit
         while at < end and (page := await self.service.lines(at, min(PAGE, end - at))):
-            await self._write(context, [log.Lines(tuple(page))])
+            await self._write(context, [log.SignedEntries(tuple(page))])
             at += len(page)
 
     async def _read_status(self, metadata: Metadata, context: Any) -> None:
@@ -221,7 +229,7 @@ class AveragingServer:
 
     async def _restore(self, data: bytes, metadata: Metadata, _context: Any) -> Message:
         if not self._check_reader(metadata):
-            raise Refused("members alone have a copy of the log")
+            raise Refused("peers alone have a copy of the log")
         return pb.LogPosition(number=await self.service.restore(tuple(parse(pb.Frame, data).lines)))
 
     async def _read_progress(self, metadata: Metadata, context: Any) -> None:
@@ -233,7 +241,7 @@ class AveragingServer:
         raise Refused("the averaging service has no such method")
 
     async def _write(self, context: Any, messages: list[Any]) -> None:
-        if messages != self._newest[0]:  # most members get the same ones
+        if messages != self._newest[0]:  # most peers get the same ones
             self._newest = messages, list(frames(messages))
         for frame in self._newest[1]:
             await context.write(frame)
@@ -247,7 +255,7 @@ class AveragingServer:
         )
         if (hello.peer, hello.role) != (admission.peer, admission.role):
             raise Refused(
-                f"{admission.peer} was admitted as a {admission.role}, and its hello names {hello.peer[:64]}, a {hello.role}"
+                f"{admission.peer} was admitted as {admission.role.noun}, and its hello names {hello.peer[:64]}, {hello.role.noun}"
             )
         self._admit(context, _owner_of(admission, "peer"))
         mailbox = await self.service.attend(hello)
@@ -272,7 +280,7 @@ class AveragingServer:
         num_malformed = 0
         while (data := await context.read()) is not grpc.aio.EOF:
             try:
-                for message in parse_member_frame(data, mailbox.peer):
+                for message in parse_peer_frame(data, mailbox.peer):
                     self.service.deliver(mailbox.peer, message)
             except RejectedPayload as error:
                 num_malformed += 1
@@ -286,19 +294,19 @@ class AveragingServer:
         mailbox.close("")
 
     async def _tunnel(self, metadata: Metadata, context: Any) -> None:
-        """Credentials alone are not enough: members show theirs to each other."""
+        """Credentials alone are not enough: peers show theirs to each other."""
         chain = self.identity.chain
         _, peer = chain.open(Reach, await self._first(context), None, self.service.wall())
         admission = chain.check_credentials(metadata.get(rpc.CREDENTIALS_KEY, b""), peer)
         self._admit(context, _owner_of(admission, "peer"))
         if self.tunnel is None:
             raise Unreachable(
-                "this averaging service has no keeper beside it: 'decentra host' has, some seconds after its start"
+                "this averaging service has no storage peer beside it: 'decentra host' has, some seconds after its start"
             )
         # an invite admits any number of observers, so they share its tunnels
-        holder = admission.token if admission.role is Role.WATCHER else peer
+        holder = admission.token if admission.role is Role.OBSERVER else peer
         if self._tunnels[holder] >= rpc.MAX_STREAMS_PER_CONNECTION:
-            raise Refused("this member has too many tunnels already")
+            raise Refused("this peer has too many tunnels already")
         self._tunnels[holder] += 1
         try:
             await self.tunnel(peer, Tunnel(context.read, context.write, lambda: None))
@@ -332,9 +340,9 @@ class AveragingServer:
                     async with asyncio.timeout(rpc.WRITE_S):
                         return dump(await method(data, metadata, context))
                 except TimeoutError:
-                    why = self.service.why_blocked or "it is busy"
+                    reason = self.service.why_blocked or "it is busy"
                     raise Unreachable(
-                        f"no result after {rpc.WRITE_S:.0f} s ({why}); try again"
+                        f"no result after {rpc.WRITE_S:.0f} s ({reason}); try again"
                     ) from None
             return b""  # the caller is gone
 
@@ -413,8 +421,8 @@ class AveragingServer:
     # ---------------------------------------------------------------- checks
 
     def _check_reader(self, metadata: Metadata) -> bool:
-        """Reading takes a member's credentials or an invite's token; a run with open admission asks
-        for neither. True for a trainer's or keeper's.
+        """Reading takes a peer's credentials or an invite's token; a run with open admission asks
+        for neither. True for a trainer's or storage peer's.
         """
         chain = self.identity.chain
         try:
@@ -422,7 +430,7 @@ class AveragingServer:
                 admission = chain.check_credentials(credentials)
                 # a revoked peer has seen the credentials of all others
                 chain.open(Ownership, metadata.get(rpc.OWNERSHIP_KEY, b""), admission.peer)
-                return admission.role is not Role.WATCHER
+                return admission.role is not Role.OBSERVER
         except Refused:
             if not self._is_open:
                 raise
@@ -439,8 +447,8 @@ class AveragingServer:
         token = self.identity.chain.check_token(join.token, self.service.wall())
         if token.role not in (None, join.role):
             raise Refused(
-                f"this invite is for a {token.role}; "
-                f"join as a {token.role} or ask for another invite"
+                f"this invite is for {token.role.noun}; "
+                f"join as {token.role.noun} or ask for another invite"
             )
         return token.id, token.uses
 
@@ -449,7 +457,7 @@ def _owner_of(admission: Admission, kind: str) -> str:
     """Returns whom a connection counts for. An invite admits any number of observers, so they share
     one budget.
     """
-    if admission.role is Role.WATCHER:
+    if admission.role is Role.OBSERVER:
         return f"observers of invite {admission.token}"
     return f"{kind} {admission.peer}"
 

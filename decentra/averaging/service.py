@@ -1,5 +1,5 @@
-"""The averaging service: pumps the coordinator, writes the log before any member hears of it, and
-has views for each member. No gRPC, no tensors.
+"""The averaging service: pumps the coordinator, writes the log before any peer hears of it, and
+has views for each peer. No gRPC, no tensors.
 """
 
 from __future__ import annotations
@@ -13,58 +13,58 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
-from decentra.averaging.journal_sqlite import SqliteJournal
+from decentra.auth.invite import without_invites
+from decentra.auth.keys import Keypair
+from decentra.averaging.frames import sign_entry, verify_entry
 from decentra.config import Manifest
 from decentra.errors import ConfigError, LogBehind, Refused, Unreachable
-from decentra.identity import Keypair, is_peer_id
-from decentra.ids import Digest, FragmentId, PeerId, digest_of, short
-from decentra.invite import without_invites
-from decentra.protocol import canonical, log
+from decentra.ids import Digest, FragmentId, PeerId, digest_of, is_peer_id, short
+from decentra.protocol import log, serialization
 from decentra.protocol.coordinator import Coordinator
-from decentra.protocol.events import (
+from decentra.protocol.membership import Effect, Row, Send, Write
+from decentra.protocol.messages import (
     NO_PEER,
-    Again,
-    Beat,
     Counters,
+    Heartbeat,
     Hello,
-    MemberMessage,
-    MemberView,
+    PeerMessage,
+    PeerView,
     Plan,
+    ReducerComplaint,
     Rejected,
     Role,
-    Stuck,
     SwarmView,
+    UpdateRejected,
 )
-from decentra.protocol.members import Effect, Row, Tell, Write
 from decentra.protocol.names import Kind, Subject, is_invite_id
-from decentra.system import Events, backoff
-from decentra.wire.frames import open_line, seal_line
+from decentra.runtime.system import Events, backoff
+from decentra.storage.log_store import LogStore
 
-KNOCKS_S = 12.0  # members try to reach a service that was away for seconds at least this often
-# after a restart members of this many newest merges are waited for, and no longer than ``KNOCKS_S``
+KNOCKS_S = 12.0  # peers try to reach a service that was away for seconds at least this often
+# after a restart peers of this many newest merges are waited for, and no longer than ``KNOCKS_S``
 NUM_EXPECTED = 4
-# a member that knows later entries and does not give them is asked this often, and then goes on
+# a peer that knows later entries and does not give them is asked this often, and then goes on
 # without them
 NUM_ASKS = 3
 MAX_TICK_S, MIN_TICK_S = 1.0, 0.25  # between two looks at what only time changes
 MAX_BATCH = 256  # events that share one write
-GATHER_S = 1e-4  # pause per member after a broadcast, so that many arrivals share the next one
-# while the disk is full; beyond that, messages that members repeat anyway are dropped
+GATHER_S = 1e-4  # pause per peer after a broadcast, so that many arrivals share the next one
+# while the disk is full; beyond that, messages that peers repeat anyway are dropped
 MAX_QUEUED = 1 << 14
-MAX_MISSED = 512  # entries that a member gets one by one; with more it fetches whole weights
+MAX_MISSED = 512  # entries that a peer gets one by one; with more it fetches whole weights
 MAX_VIEWS = 64  # in a mailbox; more are joined into one
-PART_MEMBERS = 128
+PART_PEERS = 128
 NEXT_RUN_KEY = "next-run"  # names the row beside the log that has the order to go on in another run
 REVOKED = "the organiser revoked this peer"
-STARTING = "the host has just started; waits for members to come back"
+STARTING = "the host has just started; waits for peers to come back"
 DISK_FULL = "the host cannot write its log: merges wait until its disk has room"
 
 Job = Callable[[float], list[Effect]]  # for the coordinator at a time
 
 
 class Mailbox:
-    """Messages that a member has yet to get: all entries in order, the newest plan, and the newest
-    view of each member that changed.
+    """Messages that a peer has yet to get: all entries in order, the newest plan, and the newest
+    view of each peer that changed.
     """
 
     def __init__(self, peer: PeerId, process: str) -> None:
@@ -74,7 +74,7 @@ class Mailbox:
         self._plan: Plan | None = None
         self._swarm: list[SwarmView] = []
         # the newest of each reason and fragment: a reducer waits for each answer
-        self._others: dict[str, Rejected | Again] = {}
+        self._others: dict[str, Rejected | UpdateRejected] = {}
         self._wake = asyncio.Event()
 
     def tell(self, *entries: log.Head | bytes) -> None:
@@ -86,7 +86,7 @@ class Mailbox:
             self.close("")
         self._wake.set()
 
-    def put(self, message: Plan | SwarmView | Rejected | Again) -> None:
+    def put(self, message: Plan | SwarmView | Rejected | UpdateRejected) -> None:
         match message:
             case _ if self.is_closed:
                 return
@@ -104,12 +104,12 @@ class Mailbox:
 
     async def get(self) -> list[Any]:
         """Wait until there is something, and take all of it: heads and lines, refusals, the
-        members, the plan. Empty: closed, and nothing is left.
+        peers, the plan. Empty: closed, and nothing is left.
         """
         await self._wake.wait()
         found: list[Any] = [one for one in self._log if isinstance(one, log.Head)]
         if lines := tuple(one for one in self._log if isinstance(one, bytes)):
-            found.append(log.Lines(lines))
+            found.append(log.SignedEntries(lines))
         found += [
             *self._others.values(),
             *in_parts(self._swarm),
@@ -128,14 +128,14 @@ class Mailbox:
 
 
 def in_parts(views: Sequence[SwarmView]) -> Iterator[SwarmView]:
-    """These views as one, in parts: that of very many members is longer than a message may be."""
+    """These views as one, in parts: that of very many peers is longer than a message may be."""
     if views:
         view = together(views)
-        yield replace(view, members=view.members[:PART_MEMBERS])
-        for first in range(PART_MEMBERS, len(view.members), PART_MEMBERS):
+        yield replace(view, peers=view.peers[:PART_PEERS])
+        for first in range(PART_PEERS, len(view.peers), PART_PEERS):
             yield replace(
                 view,
-                members=view.members[first : first + PART_MEMBERS],
+                peers=view.peers[first : first + PART_PEERS],
                 gone=(),
                 is_change=True,
                 shares=(),
@@ -143,15 +143,15 @@ def in_parts(views: Sequence[SwarmView]) -> Iterator[SwarmView]:
 
 
 def together(views: Sequence[SwarmView]) -> SwarmView:
-    """The newest view of each member in all of these, at least one."""
+    """The newest view of each peer in all of these, at least one."""
     if len(views) == 1:
         return views[0]
-    newest: dict[PeerId, MemberView | None] = {}
+    newest: dict[PeerId, PeerView | None] = {}
     for view in views:
         newest = newest if view.is_change else {}
-        newest |= {one.peer: one for one in view.members}
+        newest |= {one.peer: one for one in view.peers}
         newest |= dict.fromkeys(view.gone)
-    is_change, members = (
+    is_change, peers = (
         all(view.is_change for view in views),
         tuple(one for one in newest.values() if one is not None),
     )
@@ -161,7 +161,7 @@ def together(views: Sequence[SwarmView]) -> SwarmView:
     )
     shares = next((view.shares for view in reversed(views) if view.shares), ())
     return replace(
-        views[-1], members=members, gone=gone, is_change=is_change, revoked=revoked, shares=shares
+        views[-1], peers=peers, gone=gone, is_change=is_change, revoked=revoked, shares=shares
     )
 
 
@@ -180,35 +180,37 @@ class Service:
     """Owns the coordinator: every change goes through one queue, and a batch shares one write."""
 
     manifest: Manifest
-    journal: SqliteJournal
+    journal: LogStore
     events: Events
     compute: Callable[..., Awaitable[Any]]  # runs blocking functions
     key: Keypair  # signs the log
     wall: Callable[[], float]  # Unix time
-    host: PeerId = NO_PEER  # the keeper beside it
+    host: PeerId = NO_PEER  # the storage peer beside it
     # see ``Follower``
     weights_until: Callable[[int], dict[FragmentId, Digest] | None] = lambda _: None
-    held_out: Callable[[], tuple[float, float, float] | None] = lambda: None  # see ``log.Counts``
+    held_out: Callable[[], tuple[float, float, float] | None] = lambda: (
+        None
+    )  # see ``log.RunSummary``
     process: str = field(default_factory=lambda: os.urandom(4).hex())  # see ``Plan.service``
     coordinator: Coordinator = field(init=False)
-    _log: log.Log = field(init=False, default_factory=log.Log)
+    _log: log.HashChain = field(init=False, default_factory=log.HashChain)
     _mailboxes: dict[PeerId, Mailbox] = field(init=False, default_factory=dict)
     _queue: asyncio.Queue[_Work] = field(init=False, default_factory=asyncio.Queue)
     _ticked_at: float = field(init=False, default=-1.0)
     _plan: Plan = field(init=False, default=Plan())
-    # the run's rounds; members and fragments since
+    # the run's rounds; peers and fragments since
     _merge: tuple[int, set[PeerId], int] = field(init=False, default=(0, set(), 0))
-    # members of the newest merges that are not back yet
+    # peers of the newest merges that are not back yet
     _expected: set[PeerId] = field(init=False, default_factory=set)
-    # no entry is written before: a member may know later ones
+    # no entry is written before: a peer may know later ones
     _is_open: asyncio.Event = field(init=False, default_factory=asyncio.Event)
     _opens_at: float = field(init=False, default=0.0)  # at the latest
-    # how often members were asked for such entries in vain
+    # how often peers were asked for such entries in vain
     _asks: Counter[PeerId] = field(init=False, default_factory=Counter)
     # it wrote an entry, or a trainer took its head: lost entries no longer fit
     _has_gone_on: bool = field(init=False, default=False)
     # the state on disk, while that is too full for the next entries
-    _synced: log.Counts | None = field(init=False, default=None)
+    _synced: log.RunSummary | None = field(init=False, default=None)
 
     def __post_init__(self) -> None:
         self._run = self.manifest.run_id()
@@ -218,8 +220,8 @@ class Service:
         Blocks. ``now``: the loop's time.
         """
         secret = self.key.sign("order of reducers", self._run.encode()).hex()
-        first, sealed = self.journal.newest()
-        if not sealed:
+        first, signed = self.journal.newest()
+        if not signed:
             self.coordinator, effects = Coordinator.start(self.manifest, now)
             self.coordinator.host, self.coordinator.plan, self.coordinator.recall = (
                 self.host,
@@ -231,8 +233,8 @@ class Service:
             self.journal.append(self._lines(effects))
             self._is_open.set()
             return
-        self._log, lines = log.Log(first - 1), list[log.Line]()
-        for one in sealed:
+        self._log, lines = log.HashChain(first - 1), list[log.LogEntry]()
+        for one in signed:
             lines.append(self._log.accept(self._open(one), may_skip=not lines))
         self.coordinator = Coordinator.restore(
             self.manifest, ((one.number, one.entry) for one in lines), now, self._recall
@@ -247,11 +249,11 @@ class Service:
         self._expect(lines, now)
         self.events.emit("service-resumed", num_entries=self._log.number, run=self._run)
 
-    def _expect(self, lines: Sequence[log.Line], now: float) -> None:
-        """Writes nothing until the members of the newest merges are back."""
-        merges = [one.entry for one in lines if isinstance(one.entry, log.Merged)][-NUM_EXPECTED:]
+    def _expect(self, lines: Sequence[log.LogEntry], now: float) -> None:
+        """Writes nothing until the peers of the newest merges are back."""
+        merges = [one.entry for one in lines if isinstance(one.entry, log.Commit)][-NUM_EXPECTED:]
         # a checkpoint names none: the whole time
-        others = {NO_PEER} if self.coordinator.num_merged else set(self.coordinator.members)
+        others = {NO_PEER} if self.coordinator.num_commits else set(self.coordinator.peers)
         self._expected = {sender.peer for entry in merges for sender in entry.senders} or others
         self._opens_at = now + KNOCKS_S
         (
@@ -260,12 +262,12 @@ class Service:
             else self._is_open.set
         )()
 
-    def _open(self, sealed: bytes) -> bytes:
-        return open_line(self.key.public, self._run, sealed)
+    def _open(self, signed: bytes) -> bytes:
+        return verify_entry(self.key.public, self._run, signed)
 
     def _recall(self, key: str) -> Row | None:
         data = None if key == NEXT_RUN_KEY else self.journal.row(key)
-        return None if data is None else canonical.from_bytes(Row, data)
+        return None if data is None else serialization.from_bytes(Row, data)
 
     async def run(self) -> None:
         """Until it is cancelled."""
@@ -287,7 +289,7 @@ class Service:
             effects += self.coordinator.commit(now)
             if lines := self._lines(effects):
                 rows = (row for one in effects if isinstance(one, Write) for row in one.rows)
-                by_key = {key: canonical.to_bytes(row) for row in rows for key in row.keys}
+                by_key = {key: serialization.to_bytes(row) for row in rows for key in row.keys}
                 await self._keep(lines, by_key, before)
             num_notified = self._publish(effects, lines)
             for work in batch:
@@ -299,9 +301,9 @@ class Service:
             await asyncio.sleep(GATHER_S * num_notified if self._queue.qsize() < MAX_BATCH else 0)
 
     async def _keep(
-        self, lines: Sequence[bytes], rows: Mapping[str, bytes], before: log.Counts
+        self, lines: Sequence[bytes], rows: Mapping[str, bytes], before: log.RunSummary
     ) -> None:
-        """Nothing leaves this service before it is on disk. While that is full, members train on."""
+        """Nothing leaves this service before it is on disk. While that is full, peers train on."""
         self._has_gone_on = True
         for pause_s in backoff(1.0, 10.0):
             try:
@@ -312,7 +314,7 @@ class Service:
                 self._synced = before
                 self.events.emit(
                     "disk-full",
-                    why=f"the log cannot be written ({error}): merges wait; free some space",
+                    reason=f"the log cannot be written ({error}): merges wait; free some space",
                 )
                 await asyncio.sleep(pause_s)
 
@@ -321,20 +323,20 @@ class Service:
         """For people: why no entry can be written now; empty if one can."""
         return STARTING if not self._is_open.is_set() else "" if self._synced is None else DISK_FULL
 
-    # ------------------------------------------------------------ members
+    # ------------------------------------------------------------ peers
 
     async def join(
         self, peer: PeerId, role: Role, process: str, name: str, token: str | None, most_uses: int
     ) -> None:
         """Admit a peer. Raises Refused."""
         admit = partial(self.coordinator.admit, peer, role, process, name, token, most_uses)
-        if role is not Role.WATCHER and self.coordinator.known(peer) is None:
+        if role is not Role.OBSERVER and self.coordinator.known(peer) is None:
             await self._do(admit)
         else:  # nothing to write, so neither a restart nor a full disk delays it
             admit(asyncio.get_running_loop().time())
 
     async def attend(self, hello: Hello) -> Mailbox:
-        """Take a member's stream in: the mailbox gets all that it has to know until ``detach``.
+        """Take a peer's stream in: the mailbox gets all that it has to know until ``detach``.
         Raises Refused, and LogBehind, see ``restore``.
         """
         if (
@@ -359,17 +361,17 @@ class Service:
         )
         return mailbox
 
-    async def restore(self, sealed: Sequence[bytes]) -> int:
-        """A member has entries that this log lacks: the host was restored from an older copy.
+    async def restore(self, signed: Sequence[bytes]) -> int:
+        """A peer has entries that this log lacks: the host was restored from an older copy.
         Returns the number of the newest entry.
 
         Raises IntegrityError, and Unreachable where the disk is full.
         """
         if self._has_gone_on:
             raise Refused("the service has gone on with its own log since it started")
-        number, lines, after = self._log.number, list[log.Line](), replace(self._log)
-        # another member may have given some
-        missing = [one for one in sealed if log.parse(self._open(one))[0] > number]
+        number, lines, after = self._log.number, list[log.LogEntry](), replace(self._log)
+        # another peer may have given some
+        missing = [one for one in signed if log.parse(self._open(one))[0] > number]
         for one in missing:
             lines.append(after.accept(log.line_of(one), may_skip=not lines))
         if lines:
@@ -377,7 +379,7 @@ class Service:
             try:
                 self.journal.append(missing, first=lines[0].number)
             except OSError as error:
-                self._is_open.clear()  # until these lines are written: no member's hello opens it
+                self._is_open.clear()  # until these lines are written: no peer's hello opens it
                 self._expected, self._opens_at = (
                     {NO_PEER},
                     asyncio.get_running_loop().time() + 4 * KNOCKS_S,
@@ -391,16 +393,18 @@ class Service:
             self._expect(lines, asyncio.get_running_loop().time())
             for mailbox in self._mailboxes.values():  # they get the entries when they connect again
                 mailbox.close("")
-            why = f"this host has an older copy of the run: members gave it entries {number + 1} to {self._log.number}"
-            self.events.emit("log-restored", why=why)
+            reason = f"this host has an older copy of the run: peers gave it entries {number + 1} to {self._log.number}"
+            self.events.emit("log-restored", reason=reason)
         return self._log.number
 
-    def deliver(self, peer: PeerId, message: MemberMessage) -> None:
-        if self._queue.qsize() < MAX_QUEUED or not isinstance(message, Beat | Stuck):
+    def deliver(self, peer: PeerId, message: PeerMessage) -> None:
+        if self._queue.qsize() < MAX_QUEUED or not isinstance(
+            message, Heartbeat | ReducerComplaint
+        ):
             self._queue.put_nowait(_Work(partial(self.coordinator.handle, peer, message)))
 
     def detach(self, mailbox: Mailbox) -> None:
-        """The member's stream ended."""
+        """The peer's stream ended."""
         if self._mailboxes.get(mailbox.peer) is mailbox:
             del self._mailboxes[mailbox.peer]
             self._queue.put_nowait(
@@ -408,7 +412,7 @@ class Service:
             )
 
     def _welcome(self, mailbox: Mailbox, hello: Hello) -> None:
-        """The entries that the member lacks, or where the log is; then the members and the plan.
+        """The entries that the peer lacks, or where the log is; then the peers and the plan.
         All of it is on disk.
         """
         if hello.peer in self.coordinator.revoked:  # while its hello was queued
@@ -431,7 +435,7 @@ class Service:
             self._has_gone_on |= hello.role is Role.TRAINER  # it settles its deltas by this log now
             self.events.emit(
                 "log-lost",
-                why=f"a member was at entry {hello.position}, but the run goes on from entry {self._log.number}",
+                reason=f"a peer was at entry {hello.position}, but the run goes on from entry {self._log.number}",
             )
         mailbox.put(self.coordinator.swarm())
         mailbox.put(self.coordinator.plan)
@@ -439,7 +443,7 @@ class Service:
 
     # ------------------------------------------------------------ readers and the organiser
 
-    async def status(self, *, with_figures: bool = True) -> tuple[SwarmView, log.Counts]:
+    async def status(self, *, with_figures: bool = True) -> tuple[SwarmView, log.RunSummary]:
         """For people and ``pull``: no weights that the log on disk does not name, and no invite.
 
         ``with_figures``: also what peers say about themselves, which ``pull`` must not depend on.
@@ -451,33 +455,31 @@ class Service:
         swarm = replace(swarm, next_run=b"")
         if with_figures:
             return swarm, replace(counts, held_out=self.held_out())
-        members = tuple(
-            replace(member, counters=Counters(), addresses=()) for member in swarm.members
-        )
-        return replace(swarm, members=members), counts
+        peers = tuple(replace(peer, counters=Counters(), addresses=()) for peer in swarm.peers)
+        return replace(swarm, peers=peers), counts
 
-    def _status(self) -> tuple[SwarmView, log.Counts]:
+    def _status(self) -> tuple[SwarmView, log.RunSummary]:
         one, now = self.coordinator, asyncio.get_running_loop().time()
         contributed = tuple(
-            (m.peer, m.contributed) for _, m in sorted(one.members.items()) if m.contributed
+            (m.peer, m.contributed) for _, m in sorted(one.peers.items()) if m.contributed
         )
-        counts, why = self._synced or self._counts(), self.why_blocked or one.waits_for(now)
+        counts, reason = self._synced or self._counts(), self.why_blocked or one.waits_for(now)
         return one.swarm(), replace(
             counts,
             contributed=contributed,
-            why=why,
+            reason=reason,
             clipped=one.clipped_shares(),
         )
 
-    def _counts(self) -> log.Counts:
-        return log.Counts(
-            self.coordinator.num_merged,
+    def _counts(self) -> log.RunSummary:
+        return log.RunSummary(
+            self.coordinator.num_commits,
             self._log.number,
-            tuple(self.coordinator.standings.values()),
+            tuple(self.coordinator.fragment_states.values()),
         )
 
     async def lines(self, after: int, limit: int) -> list[bytes]:
-        """Sealed lines of the log after number ``after``."""
+        """Signed lines of the log after number ``after``."""
         return list(await self.compute(self.journal.read, after, limit))
 
     async def command(self, kind: str, argument: str) -> str:
@@ -488,9 +490,9 @@ class Service:
             case "next" | "return" if self.coordinator.is_over:
                 raise Refused("the run is over already, and does not change any more")
             case "stop":
-                why = without_invites(argument)
-                await self._order(log.Stopping(why))
-                return f"the run ends: {why}"
+                reason = without_invites(argument)
+                await self._order(log.Stopping(reason))
+                return f"the run ends: {reason}"
             case "next":
                 return await self._order_next_run(argument)
             case "revoke":
@@ -502,12 +504,12 @@ class Service:
                     raise Unreachable(
                         "the host has just started and still loads its weights; try again in a moment"
                     )
-                if missing := self.coordinator.standings.keys() - found.keys():
+                if missing := self.coordinator.fragment_states.keys() - found.keys():
                     raise Refused(
                         f"the host does not have weights of {min(missing)} from that time; go back less far"
                     )
                 await self._order(
-                    log.Returned(tuple(sorted(found.items())), "the organiser went back")
+                    log.Rollback(tuple(sorted(found.items())), "the organiser went back")
                 )
                 return "the weights go back"
         raise Refused(f"this version knows no order {kind!r}")
@@ -526,7 +528,7 @@ class Service:
         except OSError:
             raise Unreachable(DISK_FULL) from None
         self.coordinator.next_order = order
-        await self._order(log.Over("it goes on as another run", digest_of(order)))
+        await self._order(log.Ended("it goes on as another run", digest_of(order)))
         return (
             "the run is over. Peers without data of their own follow into the next run, and "
             "those that joined with --follow; the others print instructions"
@@ -537,7 +539,7 @@ class Service:
             return await self._revoke_invite(subject.value)
         peer = self._peer_of(subject)
         member = self.coordinator.known(peer)
-        await self._order(log.Revoked(peer, "the organiser revoked it"))
+        await self._order(log.Revocation(peer, "the organiser revoked it"))
         if member is None:
             return f"revoked the peer {peer}"
         answer = f"revoked the peer {member.name} ({peer})"
@@ -551,8 +553,8 @@ class Service:
     async def _revoke_invite(self, token: str) -> str:
         if not is_invite_id(token):
             raise Refused(f"expected the id of an invite, 16 hex digits, got {token[:40]!r}")
-        await self._order(log.Revoked(token, "the organiser revoked it"))
-        names = sorted(m.name for m in self.coordinator.members.values() if m.token == token)
+        await self._order(log.Revocation(token, "the organiser revoked it"))
+        names = sorted(m.name for m in self.coordinator.peers.values() if m.token == token)
         answer = f"revoked the invite {token}"
         return f"{answer}, and the peers that came with it: {', '.join(names)}" if names else answer
 
@@ -596,17 +598,17 @@ class Service:
         return batch
 
     def _lines(self, effects: Iterable[Effect]) -> list[bytes]:
-        """Sealed lines of the entries among the effects; the log has moved on to them."""
+        """Signed lines of the entries among the effects; the log has moved on to them."""
         return [
-            seal_line(self.key, self._run, self._log.append(one.entry))
+            sign_entry(self.key, self._run, self._log.append(one.entry))
             for one in effects
             if isinstance(one, Write)
         ]
 
     def _publish(self, effects: Sequence[Effect], lines: Sequence[bytes]) -> int:
-        """Returns the number of members that got news."""
+        """Returns the number of peers that got news."""
         for effect in effects:
-            if isinstance(effect, Tell):
+            if isinstance(effect, Send):
                 if isinstance(effect.message, Rejected):
                     self.events.emit(
                         "rejected",
@@ -631,29 +633,29 @@ class Service:
     def _log_entry(self, entry: log.Entry) -> None:
         match entry:
             # for people a merge is a round (``log.num_rounds``), whatever entries it took
-            case log.Merged(senders, moves):
-                number, members, num_fragments = self._merge
-                members, num_fragments = (
-                    members | {sender.peer for sender in senders},
+            case log.Commit(senders, moves):
+                number, peers, num_fragments = self._merge
+                peers, num_fragments = (
+                    peers | {sender.peer for sender in senders},
                     num_fragments + len(moves),
                 )
                 if (newest := self.coordinator.num_rounds) > number:
                     self.events.emit(
                         "merged",
                         number=newest,
-                        num_members=len(members),
+                        num_peers=len(peers),
                         num_fragments=num_fragments,
                     )
-                    members, num_fragments = set(), 0
-                self._merge = newest, members, num_fragments
-            case log.Revoked(subject) if (
+                    peers, num_fragments = set(), 0
+                self._merge = newest, peers, num_fragments
+            case log.Revocation(subject) if (
                 mailbox := self._mailboxes.pop(PeerId(subject), None)
             ) is not None:
                 mailbox.close(REVOKED)
-            case log.Stopping(why):
-                self.events.emit("run-stopping", why=why)
-            case log.Over(why):
-                self.events.emit("run-over", why=why)
+            case log.Stopping(reason):
+                self.events.emit("run-stopping", reason=reason)
+            case log.Ended(reason):
+                self.events.emit("run-over", reason=reason)
             case log.Admitted(peer, role, name):
                 self.events.emit("admitted", peer=short(peer), name=name, role=str(role))
             case log.Placed(peer, experts):

@@ -15,8 +15,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from decentra.errors import ConfigError, Unreachable
-from decentra.files import Folder
-from decentra.hosts import split_address
+from decentra.storage.files import Folder
+from decentra.transport.hostnames import split_address
 
 # Not a host name: clients pin the certificate itself, so the name only has to be the same on both
 # sides. The certificate also covers all names below it, which are tickets (ticket.py).
@@ -107,9 +107,9 @@ async def fetch_certificate(address: str, ticket: str, timeout_s: float) -> byte
                 host, port, ssl=context, server_hostname=ticket
             )
     except (OSError, UnicodeError) as error:
-        why = f"no answer within {timeout_s:g} s" if isinstance(error, TimeoutError) else error
+        reason = f"no answer within {timeout_s:g} s" if isinstance(error, TimeoutError) else error
         raise Unreachable(
-            f"no averaging service answers at {address} ({why}); is it running, is the port open and forwarded?"
+            f"no averaging service answers at {address} ({reason}); is it running, is the port open and forwarded?"
         ) from None
     der = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
     writer.transport.abort()

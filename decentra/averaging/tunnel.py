@@ -1,4 +1,4 @@
-"""A byte stream through a gRPC call, for members that can reach the host's service port alone."""
+"""A byte stream through a gRPC call, for peers that can reach the host's service port alone."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 import grpc
 
 from decentra.pb import averaging_pb2 as pb
-from decentra.wire.convert import dump, parse
+from decentra.transport.protobuf import dump, parse
 
 CHUNK_BYTES = 256 << 10
 

@@ -62,7 +62,7 @@ def _root(
 
 
 def join_line(invite: str, is_brought: bool) -> str:
-    """``is_brought``: members bring their models and training loops."""
+    """``is_brought``: peers bring their models and training loops."""
     return (
         f"with decentra.Swarm({invite!r}, model, optimizer):"
         if is_brought
@@ -71,7 +71,7 @@ def join_line(invite: str, is_brought: bool) -> str:
 
 
 def logging_to(verbose: bool, log_json: bool) -> None:
-    from decentra.status.logs import set_up_logging
+    from decentra.monitoring.logs import set_up_logging
 
     set_up_logging(is_verbose=verbose, is_json=log_json)
 
@@ -120,6 +120,6 @@ def numbers_of(text: str | None, option: str) -> tuple[int, ...]:
 
 def invite_of(text: str) -> Any:
     """Read the value of an ``InviteArg``. Raises InviteError, ConfigError."""
-    from decentra.runs.rundir import read_invite
+    from decentra.runs.run_dir import read_invite
 
     return read_invite(text)

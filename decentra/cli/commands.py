@@ -4,7 +4,7 @@ hivemind.
 
 from __future__ import annotations
 
-from decentra.cli import doctor, initialize, organise, parts, take_part, watch
+from decentra.cli import admin, doctor, init, join, model, status
 from decentra.cli.app import app
 
-__all__ = ["app", "doctor", "initialize", "organise", "parts", "take_part", "watch"]
+__all__ = ["admin", "app", "doctor", "init", "join", "model", "status"]

@@ -1,4 +1,4 @@
-"""``demo``: a whole swarm on this machine through the real commands: host, members, a kill, a
+"""``demo``: a whole swarm on this machine through the real commands: host, peers, a kill, a
 return, the end, the model. Only starts and watches.
 """
 
@@ -15,33 +15,33 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from decentra.auth.invite import parse_invite
 from decentra.averaging.client import AveragingClient
 from decentra.cli import look
-from decentra.cli.pull import pull
 from decentra.errors import DecentraError, Unreachable
-from decentra.files import Folder
-from decentra.invite import parse_invite
-from decentra.output_folder import OutputFolder
-from decentra.processes.running import StopRequest, die_with_parent
-from decentra.runs.rundir import RunDir
-from decentra.status import reading
-from decentra.status.logs import TAKES_PART
-from decentra.training.create import create
+from decentra.monitoring import reader
+from decentra.monitoring.logs import TAKES_PART
+from decentra.runs.create_pretraining import create
+from decentra.runs.export import pull
+from decentra.runs.run_dir import RunDir
+from decentra.runtime.event_loop import StopRequest, die_with_parent
+from decentra.storage.files import Folder
+from decentra.storage.output_folder import OutputFolder
 
 DEMO_SETTINGS: tuple[str, ...] = (
     'name="demo"',
     "rounds.up=1gbit",  # no line is spared here
-    # all members share the cores of one machine, so merges cost training time
+    # all peers share the cores of one machine, so merges cost training time
     "rounds.inner_steps=10",
 )
 # shares of the run's rounds; the last: what the least trained expert must have
 KILL_AT, BACK_AFTER, EXPERT_SHARE = 0.35, 0.12, 0.6
-# a shorter demo has no fixed end, since the killed member may need more merges to come back
+# a shorter demo has no fixed end, since the killed peer may need more merges to come back
 LONG_ROUNDS = 24
 LOOK_S, SAY_S, READY_S, DEADLINE_S = 1.0, 10.0, 120.0, 1500.0
 RESULT_FILE = "decentra-demo.json"
 HOST = "--address 127.0.0.1 --listen 127.0.0.1 --bootstrap-port 0 --service-port 0 --json"
-MEMBER = "--listen /ip4/127.0.0.1/tcp/0 --threads 1 --json"
+PEER = "--listen /ip4/127.0.0.1/tcp/0 --threads 1 --json"
 
 
 class Child:
@@ -96,7 +96,7 @@ class Child:
 
 
 class Demo:
-    """``num_rounds``: the demo ends the run at this number of merges, once the killed member is
+    """``num_rounds``: the demo ends the run at this number of merges, once the killed peer is
     back.
     """
 
@@ -141,30 +141,28 @@ class Demo:
 
     async def _story(self, run: RunDir, domains: Sequence[str]) -> dict[str, Any]:
         invite = await self._start_all(run.root, domains)
-        async with reading.watching(parse_invite(invite)) as client:
+        async with reader.watching(parse_invite(invite)) as client:
             found = await self._watch(run, client)
-        self.say(f"the run is over: {self._snap['why']}")
+        self.say(f"the run is over: {self._snap['reason']}")
         await asyncio.gather(*(child.wait(60) for child in self._children[1:]))
         pulled = await pull(parse_invite(invite), self.root / "model")
         self.say("evaluating on the held-out parts of all domains")
         end = await asyncio.to_thread(look.evaluate_checkpoint, self.root / "model")
         last = {child.name: child.last_json() for child in self._children[1:]}
-        members = [m for m in self._snap["members"] if m["role"] == "trainer"]
+        peers = [m for m in self._snap["peers"] if m["role"] == "trainer"]
         first = [one["first_loss"] for one in last.values() if one.get("first_loss") is not None]
         found |= {
-            "num_peers": len(members),
+            "num_peers": len(peers),
             "num_experts": len(self._snap["tokens_per_expert"]),
-            "experts_of": {m["name"]: m["experts"] for m in members},
-            "rounds_trunk": self._snap["rounds_trunk"],
+            "experts_of": {m["name"]: m["experts"] for m in peers},
+            "num_rounds": self._snap["num_rounds"],
             "rounds_least_expert": self._snap["rounds_least_expert"],
             "seconds": round(time.monotonic() - self._began, 1),
             "loss_start": sum(first) / len(first) if first else None,
             "loss_end": end["loss"],
             "loss_per_domain": end["loss_per_domain"],
             "anchors_equal": all(one.get("weights") == pulled["weights"] for one in last.values()),
-            "sent_bytes_per_peer": round(
-                sum(m["sent_bytes"] for m in members) / max(1, len(members))
-            ),
+            "sent_bytes_per_peer": round(sum(m["sent_bytes"] for m in peers) / max(1, len(peers))),
             "dir": str(self.root),
         }
         found["ok"] = (
@@ -176,7 +174,7 @@ class Demo:
         return found
 
     async def _start_all(self, run: Path, domains: Sequence[str]) -> str:
-        """The host, and then its members. Returns the invite."""
+        """The host, and then its peers. Returns the invite."""
         self._children.append(host := Child(self.root, "host", "host", run, *HOST.split()))
         await host.start()
         deadline = time.monotonic() + READY_S
@@ -198,35 +196,37 @@ class Demo:
                 self.root / name,
                 "--domain",
                 domain,
-                *MEMBER.split(),
+                *PEER.split(),
             )
-            self._children.append(member := Child(self.root, name, *args))
-            await member.start()
+            self._children.append(peer := Child(self.root, name, *args))
+            await peer.start()
             self.say(f"{name} joins, its own text: {domain}")
             if not index:
-                await self._until_training(member)
+                await self._until_training(peer)
         return str(invite)
 
-    async def _until_training(self, member: Child) -> None:
-        """The others load their libraries while it trains: a merge needs one member only."""
-        while member.exit_code is None and TAKES_PART not in member.tail():  # noqa: ASYNC110
+    async def _until_training(self, peer: Child) -> None:
+        """The others load their libraries while it trains: a merge needs one peer only."""
+        while peer.exit_code is None and TAKES_PART not in peer.tail():  # noqa: ASYNC110
             await asyncio.sleep(0.2)
 
     async def _watch(self, run: RunDir, client: AveragingClient) -> dict[str, Any]:
-        """Look every second until the run is over; kill one member on the way, bring it back, and
+        """Look every second until the run is over; kill one peer on the way, bring it back, and
         end the run as its organiser.
         """
         victim, manifest, said_at, first_s = self._children[-1], None, 0.0, None
-        killed_at = back_at = number_then = None  # merges of the trunk; all merges when it was back
+        killed_at = back_at = number_then = (
+            None  # merges of the dense module; all merges when it was back
+        )
         is_back = False
         while time.monotonic() < self._began + DEADLINE_S:
             try:
-                manifest, self._snap = await reading.fetch_status(client, manifest)
+                manifest, self._snap = await reader.fetch_status(client, manifest)
             except DecentraError as error:
                 self.say(f"status: {error}")
                 await asyncio.sleep(LOOK_S)
                 continue
-            rounds = self._snap["rounds_trunk"]
+            rounds = self._snap["num_rounds"]
             if first_s is None and rounds:
                 first_s = round(time.monotonic() - self._began, 1)
                 self.say("first merge")
@@ -275,7 +275,7 @@ class Demo:
     def _is_enough(self) -> bool:
         least_expert = min(self.num_rounds, max(1, round(EXPERT_SHARE * self.num_rounds)))
         return bool(
-            self._snap["rounds_trunk"] >= self.num_rounds
+            self._snap["num_rounds"] >= self.num_rounds
             and self._snap["rounds_least_expert"] >= least_expert
         )
 
@@ -294,15 +294,15 @@ class Demo:
 def report(found: dict[str, Any]) -> None:
     """Figures and the next step, for people."""
     from decentra.cli.output import print_table
-    from decentra.status.terminal import size
+    from decentra.monitoring.terminal import size
 
     start = "" if found["loss_start"] is None else f"{found['loss_start']:.3f} at the start, "
     print_table(
         {
             "held-out loss": f"{start}{found['loss_end']:.3f} at the end (shared model, mean over the domains)",
-            "merges": f"{found['rounds_trunk']}, at least {found['rounds_least_expert']} of each expert",
+            "merges": f"{found['num_rounds']}, at least {found['rounds_least_expert']} of each expert",
             "first merge": f"{found['seconds_to_first_confirmed']} s after the start; all of it {found['seconds']} s",
-            "weights": "the same at every member" if found["anchors_equal"] else "NOT the same",
+            "weights": "the same at every peer" if found["anchors_equal"] else "NOT the same",
             "sent by each": size(found["sent_bytes_per_peer"]),
             "model": f"{found['dir']}/model",
         }

@@ -13,8 +13,8 @@ from decentra.cli.app import app, invite_of
 from decentra.cli.output import print_json
 
 if TYPE_CHECKING:
+    from decentra.auth.invite import Invite
     from decentra.doctor.finding import Finding
-    from decentra.invite import Invite
 
 _COLOURS = {"ok": "green", "warn": "yellow", "fail": "red", "unreachable": "red"}
 
@@ -45,7 +45,7 @@ def doctor(
     from decentra.doctor.examine import examine
     from decentra.doctor.finding import as_json as to_json
     from decentra.doctor.finding import exit_code
-    from decentra.processes.running import run_once
+    from decentra.runtime.event_loop import run_once
 
     line = None if invite is None else invite_of(invite)
     findings = run_once(lambda: examine(state_dir_of(line, name, state), line))

@@ -11,13 +11,13 @@ from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
-from decentra.averaging.link import Link
+from decentra.auth.invite import Invite
+from decentra.averaging.channel import PinnedChannel
 from decentra.cli import privacy
 from decentra.config import DataSpec, Manifest
 from decentra.errors import ConfigError, Unreachable
-from decentra.invite import Invite
-from decentra.processes.running import StopRequest
-from decentra.status.reading import fetch_status, watching
+from decentra.monitoring.reader import fetch_status, watching
+from decentra.runtime.event_loop import StopRequest
 
 MAX_WINDOWS = 512  # read in each text, evenly spread
 
@@ -35,7 +35,7 @@ async def watch_status(
     from rich.live import Live
     from rich.text import Text
 
-    from decentra.status.terminal import render
+    from decentra.monitoring.terminal import render
 
     manifest, console = None, Console(markup=False)
     async with watching(invite) as client:
@@ -59,7 +59,7 @@ async def watch_status(
                         await stop.event.wait()
 
 
-def describe_run(invite: Invite, manifest: Manifest, link: Link) -> dict[str, Any]:
+def describe_run(invite: Invite, manifest: Manifest, link: PinnedChannel) -> dict[str, Any]:
     """For a look before joining: sizes in bytes, steps, and the data that leave the machine."""
     from decentra.cli.needs import describe_model, describe_needs
     from decentra.doctor.forecast import needs
@@ -106,7 +106,7 @@ def generate_text(
     """Returns a model's continuation of a prompt, or its answer if it has a chat template.
 
     Args:
-        folder: A model, an adapter, or what `model add-expert` or `pull --whole` wrote.
+        folder: A model, an adapter, or what `model add-expert` or `pull --ensemble` wrote.
         prompt: The text to continue, or the question.
         num_tokens: The most tokens to add.
         temperature: 0 always takes the likeliest token.
@@ -120,18 +120,18 @@ def generate_text(
     import transformers
 
     from decentra.hf.tokenizer import load_tokenizer
+    from decentra.models.ensemble import peer_files
     from decentra.models.generate import generate
-    from decentra.models.whole import peer_files
-    from decentra.workshop.adapters import Model, is_parts
+    from decentra.tools.adapter_routing import Model, is_parts
 
     prompt = prompt.encode(errors="replace").decode()  # arguments may hold bytes that are no UTF-8
     if is_parts(folder):
-        adapters = Model(folder, load_fitting)
-        part = adapters.part_for(prompt)
+        adapter_routing = Model(folder, load_fitting)
+        part = adapter_routing.part_for(prompt)
         print(f"answered by {part or 'the base model'}", file=sys.stderr)
-        tokenizer: Any = adapters.states.tokenizer
+        tokenizer: Any = adapter_routing.states.tokenizer
         prompt_T = _encode_prompt(tokenizer, prompt)
-        model: Any = adapters.using(part)
+        model: Any = adapter_routing.using(part)
     else:
         _check_model(folder)
         tokenizer = load_tokenizer(folder)
@@ -179,10 +179,10 @@ def _encode_prompt(tokenizer: Any, prompt: str) -> Any:
 
 
 def _best_of_ensemble(folder: Path, prompt_T: Any) -> Any:
-    """Returns the model from `pull --whole`, with the weights that predict the prompt best."""
+    """Returns the model from `pull --ensemble`, with the weights that predict the prompt best."""
+    from decentra.models.ensemble import whole_in
     from decentra.models.folder import open_checkpoint
-    from decentra.models.whole import whole_in
-    from decentra.workshop.looking import model_of
+    from decentra.tools.evaluate import model_of
 
     with open_checkpoint(folder) as checkpoint:
         model = model_of(checkpoint.config, checkpoint)
@@ -196,7 +196,7 @@ def _best_of_ensemble(folder: Path, prompt_T: Any) -> Any:
 
 def load_fitting(source: Path | str) -> Any:
     """Returns a model, or an adapter on its base, in the precision that fits this machine."""
-    from decentra.training.loading import load_for_inference
+    from decentra.runs.loading import load_for_inference
 
     return load_for_inference(source)
 
@@ -211,16 +211,16 @@ def evaluate_checkpoint(folder: Path, texts: Sequence[str] = ()) -> dict[str, An
     from decentra.data.domains import embedded_domains
     from decentra.data.tokens import tensor_of
     from decentra.errors import DataError
+    from decentra.models.ensemble import whole_in
     from decentra.models.evaluate import evaluate
     from decentra.models.folder import open_checkpoint
-    from decentra.models.whole import whole_in
-    from decentra.workshop import adapters
-    from decentra.workshop.looking import model_of
-    from decentra.workshop.texts import judged
+    from decentra.tools import adapter_routing
+    from decentra.tools.evaluate import model_of
+    from decentra.tools.texts import judged
 
-    if adapters.is_parts(folder):
+    if adapter_routing.is_parts(folder):
         named = judged(texts or embedded_domains(), DataSpec())
-        return adapters.evaluate(
+        return adapter_routing.evaluate(
             folder,
             {name: text.data.decode(errors="replace") for name, text in named.items()},
             load_fitting,

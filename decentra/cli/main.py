@@ -19,7 +19,7 @@ import warnings
 from itertools import pairwise
 
 from decentra.errors import ConfigError, DecentraError, without_escapes
-from decentra.processes import interrupt
+from decentra.runtime import interrupts
 
 HIDDEN_VARIABLE = "DECENTRA_HIDDEN_ARGUMENTS"
 
@@ -27,7 +27,7 @@ HIDDEN_VARIABLE = "DECENTRA_HIDDEN_ARGUMENTS"
 def main() -> None:
     """Entry point of the process."""
     hide_invites()
-    interrupt.listen()
+    interrupts.listen()
     codecs.register_error("decentra", in_ascii)
     for stream in filter(None, (sys.stdout, sys.stderr)):
         stream.reconfigure(errors="decentra")  # type: ignore[union-attr]
@@ -37,13 +37,13 @@ def main() -> None:
     try:
         code = run()
     except BaseException:
-        if not interrupt.came:
+        if not interrupts.came:
             raise
-        code = interrupt.EXIT_CODE
+        code = interrupts.EXIT_CODE
     # also where a library made another error of it, or none
-    if interrupt.came or code == interrupt.EXIT_CODE:
-        interrupt.end()
-    interrupt.listen_no_more()
+    if interrupts.came or code == interrupts.EXIT_CODE:
+        interrupts.end()
+    interrupts.listen_no_more()
     # the collector would walk all of torch and sympy once more at exit, a second of CPU after the
     # last word
     gc.freeze()

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from decentra.compression.codec import SPARSE
 from decentra.config import Manifest
-from decentra.delta.codec import SPARSE
 from decentra.doctor.finding import gib
 from decentra.doctor.forecast import describe_memory, needs, peer_memory, usual_workload
-from decentra.status.terminal import count, size
+from decentra.monitoring.terminal import count, size
 
 
 def describe_model(manifest: Manifest, base: str | None = None) -> str:

@@ -8,8 +8,8 @@ import json
 import sys
 from typing import Any
 
+from decentra.auth.invite import without_invites
 from decentra.errors import DecentraError, ExitCode, without_escapes
-from decentra.invite import without_invites
 
 
 def print_json(value: dict[str, Any]) -> None:

@@ -18,16 +18,16 @@ import torch
 from decentra.cli.output import print_json
 from decentra.cli.privacy import JOIN_NOTICE
 from decentra.errors import ConfigError, DecentraError, ExitCode, is_raised_by_decentra
-from decentra.processes import interrupt
-from decentra.runs.state import expected_share_size
-from decentra.swarm.beside import MemberProcess, processes, shared_memory
-from decentra.system import shell
-from decentra.training.folder import fetched_model
+from decentra.ipc.sidecar import SidecarProcess, processes, shared_memory
+from decentra.runs.cache import fetched_model
+from decentra.runs.peer_state import expected_share_size
+from decentra.runtime import interrupts
+from decentra.runtime.system import shell
 
 if TYPE_CHECKING:
+    from decentra.auth.invite import Invite
     from decentra.config import Manifest, PeerConfig
-    from decentra.invite import Invite
-    from decentra.swarm.loop import Swarm
+    from decentra.swarm.swarm import Swarm
 
 TELL_S = 10.0
 
@@ -52,21 +52,21 @@ class Forked:
             os.kill(self._pid, signal.SIGKILL)
 
 
-class Stopping:
+class StopHandler:
     """The first Ctrl-C ends the training after a last exchange, the second at once."""
 
     def __init__(self) -> None:
         self.swarm: Any = None  # or the callback that has it
-        self.why = ""
-        for number in interrupt.heard():
+        self.reason = ""
+        for number in interrupts.heard():
             signal.signal(number, self._interrupted)
 
     def _interrupted(self, number: int, _frame: object) -> None:
         # the second time, or before there was anything to exchange
-        if self.why or self.swarm is None:
-            interrupt.end()
-        self.why = interrupt.SIGNALS[signal.Signals(number)]
-        self.swarm.stop(self.why)
+        if self.reason or self.swarm is None:
+            interrupts.end()
+        self.reason = interrupts.SIGNALS[signal.Signals(number)]
+        self.swarm.stop(self.reason)
         print(
             "leaving after this step and a last exchange; Ctrl-C leaves at once",
             file=sys.stderr,
@@ -74,8 +74,8 @@ class Stopping:
         )
 
 
-def fork_member(member: Callable[[Sequence[int]], int]) -> tuple[socket.socket, int, Forked]:
-    """Run ``member``, which gets descriptors of a socket and of memory, in a process of its own;
+def fork_peer(peer: Callable[[Sequence[int]], int]) -> tuple[socket.socket, int, Forked]:
+    """Run ``peer``, which gets descriptors of a socket and of memory, in a process of its own;
     its result is the exit code.
     """
     line, theirs = socket.socketpair()
@@ -88,7 +88,7 @@ def fork_member(member: Callable[[Sequence[int]], int]) -> tuple[socket.socket, 
         line.close()
         os.setsid()  # a terminal's Ctrl-C is not for it
         torch.set_num_threads(1)
-        code = member((theirs.detach(), memory))
+        code = peer((theirs.detach(), memory))
     except SystemExit as end:
         code = int(end.code or 0)
     except (
@@ -118,9 +118,9 @@ def run(
     """Train until the run is over or Ctrl-C. ``check`` raises ConfigError where the options are not
     for this run. ``may_follow``: the user's data may go into a next run. Raises DecentraError.
     """
-    began_s, (socket_, memory, process) = time.monotonic(), fork_member(member)
-    beside = processes[invite, peer.name or "peer"] = MemberProcess(socket_, memory, process)
-    stopping: Stopping | None = None
+    began_s, (socket_, memory, process) = time.monotonic(), fork_peer(member)
+    beside = processes[invite, peer.name or "peer"] = SidecarProcess(socket_, memory, process)
+    stopping: StopHandler | None = None
     try:
         first = beside.hear(float("inf")) or {}
         if "files" not in first:
@@ -135,20 +135,20 @@ def run(
         check(manifest)
         if peer.data:
             print(JOIN_NOTICE, file=sys.stderr, flush=True)
-        stopping = Stopping()
+        stopping = StopHandler()
         recipe = _finetune if manifest.recipe == "finetune" else _pretrain
         swarm, num_steps, losses = recipe(invite, manifest, peer, stopping)
     except DecentraError:
-        if stopping is None or not stopping.why:
+        if stopping is None or not stopping.reason:
             raise
         beside.close(5.0)
-        interrupt.end()  # before it had begun
+        interrupts.end()  # before it had begun
     finally:
         beside.close(5.0)
-    if not swarm.result and not stopping.why:
-        raise _ended(swarm.why, swarm.exit_code)
+    if not swarm.result and not stopping.reason:
+        raise _ended(swarm.reason, swarm.exit_code)
     next_invite_file = swarm.result.get("next_invite_file")
-    if next_invite_file and not stopping.why:
+    if next_invite_file and not stopping.reason:
         if may_follow or not peer.data:
             _join_instead(invite, next_invite_file)
         print(
@@ -164,14 +164,14 @@ def run(
             f"the shared model's loss on text that you did not train on: {losses_said}",
             file=sys.stderr,
         )
-    why, seconds = (
-        stopping.why or swarm.why or "all its steps are done",
+    reason, seconds = (
+        stopping.reason or swarm.reason or "all its steps are done",
         round(time.monotonic() - began_s, 1),
     )
     if as_json:
         found = {
             "ok": True,
-            "why": why,
+            "reason": reason,
             "num_steps": num_steps,
             "losses": losses,
             "seconds": seconds,
@@ -179,20 +179,20 @@ def run(
         print_json(swarm.result | found | measured | swarm.metrics())
     else:
         print(
-            f"left after {num_steps} steps in {seconds:.0f} s: {why}. 'decentra pull INVITE my-model' gets the model",
+            f"left after {num_steps} steps in {seconds:.0f} s: {reason}. 'decentra pull INVITE my-model' gets the model",
             file=sys.stderr,
         )
 
 
 def _join_instead(invite: str, next_invite_file: str) -> NoReturn:
     """Replaces this process by the same command for another run."""
-    print("the run goes on as another one; this member follows", file=sys.stderr, flush=True)
+    print("the run goes on as another one; this peer follows", file=sys.stderr, flush=True)
     words = [next_invite_file if word == invite else word for word in sys.argv[1:]]
     os.execv(sys.executable, [sys.executable, "-P", "-m", "decentra.cli.main", *words])
 
 
-def _ended(why: str, exit_code: int) -> DecentraError:
-    error = DecentraError(why)
+def _ended(reason: str, exit_code: int) -> DecentraError:
+    error = DecentraError(reason)
     error.exit_code = ExitCode(exit_code)
     return error
 
@@ -208,19 +208,19 @@ def _own_options(invite: str) -> list[str]:
 
 
 def _of_swarm(figures: Mapping[str, float]) -> str:
-    """The member's part in the run, for people; empty until it is known."""
+    """The peer's part in the run, for people; empty until it is known."""
     if "swarm/rounds" not in figures:
         return ""
-    from decentra.status.terminal import size
+    from decentra.monitoring.terminal import size
 
-    return f"; merges {figures['swarm/rounds']:.0f}, members {figures['swarm/members']:.0f}, {size(figures['swarm/sent_bytes'])} sent"
+    return f"; merges {figures['swarm/rounds']:.0f}, peers {figures['swarm/peers']:.0f}, {size(figures['swarm/sent_bytes'])} sent"
 
 
 def _pretrain(
-    invite: str, manifest: Manifest, peer: PeerConfig, stopping: Stopping
+    invite: str, manifest: Manifest, peer: PeerConfig, stopping: StopHandler
 ) -> tuple[Swarm, int, list[float]]:
-    from decentra.swarm.loop import Swarm
-    from decentra.training.pretrain import train
+    from decentra.recipes.pretrain import train
+    from decentra.swarm.swarm import Swarm
 
     losses, said_s = [(0, 0.0)], [0.0]
 
@@ -231,7 +231,7 @@ def _pretrain(
             optimizer,
             name=peer.name or "peer",
             wait_for_others=peer.max_steps is None,
-            min_members=peer.min_members or 1,
+            min_peers=peer.min_peers or 1,
             options=_own_options(invite),
         )
         stopping.swarm = swarm
@@ -254,7 +254,7 @@ def _pretrain(
 
 def _ask_about_tokenizer(invite: str) -> bool:
     """Returns whether the user accepts a tokenizer that is not the Hub's. It needs a terminal."""
-    from decentra.training.run import fetch_run
+    from decentra.recipes.finetuning_run import fetch_run
 
     if not (sys.stdin and sys.stdin.isatty() and sys.stderr.isatty()):
         return False
@@ -266,15 +266,15 @@ def _ask_about_tokenizer(invite: str) -> bool:
 
 
 def _finetune(
-    invite: str, manifest: Manifest, peer: PeerConfig, stopping: Stopping
+    invite: str, manifest: Manifest, peer: PeerConfig, stopping: StopHandler
 ) -> tuple[Swarm, int, list[float]]:
     import datasets
     from transformers.utils import logging
 
-    from decentra.training.callback import SwarmCallback
-    from decentra.training.finetune import train
+    from decentra.recipes.finetune import train
+    from decentra.swarm.callback import SwarmCallback
 
-    class Member(SwarmCallback):
+    class Peer(SwarmCallback):
         said_s = 0.0
 
         def on_step_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
@@ -302,10 +302,10 @@ def _finetune(
     if peer.device.startswith("cuda:"):
         os.environ["CUDA_VISIBLE_DEVICES"] = peer.device.removeprefix("cuda:")
     trust_tokenizer = peer.trust_tokenizer or _ask_about_tokenizer(invite)
-    member = stopping.swarm = Member(
+    member = stopping.swarm = Peer(
         invite,
         name=peer.name or "peer",
-        min_members=peer.min_members or 1,
+        min_peers=peer.min_peers or 1,
         options=_own_options(invite),
     )
     try:

@@ -1,4 +1,4 @@
-"""General questions, which no owner teaches. ``workshop.adapters`` leaves ones like these to the
+"""General questions, which no owner teaches. ``tools.adapter_routing`` leaves ones like these to the
 base model.
 """
 

@@ -82,7 +82,7 @@ def read_rows(given: Sequence[str | Path]) -> Dataset:
         source.skipped.extend(where for where, _, _ in found.pop(("text",)))
     if len(found) > 1:
         told = "; ".join(f"{known[0][0]} has {' and '.join(form)}" for form, known in found.items())
-        raise DataError(f"all data of a member has to be of one kind, but {told}")
+        raise DataError(f"all data of a peer has to be of one kind, but {told}")
     if len(source.skipped) > num_skipped:
         print(
             f"not used, since it has nothing that TRL learns from: {', '.join(source.skipped[num_skipped:][:5])}",
@@ -154,14 +154,14 @@ def _dataset(form: tuple[str, ...], parts: list[Known], is_chat: bool) -> Any:
         )
     except DatasetGenerationError as error:
         raise DataError(str(error.__cause__ or error)) from None
-    if left_out := Counter(why for why in rows[_LEFT_OUT] if why):
-        whys = ", ".join(f"{why}: {num}" for why, num in left_out.items())
+    if left_out := Counter(reason for reason in rows[_LEFT_OUT] if reason):
+        whys = ", ".join(f"{reason}: {num}" for reason, num in left_out.items())
         print(
             f"{left_out.total()} of {len(rows)} rows are left out ({whys})",
             file=sys.stderr,
             flush=True,
         )
-        rows = rows.filter(lambda why: why is None, input_columns=_LEFT_OUT)
+        rows = rows.filter(lambda reason: reason is None, input_columns=_LEFT_OUT)
     return rows.remove_columns(
         [
             _LEFT_OUT,
@@ -176,8 +176,8 @@ def _rows(parts: list[Known], form: tuple[str, ...], is_chat: bool) -> Iterator[
             row = dict.fromkeys((*form, *_EXTRA, _LEFT_OUT))
             try:
                 yield row | _row(raw, form, is_chat)
-            except _Unusable as why:
-                yield row | {_LEFT_OUT: str(why)}
+            except _Unusable as reason:
+                yield row | {_LEFT_OUT: str(reason)}
             except (TypeError, ValueError, LookupError, AttributeError):
                 yield row | {_LEFT_OUT: "damaged"}
 

@@ -7,10 +7,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from decentra.auth.invite import Invite
 from decentra.doctor import machine, network
 from decentra.doctor.finding import Finding, Level, failure
 from decentra.errors import DecentraError
-from decentra.invite import Invite
 
 if TYPE_CHECKING:
     from decentra.config import Manifest
@@ -20,7 +20,7 @@ HOST_PORTS = (7410, 7411)  # 'decentra host' listens there: bootstrap node, aver
 
 async def examine(state_dir: Path, invite: Invite | None) -> list[Finding]:
     """Every finding, in order. Without an invite the machine is judged as a host, with one as a
-    member of that run.
+    peer of that run.
 
     Takes a few seconds, at most about two minutes.
     """

@@ -8,14 +8,14 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Literal
 
+from decentra.compression.codec import CODECS, SPARSE
+from decentra.compression.packet import max_packet_bytes
 from decentra.config import CodecSpec, Manifest, ModelSize, bytes_per_s
-from decentra.delta.codec import CODECS, SPARSE
-from decentra.delta.packet import max_packet_bytes
-from decentra.delta.reduce import DENSE, codec_of_deltas
 from decentra.doctor.finding import gib
 from decentra.errors import ConfigError
+from decentra.fragments.layout import LARGE_ELEMENTS, Fragment, Layout
 from decentra.ids import experts_of
-from decentra.modular.layout import LARGE_ELEMENTS, Fragment, Layout
+from decentra.outer.step import DENSE_CODEC, codec_of_deltas
 
 FLOAT_BYTES = 4
 BYTES_PER_WEIGHT = {32: 4.0, 16: 2.0, 8: 1.01, 4: 0.5625}  # with their scales
@@ -334,7 +334,9 @@ def for_home_lines(manifest: Manifest, layout: Layout) -> Manifest:
     up_bytes_per_s = bytes_per_s(rounds.up)
     every_s = round(up_bytes_per_round(manifest) / (up_bytes_per_s / 2), 1)
     # The last deltas leave nothing out, so they are larger.
-    last = with_log_sizes(manifest.model_copy(update={"codec": CodecSpec(name=DENSE)}), layout)
+    last = with_log_sizes(
+        manifest.model_copy(update={"codec": CodecSpec(name=DENSE_CODEC)}), layout
+    )
     longest_s = max(every_s, round(up_bytes_per_round(last) / up_bytes_per_s, 1))
     times = {
         "every_s": every_s,

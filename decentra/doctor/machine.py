@@ -19,8 +19,8 @@ import psutil
 from decentra.config import Manifest
 from decentra.doctor.finding import Finding, Level, failure, gib
 from decentra.errors import ConfigError, DecentraError, PortTaken
-from decentra.files import check_free_disk
-from decentra.system import shell
+from decentra.runtime.system import shell
+from decentra.storage.files import check_free_disk
 
 CGROUPS = Path("/sys/fs/cgroup")
 GROUPS = Path("/proc/self/cgroup")

@@ -14,10 +14,10 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from decentra.auth.invite import Invite
 from decentra.doctor.finding import Finding, Level, failure
 from decentra.doctor.machine import without_p2p
 from decentra.errors import ConfigError, DecentraError, Refused, Unreachable
-from decentra.invite import Invite
 
 if TYPE_CHECKING:
     from decentra.config import Manifest
@@ -43,8 +43,8 @@ async def probe_node(findings: list[Finding]) -> AsyncIterator[GossipNode | None
     with tempfile.TemporaryDirectory(prefix="decentra-doctor-") as folder:
         node = None
         try:
+            from decentra.auth.keys import load_or_create_key
             from decentra.gossip.node import GossipNode
-            from decentra.identity import load_or_create_key
 
             key_file = Path(folder) / "probe.key"
             load_or_create_key(key_file)
@@ -148,8 +148,8 @@ async def ask_service(
 
     ``wall_s``: Unix time to measure this machine's clock by; its own by default.
     """
+    from decentra.auth.credentials import TrustChain
     from decentra.averaging.client import AveragingClient
-    from decentra.wire.trust import TrustChain
 
     trust = TrustChain(invite.run_id, invite.run_public)
     now_s = time.time() if wall_s is None else wall_s

@@ -1,4 +1,4 @@
-"""The hivemind adapter: p2p node, signed DHT records, streams between members. The only place that
+"""The hivemind adapter: p2p node, signed DHT records, streams between peers. The only place that
 imports hivemind.
 
 Its package is entered without running its ``__init__``, which loads an averager, an optimizer and

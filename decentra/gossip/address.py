@@ -13,9 +13,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from decentra.errors import ConfigError, PortTaken
-from decentra.hosts import host_name, multiaddress
-from decentra.identity import is_peer_id
-from decentra.ids import PeerId
+from decentra.ids import PeerId, is_peer_id
+from decentra.transport.hostnames import host_name, multiaddress
 
 MAX_ADDRESS_CHARS = 300
 MAX_ADDRESSES = 16  # for one peer; more is an attempt to make us dial around

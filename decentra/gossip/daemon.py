@@ -30,15 +30,15 @@ from hivemind.p2p.p2p_daemon_bindings.utils import read_pbmsg_safe, write_pbmsg
 from hivemind.proto import p2pd_pb2
 from hivemind.utils.multiaddr import Multiaddr
 
+from decentra.auth.keys import load_key
 from decentra.errors import ConfigError, IntegrityError, PortTaken, Unreachable
 from decentra.gossip.address import Address, claim_ports, dialable, parse_multiaddr
 from decentra.gossip.guard import install_guard
-from decentra.hosts import LOOPBACK, multiaddress
-from decentra.identity import load_key
 from decentra.ids import PeerId
-from decentra.system import raise_file_limit
-from decentra.wire.budget import Budget, holder_of_address
-from decentra.wire.listener import Connection, Listener, bind
+from decentra.runtime.system import raise_file_limit
+from decentra.transport.budget import Budget, holder_of_address
+from decentra.transport.hostnames import LOOPBACK, multiaddress
+from decentra.transport.listener import Connection, Listener, bind
 
 STARTUP_S = 60.0
 CONTROL_S = 10.0

@@ -22,7 +22,7 @@ from hivemind.proto import dht_pb2
 from decentra.errors import Refused
 from decentra.gossip.guard import CLOCK_SLACK_S, MAX_TTL_S
 from decentra.ids import PeerId
-from decentra.wire.budget import Budget
+from decentra.transport.budget import Budget
 
 MAX_RECORDS = 2048  # with `guard.MAX_RECORD_BYTES` each, 4 MB in all
 MAX_RECORDS_PER_ADDRESS = 32  # too few to fill a key

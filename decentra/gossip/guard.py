@@ -86,7 +86,7 @@ def _guard_storage() -> None:
             ]
             num_bytes = sum(others) + len(subkey) + len(value)
             if len(others) >= MAX_SUBKEYS or num_bytes > MAX_STORED_BYTES:
-                # those who are in stay in: a flood of strangers must not push members out
+                # those who are in stay in: a flood of strangers must not push peers out
                 return False
         return bool(store_subkey(self, key, subkey, value, expiration_time))
 

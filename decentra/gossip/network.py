@@ -1,4 +1,4 @@
-"""Byte streams to other members over libp2p. A stream that was used is used again: opening one
+"""Byte streams to other peers over libp2p. A stream that was used is used again: opening one
 costs two daemons and a handshake. Sends nothing itself.
 """
 
@@ -12,7 +12,7 @@ from decentra.gossip.node import GossipNode
 from decentra.ids import PeerId, RunId
 
 CONNECT_S = 5.0
-KEPT_S, NUM_KEPT = 60.0, 4  # streams to a member that wait for their next use
+KEPT_S, NUM_KEPT = 60.0, 4  # streams to a peer that wait for their next use
 
 
 class GossipNetwork:

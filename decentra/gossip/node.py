@@ -19,14 +19,14 @@ from hivemind.p2p import PeerID
 from hivemind.p2p.p2p_daemon_bindings.control import P2PDaemonError
 from hivemind.proto import dht_pb2
 
+from decentra.auth.keys import load_or_create_key
 from decentra.errors import ConfigError, DecentraError, Unreachable
 from decentra.gossip.address import dialable, parse_multiaddr
 from decentra.gossip.daemon import Daemon, Stream, StreamHandler
 from decentra.gossip.dht import DHTProtocol, node_id_of
 from decentra.gossip.guard import RecordValidator
-from decentra.identity import load_or_create_key
 from decentra.ids import PeerId
-from decentra.system import Events, backoff
+from decentra.runtime.system import Events, backoff
 
 MAX_CLOCK_SKEW_S = 3.0  # more, and other DHT nodes refuse us
 FEW_PEERS = 2
@@ -262,7 +262,7 @@ class GossipNode:
                         "stream-failed",
                         protocol=protocol,
                         peer=remote,
-                        why=f"{type(error).__name__}: {error}",
+                        reason=f"{type(error).__name__}: {error}",
                     )
             finally:
                 self._handling.discard(task)
@@ -287,18 +287,22 @@ class GossipNode:
             ) as error:  # task boundary: a node that no longer looks after itself is lost silently
                 self.events.emit(
                     "p2p-waiting",
-                    why=f"{type(error).__name__}: {error}; trying again in {self._timing.retry_s:.0f} s",
+                    reason=f"{type(error).__name__}: {error}; trying again in {self._timing.retry_s:.0f} s",
                 )
                 await asyncio.sleep(_jittered(self._timing.retry_s))
 
     async def _watch_daemon(self) -> None:
         was_shielded = self._is_shielded
-        why = "p2pd is not running" if self._daemon is None else await self._failure(self._daemon)
+        reason = (
+            "p2pd is not running" if self._daemon is None else await self._failure(self._daemon)
+        )
         if self._is_shielded and not was_shielded:
-            self.events.emit("p2p-crowded", why=f"{why}; it restarts with a limit for strangers")
+            self.events.emit(
+                "p2p-crowded", reason=f"{reason}; it restarts with a limit for strangers"
+            )
         else:
             event = "p2p-renewed" if self._is_stale else "p2p-died"
-            self.events.emit(event, why=f"{why}; it is started again")
+            self.events.emit(event, reason=f"{reason}; it is started again")
         started, pauses, self.is_attached = (
             time.monotonic(),
             backoff(self._timing.retry_s, self._timing.retry_max_s),
@@ -314,13 +318,13 @@ class GossipNode:
                 wait_s = next(pauses)
                 self.events.emit(
                     "p2p-waiting",
-                    why=f"p2pd did not come back: {error}; trying again in {wait_s:.0f} s",
+                    reason=f"p2pd did not come back: {error}; trying again in {wait_s:.0f} s",
                 )
                 await asyncio.sleep(wait_s)
         self._is_stale = False
         self.events.emit(
             "p2p-restarted",
-            why="same identity, same addresses",
+            reason="same identity, same addresses",
             restart_s=round(time.monotonic() - started, 2),
         )
 
@@ -356,9 +360,9 @@ class GossipNode:
         while True:
             await asyncio.sleep(self._timing.load_s)
             daemon.forget_cancelled_calls()
-            why = daemon.overload()
-            if why:
-                return why
+            reason = daemon.overload()
+            if reason:
+                return reason
 
     # ------------------------------------------------------------ staying attached
 
@@ -368,7 +372,7 @@ class GossipNode:
         """
         timing = self._timing
         pauses, reached_at = backoff(timing.retry_s, timing.retry_max_s), time.monotonic()
-        while self._daemon is not None:  # else its watcher attaches the next one
+        while self._daemon is not None:  # else its observer attaches the next one
             if self.is_attached:
                 pauses, reached_at = backoff(timing.retry_s, timing.retry_max_s), time.monotonic()
                 pause_s = (
@@ -384,7 +388,7 @@ class GossipNode:
                     )
                     self.events.emit(
                         "bootstrap-waiting",
-                        why=f"bootstrap {names} does not answer, trying again in {pause_s:.0f} s",
+                        reason=f"bootstrap {names} does not answer, trying again in {pause_s:.0f} s",
                     )
                 if time.monotonic() > reached_at + timing.renew_s and not await self.daemon.peers():
                     self._is_stale, reached_at = True, time.monotonic()
@@ -421,7 +425,7 @@ class GossipNode:
         if self.is_attached and not was_attached:
             self.events.emit(
                 "bootstrap-attached",
-                why=f"{sum(are_here)} of {len(targets)} known peers answer",
+                reason=f"{sum(are_here)} of {len(targets)} known peers answer",
                 num_peers=sum(are_here),
             )
         return self.is_attached
@@ -434,7 +438,9 @@ class GossipNode:
             async with asyncio.timeout(2 * self._timing.connect_s):
                 await self.dht.find_nearest_nodes([self.dht.node_id])
         except Exception as error:  # hivemind's calls raise whatever the other side's handler raised; the next look is in some seconds
-            self.events.emit("lookup-failed", key="own id", why=f"{type(error).__name__}: {error}")
+            self.events.emit(
+                "lookup-failed", key="own id", reason=f"{type(error).__name__}: {error}"
+            )
 
     async def _greet(
         self, daemon: Daemon, dht: Any, peer: PeerId, addresses: Sequence[str]
@@ -457,8 +463,8 @@ class GossipNode:
             else 0.0
         )
         if skew_s > MAX_CLOCK_SKEW_S:
-            why = f"this machine's clock and that of {peer} differ by {skew_s:.0f} s, at most {MAX_CLOCK_SKEW_S:.0f} s work; set the clock"
-            self.events.emit("clock-skew", peer=peer, skew_s=skew_s, why=why)
+            reason = f"this machine's clock and that of {peer} differ by {skew_s:.0f} s, at most {MAX_CLOCK_SKEW_S:.0f} s work; set the clock"
+            self.events.emit("clock-skew", peer=peer, skew_s=skew_s, reason=reason)
         if answer.peer.node_id:  # a peer that only dials out keeps no routes for others
             await dht.protocol.update_routing_table(
                 DHTID.from_bytes(answer.peer.node_id), remote, responded=True

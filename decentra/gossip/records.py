@@ -1,4 +1,4 @@
-"""Short texts in the DHT, by which members find an averaging service that has moved. Each publisher
+"""Short texts in the DHT, by which peers find an averaging service that has moved. Each publisher
 has one for a run, and only it can replace that.
 
 They are hints and prove nothing: a service has to show the run's certificate, wherever its address

@@ -53,7 +53,7 @@ def read_json(path: Path) -> dict[str, Any]:
     return value
 
 
-class Weights:
+class TensorFiles:
     """The tensors of a folder by name, read when asked for. Close it, or use it in a ``with``."""
 
     def __init__(self, folder: Path) -> None:
@@ -81,7 +81,7 @@ class Weights:
                 raise ConfigError(f"{folder}: its safetensors files hold no tensor")
             self._stack = stack.pop_all()
 
-    def __enter__(self) -> Weights:
+    def __enter__(self) -> TensorFiles:
         return self
 
     def __exit__(self, *_: object) -> None:

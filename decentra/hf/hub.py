@@ -13,9 +13,9 @@ from pathlib import Path
 
 from decentra.config import is_pinned_hub_name
 from decentra.errors import ConfigError, DecentraError, IntegrityError
-from decentra.files import check_free_disk
 from decentra.hf import gate
 from decentra.hf.files import CONFIG, INDEX, ONE
+from decentra.storage.files import check_free_disk
 
 MAX_COMPANIONS = 64
 LISTING_TIMEOUT_S = 60.0

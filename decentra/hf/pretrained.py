@@ -19,11 +19,11 @@ import torch
 from torch import Tensor
 
 from decentra.errors import ConfigError, IntegrityError
+from decentra.fragments.layout import plain_name
 from decentra.hf import gate
-from decentra.hf.files import CONFIG, INDEX, ONE, Weights, read_json
+from decentra.hf.files import CONFIG, INDEX, ONE, TensorFiles, read_json
 from decentra.hf.hub import config_folder, weights_folder
 from decentra.hf.limits import try_limited
-from decentra.modular.layout import plain_name
 
 MAX_LAYERS = 2048
 BUILD_CPU_S = 60
@@ -90,9 +90,9 @@ def _opened(path: Path, hub: str | None) -> Any:
             else HfFileSystem().open(f"{hub}/{path.name}", "rb", cache_type="none")
         )
     except Exception as error:  # as above
-        why = "" if isinstance(error, FileNotFoundError) else f" ({str(error).strip()[:200]})"
+        reason = "" if isinstance(error, FileNotFoundError) else f" ({str(error).strip()[:200]})"
         raise ConfigError(
-            f"{hub or path.parent} has no weights in safetensors{why}; convert them, since other formats can hold code"
+            f"{hub or path.parent} has no weights in safetensors{reason}; convert them, since other formats can hold code"
         ) from None
 
 
@@ -120,7 +120,7 @@ def check_generates(config: Any) -> None:
     from transformers.models.auto.modeling_auto import MODEL_FOR_MASKED_LM_MAPPING_NAMES
 
     kind, name = class_of(config), (config.architectures or [config.model_type])[0]
-    why = (
+    reason = (
         "reads one text with an encoder and writes another"
         if getattr(config, "is_encoder_decoder", False)
         else ""
@@ -128,11 +128,11 @@ def check_generates(config: Any) -> None:
     is_encoder = config.model_type in MODEL_FOR_MASKED_LM_MAPPING_NAMES and not getattr(
         config, "is_decoder", False
     )
-    if not why and (is_encoder or (hasattr(kind, "can_generate") and not kind.can_generate())):
-        why = "classifies text, or fills gaps in it"
-    if why:
+    if not reason and (is_encoder or (hasattr(kind, "can_generate") and not kind.can_generate())):
+        reason = "classifies text, or fills gaps in it"
+    if reason:
         raise ConfigError(
-            f"{name} {why}; 'init --model' fine-tunes causal models, which continue a text. Train others in a script of your own,"
+            f"{name} {reason}; 'init --model' fine-tunes causal models, which continue a text. Train others in a script of your own,"
             " with decentra.Swarm"
         )
 
@@ -262,7 +262,7 @@ def _count_parameters(model: Any) -> int:
     return sum(parameter.numel() for parameter in model.parameters())
 
 
-def check_fits_weights(skeleton: Any, weights: Weights) -> None:
+def check_fits_weights(skeleton: Any, weights: TensorFiles) -> None:
     """Raises IntegrityError for a model far larger than its files: building it would fill memory."""
     num_bytes = sum((weights.folder / name).stat().st_size for name in weights.files)
     num_parameters = _count_parameters(skeleton)
@@ -325,7 +325,7 @@ def load_model(source: Path | str, **arguments: Any) -> Any:
     config = config_of(source)
     skeleton = without_values(config)
     folder = weights_folder_for(source, skeleton)
-    with Weights(folder) as weights:
+    with TensorFiles(folder) as weights:
         shards = [folder / name for name in weights.files]
     check_fits_weights(skeleton, weights)
     names = [name for name in (CONFIG, INDEX, gate.GENERATION_CONFIG) if (folder / name).is_file()]
@@ -426,10 +426,10 @@ def adapter_view(folder: Path, config: Any) -> Iterator[str]:
 
 
 def with_adapter(model: Any, config: Any) -> Any:
-    """The model with a LoRA adapter of which B learns; A is the same random matrix at all members
+    """The model with a LoRA adapter of which B learns; A is the same random matrix at all peers
     and stays (FFA-LoRA, arXiv 2403.12313).
 
-    So the mean of two adapters is the mean of what they change, and members send half as much.
+    So the mean of two adapters is the mean of what they change, and peers send half as much.
     """
     from peft import get_peft_model
 

@@ -1,4 +1,4 @@
-"""The result of a run whose members brought their model: the configuration files as they were, and
+"""The result of a run whose peers brought their model: the configuration files as they were, and
 the tensors under the names that the model itself has.
 
 No model is built for it, so an architecture that no library knows comes out like any other.
@@ -25,7 +25,7 @@ from decentra.config import ADAPTER
 from decentra.data.files import is_hub_name
 from decentra.errors import ConfigError, IntegrityError
 from decentra.hf import gate
-from decentra.hf.files import CONFIG, INDEX, Weights, write_weights
+from decentra.hf.files import CONFIG, INDEX, TensorFiles, write_weights
 from decentra.hf.gate import ADAPTER_WEIGHTS, NAMES
 from decentra.hf.pretrained import adapter_json, adapter_view, drawn, load_model, loader_settings
 
@@ -134,7 +134,7 @@ def write_result(
     """Write a run's model into an empty folder; returns the name of the base model that an adapter
     needs, empty where it is not known.
 
-    ``files``: of the run. ``state``: what members trained, by names of the run. ``frozen``: the
+    ``storage.files``: of the run. ``state``: what peers trained, by names of the run. ``frozen``: the
     file of that name. ``base``: folder, or NAME@COMMIT on the Hub, of the model that an adapter
     belongs to, where the run has it.
     """
@@ -217,7 +217,7 @@ def copy_model(source: Path, target: Path) -> None:
     gate.write(target, gate.read_companions(source))
     if (source / INDEX).is_file():
         gate.write(target, {INDEX: gate.read(source, INDEX)})
-    with Weights(source) as weights:
+    with TensorFiles(source) as weights:
         names = weights.files
     for name in names:
         try:
@@ -240,7 +240,7 @@ def _card(config: Mapping[str, Any]) -> str:
         library = "peft"
         code = f"from peft import {kind}\n\nmodel = {kind}.from_pretrained({arguments})"
     elif kind:
-        # or a class of the members' own
+        # or a class of the peers' own
         imported = f"from transformers import {kind}\n\n" if hasattr(transformers, kind) else ""
         library, code = "transformers", f"{imported}model = {kind}.from_pretrained(FOLDER)"
     else:

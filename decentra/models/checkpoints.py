@@ -30,7 +30,7 @@ from transformers.core_model_loading import (
 )
 
 from decentra.errors import IntegrityError
-from decentra.hf.files import Weights, write_weights
+from decentra.hf.files import TensorFiles, write_weights
 from decentra.hf.pretrained import check_fits_weights, config_of, without_values
 from decentra.models.experts import FusedTensor, fused_tensors
 
@@ -78,7 +78,7 @@ class ModelFiles:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.weights = Weights(folder)
+        self.weights = TensorFiles(folder)
         self.config = config_of(folder)
         self._skeleton = without_values(self.config)
         self._sources = _find_sources(self._skeleton, self.weights)
@@ -230,7 +230,7 @@ class _Source:
         return isinstance(self.converter.operations[0], MergeModulelist) and counts == {num_experts}
 
     def convert(
-        self, skeleton: Any, weights: Weights, experts: slice = slice(None)
+        self, skeleton: Any, weights: TensorFiles, experts: slice = slice(None)
     ) -> dict[str, Tensor]:
         converter = deepcopy(self.converter)
         for pattern, names in self.names_by_pattern.items():

@@ -28,7 +28,7 @@ from decentra.data.tokens import (
 from decentra.errors import ConfigError, IntegrityError
 from decentra.hf import gate
 from decentra.hf.companions import complete
-from decentra.hf.files import CONFIG, Weights, read_json, sha256_of
+from decentra.hf.files import CONFIG, TensorFiles, read_json, sha256_of
 from decentra.hf.pretrained import check_generates, config_of, without_values
 from decentra.hf.tokenizer import load_tokenizer as load_hf_tokenizer
 from decentra.hf.tokenizer import try_tokenizer_file
@@ -42,7 +42,7 @@ OLDER_TOKENIZERS = ("tokenizer.model", "vocab.json", "vocab.txt")
 TUNING_LR = 2e-5
 
 
-class Checkpoint(ModelFiles):
+class ModelFolder(ModelFiles):
     """An opened folder, see `open_checkpoint`. Calling it with a name reads that tensor.
 
     Attributes:
@@ -108,7 +108,7 @@ class Checkpoint(ModelFiles):
         return files
 
 
-def open_checkpoint(folder: Path) -> Checkpoint:
+def open_checkpoint(folder: Path) -> ModelFolder:
     """Opens the folder of a causal language model. Use the result in a `with` block.
 
     Raises:
@@ -120,7 +120,7 @@ def open_checkpoint(folder: Path) -> Checkpoint:
             f"{folder} is no folder; give the folder of a Hugging Face model, "
             "such as one that 'decentra pull' wrote"
         )
-    return Checkpoint(folder)
+    return ModelFolder(folder)
 
 
 def continues_pretraining(folder: str | Path) -> bool:
@@ -160,7 +160,7 @@ def verify(folder: Path) -> dict[str, str]:
                 f"{folder / name} has sha256 {digest[:12]}, {CARD} says {expected[:12]}: "
                 "it was changed or damaged; pull the model again"
             )
-    with Weights(folder) as weights:
+    with TensorFiles(folder) as weights:
         unnamed = sorted(weights.files - hashes.keys())
     if unnamed:
         raise IntegrityError(

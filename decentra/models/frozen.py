@@ -14,7 +14,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from decentra.mapped import mapped_zeros
+from decentra.storage.mapped import mapped_zeros
 
 NF4_BLOCK_SIZE = 64  # values that share one scale
 INT8_MAX = 127

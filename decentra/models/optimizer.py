@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from decentra.config import TrainSpec
-from decentra.delta.merge import is_hidden, orthogonalised
+from decentra.outer.aggregation import is_hidden, orthogonalised
 
 # These three were chosen in trials: tests/bench/LOG.md, 22 December 2026.
 PERIOD_STEPS = 4

@@ -17,13 +17,13 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from decentra.config import TrainSpec
-from decentra.delta.merge import is_hidden, is_router
 from decentra.errors import ConfigError
 from decentra.hf.pretrained import check_generates, config_from_bytes, without_values
 from decentra.models.building import CPU, EXACT, build_empty, write_tensor
 from decentra.models.checkpoints import tensor_shapes
 from decentra.models.frozen import Storage
-from decentra.modular.parts import seeded
+from decentra.models.parts import seeded
+from decentra.outer.aggregation import is_hidden, is_router
 
 # A Qwen3-MoE of 1.45 M parameters that reads bytes.
 DEFAULT_CONFIG: Mapping[str, Any] = {

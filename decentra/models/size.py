@@ -8,7 +8,7 @@ from typing import Any
 from torch import nn
 
 from decentra.config import ModelSize
-from decentra.ids import TRUNK, ModuleId, expert_module
+from decentra.ids import DENSE, ModuleId, expert_module
 from decentra.models.experts import fused_modules, projection_names
 
 # The names that configurations have for the number of experts of a token.
@@ -76,5 +76,5 @@ def modules_of(skeleton: Any, names: Iterable[str]) -> dict[str, ModuleId]:
     modules = {}
     for name in names:
         path = name.rpartition(".")[0].removesuffix(".lora")
-        modules[name] = expert_paths.get(path, TRUNK)
+        modules[name] = expert_paths.get(path, DENSE)
     return modules

@@ -1,6 +1,6 @@
 """How long the next update of a fragment may be, and how many tokens a delta may claim.
 
-No I/O, no clock, no randomness. `delta.clipping` compares trainers with each other. These limits
+No I/O, no clock, no randomness. `outer.clipping` compares trainers with each other. These limits
 compare with the past, so they also hold for a peer that is alone in a round, and for a reducer.
 
 The service writes the limit on the next update into the log. The reducer shortens its update to
@@ -15,8 +15,8 @@ from collections.abc import Sequence
 from statistics import median_low
 
 from decentra.config import Manifest
-from decentra.magnitude import MAX_RMS, Magnitude
-from decentra.protocol.log import Standing
+from decentra.fragments.magnitude import MAX_RMS, Magnitude
+from decentra.protocol.log import FragmentState
 
 HEADROOM = 4.0  # a limit over the moving mean of the updates
 NUM_AVERAGED = 8  # updates; with HEADROOM, a limit grows by at most 3/8 in a round
@@ -40,15 +40,18 @@ def first_limit(manifest: Manifest) -> Magnitude | None:
     return _rounded(HEADROOM * rate * math.sqrt(num_steps), 2 * HEADROOM * rate * num_steps)
 
 
-def limit_of(manifest: Manifest, standing: Standing) -> Magnitude | None:
+def limit_of(manifest: Manifest, fragment_state: FragmentState) -> Magnitude | None:
     """Returns the limit on the update that starts from these weights; None if there is none."""
     if manifest.outer.merge == "mean":
         return None
-    return standing.limit or first_limit(manifest)
+    return fragment_state.limit or first_limit(manifest)
 
 
 def next_limit(
-    manifest: Manifest, standing: Standing, update: Magnitude, others: Sequence[Magnitude] = ()
+    manifest: Manifest,
+    fragment_state: FragmentState,
+    update: Magnitude,
+    others: Sequence[Magnitude] = (),
 ) -> Magnitude | None:
     """Returns the limit on the update after this one.
 
@@ -59,7 +62,7 @@ def next_limit(
         others: For experts with too few trainers to outvote one, the limits of other peers'
             experts. Without them such a trainer could raise its own limit round by round.
     """
-    limit = limit_of(manifest, standing)
+    limit = limit_of(manifest, fragment_state)
     if manifest.outer.merge == "mean" or not update.rms:
         return limit
     rms = HEADROOM * update.rms
@@ -83,7 +86,7 @@ def _rounded(rms: float, peak: float) -> Magnitude:
     return Magnitude(*digits)
 
 
-def max_tokens(manifest: Manifest, standing: Standing) -> int:
+def max_tokens(manifest: Manifest, fragment_state: FragmentState) -> int:
     """Returns the most tokens that one delta of this fragment adds to the log.
 
     A claim beyond it counts as this many, so it cannot end a run that has `stop.tokens`.
@@ -91,5 +94,5 @@ def max_tokens(manifest: Manifest, standing: Standing) -> int:
     free_tokens = FREE_TOKENS
     if manifest.stop.tokens is not None:
         free_tokens = min(free_tokens, math.ceil(FREE_SHARE_OF_RUN * manifest.stop.tokens))
-    usual_tokens = standing.num_tokens // max(1, standing.num_moves)
+    usual_tokens = fragment_state.num_tokens // max(1, fragment_state.num_updates)
     return max(free_tokens, int(HEADROOM * usual_tokens))

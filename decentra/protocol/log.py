@@ -12,12 +12,13 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from enum import Enum
 from itertools import zip_longest
-from typing import get_args
+from typing import ClassVar, get_args
 
 from decentra.errors import IntegrityError
+from decentra.fragments.magnitude import Magnitude
 from decentra.ids import (
+    DENSE,
     STATISTICS,
-    TRUNK,
     Digest,
     FragmentId,
     PeerId,
@@ -25,8 +26,7 @@ from decentra.ids import (
     digest_of,
     module_of_fragment,
 )
-from decentra.magnitude import Magnitude
-from decentra.protocol import canonical
+from decentra.protocol import serialization
 from decentra.protocol.bounds import (
     Count,
     Expert,
@@ -40,7 +40,7 @@ from decentra.protocol.bounds import (
     Text,
     Total,
 )
-from decentra.protocol.events import NO_DIGEST, NO_PEER, Role, Share, Stamp
+from decentra.protocol.messages import NO_DIGEST, NO_PEER, Role, Share, Stamp
 
 FIRST = Digest("0" * 64)  # stands for the line before the first one
 MAX_LINE_BYTES = 8 << 20
@@ -48,12 +48,16 @@ MAX_LINE_BYTES = 8 << 20
 
 @dataclass(frozen=True, slots=True)
 class Started:
+    TAG: ClassVar[str] = "started"
+
     run: RunId
     weights: PerFragment[tuple[FragmentId, Digest]]
 
 
 @dataclass(frozen=True, slots=True)
 class Admitted:
+    TAG: ClassVar[str] = "admitted"
+
     peer: PeerId
     role: Role
     name: Label
@@ -62,14 +66,18 @@ class Admitted:
 
 @dataclass(frozen=True, slots=True)
 class Placed:
+    TAG: ClassVar[str] = "placed"
+
     peer: PeerId
     experts: PerExpert[Expert]
 
 
 @dataclass(frozen=True, slots=True)
-class Revoked:
+class Revocation:
+    TAG: ClassVar[str] = "revocation"
+
     subject: Label  # a token id or a peer id
-    why: Text
+    reason: Text
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +94,7 @@ class Sender:
 
 
 @dataclass(frozen=True, slots=True)
-class Move:
+class Update:
     """One fragment's update: ``weights`` is the digest of the weights after it.
 
     ``step_share``: below 1 where the update was shortened. It has this share of each delta, and
@@ -99,53 +107,63 @@ class Move:
     weights: Digest
     senders: Many[Count]  # indices into the entry's senders
     tokens: PerExpert[Count] = ()  # in all, or of each expert where the fragment has several
-    num_credited_tokens: Total = 0  # what it adds to a run without a trunk, see ``num_tokens``
+    num_credited_tokens: Total = (
+        0  # what it adds to a run without a dense module, see ``num_tokens``
+    )
     reducer: PeerId = NO_PEER
     step_share: Fraction = 1.0
     limit: Magnitude | None = None  # on the next update, see ``limits``
 
 
 @dataclass(frozen=True, slots=True)
-class Merged:
+class Commit:
     """These fragments moved. No delta is merged twice."""
 
+    TAG: ClassVar[str] = "commit"
+
     senders: Many[Sender]
-    moves: PerFragment[Move]
+    moves: PerFragment[Update]
 
 
 @dataclass(frozen=True, slots=True)
-class Returned:
+class Rollback:
     """The weights go back to these, which they had before. Deltas that were encoded earlier do not
     count any more.
 
-    ``keeps_progress``: members go on with what they trained since their last delta; else they drop
+    ``keeps_progress``: peers go on with what they trained since their last delta; else they drop
     it.
     """
 
+    TAG: ClassVar[str] = "rollback"
+
     weights: PerFragment[tuple[FragmentId, Digest]]
-    why: Text
+    reason: Text
     keeps_progress: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Stopping:
-    """The run ends: each member offers once more."""
+    """The run ends: each peer offers once more."""
 
-    why: Text
+    TAG: ClassVar[str] = "stopping"
+
+    reason: Text
 
 
 @dataclass(frozen=True, slots=True)
-class Over:
+class Ended:
     """The last entry. ``next_run``: digest of the order to go on in another run, which holds an
     invite and is therefore not in the log.
     """
 
-    why: Text
+    TAG: ClassVar[str] = "ended"
+
+    reason: Text
     next_run: Digest = NO_DIGEST
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
+class FragmentState:
     """Where a fragment is: the digest of its weights, the entry that gave them to it, and what
     decides about deltas and their reducers.
     """
@@ -153,12 +171,12 @@ class Standing:
     fragment: FragmentId
     weights: Digest
     entry: Count = 0
-    num_moves: Count = 0  # merges so far
+    num_updates: Count = 0  # merges so far
     tokens: PerExpert[Total] = (0,)  # inside merges: in all, or of each expert
     num_bytes: Count = 0  # size of the newest update
-    num_returns: Count = 0  # how often the weights went back
-    num_resets: Count = 0  # and how often members dropped their progress with that
-    # Only in a run without a trunk, see ``num_rounds`` and ``num_tokens``:
+    num_rollbacks: Count = 0  # how often the weights went back
+    num_resets: Count = 0  # and how often peers dropped their progress with that
+    # Only in a run without a dense module, see ``num_rounds`` and ``num_tokens``:
     round: Count = 0  # the round of its newest move
     num_credited_tokens: Total = 0  # sum over its moves
     limit: Magnitude | None = None  # that its newest move set; read it with ``limits.limit_of``
@@ -173,25 +191,27 @@ class Checkpoint:
     """The state that all earlier entries lead to, so that a service which starts reads no more than
     the newest entries.
 
-    ``uses``: members that came with each invite. What belongs to one member is in a table beside
+    ``uses``: peers that came with each invite. What belongs to one peer is in a table beside
     the log.
     """
 
+    TAG: ClassVar[str] = "checkpoint"
+
     run: RunId
-    standings: PerFragment[Standing]
-    num_merged: Count
+    fragment_states: PerFragment[FragmentState]
+    num_commits: Count
     uses: Many[tuple[Label, Count]] = ()
     revoked: Many[Label] = ()
     stopping: Text | None = None
     shares: Many[Share] = ()  # oldest first
 
 
-Entry = Started | Admitted | Placed | Revoked | Merged | Returned | Stopping | Over | Checkpoint
-_KINDS = canonical.kinds_of(*get_args(Entry))
+Entry = Started | Admitted | Placed | Revocation | Commit | Rollback | Stopping | Ended | Checkpoint
+_KINDS = serialization.classes_by_tag(*get_args(Entry))
 
 
 @dataclass(frozen=True, slots=True)
-class Line:
+class LogEntry:
     """An entry with its place in the log. ``digest``: of its bytes."""
 
     number: int
@@ -200,7 +220,7 @@ class Line:
 
 
 @dataclass
-class Log:
+class HashChain:
     """Number and hash of the newest entry. Appending and checking are the same arithmetic."""
 
     number: int = 0
@@ -208,11 +228,11 @@ class Log:
 
     def append(self, entry: Entry) -> bytes:
         """The entry's line; the log moves on to it."""
-        line = f"{self.number + 1} {self.digest} ".encode() + canonical.pack(entry)
+        line = f"{self.number + 1} {self.digest} ".encode() + serialization.pack(entry)
         self.number, self.digest = self.number + 1, digest_of(line)
         return line
 
-    def accept(self, line: bytes, *, may_skip: bool = False) -> Line:
+    def accept(self, line: bytes, *, may_skip: bool = False) -> LogEntry:
         """Check that ``line`` is the next one and move on to it. Raises IntegrityError.
 
         ``may_skip``: a signed checkpoint further on stands for the entries before it.
@@ -228,7 +248,7 @@ class Log:
                 f"the log is broken: expected {expected}, got {found}. It was edited, or two services wrote it"
             )
         self.number, self.digest = number, digest_of(line)
-        return Line(number, entry, self.digest)
+        return LogEntry(number, entry, self.digest)
 
 
 def parse(line: bytes) -> tuple[int, str, Entry]:
@@ -240,51 +260,58 @@ def parse(line: bytes) -> tuple[int, str, Entry]:
     return (
         int(number),
         before[:80].decode(errors="replace"),
-        canonical.unpack(entry, _KINDS, max_bytes=MAX_LINE_BYTES),
+        serialization.unpack(entry, _KINDS, max_bytes=MAX_LINE_BYTES),
     )
 
 
 SIGNATURE_BYTES = 64
+MAX_HEADER_BYTES = SIGNATURE_BYTES + 120  # the signature, number, previous hash and tag
 
 
-def is_beginning(sealed: bytes) -> bool:
+def is_beginning(signed: bytes) -> bool:
     """Whether a log can be read from this line on."""
-    return sealed[SIGNATURE_BYTES : SIGNATURE_BYTES + 120].split(b" ", 3)[2:3] in (
-        [b"Started"],
-        [b"Checkpoint"],
-    )
+    _number, _, rest = line_of(signed[:MAX_HEADER_BYTES]).partition(b" ")
+    _previous, _, entry = rest.partition(b" ")
+    tag, _, _fields = entry.partition(b" ")
+    return tag in (Started.TAG.encode(), Checkpoint.TAG.encode())
 
 
-def line_of(sealed: bytes) -> bytes:
+def line_of(signed: bytes) -> bytes:
     """A line as the journal has it, without the signature before it."""
-    return sealed[SIGNATURE_BYTES:]
+    return signed[SIGNATURE_BYTES:]
 
 
 def after(
-    standings: Mapping[FragmentId, Standing], number: int, entry: Entry
-) -> dict[FragmentId, Standing]:
-    """Those of the fragments in ``standings`` that entry ``number`` moved, as they are then."""
+    fragment_states: Mapping[FragmentId, FragmentState], number: int, entry: Entry
+) -> dict[FragmentId, FragmentState]:
+    """Those of the fragments in ``fragment_states`` that entry ``number`` moved, as they are then."""
     match entry:
         case Started(_, weights):
-            return {fragment: Standing(fragment, digest, number) for fragment, digest in weights}
-        case Merged(_, moves):
-            run_round = None if has_trunk(standings) else num_rounds(standings.values())
             return {
-                move.fragment: _moved(standings[move.fragment], number, move, run_round)
-                for move in moves
-                if move.fragment in standings
+                fragment: FragmentState(fragment, digest, number) for fragment, digest in weights
             }
-        case Returned(weights, _, keeps_progress):
+        case Commit(_, moves):
+            run_round = (
+                None if has_dense_module(fragment_states) else num_rounds(fragment_states.values())
+            )
             return {
-                f: _returned(standings[f], number, digest, keeps_progress)
+                move.fragment: _moved(fragment_states[move.fragment], number, move, run_round)
+                for move in moves
+                if move.fragment in fragment_states
+            }
+        case Rollback(weights, _, keeps_progress):
+            return {
+                f: _returned(fragment_states[f], number, digest, keeps_progress)
                 for f, digest in weights
-                if f in standings
+                if f in fragment_states
             }
     return {}
 
 
-def _moved(before: Standing, number: int, move: Move, run_round: int | None) -> Standing:
-    """``run_round``: the run's round before the entry; None where a trunk counts the rounds."""
+def _moved(
+    before: FragmentState, number: int, move: Update, run_round: int | None
+) -> FragmentState:
+    """``run_round``: the run's round before the entry; None where a dense module counts the rounds."""
     # all peers move the statistics, each at its own time, which would count a round for each peer
     if run_round is None or module_of_fragment(move.fragment) == STATISTICS:
         own_round = 0
@@ -292,14 +319,14 @@ def _moved(before: Standing, number: int, move: Move, run_round: int | None) -> 
         own_round = max(run_round, before.round + 1)
     # a run begins with a single 0
     tokens = tuple(map(sum, zip_longest(before.tokens, move.tokens, fillvalue=0)))
-    return Standing(
+    return FragmentState(
         move.fragment,
         move.weights,
         number,
-        before.num_moves + 1,
+        before.num_updates + 1,
         tokens,
         move.num_bytes,
-        before.num_returns,
+        before.num_rollbacks,
         before.num_resets,
         own_round,
         before.num_credited_tokens + move.num_credited_tokens,
@@ -307,13 +334,15 @@ def _moved(before: Standing, number: int, move: Move, run_round: int | None) -> 
     )
 
 
-def _returned(before: Standing, number: int, weights: Digest, keeps_progress: bool) -> Standing:
+def _returned(
+    before: FragmentState, number: int, weights: Digest, keeps_progress: bool
+) -> FragmentState:
     num_resets = before.num_resets + (not keeps_progress)
     return replace(
         before,
         weights=weights,
         entry=number,
-        num_returns=before.num_returns + 1,
+        num_rollbacks=before.num_rollbacks + 1,
         num_resets=num_resets,
     )
 
@@ -321,15 +350,15 @@ def _returned(before: Standing, number: int, weights: Digest, keeps_progress: bo
 # ---------------------------------------------------------------- how far a run is
 
 
-def has_trunk(fragments: Iterable[FragmentId]) -> bool:
+def has_dense_module(fragments: Iterable[FragmentId]) -> bool:
     """Returns whether the run has dense parameters, which all peers train."""
-    return any(module_of_fragment(fragment) == TRUNK for fragment in fragments)
+    return any(module_of_fragment(fragment) == DENSE for fragment in fragments)
 
 
-def num_rounds(standings: Collection[Standing]) -> int:
+def num_rounds(fragment_states: Collection[FragmentState]) -> int:
     """Returns the number of rounds of a run. It never falls, not even with a rollback.
 
-    With a trunk, these are the moves of its slowest fragment. Without one, they are a logical
+    With a dense module, these are the moves of its slowest fragment. Without one, they are a logical
     clock: a fragment that moves while it is behind the run's round catches up with it, and one
     that is in that round already opens the next. So the clock follows the fastest peer that is
     present, and experts without a trainer hold nothing up.
@@ -337,57 +366,61 @@ def num_rounds(standings: Collection[Standing]) -> int:
     Args:
         standings: Those of all fragments of the run.
     """
-    trunk = _trunk_of(standings)
-    if trunk:
-        return min(standing.num_moves for standing in trunk)
-    return max((standing.round for standing in standings), default=0)
+    dense = _dense_of(fragment_states)
+    if dense:
+        return min(fragment_state.num_updates for fragment_state in dense)
+    return max((fragment_state.round for fragment_state in fragment_states), default=0)
 
 
-def num_tokens(standings: Collection[Standing]) -> int:
+def num_tokens(fragment_states: Collection[FragmentState]) -> int:
     """Returns the number of trained tokens that the log has, each counted once.
 
-    With a trunk, these are the tokens of its slowest fragment. Without one, the coordinator credits
+    With a dense module, these are the tokens of its slowest fragment. Without one, the coordinator credits
     a peer's tokens to one of its fragments, the first one of its lowest expert.
 
     Args:
         standings: Those of all fragments of the run.
     """
-    trunk = _trunk_of(standings)
-    if trunk:
-        return min(standing.num_tokens for standing in trunk)
-    return sum(standing.num_credited_tokens for standing in standings)
+    dense = _dense_of(fragment_states)
+    if dense:
+        return min(fragment_state.num_tokens for fragment_state in dense)
+    return sum(fragment_state.num_credited_tokens for fragment_state in fragment_states)
 
 
-def _trunk_of(standings: Iterable[Standing]) -> list[Standing]:
-    return [standing for standing in standings if module_of_fragment(standing.fragment) == TRUNK]
+def _dense_of(fragment_states: Iterable[FragmentState]) -> list[FragmentState]:
+    return [
+        fragment_state
+        for fragment_state in fragment_states
+        if module_of_fragment(fragment_state.fragment) == DENSE
+    ]
 
 
 # ---------------------------------------------------------------- what became of a delta
 
 
 @dataclass(frozen=True, slots=True)
-class Taken:
-    """The newest delta of a member that the log has of a fragment."""
+class MergedDelta:
+    """The newest delta of a peer that the log has of a fragment."""
 
     fragment: FragmentId
     process: Label
     serial: Count
-    step_share: Fraction = 1.0  # see ``Move``
+    step_share: Fraction = 1.0  # see ``Update``
 
 
-def moves(entry: Entry) -> list[tuple[Move, list[Sender]]]:
+def moves(entry: Entry) -> list[tuple[Update, list[Sender]]]:
     """The updates in an entry, each with its deltas."""
     return (
         [(move, [entry.senders[index] for index in move.senders]) for move in entry.moves]
-        if isinstance(entry, Merged)
+        if isinstance(entry, Commit)
         else []
     )
 
 
-def taken(entry: Entry) -> Iterator[tuple[PeerId, Taken]]:
+def taken(entry: Entry) -> Iterator[tuple[PeerId, MergedDelta]]:
     """The deltas in an entry."""
     return (
-        (one.peer, Taken(move.fragment, one.process, one.serial, move.step_share))
+        (one.peer, MergedDelta(move.fragment, one.process, one.serial, move.step_share))
         for move, senders in moves(entry)
         for one in senders
     )
@@ -396,14 +429,14 @@ def taken(entry: Entry) -> Iterator[tuple[PeerId, Taken]]:
 class Fate(Enum):
     OPEN = "open"  # it can still be merged
     MERGED = "merged"
-    VOID = "void"  # it can not: the member encodes its progress anew
+    VOID = "void"  # it can not: the peer encodes its progress anew
 
 
-def fate(delta: Stamp, standing: Standing, newest: Taken | Sender | None) -> Fate:
+def fate(delta: Stamp, fragment_state: FragmentState, newest: MergedDelta | Sender | None) -> Fate:
     """Whether a delta can still be merged, given where its fragment is and the newest delta of the
-    same member there.
+    same peer there.
 
-    It follows from the state after an entry alone. So members that read every entry, and those that
+    It follows from the state after an entry alone. So peers that read every entry, and those that
     skip some, agree with the service.
     """
     if newest is not None and newest.serial >= delta.serial:
@@ -412,7 +445,7 @@ def fate(delta: Stamp, standing: Standing, newest: Taken | Sender | None) -> Fat
             if (newest.process, newest.serial) == (delta.process, delta.serial)
             else Fate.VOID
         )
-    return Fate.OPEN if delta.num_returns == standing.num_returns else Fate.VOID
+    return Fate.OPEN if delta.num_rollbacks == fragment_state.num_rollbacks else Fate.VOID
 
 
 # ---------------------------------------------------------------- messages about the log
@@ -420,34 +453,38 @@ def fate(delta: Stamp, standing: Standing, newest: Taken | Sender | None) -> Fat
 
 @dataclass(frozen=True, slots=True)
 class Head:
-    """Where the log is, for a member that lacks too many entries. ``taken``: the newest deltas of
-    this member.
+    """Where the log is, for a peer that lacks too many entries. ``taken``: the newest deltas of
+    this peer.
     """
+
+    TAG: ClassVar[str] = "head"
 
     number: Count
     digest: Digest
-    standings: PerFragment[Standing]
-    taken: PerFragment[Taken] = ()
+    fragment_states: PerFragment[FragmentState]
+    taken: PerFragment[MergedDelta] = ()
 
 
 @dataclass(frozen=True, slots=True)
-class Lines:
+class SignedEntries:
     """Next entries of the log, each with the service's signature."""
 
     lines: tuple[bytes, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Counts:
-    """``contributed``: the newest merge with deltas of each member. ``why``: what the run waits
+class RunSummary:
+    """``contributed``: the newest merge with deltas of each peer. ``reason``: what the run waits
     for.
     """
 
-    num_merged: Count
+    TAG: ClassVar[str] = "run-summary"
+
+    num_commits: Count
     position: Count
-    standings: PerFragment[Standing]
+    fragment_states: PerFragment[FragmentState]
     contributed: Many[tuple[PeerId, Count]] = ()
-    # the shared model's median loss at its members, their first one, and Unix time
+    # the shared model's median loss at its peers, their first one, and Unix time
     held_out: tuple[Loss, Loss, Seconds] | None = None
-    why: Text = ""
+    reason: Text = ""
     clipped: Many[tuple[PeerId, Fraction]] = ()  # the share of a peer's recent deltas, if any

@@ -14,12 +14,11 @@ from enum import StrEnum
 from functools import lru_cache
 
 from decentra.errors import ConfigError
-from decentra.identity import is_peer_id
-from decentra.ids import PeerId, short
+from decentra.ids import PeerId, is_peer_id, short
 from decentra.protocol.bounds import MAX_NAME_CHARS
 
 HOST_NAME = "host"
-MAX_NAME_BYTES = 200  # a name becomes that of a file in `pull --whole`
+MAX_NAME_BYTES = 200  # a name becomes that of a file in `pull --ensemble`
 MAX_NUMBER = 9  # after "anna-9" the end of the peer's id is appended
 
 _NOT_IN_FILE_NAMES = frozenset('/\\<>:"|?*')

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from decentra.errors import ConfigError
 from decentra.ids import name_experts, short
-from decentra.protocol.events import Share
+from decentra.protocol.messages import Share
 from decentra.protocol.names import Subject
 
 

@@ -21,19 +21,19 @@ from rich.console import Console
 from rich.progress import track
 from torch import Tensor
 
+from decentra.auth.keys import Keypair, save_key
 from decentra.config import Manifest, ModelSize, load_toml, parse_config
-from decentra.delta.flat import scatter, view_of
-from decentra.delta.raw import float_view
 from decentra.doctor.forecast import for_home_lines, with_log_sizes
 from decentra.errors import ConfigError
-from decentra.files import Blobs, Folder
+from decentra.fragments.flatten import scatter, view_of
+from decentra.fragments.layout import Fragment, Layout, pack_layout, unpack_layout
+from decentra.fragments.raw import float_view
 from decentra.hf import gate
 from decentra.hf.companions import PART_BYTES, pack
 from decentra.hf.result import FROZEN
-from decentra.identity import Keypair, save_key
 from decentra.ids import EXPERTS, Buffer, Digest, ModuleId, digest_of, experts_of
-from decentra.modular.layout import Fragment, Layout, pack_layout, unpack_layout
-from decentra.runs.rundir import RunDir
+from decentra.runs.run_dir import RunDir
+from decentra.storage.files import Blobs, Folder
 
 
 def new_run(root: Path) -> RunDir:

@@ -9,9 +9,9 @@ is reached: tests/bench/LOG.md says what stands in the way.
 
 from __future__ import annotations
 
+from decentra.models.parts import with_layers
 from decentra.models.scratch import build_model, make_config
-from decentra.modular.parts import with_layers
-from decentra.workshop.looking import mean
+from decentra.tools.evaluate import mean
 from tests.acceptance.modularity import DOMAINS, SHAPE, Found, Story, Topics, main
 
 

@@ -31,11 +31,10 @@ from decentra.data.windows import WindowSource
 from decentra.hf.pretrained import without_values
 from decentra.models.building import read_tensor
 from decentra.models.checkpoints import tensor_shapes
+from decentra.models.parts import State
 from decentra.models.scratch import build_model, make_config
-from decentra.modular import soup, upcycle
-from decentra.modular.parts import State
-from decentra.workshop import looking
-from decentra.workshop.looking import losses, mean
+from decentra.tools import evaluate, soup, upcycle
+from decentra.tools.evaluate import losses, mean
 from tests.training import train
 
 SEQ_LEN = 128
@@ -71,7 +70,7 @@ def state_of(model: Any) -> State:
 
 
 def model_of(state: State, config: Any) -> Any:
-    return looking.model_of(config, state.__getitem__)
+    return evaluate.model_of(config, state.__getitem__)
 
 
 @dataclass

@@ -11,25 +11,25 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from decentra.member import exchange, versions
-from decentra.protocol import canonical, events, log
-from decentra.wire import trust
+from decentra.auth import credentials
+from decentra.gossip import exchange
+from decentra.protocol import log, messages, serialization
+from decentra.storage import personalised
 
 Schema = dict[str, Any]
 
 # Not parsed from JSON: they stay in a process, or have a format of their own.
 NOT_MESSAGES = {
     exchange.Exchange,
-    exchange.Made,
-    exchange.Ports,
-    log.Line,
-    log.Lines,
-    log.Log,
-    trust.Token,
+    exchange.UpdateHeader,
+    log.LogEntry,
+    log.SignedEntries,
+    log.HashChain,
+    credentials.Token,
 }
 MESSAGES = [
     value
-    for module in (events, log, exchange, versions, trust)
+    for module in (messages, log, exchange, personalised, credentials)
     for value in vars(module).values()
     if is_dataclass(value) and value.__module__ == module.__name__ and value not in NOT_MESSAGES
 ]
@@ -57,7 +57,7 @@ def parts_of(schema: Schema) -> Iterator[Schema]:
 
 def extreme(cls: type, known: Sequence[str] = ()) -> st.SearchStrategy[Any]:
     """Returns JSON values that the class allows, at its bounds. Texts may also be `known` ones."""
-    schema = canonical.schema_of(cls)
+    schema = serialization.schema_of(cls)
     return _within(schema["prefixItems"][0], schema["$defs"], known)
 
 

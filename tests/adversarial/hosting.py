@@ -12,20 +12,20 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from decentra.auth.credentials import TrustChain, token_of
+from decentra.auth.invite import Invite
+from decentra.auth.keys import Keypair
 from decentra.averaging.client import AveragingClient, GrpcSession
 from decentra.errors import DecentraError
-from decentra.identity import Keypair
-from decentra.invite import Invite
-from decentra.member.agent import Agent
-from decentra.member.exchange import Exchange
-from decentra.processes import host
-from decentra.processes.access import files_of_host
-from decentra.processes.running import run_beside
-from decentra.processes.service import Running, averaging_service
-from decentra.protocol.events import Hello, Role, SwarmView
-from decentra.runs.rundir import RunDir
-from decentra.training.create import create
-from decentra.wire.trust import TrustChain, token_of
+from decentra.gossip.exchange import Exchange
+from decentra.host import app
+from decentra.host.service import Running, averaging_service
+from decentra.peer.agent import Agent
+from decentra.protocol.messages import Hello, Role, SwarmView
+from decentra.runs.access import files_of_host
+from decentra.runs.create_pretraining import create
+from decentra.runs.run_dir import RunDir
+from decentra.runtime.event_loop import run_beside
 from tests.recorder import Recorder
 
 DEADLINE_S = 60.0
@@ -89,24 +89,24 @@ class Guest:
 
 @dataclass
 class Hosted:
-    """`keeper` is the host's, where one was asked for."""
+    """`storage` is the host's, where one was asked for."""
 
     run: RunDir
     running: Running
     stack: AsyncExitStack
-    keeper: Agent | None = None
+    storage_peer: Agent | None = None
 
     @property
     def address(self) -> str:
         return f"127.0.0.1:{self.running.port}"
 
     def invite(self, uses: int = 8, role: str | None = None) -> Invite:
-        bootstrap = () if self.keeper is None else self.keeper.hello.addresses[:1]
+        bootstrap = () if self.storage_peer is None else self.storage_peer.hello.addresses[:1]
         return self.run.make_invite(uses, bootstrap=bootstrap, services=(self.address,), role=role)
 
-    def client(self, key: Keypair | None = None, **papers: bytes) -> AveragingClient:
+    def client(self, key: Keypair | None = None, **credentials: bytes) -> AveragingClient:
         trust = TrustChain(self.run.manifest().run_id(), self.run.run_key().public)
-        client = AveragingClient((self.address,), trust, key=key, **papers)
+        client = AveragingClient((self.address,), trust, key=key, **credentials)
         self.stack.push_async_callback(client.close)
         return client
 
@@ -122,9 +122,9 @@ class Hosted:
         guest.session = await guest.client.attend(hello)
         self.stack.push_async_callback(guest.session.close)
         run_beside(self.stack, guest.listen())
-        if self.keeper is not None:
-            connection = self.keeper.connection
-            await until(lambda: connection.member(hello.peer).is_live)
+        if self.storage_peer is not None:
+            connection = self.storage_peer.connection
+            await until(lambda: connection.peer(hello.peer).is_live)
 
     async def enter(self, invite: Invite, name: str, role: Role = Role.TRAINER) -> Guest:
         """Returns a present peer that has no weights."""
@@ -139,9 +139,9 @@ class Hosted:
         return await self.order("revoke", f"invite:{token_of(invite).id}")
 
     def name_of(self, guest: Guest) -> str:
-        member = self.running.service.coordinator.known(guest.key.peer_id)
-        assert member is not None
-        return member.name
+        peer = self.running.service.coordinator.known(guest.key.peer_id)
+        assert peer is not None
+        return peer.name
 
     async def forget_peers(self) -> None:
         """Writes a checkpoint. After a restart only the rows on disk know the peers."""
@@ -155,7 +155,7 @@ class Hosted:
 
 
 @asynccontextmanager
-async def hosted(run: RunDir, *, with_keeper: bool = False) -> AsyncIterator[Hosted]:
+async def hosted(run: RunDir, *, with_storage_peer: bool = False) -> AsyncIterator[Hosted]:
     """Serves a run. No call may make the service fail."""
     events = Recorder()
     async with AsyncExitStack() as stack:
@@ -163,11 +163,13 @@ async def hosted(run: RunDir, *, with_keeper: bool = False) -> AsyncIterator[Hos
         served = Hosted(run, await stack.enter_async_context(service), stack)
         served.skip_wait()
         tasks = [served.running.pump]
-        if with_keeper:
-            keeper = await host._keeper(stack, served.running, run, "127.0.0.1", 0, events)
-            served.keeper = keeper
-            tasks.append(run_beside(stack, keeper.run()))
-            await until(lambda: keeper.follower.has_weights)
+        if with_storage_peer:
+            storage_peer = await app._storage_peer(
+                stack, served.running, run, "127.0.0.1", 0, events
+            )
+            served.storage_peer = storage_peer
+            tasks.append(run_beside(stack, storage_peer.run()))
+            await until(lambda: storage_peer.replica.has_weights)
         yield served
         for task in tasks:
             if task.done():

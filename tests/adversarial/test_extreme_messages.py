@@ -19,28 +19,29 @@ from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 from rich.console import Console
 
-from decentra.averaging import rpc
-from decentra.cli.pull import pull
+from decentra.auth import credentials
+from decentra.auth.keys import Keypair
+from decentra.averaging import frames, rpc
 from decentra.errors import DecentraError, Refused
-from decentra.files import Folder
-from decentra.identity import Keypair
-from decentra.member import exchange
+from decentra.gossip import exchange
+from decentra.monitoring import page
+from decentra.monitoring import reader as reading
+from decentra.monitoring.metrics import metrics
+from decentra.monitoring.terminal import render
 from decentra.pb import averaging_pb2 as pb
-from decentra.processes.access import HOST
-from decentra.protocol import canonical, log
+from decentra.protocol import log, serialization
 from decentra.protocol.bounds import MAX_LOSS
-from decentra.protocol.events import Beat, Check, Counters, Hello, Report, Role
-from decentra.status import page, reading
-from decentra.status.metrics import metrics
-from decentra.status.terminal import render
-from decentra.wire import frames, trust
-from decentra.wire.convert import dump
+from decentra.protocol.messages import Counters, Heartbeat, Hello, Role, UpdateReport, WitnessReport
+from decentra.runs.access import HOST
+from decentra.runs.export import pull
+from decentra.storage.files import Folder
+from decentra.transport.protobuf import dump
 from tests.adversarial.extremes import INTEGERS, MESSAGES, TEXTS, extreme, parts_of, spoilt
 from tests.adversarial.hosting import Guest, Hosted, hosted, new_run, run_story, until
 
-TRUNK = "trunk/0"
+DENSE = "dense/0"
 KEYS = [Keypair.from_seed(bytes([number]) * 32) for number in (1, 2)]
-KNOWN = [TRUNK, "expert.0/0", "p", *(key.peer_id for key in KEYS)]
+KNOWN = [DENSE, "expert.0/0", "p", *(key.peer_id for key in KEYS)]
 BOUNDS = {
     "integer": [{"minimum"}, {"maximum", "exclusiveMaximum"}],
     "number": [{"minimum"}, {"maximum"}],
@@ -58,7 +59,7 @@ def unbounded_parts(cls: type) -> list[dict[str, Any]]:
             return False
         return all(part.keys() & keys for keys in BOUNDS.get(part.get("type"), ()))
 
-    return [part for part in parts_of(canonical.schema_of(cls)) if not is_bounded(part)]
+    return [part for part in parts_of(serialization.schema_of(cls)) if not is_bounded(part)]
 
 
 @pytest.mark.parametrize("cls", MESSAGES, ids=lambda cls: cls.__name__)
@@ -84,15 +85,15 @@ def test_a_field_without_bounds_is_noticed() -> None:
 def test_what_was_accepted_can_be_passed_on(data: st.DataObject) -> None:
     for cls in MESSAGES:
         sent = json.dumps(data.draw(extreme(cls))).encode()
-        accepted = canonical.from_bytes(cls, sent, max_bytes=len(sent))
-        again = canonical.to_bytes(accepted)
-        assert canonical.from_bytes(cls, again, max_bytes=len(again)) == accepted
+        accepted = serialization.from_bytes(cls, sent, max_bytes=len(sent))
+        again = serialization.to_bytes(accepted)
+        assert serialization.from_bytes(cls, again, max_bytes=len(again)) == accepted
 
 
 def test_a_huge_signer_is_refused_at_once() -> None:
     statement = dump(pb.SignedStatement(signer=b"\xff" * (1 << 20), signature=bytes(64)))
     with pytest.raises(Refused, match="32 bytes"):
-        trust.open_sealed(statement, "join", "run", None)
+        credentials.verify_signed(statement, "join", "run", None)
 
 
 # ---------------------------------------------------------------- to the service
@@ -103,7 +104,7 @@ def packed(cls: type, value: Any) -> bytes:
 
 
 def parsed(cls: type, value: Any) -> Any:
-    return canonical.from_bytes(cls, json.dumps(value).encode(), max_bytes=1 << 24)
+    return serialization.from_bytes(cls, json.dumps(value).encode(), max_bytes=1 << 24)
 
 
 @dataclass
@@ -125,7 +126,7 @@ def scripts(draw: st.DrawFn, key: Keypair) -> Script:
     hello = replace(hello, peer=key.peer_id, role=Role.TRAINER, process="p", experts=None)
     hello = replace(hello, position=0, has_weights=True, may_reduce=True, lacks=())
     messages = []
-    for cls in frames._FROM_MEMBERS.values():
+    for cls in frames._FROM_PEERS.values():
         value = draw(extreme(cls, KNOWN))
         messages += [(cls, draw(spoilt(value))), (cls, value)]
     numbers = st.sampled_from([(1 << 63) - 1, 100_000, 1, 0, -(1 << 63)])
@@ -139,32 +140,35 @@ def scripts(draw: st.DrawFn, key: Keypair) -> Script:
         "argument": draw(st.sampled_from([*TEXTS, *map(str, INTEGERS)])),
     }
     statements = [
-        ("Join", trust.Join, draw(extreme(trust.Join).flatmap(spoilt))),
-        ("Command", trust.Command, order),
+        ("Join", credentials.Join, draw(extreme(credentials.Join).flatmap(spoilt))),
+        ("Command", credentials.Command, order),
     ]
     name = draw(st.sampled_from(TEXTS))[:64]
-    return Script(name, hello, draw(extreme(Report)), messages, requests, statements)
+    return Script(name, hello, draw(extreme(UpdateReport)), messages, requests, statements)
 
 
 async def commit_extreme_update(host: Hosted, guests: list[Guest], drawn: dict[str, Any]) -> None:
     """Reducer and witness agree on the largest figures that the service takes into its log."""
     coordinator = host.running.service.coordinator
-    task = next(task for task in coordinator.plan.tasks if task.fragment == TRUNK)
+    task = next(task for task in coordinator.plan.tasks if task.fragment == DENSE)
     stamp = {"process": "p", "serial": 1, "service": coordinator.plan.service}
     check = {
-        "fragment": TRUNK,
-        "start": coordinator.standings[TRUNK].weights,
+        "fragment": DENSE,
+        "start": coordinator.fragment_states[DENSE].weights,
         "update": drawn["update"],
         "weights": drawn["weights"] or "not refused",
         "num_bytes": 1 << 40,
         "magnitude": {"rms": 5e-324, "peak": 0.0},
     }
     included = [{"peer": task.reducer, "stamp": stamp, "num_tokens": 1 << 40}]
-    report = drawn | check | {"included": included, "tokens": [1 << 40], "why": ""}
-    messages = {task.reducer: packed(Report, report), task.witness: packed(Check, check)}
+    report = drawn | check | {"included": included, "tokens": [1 << 40], "reason": ""}
+    messages = {
+        task.reducer: packed(UpdateReport, report),
+        task.witness: packed(WitnessReport, check),
+    }
     for guest in guests:
         await guest.session._write(dump(pb.Frame(messages=[messages[guest.key.peer_id]])))
-    await until(lambda: coordinator.num_merged)
+    await until(lambda: coordinator.num_commits)
 
 
 async def send_on_stream(host: Hosted, guest: Guest, script: Script) -> None:
@@ -173,21 +177,23 @@ async def send_on_stream(host: Hosted, guest: Guest, script: Script) -> None:
         message = packed(cls, value)
         if len(message) < 1 << 15:  # the service reads slowly from a peer that sends more
             await guest.session._write(dump(pb.Frame(messages=[message])))
-    await until(lambda: not coordinator.members[guest.key.peer_id].process)
+    await until(lambda: not coordinator.peers[guest.key.peer_id].process)
 
 
 async def send_calls(host: Hosted, guest: Guest, script: Script) -> None:
     _, link = await guest.client.describe()
     requests = list(script.requests)
     for method, cls, value in script.statements:
-        key = host.run.run_key() if cls is trust.Command else guest.key
+        key = host.run.run_key() if cls is credentials.Command else guest.key
         body = json.dumps(value).encode()
-        sealed = trust.seal(key, cls.__name__.lower(), link.run, body, not_after_s=time.time() + 60)
-        requests.append((method, sealed))
+        signed = credentials.seal(
+            key, cls.__name__.lower(), link.run, body, not_after_s=time.time() + 60
+        )
+        requests.append((method, signed))
     for method, request in requests:
         call = link.read if rpc.KINDS[method] == "unary_stream" else link.call
         with suppress(DecentraError):
-            await call(method, request, guest.client._papers)
+            await call(method, request, guest.client._credentials)
 
 
 def download(address: str) -> str:
@@ -204,7 +210,7 @@ async def check_readers(host: Hosted) -> None:
     """Does what `status`, `history` and `pull` do with the service."""
     host.running.progress.note()
     invite = host.invite()
-    reader = (await host.admit(invite, "pull", Role.WATCHER)).client
+    reader = (await host.admit(invite, "pull", Role.OBSERVER)).client
     _, status = await reading.fetch_status(reader)
     strict_json(json.dumps(status))
     strict_json(json.dumps(page.shown(status)))
@@ -218,8 +224,8 @@ async def check_readers(host: Hosted) -> None:
     reading.describe_history(history, reading.summary(history, host.run.root / "losses.csv"))
     swarm, counts = await reader.status(with_figures=False)
     assert counts.held_out is None
-    assert all(member.counters == Counters() for member in swarm.members)
-    log.num_tokens(counts.standings)
+    assert all(peer.counters == Counters() for peer in swarm.peers)
+    log.num_tokens(counts.fragment_states)
 
 
 async def check_page(host: Hosted) -> None:
@@ -263,14 +269,14 @@ def test_status_pull_and_a_restart_work_after_extreme_messages(both: tuple[Scrip
 def test_headline_losses_are_medians_of_trainers_that_are_not_revoked(tmp_path: Path) -> None:
     async def story() -> None:
         async with hosted(new_run(tmp_path)) as host:
-            members = host.running.service.coordinator.members
-            claims = {"anna": 2.0, "ben": 3.0, "mallory": MAX_LOSS, "keeper": MAX_LOSS}
+            peers = host.running.service.coordinator.peers
+            claims = {"anna": 2.0, "ben": 3.0, "mallory": MAX_LOSS, "storage": MAX_LOSS}
             for name, loss in claims.items():
-                role = Role.KEEPER if name == "keeper" else Role.TRAINER
+                role = Role.STORAGE if name == "storage" else Role.TRAINER
                 guest = await host.enter(host.invite(), name, role)
                 counters = Counters(loss=loss, shared_loss=loss, first_loss=loss)
-                await guest.session.send(Beat(1, counters))
-            await until(lambda: all(member.counters.loss for member in members.values()))
+                await guest.session.send(Heartbeat(1, counters))
+            await until(lambda: all(peer.counters.loss for peer in peers.values()))
             reader = host.client(token=host.invite().token)
             _, status = await reading.fetch_status(reader)
             assert (status["loss"], status["held_out_loss"]) == (3.0, 3.0)
@@ -288,12 +294,14 @@ def test_headline_losses_are_medians_of_trainers_that_are_not_revoked(tmp_path: 
 def serving(tmp_path: Path) -> Iterator[tuple[asyncio.Runner, Hosted]]:
     with asyncio.Runner() as runner:
         stack = AsyncExitStack()
-        host = runner.run(stack.enter_async_context(hosted(new_run(tmp_path), with_keeper=True)))
+        host = runner.run(
+            stack.enter_async_context(hosted(new_run(tmp_path), with_storage_peer=True))
+        )
         yield runner, host
         runner.run(stack.aclose())
 
 
-def test_pull_works_after_extreme_requests_to_the_hosts_keeper(
+def test_pull_works_after_extreme_requests_to_the_hosts_storage_peer(
     serving: tuple[asyncio.Runner, Hosted], tmp_path: Path
 ) -> None:
     runner, host = serving
@@ -316,7 +324,7 @@ def test_pull_works_after_extreme_requests_to_the_hosts_keeper(
         for cls in exchange._KINDS.values():
             value = data.draw(extreme(cls, KNOWN))
             for sent in (value, data.draw(spoilt(value))):
-                runner.run(send(packed(cls, sent), has_answer=cls is not exchange.Want))
+                runner.run(send(packed(cls, sent), has_answer=cls is not exchange.Subscribe))
 
     send_all_kinds()
     assert runner.run(pull(host.invite(), tmp_path / "model"))["ok"]

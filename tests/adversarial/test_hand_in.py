@@ -9,19 +9,19 @@ from pathlib import Path
 import pytest
 import torch
 
-from decentra.cli.pull import pull
-from decentra.delta.packet import encode_packet
+from decentra.auth.credentials import sign_statement
+from decentra.auth.keys import Keypair
+from decentra.compression.packet import encode_packet
 from decentra.errors import ConfigError, Refused
-from decentra.files import Blobs, Folder
-from decentra.identity import Keypair
+from decentra.gossip.exchange import HandIn
 from decentra.ids import FragmentId, PeerId, digest_of, short
-from decentra.member import versions
-from decentra.member.exchange import HandIn
-from decentra.member.versions import Part, Version, Versions
-from decentra.processes.access import HOST
-from decentra.protocol.events import Role
-from decentra.runs.rundir import RunDir
-from decentra.wire.trust import seal_paper
+from decentra.protocol.messages import Role
+from decentra.runs.access import HOST
+from decentra.runs.export import pull
+from decentra.runs.run_dir import RunDir
+from decentra.storage import personalised
+from decentra.storage.files import Blobs, Folder
+from decentra.storage.personalised import Part, PersonalisedStore, PersonalisedWeights
 from tests.adversarial.hosting import hosted, new_run, run_story, until
 
 Packets = Mapping[FragmentId, bytes]
@@ -37,32 +37,32 @@ def packets_of(run: RunDir) -> dict[FragmentId, bytes]:
 
 def signed(run: RunDir, key: Keypair, name: str, packets: Packets) -> bytes:
     parts = tuple(Part(fragment, digest_of(packet), 0) for fragment, packet in packets.items())
-    return seal_paper(key, run.manifest().run_id(), Version(name, parts))
+    return sign_statement(key, run.manifest().run_id(), PersonalisedWeights(name, parts))
 
 
 def test_a_version_is_its_senders_and_has_the_packets_that_it_names(tmp_path: Path) -> None:
     async def story() -> None:
         run = new_run(tmp_path)
-        async with hosted(run, with_keeper=True) as host:
+        async with hosted(run, with_storage_peer=True) as host:
             invite = host.invite()
             alice = await host.enter(host.invite(), "alice")
             mallory = await host.enter(invite, "mallory")
-            observer = await host.admit(invite, "observer", Role.WATCHER)
+            observer = await host.admit(invite, "observer", Role.OBSERVER)
             packets = packets_of(run)
             first, last = packets
             own = signed(run, mallory.key, "mallory", packets)
-            trunk = {FragmentId("trunk/0"): b"x"}
+            dense = {FragmentId("dense/0"): b"x"}
             attempts = [
                 (observer, signed(run, observer.key, "", packets), packets),
                 (mallory, signed(run, mallory.key, "alice", packets), packets),
                 (mallory, signed(run, alice.key, "alice", packets), packets),
                 (mallory, signed(run, alice.key, "mallory", packets), packets),
-                (mallory, signed(run, mallory.key, "mallory", trunk), trunk),
+                (mallory, signed(run, mallory.key, "mallory", dense), dense),
                 (mallory, own, packets | {last: os.urandom(100)}),
-                (mallory, own, packets | trunk),
+                (mallory, own, packets | dense),
                 (mallory, own, {first: packets[first]}),
             ]
-            store = host.keeper.ports.store
+            store = host.storage_peer.ports.store
             for guest, version, sent in attempts:
                 with pytest.raises(Refused):
                     await guest.to_host.hand_in(HOST, version, sent)
@@ -71,9 +71,9 @@ def test_a_version_is_its_senders_and_has_the_packets_that_it_names(tmp_path: Pa
 
             await mallory.to_host.hand_in(HOST, own, packets)
             with pytest.raises(ConfigError, match="no version of alice"):
-                await pull(host.invite(), tmp_path / "model", member="alice")
+                await pull(host.invite(), tmp_path / "model", peer="alice")
             by_id = f"id:{short(mallory.key.peer_id)}"
-            pulled = await pull(host.invite(), tmp_path / "model", member=by_id)
+            pulled = await pull(host.invite(), tmp_path / "model", peer=by_id)
             assert pulled["versions"] == ["mallory"]
             await host.revoke(invite)
             assert await alice.to_host.list_versions(HOST) == []
@@ -84,13 +84,13 @@ def test_a_version_is_its_senders_and_has_the_packets_that_it_names(tmp_path: Pa
 def test_a_peer_sends_one_version_at_a_time_and_a_broken_one_leaves_nothing(tmp_path: Path) -> None:
     async def story() -> None:
         run = new_run(tmp_path)
-        async with hosted(run, with_keeper=True) as host:
+        async with hosted(run, with_storage_peer=True) as host:
             mallory = await host.enter(host.invite(), "mallory")
             packets = packets_of(run)
             version = signed(run, mallory.key, "mallory", packets)
             sizes = tuple((fragment, len(packet)) for fragment, packet in packets.items())
             first = next(iter(packets.values()))
-            store = host.keeper.ports.store
+            store = host.storage_peer.ports.store
 
             exchange = mallory.to_host
             stream = await exchange._open(HOST)
@@ -106,9 +106,9 @@ def test_a_peer_sends_one_version_at_a_time_and_a_broken_one_leaves_nothing(tmp_
 
 
 def test_the_holder_of_one_invite_cannot_push_out_the_versions_of_others(tmp_path: Path) -> None:
-    kept = Versions(Folder(tmp_path), Blobs(tmp_path / "blobs"))
+    kept = PersonalisedStore(Folder(tmp_path), Blobs(tmp_path / "blobs"))
     kept.take(PeerId("anna"), "her invite", b"signed", [])
-    for number in range(versions.MOST + 1):
+    for number in range(personalised.MOST + 1):
         kept.take(PeerId(f"mallory-{number}"), "his invite", b"signed", [])
-    assert len(kept.all()) == versions.MOST
+    assert len(kept.all()) == personalised.MOST
     assert "anna" in kept.all()

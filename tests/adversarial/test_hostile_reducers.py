@@ -11,21 +11,30 @@ import pytest
 
 from decentra.config import Manifest, ModelSpec, StopSpec
 from decentra.doctor.forecast import for_home_lines
+from decentra.fragments.magnitude import Magnitude
 from decentra.ids import Digest, FragmentId, PeerId
-from decentra.magnitude import Magnitude
+from decentra.monitoring.snapshot import snapshot
 from decentra.protocol import limits, log
 from decentra.protocol.coordinator import Coordinator, assign
 from decentra.protocol.disputes import MAX_LONE_UPDATES
-from decentra.protocol.events import Again, Dispute, Goodbye, Included, Report, Role, Stamp, Stuck
-from decentra.protocol.members import Effect, Tell, Write
-from decentra.status.snapshot import snapshot
+from decentra.protocol.membership import Effect, Send, Write
+from decentra.protocol.messages import (
+    Dispute,
+    Goodbye,
+    IncludedDelta,
+    ReducerComplaint,
+    Role,
+    Stamp,
+    UpdateRejected,
+    UpdateReport,
+)
 from tests.bench.lab import described
 from tests.sim import hostile
 from tests.sim.clock import run
 from tests.sim.world import World
 from tests.unit.protocol.coordinating import (
+    DENSE,
     HOST,
-    TRUNK,
     check_of,
     greet,
     manifest,
@@ -44,7 +53,7 @@ USUAL = Magnitude(0.001, 0.002)
 def with_hostile_reducer(*honest: PeerId, **changes: object) -> Coordinator:
     coordinator, _ = started(manifest(lease_s=10_000).model_copy(update=changes), MALLORY)
     coordinator.host = HOST
-    greet(coordinator, HOST, role=Role.KEEPER)
+    greet(coordinator, HOST, role=Role.STORAGE)
     for peer in honest:
         greet(coordinator, peer)
     coordinator.commit(0.0)
@@ -52,14 +61,14 @@ def with_hostile_reducer(*honest: PeerId, **changes: object) -> Coordinator:
     return coordinator
 
 
-def confirm(coordinator: Coordinator, update: Report) -> list[Effect]:
+def confirm(coordinator: Coordinator, update: UpdateReport) -> list[Effect]:
     task = task_of(coordinator, update.fragment)
     effects = coordinator.handle(task.reducer, update, 0.0)
     effects += coordinator.handle(task.witness, check_of(update), 0.0)
     return effects + coordinator.commit(0.0)
 
 
-def moves_in(effects: list[Effect]) -> list[log.Move]:
+def moves_in(effects: list[Effect]) -> list[log.Update]:
     entries = [effect.entry for effect in effects if isinstance(effect, Write)]
     return [move for entry in entries for move, _ in log.moves(entry)]
 
@@ -71,7 +80,7 @@ Event = Callable[[Coordinator], list[Effect]]
 
 def histories(
     coordinator: Coordinator, events: list[Event], depth: int
-) -> Iterator[list[log.Move]]:
+) -> Iterator[list[log.Update]]:
     """Yields what each step of each history of at most `depth` events writes."""
     for event in events if depth else ():
         after = deepcopy(coordinator, {id(coordinator.manifest): coordinator.manifest})
@@ -121,7 +130,7 @@ def test_a_report_must_match_what_the_witness_measured(lie: dict[str, object]) -
 def test_a_key_does_not_make_a_peer_the_reducer() -> None:
     peers = [PeerId(f"peer-{number}") for number in range(8)]
     reducers = {
-        assign({TRUNK: 1}, {TRUNK: peers}, secret=str(secret))[0].reducer for secret in range(16)
+        assign({DENSE: 1}, {DENSE: peers}, secret=str(secret))[0].reducer for secret in range(16)
     }
     assert len(reducers) > 2
 
@@ -135,7 +144,7 @@ def test_no_peer_becomes_a_reducer_where_the_host_is_to_merge() -> None:
     coordinator.commit(0.0)
     assert not coordinator.plan.tasks
 
-    greet(coordinator, HOST, role=Role.KEEPER)
+    greet(coordinator, HOST, role=Role.STORAGE)
     coordinator.commit(0.0)
     coordinator.handle(HOST, report(coordinator, 1, MALLORY), 0.0)
     witnesses = set()
@@ -163,7 +172,7 @@ def test_an_update_over_the_limit_is_refused() -> None:
     too_long = Magnitude(5 * USUAL.rms, USUAL.peak)
     effects = confirm(coordinator, report(coordinator, 30, *HONEST, magnitude=too_long))
     assert not moves_in(effects)
-    assert any(isinstance(e, Tell) and isinstance(e.message, Again) for e in effects)
+    assert any(isinstance(e, Send) and isinstance(e.message, UpdateRejected) for e in effects)
 
 
 def test_the_only_trainer_of_an_expert_cannot_raise_its_limit_above_the_others() -> None:
@@ -180,13 +189,13 @@ def test_the_only_trainer_of_an_expert_cannot_raise_its_limit_above_the_others()
     for serial in range(1, 30):
         for peer in HONEST:
             step(peer, serial, USUAL)
-        limit = coordinator.standings[step(MALLORY, serial, limit)].limit
+        limit = coordinator.fragment_states[step(MALLORY, serial, limit)].limit
     assert limit.over(limits.first_limit(rules)) <= 1
 
 
 def test_a_claim_of_tokens_does_not_end_the_run() -> None:
     coordinator = with_hostile_reducer(stop=StopSpec(tokens=1_000_000))
-    claim = Included(MALLORY, Stamp("p", 1), 1 << 39)
+    claim = IncludedDelta(MALLORY, Stamp("p", 1), 1 << 39)
     assert moves_in(
         confirm(coordinator, report(coordinator, 1, included=(claim,), tokens=(1 << 39,)))
     )
@@ -197,11 +206,14 @@ def test_a_claim_of_tokens_does_not_end_the_run() -> None:
 def test_status_names_a_peer_whose_deltas_are_clipped() -> None:
     coordinator = with_hostile_reducer(*HONEST)
     included = tuple(
-        Included(peer, Stamp("p", 1), 5, is_clipped=peer == MALLORY) for peer in (MALLORY, *HONEST)
+        IncludedDelta(peer, Stamp("p", 1), 5, is_clipped=peer == MALLORY)
+        for peer in (MALLORY, *HONEST)
     )
     confirm(coordinator, report(coordinator, 1, included=included))
-    standings = tuple(coordinator.standings.values())
-    counts = log.Counts(1, coordinator.number, standings, clipped=coordinator.clipped_shares())
+    fragment_states = tuple(coordinator.fragment_states.values())
+    counts = log.RunSummary(
+        1, coordinator.number, fragment_states, clipped=coordinator.clipped_shares()
+    )
     status = snapshot(coordinator.manifest, coordinator.swarm(), counts)
     assert "mallory (100%)" in status["clipping"]
     assert "anna" not in status["clipping"]
@@ -213,7 +225,7 @@ def test_what_a_limit_cuts_off_comes_in_later_updates() -> None:
 
     async def story() -> None:
         await world.start_service()
-        host = world.start("host", Role.KEEPER).agent
+        host = world.start("host", Role.STORAGE).agent
         anna = world.start("anna", num_steps=400)
         anna.loop.drift = 0.01
         await world.until(lambda: world.num_rounds >= 10)
@@ -226,7 +238,7 @@ def test_what_a_limit_cuts_off_comes_in_later_updates() -> None:
         moves = [move for line in world.entries() for move, _ in log.moves(line.entry)]
         assert min(move.step_share for move in moves) < 0.2
         for fragment, trained_N in anna.loop.total.items():
-            lost_N = trained_N - host.follower.weights[fragment].values_N
+            lost_N = trained_N - host.replica.weights[fragment].values_N
             assert lost_N.abs().max() < 1e-3
 
     run(story())
@@ -238,7 +250,7 @@ def test_what_a_limit_cuts_off_comes_in_later_updates() -> None:
 def test_a_reducer_is_replaced_when_most_senders_dispute_its_update() -> None:
     coordinator = with_hostile_reducer(*HONEST)
     merge(coordinator, 1, MALLORY, *HONEST)
-    dispute = Dispute(TRUNK, coordinator.standings[TRUNK].entry)
+    dispute = Dispute(DENSE, coordinator.fragment_states[DENSE].entry)
     for peer in (HONEST[0], HONEST[0], HOST, MALLORY):
         coordinator.handle(peer, dispute, 0.0)
     coordinator.commit(0.0)
@@ -288,7 +300,7 @@ def test_naming_absent_trainers_does_not_outvote_disputes() -> None:
     coordinator, absent = with_absent_trainers()
     merge(coordinator, 1, *HONEST, *absent)
     for peer in HONEST:
-        coordinator.handle(peer, Dispute(TRUNK, coordinator.standings[TRUNK].entry), 0.0)
+        coordinator.handle(peer, Dispute(DENSE, coordinator.fragment_states[DENSE].entry), 0.0)
     coordinator.commit(0.0)
     assert task_of(coordinator).reducer != MALLORY
 
@@ -305,9 +317,11 @@ def test_a_reducer_cannot_keep_its_task_by_getting_all_witnesses_doubted(is_stal
         merge(coordinator, serial, *HONEST)
     assert coordinator.doubted.keys() == {HOST, *HONEST}
 
-    dispute = Dispute(TRUNK, coordinator.standings[TRUNK].entry)
+    dispute = Dispute(DENSE, coordinator.fragment_states[DENSE].entry)
     for peer in HONEST:
-        coordinator.handle(peer, Stuck(MALLORY, "no update") if is_stalling else dispute, 0.0)
+        coordinator.handle(
+            peer, ReducerComplaint(MALLORY, "no update") if is_stalling else dispute, 0.0
+        )
     coordinator.commit(0.0)
     assert task_of(coordinator).reducer != MALLORY
 

@@ -18,16 +18,16 @@ from typing import Any
 import pytest
 from huggingface_hub import constants
 
-from decentra.cli.pull import _write_merged
+from decentra.auth.invite import Invite
 from decentra.cli.train import _ask_about_tokenizer
 from decentra.errors import ConfigError, IntegrityError
 from decentra.hf import gate
 from decentra.hf.pretrained import load_model
 from decentra.hf.tokenizer import PLAIN_TEMPLATE
-from decentra.invite import Invite
-from decentra.training import Run, create_run
-from decentra.training.folder import MODEL_MANIFEST, model_folder
-from decentra.training.results import Trained
+from decentra.recipes import Run, create_run
+from decentra.runs.cache import MODEL_MANIFEST, model_folder
+from decentra.runs.export import _write_merged
+from decentra.runs.export_experts import Trained
 from tests.unit.pretrained import TEMPLATE, pretrained
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*(ignoring|no chat template)")

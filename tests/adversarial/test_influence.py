@@ -10,20 +10,20 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor
 
+from decentra.compression.packet import decode_packet, encode_packet
 from decentra.config import Manifest, parse_config
-from decentra.delta.clipping import MAX_INFLUENCE, Clipper, Weighted, magnitude_of
-from decentra.delta.packet import decode_packet, encode_packet
-from decentra.delta.reduce import is_plausible, make_update
+from decentra.fragments.layout import Fragment, Slot, build_layout
+from decentra.fragments.magnitude import Magnitude
 from decentra.ids import Digest, FragmentId, PeerId, expert_module
-from decentra.magnitude import Magnitude
-from decentra.member.loop import Taken
-from decentra.member.progress import Progress
-from decentra.modular.layout import Fragment, Slot, build_layout
+from decentra.ipc.trainer_proxy import TrainerProgress
+from decentra.outer.clipping import MAX_INFLUENCE, Clipper, Weighted, magnitude_of
+from decentra.outer.step import is_plausible, make_update
+from decentra.peer.delta_tracker import DeltaTracker
 from decentra.protocol import log
-from decentra.protocol.events import Stamp
+from decentra.protocol.messages import Stamp
 from tests.attacks import ATTACKS, Attack
 
-FRAGMENT = build_layout([("up.weight", (64, 128)), ("norm.weight", (16,))])[FragmentId("trunk/0")]
+FRAGMENT = build_layout([("up.weight", (64, 128)), ("norm.weight", (16,))])[FragmentId("dense/0")]
 RULES = parse_config(
     Manifest, {"name": "m", "outer": {"rule": "average"}, "codec": {"name": "fp32"}}, "test"
 )
@@ -166,18 +166,18 @@ def test_trainers_tell_an_honest_update_from_a_forged_one(rule: str) -> None:
 
 
 def test_a_finished_peer_sends_the_rest_of_a_shortened_delta() -> None:
-    progress = Progress(FRAGMENT, RULES)
+    progress = DeltaTracker(FRAGMENT, RULES)
     live_N = noise(0)
     weights_N = torch.zeros_like(live_N)
     for serial, step_share in enumerate((0.25, 0.5, 1.0), 1):
         assert not progress.is_whole
         delta = progress.encode(
-            live_N, weights_N, Taken(10, (NUM_TOKENS,)), Stamp("p", serial), is_last=True
+            live_N, weights_N, TrainerProgress(10, (NUM_TOKENS,)), Stamp("p", serial), is_last=True
         )
         assert delta is not None
         assert not delta.is_reminder
         weights_N += step_share * delta.decoded(FRAGMENT).dense()
-        moved = log.Standing(FRAGMENT.id, Digest("w"))
-        progress.settle(moved, log.Taken(FRAGMENT.id, "p", serial, step_share))
+        moved = log.FragmentState(FRAGMENT.id, Digest("w"))
+        progress.settle(moved, log.MergedDelta(FRAGMENT.id, "p", serial, step_share))
     assert progress.is_whole
     torch.testing.assert_close(weights_N, live_N)

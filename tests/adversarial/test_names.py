@@ -8,15 +8,15 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from decentra.auth.credentials import token_of
+from decentra.auth.keys import Keypair
 from decentra.config import PeerConfig
 from decentra.errors import Refused, Revoked
-from decentra.identity import Keypair
 from decentra.ids import short
-from decentra.protocol.events import Hello, MemberView, Role, SwarmView
-from decentra.protocol.log import Counts
+from decentra.monitoring.snapshot import snapshot
+from decentra.protocol.log import RunSummary
+from decentra.protocol.messages import Hello, PeerView, Role, SwarmView
 from decentra.protocol.names import Kind, Subject, candidates, skeleton
-from decentra.status.snapshot import snapshot
-from decentra.wire.trust import token_of
 from tests.adversarial.hosting import hosted, new_run, run_story
 from tests.unit.protocol.coordinating import manifest
 
@@ -71,7 +71,7 @@ def test_a_name_is_given_once_also_after_a_checkpoint_and_a_restart(tmp_path: Pa
             assert host.name_of(await host.admit(invite, "H0st")) == "H0st-2"
             await host.forget_peers()
         async with hosted(run) as host:
-            assert not host.running.service.coordinator.members
+            assert not host.running.service.coordinator.peers
             assert host.name_of(await host.admit(invite, "\u0410nna")) == "\u0410nna-3"
             assert host.name_of(await host.admit(invite, "ben", key=first.key)) == "anna"
             assert second.key.peer_id in await host.order("revoke", "anna-2")
@@ -107,9 +107,9 @@ def test_no_name_shields_an_invite_or_a_peer_from_an_order(tmp_path: Path) -> No
 def test_names_that_contain_the_ids_of_others_do_not_blow_up_the_status() -> None:
     peers = [Keypair.from_seed(bytes([number]) * 32).peer_id for number in range(5)]
     members = tuple(
-        MemberView(peer, " ".join([short(after)] * 7), Role.TRAINER, True)
+        PeerView(peer, " ".join([short(after)] * 7), Role.TRAINER, True)
         for peer, after in zip(peers, [*peers[1:], PEER], strict=True)
     )
-    counts = Counts(0, 1, (), why=f"waits for {short(peers[0])}")
+    counts = RunSummary(0, 1, (), reason=f"waits for {short(peers[0])}")
     status = snapshot(manifest(), SwarmView(members), counts)
-    assert status["round"]["why"] == f"waits for {members[0].name}"
+    assert status["round"]["reason"] == f"waits for {members[0].name}"

@@ -7,12 +7,12 @@ import sys
 from itertools import pairwise
 from pathlib import Path
 
-from decentra.identity import Keypair
-from decentra.invite import PREFIX, Invite, parse_invite
-from decentra.processes.member import _save_next_invite
-from decentra.protocol.events import Hello, Role
-from decentra.status.logs import redacted
-from decentra.wire.trust import NextRun, seal_paper
+from decentra.auth.credentials import NextRun, sign_statement
+from decentra.auth.invite import PREFIX, Invite, parse_invite
+from decentra.auth.keys import Keypair
+from decentra.monitoring.logs import redacted
+from decentra.peer.app import _save_next_invite
+from decentra.protocol.messages import Hello, Role
 from tests.adversarial.hosting import hosted, new_run, run_story, until
 from tests.recorder import Recorder
 
@@ -22,7 +22,7 @@ OTHER = Invite("ab" * 32, bytes(32), (), ("127.0.0.1:1",), b"a secret token")
 def test_the_order_reaches_peers_after_a_restart_and_never_readers(tmp_path: Path) -> None:
     async def story() -> None:
         run = new_run(tmp_path)
-        order = seal_paper(run.run_key(), run.manifest().run_id(), NextRun(OTHER.encode()))
+        order = sign_statement(run.run_key(), run.manifest().run_id(), NextRun(OTHER.encode()))
         async with hosted(run) as host:
             away = await host.admit(host.invite(), "away")
             present = await host.enter(host.invite(), "present")
@@ -30,7 +30,7 @@ def test_the_order_reaches_peers_after_a_restart_and_never_readers(tmp_path: Pat
             await host.order("next", order.hex())
             await until(lambda: present.views and present.views[-1].next_run == order)
         async with hosted(run) as host:
-            reader = host.client(token=host.invite(role="watcher").token)
+            reader = host.client(token=host.invite(role="observer").token)
             readable = repr([await reader.status(), await reader.log()])
             assert PREFIX not in readable
             assert PREFIX.encode().hex() not in readable
@@ -48,11 +48,11 @@ def test_a_peer_takes_the_order_only_from_the_run_key_and_for_this_run(tmp_path:
     order = NextRun(OTHER.encode())
     for forged in (
         OTHER.encode().encode(),
-        seal_paper(Keypair.generate(), invite.run_id, order),
-        seal_paper(run_key, OTHER.run_id, order),
+        sign_statement(Keypair.generate(), invite.run_id, order),
+        sign_statement(run_key, OTHER.run_id, order),
     ):
         assert _save_next_invite(forged, invite, tmp_path, Recorder()) == ""
-    signed = seal_paper(run_key, invite.run_id, order)
+    signed = sign_statement(run_key, invite.run_id, order)
     file = Path(_save_next_invite(signed, invite, tmp_path, Recorder()))
     assert parse_invite(file.read_text()) == OTHER
     assert file.stat().st_mode & 0o077 == 0
@@ -64,7 +64,7 @@ def test_a_later_order_does_not_change_the_invite_that_a_peer_joined_with(tmp_pa
     runs = [Invite(digit * 64, run_key.public) for digit in "123"]
     files = []
     for invite, following in pairwise(runs):
-        order = seal_paper(run_key, invite.run_id, NextRun(following.encode()))
+        order = sign_statement(run_key, invite.run_id, NextRun(following.encode()))
         files.append(Path(_save_next_invite(order, invite, tmp_path, Recorder())))
     assert [parse_invite(file.read_text()) for file in files] == runs[1:]
 
@@ -83,4 +83,6 @@ def test_an_invite_leaves_the_command_line_and_is_in_no_error(tmp_path: Path) ->
 
 
 def test_an_invite_is_in_no_log_line() -> None:
-    assert redacted({"why": f"cannot use {OTHER.encode()} now"}) == {"why": "cannot use *** now"}
+    assert redacted({"reason": f"cannot use {OTHER.encode()} now"}) == {
+        "reason": "cannot use *** now"
+    }

@@ -16,9 +16,10 @@ from datasets import Dataset
 from huggingface_hub import constants
 from processes import lab
 
-from decentra.cli.pull import pull
+from decentra.auth.invite import parse_invite
 from decentra.config import ADAPTER, Manifest, manifest_from_bytes
 from decentra.errors import ConfigError, IntegrityError
+from decentra.fragments.layout import pack_layout, unpack_layout
 from decentra.hf import gate
 from decentra.hf.companions import PART_BYTES, check_part
 from decentra.hf.pretrained import (
@@ -30,14 +31,13 @@ from decentra.hf.pretrained import (
 )
 from decentra.hf.result import write_files, write_result
 from decentra.hf.tokenizer import load_tokenizer
-from decentra.ids import TRUNK, Digest, ModuleId, digest_of, experts_of
-from decentra.invite import parse_invite
-from decentra.modular.layout import pack_layout, unpack_layout
-from decentra.runs.rundir import RunDir
-from decentra.training import Run, create_run
-from decentra.training.fetch import fetch_model
-from decentra.training.loading import load_for_inference
-from decentra.training.results import Trained, write_mixture
+from decentra.ids import DENSE, Digest, ModuleId, digest_of, experts_of
+from decentra.recipes import Run, create_run
+from decentra.runs.export import pull
+from decentra.runs.export_experts import Trained, write_mixture
+from decentra.runs.fetch import fetch_model
+from decentra.runs.loading import load_for_inference
+from decentra.runs.run_dir import RunDir
 from tests.unit.mixtures import mixture
 from tests.unit.pretrained import pretrained
 
@@ -250,7 +250,7 @@ def test_a_tokenizer_is_tried_under_limits(run: Run) -> None:
 
 @pytest.mark.parametrize(
     ("shape", "module"),
-    [((10**6, 10**6), TRUNK), ((10**9, 0), "experts"), ((1,), "expert.0.999999999")],
+    [((10**6, 10**6), DENSE), ((10**9, 0), "experts"), ((1,), "expert.0.999999999")],
 )
 def test_a_layout_is_no_larger_than_announced(
     shape: tuple[int, ...], module: str, honest: RunDir

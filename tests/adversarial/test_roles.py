@@ -7,39 +7,39 @@ from pathlib import Path
 
 import pytest
 
+from decentra.auth.keys import load_key
 from decentra.config import PeerConfig
 from decentra.errors import Refused, RejectedPayload, Revoked, Unreachable
-from decentra.identity import load_key
+from decentra.gossip.exchange import DeltaHeader, Exchange, Get, Subscribe, UpdateHeader
 from decentra.ids import FragmentId, PeerId, digest_of
-from decentra.member.exchange import Exchange, Get, Made, Sent, Want
-from decentra.processes.access import HOST, Network, gossip_network, open_access
-from decentra.processes.member import member
-from decentra.processes.running import run_beside
+from decentra.peer.app import open_peer
 from decentra.protocol.bounds import MAX_COUNT
-from decentra.protocol.events import Again, Goodbye, Hello, Role, Stamp
-from decentra.protocol.members import Tell
+from decentra.protocol.membership import Send
+from decentra.protocol.messages import Goodbye, Hello, Role, Stamp, UpdateRejected
+from decentra.runs.access import HOST, PeerNetwork, gossip_network, open_access
+from decentra.runtime.event_loop import run_beside
 from tests.adversarial.hosting import Guest, hosted, new_run, run_story, until
 from tests.recorder import Recorder
 from tests.unit.protocol import coordinating
 
-TRUNK = FragmentId("trunk/0")
+DENSE = FragmentId("dense/0")
 LOOPBACK = ("/ip4/127.0.0.1/tcp/0",)
 
 
 async def push(guest: Guest, sender: PeerId | None = None) -> None:
     exchange = guest.to_host
     exchange.me = sender or exchange.me
-    await exchange.push(HOST, [(Sent(TRUNK, Stamp("p", 1), (1,), 4), b"junk")])
+    await exchange.push(HOST, [(DeltaHeader(DENSE, Stamp("p", 1), (1,), 4), b"junk")])
 
 
 def test_only_present_trainers_send_deltas(tmp_path: Path) -> None:
     async def story() -> None:
-        async with hosted(new_run(tmp_path), with_keeper=True) as host:
+        async with hosted(new_run(tmp_path), with_storage_peer=True) as host:
             invite = host.invite()
             trainer = await host.enter(invite, "anna")
             others = [
-                await host.admit(invite, "observer", Role.WATCHER),
-                await host.enter(invite, "keeper", Role.KEEPER),
+                await host.admit(invite, "observer", Role.OBSERVER),
+                await host.enter(invite, "storage", Role.STORAGE),
                 await host.admit(invite, "never greeted"),
             ]
             for guest in others:
@@ -47,17 +47,17 @@ def test_only_present_trainers_send_deltas(tmp_path: Path) -> None:
                     await push(guest)
             with pytest.raises((Refused, Unreachable)):
                 await push(others[0], trainer.key.peer_id)
-            reducer = host.keeper.merging.reducer
+            reducer = host.storage_peer.merging.reducer
             assert not reducer.inbox
 
             await push(trainer)
-            assert list(reducer.inbox[TRUNK]) == [trainer.key.peer_id]
+            assert list(reducer.inbox[DENSE]) == [trainer.key.peer_id]
             await trainer.session.send(Goodbye("done"))
-            await until(lambda: not host.keeper.connection.member(trainer.key.peer_id).is_live)
+            await until(lambda: not host.storage_peer.connection.peer(trainer.key.peer_id).is_live)
             with pytest.raises(Refused, match="only trainers"):
                 await push(trainer)
             await host.revoke(invite)
-            await until(lambda: not reducer.inbox[TRUNK])
+            await until(lambda: not reducer.inbox[DENSE])
 
     run_story(story())
 
@@ -72,7 +72,7 @@ def test_a_revoked_invite_ends_peers_and_observers_after_a_checkpoint_and_restar
             good = host.invite()
             guests = {
                 Role.TRAINER: await host.admit(bad, "mallory"),
-                Role.WATCHER: await host.admit(bad, "observer", Role.WATCHER),
+                Role.OBSERVER: await host.admit(bad, "observer", Role.OBSERVER),
             }
             honest = await host.admit(good, "anna")
             for role, guest in guests.items():  # new credentials stay bound to the first invite
@@ -80,7 +80,7 @@ def test_a_revoked_invite_ends_peers_and_observers_after_a_checkpoint_and_restar
                 await guest.client.join(role, "p", "other", is_returning=True)
             await host.forget_peers()
         async with hosted(run) as host:
-            assert not host.running.service.coordinator.members
+            assert not host.running.service.coordinator.peers
             await host.revoke(bad)
             await host.forget_peers()
         async with hosted(run) as host:
@@ -108,27 +108,27 @@ def test_a_revoked_observer_gets_nothing_from_other_peers_not_even_on_an_open_st
     tmp_path: Path,
 ) -> None:
     async def story() -> None:
-        async with hosted(new_run(tmp_path), with_keeper=True) as host:
+        async with hosted(new_run(tmp_path), with_storage_peer=True) as host:
             events = Recorder()
-            config = PeerConfig(name="second", role="keeper", listen=LOOPBACK)
+            config = PeerConfig(name="second", role="storage", listen=LOOPBACK)
             root = tmp_path / "second"
             access = await open_access(host.stack, host.invite(), config, root, events, 30.0)
-            peer = await member(host.stack, access, config, root, events)
+            peer = await open_peer(host.stack, access, config, root, events)
 
-            invite = host.invite(role="watcher")
+            invite = host.invite(role="observer")
             gossip = await host.stack.enter_async_context(
                 gossip_network(tmp_path / "observer", invite, PeerConfig(listen=()), events)
             )
             key = load_key(tmp_path / "observer/identity.key")
-            observer = await host.admit(invite, "observer", Role.WATCHER, key)
+            observer = await host.admit(invite, "observer", Role.OBSERVER, key)
             exchange = Exchange(
                 key.peer_id,
-                Network(gossip, observer.client, lambda: HOST),
+                PeerNetwork(gossip, observer.client, lambda: HOST),
                 lambda: observer.client.credentials,
                 lambda *_: "",
                 lambda _: peer.hello.addresses,
             )
-            weights = Get(access.manifest.genesis[TRUNK], TRUNK)
+            weights = Get(access.manifest.genesis[DENSE], DENSE)
 
             async def fetch() -> None:
                 await exchange.fetch(weights, 1 << 20, [peer.hello.peer])
@@ -136,7 +136,7 @@ def test_a_revoked_observer_gets_nothing_from_other_peers_not_even_on_an_open_st
             with pytest.raises(Unreachable, match="does not know yet who is revoked"):
                 await fetch()
             run_beside(host.stack, peer.run())
-            await until(lambda: peer.follower.has_weights)
+            await until(lambda: peer.replica.has_weights)
             await fetch()
             await observer.to_host.fetch(weights, 1 << 20)
 
@@ -153,14 +153,16 @@ def test_a_revoked_observer_gets_nothing_from_other_peers_not_even_on_an_open_st
 
 def test_a_revocation_ends_a_subscription_to_updates(tmp_path: Path) -> None:
     async def story() -> None:
-        async with hosted(new_run(tmp_path), with_keeper=True) as host:
+        async with hosted(new_run(tmp_path), with_storage_peer=True) as host:
             invite = host.invite()
-            observer = await host.admit(invite, "observer", Role.WATCHER)
-            start = host.run.manifest().genesis[TRUNK]
-            following = asyncio.create_task(observer.to_host.follow(HOST, Want(((TRUNK, start),))))
-            await until(lambda: host.keeper.exchange._wanted)
+            observer = await host.admit(invite, "observer", Role.OBSERVER)
+            start = host.run.manifest().genesis[DENSE]
+            following = asyncio.create_task(
+                observer.to_host.follow(HOST, Subscribe(((DENSE, start),)))
+            )
+            await until(lambda: host.storage_peer.exchange._wanted)
             await host.revoke(invite)
-            host.keeper.merging.keep([Made(TRUNK, start, digest_of(b"new"), b"new")])
+            host.storage_peer.merging.keep([UpdateHeader(DENSE, start, digest_of(b"new"), b"new")])
             with pytest.raises(Refused, match="revoked"):
                 await following
 
@@ -169,19 +171,19 @@ def test_a_revocation_ends_a_subscription_to_updates(tmp_path: Path) -> None:
 
 def test_a_reducer_cannot_fill_the_memory_of_its_listeners(tmp_path: Path) -> None:
     async def story() -> None:
-        async with hosted(new_run(tmp_path), with_keeper=True) as host:
-            start = host.run.manifest().genesis[TRUNK]
+        async with hosted(new_run(tmp_path), with_storage_peer=True) as host:
+            start = host.run.manifest().genesis[DENSE]
 
-            async def flood(_want: Want, after: int) -> tuple[int, list[Made]]:
+            async def flood(_want: Subscribe, after: int) -> tuple[int, list[UpdateHeader]]:
                 if after:
                     raise Refused("the listener took them all")
-                return 1, 1000 * [Made(TRUNK, start, digest_of(b"new"), b"new")]
+                return 1, 1000 * [UpdateHeader(DENSE, start, digest_of(b"new"), b"new")]
 
-            host.keeper.merging.updates = flood
+            host.storage_peer.merging.updates = flood
             listener = (await host.admit(host.invite(), "anna")).to_host
-            listener.local = host.keeper.merging
+            listener.local = host.storage_peer.merging
             with pytest.raises(RejectedPayload, match="updates at a time"):
-                await listener.follow(HOST, Want(((TRUNK, start),)))
+                await listener.follow(HOST, Subscribe(((DENSE, start),)))
 
     run_story(story())
 
@@ -197,9 +199,9 @@ def test_the_observers_of_one_invite_do_not_push_out_the_peers(tmp_path: Path) -
             connections = admitted.held_by(owner)
             assert connections
 
-            invite = host.invite(role="watcher")
+            invite = host.invite(role="observer")
             for _ in range(12):
-                await host.admit(invite, "observer", Role.WATCHER)
+                await host.admit(invite, "observer", Role.OBSERVER)
             assert admitted.held_by(owner) == connections
 
     run_story(story())
@@ -210,5 +212,5 @@ def test_a_reducer_cannot_use_up_the_serials_of_a_trainer() -> None:
     reducer = coordinating.task_of(coordinator).reducer
     forged = coordinating.report(coordinator, MAX_COUNT, PeerId("anna"))
     (answer,) = coordinator.handle(reducer, forged, 0.0)
-    assert isinstance(answer, Tell)
-    assert isinstance(answer.message, Again)
+    assert isinstance(answer, Send)
+    assert isinstance(answer.message, UpdateRejected)

@@ -26,10 +26,10 @@ from decentra.gossip.address import parse_multiaddr
 from decentra.gossip.daemon import Stream
 from decentra.gossip.node import GossipNode
 from decentra.ids import PeerId
-from decentra.protocol.events import Beat, Counters
-from decentra.status.page import page
-from decentra.wire import listener
-from decentra.wire.budget import Budget, holder_of_address
+from decentra.monitoring.page import page
+from decentra.protocol.messages import Counters, Heartbeat
+from decentra.transport import listener
+from decentra.transport.budget import Budget, holder_of_address
 from tests.stranger import HABITS, Counts, flood, hold_once
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "integration" / "averaging"))
@@ -101,18 +101,18 @@ def test_peers_and_orders_get_through_a_flood(
 ) -> None:
     async def story() -> None:
         async with world() as w:
-            alice = await w.member()
+            alice = await w.peer()
             session = await meet(alice, hello())
             port = port_of(w.address)
             async with flood("service", port, num_connections, habits) as counts:
                 await until(lambda: counts.num_opened > 2 * num_connections)
                 assert num_accepted(port) <= listener.MAX_SILENT
-                await session.send(Beat(1, Counters(num_steps=7)))
-                peers = w.service.coordinator.members
+                await session.send(Heartbeat(1, Counters(num_steps=7)))
+                peers = w.service.coordinator.peers
                 await until(lambda: peers[ALICE.peer_id].counters.num_steps == 7)
                 await session.close()
                 await (await meet(alice, hello())).close()
-                await w.member(BOB)
+                await w.peer(BOB)
                 assert "enough" in await w.client(token=b"").command(RUN_KEY, "stop", "enough")
 
     run(story())
@@ -124,12 +124,12 @@ def test_only_admitted_connections_outlast_the_deadlines(monkeypatch: pytest.Mon
 
     async def story() -> None:
         async with world() as w:
-            session = await meet(await w.member(), hello())
+            session = await meet(await w.peer(), hello())
             port = port_of(w.address)
             async with asyncio.timeout(rpc.CALL_S):
                 await asyncio.gather(*(hold_once("service", port, h, Counts()) for h in HABITS))
-            await session.send(Beat(1, Counters(num_steps=7)))
-            peers = w.service.coordinator.members
+            await session.send(Heartbeat(1, Counters(num_steps=7)))
+            peers = w.service.coordinator.peers
             await until(lambda: peers[ALICE.peer_id].counters.num_steps == 7)
             await session.close()
 
@@ -148,7 +148,7 @@ def test_many_calls_without_credentials_end_the_connection() -> None:
 def test_a_large_request_is_only_read_with_credentials() -> None:
     async def story() -> None:
         async with world() as w:
-            metadata = (await w.member())._papers
+            metadata = (await w.peer())._credentials
             large = bytes(1 << 20)
             async with w.client(token=b"")._using() as link:
                 with pytest.raises(grpc.aio.AioRpcError, match="DEADLINE_EXCEEDED"):

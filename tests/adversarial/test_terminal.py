@@ -14,14 +14,14 @@ import safetensors.torch
 from cli_world import decentra
 from tokenizers import Tokenizer, decoders
 
-from decentra.averaging.mapping import ERROR_KEY, REASON_KEY, error_of
+from decentra.averaging.error_mapping import ERROR_KEY, REASON_KEY, error_of
 from decentra.cli.output import print_table
 from decentra.hf.pretrained import load_model
 from decentra.ids import PeerId
-from decentra.protocol.events import Progress, ProgressPoint
-from decentra.status.colours import coloured
-from decentra.status.history import to_csv
-from decentra.status.logs import FewLines, redacted
+from decentra.monitoring.history import to_csv
+from decentra.monitoring.logs import FewLines, redacted
+from decentra.protocol.messages import PeerProgress, ProgressPoint
+from decentra.tools.colours import coloured
 from tests.unit.pretrained import pretrained
 
 WRITES_CLIPBOARD = "\x1b]52;c;cm0gLXJmIH4K\x07"
@@ -77,8 +77,8 @@ def test_an_error_of_the_host_has_no_escapes(kind: str) -> None:
 
 def test_log_lines_have_no_escapes() -> None:
     """They quote the names of fragments, which the organiser chooses."""
-    fields = {"event": "operation-failed", "why": WRITES_CLIPBOARD}
-    assert redacted(fields)["why"].isprintable()
+    fields = {"event": "operation-failed", "reason": WRITES_CLIPBOARD}
+    assert redacted(fields)["reason"].isprintable()
     assert FewLines()(None, "info", fields).isprintable()
 
 
@@ -87,5 +87,5 @@ def test_routed_tokens_have_no_escapes() -> None:
 
 
 def test_the_host_puts_no_formula_into_a_spreadsheet() -> None:
-    progress = Progress(PeerId("=1+1"), "anna", (ProgressPoint(0.0, 1, 1, 1.0),))
+    progress = PeerProgress(PeerId("=1+1"), "anna", (ProgressPoint(0.0, 1, 1, 1.0),))
     assert ",=" not in to_csv([progress])

@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 from cli_world import decentra
 
+from decentra.auth.invite import Invite
 from decentra.config import PeerConfig
 from decentra.errors import ConfigError
 from decentra.ids import RunId
-from decentra.invite import Invite
-from decentra.output_folder import LIST_FILE, SCRATCH_PREFIX, OutputFolder
-from decentra.runs.state import claim_state_dir, state_dir
+from decentra.runs.peer_state import claim_state_dir, state_dir
+from decentra.storage.output_folder import LIST_FILE, SCRATCH_PREFIX, OutputFolder
 from tests.unit.pretrained import pretrained
 
 
@@ -115,7 +115,7 @@ def test_commands_leave_a_folder_of_the_user_alone(tmp_path: Path) -> None:
         ("pull", invite, str(work)),
         ("demo", "--dir", str(work)),
         ("init", str(work)),
-        ("keep", invite, "--wait", "0", "--dir", str(work)),
+        ("store", invite, "--wait", "0", "--dir", str(work)),
         ("model", "slice", model, str(work), "--layers", "1"),
         ("model", "upcycle", model, str(work)),
         ("model", "merge", str(work), model, model),
@@ -141,9 +141,9 @@ def test_a_forged_invite_does_not_get_the_state_of_a_real_run(
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     real = Invite(RunId("a" * 64), bytes(32), (), ("127.0.0.1:1",))
-    decentra("keep", real.encode(), "--wait", "0").refused(3)
-    root = state_dir(real.run_id, PeerConfig(name="keeper"))
+    decentra("store", real.encode(), "--wait", "0").refused(3)
+    root = state_dir(real.run_id, PeerConfig(name="storage"))
     write(root, {"blobs/weights": "the only copy"})
-    result = decentra("keep", replace(real, **forged).encode(), "--wait", "0")
+    result = decentra("store", replace(real, **forged).encode(), "--wait", "0")
     assert (root / "blobs/weights").is_file()
     result.refused(2, "another run")

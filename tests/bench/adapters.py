@@ -269,7 +269,7 @@ def one(folder: Path, base: str, seed: int, num_owners: int) -> dict[str, float]
     from decentra.cli.look import load_fitting
     from decentra.config import DataSpec
     from decentra.data.domains import embedded_domain
-    from decentra.workshop.adapters import Model, add, evaluate
+    from decentra.tools.adapter_routing import Model, add, evaluate
 
     known = facts_of(num_owners, seed)
     facts = {

@@ -1,12 +1,12 @@
 """What an old run and a busy one cost: nothing grows with the merges behind a run, nor with the
-members that ever came.
+peers that ever came.
 
-    python -m tests.bench.ages --json [--merges 100000] [--members 10000]
+    python -m tests.bench.ages --json [--merges 100000] [--peers 10000]
 
 start_s          seconds from the start of ``decentra host`` until its service answers, for a run with ``num_merges`` behind it; ``new_start_s``: for a new one
 extra_mb         memory of that process above that of a new run's, which no file backs
-bytes_per_change what each present member gets when another one comes or leaves, 200 being there, until ``members_ever`` have come
-lost             members that were refused, or whose stream the service gave up
+bytes_per_change what each present peer gets when another one comes or leaves, 200 being there, until ``peers_ever`` have come
+lost             peers that were refused, or whose stream the service gave up
 """
 
 from __future__ import annotations
@@ -22,23 +22,32 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from decentra.averaging.journal_sqlite import SqliteJournal
+from decentra.auth.keys import load_or_create_key
+from decentra.averaging.frames import frames
 from decentra.averaging.service import Mailbox, Service
 from decentra.config import Manifest
 from decentra.errors import Refused
-from decentra.identity import load_or_create_key
 from decentra.ids import Digest, PeerId, digest_of, experts_of, module_of_fragment
-from decentra.protocol import canonical
-from decentra.protocol.events import Beat, Check, Counters, Hello, Included, Report, Role, Stamp
-from decentra.protocol.members import Write
-from decentra.training.create import create
-from decentra.wire.frames import frames
+from decentra.protocol import serialization
+from decentra.protocol.membership import Write
+from decentra.protocol.messages import (
+    Counters,
+    Heartbeat,
+    Hello,
+    IncludedDelta,
+    Role,
+    Stamp,
+    UpdateReport,
+    WitnessReport,
+)
+from decentra.runs.create_pretraining import create
+from decentra.storage.log_store import LogStore
 from tests.bench.measure import arguments, machine, show
 from tests.bench.round import DEADLINE_S, Log
 from tests.sim.clock import run as run_on_virtual_time
 
 BATCH = 2000  # merges written together
-PRESENT, TOGETHER = 200, 20  # members; of these many come and leave in one moment
+PRESENT, TOGETHER = 200, 20  # peers; of these many come and leave in one moment
 
 
 def service_of(manifest: Manifest, folder: Path) -> Service:
@@ -53,7 +62,7 @@ def service_of(manifest: Manifest, folder: Path) -> Service:
 
     return Service(
         manifest,
-        SqliteJournal(folder / "log.db"),
+        LogStore(folder / "log.db"),
         Nothing(),
         compute,
         load_or_create_key(folder / "service.key"),
@@ -62,40 +71,42 @@ def service_of(manifest: Manifest, folder: Path) -> Service:
 
 
 def age(manifest: Manifest, folder: Path, num_merges: int) -> None:
-    """Write so many merges of two members into a run's log, as its service would."""
+    """Write so many merges of two peers into a run's log, as its service would."""
     service = service_of(manifest, folder)
     service.recover(0.0)
-    one, effects, members = (
+    one, effects, peers = (
         service.coordinator,
         list[Any](),
-        [PeerId("anna"), PeerId("ben"), PeerId("keeper")],
+        [PeerId("anna"), PeerId("ben"), PeerId("storage")],
     )
-    for peer in members:
-        role = Role.KEEPER if peer == "keeper" else Role.TRAINER
+    for peer in peers:
+        role = Role.STORAGE if peer == "storage" else Role.TRAINER
         effects += one.admit(peer, role, "p", peer, "0" * 16, 9, 0.0)
         effects += one.handle(peer, Hello(peer, "p", role, peer, position=1, has_weights=True), 0.0)
     effects += one.commit(0.0)
     for number in range(1, num_merges + 1):
         for task in one.plan.tasks:
             start, digest = (
-                one.standings[task.fragment].weights,
+                one.fragment_states[task.fragment].weights,
                 Digest(digest_of(f"{number} {task.fragment}".encode())),
             )
             included = tuple(
-                Included(peer, Stamp("p", number, service=service.process), 4096)
-                for peer in members[:2]
+                IncludedDelta(peer, Stamp("p", number, service=service.process), 4096)
+                for peer in peers[:2]
             )
             tokens = (8192,) * max(1, len(experts_of(module_of_fragment(task.fragment))))
             one.handle(
                 task.reducer,
-                Report(task.fragment, start, digest, 10_000, digest, included, tokens),
+                UpdateReport(task.fragment, start, digest, 10_000, digest, included, tokens),
                 0.0,
             )
-            one.handle(task.witness, Check(task.fragment, start, digest, digest, 10_000), 0.0)
+            one.handle(
+                task.witness, WitnessReport(task.fragment, start, digest, digest, 10_000), 0.0
+            )
         effects += one.commit(0.0)
         if number % BATCH == 0 or number == num_merges:
             rows = {
-                row.peer: canonical.to_bytes(row)
+                row.peer: serialization.to_bytes(row)
                 for effect in effects
                 if isinstance(effect, Write)
                 for row in effect.rows
@@ -139,15 +150,15 @@ def started(run: Path) -> tuple[float, int]:
         process.wait()
 
 
-async def busy(manifest: Manifest, folder: Path, num_members: int) -> dict[str, Any]:
-    """Members come and leave, a few at a time."""
+async def busy(manifest: Manifest, folder: Path, num_peers: int) -> dict[str, Any]:
+    """Peers come and leave, a few at a time."""
     service, loop = service_of(manifest, folder), asyncio.get_running_loop()
     service.recover(loop.time())
     pump = asyncio.create_task(service.run())
     here, num_bytes, num_changes, num_lost = list[Mailbox](), 0, 0, 0
 
     async def read() -> int:
-        """What all present members get."""
+        """What all present peers get."""
         found, sizes = 0, dict[tuple[Any, ...], int]()
         for mailbox in here:
             if mailbox._wake.is_set():
@@ -157,19 +168,17 @@ async def busy(manifest: Manifest, folder: Path, num_members: int) -> dict[str, 
                 found += sizes[key]
         return found
 
-    for first in range(0, num_members, TOGETHER):
+    for first in range(0, num_peers, TOGETHER):
         came = []
         for number in range(first, first + TOGETHER):
-            peer, process = PeerId(f"member-{number:05}-{'x' * 34}"), f"{number:016x}"
+            peer, process = PeerId(f"peer-{number:05}-{'x' * 34}"), f"{number:016x}"
             try:
-                await service.join(
-                    peer, Role.TRAINER, process, f"member {number}", "0" * 16, 1 << 30
-                )
+                await service.join(peer, Role.TRAINER, process, f"peer {number}", "0" * 16, 1 << 30)
                 hello = Hello(
                     peer,
                     process,
                     Role.TRAINER,
-                    f"member {number}",
+                    f"peer {number}",
                     (f"/ip4/10.0.0.1/tcp/{number}",),
                     has_weights=True,
                     position=1,
@@ -184,7 +193,9 @@ async def busy(manifest: Manifest, folder: Path, num_members: int) -> dict[str, 
         for mailbox in left:
             service.detach(mailbox)
         for mailbox in here:
-            service.deliver(mailbox.peer, Beat(service.coordinator.number, Counters(first, first)))
+            service.deliver(
+                mailbox.peer, Heartbeat(service.coordinator.number, Counters(first, first))
+            )
         await service.status()
         if len(here) + len(came) == PRESENT:
             num_bytes, num_changes = (
@@ -199,7 +210,7 @@ async def busy(manifest: Manifest, folder: Path, num_members: int) -> dict[str, 
             await mailbox.get()
     pump.cancel()
     return {
-        "members_ever": num_members,
+        "peers_ever": num_peers,
         "bytes_per_change": round(num_bytes / max(1, num_changes)),
         "lost": num_lost,
     }
@@ -208,17 +219,17 @@ async def busy(manifest: Manifest, folder: Path, num_members: int) -> dict[str, 
 def main(argv: Sequence[str] | None = None) -> int:
     def extra(parser: argparse.ArgumentParser) -> None:
         parser.add_argument("--merges", type=int, default=100_000)
-        parser.add_argument("--members", type=int, default=10_000)
+        parser.add_argument("--peers", type=int, default=10_000)
 
     args = arguments((__doc__ or "").splitlines()[0], argv, extra)
     if args.quick:
-        args.merges, args.members = 3000, 600
+        args.merges, args.peers = 3000, 600
     with tempfile.TemporaryDirectory(prefix="decentra-ages-") as root:
         settings = [
             "name=ages",
             "data.bytes_per_domain=60000",
             "data.held_out_bytes=2048",
-            "admission.max_members=4096",
+            "admission.max_peers=4096",
             "model.config.num_hidden_layers=1",
         ]
         new, manifest = create(Path(root) / "new", None, settings)
@@ -229,10 +240,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(f"a log of {args.merges} merges ...", file=sys.stderr, flush=True)
         age(manifest, old.host, args.merges)
         old_s, old_bytes = started(old.root)
-        print(f"{args.members} members ...", file=sys.stderr, flush=True)
+        print(f"{args.peers} peers ...", file=sys.stderr, flush=True)
         crowd, manifest = create(Path(root) / "crowd", None, settings)
         crowd.host.mkdir(exist_ok=True)
-        found = run_on_virtual_time(busy(manifest, crowd.host, args.members))
+        found = run_on_virtual_time(busy(manifest, crowd.host, args.peers))
     show(
         {
             "num_merges": args.merges,

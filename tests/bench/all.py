@@ -109,8 +109,8 @@ def table(results: dict[str, dict[str, Any]]) -> list[tuple[str, str, str]]:
                 if f"{key}_s" in r
             ]
             others = ", ".join(
-                f"{label}: {why}" if why else f"{label} {seconds} s"
-                for label, seconds, why in rivals
+                f"{label}: {reason}" if reason else f"{label} {seconds} s"
+                for label, seconds, reason in rivals
             )
             rows.append(
                 (
@@ -138,7 +138,7 @@ def table(results: dict[str, dict[str, Any]]) -> list[tuple[str, str, str]]:
         elif name == "unequal":
             rows += [
                 (
-                    f"members with 100 and 600 steps, {row['loop']}",
+                    f"peers with 100 and 600 steps, {row['loop']}",
                     f"reads {row['on_a']:.0%}",
                     f"and {row['on_b']:.0%}",
                 )

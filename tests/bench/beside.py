@@ -1,10 +1,10 @@
-"""What taking part costs a member of a fine-tuning run, beside TRL alone with the same settings:
+"""What taking part costs a peer of a fine-tuning run, beside TRL alone with the same settings:
 memory, and CPU time of a step.
 
     python -m tests.bench.beside [--json] [--bits 32] [--params 0.135] [--tokens 64]
 
 memory_ratio   most memory of all processes together that no file backs, over that of TRL alone
-cpu_ratio      CPU seconds of a step, of all processes of the member, over those of TRL alone; the two take turns
+cpu_ratio      CPU seconds of a step, of all processes of the peer, over those of TRL alone; the two take turns
 """
 
 from __future__ import annotations
@@ -88,17 +88,17 @@ def main(options: argparse.Namespace) -> dict[str, Any]:
             for n in range(50)
         ]
         (folder / "chats.jsonl").write_text("\n".join(map(json.dumps, rows)))
-        found = dict[str, list[tuple[int, float]]](alone=[], member=[])
+        found = dict[str, list[tuple[int, float]]](alone=[], peer=[])
         shape = ("--sft", f"max_length={options.tokens}", "--sft", "per_device_train_batch_size=1")
         with hosted(
             folder / "run", random_llama(folder / "base", options.params), *shape
         ) as invite:
             given = str(folder / "chats.jsonl"), str(options.bits)
             alone = [sys.executable, "-m", "tests.bench.beside", "alone", invite, *given]
-            member = [*CLI, "join", invite, "--data", given[0], "--bits", given[1], "--max-steps"]
+            peer = [*CLI, "join", invite, "--data", given[0], "--bits", given[1], "--max-steps"]
             measured([*alone, "1"])  # fetches the model
             for steps in lengths:
-                for name, command in (("alone", alone), ("member", member)):
+                for name, command in (("alone", alone), ("peer", peer)):
                     found[name].append(measured([*command, str(steps)]))
                     say(
                         f"{name}, {steps} steps: {found[name][-1][0] / 1e6:.0f} MB, {found[name][-1][1]:.0f} CPU s"
@@ -106,14 +106,14 @@ def main(options: argparse.Namespace) -> dict[str, Any]:
         memory = {name: max(one[0] for one in some) for name, some in found.items()}
         result = {
             "memory_mb": {name: round(most / 1e6) for name, most in memory.items()},
-            "memory_ratio": memory["member"] / memory["alone"],
+            "memory_ratio": memory["peer"] / memory["alone"],
         }
         if len(lengths) > 1:
             step_s = {
                 name: (some[1][1] - some[0][1]) / (lengths[1] - lengths[0])
                 for name, some in found.items()
             }
-            result |= {"cpu_step_s": step_s, "cpu_ratio": step_s["member"] / step_s["alone"]}
+            result |= {"cpu_step_s": step_s, "cpu_ratio": step_s["peer"] / step_s["alone"]}
         return result | {
             "params": options.params,
             "bits": options.bits,
@@ -132,7 +132,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 if __name__ == "__main__":
     if sys.argv[1:2] == ["alone"]:
-        from decentra.training.finetune import train
+        from decentra.recipes.finetune import train
 
         _, _, run_invite, data, bits, num_steps = sys.argv
         train(run_invite, [data], [], int(bits), max_steps=int(num_steps))

@@ -21,12 +21,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from decentra.delta.codec import CODECS
-from decentra.delta.codec.support import CHUNK_ELEMENTS, encode_support
-from decentra.delta.codec.topk import TopK, top_rows
-from decentra.delta.packet import decode_packet, encode_packet
+from decentra.compression.codec import CODECS
+from decentra.compression.codec.support import CHUNK_ELEMENTS, encode_support
+from decentra.compression.codec.topk import TopK, top_rows
+from decentra.compression.packet import decode_packet, encode_packet
+from decentra.fragments.layout import Fragment, Layout
 from decentra.ids import FragmentId
-from decentra.modular.layout import Fragment, Layout
 from tests.bench.deltas import TINY, bench_manifest, real_deltas
 from tests.bench.lab import layout_for
 from tests.bench.measure import arguments, machine, over_copy, show

@@ -3,10 +3,10 @@ parameters.
 
     python -m tests.bench.control --json [--peers 8] [--rtt-ms 100] [--seconds 300]
 
-p50_ms, p95_ms   time between two merged rounds: deltas, merge, check, log on disk, updates applied; a keeper and the service run beside the members
+p50_ms, p95_ms   time between two merged rounds: deltas, merge, check, log on disk, updates applied; a storage peer and the service run beside the peers
 cpu_s_per_round  CPU seconds of all processes, p2p daemons included: with fewer cores than processes it bounds the time from below
 
-The model has three fragments (trunk, router, one expert), which one round moves together.
+The model has three fragments (dense module, router, one expert), which one round moves together.
 ``--seconds``: what is merged by then has to do, if it is more than a few rounds.
 """
 
@@ -42,7 +42,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             "--rtt-ms",
             type=float,
             default=0.0,
-            help="with it, members are hosts in network namespaces with 100 Mbit/s each",
+            help="with it, peers are hosts in network namespaces with 100 Mbit/s each",
         )
         parser.add_argument("--rounds", type=int, default=NUM_ROUNDS)
         parser.add_argument("--seconds", type=float, default=300.0)

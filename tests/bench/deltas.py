@@ -12,12 +12,12 @@ import platformdirs
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
+from decentra.compression.packet import decode_packet, encode_packet
 from decentra.config import Manifest, PeerConfig, parse_config
 from decentra.data.windows import source_for
-from decentra.delta.flat import gather
-from decentra.delta.packet import decode_packet, encode_packet
+from decentra.fragments.flatten import gather
 from decentra.ids import FragmentId, PeerId, digest_of
-from decentra.training.pretrain import backward, optimizer_for, update
+from decentra.recipes.pretrain import backward, optimizer_for, update
 from tests.bench.lab import layout_for, start_weights, trainable_model
 
 SHAPE: dict[str, Any] = {
@@ -70,7 +70,7 @@ def real_deltas(manifest: Manifest) -> dict[FragmentId, Tensor]:
 
 
 def _trained(manifest: Manifest) -> dict[FragmentId, Tensor]:
-    """One member alone: what a delta leaves out stays in the live weights."""
+    """One peer alone: what a delta leaves out stays in the live weights."""
     layout = layout_for(manifest)
     model = trainable_model(manifest, start_weights(manifest)).train()
     source = source_for(manifest, PeerConfig(), PeerId("bench"))

@@ -45,8 +45,8 @@ from decentra.hf.hub import weights_folder
 from decentra.hf.pretrained import without_values
 from decentra.models.adapters import adapter_config, add_adapters
 from decentra.models.frozen import Storage
-from decentra.training.create_mixture import RANK
-from decentra.training.loading import load_base
+from decentra.runs.create_mixture import RANK
+from decentra.runs.loading import load_base
 from tests.bench import experts_learning, experts_needs
 from tests.bench.facts import CLI, HOST, run, say
 from tests.bench.measure import arguments, machine, show
@@ -186,7 +186,7 @@ def measure_facts(model: str, folder: Path, num_steps: int) -> dict[str, Any]:
     data = {peer: folder / f"{peer}.jsonl" for peer in PEERS}
     for peer, file in data.items():
         file.write_text("\n".join(map(json.dumps, made_up_facts(peer))))
-    options = f"--bits 4 --min-members {len(PEERS)} --max-steps {num_steps}".split()
+    options = f"--bits 4 --min-peers {len(PEERS)} --max-steps {num_steps}".split()
     with hosted(folder / "run", model, "--sft", "per_device_train_batch_size=4") as invite:
         say("four peers load the model and train")
         peers = train(invite, data, *options, sample_s=5.0)

@@ -17,7 +17,7 @@ from decentra.hf.pretrained import without_values
 from decentra.models.adapters import adapter_config
 from decentra.models.size import modules_of, size_of
 from decentra.runs.create import FirstWeights, describe, draft_of
-from decentra.training.create_mixture import (
+from decentra.runs.create_mixture import (
     ADAPTER_DEFAULTS,
     DEFAULT_NUM_PEERS,
     RANK,

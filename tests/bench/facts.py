@@ -134,12 +134,12 @@ def train_alone(
 def train_together(
     data: dict[str, str], invite: str, target: Path, *options: str, bits: Sequence[str] = ()
 ) -> Path:
-    """A member for each name; all end with the model in ``target``. ``bits``: of each one's frozen
+    """A peer for each name; all end with the model in ``target``. ``bits``: of each one's frozen
     weights; default: what fits.
     """
     precision = {name: ("--bits", given) for name, given in zip(data, bits, strict=False)}
 
-    def member(name: str) -> None:
+    def peer(name: str) -> None:
         run(
             "join",
             invite,
@@ -147,14 +147,14 @@ def train_together(
             name,
             "--data",
             data[name],
-            "--min-members",
+            "--min-peers",
             str(len(data)),
             *precision.get(name, ()),
             *options,
         )
 
     with ThreadPoolExecutor(len(data)) as pool:
-        list(pool.map(member, data))
+        list(pool.map(peer, data))
     run("pull", invite, str(target))
     return target
 
@@ -250,7 +250,7 @@ def main(options: argparse.Namespace) -> dict[str, Any]:
                 | {"together": train_together(data, invite, folder / "tuned", bits=options.bits)}
             )
             for name in FACTS:
-                run("pull", invite, str(folder / f"{name}s"), "--member", name)
+                run("pull", invite, str(folder / f"{name}s"), "--peer", name)
                 models[f"together, {name}'s version"] = folder / f"{name}s"
         say("all models are asked")
         rows = [{"model": model} | known(path) for model, path in models.items()]
@@ -274,7 +274,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 if __name__ == "__main__":
     if sys.argv[1:2] == ["alone"]:
-        from decentra.training.finetune import train
+        from decentra.recipes.finetune import train
 
         _, _, run_invite, steps, target, *texts = sys.argv
         train(

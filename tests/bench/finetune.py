@@ -4,7 +4,7 @@ machine with both texts, and together.
     python -m tests.bench.finetune --json [--steps 60]
 
 rows                loss on held-out windows of each text, and their mean
-bytes_per_round     that a member sent
+bytes_per_round     that a peer sent
 """
 
 from __future__ import annotations
@@ -95,12 +95,12 @@ def main(options: argparse.Namespace) -> dict[str, Any]:
                 ).stdout
             )
         sent = statistics.mean(
-            member["sent_bytes"] for member in status["members"] if member["role"] == "trainer"
+            peer["sent_bytes"] for peer in status["peers"] if peer["role"] == "trainer"
         )
         rows = [{"model": name} | losses(path, num_windows) for name, path in models.items()]
         return {
             "rows": rows,
-            "bytes_per_round": round(sent / status["rounds_trunk"]),
+            "bytes_per_round": round(sent / status["num_rounds"]),
             "steps": steps,
             "machine": machine(),
         }

@@ -20,18 +20,18 @@ import torch
 from torch import Tensor
 
 from decentra.config import Manifest, parse_config
-from decentra.delta.clipping import Weighted
-from decentra.delta.flat import gather, scatter
+from decentra.fragments.flatten import gather, scatter
 from decentra.ids import FragmentId, is_trained
 from decentra.models.frozen import Storage
-from tests.bench.lab import DOMAINS, Member, mean_loss, model_with, rounds, start_weights
+from decentra.outer.clipping import Weighted
+from tests.bench.lab import DOMAINS, Peer, mean_loss, model_with, rounds, start_weights
 from tests.bench.measure import arguments, machine, show
 
 SHARES = ((0, 1, 2, 3), (4, 5, 6, 7), (0, 2, 4, 6), (1, 3, 5, 7))
 INNER_STEPS = 10
 
 
-class SharingMember(Member):
+class SharingPeer(Peer):
     """Trains its share, and packs the exact weights of the other experts after each round."""
 
     def __init__(
@@ -72,8 +72,8 @@ def held_out_loss(bits: int, num_steps: int, seed: int) -> float:
     }
     manifest = parse_config(Manifest, rules, "frozen copies")
     start = start_weights(manifest)
-    members = [SharingMember(manifest, number, start, bits) for number in range(len(SHARES))]
-    last = next(islice(rounds(manifest, members, start), num_rounds - 1, None))
+    peers = [SharingPeer(manifest, number, start, bits) for number in range(len(SHARES))]
+    last = next(islice(rounds(manifest, peers, start), num_rounds - 1, None))
     return mean_loss(manifest, model_with(manifest, last))
 
 

@@ -29,17 +29,17 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from decentra.compression.packet import decode_packet, encode_packet
 from decentra.config import Manifest, PeerConfig, parse_config
 from decentra.data.domains import embedded_domain
 from decentra.data.windows import source_for
-from decentra.delta.clipping import Weighted
-from decentra.delta.flat import gather
-from decentra.delta.packet import decode_packet, encode_packet
-from decentra.delta.reduce import codec_of_deltas
+from decentra.fragments.flatten import gather
 from decentra.ids import FragmentId, PeerId
 from decentra.models.evaluate import evaluate
+from decentra.outer.clipping import Weighted
+from decentra.outer.step import codec_of_deltas
 from tests.attacks import ATTACKS, Attack
-from tests.bench.lab import DOMAINS, Member, model_with, rounds, start_weights
+from tests.bench.lab import DOMAINS, Peer, model_with, rounds, start_weights
 from tests.bench.measure import arguments, machine, show
 
 SHAPE = {
@@ -58,7 +58,7 @@ GROUPS = ("attacks", "honest", "fast", "robust")
 
 
 @dataclass(frozen=True)
-class Peer:
+class PeerSetting:
     domain: str | None = None  # None: all texts
     batch_size: int = 8
     speed: int = 1
@@ -68,16 +68,16 @@ class Peer:
 
 @dataclass(frozen=True)
 class Setting:
-    peers: tuple[Peer, ...]
+    peers: tuple[PeerSetting, ...]
     merge: str = "clipped"
     num_rounds: int = NUM_ROUNDS
 
 
-class LabPeer(Member):
+class LabPeer(Peer):
     """A hostile peer trains and follows the run like any other. Only what it sends is forged."""
 
     def __init__(
-        self, manifest: Manifest, number: int, peer: Peer, start: Mapping[str, Tensor]
+        self, manifest: Manifest, number: int, peer: PeerSetting, start: Mapping[str, Tensor]
     ) -> None:
         super().__init__(manifest, peer.domain, start)
         self.peer = PeerId(f"peer-{number}")
@@ -140,26 +140,28 @@ def held_out_loss(setting: Setting, seed: int) -> float:
 
 def comparisons(group: str) -> dict[str, tuple[Setting, Setting]]:
     """Returns the settings of a group, each with its baseline."""
-    honest = (Peer(),)
+    honest = (PeerSetting(),)
     if group == "attacks":
         return {
-            name: (Setting((*honest * 3, Peer(attack=attack))), Setting(honest * 3))
+            name: (Setting((*honest * 3, PeerSetting(attack=attack))), Setting(honest * 3))
             for name, attack in ATTACKS.items()
         }
     if group == "robust":
-        hostile = (Peer(attack=ATTACKS["reversed, scaled, false tokens"]),)
+        hostile = (PeerSetting(attack=ATTACKS["reversed, scaled, false tokens"]),)
         attacked = Setting(honest * 5 + hostile * 3, "robust")
         return {"three hostile of eight": (attacked, Setting(honest * 5, "robust"))}
     settings = {
         "the same text": Setting(honest * 4),
-        "a text each": Setting(tuple(Peer(domain) for domain in DOMAINS)),
-        "unequal batches": Setting(tuple(Peer(batch_size=size) for size in (4, 8, 8, 16))),
+        "a text each": Setting(tuple(PeerSetting(domain) for domain in DOMAINS)),
+        "unequal batches": Setting(tuple(PeerSetting(batch_size=size) for size in (4, 8, 8, 16))),
         "one finishes early": Setting(
-            (Peer(DOMAINS[0], num_rounds=NUM_ROUNDS // 2), *map(Peer, DOMAINS[1:]))
+            (PeerSetting(DOMAINS[0], num_rounds=NUM_ROUNDS // 2), *map(PeerSetting, DOMAINS[1:]))
         ),
     }
     if group == "fast":
-        settings = {"one ten times as fast": Setting((Peer(speed=10), *honest * 3), num_rounds=24)}
+        settings = {
+            "one ten times as fast": Setting((PeerSetting(speed=10), *honest * 3), num_rounds=24)
+        }
     return {name: (setting, replace(setting, merge="mean")) for name, setting in settings.items()}
 
 

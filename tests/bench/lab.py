@@ -1,9 +1,9 @@
 """A swarm in one process, without a network: real deltas, merges and updates between the steps of
-several members. For questions about learning.
+several peers. For questions about learning.
 
     python -m tests.bench.lab [--json] [--steps 400] [--set outer.lr=2 ...]
 
-rows    mean held-out loss over the four embedded domains, nats per byte: each member alone with a domain of its own (mean), the members together, and one
+rows    mean held-out loss over the four embedded domains, nats per byte: each peer alone with a domain of its own (mean), the peers together, and one
         that has all domains and their batches
 """
 
@@ -20,31 +20,31 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from decentra.compression.packet import decode_packet
 from decentra.config import Manifest, PeerConfig, parse_config
 from decentra.data.domains import embedded_domain
 from decentra.data.windows import source_for
-from decentra.delta.clipping import Clipped, Clipper, Weighted
-from decentra.delta.flat import gather, scatter, view_of
-from decentra.delta.packet import decode_packet
-from decentra.delta.reduce import make_update
+from decentra.fragments.flatten import gather, scatter, view_of
+from decentra.fragments.layout import Fragment, Layout
 from decentra.hf.pretrained import without_values
 from decentra.ids import Digest, FragmentId, PeerId, experts_of
-from decentra.member.loop import Taken
-from decentra.member.progress import Progress
+from decentra.ipc.trainer_proxy import TrainerProgress
 from decentra.models.building import build_empty, load_tensors, read_tensor
 from decentra.models.checkpoints import tensor_shapes
 from decentra.models.evaluate import evaluate
 from decentra.models.experts import unfreeze_experts
 from decentra.models.scratch import build_model, make_config
 from decentra.models.size import size_of
-from decentra.modular.layout import Fragment, Layout
-from decentra.protocol.events import Stamp
+from decentra.outer.clipping import Clipped, Clipper, Weighted
+from decentra.outer.step import make_update
+from decentra.peer.delta_tracker import DeltaTracker
 from decentra.protocol.limits import limit_of, next_limit
-from decentra.protocol.log import Standing
+from decentra.protocol.log import FragmentState
+from decentra.protocol.messages import Stamp
+from decentra.recipes.pretrain import backward, learning_rate, optimizer_for, update
 from decentra.runs.create import describe
-from decentra.status.averaged import state_of
-from decentra.training.create import first_weights
-from decentra.training.pretrain import backward, learning_rate, optimizer_for, update
+from decentra.runs.create_pretraining import first_weights
+from decentra.runs.weight_average import state_of
 from tests.bench.measure import arguments, machine, show
 
 DOMAINS = ("code", "prose", "headers", "math")
@@ -77,7 +77,7 @@ def trainable_model(manifest: Manifest, state: Mapping[str, Tensor]) -> Any:
     return model
 
 
-class Member:
+class Peer:
     """A model that trains on one domain, and what of its progress is in merges."""
 
     def __init__(
@@ -97,7 +97,7 @@ class Member:
             manifest.train.batch_size * batch_factor,
             0,
         )
-        self.progress = {f.id: Progress(f, manifest) for f in layout_for(manifest).fragments}
+        self.progress = {f.id: DeltaTracker(f, manifest) for f in layout_for(manifest).fragments}
 
     def train(self, num_steps: int) -> None:
         for _ in range(num_steps):
@@ -111,7 +111,7 @@ class Member:
 
     def offer(self, fragment: FragmentId, weights_N: Tensor, number: int) -> Weighted | None:
         one = self.progress[fragment]
-        taken = Taken(
+        taken = TrainerProgress(
             self.num_steps,
             (self.num_steps * self.batch_size,) * (len(experts_of(one.fragment.module)) or 1),
         )
@@ -151,7 +151,7 @@ class OuterLoop:
         self.fragment = fragment
         self.clipped_peers = Counter[PeerId]()
         self._clipper = Clipper(fragment)
-        self._standing = Standing(fragment.id, Digest(""))
+        self._standing = FragmentState(fragment.id, Digest(""))
         self._left = b""
 
     def step(self, deltas: Mapping[PeerId, Weighted]) -> tuple[Tensor, float]:
@@ -176,12 +176,12 @@ class OuterLoop:
 
 def rounds(
     manifest: Manifest,
-    members: Sequence[Member],
+    peers: Sequence[Peer],
     start: Mapping[str, Tensor],
     late: int = 0,
     nesterov: tuple[float, float] | None = None,
 ) -> Iterator[dict[FragmentId, Tensor]]:
-    """The run's weights after each round. Updates reach the members ``late`` steps after these
+    """The run's weights after each round. Updates reach the peers ``late`` steps after these
     encoded their deltas.
 
     ``nesterov``: rate and momentum of the outer step, as in DiLoCo (arXiv 2311.08105, alg. 1): m' =
@@ -192,13 +192,13 @@ def rounds(
     weights = {name: gather(dict(start), loop.fragment) for name, loop in loops.items()}
     updates: dict[FragmentId, tuple[Tensor, dict[PeerId, Weighted], float]] = {}
     for number in count():
-        for member in members:
+        for member in peers:
             member.train(late)
             for name, (update_N, sent, step_share) in updates.items():
                 member.apply(name, update_N, sent.get(member.peer), step_share)
             member.train(manifest.rounds.inner_steps - late)
         for name, loop in loops.items():
-            offers = {member.peer: member.offer(name, weights[name], number) for member in members}
+            offers = {member.peer: member.offer(name, weights[name], number) for member in peers}
             sent = {peer: delta for peer, delta in offers.items() if delta is not None}
             update_N, step_share = loop.step(sent)
             if nesterov is not None:
@@ -219,9 +219,9 @@ def together(
     num_steps: int,
     start: Mapping[str, Tensor] | None = None,
 ) -> Any:
-    """The model of a run with a member for each domain, after so many steps of each."""
+    """The model of a run with a peer for each domain, after so many steps of each."""
     start = start_weights(manifest) if start is None else start
-    run = rounds(manifest, [Member(manifest, domain, start) for domain in domains], start)
+    run = rounds(manifest, [Peer(manifest, domain, start) for domain in domains], start)
     return model_with(
         manifest, next(islice(run, num_steps // manifest.rounds.inner_steps - 1, None))
     )
@@ -249,10 +249,10 @@ def main(options: argparse.Namespace) -> dict[str, Any]:
     start = start_weights(manifest)
     alone = []
     for name in DOMAINS:
-        member = Member(manifest, name, start)
-        member.train(steps)
-        alone.append(mean_loss(manifest, member.model))
-    whole = Member(manifest, None, start, batch_factor=len(DOMAINS))
+        peer = Peer(manifest, name, start)
+        peer.train(steps)
+        alone.append(mean_loss(manifest, peer.model))
+    whole = Peer(manifest, None, start, batch_factor=len(DOMAINS))
     whole.train(steps)
     rows = [
         {"model": "each alone", "loss": sum(alone) / len(alone)},

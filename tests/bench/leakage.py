@@ -28,18 +28,18 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 from transformers import LlamaConfig, LlamaForCausalLM
 
+from decentra.compression.packet import decode_packet, encode_packet
 from decentra.config import DataSpec, Manifest, parse_config
 from decentra.data.domains import embedded_domain
-from decentra.delta.flat import gather, scatter, view_of
-from decentra.delta.packet import decode_packet, encode_packet
-from decentra.delta.reduce import codec_of_deltas
+from decentra.fragments.flatten import gather, scatter, view_of
+from decentra.fragments.layout import Layout
 from decentra.hf.pretrained import with_adapter
-from decentra.modular.layout import Layout
-from decentra.runs.rundir import RunDir
-from decentra.swarm.creating import create_run
-from decentra.swarm.tensors import shared_tensors
-from decentra.training import pretrain
-from decentra.training.create_mixture import FULL_RATE, RANK
+from decentra.models.shared import shared_tensors
+from decentra.outer.step import codec_of_deltas
+from decentra.recipes import pretrain
+from decentra.runs.create_custom import create_run
+from decentra.runs.create_mixture import FULL_RATE, RANK
+from decentra.runs.run_dir import RunDir
 from peers.differential_privacy import EPSILON, make_private, private_step
 from tests.bench import lab
 from tests.bench.measure import arguments, machine, show

@@ -1,10 +1,10 @@
-"""Members with different texts train one small mixture of experts, in a swarm of real processes. Is
-the whole, with each member's version, better than it?
+"""Peers with different texts train one small mixture of experts, in a swarm of real processes. Is
+the whole, with each peer's version, better than it?
 
-    python -m tests.bench.parts [--draw docs/whole.png] [--json] [--seeds 3] [--members 4] [--merges 48] [--common-text 0.0] [--set data.seq_len=512 ...]
+    python -m tests.bench.parts [--draw docs/whole.png] [--json] [--seeds 3] [--peers 4] [--merges 48] [--common-text 0.0] [--set data.seq_len=512 ...]
 
-common, whole   held-out loss over the four embedded domains, nats per byte, mean over the seeds: of the model that all members have, and of that model with the
-                experts of the member whom the 512 bytes before each window choose. Both read the same windows
+common, whole   held-out loss over the four embedded domains, nats per byte, mean over the seeds: of the model that all peers have, and of that model with the
+                experts of the peer whom the 512 bytes before each window choose. Both read the same windows
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from tests.bench.facts import CLI, HOST, run, say
 from tests.bench.lab import DOMAINS
 from tests.bench.measure import arguments, machine, show
 
-# a model whose experts all fit any member; fast lines, on which the common model is at its best
+# a model whose experts all fit any peer; fast lines, on which the common model is at its best
 SETTINGS = (
     "model.config.num_experts=4",
     "placement.experts_per_peer=4",
@@ -48,18 +48,18 @@ def one(folder: Path, seed: int, options: argparse.Namespace) -> dict[str, Any]:
         assert host.stdout is not None
         invite = json.loads(host.stdout.readline())["invite"]
 
-        def member(number: int) -> None:
+        def peer(number: int) -> None:
             text = (
                 "--domain",
                 DOMAINS[number % len(DOMAINS)],
                 "--shared-fraction",
                 str(options.common_text),
             )
-            run("join", invite, "--name", f"{number}", "--min-members", str(options.members), *text)
+            run("join", invite, "--name", f"{number}", "--min-peers", str(options.peers), *text)
 
-        with ThreadPoolExecutor(options.members) as pool:
-            list(pool.map(member, range(options.members)))
-        run("pull", invite, str(folder / "whole"), "--whole")
+        with ThreadPoolExecutor(options.peers) as pool:
+            list(pool.map(peer, range(options.peers)))
+        run("pull", invite, str(folder / "whole"), "--ensemble")
         said = subprocess.run(
             [*CLI, "model", "eval", str(folder / "whole"), "--json"],
             capture_output=True,
@@ -118,7 +118,7 @@ def main(options: argparse.Namespace) -> dict[str, Any]:
     mean = {key: sum(row[key] for row in rows) / len(rows) for key in ("common", "whole")}
     return mean | {
         "seeds": seeds,
-        "members": options.members,
+        "peers": options.peers,
         "merges": options.merges,
         "rows": rows,
         "machine": machine(),
@@ -127,10 +127,10 @@ def main(options: argparse.Namespace) -> dict[str, Any]:
 
 def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--seeds", type=int, default=3)
-    parser.add_argument("--members", type=int, default=4)
+    parser.add_argument("--peers", type=int, default=4)
     parser.add_argument("--merges", type=int, default=48)
     parser.add_argument(
-        "--common-text", type=float, default=0.0, help="share of each member's text that all have"
+        "--common-text", type=float, default=0.0, help="share of each peer's text that all have"
     )
     parser.add_argument("--set", action="append")
     parser.add_argument("--draw", type=Path, help="write a picture there")

@@ -34,7 +34,7 @@ from typing import Any
 import psutil
 import torch
 
-from decentra.runs.rundir import RunDir
+from decentra.runs.run_dir import RunDir
 from tests.bench.measure import Log, arguments, machine, show
 from tests.bench.round import Place, start_swarm
 
@@ -69,8 +69,8 @@ SETTINGS = (
 DEADLINE_S, SAMPLE_S = 1800.0, 0.1
 CLI = (sys.executable, "-m", "decentra.cli.main")
 PRINT_MEMORY_OF_IMPORTS = """
-import decentra.processes.member
-import decentra.training.pretrain
+import decentra.peer.app
+import decentra.recipes.pretrain
 from transformers import Qwen3MoeForCausalLM
 from tests.bench.real_size import memory_of_tree
 print(memory_of_tree())
@@ -166,7 +166,7 @@ def _story(here: Place, peaks: Peaks, settings: Sequence[str], num_rounds: int) 
 
     def num_full() -> int:
         """Rounds that both peers were in."""
-        return sum(event["num_members"] == 2 for event in log.read())
+        return sum(event["num_peers"] == 2 for event in log.read())
 
     _wait(here, "the first rounds", lambda: num_full() >= max(1, num_rounds // 4))
     here.processes.remove(victim)
@@ -206,7 +206,7 @@ def _story(here: Place, peaks: Peaks, settings: Sequence[str], num_rounds: int) 
     gaps = [
         b["at_s"] - a["at_s"]
         for a, b in itertools.pairwise(log.read())
-        if a["num_members"] == b["num_members"] == 2
+        if a["num_peers"] == b["num_peers"] == 2
     ]
     return {
         "num_params": layout.num_elements,

@@ -1,9 +1,9 @@
-"""One member of a hivemind averaging group, for tests.bench.round: averages a vector a few times
+"""One peer of a hivemind averaging group, for tests.bench.round: averages a vector a few times
 and prints how long each took.
 
     python tests/bench/rival_hivemind.py NUM_PARAMS NUM_PEERS NUM_ROUNDS INDEX HOST_ADDRESS [INITIAL_PEER]
 
-The first member prints its DHT address; all begin a round at the same full second.
+The first peer prints its DHT address; all begin a round at the same full second.
 """
 
 from __future__ import annotations

@@ -3,15 +3,15 @@ and torchft's DiLoCo (fp32, gloo), in one run.
 
     python -m tests.bench.round --json [--peers 4] [--params 10] [--experts 8] [--rate-mbit 50 --rtt-ms 50]
 
-decentra_s   median time between two merged rounds that all members are in; a keeper and the service run beside the members
-hivemind_s   median of ``DecentralizedAverager.step`` over the members, group found anew each round as it does
+decentra_s   median time between two merged rounds that all peers are in; a storage peer and the service run beside the peers
+hivemind_s   median of ``DecentralizedAverager.step`` over the peers, group found anew each round as it does
 torchft_s    median of one sync of ``torchft.DiLoCo`` with ``sync_every=1``
 star_s       the same of the barest star: whole fp32 weights over sockets to one server and back, as SPES does with its server
 peak_bytes_per_peer, host_peak_bytes   most memory that no file backs, of a peer's and of the host's own process
 cpu_s        CPU seconds of all processes per round
 load_before  how many processes wanted a core in the minute before
 
-Without a rate everything is on loopback. With one, every member is a host of its own in network
+Without a rate everything is on loopback. With one, every peer is a host of its own in network
 namespaces and has an access line of that rate in each direction; a thread of this process carries
 the packets (9000 bytes each, so that it can).
 """
@@ -36,8 +36,8 @@ import psutil
 import torch
 
 from decentra.config import Manifest
-from decentra.processes.running import die_with_parent
-from decentra.training.create import create
+from decentra.runs.create_pretraining import create
+from decentra.runtime.event_loop import die_with_parent
 from tests.altered import PLAIN
 from tests.bench.deltas import SHAPE, TINY, bench_manifest
 from tests.bench.lab import layout_for
@@ -69,7 +69,7 @@ MODELS = {
 
 
 class Place:
-    """Where members run: on loopback, or each on a host of a lab."""
+    """Where peers run: on loopback, or each on a host of a lab."""
 
     def __init__(self, lab: WanLab | None, folder: Path) -> None:
         self.lab, self.folder = lab, folder
@@ -132,12 +132,12 @@ class Place:
         for process in self.processes:
             if process.poll() is not None:
                 raise SystemExit(
-                    f"a member ended with {process.returncode}; last words in {self.folder}"
+                    f"a peer ended with {process.returncode}; last words in {self.folder}"
                 )
 
     def close(self) -> None:
-        """End everything, also what members have forked: hivemind's DHT process and its daemon
-        outlive a member that is ended.
+        """End everything, also what peers have forked: hivemind's DHT process and its daemon
+        outlive a peer that is ended.
         """
         children: list[psutil.Process] = []
         for process in self.processes:
@@ -177,7 +177,7 @@ def place(args: argparse.Namespace) -> Iterator[Place]:
 
 
 def start_swarm(here: Place, settings: Sequence[str], num_peers: int) -> tuple[Manifest, str]:
-    """``host`` and ``num_peers`` members, each at its place, with their whole log in the folder.
+    """``host`` and ``num_peers`` peers, each at its place, with their whole log in the folder.
     Returns the manifest and the invite.
 
     Rounds follow each other at once: what ``init`` sets for home lines would be measured else.
@@ -216,9 +216,9 @@ def start_swarm(here: Place, settings: Sequence[str], num_peers: int) -> tuple[M
     invite = str(_line(host)["invite"])
     for index in range(num_peers):
         listen = ["--listen", f"/ip4/{here.address(f'p{index}')}/tcp/0"]
-        member = ["-m", "tests.bench.member", invite, str(run.root / "manifest.json"), f"p{index}"]
+        peer = ["-m", "tests.bench.peer", invite, str(run.root / "manifest.json"), f"p{index}"]
         options = ["--dir", str(here.folder / f"p{index}"), "--log-json", "--verbose", *listen]
-        here.start(f"p{index}", [sys.executable, *member, *options], f"p{index}")
+        here.start(f"p{index}", [sys.executable, *peer, *options], f"p{index}")
     return manifest, invite
 
 
@@ -229,7 +229,7 @@ def measure_decentra(
     *,
     patience_s: float = DEADLINE_S,
 ) -> dict[str, Any]:
-    """A real host and real members; between two rounds they do nothing but add a number to each
+    """A real host and real peers; between two rounds they do nothing but add a number to each
     weight.
 
     After ``patience_s`` the rounds so far have to do, if there are a few.
@@ -260,15 +260,15 @@ def measure_decentra(
 
 
 def _rounds(here: Place, num_peers: int, num_rounds: int, patience_s: float) -> dict[str, Any]:
-    """Times between rounds with all members in them, and CPU seconds of everything per round."""
+    """Times between rounds with all peers in them, and CPU seconds of everything per round."""
     deadline = time.monotonic() + patience_s
     host = Log(here.folder / "host.log", "merged")
-    members = [Log(here.folder / f"p{i}.log", "offered") for i in range(num_peers)]
+    peers = [Log(here.folder / f"p{i}.log", "offered") for i in range(num_peers)]
     at_first: tuple[int, float] | None = None
     peaks = [0] * (1 + num_peers)  # the host's first
     while True:
         peaks = [max(both) for both in zip(peaks, here.anonymous_bytes(), strict=False)]
-        counted = [event["at_s"] for event in host.read() if event["num_members"] == num_peers][
+        counted = [event["at_s"] for event in host.read() if event["num_peers"] == num_peers][
             NUM_WARMUP:
         ]
         if counted and at_first is None:
@@ -278,7 +278,7 @@ def _rounds(here: Place, num_peers: int, num_rounds: int, patience_s: float) -> 
             len(counted) > num_rounds or (is_late and len(counted) > min(num_rounds, MIN_ROUNDS))
         ):
             cpu_s = (here.cpu_s() - at_first[1]) / max(1, len(counted) - at_first[0])
-            sent = [member.read()[-1]["num_bytes"] for member in members]
+            sent = [peer.read()[-1]["num_bytes"] for peer in peers]
             return {
                 "peak_bytes": peaks,
                 "durations_s": [b - a for a, b in itertools.pairwise(counted)],
@@ -295,7 +295,7 @@ def measure_hivemind(
     args: argparse.Namespace, num_params: int, num_rounds: int = NUM_ROUNDS
 ) -> dict[str, Any]:
     with place(args) as here:
-        members, first = [], ""
+        peers, first = [], ""
         for index in range(args.peers):
             line = [
                 sys.executable,
@@ -305,17 +305,17 @@ def measure_hivemind(
                 str(num_rounds + 1),
                 str(index),
             ]
-            members.append(
+            peers.append(
                 here.start(
                     f"p{index}",
                     [*line, here.address(f"p{index}"), *([first] if first else [])],
                     f"hivemind-{index}",
                 )
             )
-            maddr = _line(members[-1])["maddr"]
+            maddr = _line(peers[-1])["maddr"]
             first = first or maddr
         return {"hivemind_s": None} | _rival(
-            here, "hivemind", members, num_rounds, begin=lambda p: _say(p, "go\n")
+            here, "hivemind", peers, num_rounds, begin=lambda p: _say(p, "go\n")
         )
 
 
@@ -334,7 +334,7 @@ def measure_torchft(
         ]
         here.start("org", [str(lighthouse), *bind], "lighthouse")
         time.sleep(2.0)
-        members = []
+        peers = []
         for index in range(args.peers):
             line = [
                 str(TORCHFT_PYTHON),
@@ -345,14 +345,14 @@ def measure_torchft(
                 str(index),
             ]
             address = here.address(f"p{index}")
-            members.append(
+            peers.append(
                 here.start(
                     f"p{index}",
                     [*line, f"http://{here.address('org')}:{LIGHTHOUSE_PORT}", address],
                     f"torchft-{index}",
                 )
             )
-        return {"torchft_s": None} | _rival(here, "torchft", members, num_rounds)
+        return {"torchft_s": None} | _rival(here, "torchft", peers, num_rounds)
 
 
 def measure_star(
@@ -362,31 +362,31 @@ def measure_star(
         line = [sys.executable, str(HERE / "rival_star.py")]
         what = [str(num_params), str(args.peers), str(num_rounds + 1), here.address("org")]
         port = _line(here.start("org", [*line, "server", *what], "star"))["port"]
-        members = [
+        peers = [
             here.start(f"p{i}", [*line, "peer", *what, str(port)], f"star-{i}")
             for i in range(args.peers)
         ]
-        return {"star_s": None} | _rival(here, "star", members, num_rounds)
+        return {"star_s": None} | _rival(here, "star", peers, num_rounds)
 
 
 def _rival(
     here: Place,
     name: str,
-    members: list[subprocess.Popen[str]],
+    peers: list[subprocess.Popen[str]],
     num_rounds: int,
     begin: Callable[[subprocess.Popen[str]], None] = lambda _: None,
 ) -> dict[str, Any]:
-    """Median over members and rounds; the first round connects and does not count. Failed rounds
+    """Median over peers and rounds; the first round connects and does not count. Failed rounds
     are counted apart.
     """
     cpu_s = here.cpu_s()
-    for member in members:
-        begin(member)
-    watchdog = threading.Timer(RIVAL_S, lambda: [member.terminate() for member in members])
+    for peer in peers:
+        begin(peer)
+    watchdog = threading.Timer(RIVAL_S, lambda: [peer.terminate() for peer in peers])
     watchdog.daemon = True
     watchdog.start()
     try:
-        found = [_line(member) for member in members]
+        found = [_line(peer) for peer in peers]
     except SystemExit as error:
         return {
             f"{name}_s": None,
@@ -395,7 +395,7 @@ def _rival(
     finally:
         watchdog.cancel()
     cpu_s = here.cpu_s() - cpu_s
-    rounds = [d for member in found for d in member["durations_s"][1:]]
+    rounds = [d for peer in found for d in peer["durations_s"][1:]]
     good = [d for d in rounds if d is not None]
     return {
         f"{name}_s": statistics.median(good) if good else None,

@@ -2,18 +2,18 @@
 
     python -m tests.bench.sooner [--json] [--quick] [--seeds 1,2,3] [--picture FILE]
 
-The members are real training code in one process: ``tests.bench.lab``. All read the same texts, 50
+The peers are real training code in one process: ``tests.bench.lab``. All read the same texts, 50
 MB from installed packages, in windows of 128 bytes. A single machine gets the same outer step,
 applied to itself, and the same mean of the last weights. Of its batches the best one counts, for
 each loss anew.
 
-rows    ``times_sooner``: seconds until a single machine has a loss, over those of the members: the lowest loss that both reach
+rows    ``times_sooner``: seconds until a single machine has a loss, over those of the peers: the lowest loss that both reach
         ``behind_union``: loss over that of one machine which has all their batches, after about as many steps, less 1
-        ``loss_at``: held-out loss in nats per byte by steps of each member; ``late``: steps of a member until an update of a round arrives
+        ``loss_at``: held-out loss in nats per byte by steps of each peer; ``late``: steps of a peer until an update of a round arrives
 
 Seconds are steps times those of a step, measured here with nothing else to do. A line's upload
 decides how far merges are apart, as with ``init --upload``, and how late updates are: ROUND_S, and
-what a member sends, over the line. A single machine merges with itself as often as the defaults
+what a peer sends, over the line. A single machine merges with itself as often as the defaults
 say, and that takes it no time.
 """
 
@@ -40,20 +40,20 @@ from decentra.config import Manifest, bytes_per_s, parse_config
 from decentra.data.windows import WindowSource
 from decentra.doctor.forecast import for_home_lines, up_bytes_per_round
 from decentra.models.evaluate import window_losses
-from decentra.status.averaged import num_averaged
-from tests.bench.lab import Member, described, model_with, rounds, start_weights
+from decentra.runs.weight_average import num_averaged
+from tests.bench.lab import Peer, described, model_with, rounds, start_weights
 from tests.bench.measure import arguments, machine, median_s, show
 
-BATCH = 4  # windows in a step of a member
+BATCH = 4  # windows in a step of a peer
 SINGLE_STEPS = {2: 2000, 4: 1250, 8: 750, 16: 600, 32: 400}  # by windows in a step
 ROUND_S = 0.1  # with almost nothing to send: tests.bench.control
 LINES = {"50 Mbit/s": "50mbit", "10 Mbit/s": "10mbit"}
-# of each member, by their number: as many as a single machine takes with all their batches
+# of each peer, by their number: as many as a single machine takes with all their batches
 NUM_STEPS = {2: 750, 4: 600, 8: 400}
 EVERY, NUM_WINDOWS = 40, 128
 HELD_OUT = 5 / 256  # of the files
 
-Curve = list[tuple[float, float]]  # steps of each member or seconds, held-out loss
+Curve = list[tuple[float, float]]  # steps of each peer or seconds, held-out loss
 
 
 @cache
@@ -84,7 +84,7 @@ def texts() -> tuple[bytes, bytes]:
 def curve(
     settings: Mapping[str, Any],
     seed: int,
-    num_members: int,
+    num_peers: int,
     num_steps: int,
     late: int = 0,
     nesterov: tuple[float, float] | None = None,
@@ -94,18 +94,18 @@ def curve(
     raw = {"name": "sooner", "seed": seed, "placement": {"experts_per_peer": 8}, **settings}
     manifest, (train, held_out) = parse_config(Manifest, raw, "sooner"), texts()
     start = start_weights(manifest)
-    members: list[Member] = []
-    for number in range(num_members):
-        members.append(member := Member(manifest, None, start))
-        member.peer = f"member-{number}"  # type: ignore[assignment]
-        member.source = WindowSource([train], manifest.data.seq_len, seed, member.peer)
+    peers: list[Peer] = []
+    for number in range(num_peers):
+        peers.append(peer := Peer(manifest, None, start))
+        peer.peer = f"peer-{number}"  # type: ignore[assignment]
+        peer.source = WindowSource([train], manifest.data.seq_len, seed, peer.peer)
     windows = WindowSource([held_out], manifest.data.seq_len, 0, "held out").next_batch(NUM_WINDOWS)
     every, last, found = (
         manifest.rounds.inner_steps,
         deque[Any](maxlen=num_averaged(10**6)),
         Curve(),
     )
-    for number, weights in enumerate(rounds(manifest, members, start, late, nesterov), 1):
+    for number, weights in enumerate(rounds(manifest, peers, start, late, nesterov), 1):
         last.append(dict(weights))
         if number * every % EVERY < every:
             some = list(last)[-num_averaged(number) :]
@@ -137,21 +137,21 @@ def reached_at(loss: float, found: Curve) -> float:
 
 
 def step_s(batch_sizes: Sequence[int], num_turns: int = 20) -> dict[int, float]:
-    """Median seconds of a member's step by batch size, with nothing else to do.
+    """Median seconds of a peer's step by batch size, with nothing else to do.
 
     The sizes take turns, and are compared within each turn: the results depend on their ratios, and
     the speed of a shared machine changes within seconds.
     """
     torch.set_num_threads(1)
-    members, times = dict[int, Member](), {size: list[float]() for size in batch_sizes}
+    peers, times = dict[int, Peer](), {size: list[float]() for size in batch_sizes}
     for size in batch_sizes:
         manifest = parse_config(
             Manifest, {"name": "sooner", "train": {"batch_size": size}}, "sooner"
         )
-        members[size] = Member(manifest, None, start_weights(manifest))
+        peers[size] = Peer(manifest, None, start_weights(manifest))
     for _ in range(num_turns):
-        for size, member in members.items():
-            times[size].append(median_s(partial(member.train, 1), 3))
+        for size, peer in peers.items():
+            times[size].append(median_s(partial(peer.train, 1), 3))
     first = times[batch_sizes[0]]
     ratios = {
         size: statistics.median(one / other for one, other in zip(found, first, strict=True))
@@ -160,9 +160,9 @@ def step_s(batch_sizes: Sequence[int], num_turns: int = 20) -> dict[int, float]:
     return {size: ratio * statistics.median(first) for size, ratio in ratios.items()}
 
 
-def merge_timing(num_members: int, line: str, seconds: float) -> tuple[int, int]:
+def merge_timing(num_peers: int, line: str, seconds: float) -> tuple[int, int]:
     """Steps from merge to merge, and until an update arrives: deltas leave for their reducers, and
-    updates for the members.
+    updates for the peers.
     """
     manifest = parse_config(
         Manifest,
@@ -172,7 +172,7 @@ def merge_timing(num_members: int, line: str, seconds: float) -> tuple[int, int]
     manifest = for_home_lines(*described(manifest))
     rounds = manifest.rounds
     every = max(rounds.inner_steps, ceil((rounds.every_s or 0) / seconds))
-    sent_s = up_bytes_per_round(manifest) * (1 - 1 / num_members) / bytes_per_s(line)
+    sent_s = up_bytes_per_round(manifest) * (1 - 1 / num_peers) / bytes_per_s(line)
     return every, min(every, ceil((ROUND_S + sent_s) / seconds))
 
 
@@ -237,7 +237,7 @@ def main(options: argparse.Namespace) -> dict[str, Any]:
             ]
             rows.append(
                 {
-                    "members": size,
+                    "peers": size,
                     "line": line,
                     "seeds": seeds,
                     "times_sooner": statistics.mean(times),

@@ -127,7 +127,7 @@ def loads_page(url: str) -> bool:
 
 
 def newcomer_contributes(swarm: Lab, invite: str) -> bool:
-    swarm.member("join", invite, "newcomer").start()
+    swarm.peer("join", invite, "newcomer").start()
     swarm.wait_for(
         "a delta of the newcomer",
         lambda: swarm.status(invite)["contributed"].get("newcomer"),
@@ -144,7 +144,7 @@ def measure(swarm: Lab, args: argparse.Namespace, max_files: int | None) -> dict
         host.limits[resource.RLIMIT_NOFILE] = max_files
     invite = swarm.invite_of(host.start())
     for name in ("first", "second"):
-        swarm.member("join", invite, name).start()
+        swarm.peer("join", invite, name).start()
     swarm.more_rounds(host, 5, deadline_s=PATIENCE_S)
     swarm.contributions(invite, {"first", "second"})
     row: dict[str, Any] = {"descriptor_limit": max_files}

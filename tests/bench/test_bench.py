@@ -13,7 +13,7 @@ import torch
 
 from decentra.config import Manifest, TrainSpec, parse_config
 from decentra.models.scratch import build_model, make_config
-from decentra.training import pretrain
+from decentra.recipes import pretrain
 from tests.altered import alter
 from tests.bench import all as everything
 from tests.bench.codec import measure
@@ -69,7 +69,7 @@ def test_every_benchmark_runs(name: str, tmp_path: Path, monkeypatch: pytest.Mon
             for rival in ("hivemind", "torchft", "star")
             if found[f"{rival}_s"] is None
         ]
-        assert [why for why in whys if NO_TORCHFT not in why] == []
+        assert [reason for reason in whys if NO_TORCHFT not in reason] == []
         if whys:
             warnings.warn(f"torchft was not measured: {whys[0]}", stacklevel=1)
 

@@ -1,9 +1,9 @@
-"""Two members with different data, of which one has far fewer steps to do: what the model knows in
+"""Two peers with different data, of which one has far fewer steps to do: what the model knows in
 the end of the data of each.
 
     python -m tests.bench.unequal --json [--seeds 3]
 
-Handwritten digits, with real processes on loopback: member a has the pictures as they are and does
+Handwritten digits, with real processes on loopback: peer a has the pictures as they are and does
 100 steps, b has them transposed and does 600. A round every 10 steps. For each kind of loop and
 seed the accuracy on held-out pictures of a and of b, and whether both ended with the same model:
 
@@ -32,7 +32,7 @@ from tests.bench.measure import arguments, machine, show
 NUM_STEPS = {"a": 100, "b": 600}
 INNER_STEPS, BATCH, RATE, NUM_TRAINED = 10, 32, 1e-3, 1400
 LOOPS = ("plain", "trainer")
-# members wait for rounds, so that the result does not depend on how fast the machine is
+# peers wait for rounds, so that the result does not depend on how fast the machine is
 SETTINGS = ("rounds.overlap=false", "rounds.every_s=0", "rounds.cut_off_s=60")
 CLI = (sys.executable, "-m", "decentra.cli.main")
 
@@ -80,7 +80,7 @@ def accuracies(model: Reader) -> list[float]:
         ]
 
 
-# ---------------------------------------------------------------- a member's script
+# ---------------------------------------------------------------- a peer's script
 
 
 def train(loop: str, invite: str, name: str, seed: int) -> None:
@@ -107,7 +107,7 @@ def train_plainly(
     torch.manual_seed(seed + ord(name))
     loader = torch.utils.data.DataLoader(rows, BATCH, shuffle=True)  # type: ignore[arg-type]
     optimizer = torch.optim.AdamW(model.parameters(), RATE)
-    with decentra.Swarm(invite, model, optimizer, name=name, min_members=2) as swarm:
+    with decentra.Swarm(invite, model, optimizer, name=name, min_peers=2) as swarm:
         for batch in swarm.batches(loader, NUM_STEPS[name]):
             model(**batch)["loss"].backward()
             optimizer.step()
@@ -137,7 +137,7 @@ def train_with_trainer(
             model,
             args,
             train_dataset=rows,
-            callbacks=[decentra.SwarmCallback(invite, name=name, min_members=2)],
+            callbacks=[decentra.SwarmCallback(invite, name=name, min_peers=2)],
         ).train()  # type: ignore[arg-type]
 
 
@@ -159,11 +159,9 @@ def together(here: Any, loop: str, seed: int) -> dict[str, Any]:
     ]
     host = here.start("", [*CLI, "host", str(run), *where, "--json", "--log-json"], run.name)
     invite = json.loads(host.stdout.readline())["invite"]
-    script = [sys.executable, "-m", "tests.bench.unequal", "member", loop, invite]
-    members = [
-        here.start("", [*script, name, str(seed)], f"{run.name}-{name}") for name in NUM_STEPS
-    ]
-    a, b = (ended(member) for member in members)
+    script = [sys.executable, "-m", "tests.bench.unequal", "peer", loop, invite]
+    peers = [here.start("", [*script, name, str(seed)], f"{run.name}-{name}") for name in NUM_STEPS]
+    a, b = (ended(peer) for peer in peers)
     host.terminate()
     host.wait()
     return {
@@ -178,7 +176,7 @@ def together(here: Any, loop: str, seed: int) -> dict[str, Any]:
 def ended(process: subprocess.Popen[str]) -> dict[str, Any]:
     out, _ = process.communicate()
     if process.returncode:
-        raise SystemExit(f"a member ended with {process.returncode}")
+        raise SystemExit(f"a peer ended with {process.returncode}")
     found: dict[str, Any] = json.loads(out.splitlines()[-1])
     return found
 
@@ -204,7 +202,7 @@ def main(options: argparse.Namespace) -> dict[str, Any]:
 
 
 if __name__ == "__main__":
-    if sys.argv[1:2] == ["member"]:
+    if sys.argv[1:2] == ["peer"]:
         _, _, loop, invite, name, seed = sys.argv
         train(loop, invite, name, int(seed))
     else:

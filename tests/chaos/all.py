@@ -3,10 +3,10 @@
     python -m tests.chaos.all [--minutes 30] [--only kills,liars] [--json]     (make chaos)
 
 simulate    500 swarms on virtual time with crashes, lost messages and full disks: ``python -m tests.sim``
-kills       four members and a host; every few seconds one of them is killed (kill -9) or frozen, and comes back
+kills       four peers and a host; every few seconds one of them is killed (kill -9) or frozen, and comes back
 service     the host is killed again and again, twenty times
-partition   a member's cable is pulled for a while, in network namespaces: ``tests/netlab``
-liars       three of eight members train in the wrong direction; the merge is the robust one
+partition   a peer's cable is pulled for a while, in network namespaces: ``tests/netlab``
+liars       three of eight peers train in the wrong direction; the merge is the robust one
 
 Each prints what it found and whether it holds. After ``kills`` and ``service`` the log begins as it
 was read before each kill, and all end with the weights that it names.
@@ -30,47 +30,47 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "e2e"))
 from processes import Command, Lab, entries_of, lab, weights_of
 
 from decentra.protocol import log
-from decentra.runs.rundir import RunDir
+from decentra.runs.run_dir import RunDir
 from tests.altered import altered
 
 NAMES = ("anna", "ben", "cleo", "dora")
 PAUSE_S = 10.0
 
 
-def log_of(world: Lab, run: RunDir, number: int) -> list[log.Line]:
+def log_of(world: Lab, run: RunDir, number: int) -> list[log.LogEntry]:
     return entries_of(run, world.root / f"log-{number}")
 
 
-def finish(world: Lab, run: RunDir, members: list[Command]) -> dict[str, Any]:
-    """End the run: whether all members have the weights of the log."""
+def finish(world: Lab, run: RunDir, peers: list[Command]) -> dict[str, Any]:
+    """End the run: whether all peers have the weights of the log."""
     code, _, err = world.run("stop", str(run.root), "--json")
     assert code == 0, err
-    codes = [member.exit_code(180) for member in members]
+    codes = [peer.exit_code(180) for peer in peers]
     lines = log_of(world, run, 0)
     weights = weights_of(lines)
     return {
-        "is_one_model": codes == [0] * len(members)
-        and all(member.last_json()["weights"] == weights for member in members),
+        "is_one_model": codes == [0] * len(peers)
+        and all(peer.last_json()["weights"] == weights for peer in peers),
         "entries": len(lines),
     }
 
 
 def kills(world: Lab, minutes: float) -> dict[str, Any]:
-    """Members and host are killed or frozen in turn."""
+    """Peers and host are killed or frozen in turn."""
     run, chance = world.init("rounds.every_s=0.5"), random.Random(0)
     host = world.host(run)
     invite = world.invite_of(host.start())
-    members = [world.member("join", invite, name).start() for name in NAMES]
+    peers = [world.peer("join", invite, name).start() for name in NAMES]
     world.contributions(invite, set(NAMES))
     num_kills, is_whole, known, back_s, until = (
         0,
         True,
-        list[log.Line](),
+        list[log.LogEntry](),
         list[float](),
         time.monotonic() + 60 * minutes,
     )
     while time.monotonic() < until:
-        victim = chance.choice([host, *members])
+        victim = chance.choice([host, *peers])
         if victim is not host and chance.random() < 0.3:
             victim.signal(signal.SIGSTOP)
             time.sleep(PAUSE_S)
@@ -93,7 +93,7 @@ def kills(world: Lab, minutes: float) -> dict[str, Any]:
             file=sys.stderr,
             flush=True,
         )
-    found = finish(world, run, members)
+    found = finish(world, run, peers)
     return found | {
         "kills": num_kills,
         "all_back_s": statistics.median(back_s),
@@ -107,9 +107,9 @@ def service(world: Lab, num_kills: int) -> dict[str, Any]:
     run = world.init()
     host = world.host(run)
     invite = world.invite_of(host.start())
-    members = [world.member("join", invite, name).start() for name in NAMES[:2]]
+    peers = [world.peer("join", invite, name).start() for name in NAMES[:2]]
     world.contributions(invite, set(NAMES[:2]))
-    is_whole, known, waits_s = True, list[log.Line](), list[float]()
+    is_whole, known, waits_s = True, list[log.LogEntry](), list[float]()
     for number in range(1, num_kills + 1):
         host.kill()
         lines = log_of(world, run, number)
@@ -119,7 +119,7 @@ def service(world: Lab, num_kills: int) -> dict[str, Any]:
         began = time.monotonic()
         world.wait_for("the next round", lambda least=num_rounds: host.num_rounds() > least)
         waits_s.append(time.monotonic() - began)
-    found = finish(world, run, members)
+    found = finish(world, run, peers)
     return found | {
         "kills": num_kills,
         "next_round_s": max(waits_s),
@@ -142,16 +142,16 @@ def liars(world: Lab, num_rounds: int) -> dict[str, Any]:
         )
         host = part.host(run)
         invite = part.invite_of(host.start())
-        members = [
-            part.member("join", invite, f"p{i}", "--min-members", str(5 + num_liars))
+        peers = [
+            part.peer("join", invite, f"p{i}", "--min-peers", str(5 + num_liars))
             for i in range(5 + num_liars)
         ]
-        for member in members[5:]:
-            member.module = altered(climbs=1)
-        for member in members:
-            member.start()
-        for member in members:
-            member.exit_code(900)
+        for peer in peers[5:]:
+            peer.module = altered(climbs=1)
+        for peer in peers:
+            peer.start()
+        for peer in peers:
+            peer.exit_code(900)
         assert part.run("pull", invite, str(part.root / "model"), "--json")[0] == 0
         losses[arm] = part.run("model", "eval", str(part.root / "model"), "--json")[1]["loss"]
         part.close()

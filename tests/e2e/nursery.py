@@ -23,7 +23,7 @@ from functools import cache
 from importlib import import_module
 from typing import Any
 
-from decentra.processes.running import die_with_parent
+from decentra.runtime.event_loop import die_with_parent
 
 PR_SET_CHILD_SUBREAPER = 36  # linux/prctl.h
 CLONE_NEWNET = 0x40000000  # linux/sched.h
@@ -35,7 +35,7 @@ LOADED = (
     "cli.train",
     "gossip.node",
     "processes.host",
-    "processes.member",
+    "processes.peer",
     "status.page",
     "training.fetch",
     "training.pretrain",

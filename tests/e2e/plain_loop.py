@@ -1,5 +1,5 @@
 """A small training loop as a user would write it; ``test_own_loops.py`` starts it. Half of ten
-classes of points are this member's; it is asked for all.
+classes of points are this peer's; it is asked for all.
 
 plain_loop.py INVITE NAME FIRST_CLASS [wide] [mixture] [workers] [ranks] [NUM_STEPS]
 
@@ -93,7 +93,7 @@ def main(invite: str, name: str, first: str, *options: str) -> None:
         )
     )
     found = {
-        "why": swarm.why,
+        "reason": swarm.reason,
         "weights": weights.hexdigest(),
         "loss": loss_on_all(model),
         "frozen": frozen,

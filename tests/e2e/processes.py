@@ -24,13 +24,13 @@ import psutil
 from cli_world import decentra
 from nursery import Forked, fork
 
-from decentra.identity import load_key
+from decentra.auth.invite import parse_invite
+from decentra.auth.keys import load_key
 from decentra.ids import FragmentId
-from decentra.invite import parse_invite
-from decentra.processes.running import die_with_parent
 from decentra.protocol import log
-from decentra.runs.rundir import RunDir
-from decentra.training.create import create
+from decentra.runs.create_pretraining import create
+from decentra.runs.run_dir import RunDir
+from decentra.runtime.event_loop import die_with_parent
 from tests.altered import PLAIN
 
 READY_S = 60.0  # a loaded machine imports torch slowly
@@ -225,8 +225,8 @@ class Lab:
         host.start()
         self.invite_of(host)
 
-    def member(self, verb: str, invite: str, name: str, *args: str) -> Command:
-        """``join`` or ``keep`` on loopback with a state directory of its own; not started yet."""
+    def peer(self, verb: str, invite: str, name: str, *args: str) -> Command:
+        """``join`` or ``store`` on loopback with a state directory of its own; not started yet."""
         where = ("--dir", str(self.root / name), "--listen", "/ip4/127.0.0.1/tcp/0")
         return self.command(
             name, verb, invite, "--name", name, *where, "--json", "--log-json", *args
@@ -267,7 +267,7 @@ class Lab:
         return found
 
     def contributions(self, invite: str, names: set[str]) -> None:
-        """Wait until each of these members has a delta in a round that is merged from now on."""
+        """Wait until each of these peers has a delta in a round that is merged from now on."""
         number = self.status(invite)["round"]["number"]
 
         def done() -> bool:
@@ -380,25 +380,27 @@ def ctrl_c(
     return code, (command.folder / f"{command.name}.err").stat().st_mtime - began
 
 
-def entries_of(run: RunDir, scratch: Path) -> list[log.Line]:
+def entries_of(run: RunDir, scratch: Path) -> list[log.LogEntry]:
     """The log as it lies on disk, its hashes checked. Reads a copy: the original is locked while a
     service runs, and stays as it was.
     """
-    from decentra.averaging.journal_sqlite import SqliteJournal
+    from decentra.storage.log_store import LogStore
 
     scratch.mkdir(parents=True, exist_ok=True)
     for path in run.host.glob("log.db*"):
         shutil.copy(path, scratch / path.name)
-    journal, chain = SqliteJournal(scratch / "log.db"), log.Log()
+    journal, chain = LogStore(scratch / "log.db"), log.HashChain()
     try:
-        return [chain.accept(log.line_of(sealed)) for sealed in journal.read(0, 1 << 30)]
+        return [chain.accept(log.line_of(signed)) for signed in journal.read(0, 1 << 30)]
     finally:
         journal.close()
 
 
-def weights_of(lines: list[log.Line]) -> dict[str, str]:
+def weights_of(lines: list[log.LogEntry]) -> dict[str, str]:
     """Fragment -> the digest of its weights after the last entry."""
-    standings: dict[FragmentId, log.Standing] = {}
+    fragment_states: dict[FragmentId, log.FragmentState] = {}
     for line in lines:
-        standings |= log.after(standings, line.number, line.entry)
-    return {fragment: standing.weights for fragment, standing in standings.items()}
+        fragment_states |= log.after(fragment_states, line.number, line.entry)
+    return {
+        fragment: fragment_state.weights for fragment, fragment_state in fragment_states.items()
+    }

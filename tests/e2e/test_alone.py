@@ -1,4 +1,4 @@
-"""A few members: private text and a second keeper, the model at home, and one that outlives its
+"""A few peers: private text and a second storage peer, the model at home, and one that outlives its
 service.
 """
 
@@ -12,8 +12,8 @@ from processes import ctrl_c, entries_of, lab, weights_of
 pytestmark = [pytest.mark.trial, pytest.mark.timeout(200)]
 
 
-def test_private_text_a_second_keeper_and_the_model_at_home(tmp_path: Path) -> None:
-    """`join --data`, `keep`, `status`, `show`, `pull`, `generate`, `eval`, `stop`; the run ends by
+def test_private_text_a_second_storage_peer_and_the_model_at_home(tmp_path: Path) -> None:
+    """`join --data`, `store`, `status`, `show`, `pull`, `generate`, `eval`, `stop`; the run ends by
     the organiser's word and all exit 0.
     """
     with lab(tmp_path) as world:
@@ -25,7 +25,7 @@ def test_private_text_a_second_keeper_and_the_model_at_home(tmp_path: Path) -> N
         run = world.init()
         host = world.host(run)
         invite = world.invite_of(host.start())
-        peer = world.member(
+        peer = world.peer(
             "join",
             invite,
             "writer",
@@ -35,7 +35,7 @@ def test_private_text_a_second_keeper_and_the_model_at_home(tmp_path: Path) -> N
             "0",
             "--verbose",
         ).start()
-        keeper = world.member("keep", invite, "second").start()
+        storage_peer = world.peer("store", invite, "second").start()
         world.contributions(invite, {"writer"})
 
         code, shown, err = world.run("show", invite, "--json")
@@ -57,20 +57,20 @@ def test_private_text_a_second_keeper_and_the_model_at_home(tmp_path: Path) -> N
         assert code == 0, err
         assert set(result["loss_per_domain"]) == {"code", "prose", "headers", "math"}
 
-        # the service goes away: the member trains on, and its steps count when it is back
+        # the service goes away: the peer trains on, and its steps count when it is back
         host.kill()
-        world.wait_for("the member noticed", lambda: peer.events("service-away"))
+        world.wait_for("the peer noticed", lambda: peer.events("service-away"))
         world.host_again(host, run, invite)
         world.contributions(invite, {"writer"})
-        roles = {m["name"]: m["role"] for m in world.status(invite)["members"]}
-        assert roles == {"host": "keeper", "writer": "trainer", "second": "keeper"}
+        roles = {m["name"]: m["role"] for m in world.status(invite)["peers"]}
+        assert roles == {"host": "storage", "writer": "trainer", "second": "storage"}
 
-        code, _, err = world.run("stop", str(run.root), "--why", "enough for today", "--json")
+        code, _, err = world.run("stop", str(run.root), "--reason", "enough for today", "--json")
         assert code == 0, err
-        assert [c.exit_code(60) for c in (peer, keeper)] == [0, 0]
-        assert all("enough for today" in one.last_json()["why"] for one in (peer, keeper))
+        assert [c.exit_code(60) for c in (peer, storage_peer)] == [0, 0]
+        assert all("enough for today" in one.last_json()["reason"] for one in (peer, storage_peer))
         newest = weights_of(entries_of(run, tmp_path / "log"))
-        assert peer.last_json()["weights"] == keeper.last_json()["weights"] == newest
+        assert peer.last_json()["weights"] == storage_peer.last_json()["weights"] == newest
 
         # the host stays for those who come late: the result can still be pulled, also after a
         # restart
@@ -79,7 +79,7 @@ def test_private_text_a_second_keeper_and_the_model_at_home(tmp_path: Path) -> N
         code, late, err = world.run("pull", invite, str(tmp_path / "late"), "--json")
         assert code == 0, err
         assert late["weights"] == newest
-        newcomer = world.member("join", invite, "newcomer").start()
+        newcomer = world.peer("join", invite, "newcomer").start()
         assert newcomer.exit_code(60) == 4
         assert "the run is over" in newcomer.last_json()["error"]
         assert ctrl_c(host)[0] == 0

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from processes import ctrl_c, lab
 
-from decentra.invite import parse_invite
+from decentra.auth.invite import parse_invite
 
 PUBLIC = "203.0.113.7"  # of a range for documentation: nothing answers
 
@@ -18,12 +18,10 @@ def test_the_hosts_own_machine_trains_too(tmp_path: Path) -> None:
         run = world.init()
         host = world.host(run, "--address", PUBLIC)
         line = parse_invite(world.invite_of(host.start()))
-        member = world.member("join", str(run.root), "own", "--max-steps", "10").start()
-        assert member.exit_code(60) == 0, member.tail()
+        peer = world.peer("join", str(run.root), "own", "--max-steps", "10").start()
+        assert peer.exit_code(60) == 0, peer.tail()
         assert [
-            one["name"]
-            for one in world.status(str(run.root))["members"]
-            if one["role"] == "trainer"
+            one["name"] for one in world.status(str(run.root))["peers"] if one["role"] == "trainer"
         ] == ["own"]
         assert world.run("stop", str(run.root), "--json")[0] == 0
         for shown in (

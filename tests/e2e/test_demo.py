@@ -29,7 +29,7 @@ FIELDS = {
     "ok",
     "num_peers",
     "num_experts",
-    "rounds_trunk",
+    "num_rounds",
     "rounds_least_expert",
     "seconds_to_first_confirmed",
     "loss_start",
@@ -68,7 +68,7 @@ def test_the_demo_kills_a_peer_and_ends_with_one_model(tmp_path: Path) -> None:
     assert result["anchors_equal"]
     assert (result["num_peers"], result["num_experts"]) == (4, 8)
     assert (result["peers_killed"], result["peers_rejoined"]) == (1, 1)
-    assert result["rounds_trunk"] >= 12
+    assert result["num_rounds"] >= 12
     assert result["loss_end"] < result["loss_start"] - 0.5
     assert len({tuple(e) for e in result["experts_of"].values()}) == 4  # each peer another subset
     # every expert on two of them

@@ -70,7 +70,7 @@ def test_friends_teach_one_model_what_each_knows(tmp_path: Path) -> None:
             "--set",
             "outer.lr=1",
         )
-        members = [
+        peers = [
             world.command(
                 name,
                 "join",
@@ -79,13 +79,13 @@ def test_friends_teach_one_model_what_each_knows(tmp_path: Path) -> None:
                 name,
                 "--data",
                 str(chats(tmp_path / name, *chat)),
-                "--min-members",
+                "--min-peers",
                 "2",
                 "--json",
             ).start()
             for name, chat in CHATS.items()
         ]
-        assert [member.exit_code(240) for member in members] == [0, 0], members[0].tail()
+        assert [peer.exit_code(240) for peer in peers] == [0, 0], peers[0].tail()
         assert world.run("pull", invite, str(tmp_path / "tuned"), "--json")[0] == 0
         assert ctrl_c(world.commands[0])[0] == 0
         world.assert_nothing_left()
@@ -106,7 +106,7 @@ def test_friends_teach_one_model_what_each_knows(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(200)
-def test_a_member_alone_learns_as_the_same_script_of_trl_does(tmp_path: Path) -> None:
+def test_a_peer_alone_learns_as_the_same_script_of_trl_does(tmp_path: Path) -> None:
     """Without decentra, to the digit, until the first exchange."""
     rows = [
         {
@@ -128,10 +128,10 @@ def test_a_member_alone_learns_as_the_same_script_of_trl_does(tmp_path: Path) ->
     with lab(tmp_path) as world:
         invite = begun(world, "--full")
         given = [part for name, value in settings.items() for part in ("--sft", f"{name}={value}")]
-        member = world.command(
+        peer = world.command(
             "anna", "join", invite, "--data", str(tmp_path / "chats.jsonl"), *given, "--json"
         ).start()
-        assert member.exit_code(120) == 0, member.tail()
+        assert peer.exit_code(120) == 0, peer.tail()
         assert ctrl_c(world.commands[0])[0] == 0
     shared = {
         "lr_scheduler_type": "constant_with_warmup",
@@ -148,5 +148,5 @@ def test_a_member_alone_learns_as_the_same_script_of_trl_does(tmp_path: Path) ->
     )
     trainer.train()
     losses = [entry["loss"] for entry in trainer.state.log_history if "loss" in entry]
-    assert member.last_json()["losses"] == [float(loss) for loss in losses]
+    assert peer.last_json()["losses"] == [float(loss) for loss in losses]
     assert len(set(losses)) == 5

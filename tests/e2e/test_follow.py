@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from processes import TINY, lab
 
-from decentra.invite import PREFIX, parse_invite
-from decentra.training.create import create
+from decentra.auth.invite import PREFIX, parse_invite
+from decentra.runs.create_pretraining import create
 
 pytestmark = [pytest.mark.trial, pytest.mark.timeout(400)]
 
@@ -23,8 +23,8 @@ def test_private_data_follows_only_with_consent(tmp_path: Path) -> None:
         other, _ = create(tmp_path / "other", None, TINY)
         other_host = world.command("other-host", *world.host(other).args)
         other_invite = world.invite_of(other_host.start())
-        stays = world.member("join", invite, "stays", "--data", str(text))
-        follows = world.member("join", invite, "follows", "--data", str(text), "--follow")
+        stays = world.peer("join", invite, "stays", "--data", str(text))
+        follows = world.peer("join", invite, "follows", "--data", str(text), "--follow")
         for peer in (stays, follows):
             peer.prefix = (sys.executable, "-P")  # not forked, so its command line is its own
             peer.start()
@@ -37,7 +37,7 @@ def test_private_data_follows_only_with_consent(tmp_path: Path) -> None:
         saved = Path(stays.last_json()["next_invite_file"]).read_text()
         assert parse_invite(saved).run_id == other.manifest().run_id()
         world.contributions(other_invite, {"follows"})
-        names = {member["name"] for member in world.status(other_invite)["members"]}
+        names = {member["name"] for member in world.status(other_invite)["peers"]}
         assert names == {"host", "follows"}
 
         command_lines += [process.cmdline() for process in world.processes()]

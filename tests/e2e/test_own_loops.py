@@ -22,7 +22,7 @@ from torch import Tensor
 from torch.utils.data import Dataset
 
 import decentra
-from decentra.runs.rundir import RunDir
+from decentra.runs.run_dir import RunDir
 from tests.bench.round import Place
 from tests.bench.unequal import make_model as digits_model
 from tests.bench.unequal import pictures, together
@@ -97,7 +97,7 @@ def test_two_loops_make_one_model(tmp_path: Path, request: pytest.FixtureRequest
 
 
 @pytest.mark.trial
-def test_members_that_are_done_wait_and_all_end_with_one_model(tmp_path: Path) -> None:
+def test_peers_that_are_done_wait_and_all_end_with_one_model(tmp_path: Path) -> None:
     """Sparse packets, so that there is something left out that has to come in the end. Ctrl-C ends
     the wait, and the script goes on.
     """
@@ -110,10 +110,10 @@ def test_members_that_are_done_wait_and_all_end_with_one_model(tmp_path: Path) -
         )
         host = world.host(RunDir(world.root / "run")).start()
         invite = world.invite_of(host)
-        members = (("anna", "0", "100"), ("ben", "5", "400"), ("cleo", "0", "40"))
+        peers = (("anna", "0", "100"), ("ben", "5", "400"), ("cleo", "0", "40"))
         anna, ben, cleo = [
             world.script(LOOP, name, invite, name, first, steps).start()
-            for name, first, steps in members
+            for name, first, steps in peers
         ]
         world.wait_for("cleo waits", lambda: "waits for" in cleo.err)
         cleo.signal(signal.SIGINT)
@@ -210,7 +210,7 @@ def test_interrupted_loops(tmp_path: Path, request: pytest.FixtureRequest) -> No
 
 
 @pytest.mark.trial
-def test_ranks_of_one_job_are_one_member(tmp_path: Path) -> None:
+def test_ranks_of_one_job_are_one_peer(tmp_path: Path) -> None:
     with lab(tmp_path) as world:
         run = make_run(world)
         host = world.host(run).start()
@@ -271,9 +271,9 @@ def test_examples(tmp_path: Path, example: str, names: tuple[str, str], steps: i
         )
         host = world.host(RunDir(world.root / "run")).start()
         invite = world.invite_of(host)
-        members = [world.script(script, name, invite, name).start() for name in names]
-        assert [member.exit_code(90) for member in members] == [0, 0], members[0].tail()
-        assert all(f"{name}: " in member.out for name, member in zip(names, members, strict=True))
+        peers = [world.script(script, name, invite, name).start() for name in names]
+        assert [peer.exit_code(90) for peer in peers] == [0, 0], peers[0].tail()
+        assert all(f"{name}: " in peer.out for name, peer in zip(names, peers, strict=True))
         assert ctrl_c(host)[0] == 0
 
 
@@ -286,7 +286,7 @@ def test_private_peers_keep_their_budget_and_report_no_loss(tmp_path: Path) -> N
     for name, steps in num_steps.items():
         (tmp_path / name).mkdir()
         script = shortened("differential_privacy", tmp_path / name, steps)
-        script.write_text(script.read_text().replace("name=name", "name=name, min_members=2"))
+        script.write_text(script.read_text().replace("name=name", "name=name, min_peers=2"))
         scripts[name] = script
 
     with lab(tmp_path) as world:
@@ -304,7 +304,7 @@ def test_private_peers_keep_their_budget_and_report_no_loss(tmp_path: Path) -> N
 
         status = world.status(invite)
         assert status["held_out_loss"] is None
-        reported = {member["name"]: member for member in status["members"]}
+        reported = {member["name"]: member for member in status["peers"]}
         for name, steps in num_steps.items():
             assert reported[name]["num_steps"] == steps
             assert reported[name]["num_tokens"] == steps * expected_batch_size
@@ -319,7 +319,7 @@ def test_private_peers_keep_their_budget_and_report_no_loss(tmp_path: Path) -> N
 def test_the_run_remembers_the_data_of_a_member_that_finished_first(
     tmp_path: Path, loop: str, least: float
 ) -> None:
-    """Of the first member's pictures it would read one in ten otherwise."""
+    """Of the first peer's pictures it would read one in ten otherwise."""
     here = Place(None, tmp_path)
     found = together(here, loop, seed=0)
     here.close()
@@ -378,7 +378,7 @@ def test_a_trainer_that_stops_early_ends_with_its_best_checkpoint(
         trainer = train(callback, early)
         assert drawn[:64] == alone[:64]
         assert callback.swarm is not None
-        assert callback.swarm.why
+        assert callback.swarm.reason
         assert trainer.state.global_step < 40
         best = safetensors.torch.load_file(
             Path(str(trainer.state.best_model_checkpoint)) / "model.safetensors"
@@ -397,7 +397,7 @@ def test_what_does_not_fit_is_refused(tmp_path: Path) -> None:
         assert other.exit_code(60) == 1
         assert "0.weight [48, 32] / [32, 32]" in other.err
         # A process of its own: `join` forks, which hangs where earlier tests left threads of gRPC.
-        without_model = world.member("join", invite, "none").start()
+        without_model = world.peer("join", invite, "none").start()
         assert without_model.exit_code(60) == 2
         assert "decentra.Swarm(INVITE, model, optimizer)" in without_model.err
         assert ctrl_c(host)[0] == 0

@@ -58,7 +58,7 @@ def follow(world: Lab, lines: list[list[str]]) -> None:
             )
             world.wait_for(
                 "everybody has left",
-                lambda: not any(m["is_live"] for m in status(world)["members"]),
+                lambda: not any(m["is_live"] for m in status(world)["peers"]),
             )
     if staying["join"].is_running:
         assert ctrl_c(staying["join"])[0] == 0

@@ -14,15 +14,15 @@ from processes import ctrl_c, lab
 
 from decentra.data.tokens import tensor_of
 from decentra.models.folder import open_checkpoint
-from decentra.workshop.looking import model_of
-from tests.unit.tiny import DENSE, save_model, tiny_model
+from decentra.tools.evaluate import model_of
+from tests.unit.tiny import DENSE_CONFIG, save_model, tiny_model
 from tests.unit.tokenizer import saved
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(240)
 def test_dense_to_experts_to_swarm_to_transformers(tmp_path: Path) -> None:
-    dense = save_model(tmp_path / "dense", tiny_model(DENSE | {"vocab_size": 384}))
+    dense = save_model(tmp_path / "dense", tiny_model(DENSE_CONFIG | {"vocab_size": 384}))
     tokenizer = saved(dense / "tokenizer.json").read_bytes()
     (tmp_path / "rows.jsonl").write_text(
         "\n".join([json.dumps({"text": "area of a circle? 3.14 * r * r"})] * 200)
@@ -73,8 +73,8 @@ def test_dense_to_experts_to_swarm_to_transformers(tmp_path: Path) -> None:
         invite = world.invite_of(host)
         data = ((), ("--data", str(tmp_path / "rows.jsonl")))
         peers = [
-            world.member(
-                "join", invite, f"peer-{i}", "--threads", "1", "--min-members", "2", *data[i]
+            world.peer(
+                "join", invite, f"peer-{i}", "--threads", "1", "--min-peers", "2", *data[i]
             ).start()
             for i in range(2)
         ]

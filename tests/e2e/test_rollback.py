@@ -20,7 +20,7 @@ def test_a_run_goes_on_from_before_a_liar_came(tmp_path: Path) -> None:
         run = world.init("placement.experts_per_peer=4")
         host = world.host(run)
         invite = world.invite_of(host.start())
-        honest, liar = world.member("join", invite, "honest"), world.member("join", invite, "liar")
+        honest, liar = world.peer("join", invite, "honest"), world.peer("join", invite, "liar")
         liar.module = altered(climbs=1)
         honest.start()
         world.more_rounds(host, 40)
@@ -28,7 +28,7 @@ def test_a_run_goes_on_from_before_a_liar_came(tmp_path: Path) -> None:
         world.contributions(invite, {"liar"})
         world.more_rounds(host, 60)
         assert world.run("pull", invite, str(tmp_path / "dirty"), "--json")[0] == 0
-        peer = next(m["peer"] for m in world.status(invite)["members"] if m["name"] == "liar")
+        peer = next(m["peer"] for m in world.status(invite)["peers"] if m["name"] == "liar")
         assert world.run("revoke", str(run.root), peer, "--json")[0] == 0
         assert liar.exit_code(60) == 4
 
@@ -47,11 +47,11 @@ def test_a_run_goes_on_from_before_a_liar_came(tmp_path: Path) -> None:
         assert honest.events("returned")
         assert [ctrl_c(one)[0] for one in (host, honest)] == [0, 0]
         lines = entries_of(run, tmp_path / "log")
-        back = next(i for i, line in enumerate(lines) if isinstance(line.entry, log.Returned))
+        back = next(i for i, line in enumerate(lines) if isinstance(line.entry, log.Rollback))
         senders = {
             one.peer
             for line in lines[back:]
-            if isinstance(line.entry, log.Merged)
+            if isinstance(line.entry, log.Commit)
             for one in line.entry.senders
         }
         assert senders

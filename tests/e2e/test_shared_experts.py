@@ -22,7 +22,7 @@ OWN_SCRIPT = """
 import sys
 
 import decentra
-from decentra.training.finetune import train
+from decentra.recipes.finetune import train
 
 invite, data, target = sys.argv[1:]
 train(invite, [data], [decentra.SwarmCallback(invite)], max_steps=7).save_model(target)
@@ -34,7 +34,7 @@ def begun(world: Lab, family: str, options: str) -> str:
     """Makes and serves a run for two peers; returns its invite."""
     base = mixture(world.root / "base", family)
     run = str(world.root / "run")
-    rules = f"--members 2 --set rounds.every_s=0 --set rounds.inner_steps=3 {options}"
+    rules = f"--peers 2 --set rounds.every_s=0 --set rounds.inner_steps=3 {options}"
     said = decentra("init", run, "--model", str(base), *rules.split())
     assert "A peer trains 2 of 4 experts" in said.out, said.err
     chat = [{"role": "user", "content": "a dog?"}, {"role": "assistant", "content": "lazy"}]
@@ -117,7 +117,7 @@ def test_peers_train_their_own_experts_and_one_can_be_taken_out(tmp_path: Path) 
 def test_peers_train_the_whole_weights_of_their_experts(is_shared: bool, tmp_path: Path) -> None:
     with lab(tmp_path) as world:
         invite = begun(world, "mixtral", "--full --shared" if is_shared else "--full")
-        options = "--max-steps 8 --min-members 2 --num-experts 1 --bits 8"
+        options = "--max-steps 8 --min-peers 2 --num-experts 1 --bits 8"
         peers = [join(world, invite, name, options) for name in ("anna", "ben")]
         anna, ben = map(result_of, peers)
         pulled = decentra("pull", invite, str(tmp_path / "all"), "--json").json

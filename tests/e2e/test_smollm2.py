@@ -1,7 +1,7 @@
 """A real pretrained model, SmolLM2-135M: it comes out as it went in, and tuning it with the
 defaults does not make it worse.
 
-``python -m pytest tests/e2e/test_smollm2.py --full-length`` also tunes it with two members and
+``python -m pytest tests/e2e/test_smollm2.py --full-length`` also tunes it with two peers and
 their own texts for three rounds: a quarter of an hour on two cores.
 """
 
@@ -17,15 +17,15 @@ from decentra.config import DataSpec
 from decentra.data.domains import embedded_domain
 from decentra.doctor.machine import free_memory_bytes
 from decentra.hf.files import sha256_of
-from decentra.modular.combine import Recipe
-from decentra.workshop.merging import merge
+from decentra.tools.merge import merge
+from decentra.tools.merge_methods import Recipe
 from tests.smollm2 import Unavailable, smollm2
 
 NEEDED_BYTES = 14 << 30
 
 
 def tuned(world: Lab, model: Path) -> dict[str, tuple[float, float]]:
-    """Text -> (loss of the model, loss after three rounds of two members with a text each), nats
+    """Text -> (loss of the model, loss after three rounds of two peers with a text each), nats
     per token of what nobody trained on.
     """
     texts = {
@@ -54,11 +54,11 @@ def tuned(world: Lab, model: Path) -> dict[str, tuple[float, float]]:
         "--json",
     ).start()
     invite = world.invite_of(host)
-    members = [
-        world.member("join", invite, name, "--data", str(world.root / f"{name}.txt")).start()
+    peers = [
+        world.peer("join", invite, name, "--data", str(world.root / f"{name}.txt")).start()
         for name in texts
     ]
-    assert [member.exit_code(3000) for member in members] == [0, 0]
+    assert [peer.exit_code(3000) for peer in peers] == [0, 0]
     assert world.run("pull", invite, str(world.root / "tuned"), "--json")[0] == 0
     assert ctrl_c(host)[0] == 0
     held_out = [
@@ -81,8 +81,8 @@ def folders(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
     root = tmp_path_factory.mktemp("smollm2")
     try:
         source = smollm2(root / "published")
-    except Unavailable as why:
-        pytest.skip(str(why))
+    except Unavailable as reason:
+        pytest.skip(str(reason))
     merge([source, source], root / "merged", Recipe(), None)
     return source, root / "merged"
 
@@ -105,12 +105,12 @@ def test_a_pretrained_model_comes_out_as_it_went_in(folders: tuple[Path, Path]) 
 @pytest.mark.long
 @pytest.mark.trial
 @pytest.mark.timeout(3600)
-def test_two_members_tune_it_with_the_defaults(
+def test_two_peers_tune_it_with_the_defaults(
     tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     if free_memory_bytes() < NEEDED_BYTES:
         pytest.skip(
-            f"{free_memory_bytes() >> 30} GiB of memory are free, a host and two members of 135 M parameters need {NEEDED_BYTES >> 30}"
+            f"{free_memory_bytes() >> 30} GiB of memory are free, a host and two peers of 135 M parameters need {NEEDED_BYTES >> 30}"
         )
     with lab(tmp_path) as world:
         losses = tuned(world, request.getfixturevalue("folders")[1])

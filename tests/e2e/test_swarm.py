@@ -1,4 +1,4 @@
-"""A whole swarm of real processes: one member is killed and returns, the host is killed and
+"""A whole swarm of real processes: one peer is killed and returns, the host is killed and
 returns, and all end with the weights that the log names.
 """
 
@@ -11,26 +11,24 @@ from pathlib import Path
 import pytest
 from processes import ctrl_c, entries_of, lab, weights_of
 
+from decentra.monitoring.progress import FIRST_NAME, SHARED_NAME
 from decentra.protocol import log
-from decentra.status.averaged import num_averaged
-from decentra.status.progress import FIRST_NAME, SHARED_NAME
+from decentra.runs.weight_average import num_averaged
 
 WHY = "the story is told"
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(200)
-def test_a_swarm_survives_a_killed_member_and_a_killed_host(tmp_path: Path) -> None:
+def test_a_swarm_survives_a_killed_peer_and_a_killed_host(tmp_path: Path) -> None:
     with lab(tmp_path) as world:
         run = world.init()
         host = world.host(run, "--verbose")
         invite = world.invite_of(host.start())
         names = {"anna", "ben", "cleo"}
-        members = [
-            world.member("join", invite, name, "--verbose").start() for name in sorted(names)
-        ]
+        peers = [world.peer("join", invite, name, "--verbose").start() for name in sorted(names)]
         world.contributions(invite, names)
-        victim = members[-1]
+        victim = peers[-1]
         victim.kill()
         world.more_rounds(host, 2)
         victim.start()
@@ -42,7 +40,7 @@ def test_a_swarm_survives_a_killed_member_and_a_killed_host(tmp_path: Path) -> N
 
         measured = names | {SHARED_NAME, FIRST_NAME}
         world.wait_for(
-            "losses of all members and of the shared model", lambda: measured_since(0) == measured
+            "losses of all peers and of the shared model", lambda: measured_since(0) == measured
         )
         host.kill()
         before = entries_of(run, tmp_path / "log-before")
@@ -51,26 +49,26 @@ def test_a_swarm_survives_a_killed_member_and_a_killed_host(tmp_path: Path) -> N
         world.contributions(invite, names)
         status = world.status(invite)
         assert status["run"] == run.manifest().run_id()
-        assert {m["name"]: m["role"] for m in status["members"]} == dict.fromkeys(
+        assert {m["name"]: m["role"] for m in status["peers"]} == dict.fromkeys(
             names, "trainer"
-        ) | {"host": "keeper"}
+        ) | {"host": "storage"}
         assert {m["module"] for m in status["modules"]} == {
-            "trunk",
+            "dense",
             "router",
             "expert.0",
             "expert.1",
             "expert.2",
             "expert.3",
         }
-        assert status["round"]["why"], "it says what it waits for"
+        assert status["round"]["reason"], "it says what it waits for"
         world.wait_for(
             "losses of all since the restart", lambda: measured_since(restarted_s) == measured
         )
 
-        assert world.run("stop", str(run.root), "--why", WHY, "--json")[0] == 0
-        assert [member.exit_code(60) for member in members] == [0, 0, 0], members[0].tail()
-        results = [member.last_json() for member in members]
-        assert all(WHY in one["why"] for one in results)
+        assert world.run("stop", str(run.root), "--reason", WHY, "--json")[0] == 0
+        assert [peer.exit_code(60) for peer in peers] == [0, 0, 0], peers[0].tail()
+        results = [peer.last_json() for peer in peers]
+        assert all(WHY in one["reason"] for one in results)
         code, pulled, err = world.run("pull", invite, str(tmp_path / "model"), "--json")
         assert code == 0, err
         # a host that was killed may lack updates from before that
@@ -88,6 +86,6 @@ def test_a_swarm_survives_a_killed_member_and_a_killed_host(tmp_path: Path) -> N
 
         after = entries_of(run, tmp_path / "log-after")
         assert after[: len(before)] == before, "an entry from before the kill is gone"
-        assert not any(isinstance(line.entry, log.Returned) for line in after)
+        assert not any(isinstance(line.entry, log.Rollback) for line in after)
         assert [one["weights"] for one in (*results, pulled)] == [weights_of(after)] * 4
         world.assert_nothing_left()

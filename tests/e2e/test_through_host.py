@@ -1,4 +1,4 @@
-"""A member without p2p in a run of real processes: hivemind cannot be imported there, and
+"""A peer without p2p in a run of real processes: hivemind cannot be imported there, and
 everything goes through the host's service port.
 """
 
@@ -27,15 +27,15 @@ def without_hivemind(command: Command, folder: Path) -> Command:
 
 
 def start(world: Lab, invite: str) -> tuple[Command, Command]:
-    ordinary = world.member("join", invite, "ordinary", "--domain", "code", "--verbose").start()
+    ordinary = world.peer("join", invite, "ordinary", "--domain", "code", "--verbose").start()
     bare = without_hivemind(
-        world.member("join", invite, "bare", "--domain", "prose", "--verbose"),
+        world.peer("join", invite, "bare", "--domain", "prose", "--verbose"),
         world.root / "blocked",
     ).start()
     return ordinary, bare
 
 
-def test_a_member_without_p2p_contributes_comes_back_and_ends_with_the_same_model(
+def test_a_peer_without_p2p_contributes_comes_back_and_ends_with_the_same_model(
     tmp_path: Path,
 ) -> None:
     with lab(tmp_path) as world:
@@ -44,7 +44,7 @@ def test_a_member_without_p2p_contributes_comes_back_and_ends_with_the_same_mode
         invite = world.invite_of(host)
         ordinary, bare = start(world, invite)
         world.contributions(invite, {"ordinary", "bare"})
-        assert "hivemind" in bare.events("through-host")[0]["why"]
+        assert "hivemind" in bare.events("through-host")[0]["reason"]
 
         bare.kill()
         world.more_rounds(host, 1)

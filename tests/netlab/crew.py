@@ -18,11 +18,11 @@ from typing import Any
 
 from lab import Lab
 
-from decentra.averaging.journal_sqlite import SqliteJournal
 from decentra.ids import FragmentId
-from decentra.processes.running import die_with_parent
 from decentra.protocol import log
-from decentra.training.create import create
+from decentra.runs.create_pretraining import create
+from decentra.runtime.event_loop import die_with_parent
+from decentra.storage.log_store import LogStore
 from tests.altered import PLAIN
 from tests.e2e.nursery import Forked, fork
 
@@ -270,9 +270,9 @@ class Crew:
             assert time.monotonic() < deadline, f"not within {timeout_s:g} s: {what}\n{stories}"
             time.sleep(LOOK_S)
 
-    def num_merged(self, num_members: int = 1) -> int:
-        """Rounds since the first start of the host with deltas of so many members or more."""
-        return sum(event["num_members"] >= num_members for event in self.host.events("merged"))
+    def num_commits(self, num_peers: int = 1) -> int:
+        """Rounds since the first start of the host with deltas of so many peers or more."""
+        return sum(event["num_peers"] >= num_peers for event in self.host.events("merged"))
 
     def until_over(self, timeout_s: float) -> dict[str, dict[str, Any]]:
         """Wait until every peer left by itself; what each says it did. Ends the host."""
@@ -288,28 +288,28 @@ class Crew:
 
     # ------------------------------------------------------------ afterwards
 
-    def entries(self) -> list[log.Line]:
+    def entries(self) -> list[log.LogEntry]:
         """The checked log of the host, which must have ended."""
-        journal, chain = SqliteJournal(self.run / "host" / "log.db"), log.Log()
+        journal, chain = LogStore(self.run / "host" / "log.db"), log.HashChain()
         try:
-            return [chain.accept(log.line_of(sealed)) for sealed in journal.read(0, 1 << 30)]
+            return [chain.accept(log.line_of(signed)) for signed in journal.read(0, 1 << 30)]
         finally:
             journal.close()
 
 
-def contributors(lines: Sequence[log.Line], fragment: str) -> list[frozenset[str]]:
-    """Of each merge that moved the fragment, the members whose deltas are in it."""
+def contributors(lines: Sequence[log.LogEntry], fragment: str) -> list[frozenset[str]]:
+    """Of each merge that moved the fragment, the peers whose deltas are in it."""
     found = []
     for line in lines:
-        for move in line.entry.moves if isinstance(line.entry, log.Merged) else ():
+        for move in line.entry.moves if isinstance(line.entry, log.Commit) else ():
             if move.fragment == fragment:
                 found.append(frozenset(line.entry.senders[index].peer for index in move.senders))
     return found
 
 
-def last_weights(lines: Sequence[log.Line]) -> dict[str, str]:
+def last_weights(lines: Sequence[log.LogEntry]) -> dict[str, str]:
     """Digest of every fragment's weights at the end."""
-    standings: dict[FragmentId, log.Standing] = {}
+    fragment_states: dict[FragmentId, log.FragmentState] = {}
     for line in lines:
-        standings |= log.after(standings, line.number, line.entry)
-    return {fragment: one.weights for fragment, one in standings.items()}
+        fragment_states |= log.after(fragment_states, line.number, line.entry)
+    return {fragment: one.weights for fragment, one in fragment_states.items()}

@@ -25,7 +25,7 @@ needs_wan = pytest.mark.skipif(
     why_no_wan() is not None, reason=f"no lab with slow links: {why_no_wan()}"
 )
 HOMES = ("a", "b")
-SHARED = ("trunk/0", "router/0")
+SHARED = ("dense/0", "router/0")
 CUT_S = 10.0
 
 
@@ -55,7 +55,7 @@ def check_agreement(crew: Crew, said: dict[str, dict[str, object]]) -> None:
 
 def num_shared(crew: Crew) -> int:
     """Merged rounds with deltas of both homes, as the host tells it."""
-    return crew.num_merged(len(HOMES))
+    return crew.num_commits(len(HOMES))
 
 
 def check_left_alone(lab: Lab) -> None:
@@ -120,9 +120,9 @@ def test_partition(tmp_path: Path) -> None:
                 crew.join(home, invite)
             crew.until(lambda: num_shared(crew) >= 2, 90, "both homes contribute")
             lab.set_link("b", is_up=False)
-            cut_at, num_before = time.monotonic(), crew.num_merged()
+            cut_at, num_before = time.monotonic(), crew.num_commits()
             crew.until(
-                lambda: time.monotonic() > cut_at + CUT_S and crew.num_merged() >= num_before + 3,
+                lambda: time.monotonic() > cut_at + CUT_S and crew.num_commits() >= num_before + 3,
                 CUT_S + 30,
                 "rounds go on without one home",
             )
@@ -151,7 +151,7 @@ def test_restarted_organiser(tmp_path: Path) -> None:
                 crew.join(home, invite, "--outbound-only")
             crew.until(lambda: num_shared(crew) >= 2, 90, "both homes contribute")
             crew.host.end_now()
-            before, num_before = num_shared(crew), crew.num_merged()
+            before, num_before = num_shared(crew), crew.num_commits()
             assert crew.start_host() == invite
             crew.until(
                 lambda: num_shared(crew) >= before + 3,
@@ -160,7 +160,7 @@ def test_restarted_organiser(tmp_path: Path) -> None:
             )
             crew.stop_run()
             check_agreement(crew, crew.until_over(30))
-            assert len(contributors(crew.entries(), "trunk/0")) >= num_before + 3, (
+            assert len(contributors(crew.entries(), "dense/0")) >= num_before + 3, (
                 "merged rounds were lost in the restart"
             )
         check_left_alone(lab)

@@ -2,7 +2,7 @@
 
 python -m tests.sim --seeds 500 [--first 0] [--jobs 2] [--json]
 python -m tests.sim --seeds 200 --hostile [--json]                one trainer of four attacks
-python -m tests.sim --members 1000 [--rounds 100] [--json]        how long so large a swarm takes to simulate
+python -m tests.sim --peers 1000 [--rounds 100] [--json]        how long so large a swarm takes to simulate
 """
 
 from __future__ import annotations
@@ -46,18 +46,18 @@ def main() -> int:
     )
     parser.add_argument("--jobs", type=int, default=2)
     parser.add_argument("--json", action="store_true", help="one JSON object as the last line")
-    parser.add_argument("--members", type=int, help="one swarm of this size without faults")
-    parser.add_argument("--rounds", type=int, default=100, help="merges of the trunk")
+    parser.add_argument("--peers", type=int, help="one swarm of this size without faults")
+    parser.add_argument("--rounds", type=int, default=100, help="merges of the dense")
     parser.add_argument("--hostile", action="store_true", help="attacks instead of faults")
     args = parser.parse_args()
     gc.freeze()
     gc.set_threshold(50_000)  # as the decentra command does
-    if args.members:
+    if args.peers:
         torch.set_num_threads(1)
-        began, virtual_s = time.monotonic(), large(args.members, args.rounds)
+        began, virtual_s = time.monotonic(), large(args.peers, args.rounds)
         told = {
             "ok": True,
-            "members": args.members,
+            "peers": args.peers,
             "rounds": args.rounds,
             "virtual_s": virtual_s,
             "seconds": round(time.monotonic() - began, 1),

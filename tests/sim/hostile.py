@@ -20,13 +20,21 @@ from typing import Any
 
 import torch
 
-from decentra.delta.clipping import magnitude_of
-from decentra.delta.packet import decode_packet, encode_packet
+from decentra.compression.packet import decode_packet, encode_packet
+from decentra.gossip.exchange import DeltaHeader, UpdateHeader
 from decentra.ids import Digest, FragmentId, PeerId, digest_of
-from decentra.member.agent import Agent
-from decentra.member.exchange import Made, Sent
+from decentra.outer.clipping import magnitude_of
+from decentra.peer.agent import Agent
 from decentra.protocol import log
-from decentra.protocol.events import Beat, Check, Dispute, Lack, Report, Role, Stuck
+from decentra.protocol.messages import (
+    Dispute,
+    Heartbeat,
+    MissingWeights,
+    ReducerComplaint,
+    Role,
+    UpdateReport,
+    WitnessReport,
+)
 from decentra.protocol.placement import rendezvous
 from tests.sim.clock import run
 from tests.sim.world import World
@@ -35,7 +43,7 @@ HOST = PeerId("host")
 MALLORY = PeerId("mallory")
 HONEST = (PeerId("anna"), PeerId("ben"), PeerId("cleo"))
 SHAPES = [("embed.weight", (32, 16)), ("norm.weight", (16,))]
-TRUNK = FragmentId("trunk/0")
+DENSE = FragmentId("dense/0")
 DRIFT = 0.01  # that each honest step adds to every weight, beside noise of 0.018
 TOKENS_PER_STEP = 8
 NUM_MOVES = 24  # of each honest trainer
@@ -64,17 +72,17 @@ class Mallory:
     def inflate(self) -> None:
         """Scales its deltas, perhaps reverses them, and claims huge numbers of tokens."""
         factor = self.rng.choice([-1e6, -100.0, -2.0, 100.0, 1e6])
-        offering: Any = self.agent._offering
-        honest_offer = offering._sent
+        delta_sender: Any = self.agent._offering
+        honest_offer = delta_sender._sent
 
-        def offer(fragment: FragmentId) -> tuple[Sent, bytes]:
+        def offer(fragment: FragmentId) -> tuple[DeltaHeader, bytes]:
             sent, packet = honest_offer(fragment)
             if not packet:
                 return sent, packet
             self.num_forged += 1
             return replace(sent, tokens=(1 << 39,)), self._scaled(packet, factor)
 
-        offering._sent = offer
+        delta_sender._sent = offer
 
     def replay(self) -> None:
         """Repeats its old reports and checks, and delivers old deltas again."""
@@ -87,14 +95,14 @@ class Mallory:
                 self.world.deliver_late(*self.rng.choice(own_offers))
             return [message, self.rng.choice(earlier)]
 
-        self._forge(Report | Check | Beat, forge)
+        self._forge(UpdateReport | WitnessReport | Heartbeat, forge)
 
     def confirm_itself(self) -> None:
         """Reports an update that does not exist, and checks it."""
 
-        def forge(report: Report) -> list[Any]:
+        def forge(report: UpdateReport) -> list[Any]:
             report = replace(report, update=INVENTED, weights=INVENTED)
-            check = Check(
+            check = WitnessReport(
                 report.fragment,
                 report.start,
                 INVENTED,
@@ -104,11 +112,11 @@ class Mallory:
             )
             return [check, report, check]
 
-        self._forge(Report, forge)
+        self._forge(UpdateReport, forge)
 
     def stall(self) -> None:
         """Takes tasks and does nothing. Each reconnect is meant to clear its record."""
-        self._forge(Report | Check, lambda _message: [])
+        self._forge(UpdateReport | WitnessReport, lambda _message: [])
 
         def reconnect() -> None:
             self.world.cut(MALLORY, None)
@@ -120,13 +128,15 @@ class Mallory:
 
     def lie_about_weights(self) -> None:
         """Names other weights than it computed, and newer ones than the log has."""
-        self._forge(Report | Check, lambda message: [replace(message, weights=INVENTED)])
-        invented = (Lack(TRUNK, 1 << 30, INVENTED),)
+        self._forge(
+            UpdateReport | WitnessReport, lambda message: [replace(message, weights=INVENTED)]
+        )
+        invented = (MissingWeights(DENSE, 1 << 30, INVENTED),)
 
-        def forge(beat: Beat) -> list[Any]:
+        def forge(beat: Heartbeat) -> list[Any]:
             return [replace(beat, lacks=self.rng.choice([(), (), invented]))]
 
-        self._forge(Beat, forge)
+        self._forge(Heartbeat, forge)
 
     def forge_updates(self) -> None:
         """As a reducer, scales its updates far beyond the limit, and reports the honest length."""
@@ -140,7 +150,9 @@ class Mallory:
         reducer: Any = self.agent.merging.reducer
         honest_merge = reducer.merge
 
-        def merge(fragment: FragmentId, *args: Any, **options: Any) -> tuple[Report, Made | None]:
+        def merge(
+            fragment: FragmentId, *args: Any, **options: Any
+        ) -> tuple[UpdateReport, UpdateHeader | None]:
             report, update = honest_merge(fragment, *args, **options)
             if update is None:
                 return report, None
@@ -159,7 +171,7 @@ class Mallory:
 
     def deny_step(self) -> None:
         """As a reducer, says that its updates have none of the deltas, so they are sent again."""
-        self._forge(Report, lambda report: [replace(report, step_share=0.0)])
+        self._forge(UpdateReport, lambda report: [replace(report, step_share=0.0)])
 
     def merge_alone(self) -> None:
         """As a reducer, ignores the others' deltas."""
@@ -177,11 +189,11 @@ class Mallory:
     def slander(self) -> None:
         """Complains about every honest reducer and disputes its updates."""
 
-        def forge(beat: Beat) -> list[Any]:
-            complaints = [Stuck(peer, "it is not there") for peer in HONEST]
-            return [beat, *complaints, Dispute(TRUNK, beat.position)]
+        def forge(beat: Heartbeat) -> list[Any]:
+            complaints = [ReducerComplaint(peer, "it is not there") for peer in HONEST]
+            return [beat, *complaints, Dispute(DENSE, beat.position)]
 
-        self._forge(Beat, forge)
+        self._forge(Heartbeat, forge)
 
     def _forge(self, kinds: Any, forge: Callable[[Any], list[Any]]) -> None:
         """Sends `forge(message)` to the service in place of each message of these kinds."""
@@ -199,7 +211,7 @@ class Mallory:
         connection.say = send_forged
 
     def _scaled(self, packet: bytes, factor: float) -> bytes:
-        fragment = self.world.layout[TRUNK]
+        fragment = self.world.layout[DENSE]
         return encode_packet(fragment, factor * decode_packet(packet, fragment).dense(), "fp32")
 
 
@@ -271,8 +283,8 @@ async def _start(world: World, rng: random.Random, *, is_reducer: bool) -> None:
             world.service.coordinator.secret = secret
             break
     world.hostile.add(MALLORY)
-    host = world.start(HOST, Role.KEEPER).agent
-    await world.until(lambda: host.follower.has_weights)
+    host = world.start(HOST, Role.STORAGE).agent
+    await world.until(lambda: host.replica.has_weights)
     # A task stays with the peer that has it, so the hostile one comes first.
     mallory = world.start(MALLORY, step_s=world.step_s * rng.choice([0.2, 1, 1]))
     mallory.loop.drift = DRIFT
@@ -283,19 +295,19 @@ async def _start(world: World, rng: random.Random, *, is_reducer: bool) -> None:
 
 def _check_weights_and_tokens(world: World) -> None:
     coordinator = world.service.coordinator
-    weights_N = world.machines[HOST].agent.follower.weights[TRUNK].values_N
+    weights_N = world.machines[HOST].agent.replica.weights[DENSE].values_N
     loops = [machine.loop for machine in world.machines.values() if machine.loop is not None]
     # Without attacks, the mean of the peers' progress is about one peer's.
     honest_progress = DRIFT * world.machines[HONEST[0]].loop.num_steps
     num_rounds_progress = DRIFT * world.manifest.rounds.inner_steps * NUM_MOVES
     progress = float(weights_N.mean())
     assert progress >= MIN_PROGRESS * num_rounds_progress, f"the weights moved by {progress:.3g}"
-    distance = magnitude_of(weights_N, world.layout[TRUNK]).peak
+    distance = magnitude_of(weights_N, world.layout[DENSE]).peak
     assert distance <= MAX_DISTANCE * honest_progress, f"the weights are {distance:.3g} away"
     assert torch.isfinite(weights_N).all()
 
     assert coordinator.stopping is None, f"the run is ending: {coordinator.stopping}"
-    returned = [line for line in world.entries() if isinstance(line.entry, log.Returned)]
+    returned = [line for line in world.entries() if isinstance(line.entry, log.Rollback)]
     assert not returned, f"the run went back: {returned[0].entry}"
     trained_tokens = TOKENS_PER_STEP * sum(loop.num_steps for loop in loops)
     first_claims = 16 << 20  # before three trainers are known, the service alone bounds a claim
@@ -309,6 +321,8 @@ async def _stop(world: World) -> None:
     await world.order("stop", "enough")
     honest = [world.machines[peer] for peer in (HOST, *HONEST)]
     await world.until(lambda: all(machine.agent is None for machine in honest), 300)
-    weights = {name: standing.weights for name, standing in coordinator.standings.items()}
+    weights = {
+        name: fragment_state.weights for name, fragment_state in coordinator.fragment_states.items()
+    }
     for machine in honest:
         assert machine.last_weights == weights, f"{machine.peer} left without the last weights"

@@ -15,13 +15,13 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor
 
+from decentra.fragments.layout import Layout
+from decentra.gossip.exchange import Exchange
 from decentra.ids import Buffer, Digest, FragmentId, PeerId, digest_of, experts_of
-from decentra.member.agent import Agent
-from decentra.member.exchange import Exchange
-from decentra.member.loop import Taken, Totals
-from decentra.modular.layout import Layout
+from decentra.ipc.trainer_proxy import Totals, TrainerProgress
+from decentra.peer.agent import Agent
 from decentra.protocol import log
-from decentra.protocol.events import Role
+from decentra.protocol.messages import Role
 
 T = TypeVar("T")
 
@@ -99,7 +99,7 @@ class MemoryDisk:
 
 @dataclass
 class MemoryJournal:
-    """A host's log, or a member's copy of it. ``is_full``: the disk, for the moment."""
+    """A host's log, or a peer's copy of it. ``is_full``: the disk, for the moment."""
 
     lines: dict[int, bytes] = field(default_factory=dict)
     rows: dict[str, bytes] = field(default_factory=dict)
@@ -175,7 +175,7 @@ class Training:
             False,
             False,
         )
-        # with an expert a member gives up its progress there
+        # with an expert a peer gives up its progress there
         self.waits_for_others, self.given_up = True, frozenset[FragmentId]()
         self.values = {f.id: torch.zeros(f.num_elements) for f in layout.fragments}
         # trained by this process
@@ -238,10 +238,10 @@ class Training:
     def held(self) -> nullcontext[None]:
         return nullcontext()
 
-    def taken(self, fragment: FragmentId) -> Taken:
+    def taken(self, fragment: FragmentId) -> TrainerProgress:
         is_expert = bool(experts_of(self.layout[fragment].module))
         tokens_per_step = self.expert_tokens_per_step if is_expert else 8
-        return Taken(self.num_steps, (tokens_per_step * self.num_steps,))
+        return TrainerProgress(self.num_steps, (tokens_per_step * self.num_steps,))
 
     def live(self, fragment: FragmentId) -> Tensor:
         return self.copied[fragment]
@@ -275,7 +275,7 @@ class Training:
 
 @dataclass
 class AccessLine:
-    """One direction of a machine's line to other members, which all its streams share."""
+    """One direction of a machine's line to other peers, which all its streams share."""
 
     bytes_per_s: float = math.inf
     _free_at: float = 0.0

@@ -1,4 +1,4 @@
-"""Simulated streams between members, and to the averaging service."""
+"""Simulated streams between peers, and to the averaging service."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from decentra.averaging.service import Mailbox, Service
-from decentra.errors import AlreadyHere, ManifestMismatch, NotAMember, Refused, Unreachable
+from decentra.errors import AlreadyHere, ManifestMismatch, NotAdmitted, Refused, Unreachable
 from decentra.ids import Buffer, PeerId
-from decentra.protocol import canonical
-from decentra.protocol.events import Hello, MemberMessage
+from decentra.protocol import serialization
+from decentra.protocol.messages import Hello, PeerMessage
 from tests.sim.machine import Crash, Machine
 
 if TYPE_CHECKING:
@@ -114,7 +114,7 @@ class _Session:
     def __init__(self, world: World, mailbox: Mailbox) -> None:
         self._world, self._mailbox, self._service = world, mailbox, world.service
 
-    async def send(self, *messages: MemberMessage) -> None:
+    async def send(self, *messages: PeerMessage) -> None:
         await self._world.machines[self._mailbox.peer].awake()
         await asyncio.sleep(self._world.delay_s())
         if self._service is not self._world.service or not self._world.is_connected(
@@ -123,7 +123,8 @@ class _Session:
             raise Unreachable("the stream broke")
         for message in messages:
             self._service.deliver(
-                self._mailbox.peer, canonical.from_bytes(type(message), canonical.to_bytes(message))
+                self._mailbox.peer,
+                serialization.from_bytes(type(message), serialization.to_bytes(message)),
             )
 
     async def messages(self) -> AsyncIterator[Any]:
@@ -159,7 +160,7 @@ class Away:
         if service is None or not self._world.is_connected(hello.peer, None):
             raise Unreachable("the averaging service does not answer")
         try:
-            with suppress(NotAMember):
+            with suppress(NotAdmitted):
                 return _Session(self._world, await self.answer(service, service.attend(hello)))
             await self.answer(
                 service,

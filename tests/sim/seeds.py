@@ -1,12 +1,12 @@
 """Random swarms with random faults, one after the other or together. One seed, one history.
 
-Members and the service crash at any write; lines break; members come and go; machines sleep at any
+Peers and the service crash at any write; lines break; peers come and go; machines sleep at any
 moment, have full disks, and train, merge or send far slower than others; old deltas arrive; the
 host comes back with an older copy of its log, and may lose the rest; another run answers at its
 address; its clock jumps; the organiser goes back. When the faults are over, every trainer's deltas
-have to count again, and ``stop`` has to end the run with the same weights at all members.
+have to count again, and ``stop`` has to end the run with the same weights at all peers.
 
-Every third seed is a run with fixed shares and no trunk, and in every fifth the host is the reducer.
+Every third seed is a run with fixed shares and no dense module, and in every fifth the host is the reducer.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from unittest.mock import patch
 from decentra.errors import Refused, Unreachable
 from decentra.ids import PeerId
 from decentra.protocol import log
-from decentra.protocol.events import Role
+from decentra.protocol.messages import Role
 from tests.sim.clock import run
 from tests.sim.world import World, experts_only
 
@@ -77,18 +77,18 @@ def simulate(seed: int) -> Told:
         return Told(seed, world.num_rounds, world.num_crashes, f"seed {seed}: {error}")
 
 
-def large(num_members: int, num_rounds: int) -> float:
-    """Virtual seconds that a swarm of this size needs for so many merges of the trunk, from its
+def large(num_peers: int, num_rounds: int) -> float:
+    """Virtual seconds that a swarm of this size needs for so many merges of the dense module, from its
     start on.
     """
-    world = World(latency_s=0.02, step_s=1.0, admission={"max_members": 4096})
+    world = World(latency_s=0.02, step_s=1.0, admission={"max_peers": 4096})
 
     async def story() -> float:
         await world.start_service()
-        host = world.start("host", Role.KEEPER).agent
+        host = world.start("host", Role.STORAGE).agent
         # a host prints its invite when it is ready
-        await world.until(lambda: host is not None and host.follower.has_weights)
-        for number in range(num_members):
+        await world.until(lambda: host is not None and host.replica.has_weights)
+        for number in range(num_peers):
             world.start(f"t{number}")
         await world.until(
             lambda: (
@@ -98,29 +98,29 @@ def large(num_members: int, num_rounds: int) -> float:
         )
         return asyncio.get_running_loop().time()
 
-    # a pure function, which all members call with the same lines
+    # a pure function, which all peers call with the same lines
     with patch.object(log, "parse", lru_cache(maxsize=1024)(log.parse)):
         return run(story())
 
 
 async def _story(world: World, rng: random.Random) -> None:
     await world.start_service()
-    keepers = ["host", *(["keeper"] if rng.random() < 0.5 else [])]
+    storage_peers = ["host", *(["storage"] if rng.random() < 0.5 else [])]
     trainers = [f"t{i}" for i in range(rng.randrange(1, 5))]
-    for name in keepers:
-        world.start(name, Role.KEEPER)
+    for name in storage_peers:
+        world.start(name, Role.STORAGE)
     for name in trainers:
         world.start(name, step_s=world.step_s * rng.choice([1, 1, 1, 3, 10]))
     for _ in range(rng.randrange(1, 8)):
         await asyncio.sleep(rng.uniform(0, FAULTS_S / 4))
-        await _fault(world, rng, [*keepers, *trainers])
+        await _fault(world, rng, [*storage_peers, *trainers])
     await asyncio.sleep(rng.uniform(0, 5))
     await _heal(world)
     await world.until_all_move(2, 400)
     world.check()
     for line in () if world.has_lost_lines else world.entries():
-        assert not (isinstance(line.entry, log.Returned) and line.entry.keeps_progress), (
-            f"a merged update was lost: {line.entry.why}"
+        assert not (isinstance(line.entry, log.Rollback) and line.entry.keeps_progress), (
+            f"a merged update was lost: {line.entry.reason}"
         )
     await _stop(world)
 
@@ -162,7 +162,7 @@ async def _fault(world: World, rng: random.Random, names: list[str]) -> None:
             copy = dict(world.journal.lines), dict(world.journal.rows)
             await asyncio.sleep(rng.uniform(0, 20))
             _go_back_to(world, *copy)
-        case "lost entries" if world.service is not None:  # no member that has them comes in time
+        case "lost entries" if world.service is not None:  # no peer that has them comes in time
             copy = dict(world.journal.lines), dict(world.journal.rows)
             await _fault(world, rng, names)
             await asyncio.sleep(rng.uniform(0, 5))
@@ -170,7 +170,7 @@ async def _fault(world: World, rng: random.Random, names: list[str]) -> None:
             world.cuts |= (away := {frozenset((PeerId(one), None)) for one in names})
             await world.start_service()
             # with its admission the service writes an entry of its own
-            world.start(f"keeper {rng.random()}", Role.KEEPER)
+            world.start(f"storage peer {rng.random()}", Role.STORAGE)
             await asyncio.sleep(20)
             world.cuts -= away
         case "late deltas":
@@ -230,18 +230,18 @@ async def _heal(world: World) -> None:
 
 
 async def _stop(world: World) -> None:
-    """All members leave, with the weights that the log names. The host has them after a power cut."""
+    """All peers leave, with the weights that the log names. The host has them after a power cut."""
     assert world.service is not None
     coordinator = world.service.coordinator
     await world.order("stop", "enough")
     await world.until(lambda: all(one.agent is None for one in world.machines.values()), 120)
     assert not world.failures, world.failures[0]
     for one in world.machines.values():
-        assert one.last_weights == {f: at.weights for f, at in coordinator.standings.items()}, (
-            f"{one.peer} left without the last weights"
-        )
+        assert one.last_weights == {
+            f: at.weights for f, at in coordinator.fragment_states.items()
+        }, f"{one.peer} left without the last weights"
     host = world.machines[PeerId("host")]
     host.disk.lose_power()
     last, host.last_weights = host.last_weights, {}
-    world.start("host", Role.KEEPER)
+    world.start("host", Role.STORAGE)
     await world.until(lambda: host.last_weights == last, 60)

@@ -1,4 +1,4 @@
-"""Simulated runs with fixed shares and no trunk."""
+"""Simulated runs with fixed shares and no dense module."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import asyncio
 from typing import Any
 
 from decentra.ids import FragmentId, PeerId
+from decentra.monitoring import history
+from decentra.peer.metrics import figures_of
 from decentra.protocol import log
-from decentra.protocol.events import Role
-from decentra.status import history
-from decentra.status.metrics import figures_of
+from decentra.protocol.messages import Role
 from tests.sim.clock import run
 from tests.sim.test_recovery import (
     ANNA,
@@ -29,7 +29,7 @@ async def started(*trainers: PeerId, num_shares: int = 2, **changes: Any) -> Wor
     """Returns a run of four experts, whose trainers came in this order."""
     world = World(**experts_only(4, num_shares), **changes)
     await world.start_service()
-    world.start(HOST, Role.KEEPER)
+    world.start(HOST, Role.STORAGE)
     for name in trainers:
         await join(world, name)
     return world
@@ -37,7 +37,7 @@ async def started(*trainers: PeerId, num_shares: int = 2, **changes: Any) -> Wor
 
 async def join(world: World, name: PeerId, **options: Any) -> None:
     world.start(name, **options)
-    await world.until(lambda: agent_of(world, name).follower.has_weights, 60)
+    await world.until(lambda: agent_of(world, name).replica.has_weights, 60)
 
 
 async def leave(world: World, name: PeerId) -> None:
@@ -62,7 +62,9 @@ def shares_of(world: World) -> dict[PeerId, tuple[int, ...]]:
 
 def notices_of(world: World, name: PeerId) -> list[str]:
     return [
-        fields["why"] for _, who, event, fields in world.events if (who, event) == (name, "share")
+        fields["reason"]
+        for _, who, event, fields in world.events
+        if (who, event) == (name, "share")
     ]
 
 
@@ -75,7 +77,7 @@ def test_absent_owners_and_ownerless_experts_hold_nothing_up() -> None:
         await until_rounds(world, 5)
         assert shares_of(world) == {ANNA: (0,), BEN: (1,)}
         coordinator = coordinator_of(world)
-        assert coordinator.standings[FragmentId("expert.3/0")].num_moves == 0
+        assert coordinator.fragment_states[FragmentId("expert.3/0")].num_updates == 0
         assert 0 <= coordinator.num_rounds - figures_of(agent_of(world, BEN))["rounds"] <= 1
         await leave(world, BEN)
         await join(world, CLEO)
@@ -90,7 +92,9 @@ def test_a_run_stops_after_its_rounds() -> None:
         world = await started(ANNA, BEN, num_shares=3, stop={"rounds": 10})
         await until_over(world)
         coordinator = coordinator_of(world)
-        most_moves = max(standing.num_moves for standing in coordinator.standings.values())
+        most_moves = max(
+            fragment_state.num_updates for fragment_state in coordinator.fragment_states.values()
+        )
         assert 10 <= coordinator.num_rounds <= 12
         assert coordinator.num_rounds - most_moves <= 1
         assert history.count_rounds(world.entries()) == coordinator.num_rounds
@@ -135,14 +139,14 @@ def test_shares_rounds_and_tokens_survive_a_restart_from_a_checkpoint() -> None:
 def test_a_running_peer_keeps_its_share_when_the_host_lost_the_entry() -> None:
     async def story() -> None:
         world = await started()
-        await world.until(lambda: agent_of(world, HOST).follower.has_weights)
+        await world.until(lambda: agent_of(world, HOST).replica.has_weights)
         backup = world.backup()
         for name in (ANNA, BEN):
             await join(world, name)
         await leave(world, ANNA)
         world.cut(BEN, None)
         await world.restore_host(backup)
-        world.start("keeper", Role.KEEPER)  # with its admission the service goes on by itself
+        world.start("storage", Role.STORAGE)  # with its admission the service goes on by itself
         await asyncio.sleep(20)
         world.cuts.clear()
         await world.until(lambda: shares_of(world), 60)

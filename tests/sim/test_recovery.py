@@ -13,18 +13,18 @@ import pytest
 
 from decentra.averaging import service
 from decentra.errors import VersionMismatch
+from decentra.gossip.exchange import UpdateHeader
 from decentra.ids import FragmentId, PeerId, digest_of
-from decentra.member.agent import Agent
-from decentra.member.exchange import Made
-from decentra.protocol import log, members
+from decentra.peer.agent import Agent
+from decentra.protocol import log, membership
 from decentra.protocol.coordinator import Coordinator
-from decentra.protocol.events import Role
+from decentra.protocol.messages import Role
 from tests.sim import world as simulated
 from tests.sim.clock import run
 from tests.sim.network import Away
 from tests.sim.world import World
 
-TRUNK = FragmentId("trunk/0")
+DENSE = FragmentId("dense/0")
 HOST, ANNA, BEN, CLEO = map(PeerId, ("host", "anna", "ben", "cleo"))
 
 
@@ -33,7 +33,7 @@ async def started(
 ) -> World:
     world = World(latency_s=latency_s, **changes)
     await world.start_service()
-    world.start(HOST, Role.KEEPER)
+    world.start(HOST, Role.STORAGE)
     for name in trainers:
         world.start(name, num_steps=num_steps)
     await world.until_all_move(2, 60)
@@ -51,18 +51,18 @@ def coordinator_of(world: World) -> Coordinator:
     return world.service.coordinator
 
 
-async def backed_up_before_members_came(num_moves: int) -> tuple[World, simulated.Backup]:
+async def backed_up_before_peers_came(num_updates: int) -> tuple[World, simulated.Backup]:
     world = await started()
-    await world.until(lambda: agent_of(world, HOST).follower.has_weights)
+    await world.until(lambda: agent_of(world, HOST).replica.has_weights)
     backup = world.backup()
     for name in (ANNA, BEN):
         world.start(name)
-    await world.until_all_move(num_moves, 120)
+    await world.until_all_move(num_updates, 120)
     return world, backup
 
 
 def has_gone_back(world: World) -> bool:
-    return any(isinstance(line.entry, log.Returned) for line in world.entries())
+    return any(isinstance(line.entry, log.Rollback) for line in world.entries())
 
 
 # ---------------------------------------------------------------- reducers and witnesses
@@ -96,7 +96,7 @@ def test_a_witness_listens_again_after_it_dropped_its_streams_twice_in_a_row(
     run(story())
 
 
-def test_members_that_keep_offering_void_deltas_do_not_stop_a_fragment() -> None:
+def test_peers_that_keep_offering_void_deltas_do_not_stop_a_fragment() -> None:
     """Each refusal named a delta that its sender had replaced by the next one meanwhile, so no
     update counted.
     """
@@ -104,15 +104,15 @@ def test_members_that_keep_offering_void_deltas_do_not_stop_a_fragment() -> None
     async def story() -> None:
         world = await started(ANNA, BEN, CLEO, latency_s=0.05)
         ben = agent_of(world, BEN)
-        await world.until(lambda: ben.follower.progress[TRUNK].delta is not None)
+        await world.until(lambda: ben.replica.progress[DENSE].delta is not None)
         assert ben._offering is not None
-        sent, packet = ben._offering._sent(TRUNK)
+        sent, packet = ben._offering._sent(DENSE)
 
         async def flood() -> None:
             for serial in count(10**6):
                 world.deliver_late(
                     (BEN, CLEO)[serial % 2],
-                    replace(sent, stamp=replace(sent.stamp, serial=serial, num_returns=7)),
+                    replace(sent, stamp=replace(sent.stamp, serial=serial, num_rollbacks=7)),
                     packet,
                 )
                 await asyncio.sleep(0.02)
@@ -132,19 +132,23 @@ def test_a_late_update_of_a_former_reducer_does_not_stop_a_fragment() -> None:
     async def story() -> None:
         world = await started(ANNA, BEN, latency_s=0.2)
         coordinator = coordinator_of(world)
-        task = next(task for task in coordinator.plan.tasks if task.fragment == TRUNK)
+        task = next(task for task in coordinator.plan.tasks if task.fragment == DENSE)
         await world.until(
-            lambda: TRUNK not in coordinator.reports and TRUNK not in coordinator.checks
+            lambda: DENSE not in coordinator.reports and DENSE not in coordinator.checks
         )
         # which holds its check back
         world.machines[task.witness].awake_at = asyncio.get_running_loop().time() + 6
         await asyncio.sleep(5)
         packet = next(
-            packet for (_, _, fragment, _), packet in world.deltas.items() if fragment == TRUNK
+            packet for (_, _, fragment, _), packet in world.deltas.items() if fragment == DENSE
         )
         for name in world.machines:
             agent_of(world, name).merging.keep(
-                [Made(TRUNK, coordinator.reports[TRUNK][1].start, digest_of(packet), packet)]
+                [
+                    UpdateHeader(
+                        DENSE, coordinator.reports[DENSE][1].start, digest_of(packet), packet
+                    )
+                ]
             )
         await world.until_all_move(2, 30)
         world.check()
@@ -172,7 +176,7 @@ def test_a_run_goes_on_after_a_rollback_of_one_merge() -> None:
     async def story() -> None:
         world = await started(ANNA)
         await asyncio.sleep(0.3)
-        await world.order("return", str(coordinator_of(world).standings[TRUNK].entry - 1))
+        await world.order("return", str(coordinator_of(world).fragment_states[DENSE].entry - 1))
         assert has_gone_back(world)
         await world.until_all_move(2, 20)
         world.check()
@@ -184,22 +188,22 @@ def test_a_run_goes_on_after_a_rollback_of_one_merge() -> None:
 
 
 @pytest.mark.parametrize("has_lost_files", [False, True])
-def test_a_member_restarts_with_updates_that_it_had_not_applied(has_lost_files: bool) -> None:
+def test_a_peer_restarts_with_updates_that_it_had_not_applied(has_lost_files: bool) -> None:
     """They lead on from its weights, unless a power cut took earlier updates."""
 
     async def story() -> None:
         world = await started(ANNA, latency_s=0.2)
-        follower, disk = agent_of(world, HOST).follower, world.machines[HOST].disk
-        async with follower.lock:
-            await world.until(lambda: not follower.is_newest(TRUNK))
-            follower.save(follower.state())
+        replica, disk = agent_of(world, HOST).replica, world.machines[HOST].disk
+        async with replica.lock:
+            await world.until(lambda: not replica.is_newest(DENSE))
+            replica.save(replica.state())
             world.crash(HOST)
         if has_lost_files:
-            del disk.files[follower.weights[TRUNK].record.steps[-1].update]
+            del disk.files[replica.weights[DENSE].record.steps[-1].update]
         else:
             world.crash(ANNA)
-        world.start(HOST, Role.KEEPER)
-        await world.until(lambda: agent_of(world, HOST).follower.is_up_to_date, 20)
+        world.start(HOST, Role.STORAGE)
+        await world.until(lambda: agent_of(world, HOST).replica.is_up_to_date, 20)
         world.check_equal()
 
     run(story())
@@ -218,20 +222,20 @@ def test_a_new_witness_has_the_whole_way_to_an_update_on_disk(has_fetched_weight
             peer for task in coordinator.plan.tasks for peer in (task.reducer, task.witness)
         }
         (busy,) = {ANNA, BEN} - {idle}
-        follower = agent_of(world, idle).follower
-        saved_at = follower._saved_at
-        await world.until(lambda: follower._saved_at > saved_at)
+        replica = agent_of(world, idle).replica
+        saved_at = replica._saved_at
+        await world.until(lambda: replica._saved_at > saved_at)
         if has_fetched_weights:
-            follower._skip(TRUNK)
+            replica._skip(DENSE)
         agent_of(world, busy).leave("it was asked to")
-        before = coordinator.standings[TRUNK].num_moves
-        await world.until(lambda: coordinator.standings[TRUNK].num_moves > before + 1)
+        before = coordinator.fragment_states[DENSE].num_updates
+        await world.until(lambda: coordinator.fragment_states[DENSE].num_updates > before + 1)
         for name in (HOST, idle):
             world.crash(name)
         world.start(idle)
         await world.until(
             lambda: (
-                agent_of(world, idle).follower.is_newest(TRUNK)
+                agent_of(world, idle).replica.is_newest(DENSE)
                 and agent_of(world, idle).connection.plan.tasks
             ),
             20,
@@ -243,7 +247,7 @@ def test_a_new_witness_has_the_whole_way_to_an_update_on_disk(has_fetched_weight
 # ---------------------------------------------------------------- a host that was restored, or away
 
 
-def test_a_restored_host_takes_the_log_from_a_member_that_comes_much_later() -> None:
+def test_a_restored_host_takes_the_log_from_a_peer_that_comes_much_later() -> None:
     async def story() -> None:
         world = await started(ANNA)
         backup = world.backup()
@@ -261,11 +265,11 @@ def test_a_restored_host_takes_the_log_from_a_member_that_comes_much_later() -> 
     run(story())
 
 
-def test_a_backup_from_before_the_members_came_loses_no_merge() -> None:
+def test_a_backup_from_before_the_peers_came_loses_no_merge() -> None:
     """Their copies of the log began after their admission, so none led on from the backup."""
 
     async def story() -> None:
-        world, backup = await backed_up_before_members_came(10)
+        world, backup = await backed_up_before_peers_came(10)
         before = coordinator_of(world).num_rounds
         await world.restore_host(backup)
         await world.until_all_move(2, 60)
@@ -275,13 +279,13 @@ def test_a_backup_from_before_the_members_came_loses_no_merge() -> None:
     run(story())
 
 
-def test_a_member_counts_again_after_the_host_skipped_its_deltas() -> None:
+def test_a_peer_counts_again_after_the_host_skipped_its_deltas() -> None:
     """The restored host went on from a checkpoint after it had left. Its reducer, which gave the
     lines, still knew its deltas.
     """
 
     async def story() -> None:
-        world, backup = await backed_up_before_members_came(40)
+        world, backup = await backed_up_before_peers_came(40)
         away = min({ANNA, BEN} - {task.reducer for task in coordinator_of(world).plan.tasks})
         agent_of(world, away).leave("it was asked to")
         world.start(CLEO)  # a checkpoint follows its admission
@@ -294,7 +298,7 @@ def test_a_member_counts_again_after_the_host_skipped_its_deltas() -> None:
     run(story())
 
 
-def test_a_member_counts_again_after_the_host_lost_its_deltas() -> None:
+def test_a_peer_counts_again_after_the_host_lost_its_deltas() -> None:
     """It numbered its deltas as the older log had them, and its reducer took them for merged ones."""
 
     async def story() -> None:
@@ -319,14 +323,14 @@ def test_a_member_counts_again_after_the_host_lost_its_deltas() -> None:
 
 
 async def go_back(world: World) -> None:
-    """As the service does by itself where no member has the newest weights: members keep their
+    """As the service does by itself where no peer has the newest weights: peers keep their
     progress.
     """
     assert world.service is not None
-    known = coordinator_of(world).known_weights[TRUNK]
+    known = coordinator_of(world).known_weights[DENSE]
     before = next(one for one in reversed(known) if one != known[-1])
     await world.service._order(
-        log.Returned(((TRUNK, before),), "no member has the newest weights", keeps_progress=True)
+        log.Rollback(((DENSE, before),), "no peer has the newest weights", keeps_progress=True)
     )
 
 
@@ -336,7 +340,7 @@ async def lose_entries(world: World, backup: simulated.Backup) -> None:
         world.cut(name, None)
     await world.restore_host(backup)
     # with its admission the service writes an entry of its own
-    world.start("newcomer", Role.KEEPER)
+    world.start("newcomer", Role.STORAGE)
     await asyncio.sleep(20)
     world.cuts.remove(frozenset((ANNA, None)))
     await asyncio.sleep(20)
@@ -349,13 +353,13 @@ def test_a_delta_that_a_lost_rollback_made_void_does_not_count_when_it_comes_lat
     async def story() -> None:
         world = await started(ANNA, BEN)
         ben = agent_of(world, BEN)
-        progress = ben.follower.progress[TRUNK]
+        progress = ben.replica.progress[DENSE]
         await world.until(lambda: progress.delta is None)
         for name in (HOST, ANNA):
             world.cut(BEN, name)
         await world.until(lambda: progress.delta is not None)
         assert ben._offering is not None
-        late, delta, backup = ben._offering._sent(TRUNK), progress.delta, world.backup()
+        late, delta, backup = ben._offering._sent(DENSE), progress.delta, world.backup()
         await go_back(world)
         await world.until(lambda: progress.delta is not delta, 30)
         await lose_entries(world, backup)
@@ -378,22 +382,22 @@ def test_a_delta_from_after_a_lost_rollback_does_not_count_after_another_rollbac
 
     async def story() -> None:
         world = await started(ANNA, BEN)
-        follower, backup = agent_of(world, BEN).follower, world.backup()
+        replica, backup = agent_of(world, BEN).replica, world.backup()
         await go_back(world)
         await world.until(
             lambda: (
-                (delta := follower.progress[TRUNK].delta) is not None
-                and delta.stamp.num_returns == 1
+                (delta := replica.progress[DENSE].delta) is not None
+                and delta.stamp.num_rollbacks == 1
             )
         )
         for name in (HOST, ANNA):
             world.cut(BEN, name)
         await lose_entries(world, backup)
         # Ben hears of the older log and gets its weights, but does not apply them yet
-        async with follower.lock:
+        async with replica.lock:
             world.cuts.clear()
             world.cut(BEN, PeerId("newcomer"))
-            await world.until(lambda: TRUNK in follower._here)
+            await world.until(lambda: DENSE in replica._here)
             await go_back(world)
             await asyncio.sleep(60)
         world.cuts.clear()
@@ -404,8 +408,8 @@ def test_a_delta_from_after_a_lost_rollback_does_not_count_after_another_rollbac
 
 
 @pytest.mark.parametrize("host_files", ["older", "newer", "none"])
-def test_a_run_goes_on_where_no_member_has_the_weights_of_the_restored_log(host_files: str) -> None:
-    """Members named their weights by the numbers of lost entries, which the service took for those
+def test_a_run_goes_on_where_no_peer_has_the_weights_of_the_restored_log(host_files: str) -> None:
+    """Peers named their weights by the numbers of lost entries, which the service took for those
     of its own log.
     """
 
@@ -415,7 +419,7 @@ def test_a_run_goes_on_where_no_member_has_the_weights_of_the_restored_log(host_
         await world.until_all_move(3, 60)  # it takes time to copy the folder of a running host
         lines, rows, _ = world.backup()
         await world.until_all_move(3, 60)
-        await go_back(world)  # members delete the files that led to their earlier weights
+        await go_back(world)  # peers delete the files that led to their earlier weights
         await world.until_all_move(8, 60)
         await lose_entries(
             world,
@@ -429,20 +433,20 @@ def test_a_run_goes_on_where_no_member_has_the_weights_of_the_restored_log(host_
     run(story())
 
 
-def test_a_host_that_never_restarted_knows_members_that_left_long_ago(
+def test_a_host_that_never_restarted_knows_peers_that_left_long_ago(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Only a restarted service read their rows: it admitted them again, or crashed where it forgot
     one between its hello and the answer.
     """
-    monkeypatch.setattr(members, "NUM_ABSENT", 0)
-    monkeypatch.setattr(members, "CHECKPOINT_EVERY", 5)
+    monkeypatch.setattr(membership, "NUM_ABSENT", 0)
+    monkeypatch.setattr(membership, "CHECKPOINT_EVERY", 5)
 
     async def story() -> None:
         world = await started(ANNA, BEN)
         agent_of(world, BEN).leave("it was asked to")
         await asyncio.sleep(30)
-        assert BEN not in coordinator_of(world).members
+        assert BEN not in coordinator_of(world).peers
         world.start(BEN)
         await world.until_all_move(2, 30)
         assert [
@@ -453,7 +457,7 @@ def test_a_host_that_never_restarted_knows_members_that_left_long_ago(
     run(story())
 
 
-def test_members_train_on_while_the_host_speaks_another_protocol(
+def test_peers_train_on_while_the_host_speaks_another_protocol(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def attend(*_: object) -> None:
@@ -492,11 +496,11 @@ def test_messages_do_not_pile_up_at_a_host_with_a_full_disk(
     run(story())
 
 
-def test_a_member_sleeps_with_a_delta_on_its_way_through_a_rollback_and_many_merges() -> None:
+def test_a_peer_sleeps_with_a_delta_on_its_way_through_a_rollback_and_many_merges() -> None:
     async def story() -> None:
         world = await started(ANNA, BEN)
         coordinator = coordinator_of(world)
-        await world.until(lambda: agent_of(world, BEN).follower.progress[TRUNK].delta is not None)
+        await world.until(lambda: agent_of(world, BEN).replica.progress[DENSE].delta is not None)
         world.machines[BEN].awake_at = asyncio.get_running_loop().time() + 120
         await world.order("return", str((before := coordinator.number) - 3))
         await asyncio.sleep(120)
@@ -507,20 +511,20 @@ def test_a_member_sleeps_with_a_delta_on_its_way_through_a_rollback_and_many_mer
     run(story())
 
 
-def test_a_member_that_was_alone_does_not_outweigh_the_others() -> None:
+def test_a_peer_that_was_alone_does_not_outweigh_the_others() -> None:
     async def story() -> None:
         world = await started(ANNA, BEN, CLEO, outer={"rule": "average", "lr": 1.0})
-        await world.until(lambda: agent_of(world, CLEO).follower.progress[TRUNK].delta is None)
+        await world.until(lambda: agent_of(world, CLEO).replica.progress[DENSE].delta is None)
         world.cut(CLEO, None)
         loop = world.machines[CLEO].loop
         assert loop is not None
-        loop.values[TRUNK] = loop.values[TRUNK] + 1000.0  # which shows its share in the weights
+        loop.values[DENSE] = loop.values[DENSE] + 1000.0  # which shows its share in the weights
         await asyncio.sleep(60)
         world.cuts.clear()
         await world.until_all_move(3, 60)
-        assert agent_of(world, HOST).follower.weights[TRUNK].values_N.mean() < 1
+        assert agent_of(world, HOST).replica.weights[DENSE].values_N.mean() < 1
         trained = sum(agent_of(world, name).counters().num_tokens for name in (ANNA, BEN, CLEO))
-        assert 0.5 * trained < coordinator_of(world).standings[TRUNK].num_tokens <= trained
+        assert 0.5 * trained < coordinator_of(world).fragment_states[DENSE].num_tokens <= trained
 
     run(story())
 
@@ -529,7 +533,7 @@ def test_a_member_that_was_alone_does_not_outweigh_the_others() -> None:
 
 
 @pytest.mark.parametrize("num_steps", [None, 200], ids=["stop", "steps done"])
-def test_the_last_members_stay_until_the_host_has_the_result(num_steps: int | None) -> None:
+def test_the_last_peers_stay_until_the_host_has_the_result(num_steps: int | None) -> None:
     async def story() -> None:
         world = await started(ANNA, BEN, num_steps=num_steps)
         world.machines[HOST].disk.is_full = True
@@ -537,11 +541,11 @@ def test_the_last_members_stay_until_the_host_has_the_result(num_steps: int | No
         if num_steps is None:
             await world.order("stop", "enough")
         await asyncio.sleep(150)
-        follower, world.machines[HOST].disk.is_full = agent_of(world, HOST).follower, False
+        replica, world.machines[HOST].disk.is_full = agent_of(world, HOST).replica, False
         await world.until(
             lambda: all(world.machines[name].agent is None for name in (ANNA, BEN)), 30
         )
-        assert {f: one.digest for f, one in follower.weights.items()} == world.machines[
+        assert {f: one.digest for f, one in replica.weights.items()} == world.machines[
             ANNA
         ].last_weights
         assert not has_gone_back(world)
@@ -549,7 +553,7 @@ def test_the_last_members_stay_until_the_host_has_the_result(num_steps: int | No
     run(story())
 
 
-def test_a_member_that_missed_the_end_gets_the_result_from_the_host() -> None:
+def test_a_peer_that_missed_the_end_gets_the_result_from_the_host() -> None:
     async def story() -> None:
         world = await started(ANNA, BEN)
         for other in (None, HOST, ANNA):

@@ -1,5 +1,5 @@
 """A reducer that dies after it has taken the deltas: another one merges the same bytes. And a power
-cut at all members.
+cut at all peers.
 """
 
 from __future__ import annotations
@@ -8,21 +8,21 @@ import asyncio
 
 from decentra.ids import PeerId
 from decentra.protocol import log
-from decentra.protocol.events import Role
+from decentra.protocol.messages import Role
 from tests.sim.clock import run
 from tests.sim.world import World
 
 NAMES = ("anna", "ben", "cleo")
 
 
-def test_another_member_merges_what_a_dead_reducer_had() -> None:
+def test_another_peer_merges_what_a_dead_reducer_had() -> None:
     world = World(3, latency_s=0.5)
 
     async def story() -> None:
         await world.start_service()
         for name in NAMES:
             world.start(name)
-        world.start("host", Role.KEEPER)
+        world.start("host", Role.STORAGE)
         await world.until(lambda: world.num_rounds >= 3)
         assert world.service is not None
         reducer = world.service.coordinator.plan.tasks[0].reducer
@@ -60,7 +60,7 @@ def test_another_member_merges_what_a_dead_reducer_had() -> None:
     run(story())
 
 
-def test_a_power_cut_at_all_members_loses_no_merge() -> None:
+def test_a_power_cut_at_all_peers_loses_no_merge() -> None:
     """Their notes of what is on disk are some seconds old then, and the newest updates lie beside
     them.
     """
@@ -68,29 +68,29 @@ def test_a_power_cut_at_all_members_loses_no_merge() -> None:
 
     async def story() -> None:
         await world.start_service()
-        world.start("host", Role.KEEPER)
+        world.start("host", Role.STORAGE)
         world.start("anna")
         await world.until(lambda: world.num_rounds >= 20)
         for name in ("host", "anna"):
             world.crash(name)
         before = world.num_rounds
-        world.start("host", Role.KEEPER)
+        world.start("host", Role.STORAGE)
         world.start("anna")
         await world.until(lambda: world.num_rounds >= before + 3)
-        assert not any(isinstance(line.entry, log.Returned) for line in world.entries())
+        assert not any(isinstance(line.entry, log.Rollback) for line in world.entries())
         world.check()
 
     run(story())
 
 
-def test_two_keepers_do_not_wait_for_each_other() -> None:
+def test_two_storage_peers_do_not_wait_for_each_other() -> None:
     """Where a reducer was away for a moment, each of them went on to wait for the other's updates."""
     world = World()
 
     async def story() -> None:
         await world.start_service()
-        for name in ("host", "keeper"):
-            world.start(name, Role.KEEPER)
+        for name in ("host", "storage"):
+            world.start(name, Role.STORAGE)
         for _ in range(3):
             world.start("anna")
             before = world.num_rounds

@@ -6,17 +6,17 @@ import asyncio
 
 import pytest
 
-from decentra.protocol.events import Role
+from decentra.protocol.messages import Role
 from tests.sim.clock import run
 from tests.sim.seeds import simulate
 from tests.sim.world import World
 
 
-def test_two_members_and_a_host_merge_rounds() -> None:
+def test_two_peers_and_a_host_merge_rounds() -> None:
     async def story() -> None:
         world = World()
         await world.start_service()
-        world.start("host", Role.KEEPER)
+        world.start("host", Role.STORAGE)
         for name in ("anna", "ben"):
             world.start(name)
         await world.until(lambda: world.num_rounds >= 5, 60)

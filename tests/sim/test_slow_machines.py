@@ -7,17 +7,17 @@ import asyncio
 import pytest
 
 from decentra.averaging import service
-from decentra.member import merging
-from decentra.protocol.events import Beat, Counters, Role
+from decentra.peer import aggregator
+from decentra.protocol.messages import Counters, Heartbeat, Role
 from tests.sim import world as simulated
 from tests.sim.clock import run
-from tests.sim.test_recovery import ANNA, BEN, CLEO, TRUNK, coordinator_of, started
+from tests.sim.test_recovery import ANNA, BEN, CLEO, DENSE, coordinator_of, started
 
 NUM_EXPERTS, JOB_S = 24, 0.5
 
 
 def test_all_parts_of_a_large_model_move(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Experts with one trainer have their next delta sooner than the trunk, which did not move at
+    """Experts with one trainer have their next delta sooner than the dense module, which did not move at
     all while they were merged again and again.
     """
     shapes = [
@@ -25,21 +25,23 @@ def test_all_parts_of_a_large_model_move(monkeypatch: pytest.MonkeyPatch) -> Non
         *((f"layers.0.mlp.experts.{i}.w", (5, 4)) for i in range(NUM_EXPERTS)),
     ]
     monkeypatch.setattr(simulated, "SHAPES", shapes)
-    monkeypatch.setattr(merging, "SMALL_ELEMENTS", 0)
+    monkeypatch.setattr(aggregator, "SMALL_ELEMENTS", 0)
 
     async def story() -> None:
         world = simulated.World(
             model={"num_experts": NUM_EXPERTS}, placement={"experts_per_peer": NUM_EXPERTS // 2}
         )
         await world.start_service()
-        for name, role in (("host", Role.KEEPER), ("anna", Role.TRAINER), ("ben", Role.TRAINER)):
+        for name, role in (("host", Role.STORAGE), ("anna", Role.TRAINER), ("ben", Role.TRAINER)):
             world.start(name, role).job_s = JOB_S
 
         def moves() -> list[int]:
             return (
                 []
                 if world.service is None
-                else sorted(one.num_moves for one in world.service.coordinator.standings.values())
+                else sorted(
+                    one.num_updates for one in world.service.coordinator.fragment_states.values()
+                )
             )
 
         await world.until(lambda: moves()[-1] >= 6, 600)
@@ -49,12 +51,12 @@ def test_all_parts_of_a_large_model_move(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def merges_in_a_minute(times_slower: float) -> int:
-    """Merges of the trunk, with two usual trainers and one that is slower."""
+    """Merges of the dense module, with two usual trainers and one that is slower."""
 
     async def story() -> int:
         world = simulated.World()
         await world.start_service()
-        world.start("host", Role.KEEPER)
+        world.start("host", Role.STORAGE)
         for name, factor in (("anna", 1), ("ben", 1), ("cleo", times_slower)):
             world.start(name, step_s=world.step_s * factor)
         await asyncio.sleep(60)
@@ -86,7 +88,7 @@ def test_a_slow_reducer_does_not_set_the_pace(monkeypatch: pytest.MonkeyPatch, w
         usual = await num_merges(world, 30)
         slow = world.machines[
             next(
-                task.reducer for task in coordinator_of(world).plan.tasks if task.fragment == TRUNK
+                task.reducer for task in coordinator_of(world).plan.tasks if task.fragment == DENSE
             )
         ]
         if what == "processor":
@@ -101,7 +103,7 @@ def test_a_slow_reducer_does_not_set_the_pace(monkeypatch: pytest.MonkeyPatch, w
 
 
 def test_one_pause_of_a_trainer_costs_no_reducer_its_work(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(merging, "SMALL_ELEMENTS", 0)
+    monkeypatch.setattr(aggregator, "SMALL_ELEMENTS", 0)
 
     async def story() -> None:
         world = await started(ANNA, BEN, CLEO, placement={"experts_per_peer": 2})
@@ -129,7 +131,7 @@ def test_equally_slow_machines_try_one_other_reducer_only() -> None:
 
 
 def test_a_slow_trainer_does_not_set_the_pace_where_trainers_take_turns() -> None:
-    """Reducers forgot that it was slow whenever its turn was over. And members that had rested made
+    """Reducers forgot that it was slow whenever its turn was over. And peers that had rested made
     those with two turns in a row seem slow.
     """
 
@@ -146,7 +148,7 @@ def test_a_slow_trainer_does_not_set_the_pace_where_trainers_take_turns() -> Non
 
 
 def test_the_fragments_of_one_turn_share_an_entry() -> None:
-    """An entry that came after the turn had changed made all members of the next one seem slow, and
+    """An entry that came after the turn had changed made all peers of the next one seem slow, and
     no reducer waited for them again.
     """
 
@@ -156,8 +158,8 @@ def test_the_fragments_of_one_turn_share_an_entry() -> None:
             world.start(f"t{number}")
         await asyncio.sleep(3)
         before = world.num_rounds
-        num_of_trunk = await num_merges(world, 3)
-        assert 0 < world.num_rounds - before <= 1.2 * num_of_trunk
+        num_of_dense = await num_merges(world, 3)
+        assert 0 < world.num_rounds - before <= 1.2 * num_of_dense
 
     run(story())
 
@@ -169,7 +171,7 @@ def test_a_newcomer_on_a_slow_line_gets_the_weights(monkeypatch: pytest.MonkeyPa
     async def story() -> None:
         world = await started(ANNA, BEN, codec={"name": "int4"})
         world.start(CLEO).down.bytes_per_s = 9e3  # about as much as the updates need
-        await world.until(lambda: TRUNK in coordinator_of(world).taken.get(CLEO, {}), 60)
+        await world.until(lambda: DENSE in coordinator_of(world).taken.get(CLEO, {}), 60)
         world.check_equal()
 
     run(story())
@@ -183,14 +185,14 @@ def test_a_reducer_that_hangs_is_replaced_long_before_the_next_deltas_are_due() 
     async def story() -> None:
         world = simulated.World(rounds={"every_s": 120})
         await world.start_service()
-        world.start("host", Role.KEEPER)
+        world.start("host", Role.STORAGE)
         for name in (ANNA, BEN, CLEO, "dora"):
             world.start(name)
         coordinator = coordinator_of(world)
         await world.until(lambda: coordinator.num_rounds >= 2)
         await asyncio.sleep(2)
         world.machines[
-            next(task.reducer for task in coordinator.plan.tasks if task.fragment == TRUNK)
+            next(task.reducer for task in coordinator.plan.tasks if task.fragment == DENSE)
         ].job_s = 1e6
         assert await num_merges(world, 120 + 60)
 
@@ -200,14 +202,14 @@ def test_a_reducer_that_hangs_is_replaced_long_before_the_next_deltas_are_due() 
 def test_a_service_with_a_backlog_does_not_wait_for_more_events(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """With thousands of members its pauses left less time than their heartbeats need."""
+    """With thousands of peers its pauses left less time than their heartbeats need."""
 
     async def story() -> None:
         world = await started(ANNA)
         assert world.service is not None
         monkeypatch.setattr(service, "GATHER_S", 1.0)
         for number in range(20 * service.MAX_BATCH):
-            world.service.deliver(ANNA, Beat(1, Counters(), is_slow=number % 2 == 0))
+            world.service.deliver(ANNA, Heartbeat(1, Counters(), is_slow=number % 2 == 0))
         await asyncio.wait_for(world.service.status(), 5)
 
     run(story())

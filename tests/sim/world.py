@@ -1,8 +1,8 @@
-"""A whole swarm in one process: the real members, coordinator and service, with a network, disks
+"""A whole swarm in one process: the real peers, coordinator and service, with a network, disks
 and training loops made of memory.
 
-A fault is a call of ``World``: a member or the service crashes, perhaps at a write, and loses what
-it did not sync; a line is cut. ``check`` compares what each member trained with what the log says.
+A fault is a call of ``World``: a peer or the service crashes, perhaps at a write, and loses what
+it did not sync; a line is cut. ``check`` compares what each peer trained with what the log says.
 """
 
 from __future__ import annotations
@@ -18,18 +18,19 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from decentra.auth.keys import Keypair
 from decentra.averaging.service import Service
+from decentra.compression.packet import decode_packet
 from decentra.config import Manifest, parse_config
-from decentra.delta.packet import decode_packet
-from decentra.delta.raw import float_view
 from decentra.errors import DecentraError, Unreachable
-from decentra.identity import Keypair
+from decentra.fragments.layout import Layout, build_layout
+from decentra.fragments.raw import float_view
+from decentra.gossip.exchange import DeltaHeader
 from decentra.ids import Digest, FragmentId, PeerId, digest_of, is_trained, module_of_fragment
-from decentra.member.agent import Agent
-from decentra.member.exchange import Ports, Sent
-from decentra.modular.layout import Layout, build_layout
+from decentra.peer.agent import Agent
+from decentra.peer.ports import Ports
 from decentra.protocol import log
-from decentra.protocol.events import Hello, Role
+from decentra.protocol.messages import Hello, Role
 from tests.sim.machine import Crash, Machine, MemoryJournal, Training
 from tests.sim.network import Away, Line, Network
 
@@ -79,7 +80,7 @@ def small_run(
 
 
 def experts_only(num_experts: int, num_shares: int) -> dict[str, Any]:
-    """Returns the arguments of ``World`` for a run with fixed shares and no trunk."""
+    """Returns the arguments of ``World`` for a run with fixed shares and no dense module."""
     return {
         "shapes": [(f"layers.0.mlp.experts.{e}.w", (5, 4)) for e in range(num_experts)],
         "model": {"num_experts": num_experts},
@@ -98,7 +99,9 @@ class World:
         self.lines: list[tuple[PeerId, PeerId, Line]] = []
         self.cuts: set[frozenset[PeerId | None]] = set()
         self.deltas: dict[tuple[PeerId, str, FragmentId, int], bytes] = {}
-        self.offers: list[tuple[PeerId, Sent, bytes]] = []  # all that ever arrived at a reducer
+        self.offers: list[
+            tuple[PeerId, DeltaHeader, bytes]
+        ] = []  # all that ever arrived at a reducer
         # each process's, and whether it crashed
         self.loops: list[tuple[PeerId, str, Training, bool]] = []
         self.events: list[tuple[float, str, str, dict[str, Any]]] = []
@@ -172,11 +175,11 @@ class World:
             host := self.machines[PeerId("host")].agent
         ) is None:
             raise Unreachable("the host is down")
-        service.weights_until = host.follower.weights_until
+        service.weights_until = host.replica.weights_until
         await Away(self).answer(service, service.command(kind, argument))
 
     def crash_service(self) -> None:
-        """Members hear of it when they write."""
+        """Peers hear of it when they write."""
         service, self.service = self.service, None
         self.num_crashes += 1
         self.journal.crash_at = None
@@ -193,7 +196,7 @@ class World:
         self.lost |= set(self.journal.lines.values()) - set(backup[0].values())
         self.journal.lines, self.journal.rows, self.machines[PeerId("host")].disk.files = backup
         await self.start_service()
-        self.start("host", Role.KEEPER)
+        self.start("host", Role.STORAGE)
 
     def backup(self) -> Backup:
         return (
@@ -211,7 +214,7 @@ class World:
         step_s: float | None = None,
         num_experts: int | None = None,
     ) -> Machine:
-        """A member's process, on its machine."""
+        """A peer's process, on its machine."""
         peer = PeerId(name)
         machine = self.machines.setdefault(peer, Machine(peer, role, step_s or self.step_s))
         machine.num_processes += 1
@@ -258,12 +261,12 @@ class World:
         )
         machine.exchange = agent.exchange
         agent.merging.take_delta = partial(self._take_delta, agent.merging.take_delta)  # type: ignore[method-assign]
-        agent.follower.is_large = self.rng.random() < 0.5
+        agent.replica.is_large = self.rng.random() < 0.5
         machine.task = asyncio.ensure_future(self._run(machine, agent, loop))
         return machine
 
     def _take_delta(
-        self, take: Callable[..., None], sender: PeerId, one: Sent, packet: bytes
+        self, take: Callable[..., None], sender: PeerId, one: DeltaHeader, packet: bytes
     ) -> None:
         """Notes each delta that arrives, for ``check``."""
         if packet:
@@ -271,10 +274,10 @@ class World:
             self.offers.append((sender, one, packet))
         take(sender, one, packet)
 
-    def deliver_late(self, sender: PeerId, one: Sent, packet: bytes) -> None:
-        """An old delta arrives at all members that have its fragment."""
+    def deliver_late(self, sender: PeerId, one: DeltaHeader, packet: bytes) -> None:
+        """An old delta arrives at all peers that have its fragment."""
         for machine in self.machines.values():
-            if machine.agent is not None and one.fragment in machine.agent.follower.weights:
+            if machine.agent is not None and one.fragment in machine.agent.replica.weights:
                 machine.agent.merging.take_delta(sender, one, packet)
 
     async def _run(self, machine: Machine, agent: Agent, loop: Training | None) -> None:
@@ -282,7 +285,7 @@ class World:
         try:
             await agent.run()
             machine.last_weights = {
-                fragment: one.digest for fragment, one in agent.follower.weights.items()
+                fragment: one.digest for fragment, one in agent.replica.weights.items()
             }
         except* Crash:
             self._lose(machine)
@@ -336,16 +339,16 @@ class World:
 
     @property
     def num_rounds(self) -> int:
-        return 0 if self.service is None else self.service.coordinator.num_merged
+        return 0 if self.service is None else self.service.coordinator.num_commits
 
-    async def until_all_move(self, num_moves: int, timeout_s: float) -> None:
+    async def until_all_move(self, num_updates: int, timeout_s: float) -> None:
         """Wait until the log has this many more deltas of each trainer, in each fragment that it
         trains. Raises AssertionError.
         """
         assert self.service is not None
         coordinator, seen = (
             self.service.coordinator,
-            defaultdict[tuple[PeerId, FragmentId], set[log.Taken | None]](set),
+            defaultdict[tuple[PeerId, FragmentId], set[log.MergedDelta | None]](set),
         )
 
         def have_moved() -> bool:
@@ -353,16 +356,16 @@ class World:
                 (m.peer, f)
                 for m in self.machines.values()
                 if m.loop is not None and m.peer not in self.hostile
-                for f in m.loop.trained or coordinator.standings
+                for f in m.loop.trained or coordinator.fragment_states
             ]
             for peer, fragment in trained:
                 seen[peer, fragment].add(coordinator.taken.get(peer, {}).get(fragment))
-            return all(len(seen[one]) > num_moves for one in trained)
+            return all(len(seen[one]) > num_updates for one in trained)
 
         await self.until(have_moved, timeout_s)
 
-    def entries(self) -> list[log.Line]:
-        found = log.Log()
+    def entries(self) -> list[log.LogEntry]:
+        found = log.HashChain()
         return [
             found.accept(log.line_of(line), may_skip=True)
             for _, line in sorted(self.journal.lines.items())
@@ -371,7 +374,7 @@ class World:
     # ------------------------------------------------------------ what must hold
 
     def check(self) -> None:
-        """Each member's progress is once in the log or in its live weights; a crashed one's never
+        """Each peer's progress is once in the log or in its live weights; a crashed one's never
         twice. All agree on the weights. Raises AssertionError.
         """
         assert not self.failures, self.failures[0]
@@ -394,7 +397,7 @@ class World:
                 assert one.serial not in deltas, f"{one} is in the log twice"
                 deltas[one.serial] = self._decoded(peer, one)
             # the account of these fragments begins anew
-            if isinstance(line.entry, log.Returned) and not line.entry.keeps_progress:
+            if isinstance(line.entry, log.Rollback) and not line.entry.keeps_progress:
                 reset |= (returned := dict(line.entry.weights).keys())
                 for delta_N in (
                     one
@@ -433,10 +436,10 @@ class World:
                     or fragment not in loop.trained
                 ):
                     continue
-                if (follower := machine.agent.follower).is_newest(fragment) and follower.heard[
+                if (replica := machine.agent.replica).is_newest(fragment) and replica.heard[
                     0
                 ] == lines[-1].number:
-                    left_N = (loop.values[fragment] - follower.weights[fragment].values_N).double()
+                    left_N = (loop.values[fragment] - replica.weights[fragment].values_N).double()
                     missing_N = (
                         total_N - counted_N - left_N
                     )  # the deltas in lost lines, but for one whose merge its trainer did not hear of
@@ -445,16 +448,16 @@ class World:
                         f"{process} {fragment}: lost or counted twice"
                     )
 
-    def _decoded(self, peer: PeerId, one: log.Taken) -> Tensor:
+    def _decoded(self, peer: PeerId, one: log.MergedDelta) -> Tensor:
         """Returns what the log has of a delta."""
         packet = self.deltas[peer, one.process, one.fragment, one.serial]
         return one.step_share * decode_packet(packet, self.layout[one.fragment]).dense()
 
     def _lost_deltas(
-        self, lines: list[log.Line]
+        self, lines: list[log.LogEntry]
     ) -> tuple[dict[tuple[str, FragmentId], dict[int, Tensor]], set[FragmentId]]:
         """The deltas in lines that the host lost for good, and the fragments whose account is
-        unknown, since members also dropped their progress.
+        unknown, since peers also dropped their progress.
         """
         entries = [
             log.parse(log.line_of(line))[2]
@@ -467,23 +470,23 @@ class World:
         return found, {
             f
             for one in both
-            if isinstance(one, log.Returned) and not one.keeps_progress
+            if isinstance(one, log.Rollback) and not one.keeps_progress
             for f, _ in one.weights
         }
 
     @property
     def has_lost_lines(self) -> bool:
-        """The host went on from an older copy of its log, since no member with the newer lines came
+        """The host went on from an older copy of its log, since no peer with the newer lines came
         in time.
         """
         return not self.lost <= set(self.journal.lines.values())
 
     def check_equal(self) -> None:
-        """Members at the same entry have the same weights, bit for bit."""
+        """Peers at the same entry have the same weights, bit for bit."""
         known: dict[tuple[FragmentId, int], bytes] = {}
         for machine in self.machines.values():
             for fragment, one in (
-                machine.agent.follower.weights.items() if machine.agent is not None else ()
+                machine.agent.replica.weights.items() if machine.agent is not None else ()
             ):
                 data = bytes(float_view(one.values_N))
                 assert digest_of(data) == one.digest, (
@@ -494,7 +497,7 @@ class World:
                 )
 
 
-def check_shares(lines: list[log.Line]) -> None:
+def check_shares(lines: list[log.LogEntry]) -> None:
     """Shares only grow, and only owners' deltas are in the log. Raises AssertionError."""
     shares = defaultdict[PeerId, set[int]](set)
     for line in lines:

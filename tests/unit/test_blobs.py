@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from decentra.files import Blobs
 from decentra.ids import digest_of
+from decentra.storage.files import Blobs
 
 
 def test_a_blob_that_cannot_be_written_is_written_later(tmp_path: Path) -> None:

@@ -14,16 +14,16 @@ from typing import Any
 import pytest
 import yaml
 
-from decentra.cli import organise
+from decentra.cli import admin
 from decentra.config import Manifest, PeerConfig, load_toml
-from decentra.status import page
+from decentra.monitoring import page
 from tests.unit.cli_lines import cli, in_comments, problem_of
 
 ROOT = Path(__file__).parents[2]
 DEPLOY = ROOT / "deploy"
 COMPOSE: dict[str, Any] = yaml.safe_load((DEPLOY / "compose.yaml").read_text())
 SERVICES: dict[str, dict[str, Any]] = COMPOSE["services"]
-MEMBERS = ("keeper", "trainer")
+PEERS = ("storage", "trainer")
 
 
 def instructions() -> list[tuple[str, str]]:
@@ -100,8 +100,8 @@ def test_every_named_volume_and_secret_is_used() -> None:
 
 def test_the_host_publishes_the_ports_it_listens_on() -> None:
     expected = {
-        default_of(organise.host, "bootstrap_port"),
-        default_of(organise.host, "service_port"),
+        default_of(admin.host, "bootstrap_port"),
+        default_of(admin.host, "service_port"),
         page.PORT,
     }
     assert {tuple(map(int, p.split(":"))) for p in SERVICES["host"]["ports"]} == {
@@ -116,7 +116,7 @@ def test_a_healthcheck_asks_a_port_the_service_listens_on(name: str) -> None:
     check = service["healthcheck"]
     asked = int(re.search(r"'127\.0\.0\.1', (\d+)", " ".join(check["test"])).group(1))  # type: ignore[union-attr]
     listens = (
-        {default_of(organise.host, "service_port")}
+        {default_of(admin.host, "service_port")}
         if name == "host"
         else {int(x) for x in re.findall(r"/tcp/(\d+)", " ".join(service["command"]))}
     )
@@ -126,7 +126,7 @@ def test_a_healthcheck_asks_a_port_the_service_listens_on(name: str) -> None:
     assert check["start_period"]
 
 
-@pytest.mark.parametrize("name", MEMBERS)
+@pytest.mark.parametrize("name", PEERS)
 def test_an_invite_is_a_secret_file_and_the_end_of_the_run_ends_the_container(name: str) -> None:
     service = SERVICES[name]
     assert service["command"][1] == "/run/secrets/invite"

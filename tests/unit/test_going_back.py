@@ -1,11 +1,11 @@
-"""Snapshots that a keeper has for going back: few, and never far from any time that is asked for."""
+"""Snapshots that a storage peer has for going back: few, and never far from any time that is asked for."""
 
 from __future__ import annotations
 
 from itertools import pairwise
 
 from decentra.ids import Digest
-from decentra.member.weights import NUM_OLDER, thinned
+from decentra.storage.fragment_store import NUM_OLDER, thinned
 
 
 def test_older_snapshots_reach_back_by_factors() -> None:

@@ -6,12 +6,12 @@ from __future__ import annotations
 
 import pytest
 
+from decentra.auth.invite import Invite, parse_invite
+from decentra.auth.keys import Keypair
 from decentra.errors import ConfigError
 from decentra.gossip.address import parse_multiaddr
-from decentra.hosts import host_name, join_address, multiaddress, split_address
-from decentra.identity import Keypair
 from decentra.ids import RunId
-from decentra.invite import Invite, parse_invite
+from decentra.transport.hostnames import host_name, join_address, multiaddress, split_address
 
 
 @pytest.mark.parametrize(

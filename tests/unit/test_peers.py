@@ -16,7 +16,7 @@ from decentra.errors import DecentraError
 from decentra.gossip.address import parse_multiaddr
 from decentra.ids import PeerId
 from decentra.models.scratch import DEFAULT_CONFIG
-from decentra.training.create import create
+from decentra.runs.create_pretraining import create
 
 torch.set_num_threads(1)
 

@@ -1,50 +1,50 @@
-"""A member's account of what it trained."""
+"""A peer's account of what it trained."""
 
 from __future__ import annotations
 
 import pytest
 import torch
 
+from decentra.compression.packet import decode_packet
 from decentra.config import Manifest, parse_config
-from decentra.delta.packet import decode_packet
+from decentra.fragments.layout import build_layout
 from decentra.ids import Digest, FragmentId
-from decentra.member.loop import Taken
-from decentra.member.progress import PART_MERGES, PART_SHARE, Progress
-from decentra.modular.layout import build_layout
+from decentra.ipc.trainer_proxy import TrainerProgress
+from decentra.peer.delta_tracker import PART_MERGES, PART_SHARE, DeltaTracker
 from decentra.protocol import log
-from decentra.protocol.events import Stamp
+from decentra.protocol.messages import Stamp
 
-FRAGMENT = build_layout([("up.weight", (64, 128))])[FragmentId("trunk/0")]
-MOVED = log.Standing(FRAGMENT.id, Digest("w"))
+FRAGMENT = build_layout([("up.weight", (64, 128))])[FragmentId("dense/0")]
+MOVED = log.FragmentState(FRAGMENT.id, Digest("w"))
 
 
-def progress_with(codec: str) -> Progress:
-    return Progress(
+def progress_with(codec: str) -> DeltaTracker:
+    return DeltaTracker(
         FRAGMENT, parse_config(Manifest, {"name": "m", "codec": {"name": codec}}, "test")
     )
 
 
 @pytest.mark.parametrize("codec", ["int2", "topk64"])
-def test_a_member_that_ends_sends_what_its_last_coarse_delta_left_out(codec: str) -> None:
+def test_a_peer_that_ends_sends_what_its_last_coarse_delta_left_out(codec: str) -> None:
     progress = progress_with(codec)
     live_N = torch.randn(FRAGMENT.num_elements, generator=torch.Generator().manual_seed(1))
-    weights_N, taken = torch.zeros(FRAGMENT.num_elements), Taken(10, (1000,))
+    weights_N, taken = torch.zeros(FRAGMENT.num_elements), TrainerProgress(10, (1000,))
     for serial, is_last in ((1, False), (2, True)):
         delta = progress.encode(live_N, weights_N, taken, Stamp("p", serial), is_last=is_last)
         assert delta is not None
         weights_N += delta.decoded(FRAGMENT).dense()
-        assert progress.settle(MOVED, log.Taken(FRAGMENT.id, "p", serial)) is delta
+        assert progress.settle(MOVED, log.MergedDelta(FRAGMENT.id, "p", serial)) is delta
         assert progress.is_whole == is_last
     assert (live_N - weights_N).norm() < 0.15 * live_N.norm()
     assert progress.counted == taken.tokens
 
 
 @pytest.mark.parametrize(("rate", "expected"), [(1.0, "own - update"), (2.0, "2 own - update")])
-def test_a_members_part_is_what_merges_take_away(rate: float, expected: str) -> None:
-    """Of two members that always train the same, each towards its own side."""
+def test_a_peers_part_is_what_merges_take_away(rate: float, expected: str) -> None:
+    """Of two peers that always train the same, each towards its own side."""
     rules = {"name": "m", "codec": {"name": "fp32"}, "outer": {"rule": "average", "lr": rate}}
     progress, part_N = (
-        Progress(FRAGMENT, parse_config(Manifest, rules, "test")),
+        DeltaTracker(FRAGMENT, parse_config(Manifest, rules, "test")),
         torch.zeros(FRAGMENT.num_elements),
     )
     own_N, other_N = (
@@ -58,7 +58,7 @@ def test_a_members_part_is_what_merges_take_away(rate: float, expected: str) -> 
         delta = progress.encode(
             own_N,
             torch.zeros_like(own_N),
-            Taken(10 * serial, (1000 * serial,)),
+            TrainerProgress(10 * serial, (1000 * serial,)),
             Stamp("p", serial),
             is_last=False,
         )
@@ -74,11 +74,11 @@ def test_a_members_part_is_what_merges_take_away(rate: float, expected: str) -> 
 
 
 @pytest.mark.parametrize(
-    ("newest", "num_returns", "is_open", "counted"),
+    ("newest", "num_rollbacks", "is_open", "counted"),
     [
-        (log.Taken(FRAGMENT.id, "p", 3), 0, False, (1000,)),
-        (log.Taken(FRAGMENT.id, "p", 2), 0, True, ()),
-        (log.Taken(FRAGMENT.id, "before", 3), 0, False, ()),
+        (log.MergedDelta(FRAGMENT.id, "p", 3), 0, False, (1000,)),
+        (log.MergedDelta(FRAGMENT.id, "p", 2), 0, True, ()),
+        (log.MergedDelta(FRAGMENT.id, "before", 3), 0, False, ()),
         (None, 1, False, ()),
     ],
     ids=[
@@ -89,12 +89,14 @@ def test_a_members_part_is_what_merges_take_away(rate: float, expected: str) -> 
     ],
 )
 def test_the_tokens_of_a_delta_count_once_the_log_has_it(
-    newest: log.Taken | None, num_returns: int, is_open: bool, counted: tuple[int, ...]
+    newest: log.MergedDelta | None, num_rollbacks: int, is_open: bool, counted: tuple[int, ...]
 ) -> None:
     progress, live_N = progress_with("fp32"), torch.ones(FRAGMENT.num_elements)
     delta = progress.encode(
-        live_N, torch.zeros_like(live_N), Taken(10, (1000,)), Stamp("p", 3), is_last=False
+        live_N, torch.zeros_like(live_N), TrainerProgress(10, (1000,)), Stamp("p", 3), is_last=False
     )
-    progress.settle(log.Standing(FRAGMENT.id, Digest("w"), num_returns=num_returns), newest)
+    progress.settle(
+        log.FragmentState(FRAGMENT.id, Digest("w"), num_rollbacks=num_rollbacks), newest
+    )
     assert progress.delta is (delta if is_open else None)
     assert progress.counted == counted

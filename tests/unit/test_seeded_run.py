@@ -67,7 +67,7 @@ def run_seeded(name: str) -> dict[str, Any]:
     start = lab.start_weights(manifest)
     peers = []
     for domain, text in zip(lab.DOMAINS, TEXTS.values(), strict=False):
-        peer = lab.Member(manifest, domain, start)
+        peer = lab.Peer(manifest, domain, start)
         peer.source = SeededWindows(text, manifest.data.seq_len)
         peers.append(peer)
     held_out = "".join(text[:200] for text in TEXTS.values())

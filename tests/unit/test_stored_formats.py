@@ -1,6 +1,6 @@
 """A log, a manifest and packets as an earlier commit wrote them.
 
-Names of classes and fields are the format on disk and on the wire, so a rename changes it. After a
+Tags and the names of fields are the format on disk and on the wire, so a rename changes it. After a
 change on purpose, raise `PROTOCOL_VERSION` and the journal's format, and write the files anew:
 
     python -m tests.unit.test_stored_formats
@@ -15,47 +15,47 @@ from typing import get_args
 import pytest
 import torch
 
+from decentra.compression.codec import CODECS
+from decentra.compression.packet import decode_packet, encode_packet
 from decentra.config import Manifest, manifest_from_bytes
-from decentra.delta.codec import CODECS
-from decentra.delta.packet import decode_packet, encode_packet
+from decentra.fragments.layout import build_layout
+from decentra.fragments.magnitude import Magnitude
 from decentra.ids import Digest, FragmentId, PeerId
-from decentra.magnitude import Magnitude
-from decentra.member.weights import digest_of_weights
-from decentra.modular.layout import build_layout
 from decentra.protocol import log
-from decentra.protocol.events import Role, Share
+from decentra.protocol.messages import Role, Share
+from decentra.storage.fragment_store import digest_of_weights
 
 STORED = Path(__file__).parent / "stored"
-TRUNK = FragmentId("trunk/0")
+DENSE = FragmentId("dense/0")
 ANNA = PeerId("anna")
-FRAGMENT = build_layout([("up.weight", (8, 128)), ("norm.weight", (8,))])[TRUNK]
+FRAGMENT = build_layout([("up.weight", (8, 128)), ("norm.weight", (8,))])[DENSE]
 STORED_CODECS = ("int8", "int4", "int2", "topk256")
 
-MANIFEST = Manifest(name="stored", genesis={TRUNK: Digest("0" * 64)})
+MANIFEST = Manifest(name="stored", genesis={DENSE: Digest("0" * 64)})
 LIMIT = Magnitude(0.01, 0.02)
-MOVE = log.Move(TRUNK, Digest("u1"), 5, Digest("w1"), (0,), (9,), reducer=ANNA, limit=LIMIT)
-STANDING = log.Standing(TRUNK, Digest("w0"), entry=5, num_moves=1, tokens=(9,), limit=LIMIT)
+MOVE = log.Update(DENSE, Digest("u1"), 5, Digest("w1"), (0,), (9,), reducer=ANNA, limit=LIMIT)
+STANDING = log.FragmentState(DENSE, Digest("w0"), entry=5, num_updates=1, tokens=(9,), limit=LIMIT)
 ENTRIES: list[log.Entry] = [
-    log.Started(MANIFEST.run_id(), ((TRUNK, Digest("w0")),)),
+    log.Started(MANIFEST.run_id(), ((DENSE, Digest("w0")),)),
     log.Admitted(ANNA, Role.TRAINER, "anna", "invite"),
     log.Placed(ANNA, (0, 1)),
-    log.Merged((log.Sender(ANNA, "process", 1, 9),), (MOVE,)),
-    log.Returned(((TRUNK, Digest("w0")),), "back"),
-    log.Revoked(ANNA, "it lied"),
+    log.Commit((log.Sender(ANNA, "process", 1, 9),), (MOVE,)),
+    log.Rollback(((DENSE, Digest("w0")),), "back"),
+    log.Revocation(ANNA, "it lied"),
     log.Checkpoint(MANIFEST.run_id(), (STANDING,), 1, shares=(Share(ANNA, "anna", (0, 1)),)),
     log.Stopping("enough"),
-    log.Over("enough"),
+    log.Ended("enough"),
 ]
 
 
 def log_lines() -> list[bytes]:
-    chain = log.Log()
+    chain = log.HashChain()
     return [chain.append(entry) for entry in ENTRIES]
 
 
 def test_the_stored_log_is_read_and_written_byte_for_byte() -> None:
     lines = (STORED / "log.txt").read_bytes().splitlines()
-    chain = log.Log()
+    chain = log.HashChain()
     assert [chain.accept(line).entry for line in lines] == ENTRIES
     assert log_lines() == lines
     assert {type(entry) for entry in ENTRIES} == set(get_args(log.Entry))

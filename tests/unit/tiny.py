@@ -22,7 +22,7 @@ _SHAPE = {
 }
 # Values for `manifest.model.config`: changes to the default mixture, and a dense model.
 CONFIG: dict[str, Any] = _SHAPE | {"moe_intermediate_size": 12, "num_experts": 4}
-DENSE: dict[str, Any] = _SHAPE | {"model_type": "qwen3", "intermediate_size": 24}
+DENSE_CONFIG: dict[str, Any] = _SHAPE | {"model_type": "qwen3", "intermediate_size": 24}
 
 
 def tiny_model(values: dict[str, Any] = CONFIG, seed: int = 0) -> Any:

@@ -12,21 +12,21 @@ from tempfile import TemporaryDirectory
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
+from decentra.auth import credentials
+from decentra.auth.credentials import Certificate, Token, TrustChain
+from decentra.auth.keys import Keypair
 from decentra.averaging.client import AveragingClient, GrpcSession
-from decentra.averaging.journal_sqlite import SqliteJournal
 from decentra.averaging.server import AveragingServer, ServiceIdentity
 from decentra.averaging.service import Service
 from decentra.averaging.tls import ServerTls, create_tls
 from decentra.config import AdmissionSpec, Manifest, ModelSpec
-from decentra.identity import Keypair
 from decentra.ids import Digest, FragmentId, PeerId
-from decentra.protocol.events import Hello, Plan, Rejected, Role
-from decentra.wire import trust
-from decentra.wire.trust import Certificate, Token, TrustChain
+from decentra.protocol.messages import Hello, Plan, Rejected, Role
+from decentra.storage.log_store import LogStore
 from tests.recorder import Recorder
 
 T = TypeVar("T")
-FRAGMENT = FragmentId("trunk/0")
+FRAGMENT = FragmentId("dense/0")
 HASH = Digest("a" * 64)
 DEADLINE_S = 20.0
 RUN_KEY, SERVICE_KEY, ALICE, BOB, MALLORY = (
@@ -53,7 +53,7 @@ async def until(condition: Callable[[], object]) -> None:
 
 @dataclass
 class World:
-    """One run in a folder: its papers, its service, and clients for whoever asks."""
+    """One run in a folder: its credentials, its service, and clients for whoever asks."""
 
     manifest: Manifest
     folder: Path
@@ -62,7 +62,7 @@ class World:
     address: str = ""
     clients: list[AveragingClient] = field(default_factory=list)
     server: AveragingServer | None = None
-    _journal: SqliteJournal | None = None
+    _journal: LogStore | None = None
     _pump: asyncio.Task[None] | None = None
 
     @property
@@ -71,12 +71,12 @@ class World:
 
     def certificate(self, tls: ServerTls | None = None, key: Keypair = RUN_KEY) -> bytes:
         body = Certificate(SERVICE_KEY.public, (tls or self.tls).fingerprint)
-        return trust.seal_paper(key, self.manifest.run_id(), body)
+        return credentials.sign_statement(key, self.manifest.run_id(), body)
 
     def identity(self, tls: ServerTls | None = None, **certificate: Any) -> ServiceIdentity:
-        sealed = trust.seal_manifest(RUN_KEY, self.manifest)
+        signed = credentials.sign_manifest(RUN_KEY, self.manifest)
         return ServiceIdentity(
-            self.chain, sealed, self.certificate(tls, **certificate), SERVICE_KEY, tls or self.tls
+            self.chain, signed, self.certificate(tls, **certificate), SERVICE_KEY, tls or self.tls
         )
 
     def token(
@@ -86,7 +86,7 @@ class World:
         key: Keypair = RUN_KEY,
         expires_in_s: float = 3600,
     ) -> bytes:
-        return trust.seal_token(
+        return credentials.sign_token(
             key, self.manifest.run_id(), Token(uses, int(time.time() + expires_in_s), role)
         )
 
@@ -96,7 +96,7 @@ class World:
         async def compute(job: Callable[..., Any], *args: Any) -> Any:
             return job(*args)
 
-        self._journal = SqliteJournal(self.folder / "log.db")
+        self._journal = LogStore(self.folder / "log.db")
         service = Service(
             self.manifest, self._journal, self.events, compute, SERVICE_KEY, time.time, process="s"
         )
@@ -125,8 +125,8 @@ class World:
         return self.server.service
 
     @property
-    def members(self) -> list[PeerId]:
-        return sorted(self.service.coordinator.members)
+    def peers(self) -> list[PeerId]:
+        return sorted(self.service.coordinator.peers)
 
     @property
     def lines(self) -> list[bytes]:
@@ -147,7 +147,7 @@ class World:
         self.clients.append(client)
         return client
 
-    async def member(self, key: Keypair = ALICE, **options: Any) -> AveragingClient:
+    async def peer(self, key: Keypair = ALICE, **options: Any) -> AveragingClient:
         """A client that has joined as a trainer."""
         client = self.client(key, **options)
         await client.join(Role.TRAINER, "p", "somebody")

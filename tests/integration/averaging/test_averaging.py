@@ -1,4 +1,4 @@
-"""The way of a member over real gRPC, and every forgery at the service's door: each is refused with
+"""The way of a peer over real gRPC, and every forgery at the service's door: each is refused with
 its own reason, and the service goes on.
 """
 
@@ -29,9 +29,13 @@ from averaging_world import (
     world,
 )
 
+from decentra.auth import credentials as trust
+from decentra.auth.credentials import Admission, seal
+from decentra.auth.keys import Keypair
 from decentra.averaging import rpc
 from decentra.averaging.client import AveragingClient, GrpcSession
-from decentra.averaging.mapping import calling
+from decentra.averaging.error_mapping import calling
+from decentra.averaging.frames import frames
 from decentra.averaging.server import MAX_MALFORMED, AveragingServer
 from decentra.averaging.tls import create_tls
 from decentra.errors import (
@@ -47,43 +51,42 @@ from decentra.errors import (
     Unreachable,
     VersionMismatch,
 )
-from decentra.identity import Keypair
 from decentra.ids import Digest, RunId, digest_of
-from decentra.member.connection import Connection
 from decentra.pb import averaging_pb2 as pb
-from decentra.protocol import canonical, log
-from decentra.protocol.events import (
-    Again,
-    Beat,
+from decentra.peer.session import ServiceSession
+from decentra.protocol import log, serialization
+from decentra.protocol.messages import (
+    Assignment,
     Counters,
     Goodbye,
+    Heartbeat,
     Hello,
-    Included,
+    IncludedDelta,
     Plan,
     Rejected,
-    Report,
     Role,
     Stamp,
     SwarmView,
-    Task,
+    UpdateRejected,
+    UpdateReport,
 )
-from decentra.wire import limits, trust
-from decentra.wire.convert import dump
-from decentra.wire.frames import frames
-from decentra.wire.trust import Admission, seal
+from decentra.transport import limits
+from decentra.transport.protobuf import dump
 from tests.recorder import Recorder
 
 OTHER_RUN = RunId("f" * 64)
 
 
 def hello_frame(key: Keypair, run_id: RunId, one: Hello, expires_at_s: float) -> bytes:
-    return dump(pb.Frame(hello=trust.seal_paper(key, run_id, one, expires_at_s)))
+    return dump(pb.Frame(hello=trust.sign_statement(key, run_id, one, expires_at_s)))
 
 
-def report(number: int, serial: int, *senders: Keypair) -> Report:
+def report(number: int, serial: int, *senders: Keypair) -> UpdateReport:
     """Moves the fragment from the weights after ``number`` merges to the next ones."""
-    included = tuple(Included(key.peer_id, Stamp("p", serial, service="s"), 64) for key in senders)
-    return Report(
+    included = tuple(
+        IncludedDelta(key.peer_id, Stamp("p", serial, service="s"), 64) for key in senders
+    )
+    return UpdateReport(
         FRAGMENT,
         weights_after(number),
         Digest("b" * 64),
@@ -98,33 +101,35 @@ def weights_after(number: int) -> Digest:
     return Digest(f"{number:064}") if number else HASH
 
 
-def test_the_way_of_a_member() -> None:
+def test_the_way_of_a_peer() -> None:
     async def story() -> None:
         async with world() as w:
-            client = await w.member()
+            client = await w.peer()
             assert (await client.describe())[0] == w.manifest
             session = await client.attend(hello())
             head = await heard(session, log.Head)
-            await session.send(Beat(head.number, Counters()))  # it has the weights, so it can merge
+            await session.send(
+                Heartbeat(head.number, Counters())
+            )  # it has the weights, so it can merge
             while not (plan := await heard(session, Plan)).tasks:
                 pass
-            assert plan.tasks == (Task(FRAGMENT, ALICE.peer_id),)
+            assert plan.tasks == (Assignment(FRAGMENT, ALICE.peer_id),)
             await session.send(report(0, 3, ALICE))
-            entry = log.parse(log.line_of((await heard(session, log.Lines)).lines[-1]))[2]
-            assert isinstance(entry, log.Merged)
+            entry = log.parse(log.line_of((await heard(session, log.SignedEntries)).lines[-1]))[2]
+            assert isinstance(entry, log.Commit)
             assert entry.moves[0].weights == weights_after(1)
             await session.send(report(1, 4, ALICE, BOB))
-            assert [one.peer for one in (await heard(session, Again)).stale] == [BOB.peer_id], (
-                "it is no member"
-            )
+            assert [one.peer for one in (await heard(session, UpdateRejected)).stale] == [
+                BOB.peer_id
+            ], "it is no peer"
             swarm, counts = await client.status()
             assert (
-                [m.name for m in swarm.members],
-                counts.num_merged,
-                counts.standings[0].weights,
+                [m.name for m in swarm.peers],
+                counts.num_commits,
+                counts.fragment_states[0].weights,
             ) == (["somebody"], 1, weights_after(1))
             assert await client.log() == w.lines
-            chain = log.Log()
+            chain = log.HashChain()
             assert [chain.accept(log.line_of(line)).number for line in await client.log()] == list(
                 range(1, counts.position + 1)
             )
@@ -138,7 +143,7 @@ def test_no_stream_outlasts_its_server() -> None:
 
     async def story() -> None:
         async with world() as w:
-            session = await meet(await w.member(), hello())
+            session = await meet(await w.peer(), hello())
             assert w.server is not None
             await w.server.close()
             assert not w.service._mailboxes
@@ -150,7 +155,7 @@ def test_no_stream_outlasts_its_server() -> None:
 def test_a_restart_of_the_service_is_a_pause() -> None:
     async def story() -> None:
         async with world() as w:
-            client = await w.member()
+            client = await w.peer()
             session = await client.attend(hello())
             await w.stop()
             with pytest.raises(Unreachable):
@@ -160,7 +165,7 @@ def test_a_restart_of_the_service_is_a_pause() -> None:
                 await client.attend(hello())
             await w.start(w.address)
             session = await client.attend(hello())
-            assert (await heard(session, SwarmView)).members[0].name == "somebody", (
+            assert (await heard(session, SwarmView)).peers[0].name == "somebody", (
                 "its log says who was in"
             )
             await session.close()
@@ -171,35 +176,35 @@ def test_a_restart_of_the_service_is_a_pause() -> None:
 def test_a_second_process_with_the_same_identity_is_refused() -> None:
     async def story() -> None:
         async with world() as w:
-            first, second = await w.member(), w.client()
+            first, second = await w.peer(), w.client()
             session = await first.attend(hello())
             with pytest.raises(AlreadyHere, match="in use by a running process"):
                 await second.join(Role.TRAINER, "another", "somebody")
             second.credentials = first.credentials
             with pytest.raises(AlreadyHere):
                 await meet(second, hello(process="another"))
-            await session.send(Beat(1, Counters()))
+            await session.send(Heartbeat(1, Counters()))
             await session.close()
 
     run(story())
 
 
-def test_a_member_gets_the_entries_that_it_lacks_or_where_the_log_is() -> None:
+def test_a_peer_gets_the_entries_that_it_lacks_or_where_the_log_is() -> None:
     async def story() -> None:
         async with world() as w:
-            client = await w.member()
-            chain = log.Log()
+            client = await w.peer()
+            chain = log.HashChain()
             first, second = [chain.accept(log.line_of(line)).digest for line in w.lines]
             for position, line, kind in (
-                (1, first, log.Lines),
+                (1, first, log.SignedEntries),
                 (1, second, log.Head),
                 (0, "", log.Head),
                 (9, first, log.Head),
             ):
                 session = await client.attend(hello(position=position, line=line))
-                message = await heard(session, log.Head | log.Lines)  # type: ignore[arg-type]
-                if kind is log.Lines:
-                    assert message == log.Lines(tuple(w.lines[1:]))
+                message = await heard(session, log.Head | log.SignedEntries)  # type: ignore[arg-type]
+                if kind is log.SignedEntries:
+                    assert message == log.SignedEntries(tuple(w.lines[1:]))
                 else:
                     assert (message.number, message.digest) == (
                         len(w.lines),
@@ -213,7 +218,7 @@ def test_a_member_gets_the_entries_that_it_lacks_or_where_the_log_is() -> None:
 # ---------------------------------------------------------------- join
 
 
-def sealed_join(
+def signed_join(
     w: World,
     key: Keypair = ALICE,
     kind: str = "join",
@@ -226,33 +231,33 @@ def sealed_join(
         key,
         kind,
         run_id or w.manifest.run_id(),
-        canonical.to_bytes(join),
+        serialization.to_bytes(join),
         not_after_s=time.time() + in_s,
     )
 
 
 def anothers_join(w: World) -> bytes:
-    statement = pb.SignedStatement.FromString(sealed_join(w, MALLORY))
+    statement = pb.SignedStatement.FromString(signed_join(w, MALLORY))
     statement.signer = ALICE.public
     return dump(statement)
 
 
 JOINS: list[tuple[str, Callable[[World], bytes], type[DecentraError], str]] = [
     ("another's name", anothers_join, Refused, "signature"),
-    ("other run", lambda w: sealed_join(w, run_id=OTHER_RUN), Refused, "run"),
-    ("other purpose", lambda w: sealed_join(w, kind="hello"), Refused, "purpose"),
-    ("expired", lambda w: sealed_join(w, in_s=-5), Refused, "expired"),
-    ("valid for a year", lambda w: sealed_join(w, in_s=3e7), Refused, "has to expire"),
+    ("other run", lambda w: signed_join(w, run_id=OTHER_RUN), Refused, "run"),
+    ("other purpose", lambda w: signed_join(w, kind="hello"), Refused, "purpose"),
+    ("expired", lambda w: signed_join(w, in_s=-5), Refused, "expired"),
+    ("valid for a year", lambda w: signed_join(w, in_s=3e7), Refused, "has to expire"),
     ("rubbish", lambda w: b"\xff\xff\xff", Refused, "expected a SignedStatement"),
-    ("endless name", lambda w: sealed_join(w, name="x" * 65), Refused, "64"),
-    ("no token", lambda w: sealed_join(w, token=b""), Refused, "invit"),
-    ("own token", lambda w: sealed_join(w, token=w.token(key=MALLORY)), Refused, "forged"),
-    ("expired token", lambda w: sealed_join(w, token=w.token(expires_in_s=-5)), Refused, "expired"),
+    ("endless name", lambda w: signed_join(w, name="x" * 65), Refused, "64"),
+    ("no token", lambda w: signed_join(w, token=b""), Refused, "invit"),
+    ("own token", lambda w: signed_join(w, token=w.token(key=MALLORY)), Refused, "forged"),
+    ("expired token", lambda w: signed_join(w, token=w.token(expires_in_s=-5)), Refused, "expired"),
     (
         "token for another role",
-        lambda w: sealed_join(w, token=w.token(role=Role.KEEPER)),
+        lambda w: signed_join(w, token=w.token(role=Role.STORAGE)),
         Refused,
-        "keeper",
+        "storage",
     ),
 ]
 
@@ -264,13 +269,13 @@ def test_forged_joins() -> None:
                 for name, make, error, says in JOINS:
                     with pytest.raises(error, match=says):
                         await link.call("Join", make(w))
-                    assert w.members == [], name
-            await w.member()
-            assert w.members == [ALICE.peer_id]
+                    assert w.peers == [], name
+            await w.peer()
+            assert w.peers == [ALICE.peer_id]
             used = w.token(uses=1)
-            await w.member(BOB, token=used)
+            await w.peer(BOB, token=used)
             with pytest.raises(Refused, match="used up"):
-                await w.member(MALLORY, token=used)
+                await w.peer(MALLORY, token=used)
 
     run(story())
 
@@ -287,10 +292,10 @@ async def attend_with(w: World, frame: bytes, credentials: bytes) -> None:
         await session._read()
 
 
-def test_forged_hellos_and_papers() -> None:
+def test_forged_hellos_and_credentials() -> None:
     async def story() -> None:
         async with world() as w:
-            client = await w.member()
+            client = await w.peer()
             papers, run_id, soon_s = client.credentials, w.manifest.run_id(), time.time() + 60
             own = Admission(MALLORY.peer_id, Role.TRAINER)
             mallorys = hello_frame(MALLORY, run_id, hello(MALLORY), soon_s)
@@ -302,21 +307,23 @@ def test_forged_hellos_and_papers() -> None:
                 (next(frames([Goodbye("")])), papers, "."),
                 (b"\xff" * 50, papers, "."),
                 (
-                    hello_frame(ALICE, run_id, hello(role=Role.KEEPER), soon_s),
+                    hello_frame(ALICE, run_id, hello(role=Role.STORAGE), soon_s),
                     papers,
                     "admitted as a trainer",
                 ),
                 (
                     mallorys,
-                    trust.pack_credentials(w.certificate(), trust.seal_paper(MALLORY, run_id, own)),
+                    trust.pack_credentials(
+                        w.certificate(), trust.sign_statement(MALLORY, run_id, own)
+                    ),
                     "signed by",
                 ),
                 (
                     mallorys,
                     trust.pack_credentials(
-                        w.certificate(), trust.seal_paper(SERVICE_KEY, run_id, own)
+                        w.certificate(), trust.sign_statement(SERVICE_KEY, run_id, own)
                     ),
-                    "not a member",
+                    "not a peer",
                 ),
             ]
             for frame, credentials, says in table:
@@ -330,11 +337,11 @@ def test_forged_hellos_and_papers() -> None:
 def test_rubbish_in_a_stream_is_rejected_one_by_one_and_then_ends_it() -> None:
     async def story() -> None:
         async with world() as w:
-            client = await w.member()
+            client = await w.peer()
             session = await client.attend(hello())
             await session._write(b"\xff")
             assert (await heard(session, Rejected)).reason == "malformed"
-            await session.send(Beat(1, Counters()))
+            await session.send(Heartbeat(1, Counters()))
             for _ in range(MAX_MALFORMED - 1):
                 await session._write(b"\xff")
             with pytest.raises(Refused, match="messages of this stream were refused"):
@@ -347,16 +354,16 @@ def test_rubbish_in_a_stream_is_rejected_one_by_one_and_then_ends_it() -> None:
 def test_too_much_is_a_clean_error_and_a_flood_loses_nothing() -> None:
     async def story() -> None:
         async with world() as w:
-            client = await w.member()
+            client = await w.peer()
             async with client._using() as link:
                 with pytest.raises(DecentraError):
                     await link.call("Join", bytes(limits.MAX_MESSAGE_BYTES + 100))
             session = await client.attend(hello())
             began = time.monotonic()
             for number in range(400):
-                await session.send(Beat(number, Counters(num_steps=number)))
-            members = w.service.coordinator.members
-            await until(lambda: members[ALICE.peer_id].counters.num_steps == 399)
+                await session.send(Heartbeat(number, Counters(num_steps=number)))
+            peers = w.service.coordinator.peers
+            await until(lambda: peers[ALICE.peer_id].counters.num_steps == 399)
             assert time.monotonic() > began + 0.5, "it was slowed down"
             await session.close()
 
@@ -369,7 +376,7 @@ def test_too_much_is_a_clean_error_and_a_flood_loses_nothing() -> None:
 def test_orders_are_the_run_keys() -> None:
     async def story() -> None:
         async with world() as w:
-            client, bob = await w.member(), await w.member(BOB)
+            client, bob = await w.peer(), await w.peer(BOB)
             session = await bob.attend(hello(BOB))
             with pytest.raises(Refused, match="signed by"):
                 await client.command(MALLORY, "stop", "mine")
@@ -381,9 +388,9 @@ def test_orders_are_the_run_keys() -> None:
             with pytest.raises(Refused, match="revoked"):
                 await bob.join(Role.TRAINER, "p", "bob")
             assert "enough" in await client.command(RUN_KEY, "stop", "enough")
-            await until(lambda: b"Over" in w.lines[-1])
+            await until(lambda: b" ended " in w.lines[-1])
             with pytest.raises(RunOver, match="enough"):
-                await w.member(MALLORY)
+                await w.peer(MALLORY)
             assert "over already" in await client.command(RUN_KEY, "stop", "again")
             with pytest.raises(Refused, match="over already"):
                 await client.command(RUN_KEY, "return", "1")
@@ -391,13 +398,13 @@ def test_orders_are_the_run_keys() -> None:
     run(story())
 
 
-def test_a_revoked_invite_ends_the_admission_of_its_members_at_once() -> None:
+def test_a_revoked_invite_ends_the_admission_of_its_peers_at_once() -> None:
     async def story() -> None:
         async with world() as w:
-            alice, bob = await w.member(), await w.member(BOB)
+            alice, bob = await w.peer(), await w.peer(BOB)
             session = await meet(bob, hello(BOB))
             assert "somebody-2" in await alice.command(
-                RUN_KEY, "revoke", w.service.coordinator.members[BOB.peer_id].token
+                RUN_KEY, "revoke", w.service.coordinator.peers[BOB.peer_id].token
             )
             with pytest.raises(Refused, match="revoked"):
                 await refused(session)
@@ -426,7 +433,7 @@ def test_services_that_are_not_the_runs_own() -> None:
             await w.start()
             assert w.server is not None
             ours = w.server.identity
-            w.server.identity = replace(ours, sealed_certificate=w.certificate(key=MALLORY))
+            w.server.identity = replace(ours, signed_certificate=w.certificate(key=MALLORY))
             with pytest.raises(IntegrityError, match="no valid certificate"):
                 await w.client().describe()
             w.server.identity = ours
@@ -440,14 +447,14 @@ def test_services_that_are_not_the_runs_own() -> None:
 def test_an_entry_that_the_service_does_not_sign_is_not_believed() -> None:
     async def story() -> None:
         async with world() as w:
-            client = await w.member()
+            client = await w.peer()
             session = await client.attend(hello())
             w.service.key = MALLORY
-            await w.member(BOB)
+            await w.peer(BOB)
             with pytest.raises(IntegrityError, match="not signed by the run's averaging service"):
                 await client.log()
             with pytest.raises(IntegrityError, match="not signed by the run's averaging service"):
-                await heard(session, log.Lines)
+                await heard(session, log.SignedEntries)
             await session.close()
 
     run(story())
@@ -460,7 +467,7 @@ def test_versions_ports_and_no_credentials() -> None:
                 await AveragingServer(w.identity(), w.service).start(w.address)
             with pytest.raises(Refused, match="join the run first"):
                 await w.client(token=b"").attend(hello())
-            client = await w.member()
+            client = await w.peer()
             assert client.is_attached is False
             async with client._using() as link:
                 call = rpc.multicallable(link.channel, "Join")(
@@ -477,18 +484,18 @@ def test_versions_ports_and_no_credentials() -> None:
 
 
 async def come_back(client: AveragingClient, one: Hello, lines: Sequence[bytes] = ()) -> None:
-    """As a member whose stream broke, and that has these lines of the log. Raises what keeps it
+    """As a peer whose stream broke, and that has these lines of the log. Raises what keeps it
     out.
     """
 
     async def lines_after(number: int) -> Sequence[bytes]:
         return lines[number:]
 
-    connection = Connection(
+    connection = ServiceSession(
         one.peer, client, Recorder(), lambda: one, lambda _: None, lines_after, was_welcome=True
     )
     running = asyncio.create_task(connection.run())
-    await until(lambda: connection.members or running.done())
+    await until(lambda: connection.peers or running.done())
     if running.done():
         await running
     running.cancel()
@@ -496,29 +503,29 @@ async def come_back(client: AveragingClient, one: Hello, lines: Sequence[bytes] 
 
 
 @pytest.mark.parametrize("has_token", [True, False])
-def test_a_member_that_the_service_does_not_know_joins_again(has_token: bool) -> None:
+def test_a_peer_that_the_service_does_not_know_joins_again(has_token: bool) -> None:
     async def story() -> None:
         async with world() as w:
-            client = await w.member()
+            client = await w.peer()
             await w.stop(num_kept=1)
             await w.start(w.address)
             await come_back(
                 client if has_token else w.client(token=b"", credentials=client.credentials),
                 hello(),
             )
-            assert w.members == [ALICE.peer_id]
+            assert w.peers == [ALICE.peer_id]
 
     run(story())
 
 
-def test_a_service_gets_the_entries_that_it_lacks_from_a_member() -> None:
+def test_a_service_gets_the_entries_that_it_lacks_from_a_peer() -> None:
     async def story() -> None:
         async with world() as w:
-            client = await w.member()
+            client = await w.peer()
             session = await client.attend(hello(position=1, has_weights=True))
             for number in range(3):
                 await session.send(report(number, number + 1, ALICE))
-                while b"Merged" not in b"".join((await heard(session, log.Lines)).lines):
+                while b" commit " not in b"".join((await heard(session, log.SignedEntries)).lines):
                     pass
             await session.close()
             lines = w.lines
@@ -532,6 +539,6 @@ def test_a_service_gets_the_entries_that_it_lacks_from_a_member() -> None:
                 lines,
             )
             assert w.lines == lines
-            assert w.service.coordinator.standings[FRAGMENT].weights == weights_after(3)
+            assert w.service.coordinator.fragment_states[FRAGMENT].weights == weights_after(3)
 
     run(story())

@@ -1,5 +1,5 @@
 """The service and its log in SQLite, on virtual time: full disks, older copies, logs of older
-versions, and what waits for a member.
+versions, and what waits for a peer.
 """
 
 from __future__ import annotations
@@ -14,34 +14,34 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from decentra.auth.keys import Keypair
 from decentra.averaging import rpc
-from decentra.averaging.journal_sqlite import SqliteJournal
 from decentra.averaging.service import NUM_ASKS, Mailbox, Service
 from decentra.config import AdmissionSpec, Manifest, ModelSpec
 from decentra.errors import IntegrityError, LogBehind, Refused, Unreachable
-from decentra.identity import Keypair
 from decentra.ids import Digest, FragmentId, PeerId, digest_of
 from decentra.protocol import log
-from decentra.protocol.events import (
-    Again,
+from decentra.protocol.messages import (
     Hello,
-    Included,
-    MemberView,
+    IncludedDelta,
+    PeerView,
     Plan,
-    Report,
     Role,
     Stamp,
     SwarmView,
+    UpdateRejected,
+    UpdateReport,
 )
+from decentra.storage.log_store import LogStore
 from tests.recorder import Recorder
 from tests.sim.clock import run
 
-TRUNK, ROUTER, EXPERT = map(FragmentId, ("trunk/0", "router/0", "expert.0/0"))
+DENSE, ROUTER, EXPERT = map(FragmentId, ("dense/0", "router/0", "expert.0/0"))
 MANIFEST = Manifest(
     name="test",
     admission=AdmissionSpec(mode="open"),
     model=ModelSpec(num_experts=1),
-    genesis=dict.fromkeys((TRUNK, ROUTER, EXPERT), Digest("0" * 64)),
+    genesis=dict.fromkeys((DENSE, ROUTER, EXPERT), Digest("0" * 64)),
 )
 RUN, KEY = MANIFEST.run_id(), Keypair.from_seed(bytes(32))
 ANNA, BEN = PeerId("anna"), PeerId("ben")
@@ -50,9 +50,9 @@ ANNA, BEN = PeerId("anna"), PeerId("ben")
 @asynccontextmanager
 async def serving(
     folder: Path, *, num_kept: int | None = None
-) -> AsyncIterator[tuple[Service, SqliteJournal, Recorder]]:
+) -> AsyncIterator[tuple[Service, LogStore, Recorder]]:
     """``num_kept``: lines of the log that are left, as in an older copy."""
-    journal, events = SqliteJournal(folder / "log.db"), Recorder()
+    journal, events = LogStore(folder / "log.db"), Recorder()
     if num_kept is not None:
         journal.append((), first=num_kept + 1)
 
@@ -81,11 +81,11 @@ async def attend(service: Service, peer: PeerId, position: int = 1) -> Mailbox:
     )
 
 
-def report(number: int, peer: PeerId, serial: int) -> Report:
-    """Moves the trunk from the weights after ``number`` merges to the next ones."""
-    included = (Included(peer, Stamp("p", serial, service="s"), 64),)
-    return Report(
-        TRUNK,
+def report(number: int, peer: PeerId, serial: int) -> UpdateReport:
+    """Moves the dense module from the weights after ``number`` merges to the next ones."""
+    included = (IncludedDelta(peer, Stamp("p", serial, service="s"), 64),)
+    return UpdateReport(
+        DENSE,
         Digest(f"{number:064}"),
         Digest("b" * 64),
         10,
@@ -98,7 +98,7 @@ def report(number: int, peer: PeerId, serial: int) -> Report:
 async def merge(service: Service, numbers: Iterable[int], peer: PeerId = ANNA) -> None:
     for number in numbers:
         service.deliver(peer, report(number, peer, number + 1))
-        assert (await service.status())[1].num_merged == number + 1
+        assert (await service.status())[1].num_commits == number + 1
 
 
 # ---------------------------------------------------------------- the log
@@ -121,8 +121,8 @@ def test_a_full_disk_delays_answers_and_loses_nothing(tmp_path: Path) -> None:
             journal._db.execute("PRAGMA max_page_count = 1000000")
             await joining
             (lines, *_) = await mailbox.get()
-            assert lines == log.Lines(tuple(journal.read(before, 99))), (
-                "no member heard of them before"
+            assert lines == log.SignedEntries(tuple(journal.read(before, 99))), (
+                "no peer heard of them before"
             )
         async with serving(tmp_path) as (service, _, _):
             assert all(map(service.coordinator.known, (ANNA, *peers)))
@@ -130,7 +130,7 @@ def test_a_full_disk_delays_answers_and_loses_nothing(tmp_path: Path) -> None:
     run(story())
 
 
-def test_a_member_is_known_from_its_row_when_the_log_begins_with_a_checkpoint(
+def test_a_peer_is_known_from_its_row_when_the_log_begins_with_a_checkpoint(
     tmp_path: Path,
 ) -> None:
     async def story() -> None:
@@ -143,22 +143,22 @@ def test_a_member_is_known_from_its_row_when_the_log_begins_with_a_checkpoint(
             )
             assert journal.newest()[0] > 900
         async with serving(tmp_path) as (service, _, _):
-            assert not service.coordinator.members
+            assert not service.coordinator.peers
             mailbox = await attend(service, ANNA)
             head, *_ = await mailbox.get()
-            assert head.taken == (log.Taken(TRUNK, "p", 2),)
+            assert head.taken == (log.MergedDelta(DENSE, "p", 2),)
             service.deliver(ANNA, report(2, ANNA, 2))
-            assert (await mailbox.get())[0] == Again(
-                TRUNK, "some of its deltas do not count any more", report(2, ANNA, 2).included
+            assert (await mailbox.get())[0] == UpdateRejected(
+                DENSE, "some of its deltas do not count any more", report(2, ANNA, 2).included
             )
 
     run(story())
 
 
-def test_a_member_hears_where_the_log_is_when_the_host_lacks_its_next_entries(
+def test_a_peer_hears_where_the_log_is_when_the_host_lacks_its_next_entries(
     tmp_path: Path,
 ) -> None:
-    """As after a member's copy that goes on from a later checkpoint."""
+    """As after a peer's copy that goes on from a later checkpoint."""
 
     async def story() -> None:
         async with serving(tmp_path) as (service, journal, _):
@@ -192,7 +192,7 @@ async def lines_with(folder: Path, num_merges: int) -> list[bytes]:
 
 
 def test_lines_that_do_not_follow_leave_an_older_copy_as_it_is(tmp_path: Path) -> None:
-    """A member may send damaged ones, or leave some out. The next member's lines still fit."""
+    """A peer may send damaged ones, or leave some out. The next peer's lines still fit."""
 
     async def story() -> None:
         lines = await lines_with(tmp_path, num_merges=4)
@@ -206,13 +206,13 @@ def test_lines_that_do_not_follow_leave_an_older_copy_as_it_is(tmp_path: Path) -
             with pytest.raises(Refused, match="its own log"):
                 await service.restore(lines[-3:])
         async with serving(tmp_path) as (service, _, _):
-            assert service.coordinator.standings[TRUNK].num_moves == 5
+            assert service.coordinator.fragment_states[DENSE].num_updates == 5
 
     run(story())
 
 
 @pytest.mark.parametrize("num_kept", [2, 4])
-def test_a_service_with_an_older_copy_waits_for_its_members(num_kept: int, tmp_path: Path) -> None:
+def test_a_service_with_an_older_copy_waits_for_its_peers(num_kept: int, tmp_path: Path) -> None:
     """Also where the copy is from before the first merge."""
 
     async def story() -> None:
@@ -250,7 +250,7 @@ def test_a_service_with_an_older_copy_and_a_full_disk_waits_for_room(
     run(story())
 
 
-def test_a_member_that_cannot_give_its_later_entries_is_let_in_without_them(tmp_path: Path) -> None:
+def test_a_peer_that_cannot_give_its_later_entries_is_let_in_without_them(tmp_path: Path) -> None:
     async def story() -> None:
         lines = await lines_with(tmp_path, num_merges=4)
         async with serving(tmp_path, num_kept=4) as (service, _, _):
@@ -267,17 +267,17 @@ def test_a_member_that_cannot_give_its_later_entries_is_let_in_without_them(tmp_
 
 
 def test_a_restarted_service_answers_readers_at_once_and_orders_in_time(tmp_path: Path) -> None:
-    """While it waited for its members, ``pull`` and ``stop`` ran into their deadline."""
+    """While it waited for its peers, ``pull`` and ``stop`` ran into their deadline."""
 
     async def story() -> None:
         await lines_with(tmp_path, num_merges=1)
         async with serving(tmp_path) as (service, _, _):
-            await asyncio.wait_for(service.join(BEN, Role.WATCHER, "p", "pull", None, 1), 0.1)
+            await asyncio.wait_for(service.join(BEN, Role.OBSERVER, "p", "pull", None, 1), 0.1)
             with pytest.raises(Unreachable, match="loads its weights"):
                 await service.command("return", "1")
             await asyncio.wait_for(service.command("stop", "enough"), rpc.WRITE_S)
         async with serving(tmp_path) as (service, _, _):
-            assert (await service.status())[1].why == "the run is over"
+            assert (await service.status())[1].reason == "the run is over"
 
     run(story())
 
@@ -298,19 +298,19 @@ def test_with_a_full_disk_readers_get_the_state_on_disk_and_orders_that_were_giv
             asyncio.get_running_loop().call_soon(service.deliver, ANNA, report(0, ANNA, 1))
             await asyncio.sleep(1)
             _, counts = await asyncio.wait_for(service.status(), 0.1)
-            assert counts.standings == before.standings
-            assert "disk" in counts.why
+            assert counts.fragment_states == before.fragment_states
+            assert "disk" in counts.reason
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(service.command("stop", "enough"), 5)
             journal._db.execute("PRAGMA max_page_count = 1000000")
             await joining
             swarm, counts = await service.status()
-            assert (swarm.is_stopping, counts.num_merged) == (False, 1)
+            assert (swarm.is_stopping, counts.num_commits) == (False, 1)
 
     run(story())
 
 
-def test_a_member_that_is_revoked_while_it_connects_hears_nothing(tmp_path: Path) -> None:
+def test_a_peer_that_is_revoked_while_it_connects_hears_nothing(tmp_path: Path) -> None:
     async def story() -> None:
         async with serving(tmp_path) as (service, _, _):
             await join(service, ANNA)
@@ -327,33 +327,31 @@ def full_disk(*_args: Any, **_named: Any) -> None:
     raise OSError(28, "no space left")
 
 
-# ---------------------------------------------------------------- what waits for a member
+# ---------------------------------------------------------------- what waits for a peer
 
-news = st.sampled_from(["nothing", "gone", 1, 2])  # of a member; numbers: its position
+news = st.sampled_from(["nothing", "gone", 1, 2])  # of a peer; numbers: its position
 
 
 @st.composite
 def views(draw: st.DrawFn) -> SwarmView:
     """Those that changed and those that left, or all."""
     is_change, said = draw(st.integers(0, 4)) > 0, {ANNA: draw(news), BEN: draw(news)}
-    members = tuple(
-        MemberView(peer, "", Role.TRAINER, True, position=one)
+    peers = tuple(
+        PeerView(peer, "", Role.TRAINER, True, position=one)
         for peer, one in said.items()
         if isinstance(one, int)
     )
     gone = tuple(peer for peer, one in said.items() if is_change and one == "gone")
-    return SwarmView(members, gone, is_change, why=str(draw(news)))
+    return SwarmView(peers, gone, is_change, reason=str(draw(news)))
 
 
-def seen(*changes: SwarmView) -> tuple[dict[PeerId, MemberView], str]:
-    """The members as one that reads these views has them, see ``member.connection``."""
-    members: dict[PeerId, MemberView] = {}
+def seen(*changes: SwarmView) -> tuple[dict[PeerId, PeerView], str]:
+    """The peers as one that reads these views has them, see ``peer.session``."""
+    peers: dict[PeerId, PeerView] = {}
     for one in changes:
-        members = (members if one.is_change else {}) | {
-            member.peer: member for member in one.members
-        }
-        members = {peer: member for peer, member in members.items() if peer not in one.gone}
-    return members, changes[-1].why
+        peers = (peers if one.is_change else {}) | {member.peer: member for member in one.peers}
+        peers = {peer: member for peer, member in peers.items() if peer not in one.gone}
+    return peers, changes[-1].reason
 
 
 @given(views(), st.lists(views(), min_size=1, max_size=4))
@@ -374,21 +372,26 @@ def test_a_reducer_gets_an_answer_for_each_of_many_fragments() -> None:
     """
     mailbox, answers = (
         Mailbox(ANNA, "p"),
-        [Again(FragmentId(f"trunk/{number}"), "stale") for number in range(300)],
+        [UpdateRejected(FragmentId(f"dense/{number}"), "stale") for number in range(300)],
     )
     for one in answers:
         mailbox.put(one)
     assert run(mailbox.get()) == answers
 
 
-def test_a_member_gets_all_entries_and_the_newest_plan() -> None:
+def test_a_peer_gets_all_entries_and_the_newest_plan() -> None:
     async def story() -> None:
         mailbox, head = Mailbox(ANNA, "p"), log.Head(1, Digest("d"), ())
         for number in (1, 2):
             mailbox.tell(*([head] if number == 1 else []), b"%d" % number)
             mailbox.put(Plan(str(number)))
-            mailbox.put(Again(TRUNK, str(number)))
-        assert await mailbox.get() == [head, log.Lines((b"1", b"2")), Again(TRUNK, "2"), Plan("2")]
+            mailbox.put(UpdateRejected(DENSE, str(number)))
+        assert await mailbox.get() == [
+            head,
+            log.SignedEntries((b"1", b"2")),
+            UpdateRejected(DENSE, "2"),
+            Plan("2"),
+        ]
         mailbox.tell(*[b"line"] * 1000)
         assert (await mailbox.get(), mailbox.is_closed, mailbox.reason) == ([], True, ""), (
             "it reads too slowly, and comes again"

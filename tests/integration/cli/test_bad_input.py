@@ -22,9 +22,9 @@ from cli_world import Said
 from interrupted import interrupted
 from processes import Command, Lab, lab
 
-from decentra.identity import Keypair, save_key
-from decentra.invite import Invite, parse_invite
-from decentra.runs.rundir import RunDir
+from decentra.auth.invite import Invite, parse_invite
+from decentra.auth.keys import Keypair, save_key
+from decentra.runs.run_dir import RunDir
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -132,7 +132,7 @@ BAD_INVITES = {
 
 
 @pytest.mark.parametrize("name", BAD_INVITES)
-@pytest.mark.parametrize("verb", ["join", "status", "show", "keep"])
+@pytest.mark.parametrize("verb", ["join", "status", "show", "store"])
 def test_a_bad_invite_line_is_a_usage_error(name: str, verb: str, tmp_path: Path) -> None:
     text, words = BAD_INVITES[name]
     said = decentra(verb, text, "--json")
@@ -221,10 +221,12 @@ def test_a_run_key_that_is_not_the_runs_is_an_integrity_error(
     join(forged.encode(), tmp_path / "peer").refused(5, "no valid certificate")
 
 
-def test_a_keeper_invite_does_not_let_a_trainer_in(hosted: Hosted, tmp_path: Path) -> None:
-    join(invite_from(hosted.run, "--role", "keeper"), tmp_path / "peer").refused(4, "for a keeper")
+def test_a_storage_peer_invite_does_not_let_a_trainer_in(hosted: Hosted, tmp_path: Path) -> None:
+    join(invite_from(hosted.run, "--role", "storage"), tmp_path / "peer").refused(
+        4, "for a storage peer"
+    )
     decentra("invite", str(hosted.run.root), "--role", "boss").refused(
-        2, "trainer, keeper or watcher", "boss"
+        2, "trainer, storage peer or observer", "boss"
     )
 
 
@@ -233,14 +235,14 @@ def test_a_keeper_invite_does_not_let_a_trainer_in(hosted: Hosted, tmp_path: Pat
 
 @pytest.mark.parametrize(
     "command",
-    [("join", "--wait", "1"), ("keep", "--wait", "1"), ("status",), ("show",)],
+    [("join", "--wait", "1"), ("store", "--wait", "1"), ("status",), ("show",)],
     ids=lambda c: c[0],
 )
 def test_a_service_that_is_away_is_unreachable(
     offline: RunDir, tmp_path: Path, command: tuple[str, ...]
 ) -> None:
     verb, *rest = command
-    more = ("--dir", str(tmp_path / "peer")) if verb in ("join", "keep") else ()
+    more = ("--dir", str(tmp_path / "peer")) if verb in ("join", "store") else ()
     said = decentra(verb, invite_from(offline), *more, *rest, "--json")
     said.refused(3, "no averaging service answers at 127.0.0.1:", "is it running")
     assert said.json["exit_code"] == 3
@@ -338,7 +340,7 @@ def test_the_same_run_is_hosted_once(hosted: Hosted) -> None:
 
 
 def test_a_state_directory_belongs_to_one_process(hosted: Hosted, tmp_path: Path) -> None:
-    from decentra.processes.running import locked_dir
+    from decentra.runtime.event_loop import locked_dir
 
     with locked_dir(tmp_path / "peer"):
         join(hosted.invite, tmp_path / "peer").refused(2, "in use by another process", "--dir")
@@ -371,7 +373,7 @@ def test_a_run_key_that_is_missing_or_damaged(offline: RunDir, tmp_path: Path) -
     run.run_key_file.unlink()
     decentra("invite", str(run.root)).refused(2, "run.key", "No such file")
     decentra("host", str(run.root), "--service-port", "0", "--bootstrap-port", "0").refused(
-        2, "neither run.key nor papers"
+        2, "neither run.key nor credentials"
     )
 
 
@@ -543,17 +545,17 @@ def test_usage_errors_are_json_too() -> None:
 
 def test_what_is_wrong_here_costs_no_place_in_the_run(hosted: Hosted, tmp_path: Path) -> None:
     """The run is not even asked for what no run could use; and what this run cannot use does not
-    make a member.
+    make a peer.
     """
 
-    def members() -> set[str]:
+    def peers() -> set[str]:
         return {
             m["peer"]
-            for m in decentra("status", hosted.invite, "--json").json["members"]
+            for m in decentra("status", hosted.invite, "--json").json["peers"]
             if m["role"] == "trainer"
         }  # the host may still start
 
-    before = members()
+    before = peers()
     join(hosted.invite, tmp_path / "gone", "--data", str(tmp_path / "missing")).refused(
         2, "no such file"
     )
@@ -561,7 +563,7 @@ def test_what_is_wrong_here_costs_no_place_in_the_run(hosted: Hosted, tmp_path: 
     join(hosted.invite, tmp_path / "odd", "--name", "odd", "--domain", "poetry").refused(
         2, "poetry"
     )
-    assert members() == before
+    assert peers() == before
 
 
 def test_limits_that_are_none(offline: RunDir) -> None:
@@ -635,12 +637,12 @@ def test_what_was_read_is_told_and_all_that_was_trained_counts(
     counted = decentra("history", hosted.invite, "--json").json["tokens_per_peer"]
     # the first step may begin before the counting
     assert counted[said.json["peer"]] >= said.json["num_tokens"] * 13 / 14
-    member = next(
+    peer = next(
         m
-        for m in decentra("status", hosted.invite, "--json").json["members"]
+        for m in decentra("status", hosted.invite, "--json").json["peers"]
         if m["peer"] == said.json["peer"]
     )
-    assert member["num_steps"] == 14
+    assert peer["num_steps"] == 14
 
 
 # ---------------------------------------------------------------- models
@@ -681,7 +683,7 @@ def damage(path: Path, how: str) -> None:
 
 @pytest.fixture(scope="module")
 def used(hosted: Hosted, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The state directory of a member that was here before."""
+    """The state directory of a peer that was here before."""
     state = tmp_path_factory.mktemp("used") / "peer"
     said = join(hosted.invite, state, "--max-steps", "40")
     assert said.code == 0, said.err
@@ -700,7 +702,7 @@ DAMAGES = [
 
 
 @pytest.mark.parametrize(("name", "how"), DAMAGES, ids=lambda x: str(x))
-def test_damaged_files_of_a_member_cost_no_more_than_themselves(
+def test_damaged_files_of_a_peer_cost_no_more_than_themselves(
     hosted: Hosted, used: Path, tmp_path: Path, name: str, how: str
 ) -> None:
     state = Path(shutil.copytree(used, tmp_path / "peer"))

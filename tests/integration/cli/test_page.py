@@ -13,13 +13,13 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from decentra.status.page import page
-from decentra.status.progress import SHARED_NAME
+from decentra.monitoring.page import page
+from decentra.monitoring.progress import SHARED_NAME
 
 CHROMIUM = (
     shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 )
-MEMBER = {
+PEER = {
     "peer": "12D3KooW",
     "name": "anna <b>",
     "role": "trainer",
@@ -37,19 +37,19 @@ MEMBER = {
 }
 RUN = {
     "name": "my-run",
-    "headline": "1 member trains. 96 merges done.",
+    "headline": "1 peer trains. 96 merges done.",
     "clipping": "",
     "is_over": False,
-    "members": [MEMBER],
+    "peers": [PEER],
     "shares": [{"peer": "12D3KooW", "name": "anna <b>", "experts": [0], "is_live": True}],
     "experts_without_owner": [1],
     "tokens_per_expert": [5, 0],
-    "rounds_trunk": 96,
+    "num_rounds": 96,
     "held_out_loss": 1.5,
     "num_live": 1,
     "num_participating": 1,
     "num_tokens": 5,
-    "round": {"why": "members train; the newest merge was 3 s ago"},
+    "round": {"reason": "peers train; the newest merge was 3 s ago"},
 }
 CURVES = {
     SHARED_NAME: [(1e9 + number, 2.5 - number / 1000) for number in range(0, 1000, 50)],
@@ -92,8 +92,8 @@ def test_it_shows_the_run_to_those_who_have_its_address() -> None:
                 (await asyncio.to_thread(get, where + "events"))[2].removeprefix(b"data: ")
             )
             assert told.pop("shares").startswith("Owners of experts: anna <b> 0.")
-            assert told.keys() == {"name", "headline", "why", "is_over", "num_experts", "members"}
-            assert MEMBER.keys() - told["members"][0] == {"peer", "position", "addresses"}, (
+            assert told.keys() == {"name", "headline", "reason", "is_over", "num_experts", "peers"}
+            assert PEER.keys() - told["peers"][0] == {"peer", "position", "addresses"}, (
                 "these are no business of those who look"
             )
             losses = json.loads((await asyncio.to_thread(get, where + "losses"))[2])
@@ -101,7 +101,7 @@ def test_it_shows_the_run_to_those_who_have_its_address() -> None:
             assert len(curve) <= 300
             assert curve[-1] == [1e9 + 999, 1.5005], "the newest point stays"
             assert (
-                b'decentra_member_steps_total{run="my-run",member="anna <b>",peer='
+                b'decentra_peer_steps_total{run="my-run",peer="anna <b>",peer='
                 in (await asyncio.to_thread(get, where + "metrics"))[2]
             )
             assert json.loads((await asyncio.to_thread(get, where + "invite"))[2]) == {
@@ -152,7 +152,7 @@ def test_a_browser_draws_it() -> None:
             said: list[str] = []
             tab.on("console", lambda message: said.append(message.text))
             await tab.goto(where)
-            await tab.get_by_text("1 member trains. 96 merges done.").wait_for(timeout=60_000)
+            await tab.get_by_text("1 peer trains. 96 merges done.").wait_for(timeout=60_000)
             # names are text
             await tab.get_by_role("cell", name="anna <b>", exact=True).wait_for(timeout=60_000)
             await tab.locator("#loss .scatterlayer path").first.wait_for(
@@ -162,7 +162,7 @@ def test_a_browser_draws_it() -> None:
                 ({"is_live": False}, "away"),
                 ({"is_live": True, "state": "training"}, "training"),
             ):
-                RUN["members"][0].update(changes)  # type: ignore[index]
+                RUN["peers"][0].update(changes)  # type: ignore[index]
                 await tab.get_by_role("cell", name=state, exact=True).wait_for(timeout=60_000)
             assert await tab.evaluate("document.documentElement.scrollWidth") <= 360, (
                 "a phone shows it whole"
@@ -181,7 +181,7 @@ def test_a_browser_draws_it() -> None:
 
 
 def test_the_file_is_packed_once() -> None:
-    from decentra.status.page import _plotly
+    from decentra.monitoring.page import _plotly
 
     assert b"plotly.js" in gzip.decompress(_plotly())[:400]
     assert _plotly() is _plotly()

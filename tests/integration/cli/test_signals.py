@@ -1,4 +1,4 @@
-"""Ctrl-C: a command that only reads or computes ends with 130 and one line; a member or a host is
+"""Ctrl-C: a command that only reads or computes ends with 130 and one line; a peer or a host is
 asked to leave, and a second Ctrl-C ends it at once.
 """
 
@@ -14,7 +14,7 @@ from interrupted import interrupted
 
 HEAD = """
 import asyncio, signal, sys
-from decentra.processes.running import run_main
+from decentra.runtime.event_loop import run_main
 """
 STUBBORN = (
     HEAD
@@ -22,7 +22,7 @@ STUBBORN = (
 async def stubborn(stop):
     print("ready", flush=True)
     await stop.event.wait()
-    print("asked:", stop.why, flush=True)
+    print("asked:", stop.reason, flush=True)
     await asyncio.sleep(60)
 run_main(stubborn)
 """
@@ -33,7 +33,7 @@ OBEDIENT = (
 async def obedient(stop):
     print("ready", flush=True)
     await stop.event.wait()
-    return stop.why
+    return stop.reason
 print("left:", run_main(obedient), flush=True)
 """
 )
@@ -58,7 +58,7 @@ except Unreachable as error:
 
 # A library that swallows the interrupt and goes on.
 DEAF = """
-from decentra.processes import interrupt
+from decentra.runtime import interrupts as interrupt
 interrupt.listen()
 while True:
     try:

@@ -17,6 +17,8 @@ import pytest
 import torch
 from cli_world import decentra
 
+from decentra.auth.invite import Invite, parse_invite
+from decentra.auth.keys import Keypair
 from decentra.averaging.tls import TLS_NAME, create_tls
 from decentra.cli.doctor import state_dir_of
 from decentra.config import Manifest, PeerConfig
@@ -25,12 +27,10 @@ from decentra.doctor.examine import examine
 from decentra.doctor.finding import Finding, Level, exit_code
 from decentra.errors import ExitCode
 from decentra.gossip.node import MAX_CLOCK_SKEW_S, GossipNode
-from decentra.identity import Keypair
-from decentra.invite import Invite, parse_invite
-from decentra.processes.service import averaging_service
-from decentra.runs.rundir import RunDir
-from decentra.runs.state import state_dir
-from decentra.training.create import create
+from decentra.host.service import averaging_service
+from decentra.runs.create_pretraining import create
+from decentra.runs.peer_state import state_dir
+from decentra.runs.run_dir import RunDir
 
 torch.set_num_threads(1)
 
@@ -250,7 +250,7 @@ def test_command_prints_json_last_and_exits_with_3_when_nobody_answers(tmp_path:
 
 
 def test_table_names_every_fix(tmp_path: Path) -> None:
-    from decentra.identity import save_key
+    from decentra.auth.keys import save_key
 
     save_key(tmp_path / "identity.key", Keypair.generate())
     (tmp_path / "identity.key").chmod(0o644)

@@ -11,8 +11,8 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+from decentra.auth.keys import load_or_create_key
 from decentra.gossip.node import GossipNode, Timing
-from decentra.identity import load_or_create_key
 from decentra.ids import RunId
 from tests import recorder
 

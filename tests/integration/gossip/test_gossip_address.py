@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from decentra.auth.keys import Keypair
 from decentra.errors import ConfigError
 from decentra.gossip.address import MAX_ADDRESSES, dialable, parse_multiaddr
-from decentra.identity import Keypair
 
 PEER, OTHER = (Keypair.from_seed(bytes([n]) * 32).peer_id for n in (1, 2))
 

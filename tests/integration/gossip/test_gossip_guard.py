@@ -84,7 +84,7 @@ def test_the_guard_keeps_plain_values() -> None:
     )
 
 
-def test_a_full_key_takes_no_strangers_and_still_refreshes_members() -> None:
+def test_a_full_key_takes_no_strangers_and_still_refreshes_peers() -> None:
     install_guard()
     storage, key, now = DHTLocalStorage(), DHTID.generate("k"), time.time()
     assert all(

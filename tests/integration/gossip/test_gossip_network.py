@@ -1,4 +1,4 @@
-"""Streams between members over real p2p daemons: used again, refused without papers, and the host's
+"""Streams between peers over real p2p daemons: used again, refused without credentials, and the host's
 also through its averaging service's port.
 """
 
@@ -14,22 +14,22 @@ import pytest
 from gossip_world import RUN, World, eventually, world
 
 from decentra.errors import Refused, RejectedPayload, Unreachable
+from decentra.gossip.exchange import DeltaHeader, Exchange, Get, Push, Subscribe, UpdateHeader
 from decentra.gossip.network import GossipNetwork
 from decentra.ids import Digest, FragmentId, PeerId, digest_of
-from decentra.member.connection import Signal
-from decentra.member.exchange import Exchange, Get, Made, Push, Sent, Want
-from decentra.protocol.events import Stamp
+from decentra.peer.session import Signal
+from decentra.protocol.messages import Stamp
 
 UPDATE = bytes(range(256)) * 5000
 
 
 class Local:
-    """A member that takes any delta of at most two megabytes, and has one file."""
+    """A peer that takes any delta of at most two megabytes, and has one file."""
 
     def __init__(self) -> None:
         self.deltas: list[tuple[PeerId, int, bytes]] = []
-        self.kept: list[Made] = []
-        self.made: list[Made] = []  # sent to all that want updates
+        self.kept: list[UpdateHeader] = []
+        self.made: list[UpdateHeader] = []  # sent to all that want updates
         self.signal = Signal()
 
     def max_bytes(self, _fragment: FragmentId) -> int:
@@ -38,37 +38,41 @@ class Local:
     def check_sender(self, _sender: PeerId, _fragment: FragmentId) -> None:
         pass
 
-    def take_delta(self, sender: PeerId, one: Sent, packet: bytes) -> None:
+    def take_delta(self, sender: PeerId, one: DeltaHeader, packet: bytes) -> None:
         if packet:
             self.deltas.append((sender, one.stamp.serial, packet))
 
-    async def updates(self, want: Want, after: int) -> tuple[int, Sequence[Made]]:
+    async def updates(self, want: Subscribe, after: int) -> tuple[int, Sequence[UpdateHeader]]:
         while len(self.made) <= after:
             await self.signal.next().wait()
         return len(self.made), [
             one for one in self.made[after:] if one.fragment in dict(want.fragments)
         ]
 
-    def keep(self, updates: Sequence[Made]) -> None:
+    def keep(self, updates: Sequence[UpdateHeader]) -> None:
         self.kept += updates
 
     async def file(self, get: Get) -> bytes | None:
         return UPDATE if get.digest == digest_of(UPDATE) else None
 
 
-def check(_peer: PeerId, papers: bytes) -> str:
-    if papers != b"admitted":
+def check(_peer: PeerId, credentials: bytes) -> str:
+    if credentials != b"admitted":
         raise Refused("join the run first")
     return ""
 
 
-async def member(
-    one: World, name: str, papers: bytes = b"admitted", host: PeerId | None = None, **options: Any
+async def peer_client(
+    one: World,
+    name: str,
+    credentials: bytes = b"admitted",
+    host: PeerId | None = None,
+    **options: Any,
 ) -> tuple[Exchange, Local, GossipNetwork]:
     node, local = await one.node(name, **options), Local()
     network = GossipNetwork(node, RUN)
     exchange = Exchange(
-        node.peer_id, network, lambda: papers, check, lambda peer: ADDRESSES.get(peer, ())
+        node.peer_id, network, lambda: credentials, check, lambda peer: ADDRESSES.get(peer, ())
     )
     exchange.local, exchange.host = local, lambda: node.peer_id if host is None else host
     await network.serve(exchange.serve)
@@ -77,25 +81,25 @@ async def member(
 
 
 ADDRESSES: dict[PeerId, tuple[str, ...]] = {}
-TRUNK, ROUTER, WEIGHTS = FragmentId("trunk/0"), FragmentId("router/0"), Digest("w")
+DENSE, ROUTER, WEIGHTS = FragmentId("dense/0"), FragmentId("router/0"), Digest("w")
 
 
-def deltas(serial: int, *packets: bytes) -> list[tuple[Sent, bytes]]:
+def deltas(serial: int, *packets: bytes) -> list[tuple[DeltaHeader, bytes]]:
     return [
-        (Sent(fragment, Stamp("p", serial), (5,), len(packet)), packet)
-        for fragment, packet in zip((TRUNK, ROUTER), packets, strict=False)
+        (DeltaHeader(fragment, Stamp("p", serial), (5,), len(packet)), packet)
+        for fragment, packet in zip((DENSE, ROUTER), packets, strict=False)
     ]
 
 
-def made(packet: bytes) -> Made:
-    return Made(TRUNK, WEIGHTS, digest_of(packet), packet)
+def made(packet: bytes) -> UpdateHeader:
+    return UpdateHeader(DENSE, WEIGHTS, digest_of(packet), packet)
 
 
 def test_deltas_updates_and_files_travel(tmp_path: Path) -> None:
     async def story() -> None:
         async with world(tmp_path) as one:
-            anna, hers, network = await member(one, "anna")
-            ben, local, _ = await member(one, "ben")
+            anna, hers, network = await peer_client(one, "anna")
+            ben, local, _ = await peer_client(one, "ben")
             for serial in (1, 2):
                 assert await anna.push(ben.me, deltas(serial, UPDATE[:70_000], b"small"))
             assert [packet for *_, packet in local.deltas] == [UPDATE[:70_000], b"small"] * 2
@@ -106,7 +110,7 @@ def test_deltas_updates_and_files_travel(tmp_path: Path) -> None:
             with pytest.raises(Unreachable, match="does not have it"):
                 await anna.fetch(Get(Digest("a" * 64)), 10, [ben.me])
             local.made = [made(UPDATE)]
-            following = asyncio.create_task(anna.follow(ben.me, Want(((TRUNK, WEIGHTS),))))
+            following = asyncio.create_task(anna.follow(ben.me, Subscribe(((DENSE, WEIGHTS),))))
             await eventually(lambda: hers.kept == [made(UPDATE)], 5, "anna has the update")
             local.made.append(made(b"little"))
             local.signal.set()
@@ -127,12 +131,12 @@ def test_deltas_updates_and_files_travel(tmp_path: Path) -> None:
 def test_strangers_are_refused_and_a_delta_is_relayed_by_the_host(tmp_path: Path) -> None:
     async def story() -> None:
         async with world(tmp_path) as one:
-            host, _, _ = await member(one, "host")
-            ben, local, _ = await member(one, "ben", host=host.me)
-            mallory, _, _ = await member(one, "mallory", b"forged")
+            host, _, _ = await peer_client(one, "host")
+            ben, local, _ = await peer_client(one, "ben", host=host.me)
+            mallory, _, _ = await peer_client(one, "mallory", b"forged")
             with pytest.raises(Refused, match="join the run first"):
                 await mallory.push(ben.me, deltas(1, b"x"))
-            anna, _, network = await member(one, "anna", host=host.me)
+            anna, _, network = await peer_client(one, "anna", host=host.me)
 
             async def only_host(peer: PeerId, addresses: Any, plain: Any = network.open) -> Any:
                 if peer != host.me:

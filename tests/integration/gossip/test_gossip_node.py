@@ -17,12 +17,12 @@ import pytest
 import uvloop
 from gossip_world import LOOPBACK, RUN, Recorder, World, eventually, world
 
+from decentra.auth.keys import load_key, load_or_create_key
 from decentra.errors import ConfigError, PortTaken, Unreachable
 from decentra.gossip import records
 from decentra.gossip.address import claim_ports
 from decentra.gossip.daemon import Stream
 from decentra.gossip.node import GossipNode
-from decentra.identity import load_key, load_or_create_key
 
 
 def stray_sockets() -> set[Path]:
@@ -100,7 +100,7 @@ def test_a_killed_daemon_comes_back_with_its_port_handlers_and_records(tmp_path:
             addresses, pid = first.addresses, first.daemon.pid
             os.kill(pid, signal.SIGKILL)
             died = await events.seen("p2p-died")
-            assert "signal 9" in died["why"]
+            assert "signal 9" in died["reason"]
             await events.seen("p2p-restarted")
             assert first.daemon.pid != pid
             assert first.addresses == addresses
@@ -130,7 +130,7 @@ def test_a_frozen_daemon_is_replaced(tmp_path: Path) -> None:
             pid = node.daemon.pid
             os.kill(pid, signal.SIGSTOP)
             died = await events.seen("p2p-died")
-            assert "did not answer" in died["why"]
+            assert "did not answer" in died["reason"]
             await events.seen("p2p-restarted")
             assert node.daemon.pid != pid
             assert not is_running(pid)
@@ -146,7 +146,7 @@ def test_bootstrap_down_at_start_is_said_and_attached_when_it_comes_up(tmp_path:
             events = Recorder()
             node = await w.node("early", initial_peers=[address], events=events)
             waiting = await events.seen("bootstrap-waiting")
-            assert f"bootstrap {address} does not answer, trying again in " in waiting["why"]
+            assert f"bootstrap {address} does not answer, trying again in " in waiting["reason"]
             assert not node.is_attached
             late = await w.node("late", listen=[listen])
             await eventually(lambda: node.is_attached, 20, "it is attached")

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from gossip_world import QUICK, Recorder, eventually, world
 
+from decentra.auth.keys import load_or_create_key
 from decentra.gossip.node import GossipNode
-from decentra.identity import load_or_create_key
 
 
 def free_port() -> int:

@@ -20,18 +20,18 @@ import pytest
 import torch
 from torch import nn
 
-from decentra.delta.flat import gather, scatter
 from decentra.errors import ConfigError, DecentraError, ManifestMismatch
+from decentra.fragments.flatten import gather, scatter
+from decentra.fragments.layout import Fragment, Layout
 from decentra.ids import FragmentId, PeerId, experts_of
-from decentra.member.loop import Taken, TrainingLoop
-from decentra.modular.layout import Fragment, Layout
-from decentra.runs.rundir import RunDir
-from decentra.swarm.beside import MemberProcess, shared_memory
-from decentra.swarm.loop import Swarm, TokenCounter
-from decentra.swarm.tensors import shared_tensors
+from decentra.ipc.sidecar import SidecarProcess, shared_memory
+from decentra.ipc.trainer_proxy import TrainerProgress, TrainerProxy
+from decentra.models.shared import shared_tensors
+from decentra.runs.run_dir import RunDir
+from decentra.swarm.swarm import Swarm, TokenCounter
 
 torch.set_num_threads(1)
-TRUNK, STATISTICS = FragmentId("trunk/0"), FragmentId("statistics/0")
+DENSE, STATISTICS = FragmentId("dense/0"), FragmentId("statistics/0")
 
 
 class Loop(Swarm):
@@ -41,10 +41,10 @@ class Loop(Swarm):
         super().__init__(*args, **options)
         self._start = self._start_nothing  # type: ignore[assignment]
 
-    def _start_nothing(self) -> MemberProcess:
+    def _start_nothing(self) -> SidecarProcess:
         line, self.theirs = socket.socketpair()
         self.memory = shared_memory()
-        return MemberProcess(line, os.dup(self.memory))
+        return SidecarProcess(line, os.dup(self.memory))
 
 
 def layout_of(model: nn.Module, folder: Path) -> Layout:
@@ -53,12 +53,12 @@ def layout_of(model: nn.Module, folder: Path) -> Layout:
 
 
 @asynccontextmanager
-async def joined(loop: Loop, layout: Layout, num_members: int = 1) -> AsyncIterator[TrainingLoop]:
+async def joined(loop: Loop, layout: Layout, num_peers: int = 1) -> AsyncIterator[TrainerProxy]:
     """The trainer of a loop that has begun."""
     joining = asyncio.create_task(asyncio.to_thread(loop.join))
     while not hasattr(loop, "memory"):  # noqa: ASYNC110
         await asyncio.sleep(0.001)
-    trainer = await TrainingLoop.connect(
+    trainer = await TrainerProxy.connect(
         (os.dup(loop.theirs.fileno()), loop.memory), lambda _: None
     )
     loop.theirs.close()
@@ -66,7 +66,7 @@ async def joined(loop: Loop, layout: Layout, num_members: int = 1) -> AsyncItera
         trainer.start(layout, PeerId("anna"))
         await trainer.set_trained(frozenset(fragment.id for fragment in layout.fragments))
         await trainer.resume()
-        trainer.tell_metrics({"members": num_members})
+        trainer.tell_metrics({"peers": num_peers})
         await joining
         yield trainer
     finally:
@@ -77,7 +77,7 @@ async def joined(loop: Loop, layout: Layout, num_members: int = 1) -> AsyncItera
 @dataclass(frozen=True)
 class Snapshot:
     live_N: torch.Tensor
-    taken: Taken
+    taken: TrainerProgress
     is_replaced: bool
 
     @property
@@ -85,14 +85,14 @@ class Snapshot:
         return max(self.taken.tokens)
 
 
-async def snapshot_of(trainer: TrainingLoop, fragment: FragmentId) -> Snapshot:
+async def snapshot_of(trainer: TrainerProxy, fragment: FragmentId) -> Snapshot:
     async def use(is_replaced: bool) -> Snapshot:
         return Snapshot(trainer.memory.live(fragment).clone(), trainer.taken(fragment), is_replaced)
 
     return await trainer.read([fragment], use)
 
 
-def put(trainer: TrainingLoop, what: str, fragment: FragmentId, values_N: torch.Tensor) -> None:
+def put(trainer: TrainerProxy, what: str, fragment: FragmentId, values_N: torch.Tensor) -> None:
     trainer.memory.put(what, fragment, values_N)
     trainer.hand_over()
 
@@ -125,8 +125,8 @@ def test_weights_of_16_bits_keep_what_they_cannot_hold(tmp_path: Path) -> None:
         loop = Loop("", model, optimizer)
         async with joined(loop, layout) as trainer:
             for _ in range(40):
-                put(trainer, "shift", TRUNK, torch.tensor([1e-3]))
-            snapshot = await between(loop, training(model, optimizer), snapshot_of(trainer, TRUNK))
+                put(trainer, "shift", DENSE, torch.tensor([1e-3]))
+            snapshot = await between(loop, training(model, optimizer), snapshot_of(trainer, DENSE))
             assert abs(snapshot.live_N.item() - 1.04) < 1e-6
             assert abs(model.weight.item() - 1.04) < 2**-8
 
@@ -147,8 +147,8 @@ def test_a_loop_evaluates_the_runs_weights_and_trains_on_with_its_own(
             loop._measures_at, loop._metrics = 0.0, {"rounds": 1.0}
 
             async def fill(fragments: Collection[FragmentId]) -> None:
-                assert list(fragments) == [TRUNK]
-                trainer.memory.fill(TRUNK, torch.tensor([7.0]))
+                assert list(fragments) == [DENSE]
+                trainer.memory.fill(DENSE, torch.tensor([7.0]))
 
             async def answered() -> None:
                 await trainer.is_asked_for_weights.wait()
@@ -160,13 +160,13 @@ def test_a_loop_evaluates_the_runs_weights_and_trains_on_with_its_own(
                 return model.weight.item()
 
             async def shifted() -> None:
-                put(trainer, "shift", TRUNK, torch.tensor([0.25]))
+                put(trainer, "shift", DENSE, torch.tensor([0.25]))
 
             clock, answering = asyncio.get_running_loop(), asyncio.create_task(answered())
             await asyncio.to_thread(loop.measure, evaluated)
             assert (loop.shared_loss, loop.first_loss, model.weight.item()) == (7.0, 7.0, 1.0)
             await answering
-            snapshot = await between(loop, training(model, optimizer), snapshot_of(trainer, TRUNK))
+            snapshot = await between(loop, training(model, optimizer), snapshot_of(trainer, DENSE))
             assert snapshot.live_N.item() == 1.25, "what came meanwhile"
             assert not snapshot.is_replaced
             assert trainer.totals.measured == (7.0, 7.0)
@@ -185,8 +185,8 @@ def test_weights_that_come_while_the_loop_of_a_large_model_is_on_hold(tmp_path: 
             loop._measures_at, loop._metrics, trainer.memory.is_large = 0.0, {"rounds": 1.0}, True
 
             async def fill(fragments: Collection[FragmentId]) -> None:
-                assert list(fragments) == [TRUNK]
-                trainer.memory.fill(TRUNK, torch.tensor([7.0]))
+                assert list(fragments) == [DENSE]
+                trainer.memory.fill(DENSE, torch.tensor([7.0]))
 
             async def answered() -> None:
                 await trainer.is_asked_for_weights.wait()
@@ -208,13 +208,13 @@ def test_weights_that_come_while_the_loop_of_a_large_model_is_on_hold(tmp_path: 
 def test_a_large_matrix_travels_in_pieces(tmp_path: Path) -> None:
     model = nn.Linear(1024, 1100, bias=False).bfloat16()
     layout, optimizer = layout_of(model, tmp_path), torch.optim.SGD(model.parameters(), 0.1)
-    before, first = model.weight.detach().float(), layout[TRUNK]
+    before, first = model.weight.detach().float(), layout[DENSE]
     assert len(layout.fragments) > 1
 
     async def story() -> None:
         loop = Loop("", model, optimizer)
         async with joined(loop, layout) as trainer:
-            put(trainer, "shift", TRUNK, torch.full((first.num_elements,), 1e-3))
+            put(trainer, "shift", DENSE, torch.full((first.num_elements,), 1e-3))
             for fragment in layout.fragments:
                 snapshot = await between(
                     loop, training(model, optimizer), snapshot_of(trainer, fragment.id)
@@ -239,7 +239,7 @@ class Mixture(nn.Module):
         )
 
 
-def test_a_member_trains_some_of_the_experts(tmp_path: Path) -> None:
+def test_a_peer_trains_some_of_the_experts(tmp_path: Path) -> None:
     """What it makes of the others is replaced in every round."""
 
     async def story() -> None:
@@ -256,7 +256,7 @@ def test_a_member_trains_some_of_the_experts(tmp_path: Path) -> None:
         async with joined(loop, layout) as trainer:
             await trainer.set_trained(frozenset(f.id for f in mine))
             before, step = gather(dict(model.named_parameters()), other), training(model, optimizer)
-            await between(loop, step, snapshot_of(trainer, TRUNK))
+            await between(loop, step, snapshot_of(trainer, DENSE))
             step()
             assert [p.requires_grad for p in model.experts[3].parameters()] == [False, False]
             assert all(
@@ -266,13 +266,13 @@ def test_a_member_trains_some_of_the_experts(tmp_path: Path) -> None:
             anchor_N = before + 1
             put(trainer, "load", other.id, anchor_N)
             await between(loop, step, trainer.settled())
-            await between(loop, step, snapshot_of(trainer, TRUNK))
+            await between(loop, step, snapshot_of(trainer, DENSE))
             assert torch.equal(
                 model.experts[3].weight, anchor_slot(anchor_N, other, "experts.3.weight")
             )
             assert (await between(loop, step, snapshot_of(trainer, mine[-1].id))).num_tokens > 0
             await trainer.set_trained(frozenset(f.id for f in layout.fragments))
-            await between(loop, step, snapshot_of(trainer, TRUNK))
+            await between(loop, step, snapshot_of(trainer, DENSE))
             assert not model.experts[3].weight.requires_grad, "its exact weights come first"
             for fragment in layout.fragments:
                 put(trainer, "load", fragment.id, torch.zeros(fragment.num_elements))
@@ -304,7 +304,7 @@ def test_a_step_weighs_what_the_model_was_given_for_it(tmp_path: Path) -> None:
             await asyncio.to_thread(
                 step, torch.ones(3, 5, dtype=torch.int64), torch.ones(1, 4, dtype=torch.int64)
             )
-            snapshot = await between(loop, training(model, optimizer), snapshot_of(trainer, TRUNK))
+            snapshot = await between(loop, training(model, optimizer), snapshot_of(trainer, DENSE))
             assert snapshot.num_tokens - (snapshot.taken.num_steps - 1) == 3 * 5 + 4
             # an average of the weights, perhaps
             copy.deepcopy(model)(torch.zeros(2, 2, dtype=torch.int64))
@@ -319,15 +319,15 @@ def test_rounds_go_on_from_weights_that_a_loop_has_yet_to_take_in(tmp_path: Path
     async def story() -> None:
         loop = Loop("", model, optimizer)
         async with joined(loop, layout) as trainer:
-            put(trainer, "load", TRUNK, torch.tensor([7.0]))
-            put(trainer, "shift", TRUNK, torch.tensor([1.0]))
+            put(trainer, "load", DENSE, torch.tensor([7.0]))
+            put(trainer, "shift", DENSE, torch.tensor([1.0]))
             await between(loop, training(model, optimizer), trainer.settled())
             for expected in (9.0, 10.0):
-                put(trainer, "shift", TRUNK, torch.tensor([1.0]))
+                put(trainer, "shift", DENSE, torch.tensor([1.0]))
                 await between(loop, training(model, optimizer), trainer.settled())
                 assert (
                     (
-                        await between(loop, training(model, optimizer), snapshot_of(trainer, TRUNK))
+                        await between(loop, training(model, optimizer), snapshot_of(trainer, DENSE))
                     ).live_N.item()
                     == model.weight.item()
                     == expected
@@ -352,16 +352,16 @@ def test_a_loaded_checkpoint_is_not_offered_and_clamping_is(tmp_path: Path) -> N
         async with joined(loop, layout) as trainer:
 
             async def is_bad(a_step: Callable[[], None]) -> bool:
-                return bool((await between(loop, a_step, snapshot_of(trainer, TRUNK))).is_replaced)
+                return bool((await between(loop, a_step, snapshot_of(trainer, DENSE))).is_replaced)
 
             assert not await is_bad(step)
             model.load_state_dict(before)
             assert await is_bad(step)
             assert await is_bad(step), "until it has the run's weights again"
-            put(trainer, "load", TRUNK, torch.zeros(20))
+            put(trainer, "load", DENSE, torch.zeros(20))
             assert not await is_bad(step)
             clamped_step()
-            put(trainer, "load", TRUNK, torch.zeros(20))
+            put(trainer, "load", DENSE, torch.zeros(20))
             for _ in range(3):
                 assert not await is_bad(clamped_step)
             assert not await is_bad(step)
@@ -385,7 +385,7 @@ def test_after_a_loss_that_was_not_finite_training_goes_on(tmp_path: Path) -> No
             with torch.no_grad():
                 model[0].weight.fill_(torch.nan)
             step()
-            put(trainer, "load", TRUNK, torch.ones(layout[TRUNK].num_elements))
+            put(trainer, "load", DENSE, torch.ones(layout[DENSE].num_elements))
             put(trainer, "shift", STATISTICS, torch.full((8,), -2.0))
             await between(loop, step, snapshot_of(trainer, STATISTICS))
             step()
@@ -406,9 +406,9 @@ def test_a_loop_that_trains_on_ends_with_the_runs_weights_all_the_same(tmp_path:
             await between(
                 loop,
                 training(model, optimizer),
-                trainer.stop({TRUNK: torch.tensor([7.0])}, {"why": "it was long enough"}),
+                trainer.stop({DENSE: torch.tensor([7.0])}, {"reason": "it was long enough"}),
             )
-            assert (loop.is_over, loop.why, model.weight.item()) == (
+            assert (loop.is_over, loop.reason, model.weight.item()) == (
                 True,
                 "it was long enough",
                 7.0,
@@ -439,7 +439,7 @@ def test_steps_of_a_scaler_under_autocast_count(tmp_path: Path) -> None:
     async def story() -> None:
         loop = Loop("", model, optimizer)
         async with joined(loop, layout) as trainer:
-            snapshot = await between(loop, step, snapshot_of(trainer, TRUNK))
+            snapshot = await between(loop, step, snapshot_of(trainer, DENSE))
             assert snapshot.taken.num_steps > 0
             assert snapshot.num_tokens == 2 * snapshot.taken.num_steps
             assert not snapshot.is_replaced
@@ -455,19 +455,19 @@ def test_a_layer_that_is_unfrozen_or_replaced_later_is_reported(tmp_path: Path) 
         loop = Loop("", model, optimizer)
         async with joined(loop, layout) as trainer:
             step = training(model, optimizer)
-            await between(loop, step, snapshot_of(trainer, TRUNK))
+            await between(loop, step, snapshot_of(trainer, DENSE))
             model[0].bias.requires_grad_(True)
             model[2] = nn.Linear(4, 4)
             trainer.tell_metrics({})
             with pytest.warns(
                 UserWarning, match=r"trained but not shared: 0\.bias, 2\.weight, 2\.bias\."
             ):
-                await between(loop, step, snapshot_of(trainer, TRUNK))
+                await between(loop, step, snapshot_of(trainer, DENSE))
 
     asyncio.run(story())
 
 
-def test_batches_are_repeated_until_all_members_are_done(tmp_path: Path) -> None:
+def test_batches_are_repeated_until_all_peers_are_done(tmp_path: Path) -> None:
     model = nn.Linear(1, 1, bias=False)
     layout, optimizer = layout_of(model, tmp_path), torch.optim.SGD(model.parameters(), 0.1)
 
@@ -485,12 +485,12 @@ def test_batches_are_repeated_until_all_members_are_done(tmp_path: Path) -> None
             while not trainer.is_done or trainer.totals.num_steps < 10:  # noqa: ASYNC110
                 await asyncio.sleep(0.001)
             assert not trainer.is_finished
-            await trainer.stop({TRUNK: torch.tensor([7.0])}, {"why": "all members are done"})
+            await trainer.stop({DENSE: torch.tensor([7.0])}, {"reason": "all peers are done"})
             await training_on
             assert seen[:7] == [1, 2, 3, 1, 2, 3, 1]
-            assert (loop.is_over, loop.why, model.weight.item()) == (
+            assert (loop.is_over, loop.reason, model.weight.item()) == (
                 True,
-                "all members are done",
+                "all peers are done",
                 7.0,
             )
 
@@ -512,21 +512,21 @@ def test_a_signal_handler_can_stop_a_loop(tmp_path: Path) -> None:
             while not trainer.is_finished:  # noqa: ASYNC110
                 await asyncio.sleep(0.001)
             assert not trainer.waits_for_others
-            await trainer.stop({TRUNK: torch.tensor([7.0])}, {"why": "did its steps"})
+            await trainer.stop({DENSE: torch.tensor([7.0])}, {"reason": "did its steps"})
             await finishing
-            assert (loop.why, model.weight.item()) == ("the machine is needed", 7.0)
+            assert (loop.reason, model.weight.item()) == ("the machine is needed", 7.0)
 
     asyncio.run(story())
 
 
-def test_a_loop_can_wait_for_other_members_to_join(tmp_path: Path) -> None:
+def test_a_loop_can_wait_for_other_peers_to_join(tmp_path: Path) -> None:
     model = nn.Linear(1, 1, bias=False)
     layout, optimizer = layout_of(model, tmp_path), torch.optim.SGD(model.parameters(), 0.1)
 
     async def story() -> None:
-        loop = Loop("", model, optimizer, min_members=3)
-        async with joined(loop, layout, num_members=3):
-            assert loop.metrics() == {"swarm/members": 3}
+        loop = Loop("", model, optimizer, min_peers=3)
+        async with joined(loop, layout, num_peers=3):
+            assert loop.metrics() == {"swarm/peers": 3}
 
     asyncio.run(story())
 
@@ -561,13 +561,13 @@ def test_a_loop_that_tells_of_no_step_is_heard_in_the_end(tmp_path: Path) -> Non
 
             async def end() -> None:
                 finishing = asyncio.create_task(asyncio.to_thread(loop.finish))
-                snapshot = await snapshot_of(trainer, TRUNK)
+                snapshot = await snapshot_of(trainer, DENSE)
                 assert (snapshot.num_tokens, snapshot.is_replaced, snapshot.live_N.item()) == (
                     3,
                     False,
                     trained,
                 )
-                await trainer.stop({TRUNK: torch.tensor([7.0])}, {"why": "it was long enough"})
+                await trainer.stop({DENSE: torch.tensor([7.0])}, {"reason": "it was long enough"})
                 await finishing
 
             with pytest.warns(UserWarning, match=r"call swarm\.step"):
@@ -604,7 +604,7 @@ def test_after_the_block_the_model_is_its_owners(tmp_path: Path) -> None:
 def test_who_begins_again_in_the_same_process_ends_what_was_before() -> None:
     line, theirs = socket.socketpair()
     with theirs:
-        beside = MemberProcess(line, shared_memory())
+        beside = SidecarProcess(line, shared_memory())
         beside.close()
         assert "began again" in str(beside.hear())
 
@@ -713,6 +713,6 @@ def test_a_new_sidecar_knows_the_tokens_that_the_loop_has_trained(tmp_path: Path
         loop._num_steps = 1000
         loop._num_tokens = 512_000
         async with joined(loop, layout) as trainer:
-            assert trainer.taken(TRUNK) == Taken(1000, (512_000,))
+            assert trainer.taken(DENSE) == TrainerProgress(1000, (512_000,))
 
     asyncio.run(story())

@@ -12,17 +12,17 @@ import torch
 from test_between_steps import Loop, between, joined, put, snapshot_of
 from torch import Tensor
 
-from decentra.delta.flat import scatter
+from decentra.fragments.flatten import scatter
+from decentra.fragments.layout import Layout, build_layout
 from decentra.hf.pretrained import without_values
 from decentra.ids import FragmentId, is_trained
-from decentra.member.loop import Taken, TrainingLoop
+from decentra.ipc.trainer_proxy import TrainerProgress, TrainerProxy
 from decentra.models.building import build_empty
 from decentra.models.checkpoints import tensor_shapes
 from decentra.models.experts import Projection, projections_of
 from decentra.models.frozen import FrozenMatrix, Storage
 from decentra.models.scratch import make_config
 from decentra.models.size import modules_of
-from decentra.modular.layout import Layout, build_layout
 
 CONFIG = {"hidden_size": 64, "num_hidden_layers": 2, "moe_intermediate_size": 32, "num_experts": 4}
 SECOND = FragmentId("expert.1/0")
@@ -37,7 +37,7 @@ class Peer:
     optimizer: torch.optim.Optimizer
     layout: Layout
     loop: Loop
-    sidecar: TrainingLoop
+    sidecar: TrainerProxy
     exact: dict[FragmentId, Tensor]
 
     def step(self) -> None:
@@ -146,6 +146,6 @@ def test_a_new_sidecar_knows_the_tokens_that_were_trained_beside_the_one_before(
         loop._num_steps = 150
         loop._num_tokens = 4800
         async with joined(loop, layout) as sidecar:
-            assert sidecar.taken(layout.fragments[0].id) == Taken(150, (4800,))
+            assert sidecar.taken(layout.fragments[0].id) == TrainerProgress(150, (4800,))
 
     asyncio.run(story())

@@ -8,10 +8,10 @@ from typer.testing import CliRunner
 
 from decentra.cli.commands import app
 from decentra.config import Manifest, load_toml
-from decentra.runs.rundir import RunDir
+from decentra.runs.run_dir import RunDir
 
 
-def test_init_chooses_a_batch_for_the_number_of_members_and_packets_for_their_lines(
+def test_init_chooses_a_batch_for_the_number_of_peers_and_packets_for_their_lines(
     tmp_path: Path,
 ) -> None:
     def made(name: str, *more: str) -> Manifest:
@@ -22,11 +22,11 @@ def test_init_chooses_a_batch_for_the_number_of_members_and_packets_for_their_li
 
     usual, few, many = (
         made("a"),
-        made("b", "--members", "2", "--upload", "1mbit"),
-        made("c", "--members", "50", "--set", "train.batch_size=3"),
+        made("b", "--peers", "2", "--upload", "1mbit"),
+        made("c", "--peers", "50", "--set", "train.batch_size=3"),
     )
     assert [one.train.batch_size for one in (usual, few, many)] == [8, 8, 3]
-    assert made("d", "--members", "4").train.batch_size == 4
+    assert made("d", "--peers", "4").train.batch_size == 4
     assert (few.rounds.every_s or 0) > 5 * (usual.rounds.every_s or 1)
     assert (usual.codec_name, made("f", "--upload", "50mbit").codec_name) == ("topk256", "int2")
     refused = CliRunner().invoke(app, ["init", str(tmp_path / "e"), "--upload", "10"])

@@ -17,8 +17,8 @@ from typer.testing import CliRunner
 from decentra.cli.commands import app
 from decentra.cli.main import is_usable, use_other_home
 from decentra.cli.output import print_table
-from decentra.processes.running import locked_dir
-from decentra.runs.rundir import RunDir
+from decentra.runs.run_dir import RunDir
+from decentra.runtime.event_loop import locked_dir
 
 
 def no_locks(_file: object, _operation: int) -> None:

@@ -282,7 +282,7 @@ def test_refusals(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "broken.jsonl").write_text('{"text": ')
     with pytest.raises(DataError, match="no rows can be read"):
         read_rows([chats, tmp_path / "broken.jsonl"])
-    with pytest.raises(DataError, match="all data of a member has to be of one kind"):
+    with pytest.raises(DataError, match="all data of a peer has to be of one kind"):
         read_rows([chats, lines(tmp_path / "text.jsonl", {"text": "one"})])
     (tmp_path / "empty.txt").touch()
     with pytest.raises(DataError, match="the file is empty"):

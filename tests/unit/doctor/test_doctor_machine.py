@@ -15,11 +15,11 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from decentra.auth.keys import Keypair, save_key
 from decentra.doctor import machine
 from decentra.doctor.finding import Finding, Level, as_json, exit_code
 from decentra.doctor.network import MAX_CLOCK_SKEW_S, check_clock
 from decentra.errors import ExitCode
-from decentra.identity import Keypair, save_key
 
 torch.set_num_threads(1)
 

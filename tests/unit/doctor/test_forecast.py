@@ -1,4 +1,4 @@
-"""What a member needs follows from the run's model and rules."""
+"""What a peer needs follows from the run's model and rules."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.bench.lab import described
 WORKLOAD = Workload(num_experts=1, step_tokens=256)
 
 
-def test_a_member_that_trains_less_needs_less() -> None:
+def test_a_peer_that_trains_less_needs_less() -> None:
     draft = Manifest(
         name="a",
         rounds=RoundSpec(every_s=10.0),

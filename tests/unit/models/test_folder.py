@@ -22,12 +22,12 @@ from decentra.models.folder import (
     verify,
 )
 from decentra.models.scratch import make_config
-from decentra.modular.combine import Recipe
-from decentra.workshop.making import sliced, upcycled
-from decentra.workshop.merging import merge
+from decentra.tools.convert import sliced, upcycled
+from decentra.tools.merge import merge
+from decentra.tools.merge_methods import Recipe
 from tests.unit.mixtures import FAMILIES, mixture
 from tests.unit.pretrained import TEMPLATE, pretrained
-from tests.unit.tiny import CONFIG, DENSE, save_model, tiny_model
+from tests.unit.tiny import CONFIG, DENSE_CONFIG, save_model, tiny_model
 
 TOKENS = torch.randint(0, 64, (2, 20), generator=torch.Generator().manual_seed(0))
 
@@ -89,7 +89,7 @@ def test_only_mixtures_from_scratch_or_upcycling_continue_pretraining(tmp_path: 
         merge([source, source], merged, Recipe(), None)
         sliced(merged, small, 1)
         assert {continues_pretraining(folder) for folder in (source, merged, small)} == {expected}
-    assert not continues_pretraining(save_model(tmp_path / "dense", tiny_model(DENSE)))
+    assert not continues_pretraining(save_model(tmp_path / "dense", tiny_model(DENSE_CONFIG)))
     assert not continues_pretraining("some/name-on-the-hub")
     with open_checkpoint(tmp_path / "upcycled") as checkpoint:
         assert checkpoint.manifest.train.lr == TUNING_LR

@@ -18,9 +18,9 @@ import transformers
 from decentra.errors import ConfigError
 from decentra.models.evaluate import evaluate
 from decentra.models.folder import open_checkpoint
-from decentra.modular.combine import Recipe
-from decentra.workshop.looking import model_of
-from decentra.workshop.merging import merge
+from decentra.tools.evaluate import model_of
+from decentra.tools.merge import merge
+from decentra.tools.merge_methods import Recipe
 from tests.unit.tokenizer import saved as tokenizer_json
 
 torch.set_num_threads(1)

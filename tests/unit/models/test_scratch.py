@@ -10,20 +10,20 @@ import torch.nn.functional as F
 
 from decentra.config import TrainSpec
 from decentra.data.windows import WindowSource
-from decentra.delta.merge import is_router
 from decentra.errors import ConfigError
 from decentra.hf.pretrained import without_values
 from decentra.models.building import read_tensor
 from decentra.models.checkpoints import tensor_shapes
 from decentra.models.evaluate import evaluate
 from decentra.models.experts import fused_modules
+from decentra.models.parts import with_layers
 from decentra.models.scratch import EARLY_EXIT_WEIGHT, make_config, training_loss
-from decentra.modular.parts import with_layers
-from decentra.workshop.looking import model_of
+from decentra.outer.aggregation import is_router
+from decentra.tools.evaluate import model_of
 from tests.training import train
 from tests.unit.mixtures import FAMILIES, NUM_EXPERTS
 from tests.unit.pretrained import SHAPE
-from tests.unit.tiny import CONFIG, DENSE, tiny_model
+from tests.unit.tiny import CONFIG, DENSE_CONFIG, tiny_model
 
 TOKENS_BT1 = torch.randint(0, 256, (4, 17), generator=torch.Generator().manual_seed(0))
 
@@ -58,7 +58,7 @@ def test_the_seed_decides_the_first_weights(values: dict[str, Any]) -> None:
 
 @pytest.mark.parametrize(
     "values",
-    [CONFIG, DENSE, *map(family_config, FAMILIES)],
+    [CONFIG, DENSE_CONFIG, *map(family_config, FAMILIES)],
     ids=["default", "dense", *FAMILIES],
 )
 def test_it_learns(values: dict[str, Any]) -> None:

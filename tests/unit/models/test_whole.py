@@ -1,4 +1,4 @@
-"""A model with the versions of its members: the text so far decides."""
+"""A model with the versions of its peers: the text so far decides."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from decentra.errors import DataError
 from decentra.hf.pretrained import without_values
 from decentra.models.building import read_tensor
 from decentra.models.checkpoints import tensor_shapes
+from decentra.models.ensemble import COMMON, PEERS, Ensemble, whole_in
 from decentra.models.evaluate import evaluate
-from decentra.models.whole import COMMON, MEMBERS, Whole, whole_in
 from tests.training import train
 from tests.unit.tiny import tiny_model
 
@@ -29,7 +29,7 @@ def state_of(model: Any) -> dict[str, torch.Tensor]:
 
 
 @pytest.fixture(scope="module")
-def whole() -> Whole:
+def whole() -> Ensemble:
     """Each peer learnt one text."""
     model = tiny_model()
     common = state_of(model)
@@ -38,10 +38,10 @@ def whole() -> Whole:
         own = tiny_model()
         train(own, WindowSource([text], 16, 0, peer), 40, lr=0.01, batch_size=2)
         differences[peer] = {name: value - common[name] for name, value in state_of(own).items()}
-    return Whole(model, 16, differences)
+    return Ensemble(model, 16, differences)
 
 
-def test_the_member_who_knows_the_text_goes_on(whole: Whole) -> None:
+def test_the_peer_who_knows_the_text_goes_on(whole: Ensemble) -> None:
     before = state_of(whole.model)
     for name, text in TEXTS.items():
         tokens_N = torch.tensor(list(text))
@@ -54,17 +54,17 @@ def test_the_member_who_knows_the_text_goes_on(whole: Whole) -> None:
     )
 
 
-def test_too_little_text_decides_nothing(whole: Whole) -> None:
+def test_too_little_text_decides_nothing(whole: Ensemble) -> None:
     assert whole.choose(torch.tensor([97])) == COMMON
 
 
 def test_a_folder(tmp_path: Path) -> None:
     model = tiny_model()
     assert whole_in(tmp_path, model, 16) is None
-    (tmp_path / MEMBERS).mkdir()
+    (tmp_path / PEERS).mkdir()
     common = read_tensor(model, EXPERT).clone()
     added = torch.ones_like(common)
-    safetensors.torch.save_file({EXPERT: added}, tmp_path / MEMBERS / "anna.safetensors")
+    safetensors.torch.save_file({EXPERT: added}, tmp_path / PEERS / "anna.safetensors")
     found = whole_in(tmp_path, model, 16)
     assert found is not None
     assert read_tensor(found.use("anna"), EXPERT).equal(common + added)

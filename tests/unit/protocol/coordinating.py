@@ -1,4 +1,4 @@
-"""A coordinator with members that are here and have the weights, for tests of the protocol. Tests
+"""A coordinator with peers that are here and have the weights, for tests of the protocol. Tests
 nothing itself.
 """
 
@@ -10,24 +10,33 @@ from typing import Any
 from decentra.config import AdmissionSpec, Manifest, ModelSpec, PlacementSpec, RoundSpec
 from decentra.ids import Digest, FragmentId, PeerId, expert_module
 from decentra.protocol.coordinator import Coordinator
-from decentra.protocol.events import NO_PEER, Check, Hello, Included, Report, Role, Stamp, Task
-from decentra.protocol.members import Effect, Row
+from decentra.protocol.membership import Effect, Row
+from decentra.protocol.messages import (
+    NO_PEER,
+    Assignment,
+    Hello,
+    IncludedDelta,
+    Role,
+    Stamp,
+    UpdateReport,
+    WitnessReport,
+)
 
-TRUNK = FragmentId("trunk/0")
+DENSE = FragmentId("dense/0")
 HOST = PeerId("host")
 
 
 def manifest(
-    fragments: Collection[FragmentId] = (TRUNK,),
+    fragments: Collection[FragmentId] = (DENSE,),
     num_experts: int = 1,
-    max_members: int = 64,
+    max_peers: int = 64,
     **rounds: float,
 ) -> Manifest:
     return Manifest(
         name="test",
         model=ModelSpec(num_experts=num_experts),
         placement=PlacementSpec(experts_per_peer=1),
-        admission=AdmissionSpec(mode="open", max_members=max_members),
+        admission=AdmissionSpec(mode="open", max_peers=max_peers),
         rounds=RoundSpec(**rounds),
         genesis=dict.fromkeys(fragments, Digest("0")),
     )
@@ -47,7 +56,7 @@ def started(
 def greet(
     one: Coordinator, peer: PeerId, now: float = 0.0, role: Role = Role.TRAINER, **changes: Any
 ) -> list[Effect]:
-    """A member comes, and has the weights."""
+    """A peer comes, and has the weights."""
     effects = one.admit(peer, role, "p", peer, None, 1, now)
     one.check_hello(
         hello := Hello(
@@ -66,17 +75,17 @@ def greet(
     return effects + one.handle(peer, hello, now)
 
 
-def task_of(one: Coordinator, fragment: FragmentId = TRUNK) -> Task:
+def task_of(one: Coordinator, fragment: FragmentId = DENSE) -> Assignment:
     return next(task for task in one.plan.tasks if task.fragment == fragment)
 
 
 def report(
-    one: Coordinator, serial: int, *senders: PeerId, fragment: FragmentId = TRUNK, **changes: Any
-) -> Report:
+    one: Coordinator, serial: int, *senders: PeerId, fragment: FragmentId = DENSE, **changes: Any
+) -> UpdateReport:
     """An update that leads on from the newest weights."""
-    start = one.standings[fragment].weights
+    start = one.fragment_states[fragment].weights
     included = tuple(
-        Included(peer, Stamp("p", serial, one.standings[fragment].num_returns), 5)
+        IncludedDelta(peer, Stamp("p", serial, one.fragment_states[fragment].num_rollbacks), 5)
         for peer in senders
     )
     fields = {
@@ -87,12 +96,12 @@ def report(
         "included": included,
         "tokens": (5,),
     }
-    return Report(fragment, **(fields | changes))
+    return UpdateReport(fragment, **(fields | changes))
 
 
-def check_of(update: Report) -> Check:
+def check_of(update: UpdateReport) -> WitnessReport:
     """What an honest witness says of an honest update."""
-    return Check(
+    return WitnessReport(
         update.fragment,
         update.start,
         update.update,
@@ -103,7 +112,7 @@ def check_of(update: Report) -> Check:
 
 
 def merge(
-    one: Coordinator, serial: int, *senders: PeerId, fragment: FragmentId = TRUNK, now: float = 0.0
+    one: Coordinator, serial: int, *senders: PeerId, fragment: FragmentId = DENSE, now: float = 0.0
 ) -> list[Effect]:
     """Its reducer and its witness have the same update."""
     task, made = task_of(one, fragment), report(one, serial, *senders, fragment=fragment)
@@ -114,10 +123,10 @@ def merge(
 
 
 def with_shares(
-    num_experts: int, num_shares: int, max_members: int = 64, **placement: Any
+    num_experts: int, num_shares: int, max_peers: int = 64, **placement: Any
 ) -> Manifest:
-    """Returns a run with fixed shares and no trunk, with two fragments for each group."""
-    rules = manifest((), num_experts, max_members).model_copy(
+    """Returns a run with fixed shares and no dense module, with two fragments for each group."""
+    rules = manifest((), num_experts, max_peers).model_copy(
         update={"placement": PlacementSpec(num_shares=num_shares, **placement)}
     )
     fragments = [

@@ -20,9 +20,9 @@ import pytest
 
 from decentra.ids import Digest, FragmentId, PeerId
 from decentra.protocol import log
-from decentra.protocol.events import Stamp
+from decentra.protocol.messages import Stamp
 
-FRAGMENT, PEERS = FragmentId("trunk/0"), (PeerId("a"), PeerId("b"))
+FRAGMENT, PEERS = FragmentId("dense/0"), (PeerId("a"), PeerId("b"))
 MAX_ENTRIES, NUM_STEPS = 3, (2, 1)
 RULES = {  # and the faults that show the need for each: kills, rollbacks, restored services
     "start": (0, 0, 0),  # an update starts from the newest weights
@@ -72,7 +72,7 @@ class State(NamedTuple):
     offered: frozenset[tuple[int, int]] = frozenset()  # (trainer, delta)
     # by a rollback, or lost with the newest entries
     undone: frozenset[tuple[int, int, int]] = frozenset()
-    has_dropped: bool = False  # a rollback after which members drop their progress
+    has_dropped: bool = False  # a rollback after which peers drop their progress
 
 
 def digest(steps: Steps) -> Digest:
@@ -81,12 +81,15 @@ def digest(steps: Steps) -> Digest:
 
 
 @cache
-def fold(entries: tuple[int, ...]) -> tuple[log.Standing, dict[PeerId, log.Taken]]:
-    standings, newest = {FRAGMENT: log.Standing(FRAGMENT, digest(()))}, dict[PeerId, log.Taken]()
+def fold(entries: tuple[int, ...]) -> tuple[log.FragmentState, dict[PeerId, log.MergedDelta]]:
+    fragment_states, newest = (
+        {FRAGMENT: log.FragmentState(FRAGMENT, digest(()))},
+        dict[PeerId, log.MergedDelta](),
+    )
     for number, entry in enumerate(map(_values.__getitem__, entries), 1):
-        standings |= log.after(standings, number, entry)
+        fragment_states |= log.after(fragment_states, number, entry)
         newest |= dict(log.taken(entry))
-    return standings[FRAGMENT], newest
+    return fragment_states[FRAGMENT], newest
 
 
 @cache
@@ -96,11 +99,11 @@ def weights(entries: tuple[int, ...]) -> Steps:
 
 
 def caught_up(one: Trainer, number: int, entries: tuple[int, ...]) -> Trainer:
-    """As ``member.follower``, for one entry or many."""
-    (standing, newest), progress, delta = fold(entries), one.progress, one.delta
+    """As ``peer.replica``, for one entry or many."""
+    (fragment_state, newest), progress, delta = fold(entries), one.progress, one.delta
     if (
         delta is not None
-        and (fate := log.fate(_values[delta].stamp, standing, newest.get(PEERS[number])))
+        and (fate := log.fate(_values[delta].stamp, fragment_state, newest.get(PEERS[number])))
         is not log.Fate.OPEN
     ):
         progress = tuple(
@@ -109,7 +112,7 @@ def caught_up(one: Trainer, number: int, entries: tuple[int, ...]) -> Trainer:
             if fate is not log.Fate.MERGED or step not in _values[delta].steps
         )
         delta = None
-    if standing.num_resets > fold(one.at)[0].num_resets:
+    if fragment_state.num_resets > fold(one.at)[0].num_resets:
         progress, delta = (), None
     return one._replace(at=entries, progress=progress, delta=delta)
 
@@ -124,8 +127,9 @@ def entry_of(start: Steps, deltas: tuple[tuple[int, int], ...]) -> int:
         for number, delta in deltas
     )
     return number_of(
-        log.Merged(
-            senders, (log.Move(FRAGMENT, Digest("u"), 1, after, tuple(range(len(senders))), (1,)),)
+        log.Commit(
+            senders,
+            (log.Update(FRAGMENT, Digest("u"), 1, after, tuple(range(len(senders))), (1,)),),
         )
     )
 
@@ -152,8 +156,10 @@ def with_offers(state: State, without: str) -> State:
 
 
 def is_open(entries: tuple[int, ...], number: int, delta: int) -> bool:
-    standing, newest = fold(entries)
-    return log.fate(_values[delta].stamp, standing, newest.get(PEERS[number])) is log.Fate.OPEN
+    fragment_state, newest = fold(entries)
+    return (
+        log.fate(_values[delta].stamp, fragment_state, newest.get(PEERS[number])) is log.Fate.OPEN
+    )
 
 
 def of_trainer(state: State, number: int, without: str) -> Iterator[Trainer]:
@@ -169,12 +175,14 @@ def of_trainer(state: State, number: int, without: str) -> Iterator[Trainer]:
         if entries[: len(one.at)] == one.at:
             yield caught_up(one, number, entries[: len(one.at) + 1])
     if one.delta is None and one.progress:
-        standing, newest = fold(one.at)
+        fragment_state, newest = fold(one.at)
         known = newest.get(PEERS[number])
         serial = (
             1 if without == "serial" else 1 + max(one.serial, 0 if known is None else known.serial)
         )
-        stamp = Stamp(str(one.process), serial, 0 if without == "returns" else standing.num_returns)
+        stamp = Stamp(
+            str(one.process), serial, 0 if without == "returns" else fragment_state.num_rollbacks
+        )
         yield one._replace(delta=number_of(Delta(stamp, one.progress)), serial=serial)
 
 
@@ -196,7 +204,7 @@ def following(state: State, without: str) -> Iterator[State]:
         for length, deltas in product(lengths, [*zip(open_), *pairs]):
             yield state._replace(entries=(*entries, entry_of(weights(entries[:length]), deltas)))
         for keeps in (True, False) if num_rollbacks and weights(entries) else ():
-            back = number_of(log.Returned(((FRAGMENT, digest(())),), "", keeps))
+            back = number_of(log.Rollback(((FRAGMENT, digest(())),), "", keeps))
             undone, num_left = (
                 state.undone | set(weights(entries)),
                 (num_kills, num_rollbacks - 1, num_restores),
@@ -245,8 +253,8 @@ def search(faults: Faults, without: str = "") -> tuple[str, int]:
         for state in (with_offers(one, without) for one in following(waiting.pop(), without)):
             if state not in seen:
                 seen.add(state)
-                if why := wrong(state):
-                    return f"{why}\n{state}", len(seen)
+                if reason := wrong(state):
+                    return f"{reason}\n{state}", len(seen)
                 waiting.append(state)
     return "", len(seen)
 
@@ -258,8 +266,8 @@ def test_each_rule_is_needed(rule: str) -> None:
 
 @pytest.mark.parametrize("faults", [(0, 0, 0), (1, 0, 0), (0, 1, 0), (0, 0, 1)], ids=str)
 def test_every_history(faults: Faults) -> None:
-    why, num_states = search(faults)
-    assert not why
+    reason, num_states = search(faults)
+    assert not reason
     assert num_states > 100
 
 

@@ -14,10 +14,10 @@ import pytest
 
 from decentra.errors import Revoked
 from decentra.ids import PeerId
-from decentra.protocol import log, members
+from decentra.protocol import log, membership
 from decentra.protocol.coordinator import Coordinator
-from decentra.protocol.events import Goodbye
-from decentra.protocol.members import Effect, Row, Write
+from decentra.protocol.membership import Effect, Row, Write
+from decentra.protocol.messages import Goodbye
 from tests.unit.protocol.coordinating import greet, with_shares
 
 NUM_EXPERTS, NUM_SHARES = 5, 2
@@ -61,11 +61,11 @@ class History:
 
     def state(self) -> Hashable:
         """Returns what later steps depend on, so that equal states are expanded once."""
-        known = self.coordinator.members.values()
+        known = self.coordinator.peers.values()
         return (
             tuple(self.promised.items()),
             self.has_requests,
-            frozenset((member.peer, member.is_live, member.experts) for member in known),
+            frozenset((peer.peer, peer.is_live, peer.experts) for peer in known),
             frozenset(self.coordinator.revoked),
             frozenset(self.rows.values()),
             tuple(self.entries[self._newest_beginning() :]),
@@ -81,13 +81,13 @@ class History:
         elif kind == "leave":
             self._store(coordinator.handle(peer, Goodbye("bye"), self.now))
         elif kind == "revoke":
-            self._store(coordinator.command(log.Revoked(peer, "out"), self.now))
+            self._store(coordinator.command(log.Revocation(peer, "out"), self.now))
         elif kind == "forget":
             self.now += 1e4
             self._store(coordinator.tick(0.0, self.now))
         elif kind == "checkpoint":
             coordinator._checkpoint_at = 0  # it follows the next entry
-            self._store(coordinator.command(log.Revoked(f"{len(self.entries)}", ""), self.now))
+            self._store(coordinator.command(log.Revocation(f"{len(self.entries)}", ""), self.now))
         else:
             first = 0 if kind == "restart" else self._newest_beginning()
             entries = enumerate(self.entries[first:], first + 1)
@@ -95,7 +95,7 @@ class History:
         self._store(self.coordinator.commit(self.now))
 
     def _promise(self, peer: PeerId, request: dict[str, Any]) -> None:
-        experts = frozenset(self.coordinator.members[peer].experts)
+        experts = frozenset(self.coordinator.peers[peer].experts)
         before = self.promised.get(peer, frozenset())
         assert before <= experts, "a share shrank or moved"
         if "experts" in request:
@@ -109,8 +109,8 @@ class History:
     def _check(self, steps: tuple[Step, ...]) -> None:
         shown = [(share.peer, set(share.experts)) for share in self.coordinator.swarm().shares]
         assert shown == list(self.promised.items()), steps
-        for member in self.coordinator.members.values():
-            assert set(member.experts) == self.promised[member.peer], steps
+        for peer in self.coordinator.peers.values():
+            assert set(peer.experts) == self.promised[peer.peer], steps
         first_shares = list(self.promised.values())[:NUM_SHARES]
         if not self.has_requests and len(first_shares) == NUM_SHARES:
             experts = sorted(expert for share in first_shares for expert in share)
@@ -128,7 +128,7 @@ class History:
 
 
 def test_shares_never_shrink_or_move(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(members, "NUM_ABSENT", 0)
+    monkeypatch.setattr(membership, "NUM_ABSENT", 0)
     seen: set[Hashable] = set()
     frontier: list[tuple[tuple[Step, ...], History]] = [((), History(()))]
     for _ in range(DEPTH):

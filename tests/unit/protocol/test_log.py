@@ -9,43 +9,43 @@ from hypothesis import strategies as st
 from decentra.errors import IntegrityError, RejectedPayload
 from decentra.ids import Digest, FragmentId, PeerId, RunId
 from decentra.protocol import log
-from decentra.protocol.events import Role
+from decentra.protocol.messages import Role
 
-TRUNK, EXPERT = FragmentId("trunk/0"), FragmentId("expert.0/0")
+DENSE, EXPERT = FragmentId("dense/0"), FragmentId("expert.0/0")
 ENTRIES: list[log.Entry] = [
-    log.Started(RunId("r"), ((TRUNK, Digest("t0")), (EXPERT, Digest("e0")))),
+    log.Started(RunId("r"), ((DENSE, Digest("t0")), (EXPERT, Digest("e0")))),
     log.Admitted(PeerId("a"), Role.TRAINER, "anna"),
-    log.Merged(
+    log.Commit(
         (log.Sender(PeerId("a"), "p", 1, 9),),
-        (log.Move(TRUNK, Digest("u1"), 5, Digest("t1"), (0,), tokens=(9,)),),
+        (log.Update(DENSE, Digest("u1"), 5, Digest("t1"), (0,), tokens=(9,)),),
     ),
-    log.Merged(
+    log.Commit(
         (log.Sender(PeerId("a"), "p", 2, 4),),
-        (log.Move(EXPERT, Digest("u2"), 5, Digest("e1"), (0,), tokens=(4,)),),
+        (log.Update(EXPERT, Digest("u2"), 5, Digest("e1"), (0,), tokens=(4,)),),
     ),
-    log.Returned(((TRUNK, Digest("t0")),), "back"),
+    log.Rollback(((DENSE, Digest("t0")),), "back"),
     log.Stopping("enough"),
-    log.Over("enough", "next"),
+    log.Ended("enough", "next"),
 ]
 
 
 def lines() -> list[bytes]:
-    chain = log.Log()
+    chain = log.HashChain()
     return [chain.append(entry) for entry in ENTRIES]
 
 
 def test_lines_come_back_in_their_order_only() -> None:
-    chain = log.Log()
+    chain = log.HashChain()
     assert [chain.accept(line).entry for line in lines()] == ENTRIES
     for wrong in (lines()[:1] + lines()[2:], [lines()[1]], lines()[:2] + lines()[:1]):
-        chain = log.Log()
+        chain = log.HashChain()
         with pytest.raises(IntegrityError, match="the log is broken"):
             [chain.accept(line) for line in wrong]
 
 
 @given(st.integers(0, 6), st.integers(0, 400), st.integers(1, 255))
 def test_a_changed_byte_breaks_the_chain(which: int, at: int, change: int) -> None:
-    damaged, chain = lines(), log.Log()
+    damaged, chain = lines(), log.HashChain()
     line = bytearray(damaged[which])
     line[at % len(line)] ^= change
     damaged[which] = bytes(line)
@@ -54,31 +54,34 @@ def test_a_changed_byte_breaks_the_chain(which: int, at: int, change: int) -> No
     except (IntegrityError, RejectedPayload):
         return
     assert which == len(ENTRIES) - 1, "the last line is what the signature is for"
-    assert found[-1].digest != [log.Log().accept(lines()[0])][0].digest
+    assert found[-1].digest != [log.HashChain().accept(lines()[0])][0].digest
 
 
 def test_a_log_may_begin_with_a_checkpoint_and_nothing_else() -> None:
-    book = log.Log(998, Digest("b" * 64))
+    book = log.HashChain(998, Digest("b" * 64))
     stop, checkpoint, over = map(
-        book.append, (log.Stopping("enough"), log.Checkpoint(RunId("r"), (), 7), log.Over("enough"))
+        book.append,
+        (log.Stopping("enough"), log.Checkpoint(RunId("r"), (), 7), log.Ended("enough")),
     )
-    chain = log.Log()
+    chain = log.HashChain()
     assert chain.accept(checkpoint, may_skip=True).number == 1000
     assert chain.accept(over).number == 1001
     for line, may_skip in ((checkpoint, False), (stop, True)):
         with pytest.raises(IntegrityError, match="expected entry 1 after"):
-            log.Log().accept(line, may_skip=may_skip)
+            log.HashChain().accept(line, may_skip=may_skip)
     with pytest.raises(IntegrityError, match="expected entry 1002 after"):
         chain.accept(checkpoint, may_skip=True)  # an older one
-    sealed = [bytes(log.SIGNATURE_BYTES) + line for line in (lines()[0], stop, checkpoint, over)]
-    assert [log.is_beginning(line) for line in sealed] == [True, False, True, False]
+    signed = [bytes(log.SIGNATURE_BYTES) + line for line in (lines()[0], stop, checkpoint, over)]
+    assert [log.is_beginning(line) for line in signed] == [True, False, True, False]
 
 
 def test_weights_are_a_fold_of_the_log() -> None:
-    standings: dict[FragmentId, log.Standing] = {}
+    fragment_states: dict[FragmentId, log.FragmentState] = {}
     for number, entry in enumerate(ENTRIES, 1):
-        standings |= log.after(standings, number, entry)
-    assert standings[TRUNK] == log.Standing(
-        TRUNK, Digest("t0"), 5, 1, (9,), num_bytes=5, num_returns=1, num_resets=1
+        fragment_states |= log.after(fragment_states, number, entry)
+    assert fragment_states[DENSE] == log.FragmentState(
+        DENSE, Digest("t0"), 5, 1, (9,), num_bytes=5, num_rollbacks=1, num_resets=1
     )
-    assert standings[EXPERT] == log.Standing(EXPERT, Digest("e1"), 4, 1, (4,), num_bytes=5)
+    assert fragment_states[EXPERT] == log.FragmentState(
+        EXPERT, Digest("e1"), 4, 1, (4,), num_bytes=5
+    )

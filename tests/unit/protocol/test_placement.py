@@ -97,7 +97,7 @@ def test_orphans_are_adopted(
 def test_what_others_train_too_is_given_back(
     swarm: tuple[int, dict[PeerId, tuple[int, ...]]], count: int
 ) -> None:
-    """One expert at a time, until each member has its usual number or is the only one with its
+    """One expert at a time, until each peer has its usual number or is the only one with its
     experts.
     """
     num_experts, present = swarm

@@ -6,7 +6,7 @@ import pytest
 
 from decentra.errors import ConfigError
 from decentra.ids import PeerId
-from decentra.protocol.events import Share
+from decentra.protocol.messages import Share
 from decentra.protocol.removal import plan_removal
 
 SHARES = (

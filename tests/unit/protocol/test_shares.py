@@ -1,4 +1,4 @@
-"""Fixed shares of experts, and rounds and tokens of runs without a trunk."""
+"""Fixed shares of experts, and rounds and tokens of runs without a dense module."""
 
 from __future__ import annotations
 
@@ -9,8 +9,16 @@ from decentra.errors import Refused
 from decentra.ids import Digest, FragmentId, PeerId, experts_of, module_of_fragment
 from decentra.protocol import log
 from decentra.protocol.coordinator import Coordinator
-from decentra.protocol.events import Again, Beat, Counters, Hello, Included, Role, Stamp
-from decentra.protocol.members import Effect, Tell
+from decentra.protocol.membership import Effect, Send
+from decentra.protocol.messages import (
+    Counters,
+    Heartbeat,
+    Hello,
+    IncludedDelta,
+    Role,
+    Stamp,
+    UpdateRejected,
+)
 from tests.unit.protocol.coordinating import (
     HOST,
     check_of,
@@ -36,7 +44,7 @@ def move(
     num_experts = len(experts_of(module_of_fragment(fragment))) or 1
     serial = coordinator.number
     included = tuple(
-        Included(peer, Stamp("p", serial), 10 * num_experts, is_reminder) for peer in senders
+        IncludedDelta(peer, Stamp("p", serial), 10 * num_experts, is_reminder) for peer in senders
     )
     tokens = (10 * len(senders),) * num_experts
     update = report(coordinator, serial, fragment=fragment, included=included, tokens=tokens)
@@ -99,7 +107,7 @@ def test_a_peer_without_experts_is_refused() -> None:
 
 
 def test_owners_are_bounded_also_when_they_have_left() -> None:
-    coordinator, _ = started(with_shares(8, 2, max_members=2), ANNA, BEN)
+    coordinator, _ = started(with_shares(8, 2, max_peers=2), ANNA, BEN)
     coordinator.tick(0.0, 1e4)
     with pytest.raises(Refused, match="2 peers own experts"):
         greet(coordinator, CLEO, 1e4)
@@ -123,21 +131,21 @@ def test_changes_carry_the_shares_only_when_these_changed() -> None:
 def test_a_delta_counts_only_in_its_senders_experts() -> None:
     coordinator, _ = started(with_shares(2, 2), ANNA, BEN)
     (effect,) = move(coordinator, "expert.0/0", ANNA, BEN)
-    assert isinstance(effect, Tell)
-    assert isinstance(effect.message, Again)
+    assert isinstance(effect, Send)
+    assert isinstance(effect.message, UpdateRejected)
     assert [delta.peer for delta in effect.message.stale] == [BEN]
-    assert coordinator.num_merged == 0
+    assert coordinator.num_commits == 0
 
 
 def test_an_owner_reduces_unless_it_cannot_or_is_slow() -> None:
     coordinator, _ = started(with_shares(3, 3), ANNA, BEN)
-    greet(coordinator, HOST, role=Role.KEEPER)
+    greet(coordinator, HOST, role=Role.STORAGE)
     greet(coordinator, CLEO, may_reduce=False)
     coordinator.commit(0.0)
     tasks = [task_of(coordinator, FragmentId(f"expert.{expert}/0")) for expert in range(3)]
     assert [(task.reducer, task.witness) for task in tasks[:2]] == [(ANNA, HOST), (BEN, HOST)]
     assert tasks[2].reducer != CLEO
-    coordinator.handle(BEN, Beat(1, Counters(), is_slow=True), 0.0)
+    coordinator.handle(BEN, Heartbeat(1, Counters(), is_slow=True), 0.0)
     coordinator.commit(0.0)
     assert task_of(coordinator, FragmentId("expert.1/0")).reducer != BEN
 
@@ -162,7 +170,7 @@ def test_rounds_follow_whoever_trains() -> None:
         rounds.append(coordinator.num_rounds)
     assert rounds == [1, 1, 1, 1, 2, 3, 3, 4]
     first_weights = tuple(rules.genesis.items())
-    coordinator.command(log.Returned(first_weights, "back"), 0.0)
+    coordinator.command(log.Rollback(first_weights, "back"), 0.0)
     assert coordinator.num_rounds == 4
 
 
@@ -175,16 +183,16 @@ def test_a_trained_token_counts_once() -> None:
         move(coordinator, f"expert.0.3/{index}", ANNA)
         move(coordinator, f"expert.4.7/{index}", ANNA, BEN)
         move(coordinator, f"expert.8.11/{index}", BEN)
-    assert (coordinator.num_merged, coordinator.num_tokens) == (6, 20)
+    assert (coordinator.num_commits, coordinator.num_tokens) == (6, 20)
     move(coordinator, "expert.4.7/0", ANNA, BEN, is_reminder=True)
-    assert (coordinator.num_merged, coordinator.num_tokens) == (7, 20)
+    assert (coordinator.num_commits, coordinator.num_tokens) == (7, 20)
 
 
 def test_peers_that_are_done_give_up_their_turn() -> None:
     coordinator, _ = started(with_shares(2, 2), *(f"peer{index}" for index in range(40)))
     turns = coordinator.plan.turns
     for peer in turns:
-        coordinator.handle(peer, Beat(1, Counters(), is_done=True), 0.0)
+        coordinator.handle(peer, Heartbeat(1, Counters(), is_done=True), 0.0)
     coordinator.commit(0.0)
     assert coordinator.plan.turns
     assert set(turns).isdisjoint(coordinator.plan.turns)

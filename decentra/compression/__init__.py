@@ -1,0 +1,1 @@
+"""Codecs, and the packets in which deltas and updates travel. No I/O, no clock."""

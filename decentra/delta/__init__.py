@@ -1,3 +1,0 @@
-"""WHAT: pseudo-gradients, packets, aggregation and the account of a fragment. Torch, but no network
-and no clock.
-"""

@@ -1,0 +1,219 @@
+"""Loads the model of a run so that it fits this machine, and says what it takes."""
+
+from __future__ import annotations
+
+import sys
+import tempfile
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import torch
+from rich.console import Console
+from rich.progress import track
+from safetensors import safe_open
+
+from decentra.config import Manifest, ModelSpec
+from decentra.doctor.finding import gib
+from decentra.doctor.forecast import Memory, Workload, describe_memory, fit, needs, peer_memory
+from decentra.doctor.machine import free_memory_bytes
+from decentra.errors import ConfigError, IntegrityError
+from decentra.fragments.layout import LARGE_ELEMENTS
+from decentra.hf.gate import ADAPTER_CONFIG, ADAPTER_WEIGHTS
+from decentra.hf.pretrained import (
+    adapter_config_of,
+    adapter_view,
+    config_of,
+    generation_config_of,
+    load_model,
+    precision,
+    weights_folder_for,
+    without_values,
+)
+from decentra.hf.result import FROZEN
+from decentra.models.adapters import add_adapters, load_adapter
+from decentra.models.building import build_empty, load_tensors
+from decentra.models.checkpoints import ModelFiles
+from decentra.models.experts import count_experts, projections_of
+from decentra.models.frozen import Storage
+from decentra.models.size import size_of
+from decentra.monitoring.terminal import size
+
+NOTABLE_GROWTH = 1.1
+
+
+def default_device() -> torch.device:
+    return torch.device("cuda" if torch.cuda.is_available() else "cpu")
+
+
+def free_memory(device: torch.device) -> Memory:
+    device_bytes = torch.cuda.mem_get_info(device.index)[0] if device.type == "cuda" else 0
+    return Memory(device_bytes, free_memory_bytes())
+
+
+def plan(
+    manifest: Manifest, workload: Workload, device: torch.device, bits: int | None
+) -> Workload:
+    """Chooses the bits and the place of frozen weights, and prints what the peer needs.
+
+    Raises:
+        ConfigError: The model does not fit this machine.
+    """
+    free = free_memory(device)
+    workload = fit(manifest, replace(workload, has_accelerator=device.type != "cpu"), free, bits)
+    need = needs(manifest, workload)
+    print(describe_memory(manifest, workload, free), file=sys.stderr)
+    print(
+        f"it keeps up to {size(need['disk_bytes'])} on disk; a round sends about "
+        f"{size(need['up_bytes_per_round'])} and receives {size(need['down_bytes_per_round'])}",
+        file=sys.stderr,
+        flush=True,
+    )
+    return workload
+
+
+def announce_adoption(manifest: Manifest, workload: Workload) -> None:
+    """Prints what a peer needs once it has adopted all experts, where that is much more."""
+    if manifest.placement.has_fixed_shares:
+        return
+    with_all_experts = replace(workload, num_experts=manifest.model.num_experts)
+    usual_bytes = peer_memory(manifest, workload).total_bytes
+    most_bytes = peer_memory(manifest, with_all_experts).total_bytes
+    if most_bytes > NOTABLE_GROWTH * usual_bytes:
+        print(
+            f"it adopts experts that no other peer trains, and then needs up to {gib(most_bytes)}; "
+            f"--num-experts {workload.num_experts} prevents that",
+            file=sys.stderr,
+            flush=True,
+        )
+
+
+def storage_of(workload: Workload, folder: Path) -> Storage:
+    """Returns how frozen experts are kept. `folder` is for those that are mapped from disk."""
+    return Storage(
+        workload.bits,
+        is_offloaded=workload.place == "host",
+        folder=folder if workload.place == "disk" else None,
+    )
+
+
+def compute_dtype(device: torch.device) -> torch.dtype:
+    """Returns the dtype of frozen dense weights. A CPU takes many times as long in 16 bits."""
+    has_bf16 = device.type == "cuda" and torch.cuda.is_bf16_supported()
+    return torch.bfloat16 if has_bf16 else torch.float32
+
+
+def load_base(folder: Path, storage: Storage, **arguments: Any) -> Any:
+    """Returns the model in a folder, with frozen experts. `arguments` are for `build_empty`.
+
+    Raises:
+        ConfigError: transformers does not know the model.
+        IntegrityError: Its files are damaged.
+    """
+    with ModelFiles(folder) as files:
+        model = build_empty(files.config, storage, **arguments)
+        is_small = (
+            sum(torch.Size(shape).numel() for shape in files.shapes.values()) < LARGE_ELEMENTS
+        )
+        names = track(
+            files.shapes, "loading the model", console=Console(stderr=True), disable=is_small
+        )
+        load_tensors(model, names, files)
+    return model
+
+
+def load_untrained_tensors(model: Any, folder: Path) -> None:
+    """Loads the tensors that are not in a run's log, and freezes them.
+
+    Args:
+        model: From `build_empty`.
+        folder: The run's files.
+
+    Raises:
+        IntegrityError: They are not tensors of this model.
+    """
+    if not (folder / FROZEN).is_file():
+        return
+    parameters = dict(model.named_parameters())
+    with safe_open(folder / FROZEN, framework="pt") as file:
+        names = list(file.keys())
+        try:
+            load_tensors(model, names, file.get_tensor)
+        except (AttributeError, RuntimeError) as error:
+            raise IntegrityError(f"the run's {FROZEN} does not fit its model: {error}") from None
+    for name in parameters.keys() & names:
+        parameters[name].requires_grad_(False)
+
+
+def build_for_whole_weights(folder: Path, storage: Storage, **arguments: Any) -> Any:
+    """Returns a model whose trained weights are still zero: `Swarm` brings those of the run."""
+    model = build_empty(config_of(folder), storage, **arguments)
+    load_untrained_tensors(model, folder)
+    return model
+
+
+def load_for_inference(source: Path | str) -> Any:
+    """Returns a model, or an adapter on its base model, with as many bits as fit this machine.
+
+    Args:
+        source: A folder, or NAME@COMMIT on the Hub.
+
+    Raises:
+        ConfigError: It cannot be loaded, or does not fit.
+    """
+    folder = Path(source)
+    if (folder / ADAPTER_CONFIG).is_file():
+        model = _load_adapted(folder)
+    else:
+        model = _load_fitting(source)
+    model.generation_config = generation_config_of(folder) or model.generation_config
+    return model.eval()
+
+
+def _load_adapted(folder: Path) -> Any:
+    from peft import PeftModel
+
+    adapter = adapter_config_of(folder)
+    if not isinstance(adapter.base_model_name_or_path, str) or not adapter.base_model_name_or_path:
+        raise ConfigError(f"{folder} is an adapter that does not name its base model")
+    base = adapter.base_model_name_or_path
+    if adapter.revision:
+        base = f"{base}@{adapter.revision}"
+    adapts_experts = bool(getattr(adapter, "target_parameters", None))
+
+    with adapter_view(folder, config_of(base)) as view:
+        model = _load_fitting(base)
+        if adapts_experts and projections_of(model):  # its experts are packed
+            add_adapters(model, adapter, (folder / ADAPTER_WEIGHTS).stat().st_size)
+            load_adapter(model, adapter, Path(view))
+            return model
+        try:
+            model = PeftModel.from_pretrained(model, view)
+        except (OSError, ValueError, KeyError, RuntimeError) as error:
+            reason = str(error).strip()[:500]
+            raise ConfigError(f"{folder}: PEFT cannot load it: {reason}") from None
+    # PEFT would add the adapter to all experts again for each token.
+    return model.merge_and_unload() if adapts_experts else model
+
+
+def _load_fitting(source: Path | str) -> Any:
+    device = default_device()
+    dtype = compute_dtype(device)
+    config = config_of(source)
+    workload = _fit_for_inference(config, device)
+    fits_unpacked = workload.bits >= 8 * dtype.itemsize and workload.place == "device"
+    if fits_unpacked or not workload.num_experts:
+        return load_model(source, **precision(workload.bits))
+    storage = storage_of(workload, Path(tempfile.gettempdir()))
+    folder = weights_folder_for(source, without_values(config))
+    return load_base(folder, storage, device=device, dtype=dtype)
+
+
+def _fit_for_inference(config: Any, device: torch.device) -> Workload:
+    """Fits the model as a peer that trains nothing. Its `num_experts` is 0 for a dense model."""
+    skeleton = without_values(config)
+    is_quantized = getattr(config, "quantization_config", None) is not None
+    model = ModelSpec(size=size_of(skeleton, with_experts=not is_quantized))
+    idle = Workload(num_experts=0, step_tokens=1, has_accelerator=device.type != "cpu")
+    workload = fit(Manifest(name="inference", model=model), idle, free_memory(device), None)
+    return replace(workload, num_experts=0 if is_quantized else count_experts(skeleton))

@@ -1,0 +1,69 @@
+"""A peer's own folder, as far as both of its processes use it. No network."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import platformdirs
+
+from decentra.config import Manifest, PeerConfig
+from decentra.errors import ConfigError
+from decentra.ids import RunId
+from decentra.storage.files import Folder
+
+SHARE_FILE = "share"  # the number of experts that the peer owns
+CLAIM_FILE = ".decentra-peer"  # marks a folder in which a peer may replace and delete files
+_MAY_BE_THERE = ("identity.key", "lost+found")
+
+
+def state_dir(run: RunId, config: PeerConfig) -> Path:
+    """Returns the folder in which this peer keeps its key and weights."""
+    return config.dir or platformdirs.user_state_path("decentra") / run[:16] / config.peer_name
+
+
+def claim_state_dir(run: RunId, config: PeerConfig) -> Path:
+    """Returns `state_dir` for a peer that is about to write there.
+
+    Raises:
+        ConfigError: The folder that the user chose has files, and was not a peer's before.
+    """
+    root = state_dir(run, config)
+    if config.dir is None or (root / CLAIM_FILE).is_file():
+        return root
+    folder = Folder(root)
+    for path in sorted(root.iterdir()):
+        # A peer has no hidden files, and the folder may stand in for a home directory.
+        is_safe = path.name.startswith(".") or path.name in _MAY_BE_THERE
+        is_empty_lock = path.name == "lock" and not path.lstat().st_size
+        if not (is_safe or is_empty_lock):
+            raise ConfigError(
+                f"{root} has files that are not a peer's, such as {path.name}; "
+                "give a folder that is new or empty with --dir"
+            )
+    folder.replace(CLAIM_FILE)
+    return root
+
+
+def note_share_size(root: Path, num_experts: int) -> None:
+    """Tells the peer's next process how large its fixed share is. Raises OSError."""
+    Folder(root).replace(SHARE_FILE, str(num_experts).encode())
+
+
+def expected_share_size(manifest: Manifest, config: PeerConfig) -> int:
+    """Returns the number of experts that a peer will train, before the service has said so.
+
+    The peer needs it earlier: it plans its memory before it loads the model and greets.
+    """
+    try:
+        num_owned = int((state_dir(manifest.run_id(), config) / SHARE_FILE).read_text())
+    except (OSError, ValueError):
+        num_owned = 0
+    groups = manifest.expert_groups()
+    if config.experts is not None:
+        num_wanted = sum(len(group) for group in groups if set(group) & set(config.experts))
+    elif config.num_experts is not None:
+        group_size = max(map(len, groups))  # experts are placed in whole groups
+        num_wanted = -(-config.num_experts // group_size) * group_size
+    else:
+        num_wanted = num_owned or manifest.experts_per_peer
+    return min(manifest.model.num_experts, max(num_wanted, num_owned))

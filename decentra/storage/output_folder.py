@@ -1,0 +1,155 @@
+"""A folder that a command writes for its user, who may keep files of their own in it.
+
+A command takes a folder that is new or empty, or one that it wrote before. There it deletes only
+the files that it listed then, and only if they are still as it wrote them.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import tempfile
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from decentra.errors import ConfigError
+from decentra.storage.files import Folder
+
+LIST_FILE = ".decentra-files.json"
+SCRATCH_PREFIX = ".decentra-unfinished-"
+
+
+class _File(NamedTuple):
+    """A file, and the size and time by which a change is noticed."""
+
+    name: str
+    num_bytes: int
+    modified_ns: int
+
+
+class OutputFolder:
+    """The folder that one command writes.
+
+    Args:
+        root: The folder. It need not exist.
+        command: The command's name. One command never replaces the files of another.
+
+    Raises:
+        ConfigError: `root` is a file, or it has files and this command did not write it.
+    """
+
+    def __init__(self, root: Path, command: str) -> None:
+        self.root = root
+        self._command = command
+        if os.path.lexists(root) and not root.is_dir():
+            raise ConfigError(f"{root} is a file; give a folder that is new or empty")
+        listed = self._read_list()
+        if listed is None and _top_level_names(root):
+            raise ConfigError(
+                f"{root} is not empty, and 'decentra {command}' has no list of files that it "
+                "wrote there. Give a folder that is new or empty"
+            )
+        self._listed = listed or set()
+
+    @contextmanager
+    def replacing(self) -> Iterator[Path]:
+        """Yields an empty folder whose files replace the earlier ones when the block ends.
+
+        Until then, and after an error, `root` is as it was. The parent of the yielded folder is
+        scratch space on the same disk.
+
+        Raises:
+            ConfigError: A new file would take the place of one of the user's.
+        """
+        self.root.parent.mkdir(parents=True, exist_ok=True)
+        place = self.root if self.root.is_dir() else self.root.parent
+        with tempfile.TemporaryDirectory(prefix=SCRATCH_PREFIX, dir=place) as scratch:
+            draft = Path(scratch) / "draft"
+            draft.mkdir()
+            yield draft
+
+            new_files = _files_in(draft)
+            self._check_free([file.name for file in new_files])
+            # Both are listed during the exchange, so that a crash leaves no file unlisted.
+            self._write_list(self._listed | new_files)
+            self._delete_listed()
+            for file in new_files:
+                (self.root / file.name).parent.mkdir(parents=True, exist_ok=True)
+                (draft / file.name).rename(self.root / file.name)
+            self._write_list(new_files)
+
+    @contextmanager
+    def writing(self, names: Collection[str]) -> Iterator[None]:
+        """Deletes the earlier files, and lists those that the block writes in place.
+
+        Args:
+            names: The files and folders in `root` that the block writes.
+
+        Raises:
+            ConfigError: The user has a file at or below one of these names. Nothing is deleted.
+        """
+        self._check_free(names)
+        self._delete_listed()
+        self._write_list(())
+        try:
+            yield
+        finally:
+            files = _files_in(self.root)
+            self._write_list(file for file in files if file.name.partition("/")[0] in names)
+
+    def _check_free(self, names: Collection[str]) -> None:
+        """Raises ConfigError if a file of the user's is at, above or below one of these names.
+
+        Case does not count, as on the disks of macOS.
+        """
+        paths = {Path(name.casefold()) for name in names}
+        folders = {parent for path in paths for parent in path.parents}
+        for file in sorted(_files_in(self.root) - self._listed):
+            path = Path(file.name.casefold())
+            if path in folders or not paths.isdisjoint([path, *path.parents]):
+                raise ConfigError(
+                    f"{self.root / file.name} is in the way: 'decentra {self._command}' did not "
+                    "write it, or it was changed since. Move it away, or give another folder"
+                )
+
+    def _delete_listed(self) -> None:
+        # The names come from the disk, so a forged list cannot lead out of the folder.
+        for file in _files_in(self.root) & self._listed:
+            (self.root / file.name).unlink()
+            for parent in Path(file.name).parents[:-1]:
+                with suppress(OSError):  # it is not empty
+                    (self.root / parent).rmdir()
+
+    def _read_list(self) -> set[_File] | None:
+        with suppress(OSError, ValueError, TypeError, KeyError, RecursionError):
+            contents = json.loads((self.root / LIST_FILE).read_bytes())
+            if contents["command"] == self._command:
+                return {_File(*entry) for entry in contents["files"]}
+        return None
+
+    def _write_list(self, files: Iterable[_File]) -> None:
+        contents = {"command": self._command, "files": sorted(files)}
+        Folder(self.root).replace(LIST_FILE, json.dumps(contents).encode())
+        (self.root / LIST_FILE).chmod(0o644)  # so that others can copy the folder
+
+
+def _top_level_names(root: Path) -> list[str]:
+    """Leaves out the scratch folders of a command that is running or was killed."""
+    names = os.listdir(root) if root.is_dir() else []
+    return [name for name in names if not name.startswith(SCRATCH_PREFIX)]
+
+
+def _files_in(root: Path) -> set[_File]:
+    """Returns the files at any depth. A symbolic link counts as a file and is not followed."""
+    files = set()
+    pending = [root / name for name in _top_level_names(root) if name != LIST_FILE]
+    while pending:
+        path = pending.pop()
+        if path.is_dir() and not path.is_symlink():
+            pending += path.iterdir()
+            continue
+        status = path.lstat()
+        files.add(_File(path.relative_to(root).as_posix(), status.st_size, status.st_mtime_ns))
+    return files

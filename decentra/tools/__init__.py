@@ -1,0 +1,1 @@
+"""Operations on models, on one machine: upcycle, merge, route, evaluate and generate."""

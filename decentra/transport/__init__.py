@@ -1,0 +1,1 @@
+"""What all network code shares: host names, size limits and public ports."""

@@ -1,0 +1,135 @@
+"""Upcycling is exact where it says so, as transformers computes it, and explains what it refuses."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor
+from transformers import AutoModelForCausalLM
+
+from decentra.errors import ConfigError
+from decentra.models.folder import open_checkpoint
+from decentra.models.scratch import make_config
+from decentra.tools.convert import upcycled
+from decentra.tools.upcycle import MIXTURE_OF, NUM_EXPERTS_KEY, grown
+from tests.unit.mixtures import FAMILIES, mixture
+from tests.unit.pretrained import pretrained
+from tests.unit.tiny import CONFIG, DENSE_CONFIG, save_model, tiny_model
+
+TOKENS_BT = torch.randint(1, 256, (2, 20), generator=torch.Generator().manual_seed(0))
+LLAMA3_ROPE = {
+    "rope_type": "llama3",
+    "rope_theta": 500.0,
+    "factor": 8.0,
+    "low_freq_factor": 1.0,
+    "high_freq_factor": 4.0,
+    "original_max_position_embeddings": 8,
+}
+DOWN = "model.layers.1.mlp.experts.{}.down_proj.weight"
+
+
+def logits(folder: Path) -> Tensor:
+    with torch.no_grad():
+        return AutoModelForCausalLM.from_pretrained(folder)(TOKENS_BT).logits
+
+
+def state_in(folder: Path) -> dict[str, Tensor]:
+    with open_checkpoint(folder) as checkpoint:
+        return checkpoint.state()
+
+
+@pytest.mark.parametrize(
+    ("family", "settings", "top_k"),
+    [
+        ("qwen3", {}, None),
+        ("qwen3", {"tie_word_embeddings": True, "attention_bias": True, "head_dim": 16}, 3),
+        ("llama", {"tie_word_embeddings": True}, None),
+        ("llama", {"rope_parameters": LLAMA3_ROPE}, 1),
+        ("mistral", {"sliding_window": 4}, None),
+    ],
+)
+def test_copies_of_a_dense_model_compute_what_it_did(
+    tmp_path: Path, family: str, settings: dict[str, Any], top_k: int | None
+) -> None:
+    dense = pretrained(tmp_path / "dense", family, initializer_range=0.1, **settings)
+    assert upcycled(dense, tmp_path / "moe", experts=5, top_k=top_k)["is_exact"]
+    torch.testing.assert_close(logits(tmp_path / "moe"), logits(dense), atol=1e-5, rtol=1e-5)
+    with open_checkpoint(tmp_path / "moe") as checkpoint:
+        assert checkpoint.config.model_type == MIXTURE_OF[family]
+        assert checkpoint.config.router_aux_loss_coef > 0
+
+
+@pytest.mark.parametrize("family", NUM_EXPERTS_KEY)
+def test_a_mixture_grows_and_computes_the_same(tmp_path: Path, family: str) -> None:
+    small = tmp_path / "small"
+    if family in FAMILIES:
+        mixture(small, family)
+    else:
+        sizes = {"moe_intermediate_size": 48, "shared_expert_intermediate_size": 48}
+        pretrained(small, family, num_experts=4, num_experts_per_tok=2, **sizes)
+    result = upcycled(small, tmp_path / "large", experts=8)
+    assert result["after"] == "8 experts, 4 per token"
+    assert result["is_exact"]
+    torch.testing.assert_close(logits(tmp_path / "large"), logits(small), atol=1e-5, rtol=1e-5)
+
+
+def test_noise_makes_copies_differ(tmp_path: Path) -> None:
+    small = save_model(tmp_path / "small", tiny_model())
+    assert not upcycled(small, tmp_path / "large", experts=8, top_k=2, noise=0.01)["is_exact"]
+    state = state_in(tmp_path / "large")
+    difference = state[DOWN.format(4)] - state[DOWN.format(0)]
+    assert float(difference.std() / state[DOWN.format(0)].std()) == pytest.approx(0.01, rel=0.3)
+
+
+def test_several_dense_models_give_an_expert_each(tmp_path: Path) -> None:
+    folders = [save_model(tmp_path / str(seed), tiny_model(DENSE_CONFIG, seed)) for seed in (1, 2)]
+    assert not upcycled(folders[0], tmp_path / "moe", experts=4, others=folders[1:])["is_exact"]
+    state = state_in(tmp_path / "moe")
+    sources = [state_in(folder) for folder in folders]
+    for expert, source in enumerate(sources * 2):
+        assert state[DOWN.format(expert)].equal(source["model.layers.1.mlp.down_proj.weight"])
+    heads = [source["lm_head.weight"] for source in sources]
+    torch.testing.assert_close(state["lm_head.weight"], sum(heads) / 2)
+
+
+def test_two_mixtures_keep_their_router_rows(tmp_path: Path) -> None:
+    folders = [save_model(tmp_path / str(seed), tiny_model(CONFIG, seed)) for seed in (1, 2)]
+    upcycled(folders[0], tmp_path / "moe", experts=8, top_k=2, others=folders[1:])
+    state = state_in(tmp_path / "moe")
+    sources = [state_in(folder) for folder in folders]
+    router = "model.layers.1.mlp.gate.weight"
+    for expert in range(8):
+        source = sources[expert % 2]
+        assert state[router][expert].equal(source[router][expert // 2])
+        assert state[DOWN.format(expert)].equal(source[DOWN.format(expert // 2)])
+
+
+def test_an_expert_that_is_chosen_alone_makes_up_for_its_small_weight(tmp_path: Path) -> None:
+    dense = save_model(tmp_path / "dense", tiny_model(DENSE_CONFIG))
+    assert not upcycled(dense, tmp_path / "moe", experts=4, top_k=1)["is_exact"]
+    expected = logits(dense)
+    assert (logits(tmp_path / "moe") - expected).norm() < 0.05 * expected.norm()
+
+
+@pytest.mark.parametrize(
+    ("values", "options", "words"),
+    [
+        (DENSE_CONFIG, {"num_experts": 1}, "more than 1"),
+        (DENSE_CONFIG, {"num_experts": 4, "top_k": 5}, "at most the 4 experts"),
+        (DENSE_CONFIG, {"num_experts": 4, "noise": float("nan")}, "0 or more"),
+        (DENSE_CONFIG, {"num_experts": 5000}, "at most 4096"),
+        (DENSE_CONFIG, {"num_experts": 3, "num_models": 2}, "multiple of the 2"),
+        (DENSE_CONFIG | {"model_type": "gemma"}, {"num_experts": 4}, "qwen3, llama, mistral"),
+        (DENSE_CONFIG | {"model_type": "llama", "mlp_bias": True}, {"num_experts": 4}, "mlp_bias"),
+        (CONFIG, {"num_experts": 6}, "multiple of the 4"),
+        (CONFIG, {"num_experts": 8, "top_k": 2}, "--noise 0.01"),
+    ],
+)
+def test_what_cannot_be_done_is_explained(
+    values: dict[str, Any], options: dict[str, Any], words: str
+) -> None:
+    with pytest.raises(ConfigError, match=words):
+        grown(make_config(values), **options)
