@@ -19,7 +19,9 @@ from typing import Any
 from decentra.config import Manifest
 from decentra.errors import DecentraError
 from decentra.fragments.layout import Layout
-from decentra.gossip.exchange import MAX_KEPT, RETRY_S, Exchange, Pacer
+from decentra.gossip.exchange import RETRY_S, Exchange
+from decentra.gossip.messages import MAX_KEPT
+from decentra.gossip.pacer import Pacer
 from decentra.ids import FragmentId, PeerId, is_trained
 from decentra.ipc.trainer_proxy import Totals, TrainerProxy
 from decentra.peer.aggregator import Aggregator

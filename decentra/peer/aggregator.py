@@ -13,7 +13,8 @@ from decentra.compression.packet import decode_packet
 from decentra.errors import Refused, RejectedPayload
 from decentra.fragments.magnitude import Magnitude
 from decentra.fragments.raw import float_view
-from decentra.gossip.exchange import RETRY_S, DeltaHeader, Get, UpdateHeader
+from decentra.gossip.exchange import RETRY_S
+from decentra.gossip.messages import DeltaHeader, Get, UpdateHeader
 from decentra.ids import Buffer, Digest, FragmentId, PeerId, is_trained, module_of_fragment
 from decentra.outer.clipping import magnitude_of
 from decentra.peer.ports import Ports

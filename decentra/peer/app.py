@@ -18,7 +18,7 @@ from decentra.auth.invite import Invite, parse_invite
 from decentra.auth.keys import Keypair
 from decentra.config import PeerConfig, bytes_per_s
 from decentra.errors import ConfigError, DecentraError, ExitCode, IntegrityError, Unreachable
-from decentra.gossip.exchange import Pacer
+from decentra.gossip.pacer import Pacer
 from decentra.ids import FragmentId, PeerId, RunId, digest_of
 from decentra.ipc.trainer_proxy import TrainerProxy
 from decentra.monitoring.logs import LogEvents

@@ -7,7 +7,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from decentra.errors import DecentraError, TrainingError
-from decentra.gossip.exchange import RETRY_S, DeltaHeader, Exchange
+from decentra.gossip.exchange import RETRY_S, Exchange
+from decentra.gossip.messages import DeltaHeader
 from decentra.ids import Digest, FragmentId, PeerId
 from decentra.ipc.trainer_proxy import TrainerProxy
 from decentra.peer.delta_tracker import DeltaTracker

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any
 
-from decentra.gossip.exchange import LogCopy, Network
+from decentra.gossip.ports import LogCopy, Network
 from decentra.peer.session import AveragingService
 from decentra.runtime.system import Events
 from decentra.storage.files import Blobs, Folder

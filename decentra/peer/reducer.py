@@ -14,7 +14,7 @@ from decentra.config import Manifest
 from decentra.errors import DecentraError, RejectedPayload
 from decentra.fragments.layout import Fragment
 from decentra.fragments.magnitude import Magnitude
-from decentra.gossip.exchange import DeltaHeader, UpdateHeader
+from decentra.gossip.messages import DeltaHeader, UpdateHeader
 from decentra.ids import STATISTICS, Digest, FragmentId, PeerId, digest_of
 from decentra.outer.clipping import MIN_VOTERS, NOTABLE_SHARE, Clipped, Clipper, Weighted
 from decentra.outer.step import EXACT, EncodedUpdate, make_update

@@ -9,7 +9,8 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 
 from decentra.errors import DecentraError
-from decentra.gossip.exchange import RETRY_S, Exchange, Get, Subscribe, UpdateHeader
+from decentra.gossip.exchange import RETRY_S, Exchange
+from decentra.gossip.messages import Get, Subscribe, UpdateHeader
 from decentra.ids import Digest, FragmentId, PeerId, short
 from decentra.peer.ports import Ports
 from decentra.peer.session import ServiceSession, Signal

@@ -24,7 +24,8 @@ from decentra.doctor.forecast import FLOAT_BYTES
 from decentra.doctor.machine import check_room
 from decentra.errors import AlreadyHere, ConfigError, DecentraError, Revoked, RunOver, Unreachable
 from decentra.fragments.layout import Layout, unpack_layout
-from decentra.gossip.exchange import Exchange, Get
+from decentra.gossip.exchange import Exchange
+from decentra.gossip.messages import Get
 from decentra.ids import PeerId, RunId, digest_of
 from decentra.protocol.messages import Role
 from decentra.runtime.system import Events, backoff

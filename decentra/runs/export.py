@@ -21,7 +21,7 @@ from decentra.config import Manifest
 from decentra.doctor.machine import check_room
 from decentra.errors import ConfigError, RejectedPayload, Unreachable
 from decentra.fragments.layout import Fragment, Layout, unpack_layout
-from decentra.gossip.exchange import Get
+from decentra.gossip.messages import Get
 from decentra.hf.hub import weights_folder
 from decentra.hf.pretrained import config_of
 from decentra.hf.result import FROZEN, copy_model, merge_adapter, write_result

@@ -26,7 +26,8 @@ from decentra.data.tokens import TOKENIZER_FILE
 from decentra.doctor.forecast import FLOAT_BYTES
 from decentra.doctor.machine import check_room
 from decentra.errors import ConfigError, IntegrityError, Refused
-from decentra.gossip.exchange import Exchange, Get
+from decentra.gossip.exchange import Exchange
+from decentra.gossip.messages import Get
 from decentra.hf import gate
 from decentra.hf.companions import PART_BYTES, check_part, files_to_fetch, small_files_to_fetch
 from decentra.hf.files import INDEX

@@ -12,7 +12,7 @@ from typing import Any
 from hypothesis import strategies as st
 
 from decentra.auth import credentials
-from decentra.gossip import exchange
+from decentra.gossip import messages as peer_messages
 from decentra.protocol import log, messages, serialization
 from decentra.storage import personalised
 
@@ -20,8 +20,7 @@ Schema = dict[str, Any]
 
 # Not parsed from JSON: they stay in a process, or have a format of their own.
 NOT_MESSAGES = {
-    exchange.Exchange,
-    exchange.UpdateHeader,
+    peer_messages.UpdateHeader,
     log.LogEntry,
     log.SignedEntries,
     log.HashChain,
@@ -29,7 +28,7 @@ NOT_MESSAGES = {
 }
 MESSAGES = [
     value
-    for module in (messages, log, exchange, personalised, credentials)
+    for module in (messages, log, peer_messages, personalised, credentials)
     for value in vars(module).values()
     if is_dataclass(value) and value.__module__ == module.__name__ and value not in NOT_MESSAGES
 ]

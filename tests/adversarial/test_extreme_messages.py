@@ -23,7 +23,7 @@ from decentra.auth import credentials
 from decentra.auth.keys import Keypair
 from decentra.averaging import frames, rpc
 from decentra.errors import DecentraError, Refused
-from decentra.gossip import exchange
+from decentra.gossip import messages as peer_messages
 from decentra.monitoring import page
 from decentra.monitoring import reader as reading
 from decentra.monitoring.metrics import metrics
@@ -321,10 +321,10 @@ def test_pull_works_after_extreme_requests_to_the_hosts_storage_peer(
     @given(st.data())
     @settings(max_examples=6, **SLOW)
     def send_all_kinds(data: st.DataObject) -> None:
-        for cls in exchange._KINDS.values():
+        for cls in peer_messages.MESSAGES_BY_TAG.values():
             value = data.draw(extreme(cls, KNOWN))
             for sent in (value, data.draw(spoilt(value))):
-                runner.run(send(packed(cls, sent), has_answer=cls is not exchange.Subscribe))
+                runner.run(send(packed(cls, sent), has_answer=cls is not peer_messages.Subscribe))
 
     send_all_kinds()
     assert runner.run(pull(host.invite(), tmp_path / "model"))["ok"]

@@ -13,7 +13,7 @@ from decentra.auth.credentials import sign_statement
 from decentra.auth.keys import Keypair
 from decentra.compression.packet import encode_packet
 from decentra.errors import ConfigError, Refused
-from decentra.gossip.exchange import HandIn
+from decentra.gossip.messages import HandIn
 from decentra.ids import FragmentId, PeerId, digest_of, short
 from decentra.protocol.messages import Role
 from decentra.runs.access import HOST
@@ -93,8 +93,8 @@ def test_a_peer_sends_one_version_at_a_time_and_a_broken_one_leaves_nothing(tmp_
             store = host.storage_peer.ports.store
 
             exchange = mallory.to_host
-            stream = await exchange._open(HOST)
-            await exchange._send(stream, HandIn(version, sizes), first)
+            stream = await exchange.open_stream(HOST)
+            await exchange.framer.send(stream, HandIn(version, sizes), first)
             await until(lambda: store.has(digest_of(first)))
             with pytest.raises(Refused, match="one version at a time"):
                 await exchange.hand_in(HOST, version, packets)

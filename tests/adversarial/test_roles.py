@@ -10,7 +10,8 @@ import pytest
 from decentra.auth.keys import load_key
 from decentra.config import PeerConfig
 from decentra.errors import Refused, RejectedPayload, Revoked, Unreachable
-from decentra.gossip.exchange import DeltaHeader, Exchange, Get, Subscribe, UpdateHeader
+from decentra.gossip.exchange import Exchange
+from decentra.gossip.messages import DeltaHeader, Get, Subscribe, UpdateHeader
 from decentra.ids import FragmentId, PeerId, digest_of
 from decentra.peer.app import open_peer
 from decentra.protocol.bounds import MAX_COUNT
@@ -160,7 +161,7 @@ def test_a_revocation_ends_a_subscription_to_updates(tmp_path: Path) -> None:
             following = asyncio.create_task(
                 observer.to_host.follow(HOST, Subscribe(((DENSE, start),)))
             )
-            await until(lambda: host.storage_peer.exchange._wanted)
+            await until(lambda: host.storage_peer.exchange.subscriptions)
             await host.revoke(invite)
             host.storage_peer.merging.keep([UpdateHeader(DENSE, start, digest_of(b"new"), b"new")])
             with pytest.raises(Refused, match="revoked"):

@@ -21,7 +21,7 @@ from typing import Any
 import torch
 
 from decentra.compression.packet import decode_packet, encode_packet
-from decentra.gossip.exchange import DeltaHeader, UpdateHeader
+from decentra.gossip.messages import DeltaHeader, UpdateHeader
 from decentra.ids import Digest, FragmentId, PeerId, digest_of
 from decentra.outer.clipping import magnitude_of
 from decentra.peer.agent import Agent

@@ -13,7 +13,7 @@ import pytest
 
 from decentra.averaging import service
 from decentra.errors import VersionMismatch
-from decentra.gossip.exchange import UpdateHeader
+from decentra.gossip.messages import UpdateHeader
 from decentra.ids import FragmentId, PeerId, digest_of
 from decentra.peer.agent import Agent
 from decentra.protocol import log, membership

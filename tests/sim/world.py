@@ -25,7 +25,7 @@ from decentra.config import Manifest, parse_config
 from decentra.errors import DecentraError, Unreachable
 from decentra.fragments.layout import Layout, build_layout
 from decentra.fragments.raw import float_view
-from decentra.gossip.exchange import DeltaHeader
+from decentra.gossip.messages import DeltaHeader
 from decentra.ids import Digest, FragmentId, PeerId, digest_of, is_trained, module_of_fragment
 from decentra.peer.agent import Agent
 from decentra.peer.ports import Ports

@@ -9,7 +9,7 @@ import asyncio
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from decentra.gossip.exchange import BURST_S, Pacer
+from decentra.gossip.pacer import BURST_S, Pacer
 from tests.sim.clock import run
 
 RATE = 10_000.0

@@ -14,7 +14,8 @@ import pytest
 from gossip_world import RUN, World, eventually, world
 
 from decentra.errors import Refused, RejectedPayload, Unreachable
-from decentra.gossip.exchange import DeltaHeader, Exchange, Get, Push, Subscribe, UpdateHeader
+from decentra.gossip.exchange import Exchange
+from decentra.gossip.messages import DeltaHeader, Get, Push, Subscribe, UpdateHeader
 from decentra.gossip.network import GossipNetwork
 from decentra.ids import Digest, FragmentId, PeerId, digest_of
 from decentra.peer.session import Signal
@@ -149,6 +150,6 @@ def test_strangers_are_refused_and_a_delta_is_relayed_by_the_host(tmp_path: Path
                 lambda: [packet for *_, packet in local.deltas] == [b"delta"], 5, "ben has it"
             )
             with pytest.raises(Refused, match="its own deltas"):
-                await anna._hand(host.me, Push(ben.me, (deltas(1, b"delta")[0][0],)), [b"delta"])
+                await anna.send_push(host.me, Push(ben.me, (deltas(1, b"delta")[0][0],)), [b"delta"])
 
     asyncio.run(story())

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from decentra.errors import Unreachable, is_raised_by_decentra
-from decentra.gossip.exchange import Get
+from decentra.gossip.messages import Get
 from decentra.ids import Digest, FragmentId, PeerId, digest_of
 from decentra.peer.replica import Due
 from decentra.protocol.messages import Role

@@ -11,7 +11,7 @@ import torch
 
 from decentra.compression.packet import encode_packet
 from decentra.config import Manifest, parse_config
-from decentra.gossip.exchange import DeltaHeader
+from decentra.gossip.messages import DeltaHeader
 from decentra.ids import FragmentId, PeerId
 from decentra.peer.reducer import Reducer
 from decentra.protocol.messages import IncludedDelta, Stamp

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from decentra.gossip.exchange import Subscribe, UpdateHeader
+from decentra.gossip.messages import Subscribe, UpdateHeader
 from decentra.ids import Digest, FragmentId
 from decentra.protocol.messages import Role
 from tests.sim.clock import run

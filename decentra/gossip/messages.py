@@ -1,0 +1,173 @@
+"""The requests and replies that peers send to each other. No I/O.
+
+Each message is the header of a frame (see `framing`). Packets and files follow it as bodies, and
+the message announces their lengths.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Annotated, ClassVar
+
+from pydantic import Field
+
+from decentra.ids import Digest, FragmentId, PeerId
+from decentra.protocol import serialization
+from decentra.protocol.bounds import Count, Many, PerExpert, PerFragment, Signed, Text
+from decentra.protocol.messages import NO_DIGEST, NO_PEER, Stamp
+
+MAX_HEADER_BYTES = 256 << 10
+MAX_KEPT = 2  # updates of each fragment that a peer keeps in memory, and sends in one reply
+NO_FRAGMENT = FragmentId("")
+
+
+@dataclass(frozen=True, slots=True)
+class Introduction:
+    """Carries the caller's credentials. It is the first frame of every stream."""
+
+    TAG: ClassVar[str] = "introduction"
+
+    credentials: Signed
+
+
+@dataclass(frozen=True, slots=True)
+class DeltaHeader:
+    """Describes one fragment's delta in a `Push`.
+
+    Attributes:
+        fragment: The fragment that the delta changes.
+        stamp: Identifies the delta among those of its trainer.
+        tokens: The tokens trained, per expert. Empty if nothing was trained since the last delta.
+        num_bytes: The length of the delta's packet.
+        is_reminder: Whether a finished peer repeats its progress, so that the tokens are not new.
+    """
+
+    fragment: FragmentId
+    stamp: Stamp
+    tokens: PerExpert[Count] = ()
+    num_bytes: Count = 0
+    is_reminder: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Push:
+    """Delivers deltas to a reducer. Their packets follow as bodies.
+
+    Attributes:
+        sender: The trainer that made the deltas.
+        deltas: One header for each body.
+        to: The reducer, if the host is to relay the deltas to it.
+    """
+
+    TAG: ClassVar[str] = "push"
+
+    sender: PeerId
+    deltas: PerFragment[DeltaHeader]
+    to: PeerId = NO_PEER
+
+
+@dataclass(frozen=True, slots=True)
+class Subscribe:
+    """Asks for each update of some fragments as it arrives. The stream carries no later request.
+
+    Attributes:
+        fragments: Each fragment with the point to resume from. That is the digest of the weights
+            that the subscriber has, or of the last update that it received.
+    """
+
+    TAG: ClassVar[str] = "subscribe"
+
+    fragments: PerFragment[tuple[FragmentId, Digest]]
+
+
+@dataclass(frozen=True, slots=True)
+class HandIn:
+    """Uploads a peer's personalised weights to the host. Their packets follow as bodies.
+
+    Attributes:
+        version: The peer's signed statement that describes the weights.
+        packets: The fragment and the length in bytes of each body.
+    """
+
+    TAG: ClassVar[str] = "hand-in"
+
+    version: Annotated[bytes, Field(max_length=MAX_HEADER_BYTES)]
+    packets: PerFragment[tuple[FragmentId, Count]]
+
+
+@dataclass(frozen=True, slots=True)
+class ListVersions:
+    """Asks the host for the signed statements that describe all peers' personalised weights."""
+
+    TAG: ClassVar[str] = "list-versions"
+
+
+@dataclass(frozen=True, slots=True)
+class Get:
+    """Asks for a file, or for the current or recent weights of a fragment.
+
+    Attributes:
+        digest: The digest of the file or of the weights.
+        fragment: The fragment whose weights are wanted. Empty for a file.
+    """
+
+    TAG: ClassVar[str] = "get"
+
+    digest: Digest
+    fragment: FragmentId = NO_FRAGMENT
+
+
+@dataclass(frozen=True, slots=True)
+class Blob:
+    """Describes one body of a `Reply`: a file or an update.
+
+    Attributes:
+        digest: The digest of the body.
+        num_bytes: The length of the body.
+        fragment: For an update, the fragment that it changes.
+        start: For an update, the digest of the weights that it applies to.
+    """
+
+    digest: Digest
+    num_bytes: Count
+    fragment: FragmentId = NO_FRAGMENT
+    start: Digest = NO_DIGEST
+
+
+@dataclass(frozen=True, slots=True)
+class Reply:
+    """Answers any request.
+
+    Attributes:
+        is_refused: Whether the request was refused.
+        reason: Why it was refused, or why the reply has no body.
+        blobs: One description for each body that follows.
+    """
+
+    TAG: ClassVar[str] = "reply"
+
+    is_refused: bool = False
+    reason: Text = ""
+    blobs: Many[Blob] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class UpdateHeader:
+    """An update of a fragment in memory. On the wire it is a `Blob` and a body.
+
+    Attributes:
+        fragment: The fragment that it changes.
+        start: The digest of the weights that it applies to.
+        digest: The digest of `packet`.
+        packet: The encoded update.
+    """
+
+    fragment: FragmentId
+    start: Digest
+    digest: Digest
+    packet: bytes
+
+
+MESSAGES_BY_TAG = serialization.classes_by_tag(
+    Introduction, Push, Subscribe, HandIn, ListVersions, Get, Reply
+)
