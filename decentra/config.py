@@ -10,6 +10,7 @@ import json
 import re
 import tomllib
 import unicodedata
+from enum import StrEnum
 from itertools import pairwise
 from pathlib import Path
 from typing import Annotated, Any, Literal, TypeVar, get_args
@@ -49,6 +50,29 @@ class _Frozen(BaseModel):
     model_config = ConfigDict(
         frozen=True, extra="forbid", ser_json_inf_nan="strings", allow_inf_nan=False
     )
+
+
+class RunKind(StrEnum):
+    """How the peers of a run train.
+
+    `Manifest.is_adapter` says whether they train adapters or all weights.
+
+    Attributes:
+        PRETRAIN: With decentra's own loop on windows of text, from scratch or from a checkpoint.
+        FINETUNE: With TRL's `SFTTrainer`. All peers train the same weights.
+        FINETUNE_EXPERTS: With TRL's `SFTTrainer`. Each peer owns a share of a mixture's experts.
+        CUSTOM: With their own scripts, around `decentra.Swarm`.
+    """
+
+    PRETRAIN = "pretrain"
+    FINETUNE = "finetune"
+    FINETUNE_EXPERTS = "finetune-experts"
+    CUSTOM = "custom"
+
+    @property
+    def is_finetuning(self) -> bool:
+        """Whether peers fine-tune a pretrained model with TRL."""
+        return self in (RunKind.FINETUNE, RunKind.FINETUNE_EXPERTS)
 
 
 class ModelSize(_Frozen):
@@ -374,10 +398,7 @@ class Manifest(_Frozen):
     licence: str = Field("Apache-2.0", max_length=100)
     organiser: str = Field("", max_length=200)
     seed: int = Field(0, ge=0, lt=1 << 63)
-    recipe: Literal["pretrain", "finetune", "custom"] = Field(
-        "pretrain",
-        description="how peers train: windows of text, TRL's SFTTrainer, or scripts of their own",
-    )
+    kind: RunKind = Field(RunKind.PRETRAIN, description="how peers train")
     model: ModelSpec = ModelSpec()
     data: DataSpec = DataSpec()
     train: TrainSpec = TrainSpec()
@@ -415,6 +436,9 @@ class Manifest(_Frozen):
         _check_sft(self.sft or {})
         if self.model.layout is None:  # the number of experts is not known before 'init'
             return self
+        has_experts = self.model.size.expert_parameters > 0
+        if self.kind.is_finetuning and has_experts != (self.kind is RunKind.FINETUNE_EXPERTS):
+            raise ValueError(f"kind '{self.kind}' does not fit model.size.expert_parameters")
         if outside := [
             e for e in self.placement.frozen_experts if not 0 <= e < self.model.num_experts
         ]:
@@ -448,11 +472,6 @@ class Manifest(_Frozen):
         return sum(self.file_sizes.values())
 
     @property
-    def shares_out_pretrained_experts(self) -> bool:
-        """Whether the run fine-tunes a mixture, with `models.experts` in place of its experts."""
-        return self.recipe == "finetune" and self.model.size.expert_parameters > 0
-
-    @property
     def small_files(self) -> dict[str, tuple[Digest, ...]]:
         """``storage.files`` without weights."""
         return {
@@ -473,7 +492,7 @@ class Manifest(_Frozen):
     @property
     def inner_lr(self) -> float | None:
         """The peers' highest learning rate; None where they bring their own optimizers."""
-        if self.recipe == "pretrain":
+        if self.kind is RunKind.PRETRAIN:
             return self.train.lr
         rate = (self.sft or {}).get("learning_rate")
         return rate if isinstance(rate, float) and rate > 0 else None

@@ -76,6 +76,7 @@ def host(
 ) -> None:
     """Run bootstrap node, averaging service and storage peer in one process; prints an invite."""
     logging_to(verbose, log_json)
+    from decentra.config import RunKind
     from decentra.host.app import run_host
     from decentra.monitoring.logs import LogEvents
     from decentra.runs.run_dir import RunDir
@@ -83,7 +84,7 @@ def host(
 
     run, where = RunDir(run_dir), host_name(address or _own_address())
     listening = host_name(listen or _any_interface(where))
-    is_brought = run.manifest().recipe == "custom"
+    is_brought = run.manifest().kind is RunKind.CUSTOM
 
     def ready(invite: Any, bootstrap: str, service: str, pages: tuple[str, str]) -> None:
         line = invite.encode() if invite is not None else None

@@ -172,6 +172,7 @@ def _as_json(run_dir: Path, manifest: Manifest) -> dict[str, Any]:
 
 def _print_summary(run_dir: Path, manifest: Manifest, model: str | None) -> None:
     from decentra.cli.needs import describe_model, describe_needs
+    from decentra.config import RunKind
     from decentra.doctor.forecast import rate_warning
     from decentra.runs.run_dir import RunDir
 
@@ -179,7 +180,7 @@ def _print_summary(run_dir: Path, manifest: Manifest, model: str | None) -> None
     print(describe_model(manifest, model))
     for topic, text in describe_needs(manifest).items():
         print(f"{topic}: {text}")
-    if manifest.recipe == "pretrain":
+    if manifest.kind is RunKind.PRETRAIN:
         print(f"a step reads {manifest.train.batch_size} windows of text (--peers)")
     warning = rate_warning(manifest)
     if warning:

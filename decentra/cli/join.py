@@ -227,12 +227,14 @@ def _train(
 
 def _check_options(manifest: Any, peer: Any) -> None:
     """Raises ConfigError for options that this run cannot use."""
-    if manifest.recipe == "custom":
+    from decentra.config import RunKind
+
+    if manifest.kind is RunKind.CUSTOM:
         raise ConfigError(
             f"peers of run '{manifest.name}' bring their own training loops: "
             "put decentra.Swarm(INVITE, model, optimizer) around yours"
         )
-    if manifest.recipe == "finetune":
+    if manifest.kind.is_finetuning:
         _check_finetuning_options(manifest, peer)
     elif peer.sft:
         raise ConfigError(
@@ -250,6 +252,8 @@ def _check_options(manifest: Any, peer: Any) -> None:
 
 
 def _check_finetuning_options(manifest: Any, peer: Any) -> None:
+    from decentra.config import RunKind
+
     for key in OF_PRETRAINING:
         if getattr(peer, key) != type(peer).model_fields[key].default:
             raise ConfigError(
@@ -257,7 +261,7 @@ def _check_finetuning_options(manifest: Any, peer: Any) -> None:
                 "this one fine-tunes a pretrained model"
             )
     asks_for_experts = peer.experts is not None or peer.num_experts is not None
-    if asks_for_experts and not manifest.shares_out_pretrained_experts:
+    if asks_for_experts and manifest.kind is not RunKind.FINETUNE_EXPERTS:
         raise ConfigError(
             "--experts and --num-experts are for runs that share out the experts of a mixture; "
             "in this one all peers train the same weights"

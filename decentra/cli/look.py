@@ -76,7 +76,7 @@ def describe_run(invite: Invite, manifest: Manifest, link: PinnedChannel) -> dic
         "organiser": manifest.organiser or f"the holder of run key {invite.run_public.hex()[:16]}",
         "services": list(invite.services),
         "bootstrap": list(invite.bootstrap),
-        "recipe": manifest.recipe,
+        "recipe": manifest.kind.value,
         "model": manifest.model.model_dump(),
         "summary": describe_model(manifest),
         "num_parameters": size.logged_dense + size.logged_experts,
@@ -87,11 +87,11 @@ def describe_run(invite: Invite, manifest: Manifest, link: PinnedChannel) -> dic
         **needs(manifest),
         "needs": describe_needs(manifest),
         "admission": manifest.admission.mode,
-        "fine_tunes": base if manifest.recipe == "finetune" else None,
+        "fine_tunes": base if manifest.kind.is_finetuning else None,
         "stop": manifest.stop.model_dump(),
         "clock_offset_s": round(link.clock_offset_s, 2),
         "leaves_your_machine": privacy.LEAVES_YOUR_MACHINE,
-        "who_learns_what": privacy.who_learns_what(manifest.recipe),
+        "who_learns_what": privacy.who_learns_what(manifest.kind),
     }
 
 

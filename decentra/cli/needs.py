@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from decentra.compression.codec import SPARSE
-from decentra.config import Manifest
+from decentra.config import Manifest, RunKind
 from decentra.doctor.finding import gib
 from decentra.doctor.forecast import describe_memory, needs, peer_memory, usual_workload
 from decentra.monitoring.terminal import count, size
@@ -16,12 +16,12 @@ def describe_model(manifest: Manifest, base: str | None = None) -> str:
     num_logged = sizes.logged_dense + sizes.logged_experts
     base = base or manifest.hub or "a model that the host has"
     what = "LoRA adapters" if manifest.is_adapter else "whole weights"
-    if manifest.recipe == "custom":
+    if manifest.kind is RunKind.CUSTOM:
         text = "peers bring their own model"
-    elif manifest.recipe == "pretrain":
+    elif manifest.kind is RunKind.PRETRAIN:
         start = "further" if manifest.model.is_pretrained else "from scratch"
         text = f"pretrains a model of {sizes.num_layers} layers {start}"
-    elif not manifest.shares_out_pretrained_experts:
+    elif manifest.kind is not RunKind.FINETUNE_EXPERTS:
         text = f"fine-tunes {base} with {what}"
     elif sizes.logged_dense:
         shared = "attention" if manifest.is_adapter else "shared weights"
@@ -68,7 +68,7 @@ def describe_needs(manifest: Manifest) -> dict[str, str]:
         f"and sends {first_download} to a new peer"
     )
     topics = {"traffic": traffic, "disk": disk, "host": host}
-    if manifest.recipe == "custom":
+    if manifest.kind is RunKind.CUSTOM:
         return topics
     return {"memory": _describe_memory(manifest)} | topics
 
@@ -82,10 +82,10 @@ def _describe_memory(manifest: Manifest) -> str:
     options = [
         f"{gib(peer_memory(manifest, usual_workload(manifest, bits)).total_bytes)} in {bits} bits"
         for bits in fewer_bits
-        if manifest.recipe == "finetune"
+        if manifest.kind.is_finetuning
     ]
     if options:
         text += f"; {', '.join(options)}"
-    if manifest.recipe == "finetune":
+    if manifest.kind.is_finetuning:
         text += ". That is on a CPU with rows of full length; 'join' computes it for its machine"
     return text

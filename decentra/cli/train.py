@@ -136,7 +136,7 @@ def run(
         if peer.data:
             print(JOIN_NOTICE, file=sys.stderr, flush=True)
         stopping = StopHandler()
-        recipe = _finetune if manifest.recipe == "finetune" else _pretrain
+        recipe = _finetune if manifest.kind.is_finetuning else _pretrain
         swarm, num_steps, losses = recipe(invite, manifest, peer, stopping)
     except DecentraError:
         if stopping is None or not stopping.reason:

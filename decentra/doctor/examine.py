@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from decentra.auth.invite import Invite
+from decentra.config import RunKind
 from decentra.doctor import machine, network
 from decentra.doctor.finding import Finding, Level, failure
 from decentra.errors import DecentraError
@@ -48,7 +49,7 @@ def _check_run(manifest: Manifest) -> list[Finding]:
     from decentra.doctor.forecast import needs, rate_warning, usual_workload
 
     found = []
-    if manifest.recipe != "custom":
+    if manifest.kind is not RunKind.CUSTOM:
         least = replace(usual_workload(manifest, bits=4), num_experts=1, place="disk")
         least_bytes = int(needs(manifest, least)["memory_bytes"])
         found += machine.check_memory(least_bytes, int(needs(manifest)["memory_bytes"]))

@@ -10,7 +10,7 @@ from typing import Literal
 
 from decentra.compression.codec import CODECS, SPARSE
 from decentra.compression.packet import max_packet_bytes
-from decentra.config import CodecSpec, Manifest, ModelSize, bytes_per_s
+from decentra.config import CodecSpec, Manifest, ModelSize, RunKind, bytes_per_s
 from decentra.doctor.finding import gib
 from decentra.errors import ConfigError
 from decentra.fragments.layout import LARGE_ELEMENTS, Fragment, Layout
@@ -80,7 +80,7 @@ class Memory:
 
 def usual_workload(manifest: Manifest, bits: int = 32) -> Workload:
     """Returns that of a peer on a CPU that changes no setting, with rows of full length."""
-    if manifest.recipe != "finetune":
+    if not manifest.kind.is_finetuning:
         step_tokens = manifest.train.batch_size * manifest.data.seq_len
         return Workload(manifest.experts_per_peer, step_tokens, bits)
     sft = manifest.sft or {}
@@ -102,7 +102,7 @@ def activation_bytes(manifest: Manifest, workload: Workload) -> float:
         layers = size.num_layers * size.layer_activations
     value_bytes = 2.0 if workload.has_accelerator else FLOAT_BYTES * HEAP_FACTOR
     num_logits = workload.step_tokens * size.vocab_size
-    if manifest.recipe == "finetune":
+    if manifest.kind.is_finetuning:
         num_logits = min(workload.step_tokens, SFT_TILE_TOKENS) * min(
             size.vocab_size, SFT_TILE_WORDS
         )
@@ -348,7 +348,7 @@ def for_home_lines(manifest: Manifest, layout: Layout) -> Manifest:
 
 def rate_warning(manifest: Manifest) -> str:
     """Returns a warning if the learning rate would undo what a large model knows, else ""."""
-    continues = manifest.recipe == "pretrain" and manifest.model.is_pretrained
+    continues = manifest.kind is RunKind.PRETRAIN and manifest.model.is_pretrained
     is_large = manifest.model.size.hidden_size >= LARGE_HIDDEN_SIZE
     if not (continues and is_large and manifest.train.lr > MAX_TUNING_LR):
         return ""

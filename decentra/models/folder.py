@@ -15,7 +15,7 @@ from typing import Any
 
 from torch import Tensor
 
-from decentra.config import DataSpec, Manifest, TrainSpec, manifest_from_bytes
+from decentra.config import DataSpec, Manifest, RunKind, TrainSpec, manifest_from_bytes
 from decentra.data.tokens import (
     BYTES,
     MAX_BYTE_VOCAB,
@@ -126,7 +126,7 @@ def open_checkpoint(folder: Path) -> ModelFolder:
 def continues_pretraining(folder: str | Path) -> bool:
     """Whether a folder holds a mixture from a run from scratch, or from upcycling.
 
-    Merges, soups and slices inherit the recipe in the manifest of their first model.
+    Merges, soups and slices inherit the kind of run in the manifest of their first model.
 
     Raises:
         ConfigError: The card or config.json cannot be used.
@@ -135,7 +135,7 @@ def continues_pretraining(folder: str | Path) -> bool:
     path = Path(folder).expanduser()
     if not (path / CARD).is_file():
         return False
-    if _manifest_in(read_json(path / CARD), path).recipe != "pretrain":
+    if _manifest_in(read_json(path / CARD), path).kind is not RunKind.PRETRAIN:
         return False
     return count_experts(without_values(config_of(path))) > 1
 
@@ -253,7 +253,7 @@ def _default_manifest(folder: Path, config: Any) -> Manifest:
     )
     return Manifest(
         name=folder.resolve().name[:64] or "model",
-        recipe="finetune",
+        kind=RunKind.FINETUNE,
         data=data,
         train=TrainSpec(lr=TUNING_LR),
         licence="unknown",

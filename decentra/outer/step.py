@@ -13,7 +13,7 @@ from torch import Tensor
 from decentra.compression.codec import COARSE, CODECS
 from decentra.compression.codec.block import BLOCK_ELEMENTS
 from decentra.compression.packet import decode_packet, encode_packet
-from decentra.config import Manifest
+from decentra.config import Manifest, RunKind
 from decentra.fragments.layout import Fragment
 from decentra.fragments.magnitude import TOLERANCE, Magnitude
 from decentra.ids import DENSE, STATISTICS, PeerId
@@ -110,7 +110,9 @@ def _outer_step(
     outer = manifest.outer_of(fragment.id)
     hostile = outer.hostile if outer.merge == "robust" else None
     has_reminder = any(delta.is_reminder for delta in sent.values())
-    is_stretched = outer.rule == "orthogonal" and manifest.recipe == "pretrain" and not has_reminder
+    is_stretched = (
+        outer.rule == "orthogonal" and manifest.kind is RunKind.PRETRAIN and not has_reminder
+    )
     parts = {
         peer: delta.delta.cut(fragment.spans) if len(fragment.parts) > 1 else [delta.delta]
         for peer, delta in sent.items()

@@ -19,7 +19,7 @@ import safetensors.torch
 import torch
 
 from decentra.auth.invite import is_invite
-from decentra.config import Manifest
+from decentra.config import Manifest, RunKind
 from decentra.doctor.forecast import (
     SFT_BATCH_SIZE,
     SFT_MAX_LENGTH,
@@ -96,7 +96,7 @@ class Run:
         check_size(self.manifest, config_of(self._source))
         workload = workload or self.workload(None, self.arguments(None, {}))
         device = loading.default_device()
-        if self.manifest.shares_out_pretrained_experts:
+        if self.manifest.kind is RunKind.FINETUNE_EXPERTS:
             workload = loading.plan(self.manifest, workload, device, bits)
             model = self._mixture(workload, device, arguments)
             model.generation_config = generation_config_of(self.folder) or model.generation_config
@@ -140,7 +140,7 @@ class Run:
         """
         if not self.manifest.is_adapter:
             raise ConfigError(f"run '{self.manifest.name}' trains whole weights: take model()")
-        if not self.manifest.shares_out_pretrained_experts:
+        if self.manifest.kind is not RunKind.FINETUNE_EXPERTS:
             return with_adapter(model, self._adapter_config())
         replace_experts(model, Storage(bits=8 * model.dtype.itemsize))
         add_adapters(model, self._adapter_config(), max_adapter_parameters(self.manifest))
@@ -153,7 +153,7 @@ class Run:
                 f"run '{self.manifest.name}': expected a LoRA adapter, got {config.peft_type}"
             )
         try_adapter(config_of(self._source), config, max_adapter_parameters(self.manifest))
-        if self.manifest.shares_out_pretrained_experts:  # for dense models PEFT fills these in
+        if self.manifest.kind is RunKind.FINETUNE_EXPERTS:  # for dense models PEFT fills these in
             name, _, revision = (self.manifest.hub or "").partition("@")
             config.base_model_name_or_path = name or str(self.folder)
             config.revision = revision or None
@@ -337,7 +337,7 @@ def fetch_run(invite: str | Path, *, trust_tokenizer: bool = False) -> Run:
         fetch(invite)
         manifest = fetched_model(run)
     assert manifest is not None
-    if manifest.recipe != "finetune":
+    if not manifest.kind.is_finetuning:
         raise ConfigError(
             f"run '{manifest.name}' does not fine-tune a pretrained model: take part with "
             "'decentra join', or put decentra.Swarm(INVITE, model, optimizer) around your own loop"

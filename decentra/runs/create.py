@@ -22,7 +22,7 @@ from rich.progress import track
 from torch import Tensor
 
 from decentra.auth.keys import Keypair, save_key
-from decentra.config import Manifest, ModelSize, load_toml, parse_config
+from decentra.config import Manifest, ModelSize, RunKind, load_toml, parse_config
 from decentra.doctor.forecast import for_home_lines, with_log_sizes
 from decentra.errors import ConfigError
 from decentra.fragments.flatten import scatter, view_of
@@ -103,7 +103,7 @@ def describe(
     Raises:
         ConfigError: The rules do not fit the model.
     """
-    if draft.recipe != "pretrain" and draft.model.config:
+    if draft.kind is not RunKind.PRETRAIN and draft.model.config:
         raise ConfigError("init: model.config is for runs from scratch; this model has its shape")
     tensors = ((name, shape, weights.modules[name]) for name, shape in weights.shapes.items())
     layout_file = pack_layout(tensors, weights.frozen_values)
@@ -258,7 +258,7 @@ def to_toml(manifest: Manifest) -> str:
     """The manifest as TOML for people; what init computes (digests) is left out."""
     computed: Any = {
         "nonce": True,
-        "recipe": True,
+        "kind": True,
         "genesis": True,
         "files": True,
         "file_sizes": True,

@@ -81,7 +81,7 @@ def create_run(
     weights = FirstWeights(shapes, modules, values.vector, values.frozen, other_values)
 
     own = [f"placement.experts_per_peer={-(-weights.num_experts // 2)}"]
-    own += ["recipe=custom"] if sft is None else finetuning_settings(sft, hub)
+    own += ["kind=custom"] if sft is None else finetuning_settings(sft, hub)
     if not run.toml.exists():  # else its rules were written by hand
         num_shared = sum(tensor.numel() for tensor in tensors.values())
         own += _defaults(num_shared, sum(parameter.numel() for parameter in model.parameters()))
@@ -95,7 +95,7 @@ def create_run(
 def finetuning_settings(sft: Mapping[str, Any], hub: str | None) -> list[str]:
     """Returns the settings that make a run one that fine-tunes a pretrained model with TRL."""
     return [
-        "recipe=finetune",
+        "kind=finetune",
         "model.is_pretrained=true",
         f"sft={json.dumps(dict(sft))}",
         f"hub={json.dumps(hub)}",

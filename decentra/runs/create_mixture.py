@@ -135,6 +135,7 @@ def create_mixture_run(
     if not (is_full and sharing.trains_shared):
         sft["router_aux_loss_coef"] = 0.0  # a frozen router has nothing to balance
     own = finetuning_settings(sft | dict(arguments), None if is_full else base.hub)
+    own.append("kind=finetune-experts")
     own.append(f"placement.num_shares={sharing.num_peers}")
     if sharing.num_experts is not None:
         own.append(f"placement.experts_per_peer={sharing.num_experts}")

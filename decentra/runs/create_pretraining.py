@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from decentra.config import Manifest, TrainSpec
+from decentra.config import Manifest, RunKind, TrainSpec
 from decentra.data.domains import embedded_domains, held_out_digests
 from decentra.data.tokens import BYTES, FileTokenizer, check_vocabulary, load_tokenizer
 from decentra.errors import ConfigError
@@ -201,7 +201,7 @@ def _write(
     data = draft.data.model_copy(update=computed)
     return freeze(
         run,
-        draft.model_copy(update={"recipe": "pretrain", "data": data}),
+        draft.model_copy(update={"kind": RunKind.PRETRAIN, "data": data}),
         first_weights(config, read),
         size_of(without_values(config)),
         {**files, CONFIG: config.to_json_string().encode()},

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from decentra.auth.invite import Invite
 from decentra.compression.packet import decode_packet, max_packet_bytes
-from decentra.config import Manifest
+from decentra.config import Manifest, RunKind
 from decentra.doctor.machine import check_room
 from decentra.errors import ConfigError, RejectedPayload, Unreachable
 from decentra.fragments.layout import Fragment, Layout, unpack_layout
@@ -93,7 +93,7 @@ async def pull(
                 "weights": {fragment: one.weights for fragment, one in fragment_states.items()},
             }
             num_averaged = 1
-            if manifest.recipe == "pretrain" and not is_last:
+            if manifest.kind is RunKind.PRETRAIN and not is_last:
                 num_averaged = await _average(run, layout, vectors, fragment_states)
             if peer is not None:
                 (chosen,) = versions.values()
@@ -104,7 +104,7 @@ async def pull(
                 about["without"] = asdict(await _set_back(run, layout, vectors, without))
 
             trained = await _trained(run, folder, state_of(layout, vectors))
-            if manifest.recipe == "pretrain":
+            if manifest.kind is RunKind.PRETRAIN:
                 # In this thread, where Ctrl-C arrives.
                 write_pretrained(folder, trained, await _lineage(run, about))
             elif is_merged:
@@ -138,7 +138,7 @@ async def pull(
 def _check_options(
     manifest: Manifest, is_merged: bool, has_peer: bool, is_whole: bool, has_without: bool
 ) -> None:
-    if is_merged and not (manifest.is_adapter and manifest.recipe == "finetune"):
+    if is_merged and not (manifest.is_adapter and manifest.kind.is_finetuning):
         reason = "the run's model is whole"
         if manifest.is_adapter:
             reason = "the run does not have the base model"
@@ -214,7 +214,7 @@ async def _base_of_adapter(
     invite: Invite, manifest: Manifest, folder: Path, target: Path
 ) -> str | None:
     """Returns where an adapter's base model is. One that only the host has is put into `folder`."""
-    if manifest.hub is not None or not (manifest.is_adapter and manifest.recipe == "finetune"):
+    if manifest.hub is not None or not (manifest.is_adapter and manifest.kind.is_finetuning):
         return manifest.hub
     (folder / "base").mkdir()
     copy_model(await fetch_model(invite, with_weights=True), folder / "base")
@@ -223,7 +223,7 @@ async def _base_of_adapter(
 
 def _write_trained(folder: Path, trained: Trained, base: str | None) -> str | None:
     """Writes the model as its peers have it. Returns the name of an adapter's base model."""
-    if trained.manifest.shares_out_pretrained_experts:
+    if trained.manifest.kind is RunKind.FINETUNE_EXPERTS:
         return write_mixture(folder, trained, base)
     return write_result(folder, trained.files, trained.state, trained.frozen, base)
 
@@ -232,7 +232,7 @@ async def _write_merged(invite: Invite, folder: Path, trained: Trained) -> None:
     manifest = trained.manifest
     size = manifest.model.size
     model_bytes = 2 * (size.dense_parameters + size.expert_parameters)  # in 16 bits
-    is_written_by_layer = manifest.shares_out_pretrained_experts
+    is_written_by_layer = manifest.kind is RunKind.FINETUNE_EXPERTS
     check_room(manifest, folder, model_bytes, 0 if is_written_by_layer else model_bytes)
     base = manifest.hub or str(await fetch_model(invite, with_weights=True))
     check_size(manifest, config_of(base))
@@ -297,7 +297,7 @@ def _write_version(
     """Writes a peer's version beside the model: of a run that pretrains, only the differences."""
     place = folder / PEERS
     place.mkdir(exist_ok=True)
-    if trained.manifest.recipe == "pretrain":
+    if trained.manifest.kind is RunKind.PRETRAIN:
         differences = {
             fragment: changes.get(fragment, torch.zeros_like(vector_N))
             for fragment, vector_N in common.items()

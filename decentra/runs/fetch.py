@@ -21,7 +21,7 @@ from decentra.auth.credentials import TrustChain
 from decentra.auth.invite import Invite
 from decentra.auth.keys import Keypair
 from decentra.averaging.client import AveragingClient
-from decentra.config import Manifest
+from decentra.config import Manifest, RunKind
 from decentra.data.tokens import TOKENIZER_FILE
 from decentra.doctor.forecast import FLOAT_BYTES
 from decentra.doctor.machine import check_room
@@ -145,7 +145,7 @@ async def bring_files(invite: Invite, line: int, patience_s: float) -> None:
     """
     await fetch_model(invite, patience_s)
     manifest = fetched_model(invite.run_id)
-    if manifest is not None and manifest.recipe == "pretrain":  # a few buffers at most
+    if manifest is not None and manifest.kind is RunKind.PRETRAIN:  # a few buffers at most
         await fetch_model(invite, patience_s, with_weights=True)
     with socket.socket(fileno=os.dup(line)) as loop:
         loop.sendall(json.dumps({"files": True}).encode() + b"\n")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from decentra.config import Manifest
+from decentra.config import Manifest, RunKind
 from decentra.errors import IntegrityError
 from decentra.hf.pretrained import check_generates, max_checkpoint_bytes, without_values
 from decentra.hf.result import MAX_RESULT_FACTOR
@@ -63,7 +63,7 @@ def check_size(manifest: Manifest, config: Any) -> None:
     require(count <= (1 + TOLERANCE) * claim, "logged_experts", count, claim)
     count = real.dense_parameters
     claim = announced.logged_dense
-    are_frozen = claim == 0 and manifest.shares_out_pretrained_experts
+    are_frozen = claim == 0 and manifest.kind is RunKind.FINETUNE_EXPERTS
     require(are_frozen or count <= ROUGH_FACTOR * claim, "logged_dense", count, claim)
 
 

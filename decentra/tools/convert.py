@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
+from decentra.config import RunKind
 from decentra.errors import ConfigError
 from decentra.hf.pretrained import without_values
 from decentra.models.checkpoints import tensor_shapes
@@ -54,7 +55,7 @@ def upcycled(
         lineage = lineage_of(first, "upcycle", options=options)
         read = upcycle.Upcycled(models, first.config, larger, noise, seed)
         # Copies of an expert only grow apart if the router and all their weights are trained.
-        save(target, first, larger, read, lineage, recipe="pretrain")
+        save(target, first, larger, read, lineage, run_kind=RunKind.PRETRAIN)
     return {
         "ok": True,
         "dir": str(target),

@@ -6,11 +6,11 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 from tokenizers import Tokenizer
 
-from decentra.config import ModelSpec
+from decentra.config import ModelSpec, RunKind
 from decentra.data.tokens import FileTokenizer
 from decentra.errors import ConfigError
 from decentra.hf.pretrained import without_values
@@ -77,7 +77,7 @@ def save(
     read: ReadTensor,
     lineage: Result,
     *,
-    recipe: Literal["pretrain"] | None = None,
+    run_kind: RunKind | None = None,
 ) -> None:
     """Writes a model that was made of `source`, with the small files and the settings of that.
 
@@ -87,11 +87,11 @@ def save(
         config: The new model's configuration.
         read: Returns the new model's tensors.
         lineage: From `lineage_of`.
-        recipe: Replaces the recipe in the manifest of `source`.
+        run_kind: Replaces the kind of run in the manifest of `source`.
     """
     num_experts = max(1, count_experts(without_values(config)))
     changes: dict[str, Any] = {
-        "recipe": recipe or source.manifest.recipe,
+        "kind": run_kind or source.manifest.kind,
         "model": ModelSpec(num_experts=num_experts),
         "genesis": {},
     }

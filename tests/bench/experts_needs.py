@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from transformers import AutoConfig
 
-from decentra.config import ADAPTER, Manifest
+from decentra.config import ADAPTER, Manifest, RunKind
 from decentra.doctor.forecast import Workload, needs, peer_memory
 from decentra.hf.pretrained import without_values
 from decentra.models.adapters import adapter_config
@@ -69,7 +69,7 @@ def adapter_run(name: str) -> Manifest:
     skeleton = without_values(config)
     shapes = adapter_shapes(config, adapter_config(skeleton, RANK))
     weights = FirstWeights(shapes, modules_of(skeleton, shapes), lambda _: torch.empty(0))
-    rules = Manifest(name="needs", recipe="finetune", sft={}, files={ADAPTER: ()})
+    rules = Manifest(name="needs", kind=RunKind.FINETUNE_EXPERTS, sft={}, files={ADAPTER: ()})
     draft = draft_of(rules, [*ADAPTER_DEFAULTS, f"placement.num_shares={DEFAULT_NUM_PEERS}"], [])
     return describe(draft, weights, size_of(skeleton))[0]
 

@@ -53,7 +53,7 @@ def test_host_toml_shows_every_key_with_its_default() -> None:
     }
     left_out |= {
         "nonce",  # this and the next five are computed by init
-        "recipe",
+        "kind",
         "model.layout",
         "model.num_experts",
         "model.is_pretrained",

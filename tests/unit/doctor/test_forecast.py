@@ -11,6 +11,7 @@ from decentra.config import (
     ModelSpec,
     PlacementSpec,
     RoundSpec,
+    RunKind,
     TrainSpec,
 )
 from decentra.doctor.forecast import Memory, Workload, describe_memory, fit, needs, rate_warning
@@ -40,7 +41,9 @@ def adapter_run(num_parameters: int) -> Manifest:
         dense_parameters=num_parameters,
         quantizable_parameters=num_parameters * 9 // 10,
     )
-    return Manifest(name="a", recipe="finetune", model=ModelSpec(size=size), files={ADAPTER: ()})
+    return Manifest(
+        name="a", kind=RunKind.FINETUNE, model=ModelSpec(size=size), files={ADAPTER: ()}
+    )
 
 
 @pytest.mark.parametrize(("free_gib", "bits"), [(10, 32), (3, 4)])

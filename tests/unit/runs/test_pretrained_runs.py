@@ -18,6 +18,7 @@ from datasets import Dataset
 from torch import Tensor
 
 import decentra
+from decentra.config import RunKind
 from decentra.errors import ConfigError, ManifestMismatch
 from decentra.fragments.layout import plain_name
 from decentra.hf.pretrained import load_model, precision
@@ -83,7 +84,7 @@ def pulled(run: RunDir, state: dict[str, Tensor], folder: Path, base: Path | Non
     trained = trained_of(run, state, folder.with_name(f"{folder.name}-fetched"))
     base_name = None if base is None else str(base)
     folder.mkdir()
-    if trained.manifest.shares_out_pretrained_experts:
+    if trained.manifest.kind is RunKind.FINETUNE_EXPERTS:
         write_mixture(folder, trained, base_name)
     else:
         write_result(folder, trained.files, state, trained.frozen, base_name)
@@ -113,7 +114,7 @@ def test_a_result_loads_as_it_is(kind: str, is_full: bool, tmp_path: Path) -> No
     assert (tmp_path / "result" / "tokenizer.model").read_bytes() == b"for llama.cpp"
     if not is_full:
         (tmp_path / "merged").mkdir()
-        if run.manifest().shares_out_pretrained_experts:
+        if run.manifest().kind is RunKind.FINETUNE_EXPERTS:
             trained = trained_of(run, state, tmp_path / "fetched")
             write_merged_mixture(tmp_path / "merged", trained, str(source))
         else:
