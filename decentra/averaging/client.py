@@ -27,7 +27,6 @@ from decentra.averaging import rpc
 from decentra.averaging.channel import PinnedChannel, open_link
 from decentra.averaging.error_mapping import calling, ending_of
 from decentra.averaging.frames import frames
-from decentra.averaging.service import together
 from decentra.averaging.tunnel import Tunnel
 from decentra.config import Manifest
 from decentra.errors import (
@@ -42,6 +41,7 @@ from decentra.pb import averaging_pb2 as pb
 from decentra.protocol import log
 from decentra.protocol.log import RunSummary
 from decentra.protocol.messages import Hello, PeerMessage, PeerProgress, Role, SwarmView
+from decentra.protocol.views import merge_views
 from decentra.transport import limits
 from decentra.transport.protobuf import dump, parse
 
@@ -239,7 +239,7 @@ class AveragingClient:
             raise RejectedPayload(
                 "malformed", "expected peers and counts", peer="the averaging service"
             )
-        return together(views), messages[-1]
+        return merge_views(views), messages[-1]
 
     async def progress(self) -> list[PeerProgress]:
         """Each peer's steps and losses over time. Raises Refused, Unreachable, RejectedPayload."""

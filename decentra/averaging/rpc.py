@@ -36,7 +36,7 @@ OPEN_KEY = "decentra-open"
 
 CALL_S = 10.0
 # for a call that writes the log: longer than a restarted service waits for its peers,
-# ``service.KNOCKS_S``
+# `restart_gate.MAX_WAIT_S`
 WRITE_S = 20.0
 KEEPALIVE_MS = 30_000
 KEEPALIVE_TIMEOUT_MS = 20_000  # a saturated home uplink can hold a ping back for seconds

@@ -29,7 +29,8 @@ from decentra.auth.keys import Keypair
 from decentra.averaging import rpc
 from decentra.averaging.error_mapping import answering
 from decentra.averaging.frames import frames, parse_peer_frame
-from decentra.averaging.service import Mailbox, Service, in_parts
+from decentra.averaging.mailbox import Mailbox
+from decentra.averaging.service import Service
 from decentra.averaging.ticket import TicketChecker
 from decentra.averaging.tls import ServerTls
 from decentra.averaging.tunnel import Tunnel
@@ -46,6 +47,7 @@ from decentra.ids import PeerId
 from decentra.pb import averaging_pb2 as pb
 from decentra.protocol import log
 from decentra.protocol.messages import Hello, PeerProgress, Rejected, Role
+from decentra.protocol.views import split_view
 from decentra.transport import limits
 from decentra.transport.hostnames import LOOPBACK, join_address, split_address
 from decentra.transport.listener import Connection, Listener, bind
@@ -225,7 +227,7 @@ class AveragingServer:
         self._check_reader(metadata)
         request = parse(pb.StatusRequest, await _read_request(context))
         swarm, counts = await self.service.status(with_figures=not request.without_figures)
-        await self._write(context, [*in_parts([swarm]), counts])
+        await self._write(context, [*split_view(swarm), counts])
 
     async def _restore(self, data: bytes, metadata: Metadata, _context: Any) -> Message:
         if not self._check_reader(metadata):

@@ -14,8 +14,8 @@ from statistics import median
 from typing import Any
 
 from decentra.ids import PeerId
-from decentra.protocol.membership import PeerRecord
 from decentra.protocol.messages import PeerProgress, ProgressPoint
+from decentra.protocol.roster import PeerRecord
 from decentra.runtime.system import Events
 from decentra.storage.files import Folder
 

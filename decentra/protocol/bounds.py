@@ -1,7 +1,7 @@
-"""The types of the fields in messages, each with its bounds. `canonical` checks them when it parses.
+"""The types of the fields in messages, each with its bounds. `serialization` enforces them.
 
 No message has a plain `int`, `float`, `str`, `bytes` or `tuple[X, ...]`; a test proves that. The
-service repeats what peers tell it, so two rules keep its own messages readable for everybody:
+service passes on what peers send, so two rules keep its own messages valid for everybody:
 
 - A value that is passed on keeps its type. A sum of such values is a `Total`.
 - Text for people is cut to its length instead of refused, because it may quote other text.
@@ -15,7 +15,7 @@ from pydantic import AfterValidator, Field, WithJsonSchema
 
 T = TypeVar("T")
 
-MAX_COUNT = 1 << 53  # exact as a float, and in the JSON of a browser
+MAX_COUNT = 1 << 53  # exact as a float, and so in a browser's JSON
 MAX_TOTAL = MAX_COUNT * MAX_COUNT
 MAX_LOSS = 1e12
 MAX_RATE = 1e18
@@ -32,7 +32,7 @@ def _cut_to(num_chars: int) -> Any:
     return AfterValidator(lambda text: text[:num_chars])
 
 
-def _shown_with(num_chars: int) -> Any:
+def _schema_with_length(num_chars: int) -> Any:
     return WithJsonSchema({"type": "string", "maxLength": num_chars})
 
 
@@ -40,20 +40,20 @@ Count = Annotated[int, Field(ge=0, le=MAX_COUNT)]
 Total = Annotated[int, Field(ge=0, le=MAX_TOTAL)]
 Expert = Annotated[int, Field(ge=0, lt=MAX_EXPERTS)]
 Fraction = Annotated[float, Field(ge=0, le=1)]
-Loss = Annotated[float, Field(ge=-MAX_LOSS, le=MAX_LOSS)]  # that of a density can be negative
+Loss = Annotated[float, Field(ge=-MAX_LOSS, le=MAX_LOSS)]  # a density's loss can be negative
 Rate = Annotated[float, Field(ge=0, le=MAX_RATE)]  # per second
 Seconds = Annotated[float, Field(ge=0, le=MAX_TIME_S)]  # a duration, or Unix time
 
 Label = Annotated[str, Field(max_length=MAX_NAME_CHARS)]  # a name, or an id that programs compare
 Address = Annotated[str, Field(max_length=MAX_ADDRESS_CHARS, pattern="^[!-~]*$")]
-ShortText = Annotated[str, _cut_to(100), _shown_with(100)]
-Text = Annotated[str, _cut_to(1000), _shown_with(1000)]
+ShortText = Annotated[str, _cut_to(100), _schema_with_length(100)]
+Text = Annotated[str, _cut_to(1000), _schema_with_length(1000)]
 Signed = Annotated[bytes, Field(max_length=8 << 10)]  # credentials, a token or an order
 
 Addresses = Annotated[tuple[Address, ...], Field(max_length=MAX_ADDRESSES)]
 PerExpert = Annotated[tuple[T, ...], Field(max_length=MAX_EXPERTS)]
 PerFragment = Annotated[tuple[T, ...], Field(max_length=MAX_FRAGMENTS)]
-# Grows with the peers or the age of a run. The size of a message is the tighter bound.
+# For lists that grow with the peers or the age of a run. A message's size is the tighter bound.
 Many = Annotated[tuple[T, ...], Field(max_length=MAX_ITEMS)]
 
 
@@ -76,9 +76,9 @@ def as_loss(value: float | None) -> float | None:
 
 def as_addresses(addresses: tuple[str, ...]) -> tuple[str, ...]:
     """Returns those of a peer's own addresses that a message can carry."""
-    fitting = [
-        address
-        for address in addresses
-        if len(address) <= MAX_ADDRESS_CHARS and all("!" <= char <= "~" for char in address)
-    ]
-    return tuple(fitting[:MAX_ADDRESSES])
+    valid = [address for address in addresses if _is_valid_address(address)]
+    return tuple(valid[:MAX_ADDRESSES])
+
+
+def _is_valid_address(address: str) -> bool:
+    return len(address) <= MAX_ADDRESS_CHARS and all("!" <= char <= "~" for char in address)

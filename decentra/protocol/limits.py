@@ -18,26 +18,29 @@ from decentra.config import Manifest
 from decentra.fragments.magnitude import MAX_RMS, Magnitude
 from decentra.protocol.log import FragmentState
 
-HEADROOM = 4.0  # a limit over the moving mean of the updates
-NUM_AVERAGED = 8  # updates; with HEADROOM, a limit grows by at most 3/8 in a round
-EXPERT_SPREAD = 2.0  # an expert's limit over the median of the other experts'
+HEADROOM = 4.0  # a limit is this multiple of the moving mean of the updates
+NUM_AVERAGED = 8  # updates in that mean; with `HEADROOM`, a limit grows by at most 3/8 in a round
+EXPERT_SPREAD = 2.0  # an expert's limit is at most this multiple of the other experts' median
 MIN_RMS = 1e-12
-# Any delta may claim this many tokens, or this share of `stop.tokens` if that is less.
+
+# Any delta may claim this many tokens, or this fraction of `stop.tokens` if that is less.
 FREE_TOKENS = 1 << 20
-FREE_SHARE_OF_RUN = 1 / 8
+FREE_FRACTION_OF_RUN = 1 / 8
 
 
 def first_limit(manifest: Manifest) -> Magnitude | None:
-    """Returns the limit on a fragment's first update; None where peers bring their optimizers.
+    """Returns the limit on a fragment's first update; None if peers bring their own optimizers.
 
     Adam moves a weight by about the learning rate in a step. Most weights walk at random, and
     those of the tensor that moves most may go straight.
     """
-    rate = manifest.inner_lr
-    if not rate:
+    learning_rate = manifest.inner_lr
+    if not learning_rate:
         return None
     num_steps = manifest.rounds.inner_steps
-    return _rounded(HEADROOM * rate * math.sqrt(num_steps), 2 * HEADROOM * rate * num_steps)
+    rms = HEADROOM * learning_rate * math.sqrt(num_steps)
+    peak = 2 * HEADROOM * learning_rate * num_steps
+    return Magnitude(_rounded(rms), _rounded(peak))
 
 
 def limit_of(manifest: Manifest, fragment_state: FragmentState) -> Magnitude | None:
@@ -56,9 +59,9 @@ def next_limit(
     """Returns the limit on the update after this one.
 
     Args:
-        manifest: The run.
-        standing: The fragment before this update.
-        update: This update.
+        manifest: The run's rules.
+        fragment_state: The fragment before this update.
+        update: The length of this update.
         others: For experts with too few trainers to outvote one, the limits of other peers'
             experts. Without them such a trainer could raise its own limit round by round.
     """
@@ -72,27 +75,27 @@ def next_limit(
         peak = limit.peak + (peak - limit.peak) / NUM_AVERAGED
     if others:
         # The others may have converged, and a newcomer still needs steps of the first size.
-        least = first_limit(manifest) or Magnitude()
-        rms = min(rms, max(least.rms, EXPERT_SPREAD * median_low(other.rms for other in others)))
-        peak = min(
-            peak, max(least.peak, EXPERT_SPREAD * median_low(other.peak for other in others))
-        )
-    return _rounded(rms, peak)
+        floor = first_limit(manifest) or Magnitude()
+        max_rms = EXPERT_SPREAD * median_low(other.rms for other in others)
+        max_peak = EXPERT_SPREAD * median_low(other.peak for other in others)
+        rms = min(rms, max(floor.rms, max_rms))
+        peak = min(peak, max(floor.peak, max_peak))
+    return Magnitude(_rounded(rms), _rounded(peak))
 
 
-def _rounded(rms: float, peak: float) -> Magnitude:
-    """Three digits keep the log short."""
-    digits = (float(f"{min(max(value, MIN_RMS), MAX_RMS):.3g}") for value in (rms, peak))
-    return Magnitude(*digits)
+def _rounded(length: float) -> float:
+    """Clamps a length and rounds it to three digits, which keeps the log short."""
+    clamped = min(max(length, MIN_RMS), MAX_RMS)
+    return float(f"{clamped:.3g}")
 
 
 def max_tokens(manifest: Manifest, fragment_state: FragmentState) -> int:
-    """Returns the most tokens that one delta of this fragment adds to the log.
+    """Returns the maximum number of tokens that one delta of this fragment adds to the log.
 
     A claim beyond it counts as this many, so it cannot end a run that has `stop.tokens`.
     """
     free_tokens = FREE_TOKENS
     if manifest.stop.tokens is not None:
-        free_tokens = min(free_tokens, math.ceil(FREE_SHARE_OF_RUN * manifest.stop.tokens))
+        free_tokens = min(free_tokens, math.ceil(FREE_FRACTION_OF_RUN * manifest.stop.tokens))
     usual_tokens = fragment_state.num_tokens // max(1, fragment_state.num_updates)
     return max(free_tokens, int(HEADROOM * usual_tokens))

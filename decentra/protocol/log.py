@@ -1,9 +1,8 @@
-"""The log of a run: what the averaging service decided, entry by entry, each with the hash of the
-one before. No I/O, no clock, no randomness, no keys.
+"""The log of a run: what the averaging service has decided. No I/O, clock, randomness or keys.
 
 Weights are a fold of the log: those after entry n are those after entry n - 1 plus the updates that
-entry n names. An entry is one line: its number, the hash of the line before it, its kind, and its
-fields as canonical JSON. The hash is blake3, so the newest one commits to the whole log.
+entry n names. An encoded entry is its number, the hash of the entry before it, its tag, and its
+fields as canonical JSON, separated by spaces. So the newest hash commits to the whole log.
 """
 
 from __future__ import annotations
@@ -42,12 +41,20 @@ from decentra.protocol.bounds import (
 )
 from decentra.protocol.messages import NO_DIGEST, NO_PEER, Role, Share, Stamp
 
-FIRST = Digest("0" * 64)  # stands for the line before the first one
-MAX_LINE_BYTES = 8 << 20
+GENESIS_HASH = Digest("0" * 64)  # stands for the entry before the first one
+MAX_ENTRY_BYTES = 8 << 20
+MAX_NUMBER_DIGITS = 18  # of an entry's number, which then fits into 63 bits
+SIGNATURE_BYTES = 64
+MAX_HEADER_BYTES = SIGNATURE_BYTES + 120  # the signature, number, previous hash and tag
+
+
+# ---------------------------------------------------------------- entries
 
 
 @dataclass(frozen=True, slots=True)
 class Started:
+    """The first entry. It names the run and the digests of its initial weights."""
+
     TAG: ClassVar[str] = "started"
 
     run: RunId
@@ -56,6 +63,8 @@ class Started:
 
 @dataclass(frozen=True, slots=True)
 class Admitted:
+    """A peer has joined the run. `token` is the id of its invite, if it came with one."""
+
     TAG: ClassVar[str] = "admitted"
 
     peer: PeerId
@@ -66,6 +75,8 @@ class Admitted:
 
 @dataclass(frozen=True, slots=True)
 class Placed:
+    """A trainer has these experts from now on."""
+
     TAG: ClassVar[str] = "placed"
 
     peer: PeerId
@@ -74,50 +85,66 @@ class Placed:
 
 @dataclass(frozen=True, slots=True)
 class Revocation:
+    """The organiser has revoked a peer or an invite. `subject` is its id."""
+
     TAG: ClassVar[str] = "revocation"
 
-    subject: Label  # a token id or a peer id
+    subject: Label
     reason: Text
 
 
 @dataclass(frozen=True, slots=True)
 class Sender:
-    """A delta in a merge, of one fragment or several. ``process`` and ``serial`` identify it, see
-    ``events.Stamp``.
+    """A trainer's delta in a commit. It can cover several fragments.
+
+    Attributes:
+        peer: The trainer.
+        process: See `Stamp`.
+        serial: See `Stamp`.
+        num_tokens: The tokens that were counted, in the fragment that has the most.
+        is_clipped: The delta was clipped in at least one fragment.
     """
 
     peer: PeerId
     process: Label
     serial: Count
-    num_tokens: Count  # that counted; largest of its fragments
-    is_clipped: bool = False  # in one of its fragments at least
+    num_tokens: Count
+    is_clipped: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Update:
-    """One fragment's update: ``weights`` is the digest of the weights after it.
+    """One fragment's update in a commit.
 
-    ``step_share``: below 1 where the update was shortened. It has this share of each delta, and
-    the rest is still its trainer's to send.
+    Attributes:
+        fragment: The fragment.
+        update: The digest of the update's packet.
+        num_bytes: The size of that packet.
+        weights: The digest of the weights after the update.
+        senders: Its deltas, as indices into `Commit.senders`.
+        tokens: Its tokens: one count for each expert of the fragment, or one in all.
+        num_credited_tokens: What it adds to a run without a dense module, see `num_tokens`.
+        reducer: The peer that made it.
+        step_share: Below 1 if the update was shortened. It has this fraction of each delta, and
+            the trainers send the rest later.
+        limit: The limit on the fragment's next update, see `limits`.
     """
 
     fragment: FragmentId
     update: Digest
     num_bytes: Count
     weights: Digest
-    senders: Many[Count]  # indices into the entry's senders
-    tokens: PerExpert[Count] = ()  # in all, or of each expert where the fragment has several
-    num_credited_tokens: Total = (
-        0  # what it adds to a run without a dense module, see ``num_tokens``
-    )
+    senders: Many[Count]
+    tokens: PerExpert[Count] = ()
+    num_credited_tokens: Total = 0
     reducer: PeerId = NO_PEER
     step_share: Fraction = 1.0
-    limit: Magnitude | None = None  # on the next update, see ``limits``
+    limit: Magnitude | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Commit:
-    """These fragments moved. No delta is merged twice."""
+    """These updates count, at most one for each fragment. No delta is ever committed twice."""
 
     TAG: ClassVar[str] = "commit"
 
@@ -127,11 +154,13 @@ class Commit:
 
 @dataclass(frozen=True, slots=True)
 class Rollback:
-    """The weights go back to these, which they had before. Deltas that were encoded earlier do not
-    count any more.
+    """Fragments go back to earlier weights. Deltas that were encoded before this are void.
 
-    ``keeps_progress``: peers go on with what they trained since their last delta; else they drop
-    it.
+    Attributes:
+        weights: The digests of the weights to go back to.
+        reason: For people.
+        keeps_progress: Trainers keep what they have trained since their last merged delta.
+            Otherwise they drop it.
     """
 
     TAG: ClassVar[str] = "rollback"
@@ -143,7 +172,7 @@ class Rollback:
 
 @dataclass(frozen=True, slots=True)
 class Stopping:
-    """The run ends: each peer offers once more."""
+    """The run is ending. Trainers make no more steps, and offer their last deltas."""
 
     TAG: ClassVar[str] = "stopping"
 
@@ -152,8 +181,12 @@ class Stopping:
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """The last entry. ``next_run``: digest of the order to go on in another run, which holds an
-    invite and is therefore not in the log.
+    """The last entry.
+
+    Attributes:
+        reason: For people.
+        next_run: The digest of the order to go on in another run, if there is one. The order
+            itself holds an invite, so it is not in the log.
     """
 
     TAG: ClassVar[str] = "ended"
@@ -164,22 +197,33 @@ class Ended:
 
 @dataclass(frozen=True, slots=True)
 class FragmentState:
-    """Where a fragment is: the digest of its weights, the entry that gave them to it, and what
-    decides about deltas and their reducers.
+    """What the log says about one fragment.
+
+    Attributes:
+        fragment: The fragment.
+        weights: The digest of its weights.
+        entry: The number of the entry that gave it these weights.
+        num_updates: How many updates it has had.
+        tokens: The tokens of all these: one count for each expert, or one in all.
+        num_bytes: The size of its newest update.
+        num_rollbacks: How often its weights went back.
+        num_resets: How many of these rollbacks made the trainers drop their progress.
+        round: In a run without a dense module, the round of its newest update. See `num_rounds`.
+        num_credited_tokens: In such a run, the sum of `Update.num_credited_tokens`.
+        limit: The limit that its newest update set. Read it with `limits.limit_of`.
     """
 
     fragment: FragmentId
     weights: Digest
     entry: Count = 0
-    num_updates: Count = 0  # merges so far
-    tokens: PerExpert[Total] = (0,)  # inside merges: in all, or of each expert
-    num_bytes: Count = 0  # size of the newest update
-    num_rollbacks: Count = 0  # how often the weights went back
-    num_resets: Count = 0  # and how often peers dropped their progress with that
-    # Only in a run without a dense module, see ``num_rounds`` and ``num_tokens``:
-    round: Count = 0  # the round of its newest move
-    num_credited_tokens: Total = 0  # sum over its moves
-    limit: Magnitude | None = None  # that its newest move set; read it with ``limits.limit_of``
+    num_updates: Count = 0
+    tokens: PerExpert[Total] = (0,)
+    num_bytes: Count = 0
+    num_rollbacks: Count = 0
+    num_resets: Count = 0
+    round: Count = 0
+    num_credited_tokens: Total = 0
+    limit: Magnitude | None = None
 
     @property
     def num_tokens(self) -> int:
@@ -188,11 +232,18 @@ class FragmentState:
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """The state that all earlier entries lead to, so that a service which starts reads no more than
-    the newest entries.
+    """The state that all earlier entries lead to, so that a restart reads only the later ones.
 
-    ``uses``: peers that came with each invite. What belongs to one peer is in a table beside
-    the log.
+    What belongs to a single peer is in a table beside the log, see `roster`.
+
+    Attributes:
+        run: The run's id.
+        fragment_states: The states of all fragments.
+        num_commits: The number of commits so far.
+        uses: How many peers came with each invite.
+        revoked: The ids of revoked peers and invites.
+        stopping: Why the run is ending; None if it is not.
+        shares: The fixed shares, oldest first.
     """
 
     TAG: ClassVar[str] = "checkpoint"
@@ -203,16 +254,19 @@ class Checkpoint:
     uses: Many[tuple[Label, Count]] = ()
     revoked: Many[Label] = ()
     stopping: Text | None = None
-    shares: Many[Share] = ()  # oldest first
+    shares: Many[Share] = ()
 
 
 Entry = Started | Admitted | Placed | Revocation | Commit | Rollback | Stopping | Ended | Checkpoint
-_KINDS = serialization.classes_by_tag(*get_args(Entry))
+_ENTRY_CLASSES = serialization.classes_by_tag(*get_args(Entry))
+
+
+# ---------------------------------------------------------------- encoding
 
 
 @dataclass(frozen=True, slots=True)
 class LogEntry:
-    """An entry with its place in the log. ``digest``: of its bytes."""
+    """An entry with its number in the log and the hash of its encoding."""
 
     number: int
     entry: Entry
@@ -221,133 +275,149 @@ class LogEntry:
 
 @dataclass
 class HashChain:
-    """Number and hash of the newest entry. Appending and checking are the same arithmetic."""
+    """The number and the hash of the newest entry of a log. Writers and readers each keep one."""
 
     number: int = 0
-    digest: Digest = FIRST
+    digest: Digest = GENESIS_HASH
 
     def append(self, entry: Entry) -> bytes:
-        """The entry's line; the log moves on to it."""
-        line = f"{self.number + 1} {self.digest} ".encode() + serialization.pack(entry)
-        self.number, self.digest = self.number + 1, digest_of(line)
-        return line
+        """Moves the chain on to a new entry, and returns that entry's encoding."""
+        encoded = f"{self.number + 1} {self.digest} ".encode() + serialization.pack(entry)
+        self.number += 1
+        self.digest = digest_of(encoded)
+        return encoded
 
-    def accept(self, line: bytes, *, may_skip: bool = False) -> LogEntry:
-        """Check that ``line`` is the next one and move on to it. Raises IntegrityError.
+    def accept(self, encoded: bytes, *, may_skip: bool = False) -> LogEntry:
+        """Checks that an entry is the next one, and moves the chain on to it.
 
-        ``may_skip``: a signed checkpoint further on stands for the entries before it.
+        Args:
+            encoded: What `append` returned. The caller has verified its signature.
+            may_skip: Also accept a later checkpoint, which stands for the entries before it.
+
+        Raises:
+            IntegrityError: It is not the next entry.
+            RejectedPayload: Its fields are malformed.
         """
-        number, before, entry = parse(line)
-        is_later = may_skip and isinstance(entry, Checkpoint) and number > self.number
-        if not is_later and (number, before) != (self.number + 1, self.digest):
-            found, expected = (
-                f"entry {number} after {before[:12]}",
-                f"entry {self.number + 1} after {self.digest[:12]}",
-            )
+        number, previous_hash, entry = parse(encoded)
+        is_next = number == self.number + 1 and previous_hash == self.digest
+        is_later_checkpoint = isinstance(entry, Checkpoint) and number > self.number
+        if not is_next and not (may_skip and is_later_checkpoint):
             raise IntegrityError(
-                f"the log is broken: expected {expected}, got {found}. It was edited, or two services wrote it"
+                f"the log is broken: expected entry {self.number + 1} after {self.digest[:12]}, "
+                f"got entry {number} after {previous_hash[:12]}. "
+                "It was edited, or two services wrote it"
             )
-        self.number, self.digest = number, digest_of(line)
+        self.number = number
+        self.digest = digest_of(encoded)
         return LogEntry(number, entry, self.digest)
 
 
-def parse(line: bytes) -> tuple[int, str, Entry]:
-    """(number, hash of the line before, entry). Raises IntegrityError."""
-    number, _, rest = line.partition(b" ")
-    before, _, entry = rest.partition(b" ")
-    if not number.isdigit() or len(number) > 18:
-        raise IntegrityError(f"expected a line of the log, got {line[:100]!r}")
-    return (
-        int(number),
-        before[:80].decode(errors="replace"),
-        serialization.unpack(entry, _KINDS, max_bytes=MAX_LINE_BYTES),
-    )
+def parse(encoded: bytes) -> tuple[int, str, Entry]:
+    """Returns the number of an encoded entry, the hash of the entry before it, and the entry.
 
-
-SIGNATURE_BYTES = 64
-MAX_HEADER_BYTES = SIGNATURE_BYTES + 120  # the signature, number, previous hash and tag
+    Raises:
+        IntegrityError: The bytes do not begin with a number.
+        RejectedPayload: The entry's tag or fields are malformed.
+    """
+    number, previous_hash, packed = _split(encoded)
+    if not number.isdigit() or len(number) > MAX_NUMBER_DIGITS:
+        raise IntegrityError(f"expected an entry of the log, got {encoded[:100]!r}")
+    entry = serialization.unpack(packed, _ENTRY_CLASSES, max_bytes=MAX_ENTRY_BYTES)
+    return int(number), previous_hash[:80].decode(errors="replace"), entry
 
 
 def is_beginning(signed: bytes) -> bool:
-    """Whether a log can be read from this line on."""
-    _number, _, rest = line_of(signed[:MAX_HEADER_BYTES]).partition(b" ")
-    _previous, _, entry = rest.partition(b" ")
-    tag, _, _fields = entry.partition(b" ")
+    """Returns whether a log can be read from this signed entry on, without the earlier ones."""
+    _number, _previous_hash, packed = _split(line_of(signed[:MAX_HEADER_BYTES]))
+    tag, _, _fields = packed.partition(b" ")
     return tag in (Started.TAG.encode(), Checkpoint.TAG.encode())
 
 
 def line_of(signed: bytes) -> bytes:
-    """A line as the journal has it, without the signature before it."""
+    """Returns the encoding of a signed entry, without the signature. It verifies nothing."""
     return signed[SIGNATURE_BYTES:]
+
+
+def _split(encoded: bytes) -> tuple[bytes, bytes, bytes]:
+    number, _, rest = encoded.partition(b" ")
+    previous_hash, _, packed = rest.partition(b" ")
+    return number, previous_hash, packed
+
+
+# ---------------------------------------------------------------- the fold
 
 
 def after(
     fragment_states: Mapping[FragmentId, FragmentState], number: int, entry: Entry
 ) -> dict[FragmentId, FragmentState]:
-    """Those of the fragments in ``fragment_states`` that entry ``number`` moved, as they are then."""
+    """Returns the new states of the fragments that an entry moves.
+
+    Args:
+        fragment_states: The states before the entry. Fragments that are not in it are ignored,
+            except by `Started`.
+        number: The number of the entry.
+        entry: The entry.
+    """
+    moved = {}
     match entry:
-        case Started(_, weights):
-            return {
-                fragment: FragmentState(fragment, digest, number) for fragment, digest in weights
-            }
-        case Commit(_, moves):
-            run_round = (
-                None if has_dense_module(fragment_states) else num_rounds(fragment_states.values())
-            )
-            return {
-                move.fragment: _moved(fragment_states[move.fragment], number, move, run_round)
-                for move in moves
-                if move.fragment in fragment_states
-            }
-        case Rollback(weights, _, keeps_progress):
-            return {
-                f: _returned(fragment_states[f], number, digest, keeps_progress)
-                for f, digest in weights
-                if f in fragment_states
-            }
-    return {}
+        case Started():
+            for fragment, weights in entry.weights:
+                moved[fragment] = FragmentState(fragment, weights, number)
+        case Commit():
+            run_round = None
+            if not has_dense_module(fragment_states):
+                run_round = num_rounds(fragment_states.values())
+            for update in entry.moves:
+                before = fragment_states.get(update.fragment)
+                if before is not None:
+                    moved[update.fragment] = _updated(before, number, update, run_round)
+        case Rollback():
+            for fragment, weights in entry.weights:
+                before = fragment_states.get(fragment)
+                if before is not None:
+                    moved[fragment] = _rolled_back(before, number, weights, entry.keeps_progress)
+    return moved
 
 
-def _moved(
-    before: FragmentState, number: int, move: Update, run_round: int | None
+def _updated(
+    before: FragmentState, number: int, update: Update, run_round: int | None
 ) -> FragmentState:
-    """``run_round``: the run's round before the entry; None where a dense module counts the rounds."""
-    # all peers move the statistics, each at its own time, which would count a round for each peer
-    if run_round is None or module_of_fragment(move.fragment) == STATISTICS:
+    """`run_round` is the run's round before the entry; None if a dense module counts the rounds."""
+    # Each peer updates the statistics at its own time, which would count one round for each peer.
+    if run_round is None or module_of_fragment(update.fragment) == STATISTICS:
         own_round = 0
     else:
         own_round = max(run_round, before.round + 1)
-    # a run begins with a single 0
-    tokens = tuple(map(sum, zip_longest(before.tokens, move.tokens, fillvalue=0)))
+    # Before its first update, a fragment has a single count, however many experts it has.
+    counts = zip_longest(before.tokens, update.tokens, fillvalue=0)
     return FragmentState(
-        move.fragment,
-        move.weights,
-        number,
-        before.num_updates + 1,
-        tokens,
-        move.num_bytes,
-        before.num_rollbacks,
-        before.num_resets,
-        own_round,
-        before.num_credited_tokens + move.num_credited_tokens,
-        move.limit,
+        fragment=update.fragment,
+        weights=update.weights,
+        entry=number,
+        num_updates=before.num_updates + 1,
+        tokens=tuple(old + new for old, new in counts),
+        num_bytes=update.num_bytes,
+        num_rollbacks=before.num_rollbacks,
+        num_resets=before.num_resets,
+        round=own_round,
+        num_credited_tokens=before.num_credited_tokens + update.num_credited_tokens,
+        limit=update.limit,
     )
 
 
-def _returned(
+def _rolled_back(
     before: FragmentState, number: int, weights: Digest, keeps_progress: bool
 ) -> FragmentState:
-    num_resets = before.num_resets + (not keeps_progress)
     return replace(
         before,
         weights=weights,
         entry=number,
         num_rollbacks=before.num_rollbacks + 1,
-        num_resets=num_resets,
+        num_resets=before.num_resets if keeps_progress else before.num_resets + 1,
     )
 
 
-# ---------------------------------------------------------------- how far a run is
+# ---------------------------------------------------------------- the progress of a run
 
 
 def has_dense_module(fragments: Iterable[FragmentId]) -> bool:
@@ -358,41 +428,37 @@ def has_dense_module(fragments: Iterable[FragmentId]) -> bool:
 def num_rounds(fragment_states: Collection[FragmentState]) -> int:
     """Returns the number of rounds of a run. It never falls, not even with a rollback.
 
-    With a dense module, these are the moves of its slowest fragment. Without one, they are a logical
-    clock: a fragment that moves while it is behind the run's round catches up with it, and one
-    that is in that round already opens the next. So the clock follows the fastest peer that is
-    present, and experts without a trainer hold nothing up.
+    With a dense module, the rounds are the updates of its slowest fragment. Without one, they are a
+    logical clock: an update of a fragment that is behind the run's round catches up with it, and an
+    update of a fragment that is in that round already opens the next. So the clock follows the
+    fastest peer that is present, and experts without a trainer hold nothing up.
 
     Args:
-        standings: Those of all fragments of the run.
+        fragment_states: The states of all fragments of the run.
     """
-    dense = _dense_of(fragment_states)
-    if dense:
-        return min(fragment_state.num_updates for fragment_state in dense)
-    return max((fragment_state.round for fragment_state in fragment_states), default=0)
+    dense_states = _dense_states(fragment_states)
+    if dense_states:
+        return min(state.num_updates for state in dense_states)
+    return max((state.round for state in fragment_states), default=0)
 
 
 def num_tokens(fragment_states: Collection[FragmentState]) -> int:
-    """Returns the number of trained tokens that the log has, each counted once.
+    """Returns the number of trained tokens in the log, each counted once.
 
-    With a dense module, these are the tokens of its slowest fragment. Without one, the coordinator credits
-    a peer's tokens to one of its fragments, the first one of its lowest expert.
+    With a dense module, these are the tokens of its slowest fragment. Without one, the coordinator
+    credits a peer's tokens to one of its fragments, the first one of its lowest expert.
 
     Args:
-        standings: Those of all fragments of the run.
+        fragment_states: The states of all fragments of the run.
     """
-    dense = _dense_of(fragment_states)
-    if dense:
-        return min(fragment_state.num_tokens for fragment_state in dense)
-    return sum(fragment_state.num_credited_tokens for fragment_state in fragment_states)
+    dense_states = _dense_states(fragment_states)
+    if dense_states:
+        return min(state.num_tokens for state in dense_states)
+    return sum(state.num_credited_tokens for state in fragment_states)
 
 
-def _dense_of(fragment_states: Iterable[FragmentState]) -> list[FragmentState]:
-    return [
-        fragment_state
-        for fragment_state in fragment_states
-        if module_of_fragment(fragment_state.fragment) == DENSE
-    ]
+def _dense_states(fragment_states: Iterable[FragmentState]) -> list[FragmentState]:
+    return [state for state in fragment_states if module_of_fragment(state.fragment) == DENSE]
 
 
 # ---------------------------------------------------------------- what became of a delta
@@ -400,51 +466,55 @@ def _dense_of(fragment_states: Iterable[FragmentState]) -> list[FragmentState]:
 
 @dataclass(frozen=True, slots=True)
 class MergedDelta:
-    """The newest delta of a peer that the log has of a fragment."""
+    """A peer's delta of one fragment that is in the log. See `Stamp` and `Update`."""
 
     fragment: FragmentId
     process: Label
     serial: Count
-    step_share: Fraction = 1.0  # see ``Update``
+    step_share: Fraction = 1.0
 
 
 def moves(entry: Entry) -> list[tuple[Update, list[Sender]]]:
-    """The updates in an entry, each with its deltas."""
-    return (
-        [(move, [entry.senders[index] for index in move.senders]) for move in entry.moves]
-        if isinstance(entry, Commit)
-        else []
-    )
+    """Returns the updates in an entry, each with its deltas. Only a commit has any."""
+    if not isinstance(entry, Commit):
+        return []
+    updates = []
+    for update in entry.moves:
+        senders = [entry.senders[index] for index in update.senders]
+        updates.append((update, senders))
+    return updates
 
 
 def taken(entry: Entry) -> Iterator[tuple[PeerId, MergedDelta]]:
-    """The deltas in an entry."""
-    return (
-        (one.peer, MergedDelta(move.fragment, one.process, one.serial, move.step_share))
-        for move, senders in moves(entry)
-        for one in senders
-    )
+    """Yields the deltas in an entry with their senders, once for each fragment."""
+    for update, senders in moves(entry):
+        for sender in senders:
+            delta = MergedDelta(update.fragment, sender.process, sender.serial, update.step_share)
+            yield sender.peer, delta
 
 
 class Fate(Enum):
+    """What the log has made of a delta."""
+
     OPEN = "open"  # it can still be merged
     MERGED = "merged"
-    VOID = "void"  # it can not: the peer encodes its progress anew
+    VOID = "void"  # it can never be merged, so its trainer encodes that progress again
 
 
 def fate(delta: Stamp, fragment_state: FragmentState, newest: MergedDelta | Sender | None) -> Fate:
-    """Whether a delta can still be merged, given where its fragment is and the newest delta of the
-    same peer there.
+    """Returns what has become of a delta.
 
-    It follows from the state after an entry alone. So peers that read every entry, and those that
-    skip some, agree with the service.
+    The fate follows from the state after an entry alone. So peers that read every entry, and those
+    that skip some, agree with the service.
+
+    Args:
+        delta: The delta's stamp.
+        fragment_state: The state of its fragment.
+        newest: The newest delta of the same peer and fragment in the log.
     """
     if newest is not None and newest.serial >= delta.serial:
-        return (
-            Fate.MERGED
-            if (newest.process, newest.serial) == (delta.process, delta.serial)
-            else Fate.VOID
-        )
+        is_same = newest.process == delta.process and newest.serial == delta.serial
+        return Fate.MERGED if is_same else Fate.VOID
     return Fate.OPEN if delta.num_rollbacks == fragment_state.num_rollbacks else Fate.VOID
 
 
@@ -453,8 +523,13 @@ def fate(delta: Stamp, fragment_state: FragmentState, newest: MergedDelta | Send
 
 @dataclass(frozen=True, slots=True)
 class Head:
-    """Where the log is, for a peer that lacks too many entries. ``taken``: the newest deltas of
-    this peer.
+    """The newest state of the log, for a peer that has missed too many entries.
+
+    Attributes:
+        number: The number of the newest entry.
+        digest: Its hash.
+        fragment_states: The states of all fragments.
+        taken: For each fragment, the receiver's newest delta in the log.
     """
 
     TAG: ClassVar[str] = "head"
@@ -467,15 +542,24 @@ class Head:
 
 @dataclass(frozen=True, slots=True)
 class SignedEntries:
-    """Next entries of the log, each with the service's signature."""
+    """Consecutive encoded entries, each preceded by the service's signature."""
 
     lines: tuple[bytes, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class RunSummary:
-    """``contributed``: the newest merge with deltas of each peer. ``reason``: what the run waits
-    for.
+    """The progress of a run, for `status` and `pull`.
+
+    Attributes:
+        num_commits: The number of commits.
+        position: The number of the newest entry.
+        fragment_states: The states of all fragments.
+        contributed: For each peer, the number of the newest commit with a delta of it.
+        held_out: The median held-out loss of the run's weights at its peers, the same for the
+            initial weights, and the Unix time of the measurement.
+        reason: What the run is doing or waits for, for people.
+        clipped: The peers with clipped deltas, and the fraction of their recent deltas that were.
     """
 
     TAG: ClassVar[str] = "run-summary"
@@ -484,7 +568,6 @@ class RunSummary:
     position: Count
     fragment_states: PerFragment[FragmentState]
     contributed: Many[tuple[PeerId, Count]] = ()
-    # the shared model's median loss at its peers, their first one, and Unix time
     held_out: tuple[Loss, Loss, Seconds] | None = None
     reason: Text = ""
-    clipped: Many[tuple[PeerId, Fraction]] = ()  # the share of a peer's recent deltas, if any
+    clipped: Many[tuple[PeerId, Fraction]] = ()

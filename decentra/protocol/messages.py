@@ -1,11 +1,10 @@
-"""Messages between peers and the averaging service, as frozen values. No I/O, no clock, no
-randomness.
+"""The messages between peers and the averaging service. No I/O, no clock, no randomness.
 
-Peers report facts. The service sends entries of the log, each once and in order, and state: the
-newest plan counts, and each peer's newest view. A peer acts on the difference between that and
-what it has, so lost messages, restarts and newcomers need no messages of their own.
+Peers report facts. The service sends the entries of the log, each once and in order, and state: the
+newest plan, and the newest view of each peer. A peer acts on the difference between that state and
+its own, so lost messages, restarts and newcomers need no messages of their own.
 
-Every field has a type with bounds, see ``bounds``.
+Every field has a type with bounds, see `bounds`.
 """
 
 from __future__ import annotations
@@ -35,11 +34,14 @@ from decentra.protocol.bounds import (
     Text,
 )
 
-NO_PEER, NO_DIGEST = PeerId(""), Digest("")
+NO_PEER = PeerId("")
+NO_DIGEST = Digest("")
 NO_CHANGE = Magnitude()
 
 
 class Role(StrEnum):
+    """What a peer does: it trains; it stores, reduces and serves weights; or it only reads."""
+
     TRAINER = "trainer"
     STORAGE = "storage"
     OBSERVER = "observer"
@@ -53,14 +55,16 @@ class Role(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Stamp:
-    """Identifies a delta of a peer. ``serial`` grows with each delta that the peer encodes,
-    over restarts too.
+    """Identifies a delta among those of its trainer.
 
-    ``num_rollbacks``: how often the fragment's weights had gone back when it was encoded.
-    ``service``: see ``Plan``; it is set with each offer.
+    Attributes:
+        process: The id of the trainer's process, which differs each time the peer starts.
+        serial: Grows with each delta that the trainer encodes, also across restarts.
+        num_rollbacks: `log.FragmentState.num_rollbacks` when the delta was encoded.
+        service: `Plan.service` when the delta was offered. It is set anew with each offer.
     """
 
-    process: Label  # differs each time the peer starts
+    process: Label
     serial: Count
     num_rollbacks: Count = 0
     service: Label = ""
@@ -68,8 +72,12 @@ class Stamp:
 
 @dataclass(frozen=True, slots=True)
 class MissingWeights:
-    """A peer does not have a fragment's newest weights; ``entry`` gave it the ``weights`` that it
-    has, 0: none.
+    """A peer does not have a fragment's newest weights.
+
+    Attributes:
+        fragment: The fragment.
+        entry: The number of the entry whose weights the peer has instead; 0 if it has none.
+        weights: The digest of those weights.
     """
 
     fragment: FragmentId
@@ -82,8 +90,21 @@ class MissingWeights:
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """First message of a peer's stream. ``position``: number of the newest entry that it has
-    heard of, ``line`` its hash; 0: none. ``name`` counts only if it has to be admitted again.
+    """The first message on a peer's stream.
+
+    Attributes:
+        peer: The sender.
+        process: See `Stamp`.
+        role: The role that it was admitted with.
+        name: The name that it asks for, in case it has to be admitted again.
+        addresses: Where other peers can reach it.
+        position: The number of the newest entry that it has received; 0 if there is none.
+        line: The hash of that entry.
+        experts: The experts that it insists on.
+        num_experts: The number of experts that it wants.
+        may_reduce: False if others cannot connect to it, or its owner limits its upload.
+        lacks: The fragments whose newest weights it does not have.
+        has_weights: It has some weights of the run.
     """
 
     TAG: ClassVar[str] = "hello"
@@ -95,9 +116,8 @@ class Hello:
     addresses: Addresses = ()
     position: Count = 0
     line: Label = ""
-    experts: PerExpert[Expert] | None = None  # that it insists on
-    num_experts: Count | None = None  # that it wants
-    # false where others cannot connect to it, or its owner limits the uplink
+    experts: PerExpert[Expert] | None = None
+    num_experts: Count | None = None
     may_reduce: bool = True
     lacks: PerFragment[MissingWeights] = ()
     has_weights: bool = False
@@ -105,19 +125,39 @@ class Hello:
 
 @dataclass(frozen=True, slots=True)
 class IncludedDelta:
-    """A delta inside an update."""
+    """A delta that went into an update.
+
+    Attributes:
+        peer: Its trainer.
+        stamp: Identifies it.
+        num_tokens: The tokens that it was trained on.
+        is_reminder: A trainer that has finished repeats its progress, so the tokens are not new.
+        is_clipped: It weighs less than its trainer claimed, see `outer.clipping`.
+    """
 
     peer: PeerId
     stamp: Stamp
     num_tokens: Count
-    is_reminder: bool = False  # a finished peer repeats its progress, so the tokens are not new
-    is_clipped: bool = False  # it weighs less than its sender claimed, see ``outer.clipping``
+    is_reminder: bool = False
+    is_clipped: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class UpdateReport:
-    """A reducer merged deltas of a fragment: the update is on its disk, and leads from the weights
-    ``start`` to ``weights``.
+    """A reducer has made an update of a fragment, and has it on its disk.
+
+    Attributes:
+        fragment: The fragment.
+        start: The digest of the weights before the update.
+        update: The digest of the update's packet.
+        num_bytes: The size of that packet.
+        weights: The digest of the weights after the update.
+        included: The deltas that went into it.
+        tokens: Their tokens: one count for each expert of the fragment, or one in all.
+        reason: If it is not empty, the peer could not do its work, and says why.
+        took_s: The time that it took to make the update and sync it to disk.
+        magnitude: The length of the update.
+        step_share: See `log.Update`.
     """
 
     TAG: ClassVar[str] = "update-report"
@@ -129,16 +169,18 @@ class UpdateReport:
     weights: Digest = NO_DIGEST
     included: Many[IncludedDelta] = ()
     tokens: PerExpert[Count] = ()
-    reason: Text = ""  # it could not
-    took_s: Seconds = 0.0  # to merge the deltas and sync the update
+    reason: Text = ""
+    took_s: Seconds = 0.0
     magnitude: Magnitude = NO_CHANGE
-    step_share: Fraction = 1.0  # see ``log.Update``
+    step_share: Fraction = 1.0
 
 
 @dataclass(frozen=True, slots=True)
 class WitnessReport:
-    """The witness has the update on its disk, and it leads from the weights ``start`` to
-    ``weights``. Without ``weights`` it refuses the update, which is damaged or over the limit.
+    """A witness has an update on its disk, and has computed the weights after it.
+
+    The fields are those of `UpdateReport`. With empty `weights`, the witness refuses the update
+    because it is damaged or over the limit.
     """
 
     TAG: ClassVar[str] = "witness-report"
@@ -153,7 +195,7 @@ class WitnessReport:
 
 @dataclass(frozen=True, slots=True)
 class Dispute:
-    """The update in this entry of the log names a delta of this trainer, and was not made of it."""
+    """The fragment's update in this entry names a delta of the sender, but was not made of it."""
 
     TAG: ClassVar[str] = "dispute"
 
@@ -163,7 +205,7 @@ class Dispute:
 
 @dataclass(frozen=True, slots=True)
 class ReducerComplaint:
-    """Deltas of this peer do not get into the log through this reducer."""
+    """The sender's deltas do not get into the log through this reducer."""
 
     TAG: ClassVar[str] = "reducer-complaint"
 
@@ -173,7 +215,21 @@ class ReducerComplaint:
 
 @dataclass(frozen=True, slots=True)
 class Counters:
-    """A peer's work since it joined the run, as it says itself."""
+    """A peer's own account of its work since it joined the run. Nothing verifies it.
+
+    Attributes:
+        num_steps: Its training steps.
+        num_tokens: The tokens of these steps.
+        sent_bytes: Its upload.
+        received_bytes: Its download.
+        loss: Its recent training loss.
+        tokens_per_s: Its recent training speed.
+        state: For people, such as "training" or "fetching weights".
+        expert_tokens: Experts, each with the number of tokens that were routed to it.
+        max_up: The limit on its upload in bytes per second; 0 if there is none.
+        shared_loss: The loss of the run's weights on its held-out data.
+        first_loss: The loss of its initial weights on the same data.
+    """
 
     num_steps: Count = 0
     num_tokens: Count = 0
@@ -181,35 +237,42 @@ class Counters:
     received_bytes: Count = 0
     loss: Loss | None = None
     tokens_per_s: Rate = 0.0
-    state: ShortText = ""  # for people: "training", "fetching weights", ...
-    expert_tokens: PerExpert[tuple[Expert, Count]] = ()  # (expert, tokens routed to it)
-    max_up: Rate = 0.0  # bytes a second that it sends at most; 0: no limit
-    shared_loss: Loss | None = None  # the run's weights on text that this peer does not train on
-    first_loss: Loss | None = None  # and of its first weights
+    state: ShortText = ""
+    expert_tokens: PerExpert[tuple[Expert, Count]] = ()
+    max_up: Rate = 0.0
+    shared_loss: Loss | None = None
+    first_loss: Loss | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """The peer is alive. ``position``: of the newest entry whose weights it has; 0: it has none
-    yet.
+    """A peer is alive, and reports its state.
+
+    Attributes:
+        position: The number of the newest entry whose weights it has; 0 if it has none yet.
+        counters: Its work so far.
+        is_done: It has made all its steps, and the log has their progress.
+        lacks: The fragments whose newest weights it does not have.
+        is_slow: Its machine sleeps now and then, or is too busy to reduce for others.
     """
 
     TAG: ClassVar[str] = "heartbeat"
 
     position: Count
     counters: Counters
-    is_done: bool = False  # merges have all that it was to train
+    is_done: bool = False
     lacks: PerFragment[MissingWeights] = ()
-    # its machine sleeps now and then, or has too much to do to merge for others
     is_slow: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Goodbye:
-    """The peer leaves, and its experts are given to others at once.
+    """A peer leaves, and its experts go to other trainers at once.
 
-    ``is_crash``: its training loop died. It may be started again, so its experts wait for
-    ``placement.adopt_s``, as those of a silent peer do.
+    Attributes:
+        reason: For people.
+        is_crash: Its training loop died. It may be started again, so its experts wait for
+            `placement.adopt_s`, as those of a silent peer do.
     """
 
     TAG: ClassVar[str] = "goodbye"
@@ -228,29 +291,44 @@ PeerMessage = (
 
 @dataclass(frozen=True, slots=True)
 class Assignment:
-    """``reducer`` merges the fragment's deltas, ``witness`` stores the updates as well and checks
-    the weights after them.
+    """The two peers that work on a fragment's updates.
+
+    Attributes:
+        fragment: The fragment.
+        reducer: Turns the fragment's deltas into updates.
+        witness: Stores each update too, and checks the weights after it. `NO_PEER` if no other
+            peer has the fragment.
     """
 
     fragment: FragmentId
     reducer: PeerId
-    witness: PeerId = NO_PEER  # none: no other peer has the fragment
+    witness: PeerId = NO_PEER
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The work for others. ``turns``: the trainers that offer now, where there are many; none: all."""
+    """Who does what at the moment.
+
+    Attributes:
+        service: The id of the service's process, which differs each time the service starts.
+        tasks: The assignments of the fragments that are being trained.
+        turns: The trainers that offer deltas now, if there are very many; empty if all do.
+    """
 
     TAG: ClassVar[str] = "plan"
 
-    service: Label = ""  # differs each time the service starts
+    service: Label = ""
     tasks: PerFragment[Assignment] = ()
     turns: Many[PeerId] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class PeerView:
-    """One peer as the service sees it."""
+    """One peer as the service sees it.
+
+    `is_live` says whether it is present, and `experts` are those that it trains. The other fields
+    are from its admission, its `Hello` and its newest `Heartbeat`.
+    """
 
     peer: PeerId
     name: Label
@@ -267,7 +345,7 @@ class PeerView:
 
 @dataclass(frozen=True, slots=True)
 class Share:
-    """The experts that a peer owns for good. ``name``: the one that it was admitted with."""
+    """The experts that a peer owns for good, with the name that it was admitted with."""
 
     peer: PeerId
     name: Label
@@ -276,28 +354,44 @@ class Share:
 
 @dataclass(frozen=True, slots=True)
 class SwarmView:
-    """The run's state and its peers: all of them, or those that changed (``is_change``)."""
+    """The state of the run and its peers, or what has changed since the previous view.
+
+    Attributes:
+        peers: All peers, or those that have changed.
+        gone: Peers that left long ago, and that views leave out from now on.
+        is_change: The view adds to the previous ones. Otherwise it replaces them.
+        is_stopping: The run is ending or over.
+        is_over: The log has its last entry.
+        reason: Why the run ends.
+        revoked: The ids of all revoked peers and invites. A change that adds none may omit them.
+        next_run: A signed `credentials.NextRun`. Only the peers of the run get it.
+        host: The storage peer beside the service, which every peer can reach.
+        shares: All fixed shares, oldest first, also those of absent owners. A change that alters
+            none omits them.
+    """
 
     TAG: ClassVar[str] = "swarm-view"
 
     peers: Many[PeerView] = ()
-    gone: Many[PeerId] = ()  # left out from now on
+    gone: Many[PeerId] = ()
     is_change: bool = False
     is_stopping: bool = False
     is_over: bool = False
     reason: Text = ""
-    # ids of revoked peers and invites; empty in a change that adds none
     revoked: Many[Label] = ()
-    next_run: Signed = b""  # a ``trust.NextRun``, for the peers of the run only
-    host: PeerId = NO_PEER  # the storage peer beside the service, which every peer can reach
-    # all owners of fixed shares, present or not, oldest first; empty in a change that alters none
+    next_run: Signed = b""
+    host: PeerId = NO_PEER
     shares: Many[Share] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class UpdateRejected:
-    """An update of this peer did not count: it checks its weights and merges the fragment again,
-    without the ``stale`` deltas.
+    """An update did not count. The receiver verifies its weights, and reduces or checks again.
+
+    Attributes:
+        fragment: The update's fragment.
+        reason: For people.
+        stale: The deltas that the next update has to leave out.
     """
 
     TAG: ClassVar[str] = "update-rejected"
@@ -309,7 +403,12 @@ class UpdateRejected:
 
 @dataclass(frozen=True, slots=True)
 class Rejected:
-    """The service refused a message of this peer, or the peer itself."""
+    """The service has refused a message of the receiver, or the receiver itself.
+
+    Attributes:
+        reason: A word for programs, such as "revoked" or "malformed".
+        detail: A sentence for people.
+    """
 
     TAG: ClassVar[str] = "rejected"
 
@@ -317,7 +416,7 @@ class Rejected:
     detail: Text
 
 
-# ---------------------------------------------------------------- for people
+# ---------------------------------------------------------------- service -> reader
 
 
 @dataclass(frozen=True, slots=True)
@@ -332,7 +431,7 @@ class ProgressPoint:
 
 @dataclass(frozen=True, slots=True)
 class PeerProgress:
-    """One peer's counters over time, oldest first, as it said them itself."""
+    """The counters that one peer has reported over time, oldest first."""
 
     TAG: ClassVar[str] = "peer-progress"
 

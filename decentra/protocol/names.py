@@ -1,7 +1,8 @@
-"""The names of peers, and what an order means by a word. No I/O.
+"""The names of peers, and how an order refers to a peer or an invite. No I/O.
 
 The service gives a peer its name once, at admission. No two names of a run look alike, and no name
-looks like an id. So what a word means follows from its form, whatever peers call themselves.
+looks like an id. So the form of an order's subject decides what it means, whatever peers call
+themselves.
 """
 
 from __future__ import annotations
@@ -18,8 +19,8 @@ from decentra.ids import PeerId, is_peer_id, short
 from decentra.protocol.bounds import MAX_NAME_CHARS
 
 HOST_NAME = "host"
-MAX_NAME_BYTES = 200  # a name becomes that of a file in `pull --ensemble`
-MAX_NUMBER = 9  # after "anna-9" the end of the peer's id is appended
+MAX_NAME_BYTES = 200  # `pull --ensemble` uses a name as a file name
+MAX_SUFFIX_NUMBER = 9  # after "anna-9" the end of the peer's id is appended
 
 _NOT_IN_FILE_NAMES = frozenset('/\\<>:"|?*')
 _INVITE_ID = re.compile(r"[0-9a-f]{16}")
@@ -63,30 +64,35 @@ def skeleton(name: str) -> str:
     letters = unicodedata.normalize("NFKD", name).translate(_BLANK_LETTERS)
     letters = "".join(char for char in letters if not unicodedata.category(char).startswith("M"))
     letters = letters.translate(_TO_ASCII).casefold().translate(_TO_ASCII)
-    return "-".join(re.findall(r"[^\W_]+", letters)).replace("rn", "m")
+    words = re.findall(r"[^\W_]+", letters)
+    return "-".join(words).replace("rn", "m")
 
 
 def clean(name: str, suffix: str = "") -> str:
     """Returns the name, with `suffix`, in a form that is safe in a terminal and as a file name."""
-    safe = "".join(
-        char if char.isprintable() and char not in _NOT_IN_FILE_NAMES else "_"
-        for char in unicodedata.normalize("NFC", name)
-    )
+    composed = unicodedata.normalize("NFC", name)
+    safe = "".join(char if _is_safe(char) else "_" for char in composed)
     safe = safe.lstrip(" .-")[: MAX_NAME_CHARS - len(suffix)]
     safe = safe.encode()[: MAX_NAME_BYTES - len(suffix)].decode(errors="ignore").rstrip()
     return (safe or "peer") + suffix
 
 
+def _is_safe(char: str) -> bool:
+    return char.isprintable() and char not in _NOT_IN_FILE_NAMES
+
+
 def candidates(wanted: str, peer: PeerId) -> Iterator[str]:
-    """Yields the names that a peer can get, the best first: "anna", "anna-2", "anna-3" and so on."""
-    suffixes = ["", *(f"-{number}" for number in range(2, MAX_NUMBER + 1)), f"-{short(peer)}"]
-    for suffix in suffixes:
+    """Yields the names that a peer can get, the best first: "anna", "anna-2", and so on."""
+    numbers = [f"-{number}" for number in range(2, MAX_SUFFIX_NUMBER + 1)]
+    for suffix in ["", *numbers, f"-{short(peer)}"]:
         name = clean(wanted, suffix)
         if Subject.parse(name).kind is Kind.NAME:
             yield name
 
 
 class Kind(StrEnum):
+    """The ways in which an order can name its subject."""
+
     INVITE = "invite"
     ID = "id"
     NAME = "name"
@@ -106,7 +112,7 @@ class Subject:
     def parse(text: str) -> Subject:
         """Reads `invite:ID`, `id:PEER` or `name:NAME`.
 
-        Without such a prefix, a whole id of a peer or an invite is that, and all else is a name.
+        Without a prefix, a complete id means that peer or invite, and anything else is a name.
         """
         prefix, _, value = text.partition(":")
         if value and prefix in list(Kind):
@@ -118,13 +124,13 @@ class Subject:
         return Subject(Kind.NAME, unicodedata.normalize("NFC", text))
 
     def find(self, names: Mapping[PeerId, str]) -> PeerId | None:
-        """Looks for the peer that is meant. After `id:` the end of an id is enough, see `short`.
+        """Finds the peer that is meant. After `id:`, the end of an id is enough, see `short`.
 
         Args:
-            names: The peers to choose from.
+            names: The peers to choose from, with their names.
 
         Returns:
-            None if it is none of them.
+            The peer; None if it is none of them.
 
         Raises:
             ConfigError: This is an invite, or several peers fit. A host that was restored from an

@@ -1,5 +1,7 @@
-"""Which peer trains which experts: rendezvous hashing under capacity, sticky, least-held experts
-first. No I/O, no clock, no randomness.
+"""Algorithms that choose which peer trains which experts. Pure functions.
+
+Experts are placed in groups, and the groups with the fewest trainers come first. Rendezvous
+hashing breaks ties, so the result does not depend on the order in which peers are listed.
 """
 
 from __future__ import annotations
@@ -12,27 +14,37 @@ from functools import lru_cache
 from decentra.errors import ConfigError
 from decentra.ids import PeerId
 
-Placement = Mapping[PeerId, tuple[int, ...]]
+Group = tuple[int, ...]  # experts that are always placed together
+Placement = Mapping[PeerId, tuple[int, ...]]  # the experts of each peer
 
 
 @lru_cache(maxsize=1 << 14)
 def rendezvous(*parts: str) -> int:
-    """Highest-random-weight score of a pairing (Thaler and Ravishankar 1998): equal everywhere,
-    uniform, no state.
+    """Returns a uniform score for a pairing, which is the same on every machine.
+
+    This is the "highest random weight" of Thaler and Ravishankar (1998).
     """
-    return int.from_bytes(hashlib.sha256("\0".join(parts).encode()).digest()[:8], "big")
-
-
-Groups = Sequence[tuple[int, ...]]  # the experts of a group are placed together
+    digest = hashlib.sha256("\0".join(parts).encode()).digest()
+    return int.from_bytes(digest[:8], "big")
 
 
 def check_experts(
-    experts: Sequence[int], groups: Groups, frozen: Collection[int] = ()
+    experts: Sequence[int], groups: Sequence[Group], frozen: Collection[int] = ()
 ) -> tuple[int, ...]:
-    """Sorted, distinct, in range and not frozen, or ConfigError; with those that are placed
-    together with them.
+    """Checks the experts that a peer asks for, and completes their groups.
+
+    Args:
+        experts: The request, in any order.
+        groups: The run's groups of experts.
+        frozen: Experts that no peer gets.
+
+    Returns:
+        The experts of all groups that the request touches, sorted.
+
+    Raises:
+        ConfigError: An expert does not exist, or is frozen.
     """
-    num_experts = sum(map(len, groups))
+    num_experts = sum(len(group) for group in groups)
     for expert in experts:
         if not 0 <= expert < num_experts:
             raise ConfigError(
@@ -40,46 +52,60 @@ def check_experts(
             )
         if expert in frozen:
             raise ConfigError(
-                f"expert {expert} is frozen in this run (placement.frozen_experts), so it is not trained; choose another"
+                f"expert {expert} is frozen in this run (placement.frozen_experts), "
+                "so it is not trained; choose another"
             )
-    return tuple(e for group in groups if set(group) & set(experts) for e in group)
+    wanted = set(experts)
+    completed: list[int] = []
+    for group in groups:
+        if wanted.intersection(group):
+            completed.extend(group)
+    return tuple(completed)
 
 
 def place(
-    peer: PeerId, count: int, groups: Groups, present: Placement, frozen: Collection[int] = ()
+    peer: PeerId,
+    count: int,
+    groups: Sequence[Group],
+    present: Placement,
+    frozen: Collection[int] = (),
 ) -> tuple[int, ...]:
-    """Whole groups for a newcomer, given what present peers hold: ``count`` experts or more, and
-    none of the ``frozen`` ones.
+    """Chooses whole groups for a newcomer.
 
-    The least-held experts come first; among equals, those whose other holders share least with this
-    choice so far (so that no two peers mirror each other and every pair of experts has independent
-    holders); then by rendezvous score.
+    Args:
+        peer: The newcomer.
+        count: The number of experts to reach.
+        groups: The run's groups of experts.
+        present: The experts of the present peers.
+        frozen: Experts that no peer gets.
+
+    Returns:
+        The experts, sorted. They are fewer than `count` only if the run has no more.
     """
-    holders = {
-        g: [other for other, experts in present.items() if other != peer and g[0] in experts]
-        for g in groups
-        if g[0] not in frozen
-    }
-    chosen: list[tuple[int, ...]] = []
-    while sum(map(len, chosen)) < count and (free := [g for g in holders if g not in chosen]):
-        partners = Counter(p for g in chosen for p in holders[g])
-        chosen.append(
-            min(
-                free,
-                key=lambda g: (
-                    len(holders[g]),
-                    sum(partners[p] for p in holders[g]),
-                    rendezvous(peer, str(g[0])),
-                ),
-            )
-        )
-    return tuple(sorted(e for group in chosen for e in group))
+    others = {other: experts for other, experts in present.items() if other != peer}
+    holders = {}  # of the groups that can still be chosen
+    for group in groups:
+        if group[0] not in frozen:
+            holders[group] = [other for other, experts in others.items() if group[0] in experts]
+    num_in_common = Counter[PeerId]()  # chosen groups that each other peer holds too
+
+    def drawbacks(group: Group) -> tuple[int, int, int]:
+        # Two peers should not mirror each other: if both left, several experts would be orphaned.
+        overlap = sum(num_in_common[other] for other in holders[group])
+        return len(holders[group]), overlap, rendezvous(peer, str(group[0]))
+
+    chosen: list[int] = []
+    while holders and len(chosen) < count:
+        best = min(holders, key=drawbacks)
+        chosen.extend(best)
+        num_in_common.update(holders.pop(best))
+    return tuple(sorted(chosen))
 
 
 def grow_share(
     owned: Collection[int],
     count: int,
-    groups: Groups,
+    groups: Sequence[Group],
     shares: Iterable[Collection[int]],
     frozen: Collection[int] = (),
 ) -> tuple[int, ...]:
@@ -93,9 +119,9 @@ def grow_share(
         frozen: Experts that no peer gets.
 
     Returns:
-        The share, sorted. It has fewer than ``count`` experts only if the run has no more.
+        The share, sorted. It has fewer than `count` experts only if the run has no more.
     """
-    num_owners = Counter(expert for experts in shares for expert in experts)
+    num_owners = _count_holders(shares)
     share = set(owned)
     for group in sorted(groups, key=lambda group: (num_owners[group[0]], group)):
         if len(share) < count and group[0] not in frozen:
@@ -103,46 +129,69 @@ def grow_share(
     return tuple(sorted(share))
 
 
-def is_placed(num_held: int, count: int, groups: Groups) -> bool:
-    """Whether a peer with this number of experts has as many groups as ``place`` would give it."""
-    return count <= num_held < count + max(map(len, groups))
+def is_placed(num_held: int, count: int, groups: Sequence[Group]) -> bool:
+    """Returns whether `place` could have given `num_held` experts to a peer that wants `count`."""
+    largest_group = max(len(group) for group in groups)
+    return count <= num_held < count + largest_group
 
 
-def adopted(orphans: Groups, present: Placement) -> dict[PeerId, tuple[int, ...]]:
-    """The experts of each peer once every group of orphans has one holder more: the peer that
-    trains fewest, among equals by rendezvous score.
+def adopt(orphans: Sequence[Group], flexible: Placement) -> Placement:
+    """Gives each orphaned group to the peer that trains the fewest experts.
 
-    Only the peers that change.
+    Args:
+        orphans: Groups that no peer trains.
+        flexible: The peers that accept more experts.
+
+    Returns:
+        All experts of the peers that get some.
     """
-    changed: dict[PeerId, tuple[int, ...]] = {}
+    if not flexible:
+        return {}
+    current = dict(flexible)
+    changes = {}
     for group in sorted(orphans):
-        now = {**present, **changed}
-        if now:
-            peer = min(now, key=lambda p: (len(now[p]), rendezvous(p, str(group[0]))))
-            changed[peer] = tuple(sorted({*now[peer], *group}))
-    return changed
+        adopter = _least_busy(current, group)
+        current[adopter] = tuple(sorted({*current[adopter], *group}))
+        changes[adopter] = current[adopter]
+    return changes
 
 
-def given_back(
-    groups: Groups, count: int, willing: Placement, present: Placement
-) -> dict[PeerId, tuple[int, ...]]:
-    """Experts that one of the ``willing`` can leave to others, since it has more than ``count`` and
-    another peer trains them too. One peer at a time.
+def give_back(
+    groups: Sequence[Group], count: int, flexible: Placement, settled: Placement
+) -> Placement:
+    """Relieves one peer of one group that another peer trains too.
+
+    Args:
+        groups: The run's groups of experts.
+        count: The usual number of experts. No peer is left with fewer.
+        flexible: The peers that may lose experts. The one that has the most comes first.
+        settled: The peers that can be relied on to train their experts.
+
+    Returns:
+        The remaining experts of that peer; empty if no peer can be relieved.
     """
-    num_trainers = Counter(expert for experts in present.values() for expert in experts)
-    for peer in sorted(
-        (p for p, experts in willing.items() if len(experts) > count),
-        key=lambda p: (-len(willing[p]), p),
-    ):
-        experts, own = willing[peer], present.get(peer, ())
-        others = {
-            group: num_trainers[group[0]] - (group[0] in own)
-            for group in groups
-            if group[0] in experts
-        }
-        if free := [
-            group for group, num in others.items() if num and len(experts) - len(group) >= count
-        ]:
-            most = max(free, key=lambda group: (others[group], group))
-            return {peer: tuple(expert for expert in experts if expert not in most)}
+    num_trainers = _count_holders(settled.values())
+    overloaded = [peer for peer, experts in flexible.items() if len(experts) > count]
+    for peer in sorted(overloaded, key=lambda peer: (-len(flexible[peer]), peer)):
+        experts = flexible[peer]
+        num_others = num_trainers - Counter(settled.get(peer, ()))
+        spare = []
+        for group in groups:
+            is_shared = group[0] in experts and num_others[group[0]] > 0
+            if is_shared and len(experts) - len(group) >= count:
+                spare.append((num_others[group[0]], group))
+        if spare:
+            _, best_covered = max(spare)
+            return {peer: tuple(expert for expert in experts if expert not in best_covered)}
     return {}
+
+
+def _least_busy(placement: Placement, group: Group) -> PeerId:
+    return min(placement, key=lambda peer: (len(placement[peer]), rendezvous(peer, str(group[0]))))
+
+
+def _count_holders(holdings: Iterable[Collection[int]]) -> Counter[int]:
+    num_holders = Counter[int]()
+    for experts in holdings:
+        num_holders.update(experts)
+    return num_holders

@@ -1,4 +1,4 @@
-"""Which experts `pull --without` sets back, and what else is lost with them. No I/O."""
+"""Which experts `pull --without` resets, and what else is lost with them. No I/O."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from decentra.protocol.names import Subject
 
 @dataclass(frozen=True)
 class Removal:
-    """The experts of some peers, to be set back to those of the base model.
+    """The experts of some peers, which are to be reset to the base model's weights.
 
     Attributes:
-        peers: Their names.
+        peers: The names of these peers.
         experts: Their experts.
-        also_lost: For each other peer that trained some of these experts: which ones.
-        has_shared_weights: The peers also trained weights of all, which stay as they are.
+        also_lost: The other peers that trained some of these experts, and which ones.
+        has_shared_weights: The peers also trained dense parameters, which stay as they are.
     """
 
     peers: tuple[str, ...]
@@ -28,11 +28,10 @@ class Removal:
     has_shared_weights: bool
 
     def describe(self) -> str:
-        """Says what the model has lost, and what it may still know."""
+        """Returns a text for people: what the model has lost, and what it may still know."""
         names = " and ".join(self.peers)
-        lines = [
-            f"without {names}: the base model's weights are back in {name_experts(self.experts)}"
-        ]
+        reset = name_experts(self.experts)
+        lines = [f"without {names}: the base model's weights are back in {reset}"]
         for name, experts in self.also_lost.items():
             lines.append(f"what {name} trained in {name_experts(experts)} is lost as well")
         if self.has_shared_weights:
@@ -47,25 +46,35 @@ class Removal:
 def plan_removal(
     shares: Sequence[Share], names: Sequence[str], *, has_shared_weights: bool
 ) -> Removal:
-    """Returns what is set back for these peers.
+    """Returns what has to be reset to remove these peers from a model.
 
     Args:
-        shares: Those of all owners in the run.
+        shares: The shares of all owners in the run.
         names: Each is a peer's name or id, see `Subject.parse`.
         has_shared_weights: Whether the run also trains weights outside the experts.
 
     Raises:
-        ConfigError: A name is that of no owner, or of several.
+        ConfigError: A name matches no owner, or several.
     """
-    removed = list(dict.fromkeys(_find(shares, name) for name in names))
-    experts = {expert for share in removed for expert in share.experts}
-    also_lost = {
-        _label(shares, share): tuple(sorted(experts.intersection(share.experts)))
-        for share in shares
-        if share not in removed and experts.intersection(share.experts)
-    }
-    peers = tuple(_label(shares, share) for share in removed)
-    return Removal(peers, tuple(sorted(experts)), also_lost, has_shared_weights)
+    removed = []
+    experts: set[int] = set()
+    for name in names:
+        share = _find(shares, name)
+        if share not in removed:
+            removed.append(share)
+            experts.update(share.experts)
+
+    also_lost = {}
+    for share in shares:
+        overlap = experts.intersection(share.experts)
+        if overlap and share not in removed:
+            also_lost[_label(shares, share)] = tuple(sorted(overlap))
+    return Removal(
+        peers=tuple(_label(shares, share) for share in removed),
+        experts=tuple(sorted(experts)),
+        also_lost=also_lost,
+        has_shared_weights=has_shared_weights,
+    )
 
 
 def _find(shares: Sequence[Share], text: str) -> Share:

@@ -1,6 +1,4 @@
-"""Frozen dataclasses to JSON and strictly back: for messages and the log. No I/O, no clock, no
-randomness.
-"""
+"""Converts messages and log entries to canonical JSON, and strictly back. No I/O."""
 
 from __future__ import annotations
 
@@ -15,6 +13,7 @@ from decentra.errors import RejectedPayload
 T = TypeVar("T")
 
 MAX_TAG_BYTES = 40
+DEFAULT_MAX_BYTES = 1 << 20
 
 _STRICT = ConfigDict(
     strict=True, extra="forbid", allow_inf_nan=False, ser_json_bytes="hex", val_json_bytes="hex"
@@ -23,57 +22,67 @@ _STRICT = ConfigDict(
 
 @cache
 def _adapter(cls: Any) -> TypeAdapter[Any]:
-    """The value in a tuple of one: dataclasses take no settings themselves, but those of what they
-    are in.
-    """
+    # pydantic takes no configuration for a dataclass, but the dataclass inherits that of its
+    # container. So every value is wrapped in a tuple of one.
     return TypeAdapter(tuple[cls], config=_STRICT)
 
 
 def schema_of(cls: Any) -> dict[str, Any]:
-    """Returns the JSON Schema of what ``from_bytes`` takes for a class, in a list of one."""
+    """Returns the JSON Schema of what `from_bytes` accepts for a class, in a list of one."""
     return _adapter(cls).json_schema()
 
 
 def to_bytes(value: Any) -> bytes:
-    """UTF-8 JSON of a dataclass, fields in their order, without spaces: equal values give equal
-    bytes.
-    """
-    kind: Any = type(value)
-    return _adapter(kind).dump_json((value,))[1:-1]
+    """Returns a dataclass as UTF-8 JSON. Equal values give equal bytes."""
+    cls: Any = type(value)
+    wrapped = _adapter(cls).dump_json((value,))
+    return wrapped[1:-1]
 
 
-def from_bytes(cls: type[T], data: bytes, *, max_bytes: int = 1 << 20) -> T:
-    """Strict inverse of ``to_bytes``. Raises RejectedPayload('malformed') for anything that is not
-    exactly such a value.
+def from_bytes(cls: type[T], data: bytes, *, max_bytes: int = DEFAULT_MAX_BYTES) -> T:
+    """Parses what `to_bytes` returned. Unprintable characters in strings become spaces.
+
+    Args:
+        cls: The expected dataclass.
+        data: Bytes from anyone.
+        max_bytes: The longest JSON that is parsed.
+
+    Raises:
+        RejectedPayload: The bytes are too long, or are not exactly a value of this class.
     """
     if len(data) > max_bytes:
         raise RejectedPayload(
             "size", f"{len(data)} bytes of {cls.__name__}, at most {max_bytes} are read"
         )
-    kind: Any = cls
+    hashable_cls: Any = cls
+    may_be_unprintable = b"\\" in data or b"\x7f" in data or not data.isascii()
     try:
-        if b"\\" in data or b"\x7f" in data or not data.isascii():
+        if may_be_unprintable:
             data = json.dumps(_printable(json.loads(data))).encode()
-        value: T = _adapter(kind).validate_json(b"[" + data + b"]")[0]
+        value: T = _adapter(hashable_cls).validate_json(b"[" + data + b"]")[0]
     except ValidationError as error:
-        first = error.errors(include_url=False, include_context=False)[0]
-        # an unknown key is the sender's text
-        where = _printable(".".join(map(str, (cls.__name__, *first["loc"][1:])))[:200])
-        raise RejectedPayload(
-            "malformed", f"{where}: {first['msg']}, got {str(first['input'])[:40]!r}"
-        ) from None
+        raise RejectedPayload("malformed", _describe(cls, error)) from None
     except (ValueError, RecursionError) as error:
         raise RejectedPayload("malformed", f"expected JSON of {cls.__name__}: {error}") from None
     return value
 
 
-def _printable(raw: Any) -> Any:
-    """Other characters could repaint the terminal that shows them."""
-    if isinstance(raw, str):
-        return "".join(char if char.isprintable() else " " for char in raw)
-    if isinstance(raw, list):
-        return list(map(_printable, raw))
-    return {key: _printable(one) for key, one in raw.items()} if isinstance(raw, dict) else raw
+def _describe(cls: type, error: ValidationError) -> str:
+    first = error.errors(include_url=False, include_context=False)[0]
+    path = ".".join(str(part) for part in (cls.__name__, *first["loc"][1:]))
+    safe_path = _printable(path[:200])  # the sender chose the name of an unknown key
+    return f"{safe_path}: {first['msg']}, got {str(first['input'])[:40]!r}"
+
+
+def _printable(value: Any) -> Any:
+    """Replaces the characters in a JSON value that could repaint the terminal that shows them."""
+    if isinstance(value, str):
+        return "".join(char if char.isprintable() else " " for char in value)
+    if isinstance(value, list):
+        return [_printable(item) for item in value]
+    if isinstance(value, dict):
+        return {key: _printable(item) for key, item in value.items()}
+    return value
 
 
 class Tagged(Protocol):
@@ -99,7 +108,9 @@ def pack(message: Any) -> bytes:
     return tag.encode() + b" " + to_bytes(message)
 
 
-def unpack(data: bytes, classes: dict[str, type[Any]], *, max_bytes: int = 1 << 20) -> Any:
+def unpack(
+    data: bytes, classes: dict[str, type[Any]], *, max_bytes: int = DEFAULT_MAX_BYTES
+) -> Any:
     """Parses what `pack` returned.
 
     Args:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import is_dataclass
@@ -18,7 +19,8 @@ from decentra.storage import personalised
 
 Schema = dict[str, Any]
 
-# Not parsed from JSON: they stay in a process, or have a format of their own.
+MESSAGE_MODULES = (messages, log, peer_messages, personalised, credentials)
+# These are never parsed from JSON. They stay in one process, or have a format of their own.
 NOT_MESSAGES = {
     peer_messages.UpdateHeader,
     log.LogEntry,
@@ -26,57 +28,68 @@ NOT_MESSAGES = {
     log.HashChain,
     credentials.Token,
 }
-MESSAGES = [
-    value
-    for module in (messages, log, peer_messages, personalised, credentials)
-    for value in vars(module).values()
-    if is_dataclass(value) and value.__module__ == module.__name__ and value not in NOT_MESSAGES
-]
+
+
+def _find_messages() -> Iterator[type]:
+    for module in MESSAGE_MODULES:
+        for value in vars(module).values():
+            is_defined_here = is_dataclass(value) and value.__module__ == module.__name__
+            if is_defined_here and value not in NOT_MESSAGES:
+                yield value
+
+
+MESSAGES = list(_find_messages())
 
 INTEGERS = [10**400, 1 << 63, 1 << 40, 1, 0, -1, -(10**400)]
 FLOATS = [1.7e308, 5e-324, 0.0, -1.7e308]
 TEXTS = ["", "\x1b[2J\x7f\u202e", "[/bold] {0} %s <b>", "../../x", '"\\\n', "\U0001f40d" * 5000]
-ABSURD = [*INTEGERS, *FLOATS, float("nan"), float("inf"), *TEXTS, None, [], {}, [[[]]] * 5000]
-LIST_CHARS = 12_000  # of JSON in a long list
+ABSURD = [*INTEGERS, *FLOATS, math.nan, math.inf, *TEXTS, None, [], {}, [[[]]] * 5000]
+LONG_LIST_CHARS = 12_000  # the length of a long list's JSON
 
 
 def parts_of(schema: Schema) -> Iterator[Schema]:
-    """Yields the schema and all that it contains."""
+    """Yields a schema and all schemas inside it."""
     yield schema
     children = [
         *schema.get("$defs", {}).values(),
         *schema.get("properties", {}).values(),
         *schema.get("anyOf", ()),
         *schema.get("prefixItems", ()),
-        *([schema["items"]] if "items" in schema else ()),
     ]
+    if "items" in schema:
+        children.append(schema["items"])
     for child in children:
         yield from parts_of(child)
 
 
 def extreme(cls: type, known: Sequence[str] = ()) -> st.SearchStrategy[Any]:
-    """Returns JSON values that the class allows, at its bounds. Texts may also be `known` ones."""
+    """Returns a strategy for JSON values that a class accepts, with every field at its bounds.
+
+    Args:
+        cls: A message.
+        known: Further texts to draw from, such as the ids of real peers and fragments.
+    """
     schema = serialization.schema_of(cls)
-    return _within(schema["prefixItems"][0], schema["$defs"], known)
+    return _valid(schema["prefixItems"][0], schema["$defs"], known)
 
 
 @st.composite
-def spoilt(draw: st.DrawFn, value: Any) -> Any:
-    """Returns the JSON value with something absurd in one place."""
+def corrupted(draw: st.DrawFn, value: Any) -> Any:
+    """Draws a copy of a JSON value that has something absurd in one place."""
     if not isinstance(value, dict | list) or not value:
         return draw(st.sampled_from(ABSURD))
-    key = draw(st.sampled_from(list(value) if isinstance(value, dict) else range(len(value))))
+    keys = list(value) if isinstance(value, dict) else range(len(value))
+    key = draw(st.sampled_from(keys))
     changed = value.copy()
-    changed[key] = draw(spoilt(value[key]))
+    changed[key] = draw(corrupted(value[key]))
     return changed
 
 
-def _within(schema: Schema, named: Schema, known: Sequence[str]) -> st.SearchStrategy[Any]:
-    def inner(part: Schema) -> st.SearchStrategy[Any]:
-        return _within(part, named, known)
-
+def _valid(schema: Schema, definitions: Schema, known: Sequence[str]) -> st.SearchStrategy[Any]:
+    inner = partial(_valid, definitions=definitions, known=known)
     if "$ref" in schema:
-        return inner(named[schema["$ref"].rpartition("/")[2]])
+        _, _, name = schema["$ref"].rpartition("/")
+        return inner(definitions[name])
     if "anyOf" in schema:
         return st.one_of(*map(inner, schema["anyOf"]))
     if "enum" in schema:
@@ -88,9 +101,10 @@ def _within(schema: Schema, named: Schema, known: Sequence[str]) -> st.SearchStr
             fields = schema.get("properties", {})
             return st.fixed_dictionaries({name: inner(part) for name, part in fields.items()})
         case "array":
-            item = inner(schema["items"])
-            short = st.lists(item, min_size=schema.get("minItems", 0), max_size=2)
-            return short | item.map(partial(_repeated, most=schema.get("maxItems", LIST_CHARS)))
+            items = inner(schema["items"])
+            short_lists = st.lists(items, min_size=schema.get("minItems", 0), max_size=2)
+            max_items = schema.get("maxItems", LONG_LIST_CHARS)
+            return short_lists | items.map(partial(_long_list, max_items=max_items))
         case "string":
             return st.sampled_from(_texts(schema, known))
         case "integer" | "number":
@@ -100,23 +114,24 @@ def _within(schema: Schema, named: Schema, known: Sequence[str]) -> st.SearchStr
     return st.none()
 
 
-def _repeated(value: Any, most: int) -> list[Any]:
-    return [value] * min(most, 1 + LIST_CHARS // len(json.dumps(value)))
+def _long_list(item: Any, max_items: int) -> list[Any]:
+    num_items = 1 + LONG_LIST_CHARS // len(json.dumps(item))
+    return [item] * min(num_items, max_items)
 
 
 def _texts(schema: Schema, known: Sequence[str]) -> list[str]:
-    length = schema.get("maxLength", 5000)
+    max_length = schema.get("maxLength", 5000)
     if "format" in schema:  # bytes, in hex
-        return ["ff" * schema.get("minLength", 0), "ff" * min(length, 8192)]
-    texts = [text[:length] for text in (*known, '"' * 5000, *TEXTS)]
-    return [text for text in texts if re.fullmatch(schema.get("pattern", "(?s).*"), text)]
+        return ["ff" * schema.get("minLength", 0), "ff" * min(max_length, 8192)]
+    pattern = schema.get("pattern", "(?s).*")
+    texts = [text[:max_length] for text in (*known, '"' * 5000, *TEXTS)]
+    return [text for text in texts if re.fullmatch(pattern, text)]
 
 
 def _numbers(schema: Schema) -> list[Any]:
-    """A field without bounds gets the absurd values, too."""
-    is_integer = schema["type"] == "integer"
-    lowest = schema.get("minimum", -float("inf"))
-    highest = schema.get("maximum", schema.get("exclusiveMaximum", float("inf")) - 1)
-    bounds = [bound for bound in (highest, lowest) if abs(bound) != float("inf")]
-    candidates = [*bounds, *(INTEGERS if is_integer else FLOATS)]
-    return [number for number in candidates if lowest <= number <= highest]
+    """Returns a field's bounds, and the absurd numbers that are within them."""
+    lowest = schema.get("minimum", -math.inf)
+    highest = schema.get("maximum", schema.get("exclusiveMaximum", math.inf) - 1)
+    bounds = [bound for bound in (highest, lowest) if abs(bound) != math.inf]
+    absurd = INTEGERS if schema["type"] == "integer" else FLOATS
+    return [number for number in (*bounds, *absurd) if lowest <= number <= highest]

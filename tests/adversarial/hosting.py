@@ -146,12 +146,12 @@ class Hosted:
     async def forget_peers(self) -> None:
         """Writes a checkpoint. After a restart only the rows on disk know the peers."""
         coordinator = self.running.service.coordinator
-        coordinator._checkpoint_at = coordinator.number
+        coordinator.state.checkpoint_at = coordinator.number
         await self.revoke(self.invite())
 
     def skip_wait(self) -> None:
         """A restarted service waits for its peers for some seconds before it writes."""
-        self.running.service._is_open.set()
+        self.running.service.gate.open()
 
 
 @asynccontextmanager

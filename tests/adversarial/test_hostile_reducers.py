@@ -15,9 +15,10 @@ from decentra.fragments.magnitude import Magnitude
 from decentra.ids import Digest, FragmentId, PeerId
 from decentra.monitoring.snapshot import snapshot
 from decentra.protocol import limits, log
-from decentra.protocol.coordinator import Coordinator, assign
+from decentra.protocol.assignment import Workers, assign
+from decentra.protocol.coordinator import Coordinator
 from decentra.protocol.disputes import MAX_LONE_UPDATES
-from decentra.protocol.membership import Effect, Send, Write
+from decentra.protocol.effects import Effect, Send, Write
 from decentra.protocol.messages import (
     Dispute,
     Goodbye,
@@ -52,7 +53,7 @@ USUAL = Magnitude(0.001, 0.002)
 
 def with_hostile_reducer(*honest: PeerId, **changes: object) -> Coordinator:
     coordinator, _ = started(manifest(lease_s=10_000).model_copy(update=changes), MALLORY)
-    coordinator.host = HOST
+    coordinator.membership.host = HOST
     greet(coordinator, HOST, role=Role.STORAGE)
     for peer in honest:
         greet(coordinator, peer)
@@ -130,7 +131,8 @@ def test_a_report_must_match_what_the_witness_measured(lie: dict[str, object]) -
 def test_a_key_does_not_make_a_peer_the_reducer() -> None:
     peers = [PeerId(f"peer-{number}") for number in range(8)]
     reducers = {
-        assign({DENSE: 1}, {DENSE: peers}, secret=str(secret))[0].reducer for secret in range(16)
+        assign({DENSE: 1}, Workers({DENSE: peers}, secret=str(secret)))[0].reducer
+        for secret in range(16)
     }
     assert len(reducers) > 2
 
@@ -138,7 +140,7 @@ def test_a_key_does_not_make_a_peer_the_reducer() -> None:
 def test_no_peer_becomes_a_reducer_where_the_host_is_to_merge() -> None:
     rules = manifest(lease_s=10_000, reducers="host")
     coordinator, _ = started(rules)
-    coordinator.host = HOST
+    coordinator.membership.host = HOST
     for peer in (MALLORY, *HONEST):
         greet(coordinator, peer)
     coordinator.commit(0.0)
@@ -200,7 +202,7 @@ def test_a_claim_of_tokens_does_not_end_the_run() -> None:
         confirm(coordinator, report(coordinator, 1, included=(claim,), tokens=(1 << 39,)))
     )
     coordinator.tick(0.0, 1.0)
-    assert coordinator.stopping is None
+    assert not coordinator.state.is_stopping
 
 
 def test_status_names_a_peer_whose_deltas_are_clipped() -> None:
@@ -315,7 +317,7 @@ def test_a_reducer_cannot_keep_its_task_by_getting_all_witnesses_doubted(is_stal
         coordinator.commit(0.0)
         coordinator.commit(0.0)
         merge(coordinator, serial, *HONEST)
-    assert coordinator.doubted.keys() == {HOST, *HONEST}
+    assert coordinator.scheduler.doubts.until.keys() == {HOST, *HONEST}
 
     dispute = Dispute(DENSE, coordinator.fragment_states[DENSE].entry)
     for peer in HONEST:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -32,16 +33,8 @@ def test_look_alikes_count_as_the_same_name(name: str) -> None:
 
 
 def test_different_names_stay_different() -> None:
-    names = [
-        "anna",
-        "hanna",
-        "anna-2",
-        "gpu1-11",
-        "gpu11-1",
-        "\u674e",
-        "\u738b",
-        "\u0410\u043d\u044f",
-    ]
+    latin = ["anna", "hanna", "anna-2", "gpu1-11", "gpu11-1"]
+    names = [*latin, "\u674e", "\u738b", "\u0410\u043d\u044f"]
     assert len(set(map(skeleton, names))) == len(names)
 
 
@@ -56,11 +49,11 @@ def test_every_name_that_is_given_is_a_file_name_and_never_an_id(wanted: str) ->
     assert names
     for name in names:
         assert Subject.parse(name).kind is Kind.NAME
-        PeerConfig(name=name)
+        PeerConfig(name=name)  # raises for a name that is no valid file name
 
 
 def test_a_name_is_given_once_also_after_a_checkpoint_and_a_restart(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         run = new_run(tmp_path)
         async with hosted(run) as host:
             invite = host.invite(20)
@@ -77,16 +70,17 @@ def test_a_name_is_given_once_also_after_a_checkpoint_and_a_restart(tmp_path: Pa
             assert second.key.peer_id in await host.order("revoke", "anna-2")
             assert host.name_of(await host.admit(invite, "anna-2")) == "anna-2-2"
 
-    run_story(story())
+    run_story(scenario())
 
 
 def test_no_name_shields_an_invite_or_a_peer_from_an_order(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with hosted(new_run(tmp_path)) as host:
             revoked = host.running.service.coordinator.revoked
             invite = host.invite()
             token = token_of(invite).id
-            target = (await host.admit(invite, "target")).key.peer_id
+            guest = await host.admit(invite, "target")
+            target = guest.key.peer_id
             for name in (token, f"invite:{token}", target, short(target), f"id:{short(target)}"):
                 await host.admit(host.invite(), name)
 
@@ -101,15 +95,15 @@ def test_no_name_shields_an_invite_or_a_peer_from_an_order(tmp_path: Path) -> No
                 with pytest.raises(Refused):
                     await host.order("revoke", subject)
 
-    run_story(story())
+    run_story(scenario())
 
 
-def test_names_that_contain_the_ids_of_others_do_not_blow_up_the_status() -> None:
+def test_names_that_contain_the_ids_of_others_are_not_expanded_in_the_status() -> None:
     peers = [Keypair.from_seed(bytes([number]) * 32).peer_id for number in range(5)]
-    members = tuple(
-        PeerView(peer, " ".join([short(after)] * 7), Role.TRAINER, True)
-        for peer, after in zip(peers, [*peers[1:], PEER], strict=True)
-    )
-    counts = RunSummary(0, 1, (), reason=f"waits for {short(peers[0])}")
-    status = snapshot(manifest(), SwarmView(members), counts)
-    assert status["round"]["reason"] == f"waits for {members[0].name}"
+    views = []
+    for peer, next_peer in pairwise([*peers, PEER]):
+        name = " ".join([short(next_peer)] * 7)
+        views.append(PeerView(peer, name, Role.TRAINER, is_live=True))
+    summary = RunSummary(0, 1, (), reason=f"waits for {short(peers[0])}")
+    status = snapshot(manifest(), SwarmView(tuple(views)), summary)
+    assert status["round"]["reason"] == f"waits for {views[0].name}"

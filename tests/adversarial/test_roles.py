@@ -15,7 +15,7 @@ from decentra.gossip.messages import DeltaHeader, Get, Subscribe, UpdateHeader
 from decentra.ids import FragmentId, PeerId, digest_of
 from decentra.peer.app import open_peer
 from decentra.protocol.bounds import MAX_COUNT
-from decentra.protocol.membership import Send
+from decentra.protocol.effects import Send
 from decentra.protocol.messages import Goodbye, Hello, Role, Stamp, UpdateRejected
 from decentra.runs.access import HOST, PeerNetwork, gossip_network, open_access
 from decentra.runtime.event_loop import run_beside

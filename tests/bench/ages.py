@@ -24,12 +24,12 @@ from typing import Any
 
 from decentra.auth.keys import load_or_create_key
 from decentra.averaging.frames import frames
-from decentra.averaging.service import Mailbox, Service
+from decentra.averaging.mailbox import Mailbox
+from decentra.averaging.service import Service
 from decentra.config import Manifest
 from decentra.errors import Refused
 from decentra.ids import Digest, PeerId, digest_of, experts_of, module_of_fragment
-from decentra.protocol import serialization
-from decentra.protocol.membership import Write
+from decentra.protocol.admission import Applicant
 from decentra.protocol.messages import (
     Counters,
     Heartbeat,
@@ -81,7 +81,7 @@ def age(manifest: Manifest, folder: Path, num_merges: int) -> None:
     )
     for peer in peers:
         role = Role.STORAGE if peer == "storage" else Role.TRAINER
-        effects += one.admit(peer, role, "p", peer, "0" * 16, 9, 0.0)
+        effects += one.admit(Applicant(peer, role, "p", peer, "0" * 16, 9), 0.0)
         effects += one.handle(peer, Hello(peer, "p", role, peer, position=1, has_weights=True), 0.0)
     effects += one.commit(0.0)
     for number in range(1, num_merges + 1):
@@ -105,13 +105,7 @@ def age(manifest: Manifest, folder: Path, num_merges: int) -> None:
             )
         effects += one.commit(0.0)
         if number % BATCH == 0 or number == num_merges:
-            rows = {
-                row.peer: serialization.to_bytes(row)
-                for effect in effects
-                if isinstance(effect, Write)
-                for row in effect.rows
-            }
-            service.journal.append(service._lines(effects), rows)
+            service.signed_log.write(service.signed_log.sign(effects))
             effects = []
     service.journal.close()
 

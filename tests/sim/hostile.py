@@ -280,7 +280,7 @@ async def _start(world: World, rng: random.Random, *, is_reducer: bool) -> None:
     peers = (HOST, MALLORY, *HONEST)
     for secret in map(str, count()):
         if sorted(peers, key=lambda peer: rendezvous(secret, peer))[: len(wanted)] == wanted:
-            world.service.coordinator.secret = secret
+            world.service.coordinator.scheduler.secret = secret
             break
     world.hostile.add(MALLORY)
     host = world.start(HOST, Role.STORAGE).agent
@@ -306,7 +306,9 @@ def _check_weights_and_tokens(world: World) -> None:
     assert distance <= MAX_DISTANCE * honest_progress, f"the weights are {distance:.3g} away"
     assert torch.isfinite(weights_N).all()
 
-    assert coordinator.stopping is None, f"the run is ending: {coordinator.stopping}"
+    assert coordinator.state.stop_reason is None, (
+        f"the run is ending: {coordinator.state.stop_reason}"
+    )
     returned = [line for line in world.entries() if isinstance(line.entry, log.Rollback)]
     assert not returned, f"the run went back: {returned[0].entry}"
     trained_tokens = TOKENS_PER_STEP * sum(loop.num_steps for loop in loops)

@@ -9,7 +9,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from decentra.averaging.service import Mailbox, Service
+from decentra.averaging.mailbox import Mailbox
+from decentra.averaging.service import Service
 from decentra.errors import AlreadyHere, ManifestMismatch, NotAdmitted, Refused, Unreachable
 from decentra.ids import Buffer, PeerId
 from decentra.protocol import serialization

@@ -16,7 +16,7 @@ from decentra.errors import VersionMismatch
 from decentra.gossip.messages import UpdateHeader
 from decentra.ids import FragmentId, PeerId, digest_of
 from decentra.peer.agent import Agent
-from decentra.protocol import log, membership
+from decentra.protocol import log, roster, run_state
 from decentra.protocol.coordinator import Coordinator
 from decentra.protocol.messages import Role
 from tests.sim import world as simulated
@@ -134,7 +134,10 @@ def test_a_late_update_of_a_former_reducer_does_not_stop_a_fragment() -> None:
         coordinator = coordinator_of(world)
         task = next(task for task in coordinator.plan.tasks if task.fragment == DENSE)
         await world.until(
-            lambda: DENSE not in coordinator.reports and DENSE not in coordinator.checks
+            lambda: (
+                DENSE not in coordinator.committer.pending
+                and DENSE not in coordinator.committer.witness_reports
+            )
         )
         # which holds its check back
         world.machines[task.witness].awake_at = asyncio.get_running_loop().time() + 6
@@ -146,7 +149,10 @@ def test_a_late_update_of_a_former_reducer_does_not_stop_a_fragment() -> None:
             agent_of(world, name).merging.keep(
                 [
                     UpdateHeader(
-                        DENSE, coordinator.reports[DENSE][1].start, digest_of(packet), packet
+                        DENSE,
+                        coordinator.committer.pending[DENSE].report.start,
+                        digest_of(packet),
+                        packet,
                     )
                 ]
             )
@@ -327,7 +333,7 @@ async def go_back(world: World) -> None:
     progress.
     """
     assert world.service is not None
-    known = coordinator_of(world).known_weights[DENSE]
+    known = coordinator_of(world).recovery.history[DENSE]
     before = next(one for one in reversed(known) if one != known[-1])
     await world.service._order(
         log.Rollback(((DENSE, before),), "no peer has the newest weights", keeps_progress=True)
@@ -439,8 +445,8 @@ def test_a_host_that_never_restarted_knows_peers_that_left_long_ago(
     """Only a restarted service read their rows: it admitted them again, or crashed where it forgot
     one between its hello and the answer.
     """
-    monkeypatch.setattr(membership, "NUM_ABSENT", 0)
-    monkeypatch.setattr(membership, "CHECKPOINT_EVERY", 5)
+    monkeypatch.setattr(roster, "MAX_ABSENT", 0)
+    monkeypatch.setattr(run_state, "ENTRIES_PER_CHECKPOINT", 5)
 
     async def story() -> None:
         world = await started(ANNA, BEN)
@@ -481,7 +487,7 @@ def test_peers_train_on_while_the_host_speaks_another_protocol(
 def test_messages_do_not_pile_up_at_a_host_with_a_full_disk(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(service, "MAX_QUEUED", 20)
+    monkeypatch.setattr(service, "MAX_QUEUED_JOBS", 20)
 
     async def story() -> None:
         world = await started(ANNA, BEN)

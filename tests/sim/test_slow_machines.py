@@ -111,7 +111,7 @@ def test_one_pause_of_a_trainer_costs_no_reducer_its_work(monkeypatch: pytest.Mo
         idle = min({ANNA, BEN, CLEO} - {task.reducer for task in coordinator_of(world).plan.tasks})
         world.machines[idle].awake_at = asyncio.get_running_loop().time() + 3
         await world.until_all_move(4, 60)
-        assert not coordinator_of(world).doubted
+        assert not coordinator_of(world).scheduler.doubts.until
 
     run(story())
 
@@ -171,7 +171,9 @@ def test_a_newcomer_on_a_slow_line_gets_the_weights(monkeypatch: pytest.MonkeyPa
     async def story() -> None:
         world = await started(ANNA, BEN, codec={"name": "int4"})
         world.start(CLEO).down.bytes_per_s = 9e3  # about as much as the updates need
-        await world.until(lambda: DENSE in coordinator_of(world).taken.get(CLEO, {}), 60)
+        await world.until(
+            lambda: DENSE in coordinator_of(world).state.roster.merged_deltas.get(CLEO, {}), 60
+        )
         world.check_equal()
 
     run(story())
@@ -207,8 +209,8 @@ def test_a_service_with_a_backlog_does_not_wait_for_more_events(
     async def story() -> None:
         world = await started(ANNA)
         assert world.service is not None
-        monkeypatch.setattr(service, "GATHER_S", 1.0)
-        for number in range(20 * service.MAX_BATCH):
+        monkeypatch.setattr(service, "PAUSE_PER_PEER_S", 1.0)
+        for number in range(20 * service.MAX_BATCH_JOBS):
             world.service.deliver(ANNA, Heartbeat(1, Counters(), is_slow=number % 2 == 0))
         await asyncio.wait_for(world.service.status(), 5)
 

@@ -158,7 +158,7 @@ class World:
             PeerId("host"),
         )
         service.recover(asyncio.get_running_loop().time())
-        service.coordinator.secret = ""  # so that a peer's name alone decides which tasks it gets
+        service.coordinator.scheduler.secret = ""  # a peer's name alone decides its tasks
         self._pump = asyncio.ensure_future(self._run_service(service))
 
     async def _run_service(self, service: Service) -> None:
@@ -359,7 +359,7 @@ class World:
                 for f in m.loop.trained or coordinator.fragment_states
             ]
             for peer, fragment in trained:
-                seen[peer, fragment].add(coordinator.taken.get(peer, {}).get(fragment))
+                seen[peer, fragment].add(coordinator.state.roster.newest_delta(peer, fragment))
             return all(len(seen[one]) > num_updates for one in trained)
 
         await self.until(have_moved, timeout_s)

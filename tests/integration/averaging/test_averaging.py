@@ -449,7 +449,7 @@ def test_an_entry_that_the_service_does_not_sign_is_not_believed() -> None:
         async with world() as w:
             client = await w.peer()
             session = await client.attend(hello())
-            w.service.key = MALLORY
+            w.service.signed_log.key = MALLORY
             await w.peer(BOB)
             with pytest.raises(IntegrityError, match="not signed by the run's averaging service"):
                 await client.log()

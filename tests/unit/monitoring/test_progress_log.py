@@ -8,8 +8,8 @@ import pytest
 
 from decentra.ids import PeerId
 from decentra.monitoring.progress import MAX_PEERS, ProgressLog
-from decentra.protocol.membership import PeerRecord
 from decentra.protocol.messages import Counters, Role
+from decentra.protocol.roster import PeerRecord
 from decentra.storage.files import Folder
 from tests.recorder import Recorder
 

@@ -14,6 +14,7 @@ from decentra.ids import Digest, FragmentId, PeerId
 from decentra.monitoring.plot import loss_text
 from decentra.monitoring.snapshot import headline, snapshot
 from decentra.monitoring.terminal import count, render, size
+from decentra.protocol.admission import Applicant
 from decentra.protocol.coordinator import Coordinator
 from decentra.protocol.log import FragmentState, RunSummary
 from decentra.protocol.messages import (
@@ -40,9 +41,10 @@ def snap_of(num_merges: int) -> dict[str, Any]:
         model=ModelSpec(num_experts=2),
         genesis=dict.fromkeys(FRAGMENTS, Digest("0" * 64)),
     )
-    one, _ = Coordinator.start(manifest, 0.0)
+    one = Coordinator(manifest, 0.0)
+    one.start()
     for peer, role, experts in ((STORAGE, Role.STORAGE, None), (TRAINER, Role.TRAINER, (0,))):
-        one.admit(peer, role, "p", role.value, "t", 9, 0.0)
+        one.admit(Applicant(peer, role, "p", role.value, "t", 9), 0.0)
         has_weights = role is Role.STORAGE or num_merges > 0
         hello = Hello(
             peer,

@@ -1,278 +1,531 @@
-"""Every history of one fragment in a small run: no step of a trainer is lost, and none is counted
-twice.
+"""In every history of a small run, no training step is lost and none is counted twice.
 
-Two trainers; reducers that merge any deltas that were ever offered, into any weights that the
-fragment ever had, and report that at any time; trainers that are killed; rollbacks; a service that
-is restored from an older copy of its log. ``RULES`` and ``log.fate`` keep the account. Without any
-of them a history breaks.
+The search drives the real `Coordinator` and one real `DeltaTracker` for each of two trainers, on a
+single fragment. It explores every order of these events:
 
-A state holds numbers instead of entries and deltas, since these take long to compare.
+- A trainer makes a step, encodes a delta, applies the next entry, or skips to the head of the log.
+- The reducer reports an update of any deltas that were ever offered, on any earlier weights. The
+  coordinator alone decides whether that counts.
+- Faults: a trainer is killed, the organiser rolls back, the host is restored from an older log.
+
+Each step adds 1 to an element of the weights that no other step touches. So an element says how
+often its step has been counted. The test only supplies what `peer` does around the tracker: it
+stamps deltas, offers them, and moves the live weights as the tracker's module describes.
+
+There are far more histories than different coordinators or trackers. So `Search` keeps each of
+these once, never changes it, and caches the outcome of each event.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import pickle
+from collections.abc import Callable, Iterator
+from copy import deepcopy
+from dataclasses import dataclass, field, replace
 from functools import cache
-from itertools import product
+from itertools import combinations
 from typing import Any, NamedTuple
 
 import pytest
+import torch
 
+from decentra.config import CodecSpec
+from decentra.fragments.layout import build_layout
 from decentra.ids import Digest, FragmentId, PeerId
-from decentra.protocol import log
-from decentra.protocol.messages import Stamp
+from decentra.ipc.trainer_proxy import TrainerProgress
+from decentra.peer.delta_tracker import Delta, DeltaTracker
+from decentra.protocol import log, validation
+from decentra.protocol.coordinator import Coordinator
+from decentra.protocol.effects import Effect, Write
+from decentra.protocol.messages import IncludedDelta, Role, Stamp, UpdateReport
+from decentra.protocol.run_state import RunState
+from tests.unit.protocol.coordinating import ANNA, BEN, DENSE, HOST, greet, manifest
 
-FRAGMENT, PEERS = FragmentId("dense/0"), (PeerId("a"), PeerId("b"))
-MAX_ENTRIES, NUM_STEPS = 3, (2, 1)
-RULES = {  # and the faults that show the need for each: kills, rollbacks, restored services
-    "start": (0, 0, 0),  # an update starts from the newest weights
-    "fate": (0, 0, 0),  # its deltas are open
-    "service": (0, 1, 1),  # they were offered to this process of the service
-    "process": (1, 0, 1),  # by the newest process of their trainer
-    "serial": (0, 0, 1),  # a trainer's serial never goes back
-    "returns": (0, 1, 0),  # a stamp counts the rollbacks
-    # a trainer offers no delta while its weights are those of lost entries
-    "on the log": (0, 2, 1),
-}
+MAX_ENTRIES = 3  # commits and rollbacks
+MAX_STEPS = {ANNA: 2, BEN: 1}  # of each process
+MAX_PROCESSES = 2  # of each trainer
+FIRST_ELEMENT = {ANNA: 0, BEN: MAX_STEPS[ANNA] * MAX_PROCESSES}
+NUM_ELEMENTS = sum(MAX_STEPS.values()) * MAX_PROCESSES
 
-Faults = tuple[int, int, int]
-Steps = tuple[tuple[int, int, int], ...]  # (trainer, its process, number)
-
-
-class Delta(NamedTuple):
-    stamp: Stamp
-    steps: Steps
+Weights = tuple[int, ...]
+ZERO: Weights = (0,) * NUM_ELEMENTS
+WEIGHTS_BY_DIGEST: dict[Digest, Weights] = {}
 
 
-_numbers: dict[object, int] = {}
-_values: list[Any] = []
+def digest_of(weights: Weights) -> Digest:
+    digest = Digest(repr(weights))
+    WEIGHTS_BY_DIGEST[digest] = weights
+    return digest
 
 
-def number_of(value: object) -> int:
-    """The same for equal values; ``_values`` has them by their numbers."""
-    if value not in _numbers:
-        _numbers[value] = len(_values)
-        _values.append(value)
-    return _numbers[value]
+FRAGMENT = build_layout([("weight", (NUM_ELEMENTS,))])[DENSE]
+MANIFEST = manifest().model_copy(
+    update={"genesis": {DENSE: digest_of(ZERO)}, "codec": CodecSpec(name="fp32")}
+)
+
+
+def add(left: Weights, right: Weights, sign: int = 1) -> Weights:
+    return tuple(first + sign * second for first, second in zip(left, right, strict=True))
+
+
+def element_of(peer: PeerId, process: int, step: int) -> int:
+    return FIRST_ELEMENT[peer] + process * MAX_STEPS[peer] + step
+
+
+def values_of(delta: Delta) -> Weights:
+    """Decodes a tracker's delta."""
+    return tuple(delta.decoded(FRAGMENT).dense().int().tolist())
+
+
+# ---------------------------------------------------------------- states
+
+
+@dataclass(eq=False)
+class LogPosition:
+    """The log up to one entry. Equal logs are the same object, and together they form a tree.
+
+    Attributes:
+        entries: All entries.
+        heads: What the coordinator sends to each trainer at this point.
+        earlier: The positions before the earlier commits and rollbacks, oldest first.
+    """
+
+    entries: list[log.Entry]
+    heads: dict[PeerId, log.Head]
+    earlier: tuple[LogPosition, ...] = ()
+    children: dict[log.Entry, LogPosition] = field(default_factory=dict, repr=False)
+
+    @property
+    def fragment_state(self) -> log.FragmentState:
+        return self.heads[ANNA].fragment_states[0]
+
+    @property
+    def weights(self) -> Weights:
+        return WEIGHTS_BY_DIGEST[self.fragment_state.weights]
+
+    @property
+    def path(self) -> tuple[LogPosition, ...]:
+        return (*self.earlier, self)
+
+    def newest_delta(self, peer: PeerId) -> log.MergedDelta | None:
+        return next(iter(self.heads[peer].taken), None)
+
+    def __repr__(self) -> str:
+        return f"<log {[position.weights for position in self.path]}>"
+
+
+class Service(NamedTuple):
+    """Identifies a coordinator: its log, its process, and the newest process of each trainer."""
+
+    position: LogPosition
+    process: int = 0
+    trainer_processes: tuple[int, ...] = (0, 0)
+
+
+@dataclass(eq=False)
+class TrackerState:
+    """A tracker that is never changed. Equal trackers are the same object."""
+
+    tracker: DeltaTracker = field(repr=False)
+    stamp: Stamp | None  # of the delta that is on its way
+    values: Weights | None
 
 
 class Trainer(NamedTuple):
+    peer: PeerId
+    position: LogPosition  # up to which it has applied the log
+    live: Weights
+    tracker: TrackerState
     process: int = 0
     num_steps: int = 0
-    at: tuple[int, ...] = ()  # entries that it has applied
-    progress: Steps = ()  # in its live weights, and not in those of the run
-    delta: int | None = None
     serial: int = 0
 
 
+class Offer(NamedTuple):
+    """A delta that the reducer may get at any later time, or never."""
+
+    peer: PeerId
+    stamp: Stamp
+    values: Weights
+
+
+class Faults(NamedTuple):
+    kills: int = 0
+    rollbacks: int = 0
+    restores: int = 0
+
+
 class State(NamedTuple):
-    entries: tuple[int, ...]
+    service: Service
     trainers: tuple[Trainer, ...]
-    num_left: Faults
-    offered: frozenset[tuple[int, int]] = frozenset()  # (trainer, delta)
-    # by a rollback, or lost with the newest entries
-    undone: frozenset[tuple[int, int, int]] = frozenset()
-    has_dropped: bool = False  # a rollback after which peers drop their progress
+    faults_left: Faults
+    offers: frozenset[Offer] = frozenset()
+    forfeited: frozenset[int] = frozenset()  # the steps that a rollback or a restore has undone
 
 
-def digest(steps: Steps) -> Digest:
-    """Equal weights have the same one, however they came about."""
-    return Digest(repr(steps))
+# ---------------------------------------------------------------- the product, with cached events
 
 
-@cache
-def fold(entries: tuple[int, ...]) -> tuple[log.FragmentState, dict[PeerId, log.MergedDelta]]:
-    fragment_states, newest = (
-        {FRAGMENT: log.FragmentState(FRAGMENT, digest(()))},
-        dict[PeerId, log.MergedDelta](),
-    )
-    for number, entry in enumerate(map(_values.__getitem__, entries), 1):
-        fragment_states |= log.after(fragment_states, number, entry)
-        newest |= dict(log.taken(entry))
-    return fragment_states[FRAGMENT], newest
+class Services:
+    """Runs events on copies of real coordinators."""
 
+    def __init__(self) -> None:
+        self.commit = cache(self._commit)
+        self.roll_back = cache(self._roll_back)
+        self.restart_trainer = cache(self._restart_trainer)
+        self.restore = cache(self._restore)
 
-@cache
-def weights(entries: tuple[int, ...]) -> Steps:
-    found: Steps = eval(fold(entries)[0].weights, {})
-    return found
+        coordinator = Coordinator(MANIFEST, 0.0, host=HOST, service="0")
+        effects = coordinator.start() + connect_all(coordinator, (0, 0))
+        self.first = Service(LogPosition(entries_in(effects), heads_of(coordinator)))
+        self._pickled = {self.first: pickle.dumps(coordinator)}
 
-
-def caught_up(one: Trainer, number: int, entries: tuple[int, ...]) -> Trainer:
-    """As ``peer.replica``, for one entry or many."""
-    (fragment_state, newest), progress, delta = fold(entries), one.progress, one.delta
-    if (
-        delta is not None
-        and (fate := log.fate(_values[delta].stamp, fragment_state, newest.get(PEERS[number])))
-        is not log.Fate.OPEN
-    ):
-        progress = tuple(
-            step
-            for step in progress
-            if fate is not log.Fate.MERGED or step not in _values[delta].steps
+    def _commit(
+        self, service: Service, start: LogPosition, offers: tuple[Offer, ...]
+    ) -> Service | None:
+        """Reports an update. Returns None if the coordinator does not commit it."""
+        weights = start.weights
+        for offer in offers:
+            weights = add(weights, offer.values)
+        report = UpdateReport(
+            DENSE,
+            start=digest_of(start.weights),
+            update=Digest("update"),
+            num_bytes=1,
+            weights=digest_of(weights),
+            included=tuple(IncludedDelta(offer.peer, offer.stamp, 1) for offer in offers),
+            tokens=(1,),
         )
-        delta = None
-    if fragment_state.num_resets > fold(one.at)[0].num_resets:
-        progress, delta = (), None
-    return one._replace(at=entries, progress=progress, delta=delta)
+        return self._append(service, lambda coordinator: coordinator.handle(HOST, report, 0.0))
+
+    def _roll_back(self, service: Service, keeps_progress: bool) -> Service | None:
+        order = log.Rollback(((DENSE, digest_of(ZERO)),), "", keeps_progress)
+        return self._append(service, lambda coordinator: coordinator.command(order, 0.0))
+
+    def _restart_trainer(self, service: Service, index: int) -> Service:
+        processes = list(service.trainer_processes)
+        peer = list(MAX_STEPS)[index]
+        coordinator = pickle.loads(self._pickled[service])
+        coordinator.detach(peer, str(processes[index]), 0.0)
+        processes[index] += 1
+        assert not connect(coordinator, peer, processes[index])
+        return self._keep(service._replace(trainer_processes=tuple(processes)), coordinator)
+
+    def _restore(self, service: Service, position: LogPosition) -> Service:
+        process = service.process + 1
+        coordinator = Coordinator(MANIFEST, 0.0, host=HOST, service=str(process))
+        coordinator.resume(enumerate(position.entries, 1), 0.0)
+        assert not connect_all(coordinator, service.trainer_processes)
+        return self._keep(service._replace(position=position, process=process), coordinator)
+
+    def _append(
+        self, service: Service, event: Callable[[Coordinator], list[Effect]]
+    ) -> Service | None:
+        coordinator = pickle.loads(self._pickled[service])
+        entries = entries_in(event(coordinator) + coordinator.commit(0.0))
+        if not entries:
+            return None
+        (entry,) = entries
+        parent = service.position
+        if entry not in parent.children:
+            heads = heads_of(coordinator)
+            parent.children[entry] = LogPosition([*parent.entries, entry], heads, parent.path)
+        return self._keep(service._replace(position=parent.children[entry]), coordinator)
+
+    def _keep(self, service: Service, coordinator: Coordinator) -> Service:
+        if service not in self._pickled:
+            self._pickled[service] = pickle.dumps(coordinator)
+        return service
 
 
-@cache
-def entry_of(start: Steps, deltas: tuple[tuple[int, int], ...]) -> int:
-    after = digest(
-        tuple(sorted(start + tuple(step for _, delta in deltas for step in _values[delta].steps)))
-    )
-    senders = tuple(
-        log.Sender(PEERS[number], _values[delta].stamp.process, _values[delta].stamp.serial, 1)
-        for number, delta in deltas
-    )
-    return number_of(
-        log.Commit(
-            senders,
-            (log.Update(FRAGMENT, Digest("u"), 1, after, tuple(range(len(senders))), (1,)),),
-        )
-    )
+def connect(coordinator: Coordinator, peer: PeerId, process: int) -> list[Effect]:
+    effects = greet(coordinator, peer, process=str(process), may_reduce=False)
+    return effects + coordinator.commit(0.0)
 
 
-def with_offers(state: State, without: str) -> State:
-    """Trainers offer at once, since reducers may get a delta at any later time, or never. Offers
-    that can never count again are left out.
-    """
-    trainers, entries = state.trainers, state.entries
-    ready = [
-        (number, one)
-        for number, one in enumerate(trainers)
-        if entries[: len(one.at)] == one.at or without == "on the log"
-    ]
-    offered = state.offered | {
-        (number, one.delta) for number, one in ready if one.delta is not None
-    }
-    newest = (
-        one
-        for one in offered
-        if _values[one[1]].stamp.process == str(trainers[one[0]].process) or without == "process"
-    )
-    return state._replace(offered=frozenset(newest))
+def connect_all(coordinator: Coordinator, processes: tuple[int, ...]) -> list[Effect]:
+    """Connects the trainers, and the host as a reducer that needs no witness."""
+    effects = greet(coordinator, HOST, role=Role.STORAGE)
+    for peer, process in zip(MAX_STEPS, processes, strict=True):
+        effects += connect(coordinator, peer, process)
+    return effects
 
 
-def is_open(entries: tuple[int, ...], number: int, delta: int) -> bool:
-    fragment_state, newest = fold(entries)
-    return (
-        log.fate(_values[delta].stamp, fragment_state, newest.get(PEERS[number])) is log.Fate.OPEN
-    )
+def entries_in(effects: list[Effect]) -> list[log.Entry]:
+    return [effect.entry for effect in effects if isinstance(effect, Write)]
 
 
-def of_trainer(state: State, number: int, without: str) -> Iterator[Trainer]:
-    """What a trainer can do next."""
-    one, entries = state.trainers[number], state.entries
-    if one.num_steps < NUM_STEPS[number]:
-        yield one._replace(
-            num_steps=one.num_steps + 1,
-            progress=(*one.progress, (number, one.process, one.num_steps)),
-        )
-    if one.at != entries:
-        yield caught_up(one, number, entries)
-        if entries[: len(one.at)] == one.at:
-            yield caught_up(one, number, entries[: len(one.at) + 1])
-    if one.delta is None and one.progress:
-        fragment_state, newest = fold(one.at)
-        known = newest.get(PEERS[number])
-        serial = (
-            1 if without == "serial" else 1 + max(one.serial, 0 if known is None else known.serial)
-        )
-        stamp = Stamp(
-            str(one.process), serial, 0 if without == "returns" else fragment_state.num_rollbacks
-        )
-        yield one._replace(delta=number_of(Delta(stamp, one.progress)), serial=serial)
+def heads_of(coordinator: Coordinator) -> dict[PeerId, log.Head]:
+    # Asking for a head brings the next checkpoint forward, so a copy is asked.
+    copy = pickle.loads(pickle.dumps(coordinator))
+    return {peer: copy.head(peer, Digest("")) for peer in MAX_STEPS}
 
 
-def following(state: State, without: str) -> Iterator[State]:
-    entries, (num_kills, num_rollbacks, num_restores) = state.entries, state.num_left
-    for number, one in enumerate(state.trainers):
-        before, after = state.trainers[:number], state.trainers[number + 1 :]
-        for changed in of_trainer(state, number, without):
-            yield state._replace(trainers=(*before, changed, *after))
-        if num_kills:
-            trainers = (*before, Trainer(one.process + 1, at=entries), *after)
+class Trainers:
+    """Runs events on copies of real trackers. `without` names a rule of `peer` to leave out."""
+
+    def __init__(self, without: str) -> None:
+        self.encode = cache(self._encode)
+        self.catch_up = cache(self._catch_up)
+        self._without = without
+        self._trackers: dict[str, TrackerState] = {}
+
+    def start(self, peer: PeerId, position: LogPosition, process: int = 0) -> Trainer:
+        tracker = self._freeze(DeltaTracker(FRAGMENT, MANIFEST))
+        return Trainer(peer, position, position.weights, tracker, process)
+
+    def _encode(self, trainer: Trainer) -> Trainer:
+        newest = trainer.position.newest_delta(trainer.peer)
+        serial = 1 + max(trainer.serial, 0 if newest is None else newest.serial)
+        if self._without == "serials grow":
+            serial = 1
+        stamp = Stamp(str(trainer.process), serial, trainer.position.fragment_state.num_rollbacks)
+
+        tracker = self._thaw(trainer.tracker)
+        live_N = torch.tensor(trainer.live, dtype=torch.float32)
+        weights_N = torch.tensor(trainer.position.weights, dtype=torch.float32)
+        if tracker.encode(live_N, weights_N, progress_of(trainer), stamp, is_last=False) is None:
+            return trainer
+        return trainer._replace(tracker=self._freeze(tracker), serial=serial)
+
+    def _catch_up(self, trainer: Trainer, position: LogPosition) -> Trainer:
+        """Moves a trainer to a position, which need not follow its own."""
+        if position is trainer.position:
+            return trainer
+        tracker = self._thaw(trainer.tracker)
+        merged = tracker.settle(position.fragment_state, position.newest_delta(trainer.peer))
+        if position.fragment_state.num_resets > trainer.position.fragment_state.num_resets:
+            tracker.forget(progress_of(trainer))
+            live = position.weights
+        else:
+            live = add(trainer.live, add(position.weights, trainer.position.weights, sign=-1))
+            if merged is not None:
+                live = add(live, values_of(merged), sign=-1)
+        return trainer._replace(position=position, live=live, tracker=self._freeze(tracker))
+
+    def _thaw(self, state: TrackerState) -> DeltaTracker:
+        return deepcopy(state.tracker, {id(MANIFEST): MANIFEST, id(FRAGMENT): FRAGMENT})
+
+    def _freeze(self, tracker: DeltaTracker) -> TrackerState:
+        fields = [value for value in vars(tracker).values() if value is not MANIFEST]
+        key = repr(fields)
+        if key not in self._trackers:
+            delta = tracker.delta
+            if delta is None:
+                self._trackers[key] = TrackerState(tracker, stamp=None, values=None)
+            else:
+                self._trackers[key] = TrackerState(tracker, delta.stamp, values_of(delta))
+        return self._trackers[key]
+
+
+def progress_of(trainer: Trainer) -> TrainerProgress:
+    return TrainerProgress(trainer.num_steps, (trainer.num_steps,))
+
+
+# ---------------------------------------------------------------- the search
+
+
+class Search:
+    """Explores all states that a run can reach. `without` names a rule of `peer` to leave out."""
+
+    def __init__(self, without: str = "") -> None:
+        self.num_states = 0
+        self._without = without
+        self._services = Services()
+        self._trainers = Trainers(without)
+
+    def find_violation(self, faults: Faults) -> str | None:
+        """Returns a description of the first state that miscounts a step; None if there is none."""
+        service = self._services.first
+        trainers = tuple(self._trainers.start(peer, service.position) for peer in MAX_STEPS)
+        stack = [State(service, trainers, faults)]
+        # More offers only allow more histories. So a state needs no visit if the same state was
+        # seen with these offers and others.
+        seen: dict[State, list[frozenset[Offer]]] = {}
+        while stack:
+            for successor in self._successors(stack.pop()):
+                state = self._with_offers(successor)
+                seen_offers = seen.setdefault(state._replace(offers=frozenset()), [])
+                if any(state.offers <= offers for offers in seen_offers):
+                    continue
+                violation = None if seen_offers else self._check(state)
+                if violation is not None:
+                    return f"{violation}\n{state}"
+                seen_offers.append(state.offers)
+                self.num_states += 1
+                stack.append(state)
+        return None
+
+    def _check(self, state: State) -> str | None:
+        head = state.service.position
+        if max(head.weights) > 1:
+            return f"a step is in the log twice: {head.weights}"
+        for trainer in state.trainers:
+            skipped = self._trainers.catch_up(trainer, head)
+            if trainer.position in head.path:
+                stepped = trainer
+                for position in head.path[len(trainer.position.path) :]:
+                    stepped = self._trainers.catch_up(stepped, position)
+                if stepped.live != skipped.live or stepped.tracker.stamp != skipped.tracker.stamp:
+                    return f"applying each entry gives {stepped}, skipping gives {skipped}"
+            for step in range(trainer.num_steps):
+                element = element_of(trainer.peer, trainer.process, step)
+                allowed = (0, 1) if element in state.forfeited else (1,)
+                if skipped.live[element] not in allowed:
+                    return f"step {step} of {trainer.peer} counts {skipped.live[element]} times"
+        return None
+
+    def _with_offers(self, state: State) -> State:
+        """Lets the trainers offer their deltas to the current process of the service."""
+        offers = set(state.offers)
+        for trainer in state.trainers:
+            stamp = trainer.tracker.stamp
+            values = trainer.tracker.values
+            if stamp is None or values is None:
+                continue
+            is_on_the_log = trainer.position in state.service.position.path
+            if is_on_the_log or self._without == "no offers from weights of lost entries":
+                stamp = replace(stamp, service=str(state.service.process))
+                offers.add(Offer(trainer.peer, stamp, values))
+        return state._replace(offers=frozenset(offers))
+
+    def _successors(self, state: State) -> Iterator[State]:
+        for index, trainer in enumerate(state.trainers):
+            for changed in self._trainer_events(trainer, state.service.position):
+                yield with_trainer(state, index, changed)
+        if len(state.service.position.earlier) < MAX_ENTRIES:
+            yield from self._commits(state)
+            if state.faults_left.rollbacks:
+                yield from self._rollbacks(state)
+        if state.faults_left.kills:
+            yield from self._kills(state)
+        if state.faults_left.restores:
+            yield from self._restores(state)
+
+    def _trainer_events(self, trainer: Trainer, head: LogPosition) -> Iterator[Trainer]:
+        if trainer.num_steps < MAX_STEPS[trainer.peer]:
+            live = list(trainer.live)
+            live[element_of(trainer.peer, trainer.process, trainer.num_steps)] += 1
+            yield trainer._replace(live=tuple(live), num_steps=trainer.num_steps + 1)
+        if trainer.tracker.stamp is None:
+            yield self._trainers.encode(trainer)
+        yield self._trainers.catch_up(trainer, head)
+        if trainer.position in head.earlier:
+            yield self._trainers.catch_up(trainer, head.path[len(trainer.position.path)])
+
+    def _commits(self, state: State) -> Iterator[State]:
+        offers = sorted(state.offers, key=lambda offer: offer.peer)
+        choices = [(offer,) for offer in offers]
+        choices += [pair for pair in combinations(offers, 2) if pair[0].peer != pair[1].peer]
+        for start in state.service.position.path:
+            for chosen in choices:
+                service = self._services.commit(state.service, start, chosen)
+                if service is not None:
+                    yield state._replace(service=service)
+
+    def _rollbacks(self, state: State) -> Iterator[State]:
+        faults_left = state.faults_left._replace(rollbacks=state.faults_left.rollbacks - 1)
+        for keeps_progress in (True, False):
+            service = self._services.roll_back(state.service, keeps_progress)
+            if service is None:
+                continue
+            if keeps_progress:
+                forfeited = state.forfeited | steps_in(state.service.position.weights)
+            else:
+                forfeited = frozenset(range(NUM_ELEMENTS))
+            yield state._replace(service=service, faults_left=faults_left, forfeited=forfeited)
+
+    def _kills(self, state: State) -> Iterator[State]:
+        faults_left = state.faults_left._replace(kills=state.faults_left.kills - 1)
+        for index, trainer in enumerate(state.trainers):
+            service = self._services.restart_trainer(state.service, index)
+            restarted = self._trainers.start(trainer.peer, service.position, trainer.process + 1)
+            after = state._replace(service=service, faults_left=faults_left)
+            yield with_trainer(after, index, restarted)
+
+    def _restores(self, state: State) -> Iterator[State]:
+        faults_left = state.faults_left._replace(restores=state.faults_left.restores - 1)
+        head = state.service.position
+        for position in head.earlier:
+            lost = steps_in(head.weights) - steps_in(position.weights)
             yield state._replace(
-                trainers=trainers, num_left=(num_kills - 1, num_rollbacks, num_restores)
+                service=self._services.restore(state.service, position),
+                faults_left=faults_left,
+                forfeited=state.forfeited | lost,
             )
-    if len(entries) < MAX_ENTRIES:
-        open_ = [one for one in state.offered if is_open(entries, *one) or without == "fate"]
-        pairs = [(first, second) for first, second in product(open_, open_) if first[0] < second[0]]
-        lengths = range(len(entries) + 1) if without == "start" else [len(entries)]
-        for length, deltas in product(lengths, [*zip(open_), *pairs]):
-            yield state._replace(entries=(*entries, entry_of(weights(entries[:length]), deltas)))
-        for keeps in (True, False) if num_rollbacks and weights(entries) else ():
-            back = number_of(log.Rollback(((FRAGMENT, digest(())),), "", keeps))
-            undone, num_left = (
-                state.undone | set(weights(entries)),
-                (num_kills, num_rollbacks - 1, num_restores),
-            )
-            yield state._replace(
-                entries=(*entries, back),
-                num_left=num_left,
-                undone=undone,
-                has_dropped=state.has_dropped or not keeps,
-            )
-    for length in range(len(entries)) if num_restores else ():
-        undone, num_left = (
-            state.undone | (set(weights(entries)) - set(weights(entries[:length]))),
-            (num_kills, num_rollbacks, num_restores - 1),
-        )
-        offered = state.offered if without == "service" else frozenset()
-        yield state._replace(
-            entries=entries[:length], num_left=num_left, undone=undone, offered=offered
-        )
 
 
-def wrong(state: State) -> str:
-    """What is broken; empty if all holds."""
-    shared = weights(state.entries)
-    if len(set(shared)) < len(shared):
-        return f"counted twice: {shared}"
-    for number, one in enumerate(state.trainers):
-        now = caught_up(one, number, state.entries)
-        slowly = one
-        while state.entries[: len(slowly.at)] == slowly.at != state.entries:
-            slowly = caught_up(slowly, number, state.entries[: len(slowly.at) + 1])
-        if slowly.at == state.entries and slowly != now:
-            return f"reading each entry gives {slowly}, skipping them {now}"
-        for step in ((number, one.process, index) for index in range(one.num_steps)):
-            num = shared.count(step) + now.progress.count(step)
-            if num > 1 or (num == 0 and step not in state.undone and not state.has_dropped):
-                return f"step {step} is there {num} times"
-    return ""
+def with_trainer(state: State, index: int, trainer: Trainer) -> State:
+    trainers = list(state.trainers)
+    trainers[index] = trainer
+    return state._replace(trainers=tuple(trainers))
 
 
-def search(faults: Faults, without: str = "") -> tuple[str, int]:
-    """What breaks first, and the number of states that were looked at."""
-    first = State((), (Trainer(), Trainer()), faults)
-    seen, waiting = {first}, [first]
-    while waiting:
-        for state in (with_offers(one, without) for one in following(waiting.pop(), without)):
-            if state not in seen:
-                seen.add(state)
-                if reason := wrong(state):
-                    return f"{reason}\n{state}", len(seen)
-                waiting.append(state)
-    return "", len(seen)
+def steps_in(weights: Weights) -> set[int]:
+    return {element for element, count in enumerate(weights) if count}
 
 
-@pytest.mark.parametrize("rule", RULES)
-def test_each_rule_is_needed(rule: str) -> None:
-    assert search(RULES[rule], without=rule)[0]
+# ---------------------------------------------------------------- tests
+
+ROLLBACK_AND_RESTORE = Faults(rollbacks=1, restores=1)
+KILL_AND_RESTORE = Faults(kills=1, restores=1)
 
 
-@pytest.mark.parametrize("faults", [(0, 0, 0), (1, 0, 0), (0, 1, 0), (0, 0, 1)], ids=str)
+# Each search includes all histories with fewer faults.
+@pytest.mark.parametrize("faults", [ROLLBACK_AND_RESTORE, KILL_AND_RESTORE], ids=str)
 def test_every_history(faults: Faults) -> None:
-    reason, num_states = search(faults)
-    assert not reason
-    assert num_states > 100
+    search = Search()
+    assert search.find_violation(faults) is None
+    assert search.num_states > 10_000
 
 
 @pytest.mark.trial
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("faults", [(1, 1, 1), (0, 2, 1)], ids=str)
-def test_every_history_with_several_faults(faults: Faults) -> None:
-    assert not search(faults)[0]
+@pytest.mark.parametrize(
+    "faults", [Faults(kills=1, rollbacks=1, restores=1), Faults(rollbacks=2, restores=1)], ids=str
+)
+def test_every_history_with_three_faults(faults: Faults) -> None:
+    assert Search().find_violation(faults) is None
+
+
+def always(*_: Any) -> bool:
+    return True
+
+
+def never_merged(*_: Any) -> None:
+    """Stands in for `DeltaTracker.settle`."""
+
+
+def is_unmerged(state: RunState, fragment: FragmentId, delta: IncludedDelta) -> bool:
+    """Stands in for `validation.is_open`, and overlooks rollbacks."""
+    newest = state.roster.newest_delta(delta.peer, fragment)
+    return newest is None or newest.serial < delta.stamp.serial
+
+
+@pytest.mark.parametrize(
+    ("owner", "rule", "stand_in", "faults"),
+    [
+        pytest.param(validation, "starts_from_newest_weights", always, Faults(), id="start"),
+        pytest.param(validation, "is_open", always, Faults(), id="fate"),
+        pytest.param(validation, "is_open", is_unmerged, Faults(rollbacks=1), id="rollbacks"),
+        pytest.param(validation, "is_for_this_service", always, ROLLBACK_AND_RESTORE, id="service"),
+        pytest.param(validation, "is_from_newest_process", always, KILL_AND_RESTORE, id="process"),
+        pytest.param(DeltaTracker, "settle", never_merged, Faults(), id="settle"),
+    ],
+)
+def test_each_rule_is_needed(
+    owner: object, rule: str, stand_in: object, faults: Faults, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(owner, rule, stand_in)
+    assert Search().find_violation(faults) is not None
+
+
+@pytest.mark.parametrize(
+    ("rule", "faults"),
+    [
+        ("serials grow", Faults(restores=1)),
+        ("no offers from weights of lost entries", Faults(rollbacks=2, restores=1)),
+    ],
+)
+def test_each_rule_of_the_sender_is_needed(rule: str, faults: Faults) -> None:
+    assert Search(without=rule).find_violation(faults) is not None

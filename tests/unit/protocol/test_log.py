@@ -1,4 +1,4 @@
-"""The log: a chain of lines that cannot be changed, and the weights that follow from it."""
+"""The log is a chain of entries that cannot be changed, and the weights follow from it."""
 
 from __future__ import annotations
 
@@ -11,77 +11,100 @@ from decentra.ids import Digest, FragmentId, PeerId, RunId
 from decentra.protocol import log
 from decentra.protocol.messages import Role
 
-DENSE, EXPERT = FragmentId("dense/0"), FragmentId("expert.0/0")
+RUN = RunId("r")
+ANNA = PeerId("a")
+DENSE = FragmentId("dense/0")
+EXPERT = FragmentId("expert.0/0")
 ENTRIES: list[log.Entry] = [
-    log.Started(RunId("r"), ((DENSE, Digest("t0")), (EXPERT, Digest("e0")))),
-    log.Admitted(PeerId("a"), Role.TRAINER, "anna"),
+    log.Started(RUN, ((DENSE, Digest("d0")), (EXPERT, Digest("e0")))),
+    log.Admitted(ANNA, Role.TRAINER, "anna"),
     log.Commit(
-        (log.Sender(PeerId("a"), "p", 1, 9),),
-        (log.Update(DENSE, Digest("u1"), 5, Digest("t1"), (0,), tokens=(9,)),),
+        (log.Sender(ANNA, "p", serial=1, num_tokens=9),),
+        (log.Update(DENSE, Digest("u1"), 5, Digest("d1"), senders=(0,), tokens=(9,)),),
     ),
     log.Commit(
-        (log.Sender(PeerId("a"), "p", 2, 4),),
-        (log.Update(EXPERT, Digest("u2"), 5, Digest("e1"), (0,), tokens=(4,)),),
+        (log.Sender(ANNA, "p", serial=2, num_tokens=4),),
+        (log.Update(EXPERT, Digest("u2"), 5, Digest("e1"), senders=(0,), tokens=(4,)),),
     ),
-    log.Rollback(((DENSE, Digest("t0")),), "back"),
+    log.Rollback(((DENSE, Digest("d0")),), "back"),
     log.Stopping("enough"),
-    log.Ended("enough", "next"),
+    log.Ended("enough", Digest("next")),
 ]
 
 
-def lines() -> list[bytes]:
+def encoded_entries() -> list[bytes]:
     chain = log.HashChain()
     return [chain.append(entry) for entry in ENTRIES]
 
 
-def test_lines_come_back_in_their_order_only() -> None:
+def read(encoded: list[bytes]) -> list[log.LogEntry]:
     chain = log.HashChain()
-    assert [chain.accept(line).entry for line in lines()] == ENTRIES
-    for wrong in (lines()[:1] + lines()[2:], [lines()[1]], lines()[:2] + lines()[:1]):
-        chain = log.HashChain()
-        with pytest.raises(IntegrityError, match="the log is broken"):
-            [chain.accept(line) for line in wrong]
+    return [chain.accept(data) for data in encoded]
 
 
-@given(st.integers(0, 6), st.integers(0, 400), st.integers(1, 255))
-def test_a_changed_byte_breaks_the_chain(which: int, at: int, change: int) -> None:
-    damaged, chain = lines(), log.HashChain()
-    line = bytearray(damaged[which])
-    line[at % len(line)] ^= change
-    damaged[which] = bytes(line)
+def test_entries_are_read_as_they_were_written() -> None:
+    assert [logged.entry for logged in read(encoded_entries())] == ENTRIES
+
+
+@pytest.mark.parametrize("indices", [(0, 2, 3), (1,), (0, 1, 0)])
+def test_entries_in_another_order_are_refused(indices: tuple[int, ...]) -> None:
+    encoded = encoded_entries()
+    with pytest.raises(IntegrityError, match="the log is broken"):
+        read([encoded[index] for index in indices])
+
+
+@given(st.integers(0, len(ENTRIES) - 1), st.integers(0, 400), st.integers(1, 255))
+def test_a_changed_byte_breaks_the_chain(index: int, offset: int, flipped_bits: int) -> None:
+    encoded = encoded_entries()
+    damaged = bytearray(encoded[index])
+    damaged[offset % len(damaged)] ^= flipped_bits
+    encoded[index] = bytes(damaged)
     try:
-        found = [chain.accept(one) for one in damaged]
+        entries = read(encoded)
     except (IntegrityError, RejectedPayload):
         return
-    assert which == len(ENTRIES) - 1, "the last line is what the signature is for"
-    assert found[-1].digest != [log.HashChain().accept(lines()[0])][0].digest
+    assert index == len(ENTRIES) - 1, "only the last entry depends on its signature alone"
+    assert entries[-1].digest != read(encoded_entries())[-1].digest
 
 
-def test_a_log_may_begin_with_a_checkpoint_and_nothing_else() -> None:
-    book = log.HashChain(998, Digest("b" * 64))
-    stop, checkpoint, over = map(
-        book.append,
-        (log.Stopping("enough"), log.Checkpoint(RunId("r"), (), 7), log.Ended("enough")),
-    )
-    chain = log.HashChain()
-    assert chain.accept(checkpoint, may_skip=True).number == 1000
-    assert chain.accept(over).number == 1001
-    for line, may_skip in ((checkpoint, False), (stop, True)):
-        with pytest.raises(IntegrityError, match="expected entry 1 after"):
-            log.HashChain().accept(line, may_skip=may_skip)
+def test_a_reader_may_skip_to_a_later_checkpoint_and_to_nothing_else() -> None:
+    writer = log.HashChain(998, Digest("b" * 64))
+    stopping = writer.append(log.Stopping("enough"))
+    checkpoint = writer.append(log.Checkpoint(RUN, (), num_commits=7))
+    ended = writer.append(log.Ended("enough"))
+
+    reader = log.HashChain()
+    assert reader.accept(checkpoint, may_skip=True).number == 1000
+    assert reader.accept(ended).number == 1001
     with pytest.raises(IntegrityError, match="expected entry 1002 after"):
-        chain.accept(checkpoint, may_skip=True)  # an older one
-    signed = [bytes(log.SIGNATURE_BYTES) + line for line in (lines()[0], stop, checkpoint, over)]
-    assert [log.is_beginning(line) for line in signed] == [True, False, True, False]
+        reader.accept(checkpoint, may_skip=True)
+    with pytest.raises(IntegrityError, match="expected entry 1 after"):
+        log.HashChain().accept(checkpoint)
+    with pytest.raises(IntegrityError, match="expected entry 1 after"):
+        log.HashChain().accept(stopping, may_skip=True)
+
+
+@pytest.mark.parametrize("entry", [*ENTRIES, log.Checkpoint(RUN, (), num_commits=7)])
+def test_only_the_first_entry_and_checkpoints_are_beginnings(entry: log.Entry) -> None:
+    signed = bytes(log.SIGNATURE_BYTES) + log.HashChain(998).append(entry)
+    assert log.is_beginning(signed) == isinstance(entry, log.Started | log.Checkpoint)
 
 
 def test_weights_are_a_fold_of_the_log() -> None:
-    fragment_states: dict[FragmentId, log.FragmentState] = {}
+    states: dict[FragmentId, log.FragmentState] = {}
     for number, entry in enumerate(ENTRIES, 1):
-        fragment_states |= log.after(fragment_states, number, entry)
-    assert fragment_states[DENSE] == log.FragmentState(
-        DENSE, Digest("t0"), 5, 1, (9,), num_bytes=5, num_rollbacks=1, num_resets=1
+        states.update(log.after(states, number, entry))
+
+    assert states[DENSE] == log.FragmentState(
+        DENSE,
+        weights=Digest("d0"),
+        entry=5,
+        num_updates=1,
+        tokens=(9,),
+        num_bytes=5,
+        num_rollbacks=1,
+        num_resets=1,
     )
-    assert fragment_states[EXPERT] == log.FragmentState(
-        EXPERT, Digest("e1"), 4, 1, (4,), num_bytes=5
+    assert states[EXPERT] == log.FragmentState(
+        EXPERT, weights=Digest("e1"), entry=4, num_updates=1, tokens=(4,), num_bytes=5
     )

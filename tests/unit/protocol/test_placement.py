@@ -1,6 +1,8 @@
-"""Placement: within capacity and range, least-held experts first, equal everywhere."""
+"""The algorithms that choose which peer trains which experts."""
 
 from __future__ import annotations
+
+from dataclasses import dataclass
 
 import pytest
 from hypothesis import given
@@ -8,132 +10,155 @@ from hypothesis import strategies as st
 
 from decentra.errors import ConfigError
 from decentra.ids import PeerId
-from decentra.protocol.placement import adopted, check_experts, given_back, is_placed, place
+from decentra.protocol.placement import (
+    Group,
+    Placement,
+    adopt,
+    check_experts,
+    give_back,
+    is_placed,
+    place,
+)
+from tests.unit.protocol.coordinating import ANNA, BEN, CLEO
 
 
-def alone(num_experts: int) -> list[tuple[int, ...]]:
+@dataclass
+class PlacedRun:
+    num_experts: int
+    present: Placement
+
+
+def singletons(num_experts: int) -> list[Group]:
     return [(expert,) for expert in range(num_experts)]
 
 
-def coverage(num_experts: int, present: dict[PeerId, tuple[int, ...]]) -> list[int]:
-    """Holders of each expert."""
-    return [sum(e in experts for experts in present.values()) for e in range(num_experts)]
+def count_holders(num_experts: int, present: Placement) -> list[int]:
+    """Returns the number of peers that hold each expert."""
+    num_holders = [0] * num_experts
+    for experts in present.values():
+        for expert in experts:
+            num_holders[expert] += 1
+    return num_holders
 
 
-names = st.text("abcdef", min_size=1, max_size=4).map(PeerId)
+def held_experts(present: Placement) -> set[int]:
+    return set().union(*present.values())
+
+
+peers = st.text("abcdef", min_size=1, max_size=4).map(PeerId)
 
 
 @st.composite
-def swarms(draw: st.DrawFn) -> tuple[int, dict[PeerId, tuple[int, ...]]]:
+def runs(draw: st.DrawFn) -> PlacedRun:
     num_experts = draw(st.integers(1, 12))
-    experts = st.sets(st.integers(0, num_experts - 1), max_size=num_experts).map(
-        lambda s: tuple(sorted(s))
-    )
-    return num_experts, draw(st.dictionaries(names, experts, max_size=8))
+    experts = st.sets(st.integers(0, num_experts - 1)).map(sorted).map(tuple)
+    return PlacedRun(num_experts, draw(st.dictionaries(peers, experts, max_size=8)))
 
 
-@given(swarms(), names, st.integers(0, 15))
-def test_capacity_range_and_least_held_first(
-    swarm: tuple[int, dict[PeerId, tuple[int, ...]]], peer: PeerId, count: int
+@given(runs(), peers, st.integers(0, 15))
+def test_a_newcomer_gets_the_experts_with_the_fewest_holders(
+    run: PlacedRun, newcomer: PeerId, count: int
 ) -> None:
-    num_experts, present = swarm
-    chosen = place(peer, count, alone(num_experts), present)
-    assert len(chosen) == min(count, num_experts) == len(set(chosen))
-    assert check_experts(chosen, alone(num_experts)) == chosen
-    others = {p: e for p, e in present.items() if p != peer}
-    held = coverage(num_experts, others)
-    left = [held[e] for e in range(num_experts) if e not in chosen]
-    assert not chosen or not left or max(held[e] for e in chosen) <= min(left)
+    groups = singletons(run.num_experts)
+    chosen = place(newcomer, count, groups, run.present)
+    assert len(chosen) == len(set(chosen)) == min(count, run.num_experts)
+    assert check_experts(chosen, groups) == chosen
+
+    others = {peer: experts for peer, experts in run.present.items() if peer != newcomer}
+    num_holders = count_holders(run.num_experts, others)
+    for passed_over in set(range(run.num_experts)).difference(chosen):
+        assert all(num_holders[expert] <= num_holders[passed_over] for expert in chosen)
 
 
-@given(swarms(), names, st.integers(0, 6))
-def test_it_depends_on_who_is_here_and_not_on_the_order(
-    swarm: tuple[int, dict[PeerId, tuple[int, ...]]], peer: PeerId, count: int
+@given(runs(), peers, st.integers(0, 6))
+def test_the_order_of_the_present_peers_does_not_matter(
+    run: PlacedRun, newcomer: PeerId, count: int
 ) -> None:
-    num_experts, present = swarm
-    backwards = dict(reversed(list(present.items())))
-    assert place(peer, count, alone(num_experts), present) == place(
-        peer, count, alone(num_experts), backwards
-    )
+    groups = singletons(run.num_experts)
+    backwards = dict(reversed(list(run.present.items())))
+    assert place(newcomer, count, groups, run.present) == place(newcomer, count, groups, backwards)
 
 
 @given(st.integers(1, 10), st.integers(1, 4), st.integers(1, 10))
-def test_joining_one_by_one_spreads_evenly(num_experts: int, each: int, num_peers: int) -> None:
+def test_peers_that_join_one_by_one_spread_evenly(
+    num_experts: int, count: int, num_peers: int
+) -> None:
     present: dict[PeerId, tuple[int, ...]] = {}
     for index in range(num_peers):
         peer = PeerId(f"peer-{index}")
-        present[peer] = place(peer, each, alone(num_experts), present)
-    held = coverage(num_experts, present)
-    assert max(held) - min(held) <= 1
+        present[peer] = place(peer, count, singletons(num_experts), present)
+    num_holders = count_holders(num_experts, present)
+    assert max(num_holders) - min(num_holders) <= 1
 
 
-def test_partners_differ() -> None:
-    """Two pairs of peers that share both their experts would lose two experts at once."""
-    present = {PeerId("a"): (0, 1), PeerId("b"): (2, 3)}
-    third = place(PeerId("c"), 2, alone(4), present)
-    assert third not in ((0, 1), (2, 3))
+def test_a_newcomer_does_not_mirror_another_peer() -> None:
+    """If two peers with the same two experts left, both experts would be orphaned at once."""
+    present = {ANNA: (0, 1), BEN: (2, 3)}
+    assert place(CLEO, 2, singletons(4), present) not in present.values()
 
 
-def test_unknown_experts_are_refused() -> None:
+def test_a_request_is_sorted_and_must_name_existing_experts() -> None:
+    assert check_experts((3, 1, 3), singletons(4)) == (1, 3)
     with pytest.raises(ConfigError, match="experts 0 to 3"):
-        check_experts((4,), alone(4))
+        check_experts((4,), singletons(4))
     with pytest.raises(ConfigError):
-        check_experts((-1,), alone(4))
-    assert check_experts((3, 1, 3), alone(4)) == (1, 3)
+        check_experts((-1,), singletons(4))
 
 
-@given(swarms(), st.sets(st.integers(0, 11)))
-def test_orphans_are_adopted(
-    swarm: tuple[int, dict[PeerId, tuple[int, ...]]], orphans: set[int]
+@given(runs(), st.sets(st.integers(0, 11)))
+def test_all_orphans_are_adopted_and_no_peer_loses_experts(
+    run: PlacedRun, experts: set[int]
 ) -> None:
-    _, present = swarm
-    free = {e for e in orphans if all(e not in held for held in present.values())}
-    after = {**present, **adopted([(e,) for e in sorted(free)], present)}
-    assert all(set(present[p]) <= set(after[p]) for p in present)
-    assert not present or free <= {e for held in after.values() for e in held}
+    orphans = experts - held_experts(run.present)
+    after = {**run.present, **adopt([(expert,) for expert in sorted(orphans)], run.present)}
+    for peer, before in run.present.items():
+        assert set(before) <= set(after[peer])
+    if run.present:
+        assert orphans <= held_experts(after)
 
 
-@given(swarms(), st.integers(0, 4))
-def test_what_others_train_too_is_given_back(
-    swarm: tuple[int, dict[PeerId, tuple[int, ...]]], count: int
+@given(runs(), st.integers(0, 4))
+def test_surplus_experts_are_given_back_one_by_one_if_others_train_them(
+    run: PlacedRun, count: int
 ) -> None:
-    """One expert at a time, until each peer has its usual number or is the only one with its
-    experts.
-    """
-    num_experts, present = swarm
-    trained = [num > 0 for num in coverage(num_experts, present)]
-    while changed := given_back(alone(num_experts), count, present, present):
-        ((peer, experts),) = changed.items()
-        assert len(present[peer]) == len(experts) + 1 > count
-        present = {**present, peer: experts}
-    assert trained == [num > 0 for num in coverage(num_experts, present)]
-    held = coverage(num_experts, present)
-    assert all(
-        len(experts) <= count or all(held[expert] == 1 for expert in experts)
-        for experts in present.values()
-    )
+    present = dict(run.present)
+    while True:
+        changes = give_back(singletons(run.num_experts), count, present, present)
+        if not changes:
+            break
+        ((peer, remaining),) = changes.items()
+        assert len(present[peer]) == len(remaining) + 1 > count
+        present[peer] = remaining
+
+    assert held_experts(present) == held_experts(run.present)
+    num_holders = count_holders(run.num_experts, present)
+    for experts in present.values():
+        assert len(experts) <= count or all(num_holders[expert] == 1 for expert in experts)
 
 
-def test_only_the_willing_give_experts_back_and_whole_groups() -> None:
-    a, b, groups = PeerId("a"), PeerId("b"), [(0, 1), (2, 3), (4, 5)]
-    present = {a: (0, 1, 2, 3), b: (2, 3, 4, 5)}
-    assert given_back(groups, 2, {a: present[a]}, present) == {a: (0, 1)}
-    assert given_back(groups, 3, {a: present[a]}, present) == {}
-    assert given_back(groups, 2, {a: present[a]}, {a: present[a]}) == {}, "b is not here for good"
+def test_only_flexible_peers_give_back_and_only_whole_groups() -> None:
+    groups = [(0, 1), (2, 3), (4, 5)]
+    only_anna = {ANNA: (0, 1, 2, 3)}
+    both = only_anna | {BEN: (2, 3, 4, 5)}
+    assert give_back(groups, 2, flexible=only_anna, settled=both) == {ANNA: (0, 1)}
+    assert give_back(groups, 3, flexible=only_anna, settled=both) == {}
+    assert give_back(groups, 2, flexible=only_anna, settled=only_anna) == {}
 
 
-def test_experts_of_a_group_stay_together() -> None:
+def test_the_experts_of_a_group_stay_together() -> None:
     groups = [(0, 1, 2), (3, 4, 5), (6, 7)]
     assert check_experts((4,), groups) == (3, 4, 5)
-    a, b = PeerId("a"), PeerId("b")
-    assert place(a, 2, groups, {b: (0, 1, 2)}) in ((3, 4, 5), (6, 7))
-    assert place(a, 8, groups, {}) == tuple(range(8))
-    assert place(a, 8, groups, {}, frozen=(6, 7)) == tuple(range(6))
-    assert adopted([(0, 1, 2)], {a: (6, 7), b: (3, 4, 5)}) == {a: (0, 1, 2, 6, 7)}
+    assert place(ANNA, 2, groups, {BEN: (0, 1, 2)}) in ((3, 4, 5), (6, 7))
+    assert place(ANNA, 8, groups, {}) == tuple(range(8))
+    assert place(ANNA, 8, groups, {}, frozen=(6, 7)) == tuple(range(6))
+    assert adopt([(0, 1, 2)], {ANNA: (6, 7), BEN: (3, 4, 5)}) == {ANNA: (0, 1, 2, 6, 7)}
 
 
 @given(st.integers(1, 24), st.integers(1, 6), st.integers(0, 24))
-def test_who_comes_again_keeps_what_it_was_given(num_experts: int, size: int, count: int) -> None:
-    groups = [tuple(range(e, min(e + size, num_experts))) for e in range(0, num_experts, size)]
+def test_a_peer_that_comes_back_counts_as_placed(
+    num_experts: int, group_size: int, count: int
+) -> None:
+    experts = tuple(range(num_experts))
+    groups = [experts[first : first + group_size] for first in range(0, num_experts, group_size)]
     count = min(count, num_experts)
-    assert is_placed(len(place(PeerId("a"), count, groups, {})), count, groups)
+    assert is_placed(len(place(ANNA, count, groups, {})), count, groups)

@@ -1,4 +1,4 @@
-"""What `pull --without` sets back, and what it says about that."""
+"""What `pull --without` resets, and what it tells the user about that."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SHARES = (
 )
 
 
-def test_it_names_what_others_lose_and_promises_no_exact_unlearning() -> None:
+def test_a_removal_names_what_others_lose_and_promises_no_exact_unlearning() -> None:
     removal = plan_removal(SHARES, ["anna"], has_shared_weights=False)
     assert removal.experts == (0, 1, 2)
     assert removal.also_lost == {"cleo": (1, 2)}
@@ -25,7 +25,7 @@ def test_it_names_what_others_lose_and_promises_no_exact_unlearning() -> None:
     assert "still hold data" not in removal.describe()
 
 
-def test_it_says_that_shared_weights_stay() -> None:
+def test_a_removal_says_that_dense_parameters_stay() -> None:
     removal = plan_removal(SHARES, ["anna", "cleo", "id:aaaaaaaa"], has_shared_weights=True)
     assert removal.also_lost == {"ben": (3,)}
     assert "still hold data of anna and cleo" in removal.describe()
@@ -34,9 +34,9 @@ def test_it_says_that_shared_weights_stay() -> None:
 def test_a_name_must_mean_one_owner() -> None:
     with pytest.raises(ConfigError, match="owners: anna, ben, cleo"):
         plan_removal(SHARES, ["ana"], has_shared_weights=False)
-    twice = (*SHARES, Share(PeerId("dddddddd"), "anna", (5,)))
+    with_second_anna = (*SHARES, Share(PeerId("dddddddd"), "anna", (5,)))
     with pytest.raises(ConfigError, match="id:aaaaaaaa, id:dddddddd"):
-        plan_removal(twice, ["anna"], has_shared_weights=False)
+        plan_removal(with_second_anna, ["anna"], has_shared_weights=False)
 
 
 def test_a_peer_cannot_hide_another_by_taking_its_id_as_a_name() -> None:

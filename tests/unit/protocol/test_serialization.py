@@ -1,11 +1,10 @@
-"""Canonical JSON: equal values give equal bytes, bytes give back the value, and nothing else is
-taken.
-"""
+"""Equal values give equal bytes, the bytes give back the value, and nothing else is accepted."""
 
 from __future__ import annotations
 
 import json
 from dataclasses import dataclass
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -31,71 +30,79 @@ class Sample:
     flag: bool = False
 
 
-st.register_type_strategy(float, st.floats(allow_nan=False, allow_infinity=False))
+SAMPLE = Sample(name="a", count=1, share=0.5, raw=b"\1", role=Role.STORAGE)
+ROLLBACK = log.Rollback(((FragmentId("dense/0"), Digest("x")),), "because")
+
+finite_floats = st.floats(allow_nan=False, allow_infinity=False)
 texts = st.text(st.characters(exclude_categories=["C", "Z"]), max_size=20)
 samples = st.builds(
     Sample,
-    texts,
-    st.integers(-(1 << 70), 1 << 70),
-    st.floats(allow_nan=False, allow_infinity=False),
-    st.binary(max_size=20),
-    st.sampled_from(Role),
-    st.lists(st.tuples(texts, st.integers()), max_size=3).map(tuple),
-    st.none() | st.floats(allow_nan=False, allow_infinity=False),
-    st.none() | st.builds(log.Revocation, texts, texts),
-    st.booleans(),
+    name=texts,
+    count=st.integers(-(1 << 70), 1 << 70),
+    share=finite_floats,
+    raw=st.binary(max_size=20),
+    role=st.sampled_from(Role),
+    pairs=st.lists(st.tuples(texts, st.integers()), max_size=3).map(tuple),
+    maybe=st.none() | finite_floats,
+    inner=st.none() | st.builds(log.Revocation, texts, texts),
+    flag=st.booleans(),
 )
-json_values = st.recursive(  # a larger integer in a field of floats is read as the nearest float
-    st.none()
-    | st.booleans()
-    | st.integers(-(1 << 53), 1 << 53)
-    | st.floats(allow_nan=False)
-    | texts,
+# In a field of floats, a larger integer would be read as the nearest float.
+exact_integers = st.integers(-(1 << 53), 1 << 53)
+json_values = st.recursive(
+    st.none() | st.booleans() | exact_integers | st.floats(allow_nan=False) | texts,
     lambda inner: st.lists(inner, max_size=4) | st.dictionaries(texts, inner, max_size=4),
     max_leaves=12,
 )
 
 
+def encode(value: Any) -> bytes:
+    return json.dumps(value).encode()
+
+
+def parse_or_error(cls: type, data: bytes) -> Any:
+    try:
+        return from_bytes(cls, data)
+    except RejectedPayload as error:
+        return error
+
+
 @given(samples)
-def test_round_trip(sample: Sample) -> None:
+def test_a_value_survives_the_round_trip(sample: Sample) -> None:
     data = to_bytes(sample)
     assert from_bytes(Sample, data) == sample
     assert to_bytes(from_bytes(Sample, data)) == data
 
 
 def test_text_from_others_cannot_repaint_a_terminal() -> None:
-    assert (
-        from_bytes(log.Revocation, to_bytes(log.Revocation("a", "\x1b[2Jgone\u202e"))).reason
-        == " [2Jgone "
-    )
+    data = to_bytes(log.Revocation("a", reason="\x1b[2Jgone\u202e"))
+    assert from_bytes(log.Revocation, data).reason == " [2Jgone "
 
 
-@given(st.binary(max_size=200) | json_values.map(lambda v: json.dumps(v).encode()))
-def test_foreign_bytes_are_a_value_or_refused(data: bytes) -> None:
+@given(st.binary(max_size=200) | json_values.map(encode))
+def test_any_bytes_give_a_value_or_are_refused(data: bytes) -> None:
     for cls in (Sample, log.Commit, Plan):
-        try:
-            value = from_bytes(cls, data)
-        except RejectedPayload as error:
-            assert error.reason in ("malformed", "size")  # noqa: PT017
+        result = parse_or_error(cls, data)
+        if isinstance(result, RejectedPayload):
+            assert result.reason in ("malformed", "size")
         else:
-            assert isinstance(value, cls)
+            assert isinstance(result, cls)
 
 
 @given(samples, st.data())
-def test_a_changed_field_is_noticed(sample: Sample, data: st.DataObject) -> None:
-    raw = json.loads(to_bytes(sample))
-    key = data.draw(st.sampled_from(sorted(raw)))
-    raw[key] = data.draw(json_values)
-    try:
-        value = from_bytes(Sample, json.dumps(raw).encode())
-    except RejectedPayload as error:
-        assert error.reason == "malformed"  # noqa: PT017
-        return
-    assert json.loads(to_bytes(value))[key] == raw[key]
+def test_a_field_is_read_as_it_is_or_refused(sample: Sample, data: st.DataObject) -> None:
+    fields = json.loads(to_bytes(sample))
+    key = data.draw(st.sampled_from(sorted(fields)))
+    fields[key] = data.draw(json_values)
+    result = parse_or_error(Sample, encode(fields))
+    if isinstance(result, RejectedPayload):
+        assert result.reason == "malformed"
+    else:
+        assert json.loads(to_bytes(result))[key] == fields[key]
 
 
 @pytest.mark.parametrize(
-    ("change", "what"),
+    ("change", "message"),
     [
         ({"count": "1"}, "count"),
         ({"count": True}, "count"),
@@ -111,43 +118,44 @@ def test_a_changed_field_is_noticed(sample: Sample, data: st.DataObject) -> None
         ({"name": None}, "name"),
     ],
 )
-def test_strictness(change: dict[str, object], what: str) -> None:
-    raw = json.loads(to_bytes(Sample("a", 1, 0.5, b"\1", Role.STORAGE)))
-    with pytest.raises(RejectedPayload, match=what):
-        from_bytes(Sample, json.dumps({**raw, **change}).encode())
+def test_a_field_of_the_wrong_type_is_named_in_the_error(
+    change: dict[str, object], message: str
+) -> None:
+    fields = json.loads(to_bytes(SAMPLE)) | change
+    with pytest.raises(RejectedPayload, match=message):
+        from_bytes(Sample, encode(fields))
 
 
-@pytest.mark.parametrize("number", ["NaN", "Infinity", "-Infinity", "1e999"])
-def test_numbers_that_are_none_are_refused(number: str) -> None:
-    line = to_bytes(Sample("a", 1, 0.5, b"", Role.STORAGE)).replace(
-        b'"share":0.5', f'"share":{number}'.encode()
-    )
+@pytest.mark.parametrize("number", [b"NaN", b"Infinity", b"-Infinity", b"1e999"])
+def test_floats_that_are_not_finite_are_refused(number: bytes) -> None:
+    data = to_bytes(SAMPLE).replace(b'"share":0.5', b'"share":' + number)
     with pytest.raises(RejectedPayload):
-        from_bytes(Sample, line)
+        from_bytes(Sample, data)
 
 
-def test_a_huge_integer_is_no_crash() -> None:
-    line = to_bytes(Sample("a", 1, 0.5, b"", Role.STORAGE))
-    for text in (
-        line.replace(b'"share":0.5', b'"share":' + b"9" * 400),
-        line.replace(b'"count":1', b'"count":' + b"9" * 5000),
-    ):
-        with pytest.raises(RejectedPayload):
-            from_bytes(Sample, text)
+def test_huge_integers_are_refused() -> None:
+    data = to_bytes(SAMPLE)
+    with pytest.raises(RejectedPayload):
+        from_bytes(Sample, data.replace(b'"share":0.5', b'"share":' + b"9" * 400))
+    with pytest.raises(RejectedPayload):
+        from_bytes(Sample, data.replace(b'"count":1', b'"count":' + b"9" * 5000))
 
 
-def test_limits() -> None:
+def test_long_and_deeply_nested_input_is_refused() -> None:
     with pytest.raises(RejectedPayload, match="at most 10"):
         from_bytes(Sample, b"{" + b" " * 10 + b"}", max_bytes=10)
     with pytest.raises(RejectedPayload):
         from_bytes(Sample, b"[" * 100_000)
 
 
-def test_defaults_may_be_absent_and_fields_are_in_order() -> None:
-    entry = log.Rollback(((FragmentId("dense/0"), Digest("x")),), "because")
-    assert from_bytes(log.Rollback, b'{"reason":"because","weights":[["dense/0","x"]]}') == entry
-    whole = b'{"weights":[["dense/0","x"]],"reason":"because","keeps_progress":false}'
-    assert to_bytes(entry) == whole
-    assert unpack(pack(entry), classes_by_tag(log.Rollback, log.Ended)) == entry
+def test_input_may_omit_defaults_and_output_has_all_fields_in_order() -> None:
+    short = b'{"reason":"because","weights":[["dense/0","x"]]}'
+    canonical = b'{"weights":[["dense/0","x"]],"reason":"because","keeps_progress":false}'
+    assert from_bytes(log.Rollback, short) == ROLLBACK
+    assert to_bytes(ROLLBACK) == canonical
+
+
+def test_only_the_expected_tags_are_unpacked() -> None:
+    assert unpack(pack(ROLLBACK), classes_by_tag(log.Rollback, log.Ended)) == ROLLBACK
     with pytest.raises(RejectedPayload, match="expected one of ended"):
-        unpack(pack(entry), classes_by_tag(log.Ended))
+        unpack(pack(ROLLBACK), classes_by_tag(log.Ended))

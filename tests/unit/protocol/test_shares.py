@@ -2,72 +2,65 @@
 
 from __future__ import annotations
 
+import math
+from itertools import chain
+
 import pytest
 
-from decentra.averaging.service import together
 from decentra.errors import Refused
-from decentra.ids import Digest, FragmentId, PeerId, experts_of, module_of_fragment
+from decentra.ids import FragmentId, PeerId
 from decentra.protocol import log
 from decentra.protocol.coordinator import Coordinator
-from decentra.protocol.membership import Effect, Send
-from decentra.protocol.messages import (
-    Counters,
-    Heartbeat,
-    Hello,
-    IncludedDelta,
-    Role,
-    Stamp,
-    UpdateRejected,
-)
+from decentra.protocol.effects import Effect
+from decentra.protocol.messages import Counters, Heartbeat, Hello, IncludedDelta, Role, Stamp
+from decentra.protocol.validation import num_parts
+from decentra.protocol.views import merge_views
 from tests.unit.protocol.coordinating import (
+    ANNA,
+    BEN,
+    CLEO,
     HOST,
-    check_of,
+    INITIAL_WEIGHTS,
     greet,
+    rejection_in,
     report,
     started,
+    submit,
     task_of,
     with_shares,
 )
-
-ANNA, BEN, CLEO = map(PeerId, ("anna", "ben", "cleo"))
 
 
 def experts_of_owners(coordinator: Coordinator) -> list[tuple[int, ...]]:
     return [share.experts for share in coordinator.swarm().shares]
 
 
-def move(
+def update_fragment(
     coordinator: Coordinator, name: str, *senders: PeerId, is_reminder: bool = False
 ) -> list[Effect]:
-    """Merges a delta of 10 tokens from each sender into a fragment."""
+    """Submits an update with a delta of 10 trained tokens from each sender."""
     fragment = FragmentId(name)
-    num_experts = len(experts_of(module_of_fragment(fragment))) or 1
-    serial = coordinator.number
-    included = tuple(
-        IncludedDelta(peer, Stamp("p", serial), 10 * num_experts, is_reminder) for peer in senders
-    )
+    num_experts = num_parts(fragment)
+    stamp = Stamp("p", serial=coordinator.number)
+    included = tuple(IncludedDelta(peer, stamp, 10 * num_experts, is_reminder) for peer in senders)
     tokens = (10 * len(senders),) * num_experts
-    update = report(coordinator, serial, fragment=fragment, included=included, tokens=tokens)
-    task = task_of(coordinator, fragment)
-    effects = coordinator.handle(task.reducer, update, 0.0)
-    check = check_of(update)
-    effects += coordinator.handle(task.witness, check, 0.0)
-    return effects + coordinator.commit(0.0)
+    update = report(coordinator, stamp.serial, fragment=fragment, included=included, tokens=tokens)
+    return submit(coordinator, update)
 
 
 @pytest.mark.parametrize("num_experts", [8, 32, 60, 64, 128])
 @pytest.mark.parametrize("num_shares", range(1, 11))
-def test_default_peers_partition_the_experts(num_experts: int, num_shares: int) -> None:
+def test_the_default_shares_partition_the_experts(num_experts: int, num_shares: int) -> None:
     rules = with_shares(num_experts, num_shares)
     num_owners = min(num_shares, num_experts)
     coordinator, _ = started(rules, *(f"peer{index}" for index in range(num_owners + 1)))
     *shares, extra = experts_of_owners(coordinator)
-    assert [expert for share in shares for expert in share] == list(range(num_experts))
+    assert list(chain(*shares)) == list(range(num_experts))
     sizes = [len(share) for share in shares]
     assert min(sizes) + 1 >= max(sizes) == rules.experts_per_peer
     assert extra == shares[0]
     assert len(rules.expert_groups()) < 32 + num_shares
-    assert max(map(len, rules.expert_groups())) <= -(-num_experts // 32)
+    assert max(map(len, rules.expert_groups())) <= math.ceil(num_experts / 32)
 
 
 def test_frozen_experts_are_in_no_share_and_in_groups_of_their_own() -> None:
@@ -111,29 +104,28 @@ def test_owners_are_bounded_also_when_they_have_left() -> None:
     coordinator.tick(0.0, 1e4)
     with pytest.raises(Refused, match="2 peers own experts"):
         greet(coordinator, CLEO, 1e4)
-    with pytest.raises(Refused, match="2 peers own experts"):  # one that was queued meanwhile
+    # A hello is checked again when it leaves the queue.
+    with pytest.raises(Refused, match="2 peers own experts"):
         coordinator.handle(CLEO, Hello(CLEO, "p", Role.TRAINER, CLEO), 1e4)
     greet(coordinator, ANNA, 1e4)
 
 
 def test_changes_carry_the_shares_only_when_these_changed() -> None:
     coordinator, _ = started(with_shares(8, 2), ANNA, BEN)
-    first = coordinator.changes()
+    first = coordinator.views.take_change()
     greet(coordinator, ANNA)
-    second = coordinator.changes()
+    second = coordinator.views.take_change()
     assert first is not None
     assert second is not None
     assert [share.name for share in first.shares] == [ANNA, BEN]
     assert second.shares == ()
-    assert together([first, second]).shares == first.shares
+    assert merge_views([first, second]).shares == first.shares
 
 
 def test_a_delta_counts_only_in_its_senders_experts() -> None:
     coordinator, _ = started(with_shares(2, 2), ANNA, BEN)
-    (effect,) = move(coordinator, "expert.0/0", ANNA, BEN)
-    assert isinstance(effect, Send)
-    assert isinstance(effect.message, UpdateRejected)
-    assert [delta.peer for delta in effect.message.stale] == [BEN]
+    rejection = rejection_in(update_fragment(coordinator, "expert.0/0", ANNA, BEN))
+    assert [delta.peer for delta in rejection.stale] == [BEN]
     assert coordinator.num_commits == 0
 
 
@@ -150,10 +142,10 @@ def test_an_owner_reduces_unless_it_cannot_or_is_slow() -> None:
     assert task_of(coordinator, FragmentId("expert.1/0")).reducer != BEN
 
 
-def test_rounds_follow_whoever_trains() -> None:
+def test_rounds_follow_the_fastest_trainer_and_never_fall() -> None:
     rules = with_shares(3, 3)
     statistics = FragmentId("statistics/0")
-    rules = rules.model_copy(update={"genesis": rules.genesis | {statistics: Digest("0")}})
+    rules = rules.model_copy(update={"genesis": rules.genesis | {statistics: INITIAL_WEIGHTS}})
     coordinator, _ = started(rules, ANNA, BEN)
     rounds = []
     for fragment, sender in [
@@ -166,11 +158,11 @@ def test_rounds_follow_whoever_trains() -> None:
         ("expert.1/0", BEN),
         ("expert.1/0", BEN),
     ]:
-        move(coordinator, fragment, sender)
+        update_fragment(coordinator, fragment, sender)
         rounds.append(coordinator.num_rounds)
     assert rounds == [1, 1, 1, 1, 2, 3, 3, 4]
-    first_weights = tuple(rules.genesis.items())
-    coordinator.command(log.Rollback(first_weights, "back"), 0.0)
+    initial_weights = tuple(rules.genesis.items())
+    coordinator.command(log.Rollback(initial_weights, "back"), 0.0)
     assert coordinator.num_rounds == 4
 
 
@@ -180,11 +172,11 @@ def test_a_trained_token_counts_once() -> None:
     greet(coordinator, BEN, experts=(4, 8))
     coordinator.commit(0.0)
     for index in range(2):
-        move(coordinator, f"expert.0.3/{index}", ANNA)
-        move(coordinator, f"expert.4.7/{index}", ANNA, BEN)
-        move(coordinator, f"expert.8.11/{index}", BEN)
+        update_fragment(coordinator, f"expert.0.3/{index}", ANNA)
+        update_fragment(coordinator, f"expert.4.7/{index}", ANNA, BEN)
+        update_fragment(coordinator, f"expert.8.11/{index}", BEN)
     assert (coordinator.num_commits, coordinator.num_tokens) == (6, 20)
-    move(coordinator, "expert.4.7/0", ANNA, BEN, is_reminder=True)
+    update_fragment(coordinator, "expert.4.7/0", ANNA, BEN, is_reminder=True)
     assert (coordinator.num_commits, coordinator.num_tokens) == (7, 20)
 
 

@@ -1,67 +1,77 @@
-"""How long a merge waits: peers that send deltas after their own time, again and again."""
+"""How long a round waits for peers that each take their own time for a delta."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+import math
+from typing import NamedTuple
 
 from hypothesis import given
 from hypothesis import strategies as st
 
 from decentra.protocol.stragglers import MARGIN_S, StragglerPolicy
 
-MOST_S = 60.0
+MAX_WAIT_S = 60.0
 
 
-@dataclass
-class Merges:
-    """After a first one with all peers. ``due``: when the next delta of each comes. Late ones
-    count in the next merge, and their senders go on then.
+class Round(NamedTuple):
+    duration_s: float
+    senders: str  # each peer is one letter
+
+
+class Reducer:
+    """Plays rounds. A late delta counts in the next round, and its sender goes on after that.
+
+    Attributes:
+        policy: The policy under test.
+        now: The end of the previous round.
+        due_at: When the delta arrives that each peer is working on.
     """
 
-    gather: StragglerPolicy[str] = field(default_factory=lambda: StragglerPolicy(MOST_S))
-    due: dict[str, float] = field(default_factory=dict)
+    def __init__(self) -> None:
+        self.policy = StragglerPolicy[str](MAX_WAIT_S)
+        self.now = 0.0
+        self.due_at: dict[str, float] = {}
 
-    def __post_init__(self) -> None:
-        assert self.next(a=1, b=1, c=1, d=1) == (1, "abcd")
+    def play(self, **durations_s: float) -> Round:
+        """Plays a round. The peers that were in the previous one take these times for a delta."""
+        began = self.now
+        for peer, duration_s in durations_s.items():
+            self.due_at.setdefault(peer, began + duration_s)
+        arrived: dict[str, float] = {}
+        while not self.policy.is_enough(durations_s, arrived, self.now):
+            missing = {peer: at for peer, at in self.due_at.items() if peer not in arrived}
+            assert missing, "the round goes on waiting although all peers have arrived"
+            deadline = self.policy.until(durations_s, arrived) if arrived else math.inf
+            self.now = max(began, min(deadline, *missing.values()))
+            for peer, due_at in missing.items():
+                if due_at <= self.now:
+                    arrived[peer] = self.now
+                    self.policy.add(peer, self.now)
 
-    def next(self, **delays_s: float) -> tuple[float, str]:
-        """How long a merge takes, and the peers in it. ``delays_s``: from a peer's last merge
-        to its next delta.
-        """
-        gather, began, came = self.gather, self.gather.began, dict[str, float]()
-        for peer, delay_s in delays_s.items():
-            self.due.setdefault(peer, began + delay_s)
-        while True:
-            missing = {peer: at for peer, at in self.due.items() if peer not in came}
-            now = max(
-                began, min([*missing.values(), *([gather.until(delays_s, came)] if came else [])])
-            )
-            for peer in [peer for peer, at in missing.items() if at <= now]:
-                came[peer] = now
-                gather.add(peer, now)
-            if gather.is_enough(delays_s, came, now):
-                gather.close(delays_s, came, now)
-                for peer in came:
-                    del self.due[peer]
-                return round(now - began, 6), "".join(sorted(came))
-            assert missing, "all are there"
+        self.policy.close(durations_s, arrived, self.now)
+        for peer in arrived:
+            del self.due_at[peer]
+        return Round(round(self.now - began, 6), "".join(sorted(arrived)))
+
+
+def after_a_first_round() -> Reducer:
+    reducer = Reducer()
+    assert reducer.play(a=1, b=1, c=1, d=1) == (1, "abcd")
+    return reducer
 
 
 def test_a_peer_that_becomes_slow_delays_the_others_once() -> None:
-    merges = Merges()
-    assert merges.next(a=10, b=10, c=10, d=1000) == (20, "abc"), "twice as long as the others took"
-    assert {merges.next(a=10, b=10, c=10, d=1000) for _ in range(200)} == {
-        (10, "abc"),
-        (10, "abcd"),
-    }
+    reducer = after_a_first_round()
+    assert reducer.play(a=10, b=10, c=10, d=1000) == (20, "abc"), "twice the others' time"
+    later_rounds = {reducer.play(a=10, b=10, c=10, d=1000) for _ in range(200)}
+    assert later_rounds == {(10, "abc"), (10, "abcd")}
 
 
-def test_a_peer_that_is_a_little_late_is_waited_for_again_after_two_times() -> None:
-    merges = Merges()
-    assert merges.next(a=10, b=10, c=10, d=25) == (20, "abc")
-    assert merges.next(a=10, b=10, c=10, d=25) == (10, "abcd"), "the delta that was late"
-    late = [merges.next(a=10, b=10, c=10, d=10.003) for _ in range(6)]
-    assert late == [
+def test_a_straggler_is_awaited_again_after_it_was_on_time_twice() -> None:
+    reducer = after_a_first_round()
+    assert reducer.play(a=10, b=10, c=10, d=25) == (20, "abc")
+    assert reducer.play(a=10, b=10, c=10, d=25) == (10, "abcd"), "it has the late delta"
+    assert [reducer.play(a=10, b=10, c=10, d=10.003) for _ in range(6)] == [
         (10, "abc"),
         (10, "abcd"),
         (10, "abc"),
@@ -72,52 +82,44 @@ def test_a_peer_that_is_a_little_late_is_waited_for_again_after_two_times() -> N
 
 
 def test_one_early_delta_does_not_make_an_equal_peer_seem_slow() -> None:
-    """After one delay two equal peers merged alone in turns, for dozens of merges."""
-    merges = Merges()
-    for _ in range(5):  # their usual time becomes known
-        merges.next(a=1, b=1)
-    assert merges.next(a=0.01, b=1) == (1, "ab")
+    """Otherwise two equal peers would take turns in rounds of their own, dozens of times."""
+    reducer = after_a_first_round()
+    for _ in range(5):  # their usual durations become known
+        reducer.play(a=1, b=1)
+    assert reducer.play(a=0.01, b=1) == (1, "ab")
 
 
-def test_parts_of_a_second_are_no_delay() -> None:
-    assert Merges().next(a=0.01, b=0.01, c=0.01, d=0.01 + MARGIN_S) == (0.01 + MARGIN_S, "abcd")
+def test_a_fraction_of_a_second_does_not_count_as_late() -> None:
+    late_s = 0.01 + MARGIN_S
+    assert after_a_first_round().play(a=0.01, b=0.01, c=0.01, d=late_s) == (late_s, "abcd")
 
 
-@given(
-    st.lists(
-        st.fixed_dictionaries({peer: st.floats(0.01, 200) for peer in "abcd"}),
-        min_size=1,
-        max_size=12,
-    )
-)
-def test_no_peer_is_waited_for_longer_than_most_s(history: list[dict[str, float]]) -> None:
-    merges = Merges()
-    for delays_s in history:
-        began = merges.gather.began
-        first_s = min(
-            merges.due.get(peer, began + delay_s) - began for peer, delay_s in delays_s.items()
-        )
-        took_s, _ = merges.next(**delays_s)
-        assert took_s <= max(MOST_S, first_s) + 1e-5
+durations = st.fixed_dictionaries(dict.fromkeys("abcd", st.floats(0.01, 200)))
 
 
-@given(
-    st.lists(
-        st.tuples(
-            st.sets(st.sampled_from("abcd"), min_size=1),
-            st.sets(st.sampled_from("abcd")),
-            st.floats(0, 100),
-        ),
-        max_size=12,
-    )
-)
-def test_with_all_wanted_there_it_is_enough(
+@given(st.lists(durations, min_size=1, max_size=12))
+def test_no_peer_is_awaited_longer_than_the_maximum(history: list[dict[str, float]]) -> None:
+    reducer = after_a_first_round()
+    for durations_s in history:
+        arrivals = {peer: reducer.now + duration_s for peer, duration_s in durations_s.items()}
+        first_arrival_s = min((arrivals | reducer.due_at).values()) - reducer.now
+        duration_s = reducer.play(**durations_s).duration_s
+        assert duration_s <= max(MAX_WAIT_S, first_arrival_s) + 1e-5
+
+
+peers = st.sampled_from("abcd")
+rounds = st.tuples(st.sets(peers, min_size=1), st.sets(peers), st.floats(0, 100))
+
+
+@given(st.lists(rounds, max_size=12))
+def test_a_round_never_waits_once_all_expected_peers_have_arrived(
     history: list[tuple[set[str], set[str], float]],
 ) -> None:
-    gather, now = StragglerPolicy[str](MOST_S), 0.0
-    for wanted, came, later_s in history:
-        assert gather.is_enough(wanted, dict.fromkeys(wanted, now), now)
-        now += later_s
-        for peer in came:
-            gather.add(peer, now)
-        gather.close(wanted, dict.fromkeys(came, now), now)
+    policy = StragglerPolicy[str](MAX_WAIT_S)
+    now = 0.0
+    for expected, arrived, duration_s in history:
+        assert policy.is_enough(expected, dict.fromkeys(expected, now), now)
+        now += duration_s
+        for peer in arrived:
+            policy.add(peer, now)
+        policy.close(expected, dict.fromkeys(arrived, now), now)

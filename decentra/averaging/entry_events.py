@@ -1,0 +1,52 @@
+"""Reports new entries of the log to the person who runs the host."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from decentra.ids import PeerId, short
+from decentra.protocol import log
+from decentra.runtime.system import Events
+
+
+@dataclass
+class EntryReporter:
+    """Emits an event for each entry of interest, and one for all commits of a round.
+
+    Attributes:
+        events: Receives the events.
+        num_rounds: The number of rounds that have been reported.
+    """
+
+    events: Events
+    num_rounds: int = 0
+    _senders: set[PeerId] = field(default_factory=set)  # in the current round
+    _num_updates: int = 0  # in the current round
+
+    def report(self, entry: log.Entry, num_rounds: int) -> None:
+        """Reports an entry. `num_rounds` is the run's number of rounds now."""
+        match entry:
+            case log.Commit():
+                self._report_commit(entry, num_rounds)
+            case log.Stopping():
+                self.events.emit("run-stopping", reason=entry.reason)
+            case log.Ended():
+                self.events.emit("run-over", reason=entry.reason)
+            case log.Admitted(peer, role, name):
+                self.events.emit("admitted", peer=short(peer), name=name, role=str(role))
+            case log.Placed(peer, experts):
+                self.events.emit("placed", peer=short(peer), experts=list(experts))
+
+    def _report_commit(self, entry: log.Commit, num_rounds: int) -> None:
+        self._senders.update(sender.peer for sender in entry.senders)
+        self._num_updates += len(entry.moves)
+        if num_rounds > self.num_rounds:
+            self.events.emit(
+                "merged",
+                number=num_rounds,
+                num_peers=len(self._senders),
+                num_fragments=self._num_updates,
+            )
+            self._senders = set()
+            self._num_updates = 0
+        self.num_rounds = num_rounds

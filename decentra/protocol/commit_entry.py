@@ -1,0 +1,158 @@
+"""Turns confirmed updates into an entry of the log. No I/O, no clock, no randomness."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from decentra.fragments.magnitude import Magnitude
+from decentra.ids import PeerId, experts_of, module_of_fragment
+from decentra.protocol import limits, log
+from decentra.protocol.messages import IncludedDelta, Plan, UpdateReport
+from decentra.protocol.run_state import RunState
+from decentra.protocol.validation import num_parts
+
+MIN_SENDERS_TO_OUTVOTE = 3  # with fewer, clipping cannot hold back one of them
+
+
+class _DeltaKey(NamedTuple):
+    """Equal for the deltas of several fragments that a trainer encoded together."""
+
+    peer: PeerId
+    process: str
+    serial: int
+
+    @staticmethod
+    def of(delta: IncludedDelta) -> _DeltaKey:
+        return _DeltaKey(delta.peer, delta.stamp.process, delta.stamp.serial)
+
+
+def build_commit(state: RunState, plan: Plan, reports: Sequence[UpdateReport]) -> log.Commit:
+    """Returns the entry that commits updates.
+
+    Args:
+        state: The run before the entry.
+        plan: Names the reducers of the updates.
+        reports: The confirmed updates, at most one for each fragment.
+    """
+    has_dense_module = log.has_dense_module(state.fragment_states)
+    reports = [_with_bounded_tokens(state, report) for report in reports]
+    if not has_dense_module:
+        reports = [_with_trained_tokens(report) for report in reports]
+
+    senders = _senders_of(reports)
+    index_of = {key: index for index, key in enumerate(senders)}
+    reducers = {assignment.fragment: assignment.reducer for assignment in plan.tasks}
+    updates = []
+    for report in reports:
+        update = log.Update(
+            fragment=report.fragment,
+            update=report.update,
+            num_bytes=report.num_bytes,
+            weights=report.weights,
+            senders=tuple(index_of[_DeltaKey.of(delta)] for delta in report.included),
+            tokens=report.tokens,
+            num_credited_tokens=0 if has_dense_module else _credited_tokens(state, report),
+            reducer=reducers[report.fragment],
+            step_share=report.step_share,
+            limit=_next_limit(state, plan, report),
+        )
+        updates.append(update)
+    return log.Commit(tuple(senders.values()), tuple(updates))
+
+
+def _senders_of(reports: Sequence[UpdateReport]) -> dict[_DeltaKey, log.Sender]:
+    deltas_by_key: dict[_DeltaKey, list[IncludedDelta]] = {}
+    for report in reports:
+        for delta in report.included:
+            deltas_by_key.setdefault(_DeltaKey.of(delta), []).append(delta)
+    senders = {}
+    for key, deltas in sorted(deltas_by_key.items()):
+        senders[key] = log.Sender(
+            peer=key.peer,
+            process=key.process,
+            serial=key.serial,
+            num_tokens=max(delta.num_tokens for delta in deltas),
+            is_clipped=any(delta.is_clipped for delta in deltas),
+        )
+    return senders
+
+
+# ---------------------------------------------------------------- tokens
+
+
+def _with_bounded_tokens(state: RunState, report: UpdateReport) -> UpdateReport:
+    """Cuts claims of tokens that are far beyond what the fragment's past updates had."""
+    max_per_part = limits.max_tokens(state.manifest, state.fragment_states[report.fragment])
+    max_per_delta = len(report.tokens) * max_per_part
+    included = []
+    for delta in report.included:
+        included.append(replace(delta, num_tokens=min(delta.num_tokens, max_per_delta)))
+
+    # The update has no more tokens than its deltas together.
+    tokens = report.tokens
+    num_counted = sum(delta.num_tokens for delta in included)
+    num_claimed = sum(tokens)
+    if num_claimed > num_counted:
+        tokens = tuple(count * num_counted // num_claimed for count in tokens)
+    return replace(report, included=tuple(included), tokens=tokens)
+
+
+def _with_trained_tokens(report: UpdateReport) -> UpdateReport:
+    """Gives each delta the number of tokens that its sender trained.
+
+    In a run without a dense module, every expert of a delta carries all tokens of its trainer, and
+    the reducer reports their sum.
+    """
+    num_experts = num_parts(report.fragment)
+    included = tuple(
+        replace(delta, num_tokens=delta.num_tokens // num_experts) for delta in report.included
+    )
+    return replace(report, included=included)
+
+
+def _credited_tokens(state: RunState, report: UpdateReport) -> int:
+    """Returns the tokens that an update adds to a run without a dense module.
+
+    A sender's new tokens count once: with the first fragment of its lowest expert.
+    """
+    module = module_of_fragment(report.fragment)
+    if report.fragment != f"{module}/0":
+        return 0
+    num_tokens = 0
+    for delta in report.included:
+        sender = state.roster.find(delta.peer)
+        if sender is None or not sender.experts or delta.is_reminder:
+            continue
+        if sender.experts[0] in experts_of(module):
+            num_tokens += delta.num_tokens
+    return num_tokens
+
+
+# ---------------------------------------------------------------- limits
+
+
+def _next_limit(state: RunState, plan: Plan, report: UpdateReport) -> Magnitude | None:
+    other_limits = []
+    is_expert = bool(experts_of(module_of_fragment(report.fragment)))
+    if is_expert and len(report.included) < MIN_SENDERS_TO_OUTVOTE:
+        other_limits = _limits_of_other_experts(state, plan, report)
+    fragment_state = state.fragment_states[report.fragment]
+    return limits.next_limit(state.manifest, fragment_state, report.magnitude, other_limits)
+
+
+def _limits_of_other_experts(state: RunState, plan: Plan, report: UpdateReport) -> list[Magnitude]:
+    """Returns the limits of the experts that are being trained, but not by the update's senders."""
+    experts_of_senders: set[int] = set()
+    for delta in report.included:
+        sender = state.roster.peers.get(delta.peer)
+        if sender is not None:
+            experts_of_senders.update(sender.experts)
+    other_limits = []
+    for assignment in plan.tasks:
+        experts = experts_of(module_of_fragment(assignment.fragment))
+        limit = state.fragment_states[assignment.fragment].limit
+        if experts and limit is not None and experts[0] not in experts_of_senders:
+            other_limits.append(limit)
+    return other_limits

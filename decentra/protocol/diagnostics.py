@@ -1,0 +1,90 @@
+"""What the coordinator tells people. No decision depends on it. No I/O, no clock, no randomness."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field
+
+from decentra.ids import PeerId, short
+from decentra.protocol import log
+from decentra.protocol.committer import Committer
+from decentra.protocol.recovery import Recovery
+
+NUM_RECENT_DELTAS = 32  # of each trainer, for `ClippingHistory`
+LATE_WITNESS_S = 1.0  # a witness is named once an update has waited this long
+MAX_NAMED_PEERS = 8
+
+
+@dataclass
+class ClippingHistory:
+    """Remembers which of each trainer's recent deltas were clipped."""
+
+    _were_clipped: dict[PeerId, deque[bool]] = field(default_factory=dict)
+
+    def record(self, entry: log.Commit) -> None:
+        """Adds the deltas of a commit."""
+        for sender in entry.senders:
+            recent = self._were_clipped.setdefault(sender.peer, deque(maxlen=NUM_RECENT_DELTAS))
+            recent.append(sender.is_clipped)
+
+    def keep_only(self, peers: Collection[PeerId]) -> None:
+        """Forgets all other peers."""
+        for peer in self._were_clipped.keys() - peers:
+            del self._were_clipped[peer]
+
+    def fractions(self) -> tuple[tuple[PeerId, float], ...]:
+        """Returns the peers with clipped deltas, and the fraction of their deltas that were."""
+        fractions = []
+        for peer, recent in sorted(self._were_clipped.items()):
+            if any(recent):
+                fractions.append((peer, round(sum(recent) / len(recent), 2)))
+        return tuple(fractions)
+
+
+def describe_wait(committer: Committer, recovery: Recovery, committed_at: float, now: float) -> str:
+    """Returns a sentence that says what the run is doing, or what it waits for."""
+    membership = recovery.membership
+    state = membership.state
+    trainers = membership.present_trainers()
+    unfinished = [trainer.peer for trainer in trainers if not trainer.is_done]
+
+    if state.is_over:
+        return "the run is over"
+    if not membership.present():
+        return "no peer is here"
+    if recovery.lost_since:
+        return (
+            "no present peer has the newest weights; "
+            "waits for one that does, or for 'decentra rollback'"
+        )
+    if state.is_stopping:
+        awaited = _list_peers(unfinished) or "the host to get the last weights"
+        return f"the run is ending; waits for {awaited}"
+    if not trainers:
+        return "no peer trains"
+    if not any(trainer.has_weights for trainer in trainers):
+        return f"waits for {_list_peers(trainer.peer for trainer in trainers)} to get the weights"
+    if not unfinished:
+        return "all peers have done their steps"
+    witnesses = _late_witnesses(committer, now)
+    if witnesses:
+        return f"waits for {_list_peers(witnesses)} to check an update"
+    if any(fragment_state.num_updates for fragment_state in state.fragment_states.values()):
+        return f"peers train; the newest merge was {max(0.0, now - committed_at):.0f} s ago"
+    return "peers train"
+
+
+def _late_witnesses(committer: Committer, now: float) -> set[PeerId]:
+    """Returns the witnesses of all pending updates, if one of these is late."""
+    if not any(now > pending.since + LATE_WITNESS_S for pending in committer.pending.values()):
+        return set()
+    witnesses = set()
+    for assignment in committer.scheduler.plan.tasks:
+        if assignment.witness and assignment.fragment in committer.pending:
+            witnesses.add(assignment.witness)
+    return witnesses
+
+
+def _list_peers(peers: Iterable[PeerId]) -> str:
+    return ", ".join(sorted(map(short, peers))[:MAX_NAMED_PEERS])

@@ -1,0 +1,34 @@
+"""What the coordinator asks the averaging service to do."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from decentra.ids import PeerId
+from decentra.protocol import log
+from decentra.protocol.messages import Rejected, UpdateRejected
+from decentra.protocol.roster import PeerRow
+
+
+@dataclass(frozen=True, slots=True)
+class Write:
+    """Append an entry to the log, before any peer learns of it.
+
+    Attributes:
+        entry: The next entry.
+        rows: Rows for the table beside the log, to be stored in the same transaction.
+    """
+
+    entry: log.Entry
+    rows: tuple[PeerRow, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Send:
+    """Send a message to one peer."""
+
+    peer: PeerId
+    message: Rejected | UpdateRejected
+
+
+Effect = Write | Send

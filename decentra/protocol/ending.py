@@ -1,0 +1,83 @@
+"""When a run stops, and when it is over. No I/O, no clock, no randomness.
+
+A run ends in two steps. After `log.Stopping`, trainers make no more steps and offer their last
+deltas. After `log.Ended`, peers delete their weights.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from decentra.protocol import log
+from decentra.protocol.membership import Membership
+
+DATE_GRACE_S = 60.0  # a wall clock that is wrong for a moment does not end a run
+
+
+@dataclass
+class Ending:
+    """Decides when the two last entries are due.
+
+    Attributes:
+        membership: The peers.
+        committed_at: When the newest commit was made, or else when the service started.
+    """
+
+    membership: Membership
+    committed_at: float = 0.0
+    _stopping_since: float | None = None
+    _past_date_since: float | None = None
+
+    def due_stop(self, wall_s: float, now: float) -> log.Stopping | None:
+        """Returns the entry that stops the run, once a condition of the manifest's `stop` holds.
+
+        Args:
+            wall_s: Unix time, which is compared with `stop.date`.
+            now: Monotonic time.
+        """
+        state = self.membership.state
+        if state.is_stopping:
+            return None
+        stop = state.manifest.stop
+        if stop.date is None or wall_s < stop.date:
+            self._past_date_since = None
+        elif self._past_date_since is None:
+            self._past_date_since = now
+
+        if stop.rounds is not None and state.num_rounds >= stop.rounds:
+            return log.Stopping(f"it was made for {stop.rounds} merges")
+        if stop.tokens is not None and state.num_tokens >= stop.tokens:
+            return log.Stopping(f"{state.num_tokens} tokens are trained")
+        if self._past_date_since is not None and now >= self._past_date_since + DATE_GRACE_S:
+            return log.Stopping("the run's last day is over")
+        return None
+
+    def due_end(self, now: float) -> log.Ended | None:
+        """Returns the last entry, once the trainers are done and the host has the last weights.
+
+        Trainers that are not done are waited for only as long as commits keep coming. If the peers
+        leave before the host has the weights, the run stays open for them until it is rolled back.
+        """
+        state = self.membership.state
+        if state.stop_reason is None or state.is_over:
+            return None
+        if self._stopping_since is None:
+            self._stopping_since = now
+        idle_s = now - max(self.committed_at, self._stopping_since)
+        timeout_s = max(state.manifest.rounds.merge_s, state.manifest.rounds.lease_s)
+        are_all_done = all(trainer.is_done for trainer in self.membership.present_trainers())
+        if not are_all_done and idle_s < timeout_s:
+            return None
+        if self._must_wait_for_host():
+            return None
+        return log.Ended(state.stop_reason)
+
+    def _must_wait_for_host(self) -> bool:
+        state = self.membership.state
+        if self.membership.host in state.revoked:
+            return False
+        host = state.roster.find(self.membership.host)
+        if host is None:
+            return False
+        last_move = max(fragment_state.entry for fragment_state in state.fragment_states.values())
+        return not host.is_live or host.position < last_move

@@ -1,0 +1,91 @@
+"""What a peer gets when messages have piled up for it."""
+
+from __future__ import annotations
+
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from decentra.averaging.mailbox import MAX_WAITING_ENTRIES, Mailbox
+from decentra.ids import Digest, FragmentId, PeerId
+from decentra.protocol import log
+from decentra.protocol.messages import PeerView, Plan, Role, SwarmView, UpdateRejected
+from tests.sim.clock import run
+
+DENSE = FragmentId("dense/0")
+ANNA = PeerId("anna")
+BEN = PeerId("ben")
+
+
+@st.composite
+def views(draw: st.DrawFn) -> SwarmView:
+    """Draws a complete view or a change, in which each peer is listed, gone or not mentioned."""
+    is_change = draw(st.integers(0, 4)) > 0
+    peers = []
+    gone = []
+    for peer in (ANNA, BEN):
+        news = draw(st.sampled_from(["none", "gone", 1, 2]))
+        if isinstance(news, int):
+            peers.append(PeerView(peer, "", Role.TRAINER, is_live=True, position=news))
+        elif news == "gone" and is_change:
+            gone.append(peer)
+    return SwarmView(tuple(peers), tuple(gone), is_change, reason=draw(st.sampled_from("abcd")))
+
+
+def state_after(*received: SwarmView) -> tuple[dict[PeerId, PeerView], str]:
+    """Returns the peers and the reason that a reader of these views ends up with."""
+    peers: dict[PeerId, PeerView] = {}
+    for view in received:
+        if not view.is_change:
+            peers.clear()
+        peers.update({record.peer: record for record in view.peers})
+        for peer in view.gone:
+            peers.pop(peer, None)
+    return peers, received[-1].reason
+
+
+@given(views(), st.lists(views(), min_size=1, max_size=4))
+@settings(max_examples=300)
+def test_waiting_views_become_one_with_the_same_effect(
+    earlier: SwarmView, waiting: list[SwarmView]
+) -> None:
+    mailbox = Mailbox(ANNA, "p")
+    for view in waiting:
+        mailbox.put(view)
+    (merged,) = run(mailbox.get())
+    assert state_after(earlier, merged) == state_after(earlier, *waiting)
+
+
+def test_a_reducer_gets_an_answer_for_each_of_many_fragments() -> None:
+    """After a restart, the service rejects all pending updates at once.
+
+    The reducer would never reduce a fragment again whose rejection was dropped.
+    """
+    mailbox = Mailbox(ANNA, "p")
+    rejections = [UpdateRejected(FragmentId(f"dense/{number}"), "stale") for number in range(300)]
+    for rejection in rejections:
+        mailbox.put(rejection)
+    assert run(mailbox.get()) == rejections
+
+
+def test_a_peer_gets_all_entries_but_only_the_newest_plan_and_rejection() -> None:
+    mailbox = Mailbox(ANNA, "p")
+    head = log.Head(1, Digest("d"), ())
+    mailbox.put_entries(head)
+    for label in ("1", "2"):
+        mailbox.put_entries(label.encode())
+        mailbox.put(Plan(label))
+        mailbox.put(UpdateRejected(DENSE, label))
+    assert run(mailbox.get()) == [
+        head,
+        log.SignedEntries((b"1", b"2")),
+        UpdateRejected(DENSE, "2"),
+        Plan("2"),
+    ]
+
+
+def test_a_peer_that_reads_too_slowly_has_to_connect_again() -> None:
+    mailbox = Mailbox(ANNA, "p")
+    mailbox.put_entries(*[b"entry"] * (MAX_WAITING_ENTRIES + 1))
+    assert run(mailbox.get()) == []
+    assert mailbox.is_closed
+    assert mailbox.reason == ""

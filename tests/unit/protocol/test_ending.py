@@ -1,0 +1,83 @@
+"""When a run stops, and when it is over."""
+
+from __future__ import annotations
+
+from decentra.config import StopSpec
+from decentra.protocol import log
+from decentra.protocol.coordinator import Coordinator
+from decentra.protocol.ending import DATE_GRACE_S
+from decentra.protocol.messages import Counters, Heartbeat, Role
+from tests.unit.protocol.coordinating import (
+    ANNA,
+    BEN,
+    DENSE,
+    HOST,
+    greet,
+    manifest,
+    merge,
+    started,
+)
+
+DONE = Heartbeat(1, Counters(), is_done=True)
+NOT_DONE = Heartbeat(1, Counters())
+
+
+def is_over_at(coordinator: Coordinator, now: float) -> bool:
+    coordinator.tick(0.0, now)
+    coordinator.commit(now)
+    return coordinator.is_over
+
+
+def test_a_wall_clock_that_is_wrong_for_a_moment_does_not_stop_a_run() -> None:
+    last_day_s = 1e9
+    coordinator, _ = started(manifest().model_copy(update={"stop": StopSpec(date=last_day_s)}))
+    coordinator.tick(wall_s=last_day_s, now=0.0)
+    coordinator.tick(wall_s=0.0, now=1.0)
+    coordinator.tick(wall_s=last_day_s, now=DATE_GRACE_S)
+    assert not coordinator.state.is_stopping
+
+    coordinator.tick(wall_s=last_day_s, now=2 * DATE_GRACE_S)
+    assert coordinator.state.is_stopping
+
+
+def test_a_run_ends_when_all_trainers_are_done() -> None:
+    coordinator, _ = started(manifest(), ANNA, BEN)
+    coordinator.command(log.Stopping("enough"), 0.0)
+    coordinator.handle(ANNA, DONE, 0.0)
+    assert not is_over_at(coordinator, 1.0)
+
+    coordinator.handle(BEN, DONE, 1.0)
+    assert is_over_at(coordinator, 1.0)
+
+
+def test_a_run_ends_without_a_trainer_that_is_never_done() -> None:
+    """The trainer gets `merge_s`, counted from the stop and not from the newest commit."""
+    coordinator, _ = started(manifest(merge_s=30, lease_s=20), ANNA, BEN)
+    merge(coordinator, 1, ANNA, BEN, now=5.0)
+
+    def send_heartbeats(now: float) -> None:
+        coordinator.handle(ANNA, DONE, now)
+        coordinator.handle(BEN, NOT_DONE, now)
+
+    send_heartbeats(1000.0)
+    coordinator.command(log.Stopping("enough"), 1000.0)
+    assert not is_over_at(coordinator, 1000.0)
+    send_heartbeats(1015.0)
+    assert not is_over_at(coordinator, 1029.0)
+    send_heartbeats(1030.0)
+    assert is_over_at(coordinator, 1030.0)
+
+
+def test_a_run_ends_only_when_the_host_has_the_last_weights() -> None:
+    coordinator, _ = started(manifest(), ANNA, BEN, host=HOST)
+    greet(coordinator, HOST, role=Role.STORAGE)
+    coordinator.commit(0.0)
+    merge(coordinator, 1, ANNA)
+    coordinator.command(log.Stopping("enough"), 0.0)
+    coordinator.handle(ANNA, DONE, 0.0)
+    coordinator.handle(BEN, DONE, 0.0)
+    assert not is_over_at(coordinator, 1.0)
+
+    last_entry = coordinator.fragment_states[DENSE].entry
+    coordinator.handle(HOST, Heartbeat(last_entry, Counters()), 1.0)
+    assert is_over_at(coordinator, 1.0)
