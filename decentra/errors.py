@@ -1,5 +1,6 @@
-"""Every exception decentra raises on purpose, sorted by whose fault it is; each knows the exit code
-of the command it ends.
+"""The exceptions that decentra raises on purpose, sorted by whose fault they are.
+
+Each exception carries the exit code of the command that it ends.
 """
 
 from __future__ import annotations
@@ -9,16 +10,11 @@ import traceback
 from enum import IntEnum
 
 _COLOUR = re.compile(r"\x1b\[[0-9;]*m")
-_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")  # all but tab and line feed
-
-
-def without_escapes(text: str) -> str:
-    """Returns text from others without the characters that a terminal takes for commands."""
-    return _CONTROL.sub("?", _COLOUR.sub("", text).replace("\r\n", "\n"))
+_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")  # all except tab and line feed
 
 
 class ExitCode(IntEnum):
-    """Exit codes of every decentra command."""
+    """The exit codes of all decentra commands."""
 
     OK = 0
     FAILED = 1
@@ -30,64 +26,78 @@ class ExitCode(IntEnum):
 
 
 class DecentraError(Exception):
-    """Base class. The message says what was expected, what came, its sender, and what to do."""
+    """The base class. A message says what was expected, what came, from whom, and what to do."""
 
     exit_code: ExitCode = ExitCode.FAILED
 
 
+# ---------------------------------------------------------------- this machine
+
+
 class ConfigError(DecentraError):
-    """The local user's mistake: a file, flag or key that cannot be used as given."""
+    """A file, option or key of the local user cannot be used as given."""
 
     exit_code = ExitCode.USAGE
 
 
 class InviteError(ConfigError):
-    """An invite line that is malformed, incomplete or of a newer format."""
+    """An invite is malformed, incomplete or of a newer format."""
 
 
 class DataError(ConfigError):
-    """Training text that is missing, empty, binary or too short."""
+    """Training text is missing, empty, binary or too short."""
+
+
+class PortTaken(ConfigError):
+    """Another process already listens on a port."""
+
+
+class TrainingError(DecentraError):
+    """The trainer cannot continue, for example because its loss is no longer finite."""
+
+
+# ---------------------------------------------------------------- the other side
 
 
 class Unreachable(DecentraError):
-    """No answer in time from a bootstrap node, the averaging service or a peer."""
+    """A bootstrap node, the averaging service or a peer did not answer in time."""
 
     exit_code = ExitCode.UNREACHABLE
 
 
-class PortTaken(ConfigError):
-    """A listening port is in use by another process."""
-
-
 class Refused(DecentraError):
-    """The other side answered and said no: not admitted, expired, used up, revoked."""
+    """The other side answered, and refused the request."""
 
     exit_code = ExitCode.REFUSED
 
 
 class RunOver(Refused):
-    """The run has ended; its result can be pulled."""
+    """The run has ended. Its model can still be pulled."""
 
 
 class Revoked(Refused):
-    """The organiser took this peer's admission back, or the invite that it came with."""
+    """The organiser revoked this peer, or the invite that it joined with."""
 
 
 class NotAdmitted(Refused):
-    """The service does not know this peer: it never joined, or another machine took over from a
-    copy that lacks its admission.
+    """The service does not know this peer.
+
+    The peer never joined, or the host was restored from a copy that lacks its admission.
     """
 
 
 class AlreadyHere(Refused):
-    """A process of the same identity is in the run; if it was killed, that is forgotten within
-    seconds.
+    """Another process with this identity is in the run.
+
+    If that process was killed, the service forgets it within seconds.
     """
 
 
 class LogBehind(Refused):
-    """A service that has just started has an older log than this peer. ``number``: of its newest
-    entry.
+    """A service that has just started has an older log than this peer.
+
+    Attributes:
+        number: The number of the service's newest entry.
     """
 
     def __init__(self, reason: str, number: int = 0) -> None:
@@ -96,54 +106,77 @@ class LogBehind(Refused):
 
 
 class Expired(Refused):
-    """Credentials or an order that held until some time ago."""
+    """Credentials or an order are no longer valid."""
+
+
+# ---------------------------------------------------------------- the data
 
 
 class IntegrityError(DecentraError):
-    """Bytes are not what their digest or signature says, or this machine computes different bits."""
+    """Bytes do not match their digest or signature, or this machine computes different bits."""
 
     exit_code = ExitCode.INTEGRITY
 
 
 class RejectedPayload(IntegrityError):
-    """A foreign packet, record or message that was judged and refused.
+    """A packet, record or message from another machine failed a check.
 
-    ``reason`` is one short code: ``digest``, ``signature``, ``signer``, ``purpose``, ``run``,
-    ``expired``, ``expiry``, ``relabelled``, ``replayed``, ``size``, ``shape``, ``codec``,
-    ``not-finite``, ``norm``, ``rate`` or ``malformed``.
+    Attributes:
+        reason: One of `digest`, `signature`, `signer`, `purpose`, `run`, `expired`, `expiry`,
+            `relabelled`, `replayed`, `size`, `shape`, `codec`, `not-finite`, `norm`, `rate` and
+            `malformed`.
+        detail: What was expected, and what came.
+        peer: The sender, if it is known.
     """
 
     def __init__(self, reason: str, detail: str, *, peer: str = "?") -> None:
-        self.reason, self.detail, self.peer = reason, detail, peer
         super().__init__(f"payload from {peer} refused ({reason}): {detail}")
+        self.reason = reason
+        self.detail = detail
+        self.peer = peer
 
 
 class VersionMismatch(DecentraError):
-    """The two sides speak different protocol versions."""
+    """The two sides use different versions of the protocol."""
 
     exit_code = ExitCode.VERSION
 
 
 class ManifestMismatch(DecentraError):
-    """Two sides hold different contracts; ``keys`` names the entries that differ where both are
-    known.
+    """The two sides disagree about the manifest, or about something that it names.
+
+    Args:
+        ours: The value on this side.
+        theirs: The value on the other side.
+        keys: The keys that differ, if they are known.
+        what: The thing that differs.
     """
 
     exit_code = ExitCode.VERSION
 
     def __init__(
-        self, ours: str, theirs: str, keys: tuple[str, ...] = (), what: str = "manifest"
+        self,
+        ours: str,
+        theirs: str,
+        keys: tuple[str, ...] = (),
+        what: str = "manifest",
     ) -> None:
-        differ = f"; these keys differ: {', '.join(keys)}" if keys else ""
-        super().__init__(f"{what} differs: ours is {ours}, theirs is {theirs}{differ}")
+        message = f"{what} differs: ours is {ours}, theirs is {theirs}"
+        if keys:
+            message += f"; these keys differ: {', '.join(keys)}"
+        super().__init__(message)
 
 
-class TrainingError(DecentraError):
-    """The local trainer cannot go on (loss not finite for many steps, out of memory)."""
+def without_escapes(text: str) -> str:
+    """Returns untrusted text without the characters that a terminal takes for commands."""
+    plain = _COLOUR.sub("", text).replace("\r\n", "\n")
+    return _CONTROL.sub("?", plain)
 
 
 def is_raised_by_decentra(error: BaseException) -> bool:
-    """Whether the innermost frame of an exception is in this package, not in a library."""
+    """Returns whether the innermost frame of an exception is in decentra, not in a library."""
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
-    module = frames[-1].f_globals.get("__name__", "") if frames else ""
-    return str(module).startswith("decentra.")
+    if not frames:
+        return False
+    module = str(frames[-1].f_globals.get("__name__", ""))
+    return module.startswith("decentra.")

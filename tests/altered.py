@@ -1,9 +1,10 @@
-"""``decentra`` with a changed loss, for tests and benchmarks: ``python -m tests.altered pad_s=0.1
-join INVITE``.
+"""Runs the `decentra` command with an altered pretraining loss, for tests and benchmarks.
 
-pad_s=SECONDS      every training step takes this much longer, so that many peers fit on one machine
-nan_steps=A-B      the loss of these training steps is NaN
-climbs=1           gradients point the wrong way
+    python -m tests.altered pad_s=0.1 join INVITE
+
+pad_s=SECONDS      each training step also sleeps this long, so that many peers fit on one machine
+nan_steps=A-B      the loss of training steps A to B is NaN
+climbs=1           the gradients increase the loss
 """
 
 from __future__ import annotations
@@ -23,17 +24,16 @@ PLAIN = ("-m", "decentra.cli.main")
 
 
 def altered(**changes: object) -> tuple[str, ...]:
-    """Arguments of Python that start decentra with these changes; without any, as it is."""
-    return (
-        ("-m", "tests.altered", *(f"{name}={value}" for name, value in changes.items()))
-        if changes
-        else PLAIN
-    )
+    """Returns the arguments of Python that start decentra with these changes, if there are any."""
+    if not changes:
+        return PLAIN
+    assignments = [f"{name}={value}" for name, value in changes.items()]
+    return ("-m", "tests.altered", *assignments)
 
 
 def alter(*, pad_s: str = "0", nan_steps: str = "", climbs: str = "") -> None:
     """Changes the loss with which this process pretrains."""
-    first, last = map(int, nan_steps.split("-")) if nan_steps else (0, 0)
+    first_nan, last_nan = map(int, (nan_steps or "0-0").split("-"))
     num_steps = 0
 
     def altered_loss(model: nn.Module, tokens_BT1: Tensor, train: TrainSpec) -> Loss:
@@ -43,7 +43,7 @@ def alter(*, pad_s: str = "0", nan_steps: str = "", climbs: str = "") -> None:
         time.sleep(float(pad_s))
         if climbs:
             total = total - 2 * cross_entropy
-        if first <= num_steps <= last:
+        if first_nan <= num_steps <= last_nan:
             return Loss(total * float("nan"), cross_entropy * float("nan"))
         return Loss(total, cross_entropy)
 
@@ -53,5 +53,5 @@ def alter(*, pad_s: str = "0", nan_steps: str = "", climbs: str = "") -> None:
 if __name__ == "__main__":
     changes = list(takewhile(lambda arg: "=" in arg, sys.argv[1:]))
     alter(**dict(change.split("=", 1) for change in changes))  # type: ignore[arg-type]
-    sys.argv[1 : 1 + len(changes)] = []
+    del sys.argv[1 : 1 + len(changes)]
     main()

@@ -1,4 +1,4 @@
-"""A short training outside any run, for tests that need a model that has learnt something."""
+"""Trains briefly outside any run, for tests that need a model that has learnt something."""
 
 from __future__ import annotations
 
@@ -32,7 +32,8 @@ def train(
     for step in range(steps):
         for group in optimizer.param_groups:
             group["lr"] = lr * min(1.0, (step + 1) / WARMUP_STEPS)
-        training_loss(model, source.next_batch(batch_size), settings).total.backward()
+        loss = training_loss(model, source.next_batch(batch_size), settings)
+        loss.total.backward()
         parameters = model.parameters()
         torch.nn.utils.clip_grad_norm_(parameters, settings.grad_clip, error_if_nonfinite=True)
         optimizer.step()

@@ -19,28 +19,28 @@ from decentra.outer.step import DENSE_CODEC, codec_of_deltas
 
 FLOAT_BYTES = 4
 BYTES_PER_WEIGHT = {32: 4.0, 16: 2.0, 8: 1.01, 4: 0.5625}  # with their scales
-SPARSE_SHARE = 0.85  # a usual sparse packet over the largest one
+SPARSE_SHARE = 0.85  # the size of a typical sparse packet, relative to the largest one
 HOUR_S = 3600.0
-SMALL_ROUND_BYTES = 400_000  # the size of a delta of the whole model
-# Smaller models are trained with rates that are wrong for larger ones.
+SMALL_ROUND_BYTES = 400_000  # for a delta of all fragments
+# The learning rates that suit narrower models are too high for wider ones.
 LARGE_HIDDEN_SIZE = 256
 MAX_TUNING_LR = 2e-4
 SFT_BATCH_SIZE = 8  # the defaults of TRL
 SFT_MAX_LENGTH = 1024
 SFT_TILE_TOKENS = 4096  # TRL computes logits in tiles of this size
-SFT_TILE_WORDS = 32768
+SFT_TILE_VOCAB = 32768
 
 # Sizes of processes without weights, measured on Linux.
 PEER_PROCESS_BYTES = 0.9e9  # the trainer with transformers and TRL, and its sidecar
 HOST_PROCESS_BYTES = 0.5e9
 DEVICE_CONTEXT_BYTES = 0.5e9  # an accelerator's runtime; not measured
-# In fp32 copies of the values concerned.
+# These count fp32 copies of the values concerned.
 TRAINER_COPIES = 4.0  # the weights, their gradient and two moments
 SIDECAR_COPIES = 2.0  # the committed weights and the vectors in flight
 DISK_COPIES = 5.0  # two snapshots, the updates since, and one being written; measured 4.7
-HOST_DISK_COPIES = DISK_COPIES + 5.0  # and the first weights and four older snapshots
+HOST_DISK_COPIES = DISK_COPIES + 5.0  # also the initial weights and four older snapshots
 LOGITS_COPIES = 3.0  # the logits, their softmax and its gradient
-HEAP_FACTOR = 1.5  # what activations take of a CPU's heap, with the gaps between them
+HEAP_FACTOR = 1.5  # the fragmentation of a CPU's heap by activations
 
 Place = Literal["device", "host", "disk"]
 
@@ -52,8 +52,8 @@ class Workload:
     Attributes:
         num_experts: Its share of the experts.
         step_tokens: The tokens in one forward pass: the batch size times the length.
-        bits: Of frozen weights.
-        place: Of frozen experts. Without an accelerator, "device" is the machine's memory.
+        bits: The precision of frozen weights.
+        place: Where frozen experts are. Without an accelerator, "device" is main memory.
         is_checkpointed: Activations are computed again in the backward pass.
         has_accelerator: It computes on a device with memory of its own, in 16 bits.
     """
@@ -79,7 +79,7 @@ class Memory:
 
 
 def usual_workload(manifest: Manifest, bits: int = 32) -> Workload:
-    """Returns that of a peer on a CPU that changes no setting, with rows of full length."""
+    """Returns the workload of a peer on a CPU with default settings and rows of full length."""
     if not manifest.kind.is_finetuning:
         step_tokens = manifest.train.batch_size * manifest.data.seq_len
         return Workload(manifest.experts_per_peer, step_tokens, bits)
@@ -94,19 +94,21 @@ def usual_workload(manifest: Manifest, bits: int = 32) -> Workload:
 
 
 def activation_bytes(manifest: Manifest, workload: Workload) -> float:
-    """Returns what a step keeps for its backward pass."""
+    """Returns the bytes that a step keeps for its backward pass."""
     size = manifest.model.size
     if workload.is_checkpointed:
-        layers = size.num_layers * size.hidden_size + 2 * size.layer_activations
+        values_per_token = size.num_layers * size.hidden_size + 2 * size.layer_activations
     else:
-        layers = size.num_layers * size.layer_activations
+        values_per_token = size.num_layers * size.layer_activations
     value_bytes = 2.0 if workload.has_accelerator else FLOAT_BYTES * HEAP_FACTOR
     num_logits = workload.step_tokens * size.vocab_size
     if manifest.kind.is_finetuning:
-        num_logits = min(workload.step_tokens, SFT_TILE_TOKENS) * min(
-            size.vocab_size, SFT_TILE_WORDS
-        )
-    return workload.step_tokens * value_bytes * layers + FLOAT_BYTES * LOGITS_COPIES * num_logits
+        tile_tokens = min(workload.step_tokens, SFT_TILE_TOKENS)
+        tile_vocab = min(size.vocab_size, SFT_TILE_VOCAB)
+        num_logits = tile_tokens * tile_vocab
+    layers_bytes = workload.step_tokens * value_bytes * values_per_token
+    logits_bytes = FLOAT_BYTES * LOGITS_COPIES * num_logits
+    return layers_bytes + logits_bytes
 
 
 def peer_memory(manifest: Manifest, workload: Workload) -> Memory:
@@ -116,9 +118,8 @@ def peer_memory(manifest: Manifest, workload: Workload) -> Memory:
     num_trained = size.logged_dense + share * size.logged_experts
     num_of_others = (1 - share) * size.logged_experts
 
-    trainer_bytes = FLOAT_BYTES * TRAINER_COPIES * num_trained + activation_bytes(
-        manifest, workload
-    )
+    trainer_bytes = FLOAT_BYTES * TRAINER_COPIES * num_trained
+    trainer_bytes += activation_bytes(manifest, workload)
     frozen_share = 1 - share
     if manifest.is_adapter:
         frozen_share = 1.0
@@ -140,7 +141,7 @@ def peer_memory(manifest: Manifest, workload: Workload) -> Memory:
 
 
 def _frozen_dense_bytes(size: ModelSize, workload: Workload) -> float:
-    """The few dense weights of a mixture are never quantised."""
+    """Returns the memory of frozen dense weights. The few of a mixture are never quantised."""
     compute_bytes = 2 if workload.has_accelerator else FLOAT_BYTES
     if size.expert_parameters:
         return compute_bytes * size.dense_parameters
@@ -151,7 +152,7 @@ def _frozen_dense_bytes(size: ModelSize, workload: Workload) -> float:
 
 
 def _is_large(size: ModelSize) -> bool:
-    """As `Layout.is_large`: experts that a process does not train are then mapped from disk."""
+    """Mirrors `Layout.is_large`: a process then maps the experts of others from disk."""
     return size.logged_dense + size.logged_experts > LARGE_ELEMENTS
 
 
@@ -172,37 +173,44 @@ def fit(manifest: Manifest, workload: Workload, free: Memory, bits: int | None) 
     is_mixture = manifest.model.size.expert_parameters > 0
     if bits == 8 and not is_mixture:
         raise ConfigError("--bits 8 is for the experts of a mixture; take 32, 16 or 4")
-    choices = [32, 16, 8, 4]
-    if workload.has_accelerator:
-        choices.remove(32)
-    if not is_mixture:  # these would compute in 16 bits, which takes a CPU many times as long
-        choices = [choices[0], 4]
-    places: tuple[Place, ...] = ("device", "host", "disk") if is_mixture else ("device",)
-    candidates = [
-        replace(workload, bits=choice, place=place)
-        for place in places
-        for choice in ([bits] if bits else choices)
-        if bits or place != "disk" or choice <= 16
-    ]
+    candidates = _candidates(workload, bits, is_mixture=is_mixture)
     for candidate in candidates:
         need = peer_memory(manifest, candidate)
         if need.device_bytes <= free.device_bytes and need.host_bytes <= free.host_bytes:
             return candidate
+
+    smallest = candidates[-1]
     if bits:
-        return candidates[-1]
-    ways = (
-        "a smaller batch or length, fewer experts (--num-experts)"
-        if is_mixture
-        else "a smaller batch"
-    )
+        return smallest
+    remedies = "a smaller batch"
+    if is_mixture:
+        remedies = "a smaller batch or length, fewer experts (--num-experts)"
     raise ConfigError(
-        f"{describe_memory(manifest, candidates[-1], free)}. "
-        f"Close other programs, or take {ways}, or a machine with more memory"
+        f"{describe_memory(manifest, smallest, free)}. "
+        f"Close other programs, or take {remedies}, or a machine with more memory"
     )
+
+
+def _candidates(workload: Workload, bits: int | None, *, is_mixture: bool) -> list[Workload]:
+    """Returns the ways to keep frozen weights, the preferred one first."""
+    places: tuple[Place, ...] = ("device", "host", "disk") if is_mixture else ("device",)
+    if bits:
+        return [replace(workload, bits=bits, place=place) for place in places]
+
+    precisions = [16, 8, 4] if workload.has_accelerator else [32, 16, 8, 4]
+    if not is_mixture:
+        # A dense model in 16 bits also computes in them, which takes a CPU many times as long.
+        precisions = [precisions[0], 4]
+    candidates = []
+    for place in places:
+        for precision in precisions:
+            if place != "disk" or precision <= 16:
+                candidates.append(replace(workload, bits=precision, place=place))
+    return candidates
 
 
 def describe_memory(manifest: Manifest, workload: Workload, free: Memory | None = None) -> str:
-    """Returns a sentence that says what a peer needs, and for what."""
+    """Returns a sentence that says how much memory a peer needs, and under which conditions."""
     conditions = [f"{workload.step_tokens} tokens a step"]
     if workload.is_checkpointed:
         conditions.append("activation checkpointing")
@@ -239,23 +247,26 @@ def with_log_sizes(manifest: Manifest, layout: Layout) -> Manifest:
         "expert_delta_bytes": sum(_delta_bytes(manifest, fragment) for fragment in experts),
     }
     size = manifest.model.size.model_copy(update=sizes)
-    return manifest.model_copy(update={"model": manifest.model.model_copy(update={"size": size})})
+    model = manifest.model.model_copy(update={"size": size})
+    return manifest.model_copy(update={"model": model})
 
 
 def _delta_bytes(manifest: Manifest, fragment: Fragment) -> int:
     codec = codec_of_deltas(fragment, manifest)
-    return round(max_packet_bytes(fragment, codec) * (SPARSE_SHARE if codec in SPARSE else 1.0))
+    max_bytes = max_packet_bytes(fragment, codec)
+    return round(max_bytes * SPARSE_SHARE) if codec in SPARSE else max_bytes
 
 
 def _update_over_delta(manifest: Manifest) -> float:
     """Returns how many times larger an update is than a delta of the same tensors."""
     spans = ((0, 1 << 20),)
-    merged = manifest.codec.merged or manifest.codec_name
-    return CODECS[merged].max_size(spans) / CODECS[manifest.codec_name].max_size(spans)
+    delta_codec = CODECS[manifest.codec_name]
+    update_codec = CODECS[manifest.codec.merged or manifest.codec_name]
+    return update_codec.max_size(spans) / delta_codec.max_size(spans)
 
 
 def up_bytes_per_round(manifest: Manifest, num_experts: int | None = None) -> float:
-    """Returns about the most that a peer sends in a round.
+    """Estimates the maximum number of bytes that a peer sends in a round.
 
     Where all peers train a fragment, each sends its delta, and as a reducer one update's worth.
     The only owner of an expert is its reducer: it sends no delta, but the update to all others.
@@ -282,7 +293,7 @@ def needs(manifest: Manifest, workload: Workload | None = None) -> dict[str, flo
     """Returns the bytes of memory, disk and traffic of a peer and of the host.
 
     Disk does not include a base model in the Hub's cache. `up_mb_per_hour` is there only where
-    rounds have a least distance.
+    rounds have a minimum interval.
     """
     workload = workload or usual_workload(manifest)
     size = manifest.model.size
@@ -290,7 +301,8 @@ def needs(manifest: Manifest, workload: Workload | None = None) -> dict[str, flo
     num_mapped = size.logged_experts if _is_large(size) else 0
     up_bytes = up_bytes_per_round(manifest, workload.num_experts)
     update_bytes = _update_over_delta(manifest) * (size.dense_delta_bytes + size.expert_delta_bytes)
-    host_copies = SIDECAR_COPIES * (num_logged - num_mapped)
+    num_in_host_memory = SIDECAR_COPIES * (num_logged - num_mapped)
+    num_on_host_disk = HOST_DISK_COPIES * num_logged + num_mapped
     files_bytes = manifest.file_bytes
     if workload.place == "disk":
         files_bytes += round(size.expert_parameters * BYTES_PER_WEIGHT[workload.bits])
@@ -300,9 +312,8 @@ def needs(manifest: Manifest, workload: Workload | None = None) -> dict[str, flo
         "up_bytes_per_round": up_bytes,
         "down_bytes_per_round": update_bytes + size.dense_delta_bytes,
         "first_download_bytes": FLOAT_BYTES * num_logged + manifest.file_bytes,
-        "host_memory_bytes": HOST_PROCESS_BYTES + FLOAT_BYTES * host_copies,
-        "host_disk_bytes": FLOAT_BYTES * (HOST_DISK_COPIES * num_logged + num_mapped)
-        + manifest.file_bytes,
+        "host_memory_bytes": HOST_PROCESS_BYTES + FLOAT_BYTES * num_in_host_memory,
+        "host_disk_bytes": FLOAT_BYTES * num_on_host_disk + manifest.file_bytes,
         "host_down_bytes_per_round": update_bytes,
     }
     if manifest.rounds.every_s:
@@ -311,14 +322,21 @@ def needs(manifest: Manifest, workload: Workload | None = None) -> dict[str, flo
 
 
 def _with_reducers(manifest: Manifest) -> Manifest:
-    """The host merges small rounds. One peer would get all of them anyway, and it could cheat."""
+    """Chooses the default reducers.
+
+    The host reduces small rounds: a single peer would get all of them anyway, and it could cheat.
+    """
     if manifest.rounds.reducers is not None:
         return manifest
     size = manifest.model.size
     is_small = size.dense_delta_bytes + size.expert_delta_bytes <= SMALL_ROUND_BYTES
     has_owners = manifest.placement.has_fixed_shares  # an owner reduces its own experts
     reducers = "host" if is_small and not has_owners else "peers"
-    rounds = manifest.rounds.model_copy(update={"reducers": reducers})
+    return _with_rounds(manifest, reducers=reducers)
+
+
+def _with_rounds(manifest: Manifest, **changes: float | str) -> Manifest:
+    rounds = manifest.rounds.model_copy(update=changes)
     return manifest.model_copy(update={"rounds": rounds})
 
 
@@ -334,23 +352,22 @@ def for_home_lines(manifest: Manifest, layout: Layout) -> Manifest:
     up_bytes_per_s = bytes_per_s(rounds.up)
     every_s = round(up_bytes_per_round(manifest) / (up_bytes_per_s / 2), 1)
     # The last deltas leave nothing out, so they are larger.
-    last = with_log_sizes(
-        manifest.model_copy(update={"codec": CodecSpec(name=DENSE_CODEC)}), layout
+    with_dense_codec = manifest.model_copy(update={"codec": CodecSpec(name=DENSE_CODEC)})
+    last_round_bytes = up_bytes_per_round(with_log_sizes(with_dense_codec, layout))
+    longest_round_s = max(every_s, round(last_round_bytes / up_bytes_per_s, 1))
+    return _with_rounds(
+        manifest,
+        every_s=every_s,
+        cut_off_s=max(rounds.cut_off_s, longest_round_s),
+        merge_s=max(rounds.merge_s, longest_round_s),
     )
-    longest_s = max(every_s, round(up_bytes_per_round(last) / up_bytes_per_s, 1))
-    times = {
-        "every_s": every_s,
-        "cut_off_s": max(rounds.cut_off_s, longest_s),
-        "merge_s": max(rounds.merge_s, longest_s),
-    }
-    return manifest.model_copy(update={"rounds": rounds.model_copy(update=times)})
 
 
 def rate_warning(manifest: Manifest) -> str:
     """Returns a warning if the learning rate would undo what a large model knows, else ""."""
-    continues = manifest.kind is RunKind.PRETRAIN and manifest.model.is_pretrained
+    is_continued = manifest.kind is RunKind.PRETRAIN and manifest.model.is_pretrained
     is_large = manifest.model.size.hidden_size >= LARGE_HIDDEN_SIZE
-    if not (continues and is_large and manifest.train.lr > MAX_TUNING_LR):
+    if not (is_continued and is_large and manifest.train.lr > MAX_TUNING_LR):
         return ""
     return (
         f"train.lr is {manifest.train.lr:g}, and this run began with a pretrained model: "

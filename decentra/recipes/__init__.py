@@ -1,9 +1,12 @@
-"""Fine-tuning runs: peers train a pretrained model with TRL, transformers, PEFT and datasets. The
-swarm is a callback.
+"""The training loops that `decentra join` runs, and the parts for fine-tuning scripts of your own.
+
+A fine-tuning script gets the model, tokenizer and arguments from `fetch_run`, trains with TRL,
+and joins the run with a `decentra.SwarmCallback`. `finetune.py` is a complete example.
 """
 
 from decentra.data.rows import read_rows
-from decentra.recipes.finetuning_run import Run, fetch_run, hold_out, warn_of_long_rows
+from decentra.recipes.finetuning_run import Run, fetch_run
+from decentra.recipes.rows import hold_out, warn_of_long_rows
 from decentra.runs.create_finetuning import create_run
 from decentra.runs.create_mixture import Sharing
 

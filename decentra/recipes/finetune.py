@@ -1,7 +1,8 @@
-"""Fine-tunes the model of a run together with its other peers. 'decentra join' runs this file;
-copy it to change how you train:
+"""Fine-tunes the model of a run together with its other peers.
 
-python finetune.py INVITE my-chats.jsonl
+`decentra join` runs this file. Copy it to change how you train:
+
+    python finetune.py INVITE my-chats.jsonl
 """
 
 import sys
@@ -27,22 +28,23 @@ def train(
     Args:
         invite: The invite, or a file with it.
         data: Files or folders with this peer's rows.
-        callbacks: For the trainer; one of them is a `decentra.SwarmCallback`.
-        bits: Of frozen weights; default: as many as fit.
+        callbacks: The trainer's callbacks. One of them is a `decentra.SwarmCallback`.
+        bits: The precision of frozen weights; default: the highest that fits.
         num_experts: The share of a mixture that the callback asks for; default: the run's.
-        trust_tokenizer: Use the run's tokenizer and chat template where they are not the Hub's.
-        **arguments: Of `SFTConfig`, over those that the run sets for all peers.
+        trust_tokenizer: Use the run's tokenizer and chat template even if the Hub's differ.
+        **arguments: Arguments of `SFTConfig`, which override those of the run.
     """
     run = fetch_run(invite, trust_tokenizer=trust_tokenizer)
     all_rows = read_rows(data)
     tokenizer = run.tokenizer(all_rows)
-    rows, kept = hold_out(all_rows)
-    arguments = run.arguments(rows, {"do_eval": kept is not None} | arguments)
+    rows, held_out = hold_out(all_rows)
+    arguments = run.arguments(rows, {"do_eval": held_out is not None} | arguments)
+    workload = run.workload(rows, arguments, num_experts)
     trainer = SFTTrainer(
-        model=run.model(bits, run.workload(rows, arguments, num_experts)),
+        model=run.model(bits, workload),
         args=SFTConfig(**arguments),
         train_dataset=rows,
-        eval_dataset=kept,  # on these the shared model is measured
+        eval_dataset=held_out,  # the shared model is evaluated on these rows
         processing_class=tokenizer,
         callbacks=callbacks,
     )

@@ -1,6 +1,6 @@
 """Pretrains a run's model together with its other peers, on windows of text.
 
-`decentra join` runs this. Shapes: B batch, T tokens.
+`decentra join` runs this. Shapes: B is the batch size, T1 the sequence length plus one.
 """
 
 from __future__ import annotations
@@ -8,39 +8,34 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Callable
-from dataclasses import replace
 from itertools import repeat
-from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from decentra.config import Manifest, PeerConfig, TrainSpec
+from decentra.config import DataSpec, Manifest, PeerConfig, TrainSpec
 from decentra.data.domains import embedded_domain, embedded_domains
 from decentra.data.tokens import BYTES, TOKENIZER_FILE, Tokenizer, load_tokenizer
 from decentra.data.windows import source_for
-from decentra.doctor.forecast import usual_workload
-from decentra.errors import ConfigError, DecentraError
-from decentra.hf.pretrained import config_of
+from decentra.errors import ConfigError, TrainingError
 from decentra.hf.tokenizer import try_tokenizer_file
 from decentra.ids import PeerId
 from decentra.models.evaluate import evaluate
 from decentra.models.experts import tokens_per_expert
 from decentra.models.optimizer import make_optimizer
-from decentra.models.scratch import build_model, training_loss
-from decentra.runs import loading
+from decentra.models.scratch import training_loss
 from decentra.runs.cache import model_folder
-from decentra.runs.peer_state import expected_share_size
-from decentra.runs.size_check import check_size
+from decentra.runs.create_pretraining import load_pretraining_model
+from decentra.runs.loading import default_device
 from decentra.swarm.swarm import Swarm
 
-LOSS_DECAY = 0.95
-NUM_WINDOWS = 16  # evaluated in each held-out text, always the same ones
-NUM_BAD_STEPS = 5  # in a row with numbers that are not finite: the run's weights are taken again
+LOSS_DECAY = 0.95  # the decay of the moving average of the training loss
+NUM_EVAL_WINDOWS = 16  # the same windows of each held-out text are evaluated every time
+MAX_NON_FINITE_STEPS = 5  # in a row; joining again restores the run's weights
+MIN_LR_FACTOR = 0.1  # at the end of the decay
 
 
-def tokenizer_of(manifest: Manifest) -> Tokenizer:
-    """The tokenizer of a run whose files were fetched. Raises ConfigError."""
+def _load_run_tokenizer(manifest: Manifest) -> Tokenizer:
     digest = manifest.data.tokenizer
     if digest is None:
         return BYTES
@@ -49,16 +44,21 @@ def tokenizer_of(manifest: Manifest) -> Tokenizer:
     return tokenizer
 
 
-def device_of(name: str) -> torch.device:
-    """``auto`` is CUDA where there is one, else the CPU. Raises ConfigError."""
+def resolve_device(name: str) -> torch.device:
+    """Returns the device "cpu", "cuda" or "cuda:N". "auto" prefers CUDA.
+
+    Raises:
+        ConfigError: The name is none of these, or this machine lacks the device.
+    """
     if name == "auto":
-        return torch.device("cuda" if torch.cuda.is_available() else "cpu")
-    kind, _, index = name.partition(":")
-    if kind not in ("cpu", "cuda") or (index and not index.isdecimal()):
+        return default_device()
+    device_type, _, index = name.partition(":")
+    if device_type not in ("cpu", "cuda") or (index and not index.isdecimal()):
         raise ConfigError(f"device: expected 'auto', 'cpu', 'cuda' or 'cuda:N', got {name[:40]!r}")
-    if kind == "cuda" and int(index or 0) >= torch.cuda.device_count():
+    if device_type == "cuda" and int(index or 0) >= torch.cuda.device_count():
         raise ConfigError(
-            f"device '{name}': this machine has {torch.cuda.device_count()} CUDA devices; use 'auto' or 'cpu'"
+            f"device '{name}': this machine has {torch.cuda.device_count()} CUDA devices; "
+            "use 'auto' or 'cpu'"
         )
     return torch.device(name)
 
@@ -66,23 +66,34 @@ def device_of(name: str) -> torch.device:
 def learning_rate(
     manifest: Manifest, num_steps: int, run_rounds: float, run_tokens: float
 ) -> float:
-    """Learning rate of a peer's step ``num_steps`` (0: the first). It rises while moments are
-    new, and falls near the end of a run that has one.
+    """Returns the inner learning rate for a peer's next step.
 
-    Peers of different speeds follow one schedule: the run's end is a function of what the swarm
-    did, not of what one of them did.
+    The warm-up follows the peer's own steps, because its optimizer's moments are new. The decay
+    follows the progress of the run, so that peers of different speeds share one schedule. A run
+    without an end has no decay.
+
+    Args:
+        manifest: The run's manifest.
+        num_steps: The steps that this peer has made.
+        run_rounds: The rounds that the run has committed.
+        run_tokens: The tokens that all peers have trained on.
     """
-    train, stop = manifest.train, manifest.stop
-    left = 1.0 - max(run_rounds / (stop.rounds or math.inf), run_tokens / (stop.tokens or math.inf))
-    falls = min(1.0, max(0.1, left / train.decay_fraction)) if train.decay_fraction else 1.0
-    return train.lr * falls * min(1.0, (num_steps + 1) / max(1, train.warmup_steps))
+    train = manifest.train
+    warmup = min(1.0, (num_steps + 1) / max(1, train.warmup_steps))
+    decay = 1.0
+    if train.decay_fraction:
+        progress_by_rounds = run_rounds / (manifest.stop.rounds or math.inf)
+        progress_by_tokens = run_tokens / (manifest.stop.tokens or math.inf)
+        remaining = 1.0 - max(progress_by_rounds, progress_by_tokens)
+        decay = min(1.0, max(MIN_LR_FACTOR, remaining / train.decay_fraction))
+    return train.lr * decay * warmup
 
 
 def optimizer_for(model: nn.Module, manifest: Manifest) -> torch.optim.Optimizer:
     """Returns the run's inner optimizer. It frees the gradients in each step."""
     is_orthogonal = manifest.outer.rule == "orthogonal"
     optimizer = make_optimizer(model, manifest.train, is_orthogonal=is_orthogonal)
-    # Before the hook of the swarm, whose exchange takes the memory of the gradients.
+    # This hook runs before the swarm's, whose exchange reuses the memory of the gradients.
     optimizer.register_step_post_hook(lambda *_: optimizer.zero_grad())
     return optimizer
 
@@ -91,10 +102,11 @@ def backward(model: nn.Module, tokens_BT1: Tensor, train: TrainSpec) -> float | 
     """Computes and clips the gradients of one batch.
 
     Returns:
-        The cross entropy in nats per token; None, and no gradients, if a number was not finite.
+        The cross entropy in nats per token. If the loss or a gradient is not finite, it returns
+        None and discards the gradients.
     """
-    device = tokens_BT1.device.type
-    with torch.autocast(device, dtype=torch.bfloat16, enabled=device == "cuda"):
+    device_type = tokens_BT1.device.type
+    with torch.autocast(device_type, dtype=torch.bfloat16, enabled=device_type == "cuda"):
         loss = training_loss(model, tokens_BT1, train)
     loss.total.backward()  # type: ignore[no-untyped-call]
     norm = nn.utils.clip_grad_norm_(model.parameters(), train.grad_clip)
@@ -105,90 +117,108 @@ def backward(model: nn.Module, tokens_BT1: Tensor, train: TrainSpec) -> float | 
 
 
 def update(optimizer: torch.optim.Optimizer, lr: float) -> None:
-    """Makes an optimizer step at this rate."""
+    """Makes an optimizer step with this learning rate."""
     for group in optimizer.param_groups:
         group["lr"] = lr
     optimizer.step()
 
 
-def _build(manifest: Manifest, config: PeerConfig, device: torch.device) -> Any:
-    """Returns the model with the run's first weights if it began from scratch, else with zeros."""
-    folder = model_folder(manifest.run_id())
-    model_config = config_of(folder)
-    check_size(manifest, model_config)
-    num_experts = expected_share_size(manifest, config)
-    workload = replace(usual_workload(manifest), num_experts=num_experts)
-    workload = loading.plan(manifest, workload, device, config.bits)
-    if config.experts is None and config.num_experts is None:
-        loading.announce_adoption(manifest, workload)
-    storage = loading.storage_of(workload, folder)
-    if manifest.model.is_pretrained:
-        return loading.build_for_whole_weights(folder, storage, device=device)
-    return build_model(model_config, manifest.seed, storage, device)
+class _HeldOutLoss:
+    """Evaluates a model on the held-out parts of the run's embedded domains."""
+
+    def __init__(self, model: nn.Module, data: DataSpec, tokenizer: Tokenizer) -> None:
+        self._model = model
+        self._seq_len = data.seq_len
+        names = [name for name in data.domains if name in embedded_domains()]
+        self._texts = [tokenizer.encode(embedded_domain(name, data).held_out) for name in names]
+
+    @property
+    def has_texts(self) -> bool:
+        return bool(self._texts)
+
+    def __call__(self) -> float:
+        losses = []
+        for text in self._texts:
+            losses.append(evaluate(self._model, text, self._seq_len, max_windows=NUM_EVAL_WINDOWS))
+        return sum(losses) / len(losses)
+
+
+class _LossTracker:
+    """Counts the steps, and keeps a moving average of their losses."""
+
+    def __init__(self) -> None:
+        self.num_steps = 0
+        self.mean_loss = math.nan
+        self._num_non_finite = 0
+
+    def add(self, loss: float) -> None:
+        self._num_non_finite = 0
+        self.num_steps += 1
+        if self.num_steps == 1:
+            self.mean_loss = loss
+        else:
+            self.mean_loss = LOSS_DECAY * self.mean_loss + (1 - LOSS_DECAY) * loss
+
+    def add_non_finite(self) -> None:
+        self._num_non_finite += 1
+        if self._num_non_finite >= MAX_NON_FINITE_STEPS:
+            raise TrainingError(
+                f"{self._num_non_finite} steps in a row were not finite; "
+                "join again; train.lr may be too high"
+            )
 
 
 def train(
     manifest: Manifest,
     config: PeerConfig,
     join: Callable[[nn.Module, torch.optim.Optimizer], Swarm],
-    say: Callable[[int, float], None] = lambda _step, _loss: None,
+    on_step: Callable[[int, float], None] = lambda _step, _loss: None,
 ) -> Swarm:
     """Trains until the run is over, all peers are done, or `swarm.stop` is called.
 
     Args:
         manifest: The run, whose files have been fetched.
         config: This peer's settings.
-        join: Makes the swarm of a model and its optimizer.
-        say: Gets the number of steps and the mean of the last losses after each step.
+        join: Returns the `Swarm` for a model and its optimizer.
+        on_step: Is called after each step with the number of steps and the smoothed loss.
 
     Raises:
         ConfigError: The model does not fit this machine, or a setting is wrong.
         DataError: The peer's text cannot be used.
+        TrainingError: The loss is no longer finite.
     """
     torch.set_num_threads(config.threads)
-    device = device_of(config.device)
-    tokenizer = tokenizer_of(manifest)
+    device = resolve_device(config.device)
+    tokenizer = _load_run_tokenizer(manifest)
     # Each process draws its own order, so a restart does not read the same text first again.
     source = source_for(manifest, config, PeerId(os.urandom(8).hex()), tokenizer)
-    model = _build(manifest, config, device).train()
+    model = load_pretraining_model(manifest, config, device).train()
     optimizer = optimizer_for(model, manifest)
-    names = [name for name in manifest.data.domains if name in embedded_domains()]
-    texts = [tokenizer.encode(embedded_domain(name, manifest.data).held_out) for name in names]
+    held_out_loss = _HeldOutLoss(model, manifest.data, tokenizer)
+    first_loss = None
+    if held_out_loss.has_texts and not manifest.model.is_pretrained:
+        first_loss = held_out_loss()
 
-    def held_out_loss() -> float:
-        seq_len = manifest.data.seq_len
-        losses = [evaluate(model, text, seq_len, max_windows=NUM_WINDOWS) for text in texts]
-        return sum(losses) / len(losses)
-
-    first_loss = held_out_loss() if texts and not manifest.model.is_pretrained else None
-    num_steps = 0
-    num_bad_steps = 0
-    mean_loss = math.nan
+    tracker = _LossTracker()
     with join(model, optimizer) as swarm:
         swarm.first_loss = first_loss
         batches = map(source.next_batch, repeat(manifest.train.batch_size))
         for batch_BT1 in swarm.batches(batches, config.max_steps):
             metrics = swarm.metrics()
             run_rounds = metrics.get("swarm/rounds", 0)
-            lr = learning_rate(manifest, num_steps, run_rounds, metrics.get("swarm/run_tokens", 0))
+            run_tokens = metrics.get("swarm/run_tokens", 0)
+            lr = learning_rate(manifest, tracker.num_steps, run_rounds, run_tokens)
             loss = backward(model, batch_BT1.to(device), manifest.train)
             if loss is None:
-                num_bad_steps += 1
-                if num_bad_steps >= NUM_BAD_STEPS:
-                    raise DecentraError(
-                        f"{num_bad_steps} steps in a row were not finite; "
-                        "join again; train.lr may be too high"
-                    )
+                tracker.add_non_finite()
                 continue
-            num_bad_steps = 0
-            num_steps += 1
-            mean_loss = loss if num_steps == 1 else LOSS_DECAY * mean_loss + (1 - LOSS_DECAY) * loss
-            swarm.loss = mean_loss
+            tracker.add(loss)
+            swarm.loss = tracker.mean_loss
             swarm.expert_tokens = dict(enumerate(tokens_per_expert(model)))
-            update(optimizer, lr)  # the swarm exchanges in a hook after the step
-            say(num_steps, mean_loss)
-            if texts:
+            update(optimizer, lr)  # the swarm exchanges weights in a hook after the step
+            on_step(tracker.num_steps, tracker.mean_loss)
+            if held_out_loss.has_texts:
                 swarm.measure(held_out_loss)
-    if texts:
+    if held_out_loss.has_texts:
         swarm.measure(held_out_loss)
     return swarm

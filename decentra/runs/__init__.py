@@ -1,1 +1,11 @@
-"""A run as a folder: its rules, keys and first weights."""
+"""Creates runs, fetches them from their host, and exports their models.
+
+| step | modules |
+|---|---|
+| create | `create` writes the organiser's folder, which `run_dir` reads |
+| fetch | `access` admits a peer; `fetch` and `fetch_weights` download through a `reader` |
+| load | `loading` fits the fetched model to this machine, after `size_check` |
+| export | `export` writes the trained model as a Hugging Face folder |
+
+`kinds` has what differs between pretraining, fine-tuning and a user's own model.
+"""

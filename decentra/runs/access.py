@@ -1,4 +1,4 @@
-"""The way into a run: its manifest, this peer's admission, and streams to the other peers."""
+"""Admits a peer to a run, and connects it to the other peers."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -20,6 +21,7 @@ from decentra.auth.invite import Invite
 from decentra.auth.keys import Keypair, load_or_create_key
 from decentra.averaging.client import AveragingClient
 from decentra.config import Manifest, PeerConfig, manifest_from_bytes
+from decentra.config.peer import MAX_NAME_CHARS
 from decentra.doctor.forecast import FLOAT_BYTES
 from decentra.doctor.machine import check_room
 from decentra.errors import AlreadyHere, ConfigError, DecentraError, Revoked, RunOver, Unreachable
@@ -28,45 +30,87 @@ from decentra.gossip.exchange import Exchange
 from decentra.gossip.messages import Get
 from decentra.ids import PeerId, RunId, digest_of
 from decentra.protocol.messages import Role
+from decentra.runs.peer_state import KEY_FILE
 from decentra.runtime.system import Events, backoff
 from decentra.storage.files import Folder
 from decentra.transport.hostnames import split_address
 
-if TYPE_CHECKING:  # hivemind is not on every machine
+if TYPE_CHECKING:  # hivemind is not installed on every platform
     from decentra.gossip.network import GossipNetwork
     from decentra.gossip.node import GossipNode
 
-T = TypeVar("T")
-# often only while there is no stream
-SERVICE_LOOKUP_S, AWAY_LOOKUP_S, MAX_SERVICE_ADDRESSES = 30.0, 5.0, 8
-SHARED_NAMES = frozenset(
+# Files in a peer's state directory.
+MANIFEST_FILE = "manifest.json"
+LAYOUT_FILE = "layout"
+CREDENTIALS_FILE = "credentials"
+KNOWN_PEERS_FILE = "known-peers.json"
+
+MAX_LAYOUT_BYTES = 64 << 20
+MIN_RETRY_PAUSE_S = 1.0
+MAX_RETRY_PAUSE_S = 5.0
+# The time between two lookups of the service's address, with and without a stream to the service.
+CONNECTED_LOOKUP_S = 30.0
+DISCONNECTED_LOOKUP_S = 5.0
+MAX_SERVICE_ADDRESSES = 8
+GENERIC_USER_NAMES = frozenset(
     {"root", "user", "admin", "ubuntu", "debian", "ec2-user", "pi", "jovyan", "runner", "docker"}
 )
-MANIFEST_FILE, LAYOUT_FILE, CREDENTIALS_FILE, KNOWN_FILE = (
-    "manifest.json",
-    "layout",
-    "credentials",
-    "known-peers.json",
-)
-MAX_LAYOUT_BYTES = 64 << 20
-HOST = PeerId(
-    "the host"
-)  # stands for its storage peer where the way there is the averaging service
+HOST = PeerId("the host")  # stands for the host's storage peer, when reached through the tunnel
+
+T = TypeVar("T")
 
 
 def own_name() -> str:
-    """The default name of a peer: its user's, or the machine's where the user has a name that
-    many have.
+    """Returns a peer's default name: its user's, or its machine's if the user's is generic."""
+    with suppress(OSError, KeyError, ImportError):  # a container's user may have no name
+        user = getpass.getuser()
+        if user not in GENERIC_USER_NAMES:
+            return PeerConfig(name=user[:MAX_NAME_CHARS]).peer_name
+    machine = socket.gethostname().partition(".")[0]
+    return PeerConfig(name=machine[:MAX_NAME_CHARS] or None).peer_name
+
+
+async def retry(request: Callable[[], Awaitable[T]], patience_s: float, events: Events) -> T:
+    """Repeats a request to the host, with backoff, and returns its result.
+
+    Args:
+        request: Makes one attempt.
+        patience_s: The time after which the last error is raised.
+        events: Gets an event for each failed attempt.
+
+    Raises:
+        Unreachable: The host still does not answer.
+        AlreadyHere: The host still takes an earlier process of this peer for a running one.
     """
-    with suppress(OSError, KeyError, ImportError):  # a container may run as a user that has no name
-        if (user := getpass.getuser()) not in SHARED_NAMES:
-            return PeerConfig(name=user[:64]).peer_name
-    return PeerConfig(name=socket.gethostname().partition(".")[0][:64] or None).peer_name
+    deadline = time.monotonic() + patience_s
+    pauses_s = backoff(MIN_RETRY_PAUSE_S, MAX_RETRY_PAUSE_S)
+    while True:
+        try:
+            return await request()
+        except (Unreachable, AlreadyHere) as error:
+            if time.monotonic() > deadline:
+                raise
+            events.emit("waiting", reason=f"{error}; trying again")
+            await asyncio.sleep(next(pauses_s))
+
+
+# ---------------------------------------------------------------- admission
 
 
 @dataclass
 class RunAccess:
-    """The checked way into a run. ``process`` differs each time a peer starts."""
+    """An admitted peer's connection to its run.
+
+    Attributes:
+        invite: The invite that it joined with.
+        manifest: The run's verified manifest.
+        layout: The run's verified layout.
+        key: The peer's identity.
+        trust: Verifies the signatures of the run.
+        client: Calls the averaging service with the peer's credentials.
+        process: A random id that differs each time the peer starts.
+        was_peer: An earlier process of this peer was admitted before.
+    """
 
     invite: Invite
     manifest: Manifest
@@ -86,104 +130,121 @@ async def open_access(
     events: Events,
     patience_s: float,
 ) -> RunAccess:
-    """Fetch and check the manifest and be admitted. Raises Refused at once, Unreachable and
-    AlreadyHere after ``patience_s``.
+    """Fetches and verifies a run's manifest, and gets this peer admitted.
 
-    A peer that was here before goes on with what it has while the service is away.
+    While the service is away, a returning peer continues with what it has on disk.
+
+    Args:
+        stack: Closes the client.
+        invite: Leads to the run.
+        config: The peer's settings.
+        root: Its state directory.
+        events: Gets an event for each failed attempt.
+        patience_s: How long to retry.
+
+    Raises:
+        Refused: The service does not admit this peer. Only `AlreadyHere` is retried.
+        Unreachable: The service does not answer.
+        ConfigError: The run does not fit this machine.
     """
-    key, trust, folder = (
-        load_or_create_key(root / "identity.key"),
-        TrustChain(invite.run_id, invite.run_public),
-        Folder(root),
-    )
+    key = load_or_create_key(root / KEY_FILE)
+    trust = TrustChain(invite.run_id, invite.run_public)
+    folder = Folder(root)
     credentials = folder.read(CREDENTIALS_FILE) or b""
     if trust.earlier_admission(credentials, key.peer_id) is None:
         credentials = b""
+    is_returning = bool(credentials)
     client = AveragingClient(
         invite.services, trust, key=key, token=invite.token, credentials=credentials
     )
     stack.push_async_callback(client.close)
-    stored, process = _stored_manifest(folder, invite.run_id), os.urandom(8).hex()
+    stored_manifest = _stored_manifest(folder, invite.run_id)
+    process = os.urandom(8).hex()
 
-    async def enter() -> Manifest:
+    async def join() -> Manifest:
+        manifest = stored_manifest
         try:
-            manifest = stored or (await client.describe())[0]
+            if manifest is None:
+                manifest, _ = await client.describe()
             await client.join(
-                Role(config.role), process, config.peer_name, is_returning=bool(credentials)
+                Role(config.role), process, config.peer_name, is_returning=is_returning
             )
+        except (Revoked, RunOver, AlreadyHere):
+            raise
         except DecentraError as error:
-            if (
-                stored is None
-                or not credentials
-                or isinstance(error, Revoked | RunOver | AlreadyHere)
-            ):
+            if stored_manifest is None or not is_returning:
                 raise
             events.emit("waiting", reason=f"{error}; going on with what this peer has")
-            return stored
+            return stored_manifest
         folder.replace(MANIFEST_FILE, manifest.canonical_bytes())
         folder.replace(CREDENTIALS_FILE, client.credentials)
         return manifest
 
-    manifest = await patiently(enter, patience_s, events)
-    if stored is None:  # a peer that returns has its weights on disk already
+    manifest = await retry(join, patience_s, events)
+    if stored_manifest is None:  # a returning peer has its weights on disk already
         size = manifest.model.size
         check_room(manifest, root, size.logged_bytes, FLOAT_BYTES * size.logged_dense)
-    layout = await _layout_of(manifest, client, folder, patience_s, events)
+    fetch_layout = partial(_fetch_layout, manifest, client, folder)
+    layout = await retry(fetch_layout, patience_s, events)
     return RunAccess(
-        invite, manifest, layout, key, trust, client, process, was_peer=bool(credentials)
+        invite=invite,
+        manifest=manifest,
+        layout=layout,
+        key=key,
+        trust=trust,
+        client=client,
+        process=process,
+        was_peer=is_returning,
     )
 
 
 def _stored_manifest(folder: Folder, run: RunId) -> Manifest | None:
-    with suppress(ConfigError):
+    try:
         manifest = manifest_from_bytes(folder.read(MANIFEST_FILE) or b"")
-        return manifest if manifest.run_id() == run else None
-    return None
+    except ConfigError:
+        return None
+    return manifest if manifest.run_id() == run else None
 
 
-async def _layout_of(
-    manifest: Manifest, client: AveragingClient, folder: Folder, patience_s: float, events: Events
-) -> Layout:
-    """From the file that the manifest names. Raises Unreachable, IntegrityError."""
-    digest = manifest.layout_digest
-    if digest_of(data := folder.read(LAYOUT_FILE) or b"") != digest:
-        data = await patiently(
-            lambda: files_of_host(client).fetch(Get(digest), MAX_LAYOUT_BYTES), patience_s, events
-        )
+async def _fetch_layout(manifest: Manifest, client: AveragingClient, folder: Folder) -> Layout:
+    """Returns the layout from the peer's folder, or else from the host."""
+    data = folder.read(LAYOUT_FILE) or b""
+    if digest_of(data) != manifest.layout_digest:
+        data = await files_of_host(client).fetch(Get(manifest.layout_digest), MAX_LAYOUT_BYTES)
         folder.replace(LAYOUT_FILE, data)
     return unpack_layout(data, manifest)
-
-
-async def patiently(ask: Callable[[], Awaitable[T]], patience_s: float, events: Events) -> T:
-    """Ask again while the host does not answer, or takes a killed process of this peer for a
-    running one. Raises the last error after ``patience_s``.
-    """
-    deadline, pauses = time.monotonic() + patience_s, backoff(1.0, 5.0)
-    while True:
-        try:
-            return await ask()
-        except (Unreachable, AlreadyHere) as error:
-            if time.monotonic() > deadline:
-                raise
-            events.emit("waiting", reason=f"{error}; trying again")
-            await asyncio.sleep(next(pauses))
 
 
 # ---------------------------------------------------------------- streams to other peers
 
 
 class PeerNetwork:
-    """``peer.exchange.Network``: p2p where this machine has a node. The host is also reached
-    through its averaging service, a port that is open anyway.
+    """Opens streams over p2p, and falls back to a tunnel for the host.
+
+    The tunnel goes through the port of the averaging service, which is open anyway.
+
+    Args:
+        gossip: The p2p network, or None if this peer has no node.
+        client: Opens the tunnel.
+        host: Returns the id of the host's storage peer.
     """
 
     def __init__(
-        self, gossip: GossipNetwork | None, client: AveragingClient, host: Callable[[], PeerId]
+        self,
+        gossip: GossipNetwork | None,
+        client: AveragingClient,
+        host: Callable[[], PeerId],
     ) -> None:
-        self.gossip, self._client, self._host = gossip, client, host
+        self.gossip = gossip
+        self._client = client
+        self._host = host
 
     async def open(self, peer: PeerId, addresses: Sequence[str]) -> tuple[Any, bool]:
-        """Raises Unreachable."""
+        """Returns a stream to `peer`, and whether it is new rather than reused.
+
+        Raises:
+            Unreachable: No stream could be opened.
+        """
         if self.gossip is not None:
             try:
                 return await self.gossip.open(peer, addresses)
@@ -194,83 +255,111 @@ class PeerNetwork:
             raise Unreachable("this peer reaches the host only")
         return await self._client.open_tunnel(), True
 
-    def give_back(self, peer: PeerId, line: Any) -> None:
-        if self.gossip is not None and hasattr(line, "is_open"):
-            self.gossip.give_back(peer, line)
+    def give_back(self, peer: PeerId, stream: Any) -> None:
+        """Keeps a p2p stream for reuse, and closes a tunnel."""
+        is_p2p = hasattr(stream, "is_open")
+        if self.gossip is not None and is_p2p:
+            self.gossip.give_back(peer, stream)
         else:
-            line.abort()
+            stream.abort()
 
 
 def files_of_host(client: AveragingClient) -> Exchange:
-    """For ``fetch`` alone: files that the manifest names, and weights."""
-    network = PeerNetwork(None, client, lambda: HOST)
+    """Returns an exchange that only fetches from the host, through the tunnel."""
     return Exchange(
-        PeerId("reader"),
-        network,
-        lambda: client.credentials,
-        lambda *_: "",
-        lambda _: (),
-        lambda: HOST,
+        me=PeerId("reader"),
+        network=PeerNetwork(None, client, lambda: HOST),
+        credentials=lambda: client.credentials,
+        check=lambda _peer, _credentials: "",
+        addresses=lambda _peer: (),
+        host=lambda: HOST,
     )
 
 
 @asynccontextmanager
 async def gossip_network(
-    root: Path, invite: Invite, config: PeerConfig, events: Events
+    root: Path,
+    invite: Invite,
+    config: PeerConfig,
+    events: Events,
 ) -> AsyncIterator[GossipNetwork]:
-    """This peer's p2p node, in one run. Peers that it knew are remembered for the next start.
-    Raises ConfigError, PortTaken, Unreachable, ImportError.
+    """Runs this peer's p2p node, and saves the peers that it knows for its next start.
+
+    Args:
+        root: The peer's state directory.
+        invite: Names the run and its bootstrap nodes.
+        config: Has the addresses to listen on and to announce.
+        events: Gets the node's events.
+
+    Raises:
+        ConfigError: An address is invalid, or its port is taken.
+        Unreachable: The node cannot start or connect.
+        ImportError: hivemind is not installed.
     """
     from decentra.gossip.network import GossipNetwork
     from decentra.gossip.node import GossipNode
 
-    folder, key_file, known = Folder(root), root / "identity.key", []
-    with suppress(ValueError):
-        known = [
-            one for one in json.loads(folder.read(KNOWN_FILE) or b"[]") if isinstance(one, str)
-        ]
+    folder = Folder(root)
     node = await GossipNode.start(
-        key_file,
+        root / KEY_FILE,
         listen=config.listen,
         announce=config.announce,
         initial_peers=invite.bootstrap,
-        known_peers=known,
+        known_peers=_read_known_peers(folder),
         events=events,
     )
     try:
         yield GossipNetwork(node, invite.run_id)
     finally:
         with suppress(OSError):
-            folder.replace(KNOWN_FILE, json.dumps(list(node.known_peers())).encode())
+            folder.replace(KNOWN_PEERS_FILE, json.dumps(list(node.known_peers())).encode())
         await node.close()
 
 
-async def follow_service(access: RunAccess, node: GossipNode, events: Events) -> None:
-    """Learn from the DHT where the averaging service is now: an invite may be older than its
-    address.
+def _read_known_peers(folder: Folder) -> list[str]:
+    try:
+        addresses = json.loads(folder.read(KNOWN_PEERS_FILE) or b"[]")
+    except ValueError:
+        return []
+    return [address for address in addresses if isinstance(address, str)]
 
-    Any peer can publish an address: the certificate of the run key decides which service a peer
-    talks to.
+
+async def follow_service(access: RunAccess, node: GossipNode, events: Events) -> None:
+    """Keeps the client's addresses of the averaging service current, until it is cancelled.
+
+    The service may have moved since the invite was made, so its address is looked up in the DHT.
+    Any peer can publish one there. That is safe, because a client only talks to a service whose
+    certificate the run key signed.
     """
+    client = access.client
+    last_lookup_s = time.monotonic()
+    while True:
+        await asyncio.sleep(DISCONNECTED_LOOKUP_S)
+        if client.is_attached and time.monotonic() < last_lookup_s + CONNECTED_LOOKUP_S:
+            continue
+        last_lookup_s = time.monotonic()
+        published = await _published_addresses(node, access.trust.run_id)
+        # The sample is random, so that no publisher can fill the list for good.
+        sample = random.sample(published, min(MAX_SERVICE_ADDRESSES, len(published)))
+        candidates = [*client.addresses[:1], *access.invite.services, *sample]
+        addresses = tuple(dict.fromkeys(candidates))[:MAX_SERVICE_ADDRESSES]
+        if set(addresses) != set(client.addresses):
+            client.addresses = addresses
+            events.emit("service-addresses", addresses=list(addresses))
+
+
+async def _published_addresses(node: GossipNode, run: RunId) -> list[str]:
+    """Returns the well-formed addresses of the run's service that are in the DHT."""
     from decentra.gossip import records
 
-    looked_at = time.monotonic()
-    while True:
-        await asyncio.sleep(AWAY_LOOKUP_S)
-        if access.client.is_attached and time.monotonic() < looked_at + SERVICE_LOOKUP_S:
-            continue
-        looked_at = time.monotonic()
-        found: list[str] = []
-        with suppress(DecentraError):  # the node reports its own troubles
-            for body in await records.lookup(node, access.trust.run_id):
-                with suppress(ConfigError):
-                    split_address(address := body.decode(errors="replace"))
-                    found.append(address)
-        # so that no publisher fills the list for good
-        drawn = random.sample(found, min(MAX_SERVICE_ADDRESSES, len(found)))
-        addresses = tuple(
-            dict.fromkeys([*access.client.addresses[:1], *access.invite.services, *drawn])
-        )[:MAX_SERVICE_ADDRESSES]
-        if set(addresses) != set(access.client.addresses):
-            access.client.addresses = addresses
-            events.emit("service-addresses", addresses=list(addresses))
+    try:
+        bodies = await records.lookup(node, run)
+    except DecentraError:  # the node reports its own failures
+        return []
+    addresses = []
+    for body in bodies:
+        address = body.decode(errors="replace")
+        with suppress(ConfigError):
+            split_address(address)
+            addresses.append(address)
+    return addresses

@@ -1,4 +1,7 @@
-"""The folder with what training needs of a run. ``fetch.py`` writes it."""
+"""The folder in which this machine caches the files of a run's model. No network.
+
+`decentra.runs.fetch` fills it, and the trainer reads it.
+"""
 
 from __future__ import annotations
 
@@ -11,29 +14,32 @@ from decentra.errors import ConfigError
 from decentra.hf.companions import files_to_fetch, small_files_to_fetch
 from decentra.ids import RunId
 
-MODEL_MANIFEST = "model.manifest"  # beside the folder, once its small files are whole
+MODEL_MANIFEST = "model.manifest"  # written beside the folder once all small files are in it
+
+
+def run_state_dir(run: RunId) -> Path:
+    """Returns the folder below which this user's machine keeps everything about a run."""
+    return platformdirs.user_state_path("decentra") / run[:16]
 
 
 def model_folder(run: RunId) -> Path:
-    """Where peers keep what they need of their run's model, all of this machine the same."""
-    return platformdirs.user_state_path("decentra") / run[:16] / "model"
+    """Returns the folder with the files of a run's model. All peers of a user share it."""
+    return run_state_dir(run) / "model"
 
 
 def missing_files(manifest: Manifest, folder: Path) -> list[str]:
-    """Returns the files of a run that its folder still lacks."""
+    """Returns the names of the run's files that are not in `folder` yet."""
     return [name for name in files_to_fetch(manifest) if not (folder / name).is_file()]
 
 
 def fetched_model(run: RunId) -> Manifest | None:
-    """The run's manifest if the small files of its model are here."""
+    """Returns the run's manifest if all small files of its model are cached, else None."""
     folder = model_folder(run)
     try:
         manifest = manifest_from_bytes((folder.parent / MODEL_MANIFEST).read_bytes())
     except (OSError, ConfigError):
         return None
-    return (
-        manifest
-        if manifest.run_id() == run
-        and all((folder / name).is_file() for name in small_files_to_fetch(manifest))
-        else None
-    )
+    if manifest.run_id() != run:
+        return None
+    is_complete = all((folder / name).is_file() for name in small_files_to_fetch(manifest))
+    return manifest if is_complete else None

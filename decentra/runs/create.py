@@ -1,5 +1,7 @@
-"""A run directory is made: the manifest is frozen here, the run key and the first weights are
-written. No network.
+"""Creates the folder of a run, in the steps that all kinds of run share. No network.
+
+Each kind calls `new_run`, combines the user's rules with its own into a draft manifest
+(`draft_of`), and passes the draft and the initial weights to `write_run`.
 """
 
 from __future__ import annotations
@@ -9,7 +11,6 @@ import secrets
 import tempfile
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from math import prod
 from pathlib import Path
 from typing import Any
@@ -32,13 +33,35 @@ from decentra.hf import gate
 from decentra.hf.companions import PART_BYTES, pack
 from decentra.hf.result import FROZEN
 from decentra.ids import EXPERTS, Buffer, Digest, ModuleId, digest_of, experts_of
-from decentra.runs.run_dir import RunDir
+from decentra.runs.run_dir import MANIFEST_FILE, RunDir
 from decentra.storage.files import Blobs, Folder
+
+NONCE_BITS = 53  # a JSON number holds this many exactly
+
+_TOML_HEADER = (
+    "# The rules of this run, frozen by 'decentra init'. "
+    "To change them make another run: --from this file.\n\n"
+)
+# The keys that `decentra init` computes, in the form that pydantic's `exclude` takes.
+_COMPUTED_KEYS: Any = {
+    "nonce": True,
+    "kind": True,
+    "genesis": True,
+    "files": True,
+    "file_sizes": True,
+    "hub": True,
+    "model": {"layout", "num_experts", "is_pretrained", "size"},
+    "data": {"held_out", "tokenizer"},
+}
 
 
 def new_run(root: Path) -> RunDir:
-    """Raises ConfigError for a folder that holds a run, or files that a run would replace."""
-    if (root / "manifest.json").exists():
+    """Checks that a folder can take a new run. It writes nothing.
+
+    Raises:
+        ConfigError: The folder holds a run, or files that a run would replace.
+    """
+    if (root / MANIFEST_FILE).exists():
         raise ConfigError(
             f"{root} holds a run already; its manifest is frozen. Choose another directory"
         )
@@ -50,15 +73,97 @@ def new_run(root: Path) -> RunDir:
     return run
 
 
+# ---------------------------------------------------------------- the rules
+
+
+def read_rules(run: RunDir, source: Path | None = None) -> Manifest:
+    """Returns the user's rules from `source`, or else from the run's folder, or the defaults."""
+    if source is not None or run.toml.exists():
+        return load_toml(Manifest, source or run.toml)
+    return Manifest(name=run.root.resolve().name[:64] or "run")
+
+
+def draft_of(rules: Manifest, derived: Sequence[str], settings: Sequence[str]) -> Manifest:
+    """Applies settings to the rules. The result still lacks its digests and sizes.
+
+    Args:
+        rules: The user's rules.
+        derived: `section.key=value` that follow from the model and the kind of run.
+        settings: `section.key=value` from the user, which override both.
+
+    Raises:
+        ConfigError: A setting is invalid, or sets a key that is computed.
+    """
+    _refuse_computed_keys(rules, settings)
+    raw = rules.model_dump(mode="json")
+    for setting in (*derived, *settings):
+        _apply_setting(raw, setting)
+    return parse_config(Manifest, raw, "init")
+
+
+def _refuse_computed_keys(rules: Manifest, settings: Sequence[str]) -> None:
+    paths = [setting.partition("=")[0].strip() for setting in settings]
+    sets_tokenizer = any(path.startswith("data.tokenizer") for path in paths)
+    if sets_tokenizer or rules.data.tokenizer is not None:
+        raise ConfigError(
+            "init: data.tokenizer is computed; "
+            "give the file with --tokenizer, or a checkpoint that has one"
+        )
+    for path in paths:
+        section, _, key = path.partition(".")
+        if section == "model" and key.partition(".")[0] != "config":
+            raise ConfigError(
+                f"--set model.{key:.60}: a model's shape is its configuration in transformers; "
+                "change that with --set model.config.KEY=VALUE, or give one with --config"
+            )
+
+
+def _apply_setting(raw: dict[str, Any], setting: str) -> None:
+    """Applies `section.key=value`. A value that is not JSON is taken as a string."""
+    path, equals_sign, text = setting.partition("=")
+    if not equals_sign:
+        raise ConfigError(f"--set expects section.key=value, got {setting[:80]!r}")
+    *sections, key = path.strip().split(".")
+    table = raw
+    for section in sections:
+        table = table.setdefault(section, {})
+        if not isinstance(table, dict):
+            raise ConfigError(f"--set {path}: there is no section '{section}'")
+    try:
+        table[key] = json.loads(text)
+    except ValueError:
+        table[key] = text
+
+
+def to_toml(manifest: Manifest) -> str:
+    """Returns the contents of `run.toml`: the manifest without its computed keys."""
+    raw = manifest.model_dump(mode="json", exclude=_COMPUTED_KEYS)
+    return _TOML_HEADER + tomli_w.dumps(_without_nulls(raw))
+
+
+def _without_nulls(table: dict[str, Any]) -> dict[str, Any]:
+    """Drops the keys whose value is None, which TOML cannot express."""
+    result = {}
+    for key, value in table.items():
+        if isinstance(value, dict):
+            result[key] = _without_nulls(value)
+        elif value is not None:
+            result[key] = value
+    return result
+
+
+# ---------------------------------------------------------------- the initial weights
+
+
 @dataclass(frozen=True)
 class FirstWeights:
     """The tensors with which a run begins.
 
     Attributes:
-        shapes: Of the tensors in the log, by name.
-        modules: The module of each of them.
+        shapes: The shape of each tensor in the log, by name.
+        modules: The module of each of these tensors.
         vector: Returns the values of a fragment, fp32 [N].
-        frozen_values: A few values of the base model, by which peers compare theirs.
+        frozen_values: A few values of the base model, by which peers check that they have it.
         others: Tensors that are not trained, and that peers get from the host.
     """
 
@@ -69,15 +174,23 @@ class FirstWeights:
     others: Mapping[str, Tensor] = field(default_factory=dict)
 
     @property
+    def num_parameters(self) -> int:
+        """The number of values in the log."""
+        return sum(prod(shape) for shape in self.shapes.values())
+
+    @property
     def num_experts(self) -> int:
-        """The number of experts that peers share out; 1 where there are none.
+        """The number of experts that are placed on peers, or 1 if there are none.
 
         Raises:
-            ConfigError: Their numbers have holes.
+            ConfigError: The experts are not numbered consecutively.
         """
         experts: set[int] = set()
         for name, module in self.modules.items():
-            experts.update(range(self.shapes[name][0]) if module == EXPERTS else experts_of(module))
+            if module == EXPERTS:
+                experts.update(range(self.shapes[name][0]))
+            else:
+                experts.update(experts_of(module))
         num_experts = max(experts, default=0) + 1
         if experts and len(experts) < num_experts:
             raise ConfigError(
@@ -88,195 +201,151 @@ class FirstWeights:
 
 
 def read_fragment(read: Callable[[str], Tensor], fragment: Fragment) -> Tensor:
-    """Returns a fragment's values, fp32 [N], reading one whole tensor at a time."""
+    """Returns a fragment's values, fp32 [N]. `read` returns one complete tensor by name."""
     flat_N = torch.empty(fragment.num_elements)
     for slot, values in scatter(flat_N, fragment):
         values.copy_(view_of(read(slot.name), slot))
     return flat_N
 
 
+def zero_fragment(fragment: Fragment) -> Tensor:
+    """Returns the values of a fragment of a new adapter, whose B matrices are zero."""
+    return torch.zeros(fragment.num_elements)
+
+
 def describe(
-    draft: Manifest, weights: FirstWeights, size: ModelSize
+    draft: Manifest,
+    weights: FirstWeights,
+    size: ModelSize,
 ) -> tuple[Manifest, Layout, bytes]:
-    """Returns the rules with what follows from the model, the layout, and the layout's file.
+    """Adds the layout and the sizes of a model to a draft. It writes nothing.
+
+    Returns:
+        The manifest, its layout, and the contents of the layout's file.
 
     Raises:
         ConfigError: The rules do not fit the model.
     """
     if draft.kind is not RunKind.PRETRAIN and draft.model.config:
         raise ConfigError("init: model.config is for runs from scratch; this model has its shape")
-    tensors = ((name, shape, weights.modules[name]) for name, shape in weights.shapes.items())
+    tensors = [(name, shape, weights.modules[name]) for name, shape in weights.shapes.items()]
     layout_file = pack_layout(tensors, weights.frozen_values)
+
     raw = draft.model_dump()
-    raw["model"] |= {"layout": digest_of(layout_file), "num_experts": weights.num_experts}
-    # `with_log_sizes` moves the values of experts to their own count.
-    num_logged = sum(map(prod, weights.shapes.values()))
-    raw["model"]["size"] = size.model_dump() | {"logged_dense": num_logged}
+    raw["model"]["layout"] = digest_of(layout_file)
+    raw["model"]["num_experts"] = weights.num_experts
+    # All values count as dense until `with_log_sizes` separates those of the experts.
+    raw["model"]["size"] = size.model_dump() | {"logged_dense": weights.num_parameters}
     manifest = parse_config(Manifest, raw, "init")
     layout = unpack_layout(layout_file, manifest)
     return with_log_sizes(manifest, layout), layout, layout_file
 
 
-def freeze(
+# ---------------------------------------------------------------- the folder
+
+
+class _GenesisWriter:
+    """Fills a run's `genesis` folder, and records the parts and the size of each named file."""
+
+    def __init__(self, run: RunDir) -> None:
+        self._run = run
+        self._blobs = Blobs(run.genesis)
+        self.file_parts: dict[str, tuple[Digest, ...]] = {}
+        self.file_sizes: dict[str, int] = {}
+
+    def add_blob(self, data: Buffer) -> Digest:
+        digest = digest_of(data)
+        self._blobs.put(digest, data)
+        self._blobs.sync(digest)
+        return digest
+
+    def add_small_files(self, files: Mapping[str, bytes]) -> None:
+        digests, parts = pack(files)
+        for part in parts.values():
+            self.add_blob(part)
+        self.file_parts |= digests
+        self.file_sizes |= {name: len(data) for name, data in files.items()}
+
+    def add_large_file(self, name: str, path: Path) -> None:
+        """Reads one part at a time, since the file may be larger than memory."""
+        digests = []
+        with path.open("rb") as file:
+            while part := file.read(PART_BYTES):
+                digests.append(self.add_blob(part))
+        self.file_parts[name] = tuple(digests)
+        self.file_sizes[name] = path.stat().st_size
+
+    def add_frozen_tensors(self, tensors: Mapping[str, Tensor]) -> None:
+        copies = {name: tensor.cpu().contiguous().clone() for name, tensor in tensors.items()}
+        with tempfile.TemporaryDirectory(dir=self._run.root) as scratch:
+            path = Path(scratch) / FROZEN
+            safetensors.torch.save_file(copies, path)
+            self.add_large_file(FROZEN, path)
+
+
+def write_run(
     run: RunDir,
     draft: Manifest,
     weights: FirstWeights,
     size: ModelSize,
     files: Mapping[str, bytes | Path],
+    *,
     blobs: Sequence[bytes] = (),
 ) -> Manifest:
-    """Writes a run: its rules for people, its first weights, its key and its manifest.
+    """Writes a run's rules, initial weights, files, key and manifest.
 
     Args:
-        run: Its folder.
-        draft: Its rules.
-        weights: Its first weights.
+        run: The run's folder, from `new_run`.
+        draft: Its rules, from `draft_of`.
+        weights: Its initial weights.
         size: The size of its model.
-        files: Files that peers get with the model, by name: their contents or their path.
-        blobs: More that the host serves by digest.
+        files: The files that peers get with the model, by name: their contents or their path.
+        blobs: Further data that the host serves by digest.
+
+    Returns:
+        The frozen manifest.
 
     Raises:
         ConfigError: The rules do not fit the model. Nothing is written then.
     """
-    files = {
-        name: gate.admit(name, file) if isinstance(file, bytes) else file
-        for name, file in files.items()
-    }
-    sizes = {name: _size_of_file(file) for name, file in files.items()}
+    small_files = {}
+    large_files = {}
+    for name, file in files.items():
+        if isinstance(file, bytes):
+            small_files[name] = gate.admit(name, file)
+        else:
+            large_files[name] = file
     manifest, layout, layout_file = describe(draft, weights, size)
-    named, parts = pack({name: data for name, data in files.items() if isinstance(data, bytes)})
+
     run.root.mkdir(parents=True, exist_ok=True)
     if not run.toml.exists():
         run.toml.write_text(to_toml(draft), encoding="utf-8")
-
-    store = Blobs(run.genesis)
+    writer = _GenesisWriter(run)
     genesis = {}
-    for fragment in _with_progress(layout):
-        genesis[fragment.id] = _store(store, float_view(weights.vector(fragment)))
-    for data in (layout_file, *parts.values(), *blobs):
-        _store(store, data)
-    named |= {
-        name: _store_file(store, path) for name, path in files.items() if isinstance(path, Path)
-    }
+    for fragment in _with_progress_bar(layout):
+        genesis[fragment.id] = writer.add_blob(float_view(weights.vector(fragment)))
+    for data in (layout_file, *blobs):
+        writer.add_blob(data)
+    writer.add_small_files(small_files)
+    for name, path in large_files.items():
+        writer.add_large_file(name, path)
     if weights.others:
-        with tempfile.TemporaryDirectory(dir=run.root) as scratch:
-            others = {
-                name: value.cpu().contiguous().clone() for name, value in weights.others.items()
-            }
-            safetensors.torch.save_file(others, Path(scratch) / FROZEN)
-            named[FROZEN] = _store_file(store, Path(scratch) / FROZEN)
-            sizes[FROZEN] = _size_of_file(Path(scratch) / FROZEN)
+        writer.add_frozen_tensors(weights.others)
 
-    computed = {
-        "nonce": secrets.randbits(53),
-        "genesis": genesis,
-        "files": named,
-        "file_sizes": sizes,
-    }
-    manifest = parse_config(
-        Manifest, for_home_lines(manifest, layout).model_dump() | computed, "init"
-    )
+    raw = for_home_lines(manifest, layout).model_dump()
+    raw["nonce"] = secrets.randbits(NONCE_BITS)
+    raw["genesis"] = genesis
+    raw["files"] = writer.file_parts
+    raw["file_sizes"] = writer.file_sizes
+    manifest = parse_config(Manifest, raw, "init")
     if not run.run_key_file.exists():
         save_key(run.run_key_file, Keypair.generate())
-    # This comes last: a folder without it is no run.
-    Folder(run.root).replace("manifest.json", manifest.canonical_bytes())
+    # The manifest comes last, because it is what marks a folder as a run.
+    Folder(run.root).replace(MANIFEST_FILE, manifest.canonical_bytes())
     return manifest
 
 
-def _size_of_file(file: bytes | Path) -> int:
-    return len(file) if isinstance(file, bytes) else file.stat().st_size
-
-
-def _with_progress(layout: Layout) -> Iterable[Fragment]:
+def _with_progress_bar(layout: Layout) -> Iterable[Fragment]:
     if not layout.is_large:
         return layout.fragments
-    return track(layout.fragments, "writing the first weights", console=Console(stderr=True))
-
-
-def _store(store: Blobs, data: Buffer) -> Digest:
-    digest = digest_of(data)
-    store.put(digest, data)
-    store.sync(digest)
-    return digest
-
-
-def _store_file(store: Blobs, path: Path) -> tuple[Digest, ...]:
-    """Stores a file a part at a time: it may be larger than memory."""
-    with path.open("rb") as file:
-        return tuple(_store(store, part) for part in iter(partial(file.read, PART_BYTES), b""))
-
-
-def rules_of(run: RunDir, source: Path | None = None) -> Manifest:
-    """As people wrote them: in ``source``, or else in the run's folder; the defaults where there
-    are none.
-    """
-    if source is not None or run.toml.exists():
-        return load_toml(Manifest, source or run.toml)
-    return Manifest(name=run.root.resolve().name[:64] or "run")
-
-
-def draft_of(rules: Manifest, own: Sequence[str], settings: Sequence[str]) -> Manifest:
-    """The manifest without what is computed. ``own``: what follows from the model; ``settings``:
-    over it. Both are ``section.key=value``.
-    """
-    if rules.data.tokenizer is not None or any(
-        setting.strip().startswith("data.tokenizer") for setting in settings
-    ):
-        raise ConfigError(
-            "init: data.tokenizer is computed; give the file with --tokenizer, or a checkpoint that has one"
-        )
-    for setting in settings:
-        section, _, key = setting.partition("=")[0].strip().partition(".")
-        if section == "model" and key.partition(".")[0] != "config":
-            raise ConfigError(
-                f"--set model.{key:.60}: a model's shape is its configuration in transformers; "
-                "change that with --set model.config.KEY=VALUE, or give one with --config"
-            )
-    raw = rules.model_dump(mode="json")
-    for setting in (*own, *settings):
-        _set(raw, setting)
-    return parse_config(Manifest, raw, "init")
-
-
-def _set(raw: dict[str, Any], setting: str) -> None:
-    """Apply ``section.key=value``; the value is JSON, or text where it is no JSON."""
-    path, eq, text = setting.partition("=")
-    if not eq:
-        raise ConfigError(f"--set expects section.key=value, got {setting[:80]!r}")
-    *sections, key = path.strip().split(".")
-    for section in sections:
-        raw = raw.setdefault(section, {})
-        if not isinstance(raw, dict):
-            raise ConfigError(f"--set {path}: '{section}' is no section")
-    try:
-        raw[key] = json.loads(text)
-    except ValueError:
-        raw[key] = text
-
-
-def to_toml(manifest: Manifest) -> str:
-    """The manifest as TOML for people; what init computes (digests) is left out."""
-    computed: Any = {
-        "nonce": True,
-        "kind": True,
-        "genesis": True,
-        "files": True,
-        "file_sizes": True,
-        "hub": True,
-        "model": {"layout", "num_experts", "is_pretrained", "size"},
-        "data": {"held_out", "tokenizer"},
-    }
-    raw = _without_nulls(manifest.model_dump(mode="json", exclude=computed))
-    return (
-        "# The rules of this run, frozen by 'decentra init'. To change them make another run: --from this file.\n\n"
-        + tomli_w.dumps(raw)
-    )
-
-
-def _without_nulls(table: dict[str, Any]) -> dict[str, Any]:
-    """TOML has no null."""
-    return {
-        key: _without_nulls(value) if isinstance(value, dict) else value
-        for key, value in table.items()
-        if value is not None
-    }
+    return track(layout.fragments, "writing the initial weights", console=Console(stderr=True))

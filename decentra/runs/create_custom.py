@@ -1,5 +1,6 @@
-"""Makes a run that begins with a given model: what its peers share, the first weights, and the
-files that came with the model.
+"""Runs whose peers train a model of their own, in their own scripts.
+
+Those scripts also load the model, so this kind has no loader.
 """
 
 from __future__ import annotations
@@ -8,107 +9,152 @@ import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from math import ceil
 from pathlib import Path
 from typing import Any
 
 from torch import Tensor, nn
 
-from decentra.config import Manifest, ModelSize
+from decentra.config import Manifest, ModelSize, RunKind
 from decentra.errors import ConfigError
 from decentra.fragments.flatten import gather
 from decentra.fragments.layout import Fragment, module_among
 from decentra.hf.gate import NAMES
-from decentra.hf.result import saved_as
-from decentra.ids import DENSE, STATISTICS
+from decentra.hf.result import saved_as, write_result
+from decentra.ids import DENSE, STATISTICS, ModuleId
 from decentra.models.shared import frozen_values, shared_tensors
-from decentra.runs.create import FirstWeights, draft_of, freeze, new_run, rules_of
+from decentra.runs.create import FirstWeights, draft_of, new_run, read_rules, write_run
+from decentra.runs.export_experts import Exporter, Trained
+from decentra.runs.kinds.defaults import ADAPTER_INNER_STEPS, ALL_WEIGHTS_DEFAULTS, OUTER_DEFAULTS
+from decentra.runs.run_dir import RunDir
 
-# peers with different data get the sum of the progress of two, not the mean
-# (docs/measurements.md)
-SUM_OF_TWO = ("outer.rule=average", "outer.lr=2")
-SMALL = 4_000_000  # parameters: a round of an adapter takes 0.4 MB at most up to about this size
-ADAPTER_INNER_STEPS, INNER_STEPS = 5, 50
-WHOLE_WEIGHTS_DEFAULTS = (*SUM_OF_TWO, "codec.name=int4", f"rounds.inner_steps={INNER_STEPS}")
+SMALL_ADAPTER_PARAMETERS = 4_000_000  # up to about this size, a round takes at most 0.4 MB
+
+# ---------------------------------------------------------------- creating
 
 
 @dataclass(frozen=True)
-class Values:
-    """The values of a model that was built without them."""
+class SkeletonValues:
+    """The values of a model that was built without any.
 
-    vector: Callable[[Fragment], Tensor]  # fp32 [N] of what peers share
-    frozen: Mapping[str, str]  # see ``frozen_values``
-    other: Callable[[str], Tensor]  # another tensor of the model, by its name in ``state_dict``
+    Attributes:
+        vector: Returns the values of a fragment, fp32 [N].
+        frozen_values: As in `FirstWeights`.
+        read_other: Returns a tensor that is not trained, by its name in `state_dict`.
+    """
+
+    vector: Callable[[Fragment], Tensor]
+    frozen_values: Mapping[str, str]
+    read_other: Callable[[str], Tensor]
 
 
 def create_run(
     folder: Path,
     model: nn.Module,
     *,
+    files: Mapping[str, bytes | Path],
     parameters: Iterable[Tensor] | None = None,
     experts: str | None = None,
     inner_steps: int | None = None,
     settings: Sequence[str] = (),
-    files: Mapping[str, bytes | Path],
-    hub: str | None = None,
-    sft: Mapping[str, Any] | None = None,
-    values: Values | None = None,
-    size: ModelSize | None = None,
 ) -> Manifest:
-    """``storage.files``: that peers get with the model. The other parameters are those of
-    ``Swarm.create`` and fields of ``Manifest``.
+    """Creates a run that begins with the current weights of a model.
 
-    Raises ConfigError.
+    Args:
+        folder: The run's folder.
+        model: The model.
+        files: The files that peers get with the model, by name.
+        parameters: The parameters that peers share; default: those that require a gradient.
+        experts: The name of the modules that hold a mixture's experts.
+        inner_steps: The optimizer steps between two rounds.
+        settings: `section.key=value`, over the defaults.
+
+    Raises:
+        ConfigError: The folder holds a run, or the arguments do not fit the model.
+    """
+    weights, names_file = weights_of_module(model, parameters=parameters, experts=experts)
+    run = new_run(folder)
+    derived = [f"kind={RunKind.CUSTOM}", *settings_for_module(run, model, weights)]
+    if inner_steps is not None:
+        derived.append(f"rounds.inner_steps={inner_steps}")
+    draft = draft_of(read_rules(run), derived, settings)
+    return write_run(run, draft, weights, ModelSize(), {**files, NAMES: names_file})
+
+
+def weights_of_module(
+    model: nn.Module,
+    *,
+    parameters: Iterable[Tensor] | None = None,
+    experts: str | None = None,
+    values: SkeletonValues | None = None,
+) -> tuple[FirstWeights, bytes]:
+    """Takes a run's initial weights from a PyTorch module.
+
+    Args:
+        model: The module.
+        parameters: As for `create_run`.
+        experts: As for `create_run`.
+        values: The values, if the module has none.
+
+    Returns:
+        The weights, and the contents of the file with their names in a checkpoint.
     """
     shared = shared_tensors(model, parameters, may_be_empty=values is not None)
-    tensors, modules = (
-        {name: one.tensor for name, one in shared.items()},
-        {name: one.module for name, one in shared.items()},
-    )
+    tensors = {name: entry.tensor for name, entry in shared.items()}
+    modules = {name: entry.module for name, entry in shared.items()}
     if experts is not None:
-        modules |= {
-            name: module_among(name, experts) for name, module in modules.items() if module == DENSE
-        }
-        if set(modules.values()) <= {DENSE, STATISTICS}:
-            raise ConfigError(
-                f"experts={experts!r}: no trained parameter is in a module of that name"
-            )
-    run = new_run(folder)
-    names, others = saved_as(model, tensors)
-    shapes = {name: tuple(tensor.shape) for name, tensor in tensors.items()}
+        modules = _assign_experts(modules, experts)
+    saved_names, others = saved_as(model, tensors)
     if values is None:
-        values = Values(partial(gather, tensors), frozen_values(model, shared), others.__getitem__)
-    other_values = {name: values.other(name) for name in others}
-    weights = FirstWeights(shapes, modules, values.vector, values.frozen, other_values)
+        values = SkeletonValues(
+            vector=partial(gather, tensors),
+            frozen_values=frozen_values(model, shared),
+            read_other=others.__getitem__,
+        )
+    weights = FirstWeights(
+        shapes={name: tuple(tensor.shape) for name, tensor in tensors.items()},
+        modules=modules,
+        vector=values.vector,
+        frozen_values=values.frozen_values,
+        others={name: values.read_other(name) for name in others},
+    )
+    return weights, json.dumps(saved_names).encode()
 
-    own = [f"placement.experts_per_peer={-(-weights.num_experts // 2)}"]
-    own += ["kind=custom"] if sft is None else finetuning_settings(sft, hub)
-    if not run.toml.exists():  # else its rules were written by hand
-        num_shared = sum(tensor.numel() for tensor in tensors.values())
-        own += _defaults(num_shared, sum(parameter.numel() for parameter in model.parameters()))
-    if inner_steps is not None:
-        own.append(f"rounds.inner_steps={inner_steps}")
-    draft = draft_of(rules_of(run), own, settings)
-    all_files = {**files, NAMES: json.dumps(names).encode()}
-    return freeze(run, draft, weights, size or ModelSize(), all_files)
+
+def _assign_experts(modules: Mapping[str, ModuleId], experts: str) -> dict[str, ModuleId]:
+    """Moves the tensors below a module named `experts` from the dense module to their experts."""
+    assigned = dict(modules)
+    for name, module in modules.items():
+        if module == DENSE:
+            assigned[name] = module_among(name, experts)
+    if set(assigned.values()) <= {DENSE, STATISTICS}:
+        raise ConfigError(f"experts={experts!r}: no trained parameter is in a module of that name")
+    return assigned
 
 
-def finetuning_settings(sft: Mapping[str, Any], hub: str | None) -> list[str]:
-    """Returns the settings that make a run one that fine-tunes a pretrained model with TRL."""
+def settings_for_module(run: RunDir, model: nn.Module, weights: FirstWeights) -> list[str]:
+    """Returns default settings, which depend on how much of the model is trained."""
+    settings = [f"placement.experts_per_peer={ceil(weights.num_experts / 2)}"]
+    if run.toml.exists():  # the user wrote the rules by hand
+        return settings
+    num_parameters = sum(parameter.numel() for parameter in model.parameters())
+    if 2 * weights.num_parameters >= num_parameters:
+        return [*settings, *ALL_WEIGHTS_DEFAULTS]
+    top_k = 256 if weights.num_parameters < SMALL_ADAPTER_PARAMETERS else 128
     return [
-        "kind=finetune",
-        "model.is_pretrained=true",
-        f"sft={json.dumps(dict(sft))}",
-        f"hub={json.dumps(hub)}",
-    ]
-
-
-def _defaults(num_shared: int, num_parameters: int) -> list[str]:
-    if 2 * num_shared >= num_parameters:
-        return list(WHOLE_WEIGHTS_DEFAULTS)
-    kept = 256 if num_shared < SMALL else 128
-    return [
-        *SUM_OF_TWO,
-        f"codec.name=topk{kept}",
-        f"codec.merged=topk{2 * kept}",
+        *settings,
+        *OUTER_DEFAULTS,
+        f"codec.name=topk{top_k}",
+        f"codec.merged=topk{2 * top_k}",
         f"rounds.inner_steps={ADAPTER_INNER_STEPS}",
     ]
+
+
+# ---------------------------------------------------------------- exporting
+
+
+class ModuleExporter(Exporter):
+    """Writes the tensors under the names that the organiser's module would save them with."""
+
+    def write(self, folder: Path, trained: Trained, base: str | None) -> dict[str, Any]:
+        return {"base": write_result(folder, trained.files, trained.state, trained.frozen, base)}

@@ -1,5 +1,7 @@
-"""Makes runs that fine-tune a pretrained model. Of the model it reads a configuration, and of the
-weights what the run has to know. No network but the Hub.
+"""Runs that fine-tune a pretrained model with TRL, in which all peers train the same weights.
+
+Creating one reads the model's configuration, and only the weights that the run needs. The only
+network access is to the Hugging Face Hub.
 """
 
 from __future__ import annotations
@@ -10,36 +12,59 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import safetensors.torch
 import torch
 from torch import Tensor
 
-from decentra.config import ADAPTER, Manifest
+from decentra.config import ADAPTER, Manifest, RunKind
+from decentra.doctor.forecast import Workload
 from decentra.errors import ConfigError
 from decentra.fragments.flatten import scatter
 from decentra.fragments.layout import Fragment
 from decentra.hf import gate, pretrained
 from decentra.hf.files import CONFIG, INDEX, TensorFiles, read_json
-from decentra.hf.gate import GENERATION_CONFIG, TEMPLATE_FILE, TOKENIZER_CONFIG
-from decentra.hf.hub import folder_of
+from decentra.hf.gate import (
+    ADAPTER_CONFIG,
+    GENERATION_CONFIG,
+    NAMES,
+    TEMPLATE_FILE,
+    TOKENIZER_CONFIG,
+)
+from decentra.hf.hub import folder_of, weights_folder
+from decentra.hf.result import FROZEN, merge_adapter
 from decentra.hf.tokenizer import PLAIN_TEMPLATE, load_tokenizer, try_template
 from decentra.models.shared import NUM_ROWS, as_text, frozen_matrices, shared_tensors
 from decentra.models.size import size_of
-from decentra.runs.create_custom import Values
-from decentra.runs.create_custom import create_run as create
+from decentra.runs import loading
+from decentra.runs.create import draft_of, new_run, read_rules, write_run, zero_fragment
+from decentra.runs.create_custom import (
+    ModuleExporter,
+    SkeletonValues,
+    settings_for_module,
+    weights_of_module,
+)
 from decentra.runs.create_mixture import (
     FULL_RATE,
     RANK,
-    Base,
+    PretrainedBase,
     Sharing,
-    create_mixture_run,
-    why_not_shared_out,
+    create_experts_run,
+    untied_config_file,
+    why_experts_are_not_shared,
 )
+from decentra.runs.export_experts import FinetuningLoader, MergingExporter, Trained
+from decentra.runs.kinds.defaults import finetuning_settings
 from decentra.runs.sft_arguments import check_arguments
+from decentra.runs.size_check import max_weights_bytes
 
 EMBEDDING = "model.embed_tokens.weight"
 HEAD = "lm_head.weight"
-SCHEDULE = {"lr_scheduler_type": "constant_with_warmup", "warmup_steps": 10}
-ADAPTER_RATE = 1.2  # over the width of the model (tests/bench/LOG.md, 21 December 2026)
+DEFAULT_SCHEDULE = {"lr_scheduler_type": "constant_with_warmup", "warmup_steps": 10}
+# An adapter's learning rate is this divided by the hidden size (tests/bench/LOG.md,
+# 21 December 2026).
+ADAPTER_LR_SCALE = 1.2
+
+# ---------------------------------------------------------------- creating
 
 
 def create_run(
@@ -48,68 +73,38 @@ def create_run(
     *,
     is_full: bool = False,
     settings: Sequence[str] = (),
-    arguments: Mapping[str, Any] = {},
+    arguments: Mapping[str, Any] | None = None,
     chat_template: str | None = None,
     sharing: Sharing | None = None,
 ) -> Manifest:
-    """Makes a run that fine-tunes a pretrained model. The experts of a mixture are shared out.
+    """Creates a run that fine-tunes a pretrained model.
+
+    If the model is a mixture of experts, each peer trains a share of the experts.
 
     Args:
         folder: The run's folder.
         model: A folder, or a name on the Hugging Face Hub.
-        is_full: Train whole weights instead of LoRA adapters.
+        is_full: Train the weights themselves instead of LoRA adapters.
         settings: `section.key=value`, over the defaults.
-        arguments: Of `trl.SFTConfig`, for all peers.
-        chat_template: In Jinja, instead of the model's.
-        sharing: For a mixture; default: four peers with a quarter of the experts each.
+        arguments: Arguments of `trl.SFTConfig` for all peers.
+        chat_template: A Jinja template that replaces the model's.
+        sharing: The shares of a mixture; default: four peers with a quarter of the experts each.
+
+    Returns:
+        The run's manifest.
 
     Raises:
-        ConfigError: The model cannot be fine-tuned like this.
+        ConfigError: The model cannot be fine-tuned with these arguments.
     """
-    check_arguments(arguments)
-    source, hub = folder_of(model, with_weights=is_full)
-    if (source / "adapter_config.json").is_file():
-        raise ConfigError(
-            f"{source} is an adapter; begin with a whole model, such as 'decentra pull --merge' writes"
-        )
-    if hub is None and not any(source.glob("*.safetensors")):
-        raise ConfigError(
-            f"{source} has no weights in safetensors; convert them, since other formats can hold code"
-        )
-    config, tokenizer = pretrained.config_of(source), load_tokenizer(source)
-    pretrained.check_generates(config)
-    files = dict[str, bytes | Path](gate.read_companions(source))
-    if chat_template is not None or not tokenizer.chat_template:
-        tokenizer.chat_template = chat_template or PLAIN_TEMPLATE
-        try_template(tokenizer)
-        files[TEMPLATE_FILE] = tokenizer.chat_template.encode()
-        if chat_template is None:
-            warnings.warn(
-                "the model has no chat template: chats are written as 'User: ...' and "
-                "'Assistant: ...' (another one: --chat-template FILE)",
-                stacklevel=2,
-            )
-    files[GENERATION_CONFIG] = _ending_answers(source, config, tokenizer)
-    # older ones have their class from config.json, which is not beside an adapter
-    if (path := source / TOKENIZER_CONFIG).is_file():
-        files[TOKENIZER_CONFIG] = json.dumps(
-            {"tokenizer_class": type(tokenizer).__name__, **read_json(path)}
-        ).encode()
-    if hub is None and not is_full:
-        with TensorFiles(source) as weights:  # some folders have them twice
-            names = weights.files | ({INDEX} if (source / INDEX).is_file() else set())
-        files |= {name: source / name for name in names}
-    arguments = SCHEDULE | dict(arguments)
+    check_arguments(arguments or {})
+    sft = DEFAULT_SCHEDULE | dict(arguments or {})
+    base = _open_base(model, is_full=is_full, chat_template=chat_template)
 
-    reason = why_not_shared_out(config)
+    reason = why_experts_are_not_shared(base.config)
     if reason is None:
-        return create_mixture_run(
-            folder,
-            Base(source, hub, config, files),
-            sharing or Sharing(),
-            is_full=is_full,
-            settings=settings,
-            arguments=arguments,
+        sharing = sharing or Sharing()
+        return create_experts_run(
+            folder, base, sharing, is_full=is_full, settings=settings, sft=sft
         )
     if sharing is not None:
         raise ConfigError(
@@ -122,105 +117,223 @@ def create_run(
             "All peers train the same weights, and experts in fused tensors may stay as they are",
             stacklevel=2,
         )
-
-    if is_full:
-        built, values = _whole(source, config, files)
-    else:
-        built, values = _adapted(source, hub, config)
-        files[ADAPTER] = pretrained.adapter_json(built.peft_config["default"])
-    size = size_of(pretrained.without_values(config), with_experts=False)
-    rate = FULL_RATE if is_full else round(ADAPTER_RATE / size.hidden_size, 5)
-    return create(
-        folder,
-        built,
-        settings=settings,
-        files=files,
-        hub=None if is_full else hub,
-        sft={"learning_rate": rate} | arguments,
-        values=values,
-        size=size,
-    )
+    return _create_dense_run(folder, base, is_full=is_full, settings=settings, sft=sft)
 
 
-def _adapted(source: Path, hub: str | None, config: Any) -> tuple[Any, Values]:
-    """The model with a new adapter, whose B is zero. Nothing is loaded of the base model but a few
-    values, by which peers compare theirs.
-    """
-    from peft import LoraConfig
-
-    try:
-        adapter = LoraConfig(
-            r=RANK, lora_alpha=RANK, target_modules="all-linear", task_type="CAUSAL_LM"
-        )
-        built = pretrained.with_adapter(pretrained.without_values(config), adapter)
-    except ValueError as error:
+def _open_base(model: str, *, is_full: bool, chat_template: str | None) -> PretrainedBase:
+    """Checks a pretrained model, and collects the files that peers get from the host."""
+    source, hub = folder_of(model, with_weights=is_full)
+    if (source / ADAPTER_CONFIG).is_file():
         raise ConfigError(
-            f"PEFT has no adapter for this model, --full trains all of its weights: {str(error)[:300]}"
-        ) from None
-    names = {
-        name.removeprefix("base_model.model.").replace(".base_layer.", "."): name
-        for name in frozen_matrices(built, shared_tensors(built, may_be_empty=True))
-    }
-    frozen = {
-        names[name]: as_text(rows)
-        for name, rows in pretrained.first_rows(source, hub, list(names), NUM_ROWS).items()
-    }
-    return built, Values(lambda fragment: torch.zeros(fragment.num_elements), frozen, _nothing)
+            f"{source} is an adapter; "
+            "begin with a whole model, such as 'decentra pull --merge' writes"
+        )
+    if hub is None and not any(source.glob("*.safetensors")):
+        raise ConfigError(
+            f"{source} has no weights in safetensors; "
+            "convert them, since other formats can hold code"
+        )
+    config = pretrained.config_of(source)
+    tokenizer = load_tokenizer(source)
+    pretrained.check_generates(config)
+
+    files: dict[str, bytes | Path] = dict(gate.read_companions(source))
+    if chat_template is not None or not tokenizer.chat_template:
+        _set_chat_template(tokenizer, chat_template)
+        files[TEMPLATE_FILE] = tokenizer.chat_template.encode()
+    files[GENERATION_CONFIG] = _generation_config_file(source, config, tokenizer)
+    if (source / TOKENIZER_CONFIG).is_file():
+        # Older tokenizers take their class from config.json, and an adapter has no such file.
+        with_class = {"tokenizer_class": type(tokenizer).__name__}
+        with_class |= read_json(source / TOKENIZER_CONFIG)
+        files[TOKENIZER_CONFIG] = json.dumps(with_class).encode()
+    if hub is None and not is_full:
+        files |= _weight_files(source)
+    return PretrainedBase(source, hub, config, files)
 
 
-def _nothing(name: str) -> Tensor:
-    raise AssertionError(f"an adapter is whole without {name}")
+def _set_chat_template(tokenizer: Any, chat_template: str | None) -> None:
+    tokenizer.chat_template = chat_template or PLAIN_TEMPLATE
+    try_template(tokenizer)
+    if chat_template is None:
+        warnings.warn(
+            "the model has no chat template: chats are written as 'User: ...' and "
+            "'Assistant: ...' (another one: --chat-template FILE)",
+            stacklevel=4,
+        )
 
 
-def _whole(source: Path, config: Any, files: dict[str, bytes | Path]) -> tuple[Any, Values | None]:
-    """The model, whose weights are read one after the other. Those that transformers arranges anew
-    while it loads them are loaded here as well.
-    """
-    weights = TensorFiles(source)
-    if (
-        getattr(config, "tie_word_embeddings", False)
-        and {EMBEDDING, HEAD} <= set(weights)
-        and not weights(EMBEDDING).equal(weights(HEAD))
-    ):
-        # transformers ignores it as well where there is another head
-        config.tie_word_embeddings = False
-        files[CONFIG] = json.dumps(
-            read_json(source / CONFIG) | {"tie_word_embeddings": False}, indent=2
-        ).encode()
-    built = pretrained.without_values(config)
-    places = {name: pretrained.found_as(name, weights) for name in built.state_dict()}  # type: ignore[arg-type]
-    tied = getattr(built, "all_tied_weights_keys", None) or {}
-    if any(
-        theirs is None or weights.shape(theirs) != built.state_dict()[name].shape
-        for name, theirs in places.items()
-        if name not in tied
-    ):
-        return pretrained.load_model(source, dtype=torch.float32), None
+def _generation_config_file(source: Path, config: Any, tokenizer: Any) -> bytes:
+    """Returns generation_config.json, with the chat template's end of turn among the EOS tokens.
 
-    def vector(fragment: Fragment) -> Tensor:
-        flat_N = torch.empty(fragment.num_elements)
-        for slot, values in scatter(flat_N, fragment):
-            first, _ = slot.rows or (0, 0)
-            values.copy_(
-                weights(
-                    places[slot.name] or "",
-                    slice(None) if slot.rows is None else slice(first, first + slot.shape[0]),
-                )
-            )
-        return flat_N
-
-    return built, Values(vector, {}, lambda name: weights(places[name] or ""))
-
-
-def _ending_answers(source: Path, config: Any, tokenizer: Any) -> bytes:
-    """The model's generation_config.json, in which the end mark of its chat template ends an
-    answer, as TRL teaches it.
+    TRL teaches the model to end its answers with that token.
     """
     from transformers import GenerationConfig
     from trl.chat_template_utils import get_chat_template_end_of_turn_token_id
 
-    found = pretrained.generation_config_of(source) or GenerationConfig.from_model_config(config)
-    known = found.eos_token_id if isinstance(found.eos_token_id, list) else [found.eos_token_id]
-    marks = (*known, tokenizer.eos_token_id, get_chat_template_end_of_turn_token_id(tokenizer))
-    found.eos_token_id = list(dict.fromkeys(token for token in marks if token is not None)) or None
-    return str(found.to_json_string()).encode()
+    generation = pretrained.generation_config_of(source)
+    generation = generation or GenerationConfig.from_model_config(config)
+    known = generation.eos_token_id
+    candidates = list(known) if isinstance(known, list) else [known]
+    candidates += [tokenizer.eos_token_id, get_chat_template_end_of_turn_token_id(tokenizer)]
+    eos_tokens = [token for token in dict.fromkeys(candidates) if token is not None]
+    generation.eos_token_id = eos_tokens or None
+    return str(generation.to_json_string()).encode()
+
+
+def _weight_files(source: Path) -> dict[str, Path]:
+    """Returns the files that transformers would load. Some folders have the weights twice."""
+    with TensorFiles(source) as checkpoint:
+        names = set(checkpoint.files)
+    if (source / INDEX).is_file():
+        names.add(INDEX)
+    return {name: source / name for name in names}
+
+
+def _create_dense_run(
+    folder: Path,
+    base: PretrainedBase,
+    *,
+    is_full: bool,
+    settings: Sequence[str],
+    sft: Mapping[str, Any],
+) -> Manifest:
+    files = dict(base.files)
+    values: SkeletonValues | None
+    if is_full:
+        checkpoint = TensorFiles(base.folder)
+        if _has_untied_head(base.config, checkpoint):
+            base.config.tie_word_embeddings = False
+            files[CONFIG] = untied_config_file(base.folder)
+        model, values = _model_for_all_weights(base, checkpoint)
+    else:
+        model, values = _model_with_new_adapter(base)
+        files[ADAPTER] = pretrained.adapter_json(model.peft_config["default"])
+    size = size_of(pretrained.without_values(base.config), with_experts=False)
+    weights, names_file = weights_of_module(model, values=values)
+    files[NAMES] = names_file
+
+    run = new_run(folder)
+    lr = FULL_RATE if is_full else round(ADAPTER_LR_SCALE / size.hidden_size, 5)
+    hub = None if is_full else base.hub
+    derived = finetuning_settings(RunKind.FINETUNE, {"learning_rate": lr, **sft}, hub)
+    derived += settings_for_module(run, model, weights)
+    draft = draft_of(read_rules(run), derived, settings)
+    return write_run(run, draft, weights, size, files)
+
+
+def _model_with_new_adapter(base: PretrainedBase) -> tuple[Any, SkeletonValues]:
+    """Builds the model without values. It reads only the few that identify the base model."""
+    from peft import LoraConfig
+
+    try:
+        adapter = LoraConfig(
+            r=RANK,
+            lora_alpha=RANK,
+            target_modules="all-linear",
+            task_type="CAUSAL_LM",
+        )
+        model = pretrained.with_adapter(pretrained.without_values(base.config), adapter)
+    except ValueError as error:
+        raise ConfigError(
+            "PEFT has no adapter for this model, --full trains all of its weights: "
+            f"{str(error)[:300]}"
+        ) from None
+
+    peft_names = {}  # by the name in the checkpoint
+    for name in frozen_matrices(model, shared_tensors(model, may_be_empty=True)):
+        plain_name = name.removeprefix("base_model.model.").replace(".base_layer.", ".")
+        peft_names[plain_name] = name
+    first_rows = pretrained.first_rows(base.folder, base.hub, list(peft_names), NUM_ROWS)
+    frozen_values = {peft_names[name]: as_text(rows) for name, rows in first_rows.items()}
+
+    def read_other(name: str) -> Tensor:
+        raise AssertionError(f"a new adapter has no untrained tensor such as {name}")
+
+    return model, SkeletonValues(zero_fragment, frozen_values, read_other)
+
+
+def _has_untied_head(config: Any, checkpoint: TensorFiles) -> bool:
+    """Returns whether the checkpoint contradicts `tie_word_embeddings`.
+
+    transformers then ignores that setting, and so does the run.
+    """
+    if not getattr(config, "tie_word_embeddings", False):
+        return False
+    if not {EMBEDDING, HEAD} <= set(checkpoint):
+        return False
+    return not checkpoint(EMBEDDING).equal(checkpoint(HEAD))
+
+
+def _model_for_all_weights(
+    base: PretrainedBase,
+    checkpoint: TensorFiles,
+) -> tuple[Any, SkeletonValues | None]:
+    """Builds the model without values, which are then read one fragment at a time.
+
+    A model whose tensors transformers rearranges while loading is loaded completely instead.
+    """
+    skeleton = pretrained.without_values(base.config)
+    tied = getattr(skeleton, "all_tied_weights_keys", None) or {}
+    saved_names = {}
+    for name, tensor in skeleton.state_dict().items():
+        saved_name = pretrained.found_as(name, checkpoint)  # type: ignore[arg-type]
+        is_stored_as_is = saved_name is not None and checkpoint.shape(saved_name) == tensor.shape
+        if not is_stored_as_is and name not in tied:
+            return pretrained.load_model(base.folder, dtype=torch.float32), None
+        saved_names[name] = saved_name or ""
+
+    def vector(fragment: Fragment) -> Tensor:
+        flat_N = torch.empty(fragment.num_elements)
+        for slot, values in scatter(flat_N, fragment):
+            rows = slice(None)
+            if slot.rows is not None:
+                first_row, _ = slot.rows
+                rows = slice(first_row, first_row + slot.shape[0])
+            values.copy_(checkpoint(saved_names[slot.name], rows))
+        return flat_N
+
+    def read_other(name: str) -> Tensor:
+        return checkpoint(saved_names[name])
+
+    return skeleton, SkeletonValues(vector, {}, read_other)
+
+
+# ---------------------------------------------------------------- loading
+
+
+class DenseLoader(FinetuningLoader):
+    """Loads the model with transformers, and adds its adapter with PEFT."""
+
+    def load(self, workload: Workload, bits: int | None, arguments: dict[str, Any]) -> Any:
+        user_chose_precision = "quantization_config" in arguments or "dtype" in arguments
+        if not user_chose_precision:
+            workload = loading.plan(self.manifest, workload, loading.default_device(), bits)
+            arguments = pretrained.precision(workload.bits) | arguments
+        self.fetch_weights()
+        if self.manifest.is_adapter:
+            return self.add_adapter(pretrained.load_model(self.source, **arguments))
+
+        model = pretrained.with_random_values(pretrained.config_of(self.folder))
+        if (self.folder / FROZEN).is_file():
+            model.load_state_dict(safetensors.torch.load_file(self.folder / FROZEN), strict=False)
+        return model
+
+    def add_adapter(self, model: Any) -> Any:
+        return pretrained.with_adapter(model, self.adapter_config())
+
+
+# ---------------------------------------------------------------- exporting
+
+
+class DenseExporter(ModuleExporter, MergingExporter):
+    """Writes the result as for a custom model, and merges an adapter with PEFT."""
+
+    merges_in_memory = True
+
+    def write_merged(self, folder: Path, trained: Trained, base: str) -> None:
+        weights_folder(base, max_weights_bytes(trained.manifest))  # downloads within this limit
+        adapter_folder = folder.with_name("adapter")
+        adapter_folder.mkdir()
+        self.write(adapter_folder, trained, base)
+        merge_adapter(adapter_folder, base, folder)

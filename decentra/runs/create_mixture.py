@@ -1,4 +1,7 @@
-"""Makes runs that fine-tune a pretrained mixture, each peer with a share of the experts."""
+"""Runs that fine-tune a pretrained mixture with TRL, each peer with its own share of the experts.
+
+The model has the experts of `decentra.models.experts` in place of the fused ones of transformers.
+"""
 
 from __future__ import annotations
 
@@ -11,46 +14,71 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from torch import Tensor
 
-from decentra.config import ADAPTER, Manifest
+from decentra.config import ADAPTER, Manifest, RunKind
+from decentra.doctor.forecast import Workload
+from decentra.errors import ConfigError
 from decentra.hf import pretrained
 from decentra.hf.files import CONFIG, read_json
 from decentra.hf.gate import CHECKPOINT_FORMAT
+from decentra.hf.hub import weights_folder
+from decentra.hf.result import write_files
 from decentra.ids import DENSE
-from decentra.models.adapters import adapter_config, add_adapters
-from decentra.models.building import META, build_empty
-from decentra.models.checkpoints import ModelFiles, Shapes
+from decentra.models.adapters import adapter_config, add_adapters, merged_reader, write_adapter
+from decentra.models.building import META, build_empty, replace_experts
+from decentra.models.checkpoints import ModelFiles, Shapes, write_model
 from decentra.models.experts import count_experts
+from decentra.models.frozen import Storage
 from decentra.models.shared import NUM_ROWS, as_text, frozen_matrices
 from decentra.models.size import modules_of, size_of
-from decentra.runs.create import FirstWeights, draft_of, freeze, new_run, read_fragment, rules_of
-from decentra.runs.create_custom import (
+from decentra.runs import loading
+from decentra.runs.create import (
+    FirstWeights,
+    draft_of,
+    new_run,
+    read_fragment,
+    read_rules,
+    write_run,
+    zero_fragment,
+)
+from decentra.runs.export_experts import FinetuningLoader, MergingExporter, Trained
+from decentra.runs.kinds.defaults import (
     ADAPTER_INNER_STEPS,
-    SUM_OF_TWO,
-    WHOLE_WEIGHTS_DEFAULTS,
+    ALL_WEIGHTS_DEFAULTS,
+    OUTER_DEFAULTS,
     finetuning_settings,
 )
+from decentra.runs.size_check import max_adapter_parameters, max_weights_bytes
 
 DEFAULT_NUM_PEERS = 4
-RANK = 16
-FULL_RATE = 2e-5
-# Over the width of the model, for a peer that trains all experts. A smaller share reaches fewer
-# tokens and takes a higher rate: tests/bench/LOG.md, 26 December 2026.
-ADAPTER_RATE = 0.5
-# A dense codec: what a sparse one holds back stays with an expert's owner, so the other peers
-# train beside weights that the final model does not have (tests/bench/LOG.md, same entry).
-ADAPTER_DEFAULTS = (*SUM_OF_TWO, "codec.name=int2", f"rounds.inner_steps={ADAPTER_INNER_STEPS}")
+RANK = 16  # the rank of new LoRA adapters
+FULL_RATE = 2e-5  # the learning rate without adapters
+# For a peer that trains all experts, the adapters' learning rate is this divided by the hidden
+# size. A smaller share sees fewer tokens and takes a higher rate (tests/bench/LOG.md,
+# 26 December 2026).
+ADAPTER_LR_SCALE = 0.5
+MAX_LR_BOOST = 2.0
+# The codec is dense. What a sparse one holds back stays with an expert's owner, so the other peers
+# would train beside weights that the final model does not have (tests/bench/LOG.md, same entry).
+ADAPTER_DEFAULTS = (*OUTER_DEFAULTS, "codec.name=int2", f"rounds.inner_steps={ADAPTER_INNER_STEPS}")
+
+_EXPERT_COUNT_KEYS = ("num_experts", "num_local_experts", "n_routed_experts", "moe_num_experts")
+_ADAPTER_KEYS = ("r", "lora_alpha", "target_modules", "target_parameters", "task_type")
+_DTYPES = {"bfloat16": torch.bfloat16, "float16": torch.float16}
+
+# ---------------------------------------------------------------- creating
 
 
 @dataclass(frozen=True)
 class Sharing:
-    """How the experts of a pretrained mixture are shared out.
+    """How the experts of a pretrained mixture are divided among peers.
 
     Attributes:
         num_peers: The number of shares.
-        num_experts: The experts of each peer, if shares are to overlap. Default: one share.
-        trains_shared: All peers also train an adapter on attention, or with whole weights the
-            routers and all other shared weights.
+        num_experts: The number of experts of each peer, if shares are to overlap.
+        trains_shared: All peers also train an adapter on attention. Without adapters, they train
+            the routers and all other dense parameters.
     """
 
     num_peers: int = DEFAULT_NUM_PEERS
@@ -59,14 +87,14 @@ class Sharing:
 
 
 @dataclass(frozen=True)
-class Base:
-    """The pretrained model of a run.
+class PretrainedBase:
+    """The pretrained model with which a fine-tuning run begins.
 
     Attributes:
-        folder: Its files. Of a model on the Hub, the weights may be missing there.
+        folder: Its files. The weights of a model on the Hub may be missing there.
         hub: `name@commit` if it is on the Hub.
         config: Its configuration.
-        files: What peers get from the host, by name.
+        files: The files that peers get from the host, by name.
     """
 
     folder: Path
@@ -75,49 +103,49 @@ class Base:
     files: Mapping[str, bytes | Path]
 
 
-def why_not_shared_out(config: Any) -> str | None:
-    """Returns why a model gets the recipe for dense models; None if its experts are shared out.
+def why_experts_are_not_shared(config: Any) -> str | None:
+    """Decides whether peers can own shares of a model's experts.
 
-    The reason is empty for a model that is dense.
+    Returns:
+        None if they can. Otherwise the reason, which is empty for a dense model.
     """
     skeleton = pretrained.without_values(config)
     if count_experts(skeleton) > 1:
         is_quantized = getattr(config, "quantization_config", None) is not None
         return "its checkpoint is quantised" if is_quantized else None
+
     text_config = config.get_text_config()
-    counts = [
-        getattr(text_config, key, None)
-        for key in ("num_experts", "num_local_experts", "n_routed_experts", "moe_num_experts")
-    ]
-    is_mixture = any(isinstance(count, int) and count > 1 for count in counts)
-    has_experts = any("expert" in name or ".moe." in name for name, _ in skeleton.named_modules())
-    if has_experts or (is_mixture and any(value.ndim == 3 for value in skeleton.parameters())):
+    counts = [getattr(text_config, key, None) for key in _EXPERT_COUNT_KEYS]
+    counts_experts = any(isinstance(count, int) and count > 1 for count in counts)
+    has_fused_tensors = any(parameter.ndim == 3 for parameter in skeleton.parameters())
+    names_experts = any("expert" in name or ".moe." in name for name, _ in skeleton.named_modules())
+    if names_experts or (counts_experts and has_fused_tensors):
         return "transformers does not give this family its common interface for experts"
     return ""
 
 
-def create_mixture_run(
+def create_experts_run(
     folder: Path,
-    base: Base,
+    base: PretrainedBase,
     sharing: Sharing,
     *,
     is_full: bool,
     settings: Sequence[str],
-    arguments: Mapping[str, Any],
+    sft: Mapping[str, Any],
 ) -> Manifest:
-    """Makes the run.
+    """Creates a run in which each peer owns a share of the experts.
 
     Args:
         folder: The run's folder.
-        base: A model for which `why_not_shared_out` is None.
+        base: A model for which `why_experts_are_not_shared` returns None.
         sharing: The size of the shares.
-        is_full: Peers train the whole weights of their experts instead of adapters.
+        is_full: Peers train the weights of their experts instead of adapters.
         settings: `section.key=value`, over the defaults.
-        arguments: Of `trl.SFTConfig`, for all peers.
+        sft: Arguments of `trl.SFTConfig` for all peers.
 
     Raises:
         ConfigError: The settings do not fit the model.
-        IntegrityError: Its files are damaged.
+        IntegrityError: The model's files are damaged.
     """
     run = new_run(folder)
     skeleton = pretrained.without_values(base.config)
@@ -130,83 +158,195 @@ def create_mixture_run(
             stacklevel=2,
         )
 
-    rate = FULL_RATE if is_full else _adapter_rate(size.hidden_size, num_experts, sharing)
-    sft = {"learning_rate": rate}
+    lr = FULL_RATE if is_full else _adapter_lr(size.hidden_size, num_experts, sharing)
+    sft_defaults = {"learning_rate": lr}
     if not (is_full and sharing.trains_shared):
-        sft["router_aux_loss_coef"] = 0.0  # a frozen router has nothing to balance
-    own = finetuning_settings(sft | dict(arguments), None if is_full else base.hub)
-    own.append("kind=finetune-experts")
-    own.append(f"placement.num_shares={sharing.num_peers}")
+        sft_defaults["router_aux_loss_coef"] = 0.0  # a frozen router has nothing to balance
+    hub = None if is_full else base.hub
+    derived = finetuning_settings(RunKind.FINETUNE_EXPERTS, {**sft_defaults, **sft}, hub)
+    derived.append(f"placement.num_shares={sharing.num_peers}")
     if sharing.num_experts is not None:
-        own.append(f"placement.experts_per_peer={sharing.num_experts}")
-    if not run.toml.exists():  # else its rules were written by hand
-        own += WHOLE_WEIGHTS_DEFAULTS if is_full else ADAPTER_DEFAULTS
-    draft = draft_of(rules_of(run), own, settings)
+        derived.append(f"placement.experts_per_peer={sharing.num_experts}")
+    if not run.toml.exists():  # otherwise the user wrote the rules by hand
+        derived += ALL_WEIGHTS_DEFAULTS if is_full else ADAPTER_DEFAULTS
+    draft = draft_of(read_rules(run), derived, settings)
 
     files = dict(base.files)
     if is_full:
         with ModelFiles(base.folder) as checkpoint:
             skeleton = pretrained.without_values(checkpoint.config)
-            weights = _whole_weights(checkpoint, skeleton, sharing.trains_shared)
+            weights = _checkpoint_weights(checkpoint, skeleton, trains_shared=sharing.trains_shared)
             files |= _format_files(checkpoint, base.config, weights)
-            return freeze(run, draft, weights, size_of(skeleton), files)
+            return write_run(run, draft, weights, size_of(skeleton), files)
     adapter = adapter_config(skeleton, RANK, with_attention=sharing.trains_shared)
     files[ADAPTER] = pretrained.adapter_json(adapter)
-    return freeze(run, draft, _adapters(base, skeleton, adapter), size, files)
+    return write_run(run, draft, _adapter_weights(base, skeleton, adapter), size, files)
 
 
-def _adapter_rate(hidden_size: int, num_experts: int, sharing: Sharing) -> float:
-    """An adapter on attention sees every token, and bears no higher rate than all experts."""
+def _adapter_lr(hidden_size: int, num_experts: int, sharing: Sharing) -> float:
     share = 1 / sharing.num_peers
     if sharing.num_experts is not None:
         share = min(1.0, sharing.num_experts / num_experts)
-    factor = 1.0 if sharing.trains_shared else min(2.0, share**-0.5)
-    return round(factor * ADAPTER_RATE / hidden_size, 5)
+    # An adapter on attention sees every token, so it tolerates no higher rate than all experts do.
+    boost = 1.0 if sharing.trains_shared else min(MAX_LR_BOOST, share**-0.5)
+    return round(boost * ADAPTER_LR_SCALE / hidden_size, 5)
 
 
 def adapter_shapes(config: Any, adapter: Any) -> Shapes:
-    """Returns the name and shape of each B matrix that this adapter has on this model."""
+    """Returns the name and shape of each B matrix that a `LoraConfig` adds to a model."""
     model = build_empty(config, device=META)
     add_adapters(model, adapter)
-    trained = (pair for pair in model.named_parameters() if pair[1].requires_grad)
-    return {name: tuple(parameter.shape) for name, parameter in trained}
+    shapes = {}
+    for name, parameter in model.named_parameters():
+        if parameter.requires_grad:
+            shapes[name] = tuple(parameter.shape)
+    return shapes
 
 
-def _adapters(base: Base, skeleton: Any, adapter: Any) -> FirstWeights:
-    """Each B is zero. Of the base model only a few values are read, by which peers know it."""
+def _adapter_weights(base: PretrainedBase, skeleton: Any, adapter: Any) -> FirstWeights:
+    """Returns new adapters. It reads only the few values that identify the base model."""
     shapes = adapter_shapes(base.config, adapter)
     frozen_names = list(frozen_matrices(skeleton, {}))
-    rows = pretrained.first_rows(base.folder, base.hub, frozen_names, NUM_ROWS)
+    first_rows = pretrained.first_rows(base.folder, base.hub, frozen_names, NUM_ROWS)
     return FirstWeights(
-        shapes,
-        modules_of(skeleton, shapes),
-        lambda fragment: torch.zeros(fragment.num_elements),
-        {name: as_text(values) for name, values in rows.items()},
+        shapes=shapes,
+        modules=modules_of(skeleton, shapes),
+        vector=zero_fragment,
+        frozen_values={name: as_text(rows) for name, rows in first_rows.items()},
     )
 
 
-def _whole_weights(checkpoint: ModelFiles, skeleton: Any, trains_shared: bool) -> FirstWeights:
+def _checkpoint_weights(
+    checkpoint: ModelFiles,
+    skeleton: Any,
+    *,
+    trains_shared: bool,
+) -> FirstWeights:
     buffers = {name for name, _ in skeleton.named_buffers()}
     modules = modules_of(skeleton, checkpoint.shapes)
-    trained = {
-        name: shape
-        for name, shape in checkpoint.shapes.items()
-        if name not in buffers and (trains_shared or modules[name] != DENSE)
-    }
+    trained_shapes = {}
+    others = {}
+    for name, shape in checkpoint.shapes.items():
+        if name not in buffers and (trains_shared or modules[name] != DENSE):
+            trained_shapes[name] = shape
+        else:
+            others[name] = checkpoint(name)
     return FirstWeights(
-        trained,
-        {name: modules[name] for name in trained},
-        partial(read_fragment, checkpoint),
-        others={name: checkpoint(name) for name in checkpoint.shapes if name not in trained},
+        shapes=trained_shapes,
+        modules={name: modules[name] for name in trained_shapes},
+        vector=partial(read_fragment, checkpoint),
+        others=others,
     )
 
 
 def _format_files(checkpoint: ModelFiles, config: Any, weights: FirstWeights) -> dict[str, bytes]:
-    """Returns the files with which `pull` writes a checkpoint in the form of the base model's."""
-    dtype = checkpoint(next(iter(weights.shapes))).dtype
-    form = {"names": sorted(checkpoint.weights), "dtype": str(dtype).removeprefix("torch.")}
-    files = {CHECKPOINT_FORMAT: json.dumps(form).encode()}
+    """Returns the files with which the exporter reproduces the format of the base checkpoint."""
+    first_trained = next(iter(weights.shapes))
+    checkpoint_format = {
+        "names": sorted(checkpoint.weights),
+        "dtype": str(checkpoint(first_trained).dtype).removeprefix("torch."),
+    }
+    files = {CHECKPOINT_FORMAT: json.dumps(checkpoint_format).encode()}
     if getattr(config, "tie_word_embeddings", False) and not checkpoint.config.tie_word_embeddings:
-        untied = read_json(checkpoint.folder / CONFIG) | {"tie_word_embeddings": False}
-        files[CONFIG] = json.dumps(untied, indent=2).encode()
+        files[CONFIG] = untied_config_file(checkpoint.folder)
     return files
+
+
+def untied_config_file(folder: Path) -> bytes:
+    """Returns a folder's config.json with `tie_word_embeddings` turned off."""
+    untied = read_json(folder / CONFIG) | {"tie_word_embeddings": False}
+    return json.dumps(untied, indent=2).encode()
+
+
+# ---------------------------------------------------------------- loading
+
+
+class ExpertsLoader(FinetuningLoader):
+    """Builds the model with separate tensors for each expert, and packs the frozen ones."""
+
+    def load(self, workload: Workload, bits: int | None, arguments: dict[str, Any]) -> Any:
+        device = loading.default_device()
+        workload = loading.plan(self.manifest, workload, device, bits)
+        if "quantization_config" in arguments:
+            raise ConfigError("quantization_config would leave out the experts: give bits instead")
+        self.fetch_weights()
+
+        storage = loading.storage_of(workload, self.folder)
+        trains_dense = self.manifest.model.size.logged_dense > 0 and not self.manifest.is_adapter
+        dtype = torch.float32 if trains_dense else loading.compute_dtype(device)
+        arguments = {"device": device, "dtype": dtype} | arguments
+        if self.manifest.is_adapter:
+            model = loading.load_base(weights_folder(self.source), storage, **arguments)
+            add_adapters(model, self.adapter_config(), max_adapter_parameters(self.manifest))
+        else:
+            model = loading.build_untrained(self.folder, storage, **arguments)
+        generation_config = pretrained.generation_config_of(self.folder)
+        model.generation_config = generation_config or model.generation_config
+        return model
+
+    def add_adapter(self, model: Any) -> Any:
+        replace_experts(model, Storage(bits=8 * model.dtype.itemsize))
+        add_adapters(model, self.adapter_config(), max_adapter_parameters(self.manifest))
+        return model
+
+    def adapter_config(self) -> Any:
+        config = super().adapter_config()
+        # PEFT fills these in for the adapters that it builds itself.
+        name, _, revision = (self.manifest.hub or "").partition("@")
+        config.base_model_name_or_path = name or str(self.folder)
+        config.revision = revision or None
+        return config
+
+
+# ---------------------------------------------------------------- exporting
+
+
+class ExpertsExporter(MergingExporter):
+    """Writes an adapter in PEFT's format, or a checkpoint in the format of the base model."""
+
+    merges_in_memory = False
+
+    def write(self, folder: Path, trained: Trained, base: str | None) -> dict[str, Any]:
+        if trained.manifest.is_adapter:
+            _write_adapter(folder, trained)
+            files = dict(trained.files)
+        else:
+            _write_checkpoint(folder, trained)
+            files = _without_file(trained.files, CHECKPOINT_FORMAT)
+        return {"base": write_files(folder, files, base)}
+
+    def write_merged(self, folder: Path, trained: Trained, base: str) -> None:
+        source = weights_folder(base, max_weights_bytes(trained.manifest))
+        with ModelFiles(source) as checkpoint:
+            read = merged_reader(checkpoint, trained.state)
+            unused = ((name, checkpoint.weights(name)) for name in checkpoint.unused)
+            write_model(
+                folder, checkpoint.config, read, named_like=checkpoint.weights, extra=unused
+            )
+        write_files(folder, _without_file(trained.files, ADAPTER), None)
+
+
+def _write_adapter(folder: Path, trained: Trained) -> None:
+    from peft import LoraConfig
+
+    config = trained.checked_config()
+    settings = json.loads(trained.files[ADAPTER])
+    adapter = LoraConfig(**{key: settings[key] for key in _ADAPTER_KEYS if key in settings})
+    pretrained.try_adapter(config, adapter, max_adapter_parameters(trained.manifest))
+    write_adapter(folder, config, adapter, trained.state)
+
+
+def _write_checkpoint(folder: Path, trained: Trained) -> None:
+    config = trained.checked_config()
+    tensors = trained.all_tensors()
+    checkpoint_format = json.loads(trained.files[CHECKPOINT_FORMAT])
+    dtype = _DTYPES.get(checkpoint_format["dtype"], torch.float32)
+
+    def read(name: str) -> Tensor:
+        return tensors[name].to(dtype) if name in trained.state else tensors[name]
+
+    write_model(folder, config, read, named_like=checkpoint_format["names"])
+
+
+def _without_file(files: Mapping[str, bytes], excluded: str) -> dict[str, bytes]:
+    return {name: data for name, data in files.items() if name != excluded}

@@ -1,4 +1,4 @@
-"""Makes runs that pretrain a model, from scratch or from a checkpoint. No network."""
+"""Runs that pretrain a model with decentra's own loop, from scratch or from a checkpoint."""
 
 from __future__ import annotations
 
@@ -6,28 +6,50 @@ import json
 import warnings
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+import safetensors.torch
 import torch
 
-from decentra.config import Manifest, RunKind, TrainSpec
+from decentra.config import Manifest, PeerConfig, RunKind, TrainSpec
 from decentra.data.domains import embedded_domains, held_out_digests
 from decentra.data.tokens import BYTES, FileTokenizer, check_vocabulary, load_tokenizer
+from decentra.doctor.forecast import usual_workload
 from decentra.errors import ConfigError
 from decentra.hf.files import CONFIG, read_json
-from decentra.hf.pretrained import without_values
+from decentra.hf.pretrained import config_of, without_values
 from decentra.ids import ROUTER
 from decentra.models.building import read_tensor
 from decentra.models.checkpoints import ReadTensor, tensor_shapes
 from decentra.models.experts import count_experts
-from decentra.models.folder import open_checkpoint
+from decentra.models.folder import open_checkpoint, save_checkpoint
 from decentra.models.scratch import build_model, check_keys, has_router_losses, make_config
 from decentra.models.size import modules_of, size_of
 from decentra.outer.aggregation import is_router
-from decentra.runs.create import FirstWeights, draft_of, freeze, new_run, read_fragment, rules_of
+from decentra.runs import loading
+from decentra.runs.cache import model_folder
+from decentra.runs.create import (
+    FirstWeights,
+    draft_of,
+    new_run,
+    read_fragment,
+    read_rules,
+    write_run,
+)
+from decentra.runs.export_experts import Exporter, Personalisation, Trained
+from decentra.runs.peer_state import expected_share_size
 from decentra.runs.run_dir import RunDir
+from decentra.runs.size_check import check_size
+from decentra.runs.weight_average import state_of
+
+UNLIMITED_POSITIONS = 1 << 30
+# These keys of a config.json describe a checkpoint, and a run from scratch has none.
+_CHECKPOINT_KEYS = ("architectures", "auto_map", "quantization_config", "dtype", "torch_dtype")
+
+# ---------------------------------------------------------------- creating
 
 
 def create(
@@ -38,23 +60,33 @@ def create(
     tokenizer: Path | None = None,
     config_file: Path | None = None,
 ) -> tuple[RunDir, Manifest]:
-    """Makes a run: its manifest, its key and its first weights. It never overwrites a run.
+    """Creates a pretraining run: its manifest, its key and its initial weights.
 
     Args:
-        root: The run's folder.
-        source: A run.toml with its rules; default: the one in `root`, else the defaults.
+        root: The run's folder. An existing run is never overwritten.
+        source: A run.toml with its rules; default: the one in `root`, or else the defaults.
         settings: `section.key=value`, over these rules.
         model: A checkpoint whose weights and tokenizer the run starts from.
         tokenizer: A tokenizer.json for a model from scratch; default: bytes are the tokens.
         config_file: A config.json of transformers, or its folder, for a model from scratch.
 
+    Returns:
+        The run's folder and its manifest.
+
     Raises:
         ConfigError: The arguments do not describe a model that can be trained.
     """
     run = new_run(root)
-    rules = rules_of(run, source)
+    rules = read_rules(run, source)
     if model is None:
-        return run, _from_scratch(run, rules, settings, tokenizer, config_file)
+        manifest = _from_scratch(
+            run,
+            rules,
+            settings,
+            tokenizer_file=tokenizer,
+            config_file=config_file,
+        )
+        return run, manifest
     if tokenizer is not None or config_file is not None:
         raise ConfigError(
             f"init: {model} brings its own tokenizer and configuration: "
@@ -67,59 +99,59 @@ def _from_scratch(
     run: RunDir,
     rules: Manifest,
     settings: Sequence[str],
+    *,
     tokenizer_file: Path | None,
     config_file: Path | None,
 ) -> Manifest:
-    own = []
+    derived = []
     config_values = dict(rules.model.config)
     if config_file is not None:
         config_values = _read_config(config_file)
-        own.append(f"model.config={json.dumps(config_values)}")
+        derived.append(f"model.config={json.dumps(config_values)}")
     tokenizer = None if tokenizer_file is None else load_tokenizer(tokenizer_file)
     if tokenizer is not None and "vocab_size" not in config_values:
-        own.append(f"model.config.vocab_size={tokenizer.num_tokens}")
-    draft = draft_of(rules, own, settings)
+        derived.append(f"model.config.vocab_size={tokenizer.num_tokens}")
+    draft = draft_of(rules, derived, settings)
+
     config = make_config(draft.model.config)
     if "model_type" in config_values:
         check_keys(config_values, draft.model.config)
-    _check_shape(config.get_text_config())
+    # transformers builds some shapes that then fail, or do not learn.
+    _check_heads(config.get_text_config())
+    _check_routing(config.get_text_config())
     if count_experts(without_values(config)) > 1 and not has_router_losses(config):
         warnings.warn(
             f"transformers has no balancing loss for {config.model_type}, so a few experts may get "
             "most tokens; 'decentra model inspect' shows their load",
             stacklevel=2,
         )
-    _check_text(draft, config, tokenizer)
+    _check_windows(draft, config, tokenizer)
+
     read = partial(read_tensor, build_model(config, draft.seed))
-    return _write(run, draft, config, read, tokenizer, {})
+    return _write(run, draft, config, read, tokenizer=tokenizer, files={})
 
 
-def _check_shape(config: Any) -> None:
-    """Raises ConfigError for shapes that transformers builds, but that fail or do not learn."""
-    num_heads = getattr(config, "num_attention_heads", None)
-    num_kv_heads = getattr(config, "num_key_value_heads", None)
-    if num_heads and num_kv_heads and num_heads % num_kv_heads:
-        raise ConfigError(
-            f"model.config: num_attention_heads {num_heads} is no multiple of "
-            f"num_key_value_heads {num_kv_heads}"
-        )
-    num_chosen = getattr(config, "num_experts_per_tok", None)
-    num_experts = getattr(config, "num_experts", getattr(config, "num_local_experts", None))
-    if not (isinstance(num_chosen, int) and isinstance(num_experts, int)):
-        return
-    if num_chosen < 1:
-        raise ConfigError(
-            f"model.config: expected num_experts_per_tok of 1 or more, got {num_chosen}"
-        )
-    if num_chosen > num_experts:
-        raise ConfigError(
-            f"model.config: num_experts_per_tok {num_chosen} is more than num_experts {num_experts}"
-        )
-    if num_chosen == 1 and num_experts > 1 and getattr(config, "norm_topk_prob", False):
-        raise ConfigError(
-            "model.config: num_experts_per_tok = 1 needs norm_topk_prob = false: "
-            "a constant weight gives the router no gradient"
-        )
+def _from_checkpoint(
+    run: RunDir, rules: Manifest, settings: Sequence[str], folder: Path
+) -> Manifest:
+    with open_checkpoint(folder) as checkpoint:
+        seq_len = min(rules.data.seq_len, _max_positions(checkpoint.config))
+        derived = ["model.is_pretrained=true", "model.config={}", f"data.seq_len={seq_len}"]
+        if rules.train.lr == TrainSpec().lr:  # the user did not choose a rate
+            derived.append(f"train.lr={checkpoint.manifest.train.lr}")
+        draft = draft_of(rules, derived, settings)
+        if draft.model.config:
+            raise ConfigError(
+                f"init: model.config would change the model in {folder}; "
+                "leave it out, or start from scratch"
+            )
+
+        any_tokenizer = checkpoint.tokenizer()
+        tokenizer = any_tokenizer if isinstance(any_tokenizer, FileTokenizer) else None
+        _check_windows(draft, checkpoint.config, tokenizer)
+        config = deepcopy(checkpoint.config)
+        config.dtype = torch.float32
+        return _write(run, draft, config, checkpoint, tokenizer=tokenizer, files=checkpoint.files())
 
 
 def _read_config(path: Path) -> dict[str, Any]:
@@ -129,60 +161,70 @@ def _read_config(path: Path) -> dict[str, Any]:
     values = read_json(file)
     if "model_type" not in values:
         raise ConfigError(f"--config {path} has no model_type; give a config.json of transformers")
-    # These describe a checkpoint, and here there is none.
-    for key in ("architectures", "auto_map", "quantization_config", "dtype", "torch_dtype"):
-        values.pop(key, None)
-    return values
+    return {key: value for key, value in values.items() if key not in _CHECKPOINT_KEYS}
 
 
-def _from_checkpoint(
-    run: RunDir, rules: Manifest, settings: Sequence[str], folder: Path
-) -> Manifest:
-    with open_checkpoint(folder) as start:
-        own = [
-            "model.is_pretrained=true",
-            "model.config={}",
-            f"data.seq_len={min(rules.data.seq_len, _max_positions(start.config))}",
-        ]
-        if rules.train.lr == TrainSpec().lr:  # nobody chose another
-            own.append(f"train.lr={start.manifest.train.lr}")
-        draft = draft_of(rules, own, settings)
-        if draft.model.config:
-            raise ConfigError(
-                f"init: model.config would change the model in {folder}; "
-                "leave it out, or start from scratch"
-            )
-        tokenizer = start.tokenizer()
-        file_tokenizer = tokenizer if isinstance(tokenizer, FileTokenizer) else None
-        _check_text(draft, start.config, file_tokenizer)
-        config = deepcopy(start.config)
-        config.dtype = torch.float32
-        return _write(run, draft, config, start, file_tokenizer, start.files())
+def _check_heads(config: Any) -> None:
+    num_heads = getattr(config, "num_attention_heads", None)
+    num_kv_heads = getattr(config, "num_key_value_heads", None)
+    if num_heads and num_kv_heads and num_heads % num_kv_heads:
+        raise ConfigError(
+            f"model.config: num_attention_heads {num_heads} is no multiple of "
+            f"num_key_value_heads {num_kv_heads}"
+        )
 
 
-def _max_positions(config: Any) -> int:
-    return getattr(config.get_text_config(), "max_position_embeddings", None) or 1 << 30
+def _check_routing(config: Any) -> None:
+    top_k = getattr(config, "num_experts_per_tok", None)
+    num_experts = getattr(config, "num_experts", getattr(config, "num_local_experts", None))
+    if not (isinstance(top_k, int) and isinstance(num_experts, int)):
+        return
+    if top_k < 1:
+        raise ConfigError(f"model.config: expected num_experts_per_tok of 1 or more, got {top_k}")
+    if top_k > num_experts:
+        raise ConfigError(
+            f"model.config: num_experts_per_tok {top_k} is more than num_experts {num_experts}"
+        )
+    if top_k == 1 and num_experts > 1 and getattr(config, "norm_topk_prob", False):
+        raise ConfigError(
+            "model.config: num_experts_per_tok = 1 needs norm_topk_prob = false: "
+            "a constant weight gives the router no gradient"
+        )
 
 
-def _check_text(draft: Manifest, config: Any, tokenizer: FileTokenizer | None) -> None:
+def _check_windows(draft: Manifest, config: Any, tokenizer: FileTokenizer | None) -> None:
     """Raises ConfigError if the model cannot read the run's windows of text."""
-    if draft.data.seq_len > _max_positions(config):
+    max_positions = _max_positions(config)
+    if draft.data.seq_len > max_positions:
         raise ConfigError(
             f"init: data.seq_len {draft.data.seq_len} is more than the model's "
-            f"max_position_embeddings, {_max_positions(config)}"
+            f"max_position_embeddings, {max_positions}"
         )
     check_vocabulary(tokenizer or BYTES, config.get_text_config().vocab_size, "init")
 
 
+def _max_positions(config: Any) -> int:
+    return getattr(config.get_text_config(), "max_position_embeddings", None) or UNLIMITED_POSITIONS
+
+
 def first_weights(config: Any, read: ReadTensor) -> FirstWeights:
-    """Returns the tensors of a model of which everything is trained. `read` gives their values."""
+    """Returns the initial weights of a run that trains all parameters of a model.
+
+    Args:
+        config: The model's configuration.
+        read: Returns one of its tensors by name.
+    """
     skeleton = without_values(config)
     buffers = {name for name, _ in skeleton.named_buffers()}
     all_shapes = tensor_shapes(skeleton)
     shapes = {name: shape for name, shape in all_shapes.items() if name not in buffers}
-    modules = modules_of(skeleton, shapes) | dict.fromkeys(filter(is_router, shapes), ROUTER)
-    others = {name: read(name) for name in all_shapes if name in buffers}
-    return FirstWeights(shapes, modules, partial(read_fragment, read), others=others)
+    routers = {name: ROUTER for name in shapes if is_router(name)}
+    return FirstWeights(
+        shapes=shapes,
+        modules=modules_of(skeleton, shapes) | routers,
+        vector=partial(read_fragment, read),
+        others={name: read(name) for name in all_shapes if name in buffers},
+    )
 
 
 def _write(
@@ -190,20 +232,94 @@ def _write(
     draft: Manifest,
     config: Any,
     read: ReadTensor,
+    *,
     tokenizer: FileTokenizer | None,
     files: Mapping[str, bytes],
 ) -> Manifest:
-    computed: dict[str, Any] = {}
+    digests: dict[str, Any] = {}
+    blobs = []
     if tokenizer is not None:
-        computed["tokenizer"] = tokenizer.digest
+        digests["tokenizer"] = tokenizer.digest
+        blobs.append(tokenizer.data)
     if set(draft.data.domains) <= set(embedded_domains()):
-        computed["held_out"] = held_out_digests(draft.data)
-    data = draft.data.model_copy(update=computed)
-    return freeze(
+        digests["held_out"] = held_out_digests(draft.data)
+    data = draft.data.model_copy(update=digests)
+    return write_run(
         run,
         draft.model_copy(update={"kind": RunKind.PRETRAIN, "data": data}),
-        first_weights(config, read),
-        size_of(without_values(config)),
-        {**files, CONFIG: config.to_json_string().encode()},
-        [] if tokenizer is None else [tokenizer.data],
+        weights=first_weights(config, read),
+        size=size_of(without_values(config)),
+        files={**files, CONFIG: config.to_json_string().encode()},
+        blobs=blobs,
     )
+
+
+# ---------------------------------------------------------------- loading
+
+
+def load_pretraining_model(manifest: Manifest, peer: PeerConfig, device: torch.device) -> Any:
+    """Builds the model that a peer trains, and prints the memory that training it takes.
+
+    Args:
+        manifest: A run whose files have been fetched.
+        peer: The peer's settings.
+        device: The device that it trains on.
+
+    Returns:
+        The model. From scratch it has the run's initial weights, otherwise zeros. `Swarm` then
+        loads the newest weights into it.
+
+    Raises:
+        ConfigError: The model does not fit this machine.
+        IntegrityError: It is not the model that the manifest announces.
+    """
+    folder = model_folder(manifest.run_id())
+    config = config_of(folder)
+    check_size(manifest, config)
+
+    num_experts = expected_share_size(manifest, peer)
+    workload = replace(usual_workload(manifest), num_experts=num_experts)
+    workload = loading.plan(manifest, workload, device, peer.bits)
+    if peer.experts is None and peer.num_experts is None:
+        loading.print_adoption_notice(manifest, workload)
+
+    storage = loading.storage_of(workload, folder)
+    if manifest.model.is_pretrained:
+        return loading.build_untrained(folder, storage, device=device)
+    return build_model(config, manifest.seed, storage, device)
+
+
+# ---------------------------------------------------------------- exporting
+
+
+class PretrainingExporter(Exporter):
+    """Writes a checkpoint whose card holds the manifest and the lineage."""
+
+    averages_weights = True
+    needs_lineage = True
+
+    def write(self, folder: Path, trained: Trained, base: str | None) -> dict[str, Any]:
+        config = trained.checked_config()
+        read = trained.all_tensors().__getitem__
+        save_checkpoint(folder, trained.manifest, config, read, trained.lineage, trained.files)
+        return {}
+
+    def write_personalised(
+        self,
+        folder: Path,
+        trained: Trained,
+        personalisation: Personalisation,
+        base: str | None,
+    ) -> None:
+        """Writes only the offsets, in bf16, which `decentra.models.ensemble` adds again."""
+        layout = personalisation.layout
+        offsets = dict(personalisation.offsets)
+        changed_names: set[str] = set()
+        for fragment in layout.fragments:
+            if fragment.id in offsets:
+                changed_names.update(slot.name for slot in fragment.slots)
+            else:
+                offsets[fragment.id] = torch.zeros(fragment.num_elements)
+        state = state_of(layout, offsets)
+        tensors = {name: state[name].bfloat16() for name in changed_names}
+        safetensors.torch.save_file(tensors, folder / f"{personalisation.name}.safetensors")

@@ -1,30 +1,75 @@
-"""Writes the result of a run that uses `models.experts` as an ordinary Hugging Face folder."""
+"""The interfaces through which each kind of run loads its model and exports its result."""
 
 from __future__ import annotations
 
-import json
-from collections.abc import Mapping
-from dataclasses import dataclass
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 import safetensors.torch
-import torch
 from torch import Tensor
 
-from decentra.config import ADAPTER, Manifest
+from decentra.config import Manifest
+from decentra.doctor.forecast import Workload
 from decentra.errors import IntegrityError
+from decentra.fragments.layout import Layout
 from decentra.hf.files import CONFIG
-from decentra.hf.gate import CHECKPOINT_FORMAT
-from decentra.hf.hub import weights_folder
-from decentra.hf.pretrained import config_from_bytes, try_adapter
-from decentra.hf.result import write_files
-from decentra.models.adapters import merged_reader, write_adapter
-from decentra.models.checkpoints import ModelFiles, write_model
-from decentra.models.folder import save_checkpoint
-from decentra.runs.size_check import check_size, max_adapter_parameters, max_weights_bytes
+from decentra.hf.pretrained import adapter_config_of, config_from_bytes, config_of, try_adapter
+from decentra.ids import FragmentId
+from decentra.runs.size_check import check_size, max_adapter_parameters
+from decentra.runs.weight_average import state_of
 
-_DTYPES = {"bfloat16": torch.bfloat16, "float16": torch.float16}
+# ---------------------------------------------------------------- loading
+
+
+@dataclass(frozen=True)
+class FinetuningLoader(ABC):
+    """Builds the model that a peer of a fine-tuning run trains.
+
+    Attributes:
+        manifest: The run's manifest.
+        folder: The run's fetched files.
+        fetch_weights: Downloads the frozen weights. It is called only after the model is known
+            to fit this machine.
+    """
+
+    manifest: Manifest
+    folder: Path
+    fetch_weights: Callable[[], None]
+
+    @property
+    def source(self) -> Path | str:
+        """The folder, or the name on the Hub, with the configuration and the frozen weights."""
+        if self.manifest.is_adapter and self.manifest.hub:
+            return self.manifest.hub
+        return self.folder
+
+    @abstractmethod
+    def load(self, workload: Workload, bits: int | None, arguments: dict[str, Any]) -> Any:
+        """Returns the model to train. `Run.model` describes the arguments."""
+
+    @abstractmethod
+    def add_adapter(self, model: Any) -> Any:
+        """Returns a base model with the run's adapter on it."""
+
+    def adapter_config(self) -> Any:
+        """Returns the run's `peft.LoraConfig`, after building it once under resource limits.
+
+        Raises:
+            IntegrityError: It is not LoRA, or is larger than the manifest announces.
+        """
+        config = adapter_config_of(self.folder / "adapter")
+        if config.peft_type != "LORA":
+            raise IntegrityError(
+                f"run '{self.manifest.name}': expected a LoRA adapter, got {config.peft_type}"
+            )
+        try_adapter(config_of(self.source), config, max_adapter_parameters(self.manifest))
+        return config
+
+
+# ---------------------------------------------------------------- exporting
 
 
 @dataclass(frozen=True)
@@ -32,88 +77,123 @@ class Trained:
     """The trained tensors of a run, and the files that came with its model.
 
     Attributes:
-        manifest: The run.
+        manifest: The run's manifest.
         files: Its small files, by name.
         state: The tensors in its log, fp32, by name.
         frozen: The file with the model's other tensors, if the run has one.
+        lineage: How the model was made, for an exporter that `needs_lineage`.
     """
 
     manifest: Manifest
     files: Mapping[str, bytes]
     state: Mapping[str, Tensor]
     frozen: Path | None = None
+    lineage: Mapping[str, Any] = field(default_factory=dict)
+
+    def checked_config(self) -> Any:
+        """Returns the model's configuration.
+
+        Raises:
+            IntegrityError: It is missing, or has another size than the manifest announces.
+        """
+        if CONFIG not in self.files:
+            raise IntegrityError(f"run '{self.manifest.name}' has no {CONFIG}; tell its organiser")
+        config = config_from_bytes(self.files[CONFIG])
+        check_size(self.manifest, config)
+        return config
+
+    def all_tensors(self) -> dict[str, Tensor]:
+        """Returns the trained and the frozen tensors, by name.
+
+        Raises:
+            IntegrityError: The file with the frozen tensors is damaged.
+        """
+        if self.frozen is None:
+            return dict(self.state)
+        try:
+            frozen = safetensors.torch.load_file(self.frozen)
+        except safetensors.SafetensorError as error:
+            raise IntegrityError(f"the run's untrained tensors cannot be read: {error}") from None
+        return frozen | dict(self.state)
 
 
-def write_pretrained(folder: Path, trained: Trained, lineage: Mapping[str, Any]) -> None:
-    """Writes the model of a run that pretrains, with its card, into an empty folder."""
-    config = _config_of(trained)
-    tensors = _all_tensors(trained)
-    save_checkpoint(folder, trained.manifest, config, tensors.__getitem__, lineage, trained.files)
+@dataclass(frozen=True)
+class Personalisation:
+    """One peer's personalised weights, as offsets from the run's weights.
 
-
-def write_mixture(folder: Path, trained: Trained, base: str | None) -> str | None:
-    """Writes a fine-tuned mixture into an empty folder: its adapter, or else its whole weights.
-
-    Args:
-        folder: The folder.
-        trained: The run's result.
-        base: Where an adapter's base model is: a folder, or NAME@COMMIT on the Hub.
-
-    Returns:
-        The name of the base model that the folder needs; None if it needs none.
+    Attributes:
+        name: The peer's name, which is safe as a file name.
+        layout: The run's layout.
+        common: The run's weights, fp32 [N] for each fragment.
+        offsets: fp32 [N] for each fragment that the peer personalised.
     """
-    from peft import LoraConfig
 
-    files = dict(trained.files)
-    config = _config_of(trained)
-    if trained.manifest.is_adapter:
-        settings = json.loads(files[ADAPTER])
-        keys = ("r", "lora_alpha", "target_modules", "target_parameters", "task_type")
-        adapter = LoraConfig(**{key: settings[key] for key in keys if key in settings})
-        try_adapter(config, adapter, max_adapter_parameters(trained.manifest))
-        write_adapter(folder, config, adapter, trained.state)
-    else:
-        tensors = _all_tensors(trained)
-        form = json.loads(files.pop(CHECKPOINT_FORMAT))
-        dtype = _DTYPES.get(form["dtype"], torch.float32)
-
-        def read(name: str) -> Tensor:
-            return tensors[name].to(dtype) if name in trained.state else tensors[name]
-
-        write_model(folder, config, read, named_like=form["names"])
-    return write_files(folder, files, base)
+    name: str
+    layout: Layout
+    common: Mapping[FragmentId, Tensor]
+    offsets: Mapping[FragmentId, Tensor]
 
 
-def write_merged_mixture(folder: Path, trained: Trained, base: str) -> None:
-    """Writes the base model with the adapters added, a layer at a time.
+class Exporter(ABC):
+    """Writes the result of one kind of run as an ordinary Hugging Face folder.
 
-    The checkpoint has the tensor names, the dtypes and the config.json of the base model.
-
-    Raises:
-        ConfigError: The base model cannot be had.
+    Attributes:
+        averages_weights: By default the result is the mean of the last weights, not the newest.
+        needs_lineage: `write` uses `Trained.lineage`.
     """
-    source = weights_folder(base, max_weights_bytes(trained.manifest))
-    with ModelFiles(source) as checkpoint:
-        read = merged_reader(checkpoint, trained.state)
-        unused = ((name, checkpoint.weights(name)) for name in checkpoint.unused)
-        write_model(folder, checkpoint.config, read, named_like=checkpoint.weights, extra=unused)
-    files = {name: data for name, data in trained.files.items() if name != ADAPTER}
-    write_files(folder, files, None)
+
+    averages_weights: ClassVar[bool] = False
+    needs_lineage: ClassVar[bool] = False
+
+    @abstractmethod
+    def write(self, folder: Path, trained: Trained, base: str | None) -> dict[str, Any]:
+        """Writes the model in the form in which peers train it.
+
+        Args:
+            folder: An empty folder.
+            trained: The run's result.
+            base: An adapter's base model: a folder, or `name@commit` on the Hub.
+
+        Returns:
+            Entries for the summary that `pull` returns. "base" names the base model that the
+            folder needs: it is None if it needs none, and empty if the run does not know it.
+        """
+
+    def write_personalised(
+        self,
+        folder: Path,
+        trained: Trained,
+        personalisation: Personalisation,
+        base: str | None,
+    ) -> None:
+        """Adds a peer's personalised weights to `folder`, by default as a model in a subfolder."""
+        vectors = {}
+        for fragment, common_N in personalisation.common.items():
+            vectors[fragment] = common_N + personalisation.offsets.get(fragment, 0.0)
+        state = state_of(personalisation.layout, vectors)
+        subfolder = folder / personalisation.name
+        subfolder.mkdir()
+        self.write(subfolder, replace(trained, state=state), base)
 
 
-def _config_of(trained: Trained) -> Any:
-    """Raises IntegrityError unless the run has the configuration that it announces."""
-    if CONFIG not in trained.files:
-        raise IntegrityError(f"run '{trained.manifest.name}' has no {CONFIG}; tell its organiser")
-    config = config_from_bytes(trained.files[CONFIG])
-    check_size(trained.manifest, config)
-    return config
+class MergingExporter(Exporter):
+    """An exporter for runs that know their base model, and so can merge an adapter into it.
 
+    Attributes:
+        merges_in_memory: Merging loads the complete base model, not one layer at a time.
+    """
 
-def _all_tensors(trained: Trained) -> dict[str, Tensor]:
-    if trained.frozen is None:
-        return dict(trained.state)
-    try:
-        return safetensors.torch.load_file(trained.frozen) | dict(trained.state)
-    except safetensors.SafetensorError as error:
-        raise IntegrityError(f"the run's untrained tensors cannot be read: {error}") from None
+    merges_in_memory: ClassVar[bool]
+
+    @abstractmethod
+    def write_merged(self, folder: Path, trained: Trained, base: str) -> None:
+        """Writes the base model with the adapter merged into its weights.
+
+        Args:
+            folder: An empty folder. Its parent is scratch space.
+            trained: The result of a run that trains an adapter.
+            base: The base model: a folder, or `name@commit` on the Hub.
+
+        Raises:
+            ConfigError: The base model cannot be downloaded or loaded.
+        """

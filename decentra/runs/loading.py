@@ -1,10 +1,11 @@
-"""Loads the model of a run so that it fits this machine, and says what it takes."""
+"""Loads the model of a run so that it fits this machine, and prints what it needs."""
 
 from __future__ import annotations
 
 import sys
 import tempfile
 from dataclasses import replace
+from math import prod
 from pathlib import Path
 from typing import Any
 
@@ -39,15 +40,18 @@ from decentra.models.frozen import Storage
 from decentra.models.size import size_of
 from decentra.monitoring.terminal import size
 
-NOTABLE_GROWTH = 1.1
+NOTABLE_GROWTH = 1.1  # users are not warned if their memory grows by a smaller factor
 
 
 def default_device() -> torch.device:
+    """Returns the GPU if there is one, else the CPU."""
     return torch.device("cuda" if torch.cuda.is_available() else "cpu")
 
 
-def free_memory(device: torch.device) -> Memory:
-    device_bytes = torch.cuda.mem_get_info(device.index)[0] if device.type == "cuda" else 0
+def _free_memory(device: torch.device) -> Memory:
+    device_bytes = 0
+    if device.type == "cuda":
+        device_bytes, _total_bytes = torch.cuda.mem_get_info(device.index)
     return Memory(device_bytes, free_memory_bytes())
 
 
@@ -56,11 +60,21 @@ def plan(
 ) -> Workload:
     """Chooses the bits and the place of frozen weights, and prints what the peer needs.
 
+    Args:
+        manifest: The run's manifest.
+        workload: How the peer trains.
+        device: The device that it trains on.
+        bits: The user's choice of precision; default: the highest that fits.
+
+    Returns:
+        The workload with its `bits`, `place` and `has_accelerator` set.
+
     Raises:
         ConfigError: The model does not fit this machine.
     """
-    free = free_memory(device)
-    workload = fit(manifest, replace(workload, has_accelerator=device.type != "cpu"), free, bits)
+    free = _free_memory(device)
+    workload = replace(workload, has_accelerator=device.type != "cpu")
+    workload = fit(manifest, workload, free, bits)
     need = needs(manifest, workload)
     print(describe_memory(manifest, workload, free), file=sys.stderr)
     print(
@@ -72,16 +86,16 @@ def plan(
     return workload
 
 
-def announce_adoption(manifest: Manifest, workload: Workload) -> None:
-    """Prints what a peer needs once it has adopted all experts, where that is much more."""
+def print_adoption_notice(manifest: Manifest, workload: Workload) -> None:
+    """Prints the memory that a peer needs if it adopts all experts, if that is notably more."""
     if manifest.placement.has_fixed_shares:
         return
     with_all_experts = replace(workload, num_experts=manifest.model.num_experts)
     usual_bytes = peer_memory(manifest, workload).total_bytes
-    most_bytes = peer_memory(manifest, with_all_experts).total_bytes
-    if most_bytes > NOTABLE_GROWTH * usual_bytes:
+    max_bytes = peer_memory(manifest, with_all_experts).total_bytes
+    if max_bytes > NOTABLE_GROWTH * usual_bytes:
         print(
-            f"it adopts experts that no other peer trains, and then needs up to {gib(most_bytes)}; "
+            f"it adopts experts that no other peer trains, and then needs up to {gib(max_bytes)}; "
             f"--num-experts {workload.num_experts} prevents that",
             file=sys.stderr,
             flush=True,
@@ -104,7 +118,12 @@ def compute_dtype(device: torch.device) -> torch.dtype:
 
 
 def load_base(folder: Path, storage: Storage, **arguments: Any) -> Any:
-    """Returns the model in a folder, with frozen experts. `arguments` are for `build_empty`.
+    """Loads a model with all of its experts frozen.
+
+    Args:
+        folder: The model's files.
+        storage: How the experts are kept.
+        **arguments: Arguments of `build_empty`.
 
     Raises:
         ConfigError: transformers does not know the model.
@@ -112,17 +131,18 @@ def load_base(folder: Path, storage: Storage, **arguments: Any) -> Any:
     """
     with ModelFiles(folder) as files:
         model = build_empty(files.config, storage, **arguments)
-        is_small = (
-            sum(torch.Size(shape).numel() for shape in files.shapes.values()) < LARGE_ELEMENTS
-        )
+        num_elements = sum(prod(shape) for shape in files.shapes.values())
         names = track(
-            files.shapes, "loading the model", console=Console(stderr=True), disable=is_small
+            files.shapes,
+            "loading the model",
+            console=Console(stderr=True),
+            disable=num_elements < LARGE_ELEMENTS,
         )
         load_tensors(model, names, files)
     return model
 
 
-def load_untrained_tensors(model: Any, folder: Path) -> None:
+def _load_frozen_tensors(model: Any, folder: Path) -> None:
     """Loads the tensors that are not in a run's log, and freezes them.
 
     Args:
@@ -145,18 +165,24 @@ def load_untrained_tensors(model: Any, folder: Path) -> None:
         parameters[name].requires_grad_(False)
 
 
-def build_for_whole_weights(folder: Path, storage: Storage, **arguments: Any) -> Any:
-    """Returns a model whose trained weights are still zero: `Swarm` brings those of the run."""
+def build_untrained(folder: Path, storage: Storage, **arguments: Any) -> Any:
+    """Builds a run's model with its frozen tensors. `Swarm` later loads the trained ones.
+
+    Args:
+        folder: The run's fetched files.
+        storage: How the experts of other peers are kept.
+        **arguments: Arguments of `build_empty`.
+    """
     model = build_empty(config_of(folder), storage, **arguments)
-    load_untrained_tensors(model, folder)
+    _load_frozen_tensors(model, folder)
     return model
 
 
 def load_for_inference(source: Path | str) -> Any:
-    """Returns a model, or an adapter on its base model, with as many bits as fit this machine.
+    """Returns a model, or an adapter on its base model, in the highest precision that fits.
 
     Args:
-        source: A folder, or NAME@COMMIT on the Hub.
+        source: A folder, or `name@commit` on the Hub.
 
     Raises:
         ConfigError: It cannot be loaded, or does not fit.
@@ -174,9 +200,9 @@ def _load_adapted(folder: Path) -> Any:
     from peft import PeftModel
 
     adapter = adapter_config_of(folder)
-    if not isinstance(adapter.base_model_name_or_path, str) or not adapter.base_model_name_or_path:
-        raise ConfigError(f"{folder} is an adapter that does not name its base model")
     base = adapter.base_model_name_or_path
+    if not isinstance(base, str) or not base:
+        raise ConfigError(f"{folder} is an adapter that does not name its base model")
     if adapter.revision:
         base = f"{base}@{adapter.revision}"
     adapts_experts = bool(getattr(adapter, "target_parameters", None))
@@ -192,7 +218,7 @@ def _load_adapted(folder: Path) -> Any:
         except (OSError, ValueError, KeyError, RuntimeError) as error:
             reason = str(error).strip()[:500]
             raise ConfigError(f"{folder}: PEFT cannot load it: {reason}") from None
-    # PEFT would add the adapter to all experts again for each token.
+    # Unmerged, PEFT would add the adapter to all experts again for each token.
     return model.merge_and_unload() if adapts_experts else model
 
 
@@ -215,5 +241,6 @@ def _fit_for_inference(config: Any, device: torch.device) -> Workload:
     is_quantized = getattr(config, "quantization_config", None) is not None
     model = ModelSpec(size=size_of(skeleton, with_experts=not is_quantized))
     idle = Workload(num_experts=0, step_tokens=1, has_accelerator=device.type != "cpu")
-    workload = fit(Manifest(name="inference", model=model), idle, free_memory(device), None)
+    manifest = Manifest(name="inference", model=model)
+    workload = fit(manifest, idle, _free_memory(device), None)
     return replace(workload, num_experts=0 if is_quantized else count_experts(skeleton))

@@ -1,24 +1,25 @@
-"""A peer's own folder, as far as both of its processes use it. No network."""
+"""The parts of a peer's state directory that its trainer and its sidecar both use. No network."""
 
 from __future__ import annotations
 
+from math import ceil
 from pathlib import Path
-
-import platformdirs
 
 from decentra.config import Manifest, PeerConfig
 from decentra.errors import ConfigError
 from decentra.ids import RunId
+from decentra.runs.cache import run_state_dir
 from decentra.storage.files import Folder
 
+KEY_FILE = "identity.key"
 SHARE_FILE = "share"  # the number of experts that the peer owns
 CLAIM_FILE = ".decentra-peer"  # marks a folder in which a peer may replace and delete files
-_MAY_BE_THERE = ("identity.key", "lost+found")
+_HARMLESS_NAMES = (KEY_FILE, "lost+found")
 
 
 def state_dir(run: RunId, config: PeerConfig) -> Path:
     """Returns the folder in which this peer keeps its key and weights."""
-    return config.dir or platformdirs.user_state_path("decentra") / run[:16] / config.peer_name
+    return config.dir or run_state_dir(run) / config.peer_name
 
 
 def claim_state_dir(run: RunId, config: PeerConfig) -> Path:
@@ -32,8 +33,8 @@ def claim_state_dir(run: RunId, config: PeerConfig) -> Path:
         return root
     folder = Folder(root)
     for path in sorted(root.iterdir()):
-        # A peer has no hidden files, and the folder may stand in for a home directory.
-        is_safe = path.name.startswith(".") or path.name in _MAY_BE_THERE
+        # A peer never touches hidden files, and the folder may serve as a home directory.
+        is_safe = path.name.startswith(".") or path.name in _HARMLESS_NAMES
         is_empty_lock = path.name == "lock" and not path.lstat().st_size
         if not (is_safe or is_empty_lock):
             raise ConfigError(
@@ -45,25 +46,30 @@ def claim_state_dir(run: RunId, config: PeerConfig) -> Path:
 
 
 def note_share_size(root: Path, num_experts: int) -> None:
-    """Tells the peer's next process how large its fixed share is. Raises OSError."""
+    """Saves the size of the peer's fixed share for its next process.
+
+    Raises:
+        OSError: The state directory `root` cannot be written.
+    """
     Folder(root).replace(SHARE_FILE, str(num_experts).encode())
 
 
 def expected_share_size(manifest: Manifest, config: PeerConfig) -> int:
-    """Returns the number of experts that a peer will train, before the service has said so.
+    """Returns the number of experts that a peer will train, before the service assigns them.
 
-    The peer needs it earlier: it plans its memory before it loads the model and greets.
+    A peer plans its memory and loads the model before it connects to the service.
     """
+    share_file = state_dir(manifest.run_id(), config) / SHARE_FILE
     try:
-        num_owned = int((state_dir(manifest.run_id(), config) / SHARE_FILE).read_text())
+        num_owned = int(share_file.read_text())
     except (OSError, ValueError):
         num_owned = 0
     groups = manifest.expert_groups()
     if config.experts is not None:
         num_wanted = sum(len(group) for group in groups if set(group) & set(config.experts))
     elif config.num_experts is not None:
-        group_size = max(map(len, groups))  # experts are placed in whole groups
-        num_wanted = -(-config.num_experts // group_size) * group_size
+        group_size = max(map(len, groups))  # experts are placed in complete groups
+        num_wanted = ceil(config.num_experts / group_size) * group_size
     else:
         num_wanted = num_owned or manifest.experts_per_peer
     return min(manifest.model.num_experts, max(num_wanted, num_owned))

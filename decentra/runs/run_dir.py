@@ -1,6 +1,4 @@
-"""The organiser's run directory: run.toml, run.key, manifest.json, genesis/ and what the host keeps
-beside them. No network.
-"""
+"""The organiser's folder of a run, and the invites that lead to it. No network."""
 
 from __future__ import annotations
 
@@ -8,7 +6,6 @@ import os
 import re
 import time
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -17,82 +14,116 @@ from decentra.auth.keys import Keypair, load_key
 from decentra.config import Manifest, manifest_from_bytes
 from decentra.errors import ConfigError, IntegrityError, InviteError, Refused
 from decentra.fragments.layout import Layout, unpack_layout
-from decentra.ids import digest_of
+from decentra.ids import Digest, digest_of
 from decentra.runtime.system import shell
 from decentra.storage.files import Folder
 from decentra.transport.hostnames import LOOPBACK, join_address, split_address
 
 DAY_S = 86_400
-MAX_INVITE_FILE_BYTES = 1 << 20
+MANIFEST_FILE = "manifest.json"
 INVITE_FILE = "invite"  # in the host's folder
+MAX_INVITE_FILE_BYTES = 1 << 20
+MAX_QUOTED_CHARS = 40  # a longer text that is not a path may be a piece of an invite
+
+_MULTIADDRESS_HOST = re.compile(r"^/[^/]+/[^/]+")
 
 
 class RunDir:
-    """Paths and contents of one run directory. ``host``: files of the host process: keys, TLS, the
-    log, the storage peer's weights.
+    """The paths and contents of a run's folder.
+
+    Attributes:
+        root: The folder.
+        toml: The run's rules, for people to read and to copy.
+        run_key_file: The organiser's private key.
+        genesis: The initial weights and the model's files, named by their digests.
+        host: The files of the host process: its keys, the log and its storage peer's weights.
     """
 
     def __init__(self, root: Path) -> None:
-        self.root, self.toml, self.run_key_file = root, root / "run.toml", root / "run.key"
-        self.genesis, self.host = root / "genesis", root / "host"
+        self.root = root
+        self.toml = root / "run.toml"
+        self.run_key_file = root / "run.key"
+        self.genesis = root / "genesis"
+        self.host = root / "host"
 
     def manifest(self) -> Manifest:
-        path = self.root / "manifest.json"
+        """Reads the manifest.
+
+        Raises:
+            ConfigError: It is missing or invalid.
+        """
+        path = self.root / MANIFEST_FILE
         if not path.exists():
             raise ConfigError(
-                f"{self.root} is no run directory (no manifest.json): the organiser has one, made by 'decentra init'"
+                f"{self.root} is no run directory (no {MANIFEST_FILE}): "
+                "the organiser has one, made by 'decentra init'"
             )
         try:
             return manifest_from_bytes(path.read_bytes(), str(path))
         except ConfigError as error:
-            way = "if another version of decentra made this run, 'pull' its model with that version and begin a new run with 'init --model'"
-            raise ConfigError(f"{error}; {way}") from None
+            raise ConfigError(
+                f"{error}; if another version of decentra made this run, "
+                "'pull' its model with that version and begin a new run with 'init --model'"
+            ) from None
 
     def run_key(self) -> Keypair:
+        """Reads the organiser's key."""
         return load_key(self.run_key_file)
 
     def layout(self, manifest: Manifest) -> Layout:
-        """Layout of the tensors that peers share. Raises ConfigError, IntegrityError."""
-        return unpack_layout(Folder(self.genesis).read(manifest.layout_digest) or b"", manifest)
+        """Reads the layout of the tensors in the log.
 
-    def _printed(self) -> Invite | None:
-        with suppress(InviteError, FileNotFoundError):
-            return parse_invite((self.host / INVITE_FILE).read_text(errors="replace"))
-        return None
+        Raises:
+            IntegrityError: Its file is missing or does not fit the manifest.
+        """
+        data = Folder(self.genesis).read(manifest.layout_digest) or b""
+        return unpack_layout(data, manifest)
 
     def addresses(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        """Bootstrap multiaddresses and service addresses of the last start, first this machine, to
-        which a router may not lead back. Raises ConfigError.
+        """Returns the bootstrap and the service addresses of the host's last start.
+
+        Loopback addresses come first, since a router may not lead from this machine back to it.
+
+        Raises:
+            ConfigError: No host has run in this folder.
         """
-        if (printed := self._printed()) is None:
-            self.manifest()
+        saved = self._saved_invite()
+        if saved is None:
+            self.manifest()  # raises the better error if this is not a run at all
             raise ConfigError(
-                f"no host has run in {self.root} yet; give addresses, or start it: {shell('decentra', 'host', self.root)}"
+                f"no host has run in {self.root} yet; "
+                f"give addresses, or start it: {shell('decentra', 'host', self.root)}"
             )
-        here = tuple(re.sub(r"^/[^/]+/[^/]+", f"/ip4/{LOOPBACK}", one) for one in printed.bootstrap)
-        services = tuple(join_address(LOOPBACK, split_address(one)[1]) for one in printed.services)
-        return tuple(dict.fromkeys(here + printed.bootstrap)), tuple(
-            dict.fromkeys(services + printed.services)
-        )
+        bootstrap = [_loopback_multiaddress(address) for address in saved.bootstrap]
+        bootstrap += saved.bootstrap
+        services = [_loopback_address(address) for address in saved.services]
+        services += saved.services
+        return tuple(dict.fromkeys(bootstrap)), tuple(dict.fromkeys(services))
 
     def printed_invite(self) -> Invite | None:
-        """The invite that the host printed last; None where there is none that holds."""
+        """Returns the invite that the host printed last, or None if it is missing or invalid."""
         from decentra.auth.credentials import TrustChain
 
-        if (invite := self._printed()) is not None:
-            with suppress(Refused):
-                TrustChain(invite.run_id, invite.run_public).check_token(invite.token, time.time())
-                return invite
-        return None
+        invite = self._saved_invite()
+        if invite is None:
+            return None
+        try:
+            TrustChain(invite.run_id, invite.run_public).check_token(invite.token, time.time())
+        except Refused:
+            return None
+        return invite
 
     def invite(self) -> Invite:
-        """For whoever has this folder: the one that the host printed, else one for a day. Raises
-        ConfigError.
+        """Returns an invite for the owner of this folder: the printed one, or else one for a day.
+
+        Raises:
+            ConfigError: No host has run in this folder.
         """
         bootstrap, services = self.addresses()
-        if (printed := self.printed_invite()) is not None:
+        printed = self.printed_invite()
+        if printed is not None:
             return replace(printed, bootstrap=bootstrap, services=services)
-        return self.make_invite(1, 1.0, bootstrap=bootstrap, services=services)
+        return self.make_invite(uses=1, days=1.0, bootstrap=bootstrap, services=services)
 
     def make_invite(
         self,
@@ -103,65 +134,95 @@ class RunDir:
         services: Sequence[str],
         role: str | None = None,
     ) -> Invite:
-        """``days``: how long it holds; default: as long as the run."""
+        """Signs a new invite with the run key.
+
+        Args:
+            uses: The number of peers that can join with it.
+            days: The time until it expires; default: never.
+            bootstrap: The multiaddresses of bootstrap nodes.
+            services: The addresses of the averaging service, as `host:port`.
+            role: The role that it admits peers to; default: any.
+        """
         from decentra.auth.credentials import Token, sign_token
         from decentra.protocol.messages import Role
 
-        manifest, key = self.manifest(), self.run_key()
+        run_id = self.manifest().run_id()
+        key = self.run_key()
         expires_at_s = 0 if days is None else int(time.time() + days * DAY_S)
         token = Token(uses, expires_at_s, None if role is None else Role(role))
-        return Invite(
-            manifest.run_id(),
-            key.public,
-            tuple(bootstrap),
-            tuple(services),
-            sign_token(key, manifest.run_id(), token),
-        )
+        signed_token = sign_token(key, run_id, token)
+        return Invite(run_id, key.public, tuple(bootstrap), tuple(services), signed_token)
+
+    def _saved_invite(self) -> Invite | None:
+        try:
+            return parse_invite((self.host / INVITE_FILE).read_text(errors="replace"))
+        except (InviteError, FileNotFoundError):
+            return None
+
+
+def _loopback_multiaddress(address: str) -> str:
+    return _MULTIADDRESS_HOST.sub(f"/ip4/{LOOPBACK}", address)
+
+
+def _loopback_address(address: str) -> str:
+    _, port = split_address(address)
+    return join_address(LOOPBACK, port)
 
 
 def check_genesis(folder: Path, manifest: Manifest) -> None:
-    """Raises IntegrityError unless the first weights, and what came with the model, have the
-    manifest's digests.
+    """Verifies the initial weights and the model's small files against the manifest.
+
+    Raises:
+        IntegrityError: One of them is missing from `folder`, or damaged.
     """
-    named = {
-        digest: f"first weights of {fragment}" for fragment, digest in manifest.genesis.items()
-    }
+    descriptions: dict[Digest, str] = {}
+    for fragment, digest in manifest.genesis.items():
+        descriptions[digest] = f"initial weights of {fragment}"
     if manifest.data.tokenizer is not None:
-        named[manifest.data.tokenizer] = "the tokenizer"
-    named[manifest.layout_digest] = "the layout of what peers share"
-    named |= {
-        part: f"the model's {name}"
-        for name, parts in manifest.small_files.items()
-        for part in parts
-    }
-    for digest, what in named.items():
+        descriptions[manifest.data.tokenizer] = "the tokenizer"
+    descriptions[manifest.layout_digest] = "the layout of what peers share"
+    for name, parts in manifest.small_files.items():
+        descriptions |= dict.fromkeys(parts, f"the model's {name}")
+
+    for digest, description in descriptions.items():
         path = folder / digest
         if not path.is_file() or digest_of(path.read_bytes()) != digest:
             raise IntegrityError(
-                f"{what}: {path} is missing or damaged; restore it from the copy you made at init"
+                f"{description}: {path} is missing or damaged; "
+                "restore it from the copy you made at init"
             )
 
 
 def read_invite(text: str) -> Invite:
-    """From an invite, a file that holds one, or the run's folder. Raises InviteError, ConfigError;
-    no message shows an invite.
+    """Returns the invite that a user gave. No error message contains an invite.
+
+    Args:
+        text: An invite, the path of a file that holds one, or the path of the run's folder.
+
+    Raises:
+        ConfigError: It is none of these.
     """
-    line = text.strip()
-    path = Path(os.path.expanduser(line))
     if is_invite(text):
         return parse_invite(text)
-    if line and os.path.isdir(path):
+    text = text.strip()
+    path = Path(os.path.expanduser(text))
+    # Unlike the methods of Path, these functions do not raise for a name that is too long.
+    if text and os.path.isdir(path):
         return RunDir(path).invite()
-    if line and os.path.exists(path):
-        with open(path, "rb") as file:
-            # without zeros an invite in UTF-16 is ASCII
-            raw = file.read(MAX_INVITE_FILE_BYTES).replace(b"\0", b"")
-            return parse_invite(raw.decode(errors="replace"))
-    # which may be a piece of an invite
-    shown = (
-        repr(line[:200]) if "/" in line or len(line) <= 40 else f"a text of {len(line)} characters"
-    )
-    what = f"no such file or folder, and an invite starts with {PREFIX!r}"
+    if text and os.path.exists(path):
+        return _read_invite_file(path)
+
+    shown = f"a text of {len(text)} characters"
+    if "/" in text or len(text) <= MAX_QUOTED_CHARS:
+        shown = repr(text[:200])
     raise InviteError(
-        f"{shown}: {what}; give the line that 'decentra host' printed, a file that holds it, or the run's folder"
+        f"{shown}: no such file or folder, and an invite starts with {PREFIX!r}; give the invite "
+        "that 'decentra host' printed, a file that holds it, or the run's folder"
     )
+
+
+def _read_invite_file(path: Path) -> Invite:
+    with open(path, "rb") as file:
+        data = file.read(MAX_INVITE_FILE_BYTES)
+    # Without its zero bytes, an invite in UTF-16 is ASCII.
+    return parse_invite(data.replace(b"\0", b"").decode(errors="replace"))

@@ -11,28 +11,36 @@ from decentra.errors import ConfigError
 
 
 def check_arguments(arguments: Mapping[str, Any]) -> None:
-    """Names, and numbers where SFTConfig has numbers. Raises ConfigError."""
+    """Finds the common mistakes before any model is loaded.
+
+    Raises:
+        ConfigError: An argument is unknown, should be a number, or names no scheduler.
+    """
     from transformers import SchedulerType
     from trl import SFTConfig
 
-    known: dict[str, Any] = {field.name: field.default for field in fields(SFTConfig)}
+    defaults: dict[str, Any] = {field.name: field.default for field in fields(SFTConfig)}
     for name, value in arguments.items():
-        if name not in known:
-            near = difflib.get_close_matches(name, known, n=1)
+        if name not in defaults:
+            similar = difflib.get_close_matches(name, defaults, n=1)
+            hint = f"; did you mean {similar[0]}?" if similar else ""
+            raise ConfigError(f"--sft {name}: trl.SFTConfig has no such argument{hint}")
+
+        shown = repr(str(value)[:80])
+        if _is_wrong_number(value, defaults[name]):
             raise ConfigError(
-                f"--sft {name}: trl.SFTConfig has no such argument"
-                + (f"; did you mean {near[0]}?" if near else "")
-            )
-        default = known[name]
-        if (
-            isinstance(default, int | float)
-            and value is not None
-            and (not isinstance(value, int | float) or default > 0 > value)
-        ):
-            raise ConfigError(
-                f"--sft {name}: expected a number such as {default}, got {str(value)[:80]!r}"
+                f"--sft {name}: expected a number such as {defaults[name]}, got {shown}"
             )
         if name == "lr_scheduler_type" and value not in set(SchedulerType):
             raise ConfigError(
-                f"--sft {name}: expected one of {', '.join(SchedulerType)}, got {str(value)[:80]!r}"
+                f"--sft {name}: expected one of {', '.join(SchedulerType)}, got {shown}"
             )
+
+
+def _is_wrong_number(value: Any, default: Any) -> bool:
+    """A numeric default asks for a number, and a positive default for one that is not negative."""
+    if value is None or not isinstance(default, int | float):
+        return False
+    if not isinstance(value, int | float):
+        return True
+    return default > 0 and value < 0

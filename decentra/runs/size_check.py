@@ -21,11 +21,14 @@ ROUGH_FACTOR = 2  # for counts that depend on how a version of transformers arra
 
 
 def check_size(manifest: Manifest, config: Any) -> None:
-    """Raises IntegrityError if a configuration is not the model that the manifest announces.
+    """Checks that a configuration describes the model that the manifest announces.
 
     Args:
         manifest: A run that pretrains or fine-tunes.
-        config: From `config_of`, which has tried to build it under limits.
+        config: From `config_of`, which has built it once under resource limits.
+
+    Raises:
+        IntegrityError: A count differs in a way that makes the memory forecast wrong.
     """
     check_generates(config)
     announced = manifest.model.size
@@ -33,47 +36,43 @@ def check_size(manifest: Manifest, config: Any) -> None:
     skeleton = without_values(config)
     real = size_of(skeleton, with_experts=has_experts)
 
-    def require(holds: bool, name: str, real_count: int, announced_count: int) -> None:
-        if not holds:
-            raise IntegrityError(
-                f"run '{manifest.name}' announces {name} = {announced_count}, but its config.json "
-                f"gives {real_count}. Tell its organiser; you may have different versions of "
-                "transformers"
-            )
+    def mismatch(name: str, count: int, claim: int) -> IntegrityError:
+        return IntegrityError(
+            f"run '{manifest.name}' announces {name} = {claim}, but its config.json gives {count}. "
+            "Tell its organiser; you may have different versions of transformers"
+        )
 
     for name in EXACT_COUNTS:
         count = getattr(real, name)
         claim = getattr(announced, name)
-        require(abs(count - claim) <= TOLERANCE * claim, name, count, claim)
-    count = real.layer_activations
-    claim = announced.layer_activations
-    require(count <= ROUGH_FACTOR * claim, "layer_activations", count, claim)
-    count = real.quantizable_parameters
-    claim = announced.quantizable_parameters
-    require(claim <= (1 + TOLERANCE) * count, "quantizable_parameters", count, claim)
-    count = count_experts(skeleton) if has_experts else 1
-    claim = manifest.model.num_experts
-    require(count == claim or not has_experts, "num_experts", count, claim)
+        if abs(count - claim) > TOLERANCE * claim:
+            raise mismatch(name, count, claim)
+    if real.layer_activations > ROUGH_FACTOR * announced.layer_activations:
+        raise mismatch("layer_activations", real.layer_activations, announced.layer_activations)
+    if announced.quantizable_parameters > (1 + TOLERANCE) * real.quantizable_parameters:
+        raise mismatch(
+            "quantizable_parameters", real.quantizable_parameters, announced.quantizable_parameters
+        )
+    if has_experts and count_experts(skeleton) != manifest.model.num_experts:
+        raise mismatch("num_experts", count_experts(skeleton), manifest.model.num_experts)
     if manifest.is_adapter:
         return
 
-    # The forecast for whole weights counts the values in the log.
-    count = real.expert_parameters
-    claim = announced.logged_experts
-    require(count <= (1 + TOLERANCE) * claim, "logged_experts", count, claim)
-    count = real.dense_parameters
-    claim = announced.logged_dense
-    are_frozen = claim == 0 and manifest.kind is RunKind.FINETUNE_EXPERTS
-    require(are_frozen or count <= ROUGH_FACTOR * claim, "logged_dense", count, claim)
+    # Without an adapter, the memory forecast counts the values in the log.
+    if real.expert_parameters > (1 + TOLERANCE) * announced.logged_experts:
+        raise mismatch("logged_experts", real.expert_parameters, announced.logged_experts)
+    is_dense_frozen = announced.logged_dense == 0 and manifest.kind is RunKind.FINETUNE_EXPERTS
+    if not is_dense_frozen and real.dense_parameters > ROUGH_FACTOR * announced.logged_dense:
+        raise mismatch("logged_dense", real.dense_parameters, announced.logged_dense)
 
 
 def max_weights_bytes(manifest: Manifest) -> int:
-    """Returns the most that the checkpoint of a model with the announced size can have."""
+    """Returns the maximum size of a checkpoint of the model that the manifest announces."""
     size = manifest.model.size
     return max_checkpoint_bytes(size.dense_parameters + size.expert_parameters)
 
 
 def max_adapter_parameters(manifest: Manifest) -> int:
-    """Returns the most that a run's adapter can have, with the matrices that are not trained."""
+    """Returns the maximum number of parameters of a run's adapter, including frozen ones."""
     size = manifest.model.size
     return MAX_RESULT_FACTOR * (size.logged_dense + size.logged_experts)

@@ -1,5 +1,7 @@
-"""The model that people get: the mean of a run's last weights. It predicts better than the newest
-ones, which carry the noise of the last batches.
+"""Averages the weights of a run's last rounds.
+
+The mean predicts better than the newest weights, which carry the noise of the last batches.
+Shapes: N is the number of values in a fragment.
 """
 
 from __future__ import annotations
@@ -15,53 +17,68 @@ from decentra.fragments.layout import Fragment, Layout
 from decentra.ids import Digest, FragmentId
 from decentra.protocol import log
 
-# a mean goes over the last sixth of a run's merges, and over this number at most: hosts keep about
-# as many updates
-PART, MOST = 6, 16
-NUM_LINES = 10 * MOST  # newest lines of the log that are read; some of them are no merges
+ROUNDS_PER_AVERAGED_ROUND = 6  # the mean covers the last sixth of a run
+MAX_AVERAGED_ROUNDS = 16  # a host keeps about this many updates
+NUM_ENTRIES = 10 * MAX_AVERAGED_ROUNDS  # read from the log, where not every entry is a commit
 
 
-def num_averaged(num_merges: int) -> int:
-    return max(1, min(MOST, num_merges // PART))
+def num_averaged(num_rounds: int) -> int:
+    """Returns the number of rounds that the mean covers in a run of `num_rounds` rounds."""
+    return max(1, min(MAX_AVERAGED_ROUNDS, num_rounds // ROUNDS_PER_AVERAGED_ROUND))
 
 
 def updates_before(
-    fragment_state: log.FragmentState, lines: Sequence[tuple[int, str, log.Entry]]
+    fragment_state: log.FragmentState,
+    entries: Sequence[tuple[int, str, log.Entry]],
 ) -> list[Digest]:
-    """The updates that led to these weights, newest first, as many as the mean goes back over. None
-    from before a rollback.
+    """Returns the updates that the mean has to undo, newest first. It stops at a rollback.
+
+    Args:
+        fragment_state: The state of the fragment with its newest weights.
+        entries: The newest entries of the log, oldest first, as `log.parse` returns them.
     """
-    found = list[Digest]()
-    for number, _, entry in reversed(lines):
+    updates = []
+    for number, _, entry in reversed(entries):
         if isinstance(entry, log.Rollback):
             break
-        if isinstance(entry, log.Commit) and number <= fragment_state.entry:
-            found += [
-                move.update for move in entry.moves if move.fragment == fragment_state.fragment
-            ]
-    return found[: num_averaged(fragment_state.num_updates) - 1]
+        if not isinstance(entry, log.Commit) or number > fragment_state.entry:
+            continue
+        for committed in entry.moves:
+            if committed.fragment == fragment_state.fragment:
+                updates.append(committed.update)
+    return updates[: num_averaged(fragment_state.num_updates) - 1]
 
 
 def mean_of_last(newest_N: Tensor, packets: Sequence[bytes], fragment: Fragment) -> Tensor:
-    """Mean of the weights fp32 [N] and of those before each of these updates, newest first. Changes
-    ``newest_N``.
+    """Turns the newest weights, in place, into the mean of them and of the weights before.
+
+    Args:
+        newest_N: The fragment's newest weights, fp32.
+        packets: The updates that led to them, newest first.
+        fragment: The fragment.
+
+    Returns:
+        `newest_N`.
     """
-    for age, packet in enumerate(packets, 1):
-        decode_packet(packet, fragment).add_to(newest_N, age / (len(packets) + 1) - 1)
+    num_weights = len(packets) + 1
+    for age, packet in enumerate(packets, start=1):
+        # Only the newest `age` of the averaged weights contain this update.
+        decode_packet(packet, fragment).add_to(newest_N, age / num_weights - 1)
     return newest_N
 
 
 def state_of(layout: Layout, vectors: Mapping[FragmentId, Tensor]) -> dict[str, Tensor]:
-    """Weights by parameter name, from each fragment's fp32 [N]. A parameter that is in one fragment
-    as a whole is a view.
+    """Converts the fp32 [N] vector of each fragment into tensors by parameter name.
+
+    A tensor that lies completely in one fragment is a view of that fragment's vector.
     """
     state: dict[str, Tensor] = {}
     for fragment in layout.fragments:
         for slot, values in scatter(vectors[fragment.id], fragment):
             if slot.rows is None:
                 state[slot.name] = values
-            else:
-                view_of(state.setdefault(slot.name, torch.empty(slot.whole_shape)), slot).copy_(
-                    values
-                )
+                continue
+            if slot.name not in state:
+                state[slot.name] = torch.empty(slot.whole_shape)
+            view_of(state[slot.name], slot).copy_(values)
     return state

@@ -1,5 +1,6 @@
-"""A process's files: small ones, which are replaced whole, and others named by their digest.
-Blocking; no network.
+"""Files on disk: small ones that are replaced atomically, and blobs named by their digest.
+
+Everything here blocks. There is no network.
 """
 
 from __future__ import annotations
@@ -18,13 +19,16 @@ from decentra.errors import ConfigError, RejectedPayload
 from decentra.ids import Buffer, Digest, digest_of, is_digest
 from decentra.runtime.system import sync, sync_dir
 
-# small blobs that need not last are written together, or deleted before that
-UNWRITTEN_BYTES = 1 << 20
-FORGOTTEN_S = 600.0  # a blob that is not needed this long after it was written never will be
+WRITE_BUFFER_BYTES = 1 << 20  # smaller blobs wait in memory, and many are deleted there
+UNPINNED_LIFETIME_S = 600.0  # a blob that is not pinned this long after its write never will be
 
 
 class Folder:
-    """Small files in a folder, which is made where it is missing. Raises ConfigError."""
+    """A folder of small files. It is created if it is missing.
+
+    Raises:
+        ConfigError: The folder cannot be created.
+    """
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -36,84 +40,101 @@ class Folder:
             ) from None
 
     def read(self, name: str) -> bytes | None:
+        """Returns the contents of a file, or None if it does not exist."""
         try:
             return (self.root / name).read_bytes()
         except FileNotFoundError:
             return None
 
     def replace(self, name: str, *parts: Buffer) -> None:
-        """After a crash at any point the name holds the old or the new bytes, whole. Raises
-        OSError.
+        """Writes a file atomically: after a crash it has either the old or the new contents.
+
+        Raises:
+            OSError: The file cannot be written.
         """
-        _write(self.root / name, parts, is_synced=True)
+        _write_atomically(self.root / name, parts, is_synced=True)
 
     def append(self, name: str, data: Buffer) -> None:
+        """Appends to a file, without syncing it."""
         with open(self.root / name, "ab") as file:
             file.write(data)
 
     def delete(self, name: str) -> None:
+        """Deletes a file if it exists."""
         (self.root / name).unlink(missing_ok=True)
 
 
 class Blobs:
-    """Files named by their digest. A file stays while it is pinned, and is deleted with its last
-    pin. ``also``: folders that are only read.
+    """A store of files that are named by their digest.
+
+    Pins count references: a blob is deleted when its last pin is released. Methods that write
+    raise OSError if the disk is full.
+
+    Args:
+        root: The store's folder.
+        also: Further folders of blobs, which are only read.
     """
 
     def __init__(self, root: Path, also: Sequence[Path] = ()) -> None:
-        self.root, self._also = Folder(root).root, tuple(also)
+        self.root = Folder(root).root
+        self._read_only_folders = tuple(also)
         self._pins: Counter[Digest] = Counter()
-        self._lasting: set[Digest] = set()
-        self._unwritten: dict[Digest, bytes] = {}
+        self._synced: set[Digest] = set()
+        self._buffered: dict[Digest, bytes] = {}
         self._lock = threading.Lock()
 
     def put(self, digest: Digest, *parts: Buffer) -> None:
-        """Store the bytes with this digest. Small blobs wait in memory for others, and are perhaps
-        deleted before. Raises OSError.
-        """
+        """Stores the concatenated parts under their digest. Small blobs are buffered in memory."""
+        num_bytes = sum(map(len, parts))
+        path = self.root / digest
         with suppress(FileNotFoundError):
-            # a power cut leaves shorter ones
-            if (self.root / digest).stat().st_size == sum(map(len, parts)):
+            if path.stat().st_size == num_bytes:  # a power cut can leave a shorter file
                 return
-        if sum(map(len, parts)) >= UNWRITTEN_BYTES:
-            _write(self.root / digest, parts)
+        if num_bytes >= WRITE_BUFFER_BYTES:
+            _write_atomically(path, parts)
             return
-        self._unwritten[digest] = b"".join(parts)
-        if sum(map(len, self._unwritten.values())) >= UNWRITTEN_BYTES:
+        self._buffered[digest] = b"".join(parts)
+        if sum(map(len, self._buffered.values())) >= WRITE_BUFFER_BYTES:
             self.flush()
 
     def flush(self, only: Container[Digest] | None = None) -> None:
-        """Write the blobs that wait in memory, or ``only`` these. Raises OSError."""
-        for digest, data in [
-            one for one in self._unwritten.copy().items() if only is None or one[0] in only
-        ]:
-            _write(self.root / digest, (data,))
-            self._unwritten.pop(digest, None)
+        """Writes all buffered blobs, or `only` those with these digests."""
+        # Another thread may release a pin meanwhile, hence the copy.
+        for digest, data in self._buffered.copy().items():
+            if only is None or digest in only:
+                _write_atomically(self.root / digest, (data,))
+                self._buffered.pop(digest, None)
 
     def sync(self, *digests: Digest) -> None:
-        """From now on these survive a power cut. Raises OSError."""
-        self.flush(new := set(digests) - self._lasting)
-        for digest in new:
+        """Makes these blobs survive a power cut."""
+        unsynced = set(digests) - self._synced
+        self.flush(unsynced)
+        for digest in unsynced:
             with (self.root / digest).open("rb") as file:
                 sync(file.fileno())
-        if new:
+        if unsynced:
             sync_dir(self.root)
-        self._lasting.update(digests)
+        self._synced.update(digests)
 
     def has(self, digest: Digest) -> bool:
-        """Whether the file is there, damaged or not."""
-        return digest in self._unwritten or (self.root / digest).exists()
+        """Returns whether a blob is in the store, without checking it for damage."""
+        return digest in self._buffered or (self.root / digest).exists()
 
     def read(self, digest: Digest) -> bytes | None:
-        """A whole file, verified; None where it is missing or damaged."""
+        """Returns a verified blob, or None if it is missing or damaged.
+
+        Raises:
+            RejectedPayload: `digest`, which may come from another peer, is not a digest.
+        """
         if not is_digest(digest):
             raise RejectedPayload(
                 "malformed",
                 f"expected a digest of 64 lower-case hex characters, got {digest[:80]!r}",
             )
-        if (unwritten := self._unwritten.get(digest)) is not None:
-            return unwritten
-        for folder in (self.root, *self._also):
+        buffered = self._buffered.get(digest)
+        if buffered is not None:
+            return buffered
+        for folder in (self.root, *self._read_only_folders):
             try:
                 data = (folder / digest).read_bytes()
             except FileNotFoundError:
@@ -123,29 +144,49 @@ class Blobs:
         return None
 
     def pin(self, *digests: Digest, instead_of: Sequence[Digest] = ()) -> None:
+        """Pins some blobs and releases others in one step.
+
+        Args:
+            *digests: Each gets one more pin.
+            instead_of: Each loses one pin, and is deleted if it has none left.
+        """
         with self._lock:
             self._pins.update(digests)
             self._pins.subtract(instead_of)
-            for digest in {one for one in instead_of if self._pins[one] <= 0}:
-                del self._pins[digest]
-                self._lasting.discard(digest)
-                if self._unwritten.pop(digest, None) is None:
-                    (self.root / digest).unlink(missing_ok=True)
+            for digest in set(instead_of):
+                if self._pins[digest] <= 0:
+                    self._delete(digest)
+
+    def _delete(self, digest: Digest) -> None:
+        del self._pins[digest]
+        self._synced.discard(digest)
+        buffered = self._buffered.pop(digest, None)
+        if buffered is None:
+            (self.root / digest).unlink(missing_ok=True)
 
     def sweep(self) -> None:
-        """Delete what was never pinned, and what a crash left half-written."""
-        old_s = time.time() - FORGOTTEN_S
+        """Deletes old blobs that were never pinned, and files that a crash left half-written."""
+        expired_before_s = time.time() - UNPINNED_LIFETIME_S
         for path in self.root.iterdir():
             with self._lock:
-                if path.name not in self._pins and path.stat().st_mtime < old_s:
-                    self._lasting.discard(Digest(path.name))
+                if path.name not in self._pins and path.stat().st_mtime < expired_before_s:
+                    self._synced.discard(Digest(path.name))
                     path.unlink()
 
 
 def check_free_disk(folder: Path, num_bytes: int, what: str) -> None:
-    """Raises ConfigError if the disk of a folder, which need not exist, lacks room for `what`."""
-    wanted = folder.absolute()
-    existing = next(path for path in (wanted, *wanted.parents) if path.is_dir())
+    """Checks that the disk of a folder has room.
+
+    Args:
+        folder: The folder, which need not exist yet.
+        num_bytes: The space that is needed.
+        what: The thing that needs it, for the error message.
+
+    Raises:
+        ConfigError: There is not enough free space.
+    """
+    absolute = folder.absolute()
+    existing = next(path for path in (absolute, *absolute.parents) if path.is_dir())
     free_bytes = shutil.disk_usage(existing).free
     if num_bytes > free_bytes:
         raise ConfigError(
@@ -154,11 +195,15 @@ def check_free_disk(folder: Path, num_bytes: int, what: str) -> None:
         )
 
 
-def _write(path: Path, parts: Sequence[Buffer], *, is_synced: bool = False) -> None:
+def _open_private(path: str, flags: int) -> int:
+    """Opens a file for its owner alone, since some files hold secrets."""
+    return os.open(path, flags, 0o600)
+
+
+def _write_atomically(path: Path, parts: Sequence[Buffer], *, is_synced: bool = False) -> None:
     temporary = path.with_name(f"{path.name}.{secrets.token_hex(4)}.tmp")
     try:
-        # some are secret
-        with open(temporary, "xb", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
+        with open(temporary, "xb", opener=_open_private) as file:
             file.writelines(parts)
             if is_synced:
                 file.flush()

@@ -21,7 +21,7 @@ LIST_FILE = ".decentra-files.json"
 SCRATCH_PREFIX = ".decentra-unfinished-"
 
 
-class _File(NamedTuple):
+class _ListedFile(NamedTuple):
     """A file, and the size and time by which a change is noticed."""
 
     name: str
@@ -64,15 +64,15 @@ class OutputFolder:
             ConfigError: A new file would take the place of one of the user's.
         """
         self.root.parent.mkdir(parents=True, exist_ok=True)
-        place = self.root if self.root.is_dir() else self.root.parent
-        with tempfile.TemporaryDirectory(prefix=SCRATCH_PREFIX, dir=place) as scratch:
+        scratch_parent = self.root if self.root.is_dir() else self.root.parent
+        with tempfile.TemporaryDirectory(prefix=SCRATCH_PREFIX, dir=scratch_parent) as scratch:
             draft = Path(scratch) / "draft"
             draft.mkdir()
             yield draft
 
             new_files = _files_in(draft)
             self._check_free([file.name for file in new_files])
-            # Both are listed during the exchange, so that a crash leaves no file unlisted.
+            # Old and new files are both listed during the swap, so a crash leaves none unlisted.
             self._write_list(self._listed | new_files)
             self._delete_listed()
             for file in new_files:
@@ -102,13 +102,17 @@ class OutputFolder:
     def _check_free(self, names: Collection[str]) -> None:
         """Raises ConfigError if a file of the user's is at, above or below one of these names.
 
-        Case does not count, as on the disks of macOS.
+        Names are compared without case, as on the disks of macOS.
         """
         paths = {Path(name.casefold()) for name in names}
-        folders = {parent for path in paths for parent in path.parents}
+        folders: set[Path] = set()
+        for path in paths:
+            folders.update(path.parents)
         for file in sorted(_files_in(self.root) - self._listed):
             path = Path(file.name.casefold())
-            if path in folders or not paths.isdisjoint([path, *path.parents]):
+            is_above = path in folders
+            is_at_or_below = not paths.isdisjoint([path, *path.parents])
+            if is_above or is_at_or_below:
                 raise ConfigError(
                     f"{self.root / file.name} is in the way: 'decentra {self._command}' did not "
                     "write it, or it was changed since. Move it away, or give another folder"
@@ -122,26 +126,26 @@ class OutputFolder:
                 with suppress(OSError):  # it is not empty
                     (self.root / parent).rmdir()
 
-    def _read_list(self) -> set[_File] | None:
+    def _read_list(self) -> set[_ListedFile] | None:
         with suppress(OSError, ValueError, TypeError, KeyError, RecursionError):
             contents = json.loads((self.root / LIST_FILE).read_bytes())
             if contents["command"] == self._command:
-                return {_File(*entry) for entry in contents["files"]}
+                return {_ListedFile(*entry) for entry in contents["files"]}
         return None
 
-    def _write_list(self, files: Iterable[_File]) -> None:
+    def _write_list(self, files: Iterable[_ListedFile]) -> None:
         contents = {"command": self._command, "files": sorted(files)}
         Folder(self.root).replace(LIST_FILE, json.dumps(contents).encode())
         (self.root / LIST_FILE).chmod(0o644)  # so that others can copy the folder
 
 
 def _top_level_names(root: Path) -> list[str]:
-    """Leaves out the scratch folders of a command that is running or was killed."""
+    """Lists a folder, without the scratch folders of running or killed commands."""
     names = os.listdir(root) if root.is_dir() else []
     return [name for name in names if not name.startswith(SCRATCH_PREFIX)]
 
 
-def _files_in(root: Path) -> set[_File]:
+def _files_in(root: Path) -> set[_ListedFile]:
     """Returns the files at any depth. A symbolic link counts as a file and is not followed."""
     files = set()
     pending = [root / name for name in _top_level_names(root) if name != LIST_FILE]
@@ -151,5 +155,6 @@ def _files_in(root: Path) -> set[_File]:
             pending += path.iterdir()
             continue
         status = path.lstat()
-        files.add(_File(path.relative_to(root).as_posix(), status.st_size, status.st_mtime_ns))
+        name = path.relative_to(root).as_posix()
+        files.add(_ListedFile(name, status.st_size, status.st_mtime_ns))
     return files

@@ -1,7 +1,8 @@
-"""Peers' versions of the model: the part of what each learnt that merges took away. A host keeps
-them beside the log, where they change nothing.
+"""Stores the personalised weights that peers upload to the host when they leave.
 
-The disk holds at most ``MOST`` versions, and one more for each peer that is handing one in.
+Personalised weights are the run's weights plus an offset for each of a peer's fragments. The host
+keeps the offsets beside the log, where they do not affect training. Its disk holds those of at
+most `MOST` peers, plus the uploads in progress.
 """
 
 from __future__ import annotations
@@ -22,15 +23,19 @@ from decentra.protocol.bounds import Count, Label, PerFragment
 from decentra.protocol.messages import PeerView
 from decentra.storage.files import Blobs, Folder
 
-FILE = "versions"
-MOST = 64  # peers whose versions a host keeps
-RECEIVE_S = 120.0  # for all packets of a version; its sender gives up earlier
+FILE = "versions"  # the index of the stored uploads
+MOST = 64  # peers whose personalised weights a host keeps
+RECEIVE_S = 120.0  # for all packets of an upload; its sender gives up earlier
 
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """A packet to add to a fragment's weights. ``num_resets``: see ``log.FragmentState``; after another
-    one it does not count.
+    """A peer's offset for one fragment.
+
+    Attributes:
+        fragment: The fragment to whose weights the offset is added.
+        packet: The digest of the encoded offset.
+        num_resets: The fragment's `FragmentState.num_resets`. Another reset voids the offset.
     """
 
     fragment: FragmentId
@@ -40,7 +45,12 @@ class Part:
 
 @dataclass(frozen=True, slots=True)
 class PersonalisedWeights:
-    """The statement that a peer signs. ``name``: the one that it was admitted with."""
+    """The statement with which a peer signs its offsets.
+
+    Attributes:
+        name: The name under which the peer was admitted.
+        parts: Its offsets.
+    """
 
     TAG: ClassVar[str] = "personalised-weights"
 
@@ -49,58 +59,68 @@ class PersonalisedWeights:
 
 
 def check_version(manifest: Manifest, sender: PeerView, signed: bytes) -> PersonalisedWeights:
-    """Opens what a peer hands in, before any of its packets is read.
+    """Verifies the statement of an upload, before any of its packets is read.
 
     Args:
-        manifest: The run's.
+        manifest: The run's manifest.
         sender: The peer at the other end of the stream.
-        signed: The signed version.
+        signed: The signed statement.
 
     Returns:
-        The version.
+        The statement.
 
     Raises:
-        Refused: It has another signer or name, or parts that no version can have.
+        Refused: It has another signer or name, or offsets that this run cannot have.
     """
-    version, _ = verify_statement(PersonalisedWeights, signed, manifest.run_id(), sender.peer)
-    if version.name != sender.name:
-        raise Refused(f"expected a version of {sender.name!r}, got one of {version.name!r}")
-    fragments = {part.fragment for part in version.parts}
-    if not fragments or len(fragments) < len(version.parts):
-        raise Refused("expected a version with at least one part, and each fragment once")
+    weights, _ = verify_statement(PersonalisedWeights, signed, manifest.run_id(), sender.peer)
+    if weights.name != sender.name:
+        raise Refused(
+            f"expected personalised weights of {sender.name!r}, got those of {weights.name!r}"
+        )
+    fragments = {offset.fragment for offset in weights.parts}
+    if not fragments or len(fragments) < len(weights.parts):
+        raise Refused("expected personalised weights with at least one fragment, and each once")
     for fragment in fragments:
         if fragment not in manifest.genesis or not manifest.has_own_part(fragment):
-            raise Refused(f"peers keep no part of {fragment}")
-    return version
+            raise Refused(f"peers have no personalised weights for {fragment}")
+    return weights
 
 
-class _Kept(NamedTuple):
+class _Upload(NamedTuple):
+    """An entry of the index, which is stored as a JSON list."""
+
     signed_hex: str
-    digests: list[Digest]  # the digests of its packets
-    token: str  # id of the invite that its peer came with
+    packet_digests: list[Digest]
+    invite_id: str
 
 
 class PersonalisedStore:
-    """Those of all peers, on a host's disk. ``revoked``: ids of peers and invites, kept current."""
+    """The newest personalised weights of each peer, on the host's disk.
+
+    Args:
+        disk: Holds the index.
+        store: Holds the packets.
+        revoked: The ids of revoked peers and invites. The caller keeps it current.
+    """
 
     def __init__(self, disk: Folder, store: Blobs, revoked: Container[str] = ()) -> None:
-        self._revoked = revoked
         self._disk = disk
-        self._store = store
-        self._senders: set[PeerId] = set()  # that are handing one in now
-        self._known: dict[PeerId, _Kept] = {}  # oldest first
-        with suppress(ValueError, TypeError):
-            stored = json.loads(disk.read(FILE) or b"{}")
-            self._known = {PeerId(peer): _Kept(*fields) for peer, fields in stored.items()}
-        store.pin(*self._files())
+        self._blobs = store
+        self._revoked = revoked
+        self._uploading: set[PeerId] = set()
+        self._uploads: dict[PeerId, _Upload] = {}  # oldest first
+        with suppress(ValueError, TypeError):  # a damaged index counts as empty
+            index = json.loads(disk.read(FILE) or b"{}")
+            self._uploads = {PeerId(peer): _Upload(*fields) for peer, fields in index.items()}
+        store.pin(*self._packet_digests())
 
     def all(self) -> dict[PeerId, bytes]:
-        """Returns the signed versions, without those of revoked peers."""
-        return {
-            peer: bytes.fromhex(kept.signed_hex)
-            for peer, kept in self._known.items()
-            if peer not in self._revoked and kept.token not in self._revoked
-        }
+        """Returns the signed statement of each peer that is not revoked."""
+        statements = {}
+        for peer, upload in self._uploads.items():
+            if peer not in self._revoked and upload.invite_id not in self._revoked:
+                statements[peer] = bytes.fromhex(upload.signed_hex)
+        return statements
 
     async def receive(
         self,
@@ -111,73 +131,84 @@ class PersonalisedStore:
         packets: AsyncIterator[tuple[FragmentId, bytes]],
         compute: Callable[..., Awaitable[Any]],
     ) -> None:
-        """Stores a version whole, or leaves nothing of it on the disk.
+        """Stores an upload atomically: after an error, nothing of it is left on the disk.
 
         Args:
-            peer: Its sender.
-            token: The id of the invite that the sender came with.
-            signed: The signed version, which has passed ``check_version``.
-            parts: Those that it names.
-            packets: One for each part, as they arrive.
+            peer: The sender.
+            token: The id of the invite that the sender joined with.
+            signed: The signed statement, which has passed `check_version`.
+            parts: The offsets that the statement names.
+            packets: One packet for each offset, as they arrive.
             compute: Runs blocking functions, one after the other.
 
         Raises:
-            Refused: The packets are not those of the parts, or the peer is sending another version.
-            TimeoutError: They took too long.
+            Refused: The packets do not match the statement, or the peer is already uploading.
+            TimeoutError: The packets took too long.
             OSError: The disk is full.
         """
-        if peer in self._senders:
-            raise Refused("a peer hands in one version at a time")
-        self._senders.add(peer)
-        missing = {part.fragment: part.packet for part in parts}
+        if peer in self._uploading:
+            raise Refused("a peer may upload one set of personalised weights at a time")
+        self._uploading.add(peer)
+        missing = {offset.fragment: offset.packet for offset in parts}
         pinned: list[Digest] = []
 
-        def store(digest: Digest, packet: bytes) -> None:
-            self._store.pin(digest)
+        def store_packet(digest: Digest, packet: bytes) -> None:
+            self._blobs.pin(digest)
             pinned.append(digest)
-            self._store.put(digest, packet)
+            self._blobs.put(digest, packet)
+
+        def release_packets() -> None:
+            """Deletes the packets, unless `take` has also pinned them."""
+            self._blobs.pin(instead_of=pinned)
 
         try:
             async with asyncio.timeout(RECEIVE_S):
                 async for fragment, packet in packets:
                     digest = digest_of(packet)
-                    if missing.pop(fragment, None) != digest:
-                        raise Refused(f"the version does not name this packet of {fragment}")
-                    await compute(store, digest, packet)
+                    expected_digest = missing.pop(fragment, None)
+                    if digest != expected_digest:
+                        raise Refused(f"the statement does not name this packet of {fragment}")
+                    await compute(store_packet, digest, packet)
             if missing:
                 raise Refused(f"the packet of {min(missing)} is missing")
             await compute(self.take, peer, token, signed, pinned)
         finally:
-            self._senders.remove(peer)
-            # Deletes the packets, unless ``take`` has also pinned them. A tunnel that its sender
-            # breaks off first ends, and then cancels this task, which must not drop the job.
-            await asyncio.shield(compute(lambda: self._store.pin(instead_of=pinned)))
+            self._uploading.remove(peer)
+            # When a sender breaks off its tunnel, the stream ends first and this task is cancelled
+            # afterwards. That must not drop the job.
+            await asyncio.shield(compute(release_packets))
 
     def take(self, peer: PeerId, token: str, signed: bytes, digests: Sequence[Digest]) -> None:
-        """Keeps a peer's newest version instead of the one before. Blocks.
+        """Replaces a peer's earlier upload with a complete new one. It blocks.
 
-        With too many, the oldest one of the invite that has the most goes. So the holder of one
-        invite cannot push out the versions of the others.
+        A full store evicts the oldest upload of the invite that has the most. So the holder of
+        one invite cannot push out the uploads of others.
 
         Args:
-            peer: Its signer.
-            token: The id of the invite that the peer came with.
-            signed: The signed version.
-            digests: Those of its packets, which the store has.
+            peer: The signer.
+            token: The id of the invite that the peer joined with.
+            signed: The signed statement.
+            digests: The digests of its packets, which are in the blob store.
 
         Raises:
             OSError: The disk is full. Nothing has changed then.
         """
-        self._store.sync(*digests)
-        known = {other: kept for other, kept in self._known.items() if other != peer}
-        known[peer] = _Kept(signed.hex(), list(digests), token)
-        if len(known) > MOST:
-            num_kept = Counter(kept.token for kept in known.values())
-            del known[max(known, key=lambda other: num_kept[known[other].token])]
-        self._disk.replace(FILE, json.dumps(known).encode())
-        before = self._files()
-        self._known = known
-        self._store.pin(*self._files(), instead_of=before)
+        self._blobs.sync(*digests)
+        uploads = dict(self._uploads)
+        uploads.pop(peer, None)  # so that the new entry comes last
+        uploads[peer] = _Upload(signed.hex(), list(digests), invite_id=token)
+        if len(uploads) > MOST:
+            num_by_invite = Counter(upload.invite_id for upload in uploads.values())
+            evicted = max(uploads, key=lambda other: num_by_invite[uploads[other].invite_id])
+            del uploads[evicted]
+        self._disk.replace(FILE, json.dumps(uploads).encode())
 
-    def _files(self) -> list[Digest]:
-        return [digest for kept in self._known.values() for digest in kept.digests]
+        old_digests = self._packet_digests()
+        self._uploads = uploads
+        self._blobs.pin(*self._packet_digests(), instead_of=old_digests)
+
+    def _packet_digests(self) -> list[Digest]:
+        digests = []
+        for upload in self._uploads.values():
+            digests += upload.packet_digests
+        return digests

@@ -70,7 +70,7 @@ def test_a_version_is_its_senders_and_has_the_packets_that_it_names(tmp_path: Pa
             assert await alice.to_host.list_versions(HOST) == []
 
             await mallory.to_host.hand_in(HOST, own, packets)
-            with pytest.raises(ConfigError, match="no version of alice"):
+            with pytest.raises(ConfigError, match="no personalised weights of alice"):
                 await pull(host.invite(), tmp_path / "model", peer="alice")
             by_id = f"id:{short(mallory.key.peer_id)}"
             pulled = await pull(host.invite(), tmp_path / "model", peer=by_id)
@@ -96,7 +96,7 @@ def test_a_peer_sends_one_version_at_a_time_and_a_broken_one_leaves_nothing(tmp_
             stream = await exchange.open_stream(HOST)
             await exchange.framer.send(stream, HandIn(version, sizes), first)
             await until(lambda: store.has(digest_of(first)))
-            with pytest.raises(Refused, match="one version at a time"):
+            with pytest.raises(Refused, match="personalised weights at a time"):
                 await exchange.hand_in(HOST, version, packets)
             stream.abort()
             await until(lambda: not store.has(digest_of(first)))

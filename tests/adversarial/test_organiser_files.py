@@ -33,8 +33,9 @@ from decentra.hf.result import write_files, write_result
 from decentra.hf.tokenizer import load_tokenizer
 from decentra.ids import DENSE, Digest, ModuleId, digest_of, experts_of
 from decentra.recipes import Run, create_run
+from decentra.runs.create_mixture import ExpertsExporter
 from decentra.runs.export import pull
-from decentra.runs.export_experts import Trained, write_mixture
+from decentra.runs.export_experts import Trained
 from decentra.runs.fetch import fetch_model
 from decentra.runs.loading import load_for_inference
 from decentra.runs.run_dir import RunDir
@@ -58,18 +59,20 @@ def honest(tmp_path_factory: pytest.TempPathFactory) -> RunDir:
 
 @pytest.fixture
 def run(honest: RunDir, tmp_path: Path) -> Run:
-    return copy_of(honest, tmp_path)
+    return peer_copy_of(honest, tmp_path)
 
 
-def copy_of(honest: RunDir, tmp_path: Path) -> Run:
-    """A peer's copy of the run, whose files a test replaces as if they had not passed the gate."""
+def peer_copy_of(honest: RunDir, tmp_path: Path) -> Run:
+    """Returns a peer's copy of the run. Tests edit its files, as if these had evaded the gate."""
     manifest = honest.manifest()
-    files = {name: (honest.genesis / part).read_bytes() for name, (part,) in manifest.files.items()}
+    files = {}
+    for name, (only_part,) in manifest.files.items():
+        files[name] = (honest.genesis / only_part).read_bytes()
     gate.write(tmp_path / "peer", files)
     return Run(tmp_path / "peer", manifest)
 
 
-def change(path: Path, **changes: Any) -> None:
+def update_json(path: Path, **changes: Any) -> None:
     values = json.loads(path.read_text()) if path.exists() else {}
     path.write_text(json.dumps(values | changes))
 
@@ -80,9 +83,9 @@ def change(path: Path, **changes: Any) -> None:
 @pytest.mark.parametrize("shard", ["weights.dat", "../model.safetensors", "/etc/a.safetensors"])
 def test_an_index_names_only_safetensors_in_its_folder(shard: str, run: Run) -> None:
     (run.folder / "weights.dat").write_bytes(b"a pickle")
-    change(run.folder / "model.safetensors.index.json", weight_map={"lm_head.weight": shard})
+    update_json(run.folder / "model.safetensors.index.json", weight_map={"lm_head.weight": shard})
     with pytest.raises(IntegrityError, match=r"\.safetensors"):
-        run.model(32)
+        run.model(bits=32)
 
 
 def test_an_adapter_beside_a_model_is_not_loaded_with_it(run: Run) -> None:
@@ -96,19 +99,20 @@ def test_an_adapter_beside_a_model_is_not_loaded_with_it(run: Run) -> None:
 def test_a_tokenizer_reads_no_local_file(file: str, key: str, tmp_path: Path) -> None:
     notes = tmp_path / "notes.txt"
     notes.write_text("[UNK]\nsecret\n")
-    change(tmp_path / "tokenizer_config.json", tokenizer_class="BertTokenizer")
-    change(tmp_path / file, **{key: [str(notes)] if key == "init_inputs" else str(notes)})
+    update_json(tmp_path / "tokenizer_config.json", tokenizer_class="BertTokenizer")
+    value = [str(notes)] if key == "init_inputs" else str(notes)
+    update_json(tmp_path / file, **{key: value})
     assert "secret" not in load_tokenizer(tmp_path).get_vocab()
 
 
-def test_a_vocabulary_is_no_path(run: Run) -> None:
-    change(run.folder / "tokenizer.json", model={"type": "WordPiece", "vocab": "/etc/passwd"})
+def test_a_vocabulary_cannot_be_a_path(run: Run) -> None:
+    update_json(run.folder / "tokenizer.json", model={"type": "WordPiece", "vocab": "/etc/passwd"})
     with pytest.raises(IntegrityError, match="holds no vocabulary"):
         run.tokenizer()
 
 
 @pytest.mark.parametrize(
-    ("changes", "words"),
+    ("changes", "message"),
     [
         ({"peft_type": "MULTITASK_PROMPT_TUNING"}, "expected an adapter of type"),
         ({"peft_type": "PROMPT_TUNING", "num_virtual_tokens": 3}, "expected a LoRA adapter"),
@@ -119,36 +123,44 @@ def test_a_vocabulary_is_no_path(run: Run) -> None:
     ],
 )
 def test_a_peer_builds_only_a_plain_lora_adapter(
-    changes: dict[str, Any], words: str, run: Run
+    changes: dict[str, Any], message: str, run: Run
 ) -> None:
-    change(run.folder / ADAPTER, **changes)
-    with pytest.raises(IntegrityError, match=words):
-        run.model(32)
+    update_json(run.folder / ADAPTER, **changes)
+    with pytest.raises(IntegrityError, match=message):
+        run.model(bits=32)
 
 
-def test_a_run_names_no_local_base_model_and_no_way_to_generate() -> None:
+def test_a_run_cannot_name_a_local_base_model() -> None:
     adapter = {"peft_type": "LORA", "base_model_name_or_path": "/models/private"}
     assert b"private" not in gate.admit(ADAPTER, json.dumps(adapter).encode())
-    settings = {"top_p": 0.9, "num_beams": 10**6, "cache_implementation": "quantized"}
-    settings |= {"custom_generate": "someone/code", "num_return_sequences": 10**6}
+
+
+def test_a_run_cannot_choose_the_code_or_the_cost_of_generation() -> None:
+    settings = {
+        "top_p": 0.9,
+        "num_beams": 10**6,
+        "cache_implementation": "quantized",
+        "custom_generate": "someone/code",
+        "num_return_sequences": 10**6,
+    }
     allowed = gate.admit("generation_config.json", json.dumps(settings).encode())
     assert json.loads(allowed) == {"top_p": 0.9}
 
 
-def test_the_base_of_a_pulled_adapter_is_no_folder_of_the_user(
+def test_the_base_of_a_pulled_adapter_cannot_be_a_folder_of_the_user(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     pretrained(tmp_path / "models/private")
-    run.model(32).save_pretrained(tmp_path / "pulled")
-    change(run.folder / ADAPTER, base_model_name_or_path="models/private")
+    run.model(bits=32).save_pretrained(tmp_path / "pulled")
+    update_json(run.folder / ADAPTER, base_model_name_or_path="models/private")
     write_files(tmp_path / "pulled", {ADAPTER: gate.read(run.folder, ADAPTER)}, None)
     with pytest.raises(ConfigError, match="Hub gives no model"):
         load_for_inference(tmp_path / "pulled")
 
 
-def test_a_configuration_names_no_other_one() -> None:
+def test_a_configuration_cannot_refer_to_another_one() -> None:
     values = {"model_type": "llava", "vision_config": {"model_type": "dpt", "backbone": "notes"}}
     with pytest.raises(IntegrityError, match="backbone"):
         config_from_bytes(json.dumps(values).encode())
@@ -184,7 +196,7 @@ def test_a_hostile_manifest_is_refused(fields: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("changes", "words"),
+    ("changes", "message"),
     [
         ({"num_hidden_layers": 10**9}, "layers at most"),
         ({"num_hidden_layers": 3}, "announces dense_parameters"),
@@ -192,11 +204,11 @@ def test_a_hostile_manifest_is_refused(fields: dict[str, Any]) -> None:
     ],
 )
 def test_a_model_of_another_size_than_announced_is_refused(
-    changes: dict[str, Any], words: str, run: Run
+    changes: dict[str, Any], message: str, run: Run
 ) -> None:
-    change(run.folder / "config.json", **changes)
-    with pytest.raises(IntegrityError, match=words):
-        run.model(32)
+    update_json(run.folder / "config.json", **changes)
+    with pytest.raises(IntegrityError, match=message):
+        run.model(bits=32)
     if changes.get("vocab_size"):
         with pytest.raises(IntegrityError, match="that of another model"):
             load_model(run.folder)
@@ -241,9 +253,8 @@ def test_a_chat_template_is_tried_under_limits(
 
 def test_a_tokenizer_is_tried_under_limits(run: Run) -> None:
     grow = {"type": "Replace", "pattern": {"String": "a"}, "content": "a" * 50}
-    change(
-        run.folder / "tokenizer.json", normalizer={"type": "Sequence", "normalizers": [grow] * 3}
-    )
+    normalizer = {"type": "Sequence", "normalizers": [grow] * 3}
+    update_json(run.folder / "tokenizer.json", normalizer=normalizer)
     with pytest.raises(IntegrityError, match="the tokenizer"):
         run.tokenizer()
 
@@ -255,8 +266,9 @@ def test_a_tokenizer_is_tried_under_limits(run: Run) -> None:
 def test_a_layout_is_no_larger_than_announced(
     shape: tuple[int, ...], module: str, honest: RunDir
 ) -> None:
+    layout_file = pack_layout([("a", shape, ModuleId(module))], {})
     with pytest.raises(IntegrityError, match="announce"):
-        unpack_layout(pack_layout([("a", shape, ModuleId(module))], {}), honest.manifest())
+        unpack_layout(layout_file, honest.manifest())
 
 
 def test_empty_tensors_do_not_make_a_layout_large(honest: RunDir) -> None:
@@ -280,24 +292,24 @@ def test_settings_do_not_grow_without_bounds_in_the_gate() -> None:
 
 def test_an_adapter_does_not_pass_its_trial_by_failing_in_it(run: Run) -> None:
     """PEFT would fill the huge matrices first, and only then refuse."""
-    change(run.folder / ADAPTER, rank_pattern={"q_proj": 10**8}, init_lora_weights="corda")
+    update_json(run.folder / ADAPTER, rank_pattern={"q_proj": 10**8}, init_lora_weights="corda")
     with pytest.raises(ConfigError, match="PEFT cannot build"):
         try_adapter(config_of(run.folder), adapter_config_of(run.folder / "adapter"), 1000)
 
 
 def test_the_adapters_of_experts_are_no_larger_than_announced(tmp_path: Path) -> None:
     create_run(tmp_path / "run", str(mixture(tmp_path / "base")))
-    run = copy_of(RunDir(tmp_path / "run"), tmp_path)
+    run = peer_copy_of(RunDir(tmp_path / "run"), tmp_path)
     # PEFT would follow the pattern, but decentra builds these adapters itself.
-    change(run.folder / ADAPTER, r=1024, rank_pattern={".*": 1})
+    update_json(run.folder / ADAPTER, r=1024, rank_pattern={".*": 1})
     with pytest.raises(IntegrityError, match="parameters"):
-        run.model(32)
+        run.model(bits=32)
     files = {name: gate.read(run.folder, name) for name in run.manifest.small_files}
     with pytest.raises(IntegrityError, match="parameters"):
-        write_mixture(tmp_path, Trained(run.manifest, files, {}), None)
+        ExpertsExporter().write(tmp_path, Trained(run.manifest, files, {}), None)
 
 
-def test_a_list_of_tensors_makes_no_more_than_was_trained(tmp_path: Path) -> None:
+def test_the_list_of_tensor_names_cannot_inflate_the_export(tmp_path: Path) -> None:
     names = json.dumps({"a": ["unknown", "float32", [10**6, 10**6]]}).encode()
     with pytest.raises(IntegrityError, match="far more"):
         write_result(tmp_path, {gate.NAMES: names}, {"b": torch.zeros(4)}, None, None)
@@ -313,8 +325,8 @@ def test_one_part_cannot_be_named_many_times() -> None:
 # ---------------------------------------------------------------- from a real host
 
 
-def put(run: RunDir, name: str, data: bytes, num_bytes: int | None = None) -> None:
-    """The organiser edits the run before hosting it. `num_bytes` is the size that it announces."""
+def replace_file(run: RunDir, name: str, data: bytes, num_bytes: int | None = None) -> None:
+    """Edits a run as its organiser could. `num_bytes` is the size that the manifest announces."""
     (run.genesis / digest_of(data)).write_bytes(data)
     manifest = json.loads((run.root / "manifest.json").read_text())
     manifest["files"][name] = [digest_of(data)]
@@ -339,12 +351,15 @@ def host(tmp_path: Path) -> Iterator[Any]:
 def test_only_known_files_and_keys_reach_the_disk(
     hostile: RunDir, host: Any, tmp_path: Path
 ) -> None:
-    config = (hostile.genesis / hostile.manifest().files["config.json"][0]).read_bytes()
-    put(hostile, "config.json", b'{"\\u0061uto_map": {"AutoModel": "a/b--c.D"},' + config[1:])
+    (config_digest,) = hostile.manifest().files["config.json"]
+    config = (hostile.genesis / config_digest).read_bytes()
+    replace_file(
+        hostile, "config.json", b'{"\\u0061uto_map": {"AutoModel": "a/b--c.D"},' + config[1:]
+    )
     unknown = ["Makefile", "../outside", "custom_generate/generate.py", "adapter_config.json"]
     for name in unknown:
-        put(hostile, name, b"{}")
-    put(hostile, "model.safetensors", b"longer than announced", num_bytes=4)
+        replace_file(hostile, name, b"{}")
+    replace_file(hostile, "model.safetensors", b"longer than announced", num_bytes=4)
     invite = parse_invite(host(hostile))
 
     with pytest.warns(UserWarning, match="ignoring files.*Makefile"):
@@ -358,7 +373,7 @@ def test_only_known_files_and_keys_reach_the_disk(
 
 @pytest.mark.trial
 def test_a_run_that_does_not_fit_is_not_fetched(hostile: RunDir, host: Any, tmp_path: Path) -> None:
-    put(hostile, "model.safetensors", b"a part", num_bytes=1 << 50)
+    replace_file(hostile, "model.safetensors", b"a part", num_bytes=1 << 50)
     invite = host(hostile)
     decentra("fetch-model", invite).refused(2, "GB are free")
     decentra("pull", invite, str(tmp_path / "pulled")).refused(2, "GB are free")

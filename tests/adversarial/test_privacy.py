@@ -42,13 +42,13 @@ def with_opacus(model: nn.Module) -> tuple[nn.Module, DPOptimizer]:
     return model, optimizer
 
 
-def train_on(pictures: torch.Tensor, model: nn.Module, optimizer: DPOptimizer) -> None:
-    labels = torch.zeros(len(pictures), dtype=torch.long)
-    private_step(cross_entropy(model(pictures), labels), optimizer)
+def train_on(images: torch.Tensor, model: nn.Module, optimizer: DPOptimizer) -> None:
+    labels = torch.zeros(len(images), dtype=torch.long)
+    private_step(cross_entropy(model(images), labels), optimizer)
 
 
 @pytest.mark.parametrize("num_sampled_rows", [0, 3])
-def test_token_counts_do_not_tell_how_many_rows_were_sampled(
+def test_token_counts_do_not_reveal_how_many_rows_were_sampled(
     tmp_path: Path, num_sampled_rows: int
 ) -> None:
     layout = layout_of(make_model(), tmp_path)  # the organiser's model is not wrapped
@@ -57,14 +57,14 @@ def test_token_counts_do_not_tell_how_many_rows_were_sampled(
     def step() -> None:
         train_on(torch.ones(num_sampled_rows, 64), model, optimizer)
 
-    async def story() -> None:
+    async def scenario() -> None:
         loop = Loop("", model, optimizer)
         async with joined(loop, layout) as trainer:
             snapshot = await between(loop, step, snapshot_of(trainer, DENSE))
             assert snapshot.taken.num_steps > 0
             assert snapshot.num_tokens == snapshot.taken.num_steps * EXPECTED_BATCH_SIZE
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_running_statistics_are_refused_since_they_get_no_noise() -> None:
@@ -74,13 +74,13 @@ def test_running_statistics_are_refused_since_they_get_no_noise() -> None:
         Swarm("", model, optimizer)
 
 
-def test_weights_that_overflow_on_one_row_do_not_give_that_row_away() -> None:
+def test_weights_that_overflow_on_one_row_do_not_reveal_that_row() -> None:
     plain = make_model()
     nn.init.constant_(plain.weight, 1e38)
     model, optimizer = with_opacus(plain)
-    pictures = torch.zeros(4, 64)
-    pictures[0] = 1.0
-    train_on(pictures, model, optimizer)
+    images = torch.zeros(4, 64)
+    images[0] = 1.0
+    train_on(images, model, optimizer)
     assert all(parameter.isfinite().all() for parameter in model.parameters())
 
 

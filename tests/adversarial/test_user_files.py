@@ -33,16 +33,17 @@ def contents(folder: Path) -> dict[str, str]:
 
 
 def pull(target: Path, files: Mapping[str, str]) -> None:
+    """Writes files in the way that `decentra pull` does."""
     with OutputFolder(target, "pull").replacing() as draft:
         write(draft, files)
 
 
 def test_a_second_pull_replaces_only_its_own_files(tmp_path: Path) -> None:
     pull(tmp_path, {"adapter_config.json": "1", "base/config.json": "1", "old/a": "1"})
-    own = {"base/notes.txt": "mine", "other.safetensors": "mine"}
-    write(tmp_path, own)
+    user_files = {"base/notes.txt": "mine", "other.safetensors": "mine"}
+    write(tmp_path, user_files)
     pull(tmp_path, {"config.json": "2"})
-    assert contents(tmp_path) == own | {"config.json": "2"}
+    assert contents(tmp_path) == user_files | {"config.json": "2"}
     assert not (tmp_path / "old").exists()
 
 
@@ -56,8 +57,8 @@ def test_a_file_of_the_user_in_the_way_stops_the_pull(name: str, tmp_path: Path)
     assert contents(tmp_path) == before
 
 
-def test_a_name_in_other_case_is_in_the_way(tmp_path: Path) -> None:
-    """On macOS it is the same file."""
+def test_a_name_that_differs_only_in_case_is_in_the_way(tmp_path: Path) -> None:
+    """On macOS both names mean the same file."""
     pull(tmp_path, {"config.json": "1"})
     write(tmp_path, {"notice.txt": "mine"})
     with pytest.raises(ConfigError, match="is in the way"):
@@ -88,7 +89,7 @@ def test_an_interrupted_pull_changes_nothing(tmp_path: Path) -> None:
     assert contents(tmp_path) == {"config.json": "1"}
 
 
-def test_a_file_is_no_place_for_a_model(tmp_path: Path) -> None:
+def test_a_file_is_refused_as_the_output_folder(tmp_path: Path) -> None:
     write(tmp_path, {"notes": "mine"})
     with pytest.raises(ConfigError, match="is a file"):
         OutputFolder(tmp_path / "notes", "pull")
@@ -108,9 +109,9 @@ def test_a_second_demo_keeps_what_the_user_added(tmp_path: Path) -> None:
 def test_commands_leave_a_folder_of_the_user_alone(tmp_path: Path) -> None:
     model = str(pretrained(tmp_path / "model"))
     invite = Invite(RunId("a" * 64), bytes(32), (), ("127.0.0.1:1",), b"token").encode()
-    own = {"config.json": "mine", "blobs/a": "mine", "host/blobs/a": "mine", "lock": "mine"}
+    user_files = {"config.json": "mine", "blobs/a": "mine", "host/blobs/a": "mine", "lock": "mine"}
     work = tmp_path / "work"
-    write(work, own)
+    write(work, user_files)
     for command in (
         ("pull", invite, str(work)),
         ("demo", "--dir", str(work)),
@@ -121,7 +122,7 @@ def test_commands_leave_a_folder_of_the_user_alone(tmp_path: Path) -> None:
         ("model", "merge", str(work), model, model),
     ):
         decentra(*command).refused(2, str(work))
-        assert contents(work) == own, command
+        assert contents(work) == user_files, command
 
 
 def test_a_peer_returns_to_its_state_directory(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Files named by their digest."""
+"""The store of files that are named by their digest."""
 
 from __future__ import annotations
 
@@ -11,11 +11,15 @@ from decentra.storage.files import Blobs
 
 
 def test_a_blob_that_cannot_be_written_is_written_later(tmp_path: Path) -> None:
-    blobs, digest = Blobs(folder := tmp_path / "blobs"), digest_of(b"update")
+    folder = tmp_path / "blobs"
+    blobs = Blobs(folder)
+    digest = digest_of(b"update")
     blobs.put(digest, b"update")
+
     folder.rmdir()
     with pytest.raises(OSError):
         blobs.flush()
+
     folder.mkdir()
     blobs.flush()
     assert Blobs(folder).read(digest) == b"update"

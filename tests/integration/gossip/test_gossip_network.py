@@ -150,6 +150,8 @@ def test_strangers_are_refused_and_a_delta_is_relayed_by_the_host(tmp_path: Path
                 lambda: [packet for *_, packet in local.deltas] == [b"delta"], 5, "ben has it"
             )
             with pytest.raises(Refused, match="its own deltas"):
-                await anna.send_push(host.me, Push(ben.me, (deltas(1, b"delta")[0][0],)), [b"delta"])
+                await anna.send_push(
+                    host.me, Push(ben.me, (deltas(1, b"delta")[0][0],)), [b"delta"]
+                )
 
     asyncio.run(story())

@@ -1,19 +1,19 @@
-"""The credentials of a run hold as long as it does: a real service on loopback, its key, and peers
-that come back after years.
-"""
+"""Credentials stay valid as long as their run does. These tests use a real service on loopback."""
 
 from __future__ import annotations
 
 import asyncio
 import shutil
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
+from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from decentra.auth.credentials import TrustChain, token_of
+from decentra.auth.invite import Invite
 from decentra.auth.keys import Keypair
 from decentra.averaging.client import AveragingClient
 from decentra.errors import ConfigError, LogBehind, Refused
@@ -24,7 +24,9 @@ from decentra.runs.create_pretraining import create
 from decentra.runs.run_dir import DAY_S, RunDir
 from tests.recorder import Recorder
 
-SMALL = (
+TIMEOUT_S = 60
+PROCESS = "process"
+TINY_MODEL = (
     "model.config.hidden_size=16",
     "model.config.num_hidden_layers=1",
     "model.config.num_attention_heads=1",
@@ -34,159 +36,163 @@ SMALL = (
 )
 
 
-def run(job: Coroutine[Any, Any, None]) -> None:
-    async def bounded() -> None:
-        async with asyncio.timeout(60):
-            await job
-
-    asyncio.run(bounded())
-
-
 @pytest.fixture
-def made(tmp_path: Path) -> RunDir:
-    return create(tmp_path / "run", None, ['name="credentials"', *SMALL])[0]
+def run(tmp_path: Path) -> RunDir:
+    run_dir, _ = create(tmp_path / "run", None, ['name="credentials"', *TINY_MODEL])
+    return run_dir
 
 
-def client_of(
-    run: RunDir,
-    service: Running,
-    key: Keypair,
-    *,
-    days: float | None = 1.0,
-    wall: Callable[[], float] = time.time,
-) -> AveragingClient:
-    token = run.make_invite(1, days, bootstrap=(), services=()).token
-    return AveragingClient(
-        (f"127.0.0.1:{service.port}",),
-        TrustChain(run.manifest().run_id(), run.run_key().public),
-        key=key,
-        token=token,
-        wall=wall,
-    )
+def run_scenario(scenario: Coroutine[Any, Any, None]) -> None:
+    asyncio.run(asyncio.wait_for(scenario, TIMEOUT_S))
 
 
-def test_a_peer_comes_back_after_years_though_its_invite_expired(made: RunDir) -> None:
-    async def job() -> None:
-        alice = Keypair.generate()
-        async with averaging_service(made, made.manifest(), "127.0.0.1:0", Recorder()) as service:
-            client = client_of(made, service, alice)
-            await client.join(Role.TRAINER, "n", "alice")
-            await client.close()
-            service.service.wall = lambda: time.time() + 1000 * DAY_S
-            session = await client.attend(Hello(alice.peer_id, "n", Role.TRAINER, "alice"))
-            await client.join(Role.TRAINER, "n", "alice")
+def serve(run: RunDir) -> AbstractAsyncContextManager[Running]:
+    return averaging_service(run, run.manifest(), "127.0.0.1:0", Recorder())
+
+
+def single_use_invite(run: RunDir, days: float | None = 1.0) -> Invite:
+    return run.make_invite(uses=1, days=days, bootstrap=(), services=())
+
+
+def connect(server: Running, invite: Invite, key: Keypair) -> AveragingClient:
+    trust = TrustChain(invite.run_id, invite.run_public)
+    return AveragingClient((f"127.0.0.1:{server.port}",), trust, key=key, token=invite.token)
+
+
+def trainer_hello(key: Keypair, name: str) -> Hello:
+    return Hello(key.peer_id, PROCESS, Role.TRAINER, name)
+
+
+def test_an_admitted_peer_returns_years_after_its_invite_expired(run: RunDir) -> None:
+    async def scenario() -> None:
+        key = Keypair.generate()
+        async with serve(run) as server:
+            alice = connect(server, single_use_invite(run), key)
+            await alice.join(Role.TRAINER, PROCESS, "alice")
+            await alice.close()
+
+            server.service.wall = lambda: time.time() + 1000 * DAY_S
+            session = await alice.attend(trainer_hello(key, "alice"))
+            await alice.join(Role.TRAINER, PROCESS, "alice")
+
+            # Newcomers need an invite that has not expired.
+            mallory = connect(server, single_use_invite(run), Keypair.generate())
             with pytest.raises(Refused, match="expired"):
-                await client_of(made, service, Keypair.generate()).join(
-                    Role.TRAINER, "n", "mallory"
-                )
-            late = client_of(made, service, Keypair.generate(), days=None)
-            await late.join(Role.TRAINER, "n", "ben")
-            await client.command(made.run_key(), "revoke", alice.peer_id)
+                await mallory.join(Role.TRAINER, PROCESS, "mallory")
+            ben = connect(server, single_use_invite(run, days=None), Keypair.generate())
+            await ben.join(Role.TRAINER, PROCESS, "ben")
+
+            await alice.command(run.run_key(), "revoke", key.peer_id)
             with pytest.raises(Refused, match="revoked"):
-                await client.join(Role.TRAINER, "n", "alice")
-            await asyncio.gather(session.close(), client.close(), late.close())
+                await alice.join(Role.TRAINER, PROCESS, "alice")
+            await asyncio.gather(session.close(), alice.close(), mallory.close(), ben.close())
 
-    run(job())
+    run_scenario(scenario())
 
 
-def test_a_reader_needs_an_invite_to_train_and_loses_its_place_with_it(made: RunDir) -> None:
-    async def job() -> None:
-        alice, ben = Keypair.generate(), Keypair.generate()
-        async with averaging_service(made, made.manifest(), "127.0.0.1:0", Recorder()) as service:
-            reader = client_of(made, service, alice)
-            await reader.join(Role.OBSERVER, "n", "alice")
-            reader._token = b""
+def test_an_observer_needs_an_invite_to_train_and_revocations_end_access(run: RunDir) -> None:
+    async def scenario() -> None:
+        observer_key = Keypair.generate()
+        trainer_key = Keypair.generate()
+        async with serve(run) as server:
+            observer = connect(server, single_use_invite(run), observer_key)
+            await observer.join(Role.OBSERVER, PROCESS, "alice")
+            observer._token = b""
             with pytest.raises(Refused, match="invit"):
-                await reader.join(Role.TRAINER, "n", "alice")
-            client = client_of(made, service, ben)
-            await client.join(Role.TRAINER, "n", "ben")
-            one = client_of(made, service, ben)._trust.check_token(client._token, 0.0)
-            await client.command(made.run_key(), "revoke", one.id)
+                await observer.join(Role.TRAINER, PROCESS, "alice")
+
+            invite = single_use_invite(run)
+            trainer = connect(server, invite, trainer_key)
+            await trainer.join(Role.TRAINER, PROCESS, "ben")
+            await trainer.command(run.run_key(), "revoke", token_of(invite).id)
             with pytest.raises(Refused, match="revoked"):
-                await client.attend(Hello(ben.peer_id, "n", Role.TRAINER, "ben"))
-            await client.command(made.run_key(), "revoke", alice.peer_id)
+                await trainer.attend(trainer_hello(trainer_key, "ben"))
+
+            await trainer.command(run.run_key(), "revoke", observer_key.peer_id)
             with pytest.raises(Refused, match="revoked"):
-                await reader.status()
-            await asyncio.gather(reader.close(), client.close())
+                await observer.status()
+            await asyncio.gather(observer.close(), trainer.close())
 
-    run(job())
+    run_scenario(scenario())
 
 
-def test_a_peer_that_starts_again_is_asked_for_its_log_before_a_restored_host_admits_it(
-    made: RunDir, tmp_path: Path
+def test_a_restored_host_takes_a_returning_peers_log_before_it_admits_the_peer(
+    run: RunDir, tmp_path: Path
 ) -> None:
-    """Its admission was the host's first own entry, after which the entries that the peer had did
-    not fit any more.
-    """
+    """A new admission would be the host's first own entry, and the peer's would no longer fit."""
 
-    async def job() -> None:
-        alice, backup = Keypair.generate(), RunDir(tmp_path / "backup")
-        async with averaging_service(made, made.manifest(), "127.0.0.1:0", Recorder()):
+    async def scenario() -> None:
+        key = Keypair.generate()
+        backup = RunDir(tmp_path / "backup")
+        async with serve(run):
             pass
-        shutil.copytree(made.root, backup.root)
-        async with averaging_service(made, made.manifest(), "127.0.0.1:0", Recorder()) as service:
-            client = client_of(made, service, alice)
+        shutil.copytree(run.root, backup.root)
+
+        async with serve(run) as server:
+            client = connect(server, single_use_invite(run), key)
             await client.join(Role.TRAINER, "first", "alice")
-            lines = await client.log()
+            entries = await client.log()
             await client.close()
-        async with averaging_service(
-            backup, backup.manifest(), "127.0.0.1:0", Recorder()
-        ) as service:
-            client.addresses = (f"127.0.0.1:{service.port}",)
+
+        async with serve(backup) as server:
+            client.addresses = (f"127.0.0.1:{server.port}",)
             await client.join(Role.TRAINER, "second", "alice", is_returning=True)
+            hello = Hello(key.peer_id, "second", Role.TRAINER, "alice", position=len(entries))
             with pytest.raises(LogBehind):
-                await client.attend(
-                    Hello(alice.peer_id, "second", Role.TRAINER, "alice", position=len(lines))
-                )
-            assert await client.restore(lines) == len(lines)
+                await client.attend(hello)
+            assert await client.restore(entries) == len(entries)
             await client.close()
 
-    run(job())
+    run_scenario(scenario())
 
 
-def test_a_peer_that_a_restored_host_forgot_comes_back_with_an_invite_that_is_used_up(
-    made: RunDir,
-) -> None:
-    async def job() -> None:
-        alice = Keypair.generate()
-        async with averaging_service(made, made.manifest(), "127.0.0.1:0", Recorder()) as service:
-            client = client_of(made, service, alice)
-            await client.join(Role.TRAINER, "n", "alice")
-            # as after a checkpoint from a peer's copy, which has no rows
-            del service.service.coordinator.peers[alice.peer_id]
-            session = await client.attend(Hello(alice.peer_id, "n", Role.TRAINER, "alice"))
+def test_a_peer_that_a_restored_host_forgot_returns_with_its_used_invite(run: RunDir) -> None:
+    async def scenario() -> None:
+        key = Keypair.generate()
+        async with serve(run) as server:
+            client = connect(server, single_use_invite(run), key)
+            await client.join(Role.TRAINER, PROCESS, "alice")
+            # This happens after a checkpoint from a peer's copy of the log, which lists no peers.
+            del server.service.coordinator.peers[key.peer_id]
+            session = await client.attend(trainer_hello(key, "alice"))
             await asyncio.gather(session.close(), client.close())
 
-    run(job())
+    run_scenario(scenario())
 
 
-def test_a_host_needs_the_run_key_once(made: RunDir) -> None:
-    identity = service_identity(made, made.manifest())
-    key = made.run_key_file.read_bytes()
-    made.run_key_file.write_bytes(
-        create(made.root.parent / "other", None, SMALL)[0].run_key_file.read_bytes()
-    )
+def test_a_host_needs_the_run_key_only_to_sign_a_new_certificate(
+    run: RunDir, tmp_path: Path
+) -> None:
+    manifest = run.manifest()
+    first_identity = service_identity(run, manifest)
+    run_key = run.run_key_file.read_bytes()
+
+    other_run, _ = create(tmp_path / "other", None, TINY_MODEL)
+    run.run_key_file.write_bytes(other_run.run_key_file.read_bytes())
     with pytest.raises(ConfigError, match="not the key this run began with"):
-        service_identity(made, made.manifest())
-    made.run_key_file.unlink()
-    again = service_identity(made, made.manifest())
-    assert (again.signed_certificate, again.service_key) == (
-        identity.signed_certificate,
-        identity.service_key,
-    )
-    (made.host / "tls.pem").unlink()
+        service_identity(run, manifest)
+
+    run.run_key_file.unlink()
+    identity = service_identity(run, manifest)
+    assert identity.signed_certificate == first_identity.signed_certificate
+    assert identity.service_key == first_identity.service_key
+
+    (run.host / "tls.pem").unlink()
     with pytest.raises(ConfigError, match=r"start the host where run\.key is"):
-        service_identity(made, made.manifest()).check()
-    made.run_key_file.write_bytes(key)
-    service_identity(made, made.manifest()).check()
+        service_identity(run, manifest).check()
+    run.run_key_file.write_bytes(run_key)
+    service_identity(run, manifest).check()
 
 
-def test_a_restart_does_not_use_invites_up(made: RunDir) -> None:
-    service_identity(made, made.manifest())  # makes the host's folder
-    where = ("/ip4/127.0.0.1/tcp/1", "127.0.0.1:2")
-    first = current_invite(made, 3, *where)
-    assert current_invite(made, 3, *where) == first == made.invite()
-    assert current_invite(made, 3, where[0], "127.0.0.1:3") != first
-    second = current_invite(made, 5, *where)
+def test_a_restarted_host_prints_the_same_invite_unless_something_changed(run: RunDir) -> None:
+    service_identity(run, run.manifest())  # creates the host's folder
+    bootstrap = "/ip4/127.0.0.1/tcp/1"
+    service = "127.0.0.1:2"
+    first = current_invite(run, 3, bootstrap, service)
+    assert current_invite(run, 3, bootstrap, service) == first
+    assert run.invite() == first
+    assert current_invite(run, 3, bootstrap, "127.0.0.1:3") != first
+
+    second = current_invite(run, 5, bootstrap, service)
     assert token_of(second).uses == 5
-    assert current_invite(made, 5, *where, revoked={token_of(second).id}) != second
+    assert current_invite(run, 5, bootstrap, service, revoked={token_of(second).id}) != second

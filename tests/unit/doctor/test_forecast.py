@@ -1,4 +1,4 @@
-"""What a peer needs follows from the run's model and rules."""
+"""A peer's memory and traffic follow from the run's model and rules."""
 
 from __future__ import annotations
 
@@ -21,17 +21,18 @@ from tests.bench.lab import described
 WORKLOAD = Workload(num_experts=1, step_tokens=256)
 
 
-def test_a_peer_that_trains_less_needs_less() -> None:
+def test_a_peer_with_fewer_experts_needs_less_memory_and_upload() -> None:
     draft = Manifest(
         name="a",
         rounds=RoundSpec(every_s=10.0),
         placement=PlacementSpec(experts_per_peer=8),
     )
     manifest, _ = described(draft)
-    all_of_it = needs(manifest)
-    half = needs(manifest.model_copy(update={"placement": PlacementSpec(experts_per_peer=4)}))
-    assert half["memory_bytes"] < all_of_it["memory_bytes"]
-    assert half["up_bytes_per_round"] < all_of_it["up_bytes_per_round"]
+    smaller_shares = manifest.model_copy(update={"placement": PlacementSpec(experts_per_peer=4)})
+    full = needs(manifest)
+    half = needs(smaller_shares)
+    assert half["memory_bytes"] < full["memory_bytes"]
+    assert half["up_bytes_per_round"] < full["up_bytes_per_round"]
     assert half["up_mb_per_hour"] == pytest.approx(half["up_bytes_per_round"] * 360 / 1e6)
 
 
@@ -63,7 +64,7 @@ def test_a_model_that_does_not_fit_is_refused_unless_bits_are_asked_for() -> Non
         fit(manifest, WORKLOAD, free, None)
 
 
-def test_a_rate_that_spoils_a_pretrained_model_is_said() -> None:
+def test_a_learning_rate_that_is_too_high_for_a_pretrained_model_gives_a_warning() -> None:
     def warning(lr: float, *, is_pretrained: bool) -> str:
         model = ModelSpec(is_pretrained=is_pretrained, size=ModelSize(hidden_size=512))
         return rate_warning(Manifest(name="a", model=model, train=TrainSpec(lr=lr)))

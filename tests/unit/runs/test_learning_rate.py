@@ -1,30 +1,37 @@
-"""The learning rate of a peer, over its own steps and the run's."""
+"""The learning rate follows a peer's own steps during warm-up, and the run's during decay."""
 
 from __future__ import annotations
 
 import pytest
 
-from decentra.config import Manifest, parse_config
+from decentra.config import Manifest, StopSpec, TrainSpec
 from decentra.recipes.pretrain import learning_rate
 
-
-def rate(steps: int, run_rounds: float = 0, run_tokens: float = 0, **stop: int) -> float:
-    rules = parse_config(
-        Manifest,
-        {
-            "name": "m",
-            "train": {"lr": 1.0, "warmup_steps": 10, "decay_fraction": 0.5},
-            "stop": stop,
-        },
-        "test",
-    )
-    return learning_rate(rules, steps, run_rounds, run_tokens)
+AFTER_WARMUP = 99
 
 
-def test_it_rises_with_new_moments_and_falls_towards_the_end_of_the_run() -> None:
-    assert [rate(steps) for steps in (0, 4, 9, 1000)] == [0.1, 0.5, 1.0, 1.0]
-    assert [rate(99, rounds, rounds=100) for rounds in (0, 50, 75, 100, 120)] == pytest.approx(
-        [1.0, 1.0, 0.5, 0.1, 0.1]
-    )
-    assert rate(99, 10, 750, rounds=100, tokens=1000) == 0.5, "whichever end comes first"
-    assert rate(99, 10**9) == 1.0, "a run without an end"
+def manifest_with_end(**stop: int) -> Manifest:
+    train = TrainSpec(lr=1.0, warmup_steps=10, decay_fraction=0.5)
+    return Manifest(name="run", train=train, stop=StopSpec(**stop))
+
+
+@pytest.mark.parametrize(("num_steps", "lr"), [(0, 0.1), (4, 0.5), (9, 1.0), (1000, 1.0)])
+def test_the_rate_warms_up_over_a_peers_own_steps(num_steps: int, lr: float) -> None:
+    assert learning_rate(manifest_with_end(), num_steps, run_rounds=0, run_tokens=0) == lr
+
+
+@pytest.mark.parametrize(
+    ("run_rounds", "lr"), [(0, 1.0), (50, 1.0), (75, 0.5), (100, 0.1), (120, 0.1)]
+)
+def test_the_rate_decays_to_a_tenth_at_the_end_of_the_run(run_rounds: int, lr: float) -> None:
+    manifest = manifest_with_end(rounds=100)
+    assert learning_rate(manifest, AFTER_WARMUP, run_rounds, run_tokens=0) == pytest.approx(lr)
+
+
+def test_the_decay_follows_the_limit_that_comes_first() -> None:
+    manifest = manifest_with_end(rounds=100, tokens=1000)
+    assert learning_rate(manifest, AFTER_WARMUP, run_rounds=10, run_tokens=750) == 0.5
+
+
+def test_a_run_without_an_end_has_no_decay() -> None:
+    assert learning_rate(manifest_with_end(), AFTER_WARMUP, run_rounds=10**9, run_tokens=0) == 1.0

@@ -1,0 +1,46 @@
+"""The two configurations, which never mix. Nothing here reads the environment.
+
+`Manifest` holds the rules that all peers of a run share, and its digest is the run's id.
+`PeerConfig` holds the settings of one machine.
+"""
+
+from decentra.config.manifest import ADAPTER, Manifest, RunKind, is_pinned_hub_name
+from decentra.config.parse import load_toml, manifest_from_bytes, parse_config
+from decentra.config.peer import PeerConfig
+from decentra.config.sections import (
+    AdmissionSpec,
+    CodecName,
+    CodecSpec,
+    DataSpec,
+    ModelSize,
+    ModelSpec,
+    OuterSpec,
+    PlacementSpec,
+    RoundSpec,
+    StopSpec,
+    TrainSpec,
+    bytes_per_s,
+)
+
+__all__ = [
+    "ADAPTER",
+    "AdmissionSpec",
+    "CodecName",
+    "CodecSpec",
+    "DataSpec",
+    "Manifest",
+    "ModelSize",
+    "ModelSpec",
+    "OuterSpec",
+    "PeerConfig",
+    "PlacementSpec",
+    "RoundSpec",
+    "RunKind",
+    "StopSpec",
+    "TrainSpec",
+    "bytes_per_s",
+    "is_pinned_hub_name",
+    "load_toml",
+    "manifest_from_bytes",
+    "parse_config",
+]

@@ -1,0 +1,273 @@
+"""The manifest: the rules that all peers of a run share.
+
+The names of its fields are hashed into the run's id, so renaming one changes the format.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from enum import StrEnum
+from typing import Annotated, Any, Literal
+
+from pydantic import Field, model_validator
+
+from decentra.config.expert_groups import even_shares, fixed_groups, movable_groups
+from decentra.config.sections import (
+    AdmissionSpec,
+    CodecName,
+    CodecSpec,
+    Count,
+    DataSpec,
+    FrozenConfig,
+    ModelSpec,
+    OuterSpec,
+    PlacementSpec,
+    RoundSpec,
+    StopSpec,
+    TrainSpec,
+    bytes_per_s,
+)
+from decentra.config.sft import check_shared_arguments
+from decentra.errors import ConfigError
+from decentra.ids import (
+    STATISTICS,
+    Digest,
+    FragmentId,
+    RunId,
+    digest_of,
+    experts_of,
+    module_of_fragment,
+)
+
+ADAPTER = "adapter/adapter_config.json"  # a run has this file if its peers train an adapter
+DEFAULT_EXPERTS_PER_PEER = 4  # if shares are not fixed
+FAST_UPLINK = "20mbit"  # from this speed on, the default codec is dense
+
+_PINNED_HUB_NAME = re.compile(r"\w[\w.-]{0,95}/\w[\w.-]{0,95}@[0-9a-f]{40}", re.ASCII)
+
+
+class RunKind(StrEnum):
+    """How the peers of a run train.
+
+    `Manifest.is_adapter` says whether they train adapters or all weights. `decentra.runs.kinds`
+    has a module for each kind.
+
+    Attributes:
+        PRETRAIN: With decentra's own loop on windows of text, from scratch or from a checkpoint.
+        FINETUNE: With TRL's `SFTTrainer`. All peers train the same weights.
+        FINETUNE_EXPERTS: With TRL's `SFTTrainer`. Each peer owns a share of a mixture's experts.
+        CUSTOM: With their own scripts, around `decentra.Swarm`.
+    """
+
+    PRETRAIN = "pretrain"
+    FINETUNE = "finetune"
+    FINETUNE_EXPERTS = "finetune-experts"
+    CUSTOM = "custom"
+
+    @property
+    def is_finetuning(self) -> bool:
+        """Whether peers fine-tune a pretrained model with TRL."""
+        return self in (RunKind.FINETUNE, RunKind.FINETUNE_EXPERTS)
+
+
+class Manifest(FrozenConfig):
+    """The frozen rules of a run. Their digest is the run's id."""
+
+    format: Literal[2] = 2
+    nonce: int = Field(
+        0,
+        ge=0,
+        lt=1 << 53,
+        description="random, so that two runs with the same rules and weights have different ids",
+    )
+    name: str = Field(min_length=1, max_length=64)
+    description: str = Field("", max_length=1000)
+    licence: str = Field("Apache-2.0", max_length=100)
+    organiser: str = Field("", max_length=200)
+    seed: int = Field(0, ge=0, lt=1 << 63)
+    kind: RunKind = Field(RunKind.PRETRAIN, description="how peers train")
+    model: ModelSpec = ModelSpec()
+    data: DataSpec = DataSpec()
+    train: TrainSpec = TrainSpec()
+    rounds: RoundSpec = RoundSpec()
+    outer: OuterSpec = OuterSpec()
+    codec: CodecSpec = CodecSpec()
+    placement: PlacementSpec = PlacementSpec()
+    admission: AdmissionSpec = AdmissionSpec()
+    stop: StopSpec = StopSpec()
+    genesis: dict[FragmentId, Digest] = Field(
+        default_factory=dict,
+        description="digest of the initial weights of each fragment",
+    )
+    files: dict[str, tuple[Digest, ...]] = Field(
+        default_factory=dict,
+        description="digests of the parts of each of the model's files",
+    )
+    file_sizes: dict[str, Annotated[Count, Field(ge=0)]] = Field(
+        default_factory=dict,
+        description="bytes of each file; a peer refuses a file of another size",
+    )
+    hub: str | None = Field(
+        None,
+        description="owner/name@commit of the pretrained model on the Hugging Face Hub",
+    )
+    sft: dict[str, bool | int | float | str | None] | None = Field(
+        None,
+        description="arguments of trl.SFTConfig for all peers",
+    )
+
+    @model_validator(mode="after")
+    def _check(self) -> Manifest:
+        for key, value in self.model_dump().items():
+            _check_printable(key, value)
+        if self.hub is not None and not is_pinned_hub_name(self.hub):
+            raise ValueError(
+                f"hub: expected owner/name@commit with 40 hex digits, got {self.hub!r:.80}"
+            )
+        check_shared_arguments(self.sft or {})
+        if self.model.layout is not None:  # the experts are unknown before `decentra init`
+            self._check_experts()
+        return self
+
+    def _check_experts(self) -> None:
+        has_experts = self.model.size.expert_parameters > 0
+        shares_experts = self.kind is RunKind.FINETUNE_EXPERTS
+        if self.kind.is_finetuning and has_experts != shares_experts:
+            raise ValueError(f"kind '{self.kind}' does not fit model.size.expert_parameters")
+
+        num_experts = self.model.num_experts
+        for expert in self.placement.frozen_experts:
+            if not 0 <= expert < num_experts:
+                raise ValueError(
+                    f"placement.frozen_experts names expert {expert}; "
+                    f"the model has experts 0 to {num_experts - 1}"
+                )
+        if len(set(self.placement.frozen_experts)) == num_experts:
+            raise ValueError("placement.frozen_experts names all experts; leave one to train")
+
+    def canonical_bytes(self) -> bytes:
+        """Returns JSON with sorted keys and no spaces, so equal manifests give equal bytes."""
+        fields = self.model_dump(mode="json")
+        return json.dumps(fields, sort_keys=True, separators=(",", ":"), allow_nan=False).encode()
+
+    def run_id(self) -> RunId:
+        """Returns the digest of the canonical bytes."""
+        return RunId(digest_of(self.canonical_bytes()))
+
+    # ------------------------------------------------------------ files
+
+    @property
+    def layout_digest(self) -> Digest:
+        """The digest of the file that lists the tensors in the log.
+
+        Raises:
+            ConfigError: This manifest is a draft, which has no layout yet.
+        """
+        if self.model.layout is None:
+            raise ConfigError(f"the manifest of '{self.name}' was not made by 'decentra init'")
+        return self.model.layout
+
+    @property
+    def is_adapter(self) -> bool:
+        """Whether peers train adapters on a frozen model instead of its weights."""
+        return ADAPTER in self.files
+
+    @property
+    def file_bytes(self) -> int:
+        """The total size of the files that the host serves with the model."""
+        return sum(self.file_sizes.values())
+
+    @property
+    def small_files(self) -> dict[str, tuple[Digest, ...]]:
+        """The entries of `files` that are neither weights nor an index of weights."""
+        suffixes = (".safetensors", ".safetensors.index.json")
+        return {name: parts for name, parts in self.files.items() if not name.endswith(suffixes)}
+
+    # ------------------------------------------------------------ training
+
+    @property
+    def codec_name(self) -> CodecName:
+        """The codec of deltas.
+
+        On a slow link it is better to send the largest changes often than all changes rarely
+        (tests/bench/LOG.md, 22 December 2026).
+        """
+        if self.codec.name is not None:
+            return self.codec.name
+        is_slow = bytes_per_s(self.rounds.up) < bytes_per_s(FAST_UPLINK)
+        return "topk256" if is_slow else "int2"
+
+    @property
+    def inner_lr(self) -> float | None:
+        """The peers' peak learning rate, or None if they bring their own optimizers."""
+        if self.kind is RunKind.PRETRAIN:
+            return self.train.lr
+        lr = (self.sft or {}).get("learning_rate")
+        if isinstance(lr, float) and lr > 0:
+            return lr
+        return None
+
+    def outer_of(self, fragment: FragmentId) -> OuterSpec:
+        """Returns the outer optimizer of a fragment.
+
+        Running statistics always get the plain mean, since a variance must not become negative.
+        """
+        if module_of_fragment(fragment) == STATISTICS:
+            return OuterSpec(rule="average")
+        return self.outer
+
+    def has_own_part(self, fragment: FragmentId) -> bool:
+        """Returns whether peers personalise a fragment, which they do for experts and adapters."""
+        module = module_of_fragment(fragment)
+        if module == STATISTICS:
+            return False
+        return self.is_adapter or bool(experts_of(module))
+
+    # ------------------------------------------------------------ experts
+
+    @property
+    def experts_per_peer(self) -> int:
+        """The default number of experts of a peer. Of unequal shares it is the largest."""
+        if self.placement.has_fixed_shares:
+            return self.default_share_size(0)
+        num_wanted = self.placement.experts_per_peer or DEFAULT_EXPERTS_PER_PEER
+        return min(num_wanted, self.model.num_experts)
+
+    def default_share_size(self, owner_index: int) -> int:
+        """Returns the number of experts that a new owner gets unless it asks for another number.
+
+        Args:
+            owner_index: The number of peers that got a share before this one.
+        """
+        shares = even_shares(self.model.num_experts, self.placement)
+        if self.placement.experts_per_peer is None:
+            return len(shares[owner_index % len(shares)])
+        num_trainable = sum(len(share) for share in shares)
+        return min(self.placement.experts_per_peer, num_trainable)
+
+    def expert_groups(self) -> tuple[tuple[int, ...], ...]:
+        """Returns the groups of experts that are placed together and travel as one fragment.
+
+        Groups keep the overhead of a round with 128 experts as low as with 8. No group is larger
+        than `experts_per_peer`, and no group mixes frozen and trained experts. A fixed share
+        consists of complete groups.
+        """
+        split = fixed_groups if self.placement.has_fixed_shares else movable_groups
+        return tuple(split(self.model.num_experts, self.placement, max_size=self.experts_per_peer))
+
+
+def is_pinned_hub_name(text: str) -> bool:
+    """Returns whether a text is `owner/name@commit`, one revision of a model on the Hub."""
+    return _PINNED_HUB_NAME.fullmatch(text) is not None and ".." not in text
+
+
+def _check_printable(key: str, value: Any) -> None:
+    """Raises ValueError for text, at any depth, that could move a terminal's cursor."""
+    if isinstance(value, str) and not value.isprintable():
+        raise ValueError(f"{key}: expected one line of printable text, got {value!r:.80}")
+    if isinstance(value, dict):
+        value = list(value.items())
+    if isinstance(value, list | tuple):
+        for item in value:
+            _check_printable(key, item)

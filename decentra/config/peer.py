@@ -1,0 +1,119 @@
+"""The local settings of one peer."""
+
+from __future__ import annotations
+
+import unicodedata
+from pathlib import Path
+from typing import Any, Literal
+
+from pydantic import Field, field_validator, model_validator
+
+from decentra.config.sections import FrozenConfig, bytes_per_s
+
+MAX_NAME_CHARS = 64
+MAX_NAME_BYTES = 200
+_RESERVED_IN_PATHS = frozenset('/\\<>:"|?*')
+
+
+class PeerConfig(FrozenConfig):
+    """One machine's name, state directory, data, device and addresses. It is never shared."""
+
+    name: str | None = Field(
+        None,
+        description="names the peer and its state directory; default: the user or the machine",
+    )
+    dir: Path | None = Field(
+        None,
+        description="state directory; default: one for this run and name in the user's state",
+    )
+    role: Literal["trainer", "storage", "observer"] = "trainer"
+    device: str = "auto"
+    threads: int = Field(1, ge=1, le=1024, description="torch threads of the trainer")
+    experts: tuple[int, ...] | None = Field(
+        None,
+        description="the experts to train; default: the averaging service chooses",
+    )
+    num_experts: int | None = Field(
+        None,
+        ge=0,
+        description="how many experts to train; default: the manifest's number",
+    )
+    data: tuple[str, ...] = Field(
+        (),
+        description="files or folders of text, JSONL or Parquet; default: the embedded domains",
+    )
+    domain: str | None = Field(
+        None,
+        description="the embedded domain to train on; default: all of them",
+    )
+    shared_fraction: float | None = Field(
+        None,
+        ge=0,
+        le=1,
+        description="overrides the manifest's data.shared_fraction",
+    )
+    sft: dict[str, Any] = Field(
+        default_factory=dict,
+        description="arguments of trl.SFTConfig, in a run that fine-tunes a pretrained model",
+    )
+    trust_tokenizer: bool = Field(
+        False,
+        description="use a run's tokenizer and chat template even if they differ from the Hub's",
+    )
+    bits: Literal[32, 16, 8, 4] | None = Field(
+        None,
+        description="precision of frozen weights; default: the highest that fits",
+    )
+    min_peers: int | None = Field(
+        None,
+        ge=1,
+        description="wait for this number of peers before training",
+    )
+    listen: tuple[str, ...] = Field(
+        ("/ip4/0.0.0.0/tcp/0",),
+        description="p2p listen addresses; if empty, the peer only makes outbound connections",
+    )
+    announce: tuple[str, ...] = Field((), description="p2p addresses that other peers should dial")
+    through_host: bool = Field(
+        False,
+        description="send everything through the host's service port instead of p2p",
+    )
+    max_steps: int | None = Field(
+        None,
+        ge=1,
+        description="stop after this many steps, and leave once the other peers have them",
+    )
+    up: str | None = Field(None, description="limit for uploads, such as '5mbit'")
+
+    @model_validator(mode="after")
+    def _check(self) -> PeerConfig:
+        if self.up is not None:
+            bytes_per_s(self.up)
+        return self
+
+    @field_validator("name")
+    @classmethod
+    def _normalise_name(cls, name: str | None) -> str | None:
+        if name is None:
+            return None
+        # Some keyboards write one letter as two characters.
+        name = unicodedata.normalize("NFC", name.strip())
+        if not _is_safe_in_paths(name):
+            raise ValueError(
+                f'expected 1 to {MAX_NAME_CHARS} characters, without / \\ < > : " | ? *, '
+                "the first one neither a dot nor a hyphen"
+            )
+        return name
+
+    @property
+    def peer_name(self) -> str:
+        """The name that other peers see, which also names the default state directory."""
+        return self.name or "peer"
+
+
+def _is_safe_in_paths(name: str) -> bool:
+    if not 1 <= len(name) <= MAX_NAME_CHARS or len(name.encode()) > MAX_NAME_BYTES:
+        return False
+    if name.startswith((".", "-")):
+        return False
+    return name.isprintable() and _RESERVED_IN_PATHS.isdisjoint(name)

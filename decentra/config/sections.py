@@ -1,0 +1,300 @@
+"""The sections of a manifest. Each is a table in `run.toml`."""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated, Literal
+
+from pydantic import BaseModel, ConfigDict, Field, JsonValue, model_validator
+
+from decentra.ids import MAX_EXPERTS, Digest
+
+MAX_COUNT = 1 << 50  # the product of a few such counts still fits a float
+MAX_DOMAIN_BYTES = 64 << 20
+MIN_UPLINK_BYTES_PER_S = 1000
+
+_BIT_RATE = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?) ?([kmg])bit", re.IGNORECASE)
+_BITS_PER_UNIT = {"k": 1e3, "m": 1e6, "g": 1e9}
+
+Count = Annotated[int, Field(le=MAX_COUNT)]
+# From the densest to the sparsest.
+CodecName = Literal[
+    "fp32", "int8", "int4", "int2", "topk512", "topk256", "topk128", "topk64", "topk32", "topk16"
+]
+
+
+def bytes_per_s(text: str) -> float:
+    """Converts a link's speed, such as "5mbit", to bytes per second.
+
+    Raises:
+        ValueError: The text is not a speed, or the speed is below 8kbit.
+    """
+    match = _BIT_RATE.fullmatch(text)
+    if match is not None:
+        number, unit = match.groups()
+        rate = float(number) * _BITS_PER_UNIT[unit.lower()] / 8
+        if rate >= MIN_UPLINK_BYTES_PER_S:
+            return rate
+    raise ValueError("up: expected 8kbit or more, such as 5mbit; slower transfers time out")
+
+
+class FrozenConfig(BaseModel):
+    """An immutable configuration that refuses unknown keys and numbers that are not finite."""
+
+    model_config = ConfigDict(
+        frozen=True,
+        extra="forbid",
+        ser_json_inf_nan="strings",
+        allow_inf_nan=False,
+    )
+
+
+class ModelSize(FrozenConfig):
+    """The counts from which `doctor.forecast` computes a run's memory, disk and traffic."""
+
+    dense_parameters: Count = Field(0, ge=0, description="parameters outside the experts")
+    quantizable_parameters: Count = Field(0, ge=0, description="dense parameters in linear layers")
+    expert_parameters: Count = Field(0, ge=0, description="parameters of all experts in all layers")
+    num_layers: Count = Field(1, ge=1)
+    hidden_size: Count = Field(0, ge=0)
+    vocab_size: Count = Field(256, ge=2)
+    layer_activations: Count = Field(0, ge=0, description="activations per token and layer")
+    logged_dense: Count = Field(0, ge=0, description="values in the log that all peers train")
+    logged_experts: Count = Field(0, ge=0, description="values in the log that belong to experts")
+    dense_delta_bytes: Count = Field(0, ge=0, description="an encoded delta of the dense values")
+    expert_delta_bytes: Count = Field(0, ge=0, description="an encoded delta of all experts")
+
+    @property
+    def logged_bytes(self) -> int:
+        """The size of one copy of the weights in the log, which are fp32."""
+        return 4 * (self.logged_dense + self.logged_experts)
+
+
+class ModelSpec(FrozenConfig):
+    """The run's model. Users set `config`, and `decentra init` computes the other fields."""
+
+    config: dict[str, JsonValue] = Field(
+        default_factory=dict,
+        description="from scratch: a config.json of transformers, or changes to the default one",
+    )
+    layout: Digest | None = Field(
+        None,
+        description="digest of the names and shapes of the tensors in the log",
+    )
+    num_experts: int = Field(
+        1,
+        ge=1,
+        le=MAX_EXPERTS,
+        description="experts per layer; with 1, all peers train the same weights",
+    )
+    is_pretrained: bool = Field(False, description="the run began with trained weights")
+    size: ModelSize = ModelSize()
+
+
+class DataSpec(FrozenConfig):
+    """The text of a pretraining run. The manifest holds only names and digests."""
+
+    seq_len: int = Field(128, ge=2, le=1 << 20)
+    domains: tuple[str, ...] = Field(
+        ("code", "prose", "headers", "math"),
+        max_length=64,
+        description="names of embedded domains, or names of your choice",
+    )
+    bytes_per_domain: int = Field(400_000, ge=1024, le=MAX_DOMAIN_BYTES)
+    held_out_bytes: int = Field(
+        32_768,
+        ge=1024,
+        le=MAX_DOMAIN_BYTES,
+        description="bytes at the end of each domain that are not trained on",
+    )
+    shared_fraction: float = Field(
+        0.3,
+        ge=0,
+        le=1,
+        description="fraction of a peer's windows that are drawn from all domains",
+    )
+    held_out: dict[str, Digest] = Field(
+        default_factory=dict,
+        description="digest of the held-out bytes of each domain",
+    )
+    tokenizer: Digest | None = Field(
+        None,
+        description="digest of the model's tokenizer.json; without one, bytes are the tokens",
+    )
+
+
+class TrainSpec(FrozenConfig):
+    """The inner loop of every peer in a pretraining run."""
+
+    batch_size: int = Field(8, ge=1, le=65536)
+    lr: float = Field(1.4e-3, gt=0, le=10)
+    warmup_steps: int = Field(20, ge=0, description="counted in each peer's own steps")
+    decay_fraction: float = Field(
+        0.25,
+        ge=0,
+        lt=1,
+        description="if the run has an end, lr decays to a tenth over this last fraction of it",
+    )
+    weight_decay: float = Field(0.1, ge=0, le=10)
+    beta1: float = Field(0.9, ge=0, lt=1)
+    beta2: float = Field(0.95, ge=0, lt=1)
+    grad_clip: float = Field(1.0, gt=0)
+    z_loss_weight: float = Field(0.001, ge=0, description="router z-loss, arXiv 2202.08906, eq. 5")
+    elastic: bool = Field(
+        False,
+        description="also train early exits, so that the first layers are a smaller model",
+    )
+
+
+class RoundSpec(FrozenConfig):
+    """The timing of the outer loop. Times are in seconds."""
+
+    inner_steps: int = Field(
+        5,
+        ge=1,
+        le=100_000,
+        description="inner steps between two outer steps of a fragment (H in DiLoCo)",
+    )
+    up: str = Field("10mbit", description="a typical peer's uplink; packets use at most half of it")
+    every_s: float | None = Field(
+        None,
+        ge=0,
+        description="minimum time between two rounds; default: computed from the uplink",
+    )
+    reducers: Literal["host", "peers"] | None = Field(
+        None,
+        description=(
+            "where deltas are aggregated. Peers share the traffic, but a hostile one can forge "
+            "updates; default: the host if rounds are small"
+        ),
+    )
+    cut_off_s: float = Field(
+        60.0,
+        gt=0,
+        description="maximum time that a reducer waits for missing deltas",
+    )
+    heartbeat_s: float = Field(5.0, gt=0)
+    lease_s: float = Field(
+        15.0,
+        gt=0,
+        description="a peer that has been silent for this long counts as absent",
+    )
+    merge_s: float = Field(
+        20.0,
+        gt=0,
+        description="a witness that has not checked an update within this time is replaced",
+    )
+    rollback_s: float = Field(
+        60.0,
+        gt=0,
+        description="the run rolls back if no connected peer has had its weights for this long",
+    )
+    overlap: bool = Field(
+        True,
+        description="keep training during a round; if false, peers idle but are never stale",
+    )
+
+    @model_validator(mode="after")
+    def _check(self) -> RoundSpec:
+        bytes_per_s(self.up)
+        if self.lease_s < 2 * self.heartbeat_s:
+            raise ValueError(
+                f"lease_s {self.lease_s:g} is less than two heartbeats of {self.heartbeat_s:g} s"
+            )
+        return self
+
+
+class OuterSpec(FrozenConfig):
+    """The outer optimizer, with which a reducer turns deltas into an update."""
+
+    rule: Literal["orthogonal", "average"] = Field(
+        "orthogonal",
+        description="orthogonal: hidden matrices move equally far in all directions",
+    )
+    merge: Literal["clipped", "mean", "robust"] = Field(
+        "clipped",
+        description=(
+            "how deltas are weighted. clipped: no peer outweighs two others; mean: by tokens "
+            "alone, for peers that trust each other; robust: by how well their directions agree"
+        ),
+    )
+    hostile: float = Field(
+        0.375,
+        ge=0,
+        lt=0.5,
+        description="for robust weights: the fraction of peers that may be hostile",
+    )
+    lr: float = Field(
+        1.0,
+        gt=0,
+        le=10,
+        description="outer learning rate; above 1, rule average moves from the mean to the sum",
+    )
+
+    @model_validator(mode="after")
+    def _check(self) -> OuterSpec:
+        if self.rule == "orthogonal" and self.lr > 1:
+            raise ValueError(
+                f"lr {self.lr:g} needs rule = 'average': "
+                "the orthogonal step already adds up the progress of the peers"
+            )
+        return self
+
+
+class CodecSpec(FrozenConfig):
+    """The compression of deltas and updates."""
+
+    name: CodecName | None = Field(
+        None,
+        description="codec of deltas; default: chosen from the uplink",
+    )
+    merged: CodecName | None = Field(
+        None,
+        description="codec of updates; default: the sparsest codec among an update's deltas",
+    )
+
+
+class PlacementSpec(FrozenConfig):
+    """The placement of experts on peers."""
+
+    num_shares: int | None = Field(
+        None,
+        ge=1,
+        le=MAX_EXPERTS,
+        description="split the experts into this many fixed shares; default: experts can move",
+    )
+    experts_per_peer: int | None = Field(
+        None,
+        ge=1,
+        le=MAX_EXPERTS,
+        description="default: one share if shares are fixed, else 4",
+    )
+    adopt_s: float = Field(
+        120.0,
+        gt=0,
+        description="an expert that no peer has trained for this long moves to another peer",
+    )
+    frozen_experts: tuple[int, ...] = Field(
+        (),
+        description="experts that keep their initial weights; their router rows are still trained",
+    )
+
+    @property
+    def has_fixed_shares(self) -> bool:
+        """Whether a peer keeps its experts for good, because they hold its data."""
+        return self.num_shares is not None
+
+
+class AdmissionSpec(FrozenConfig):
+    """The rules for admitting peers."""
+
+    mode: Literal["open", "invited"] = "invited"
+    max_peers: int = Field(64, ge=1, le=4096)
+
+
+class StopSpec(FrozenConfig):
+    """The limits of a run. At the first one, peers send their last deltas and leave."""
+
+    rounds: int | None = Field(None, ge=1, description="committed rounds")
+    tokens: int | None = Field(None, ge=1, description="tokens that all peers trained on")
+    date: float | None = Field(None, description="Unix time in seconds")

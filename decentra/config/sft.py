@@ -1,0 +1,67 @@
+"""The arguments of `trl.SFTConfig` that a manifest may set for all peers.
+
+They say how to train. Arguments that name files, devices or logging services are missing on
+purpose: each peer sets those for itself.
+"""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Mapping
+from typing import Annotated, Any
+
+from pydantic import Field, TypeAdapter, ValidationError
+
+
+def _between(number_type: Any, minimum: float, maximum: float) -> Any:
+    return Annotated[number_type, Field(ge=minimum, le=maximum)]
+
+
+_Name = Annotated[str, Field(pattern=r"^[a-z_]{1,40}$")]
+_Token = Annotated[str, Field(max_length=200)] | None
+
+SHARED_SFT_ARGUMENTS: dict[str, Any] = {
+    "learning_rate": _between(float, 0, 10),
+    "lr_scheduler_type": _Name,
+    "warmup_steps": _between(float, 0, 1e9),
+    "weight_decay": _between(float, 0, 10),
+    "max_grad_norm": _between(float, 0, 1e9),
+    "adam_beta1": _between(float, 0, 1),
+    "adam_beta2": _between(float, 0, 1),
+    "adam_epsilon": _between(float, 0, 1),
+    "per_device_train_batch_size": _between(int, 1, 65536),
+    "gradient_accumulation_steps": _between(int, 1, 1024),
+    "max_length": _between(int, 1, 1 << 20) | None,
+    "packing": bool,
+    "packing_strategy": _Name,
+    "completion_only_loss": bool | None,
+    "assistant_only_loss": bool,
+    "label_smoothing_factor": _between(float, 0, 1),
+    "neftune_noise_alpha": _between(float, 0, 1000) | None,
+    "loss_type": _Name,
+    "eos_token": _Token,
+    "pad_token": _Token,
+    "router_aux_loss_coef": _between(float, 0, 1000) | None,
+}
+
+
+def check_shared_arguments(arguments: Mapping[str, Any]) -> None:
+    """Raises ValueError for an argument or a value that a run may not set for its peers."""
+    for name, value in sorted(arguments.items()):
+        if name not in SHARED_SFT_ARGUMENTS:
+            raise ValueError(
+                f"sft.{name:.80} cannot be set for all peers; {_hint(name)}. "
+                "Each peer sets others with 'join --sft'"
+            )
+        try:
+            TypeAdapter(SHARED_SFT_ARGUMENTS[name]).validate_python(value, strict=True)
+        except ValidationError as error:
+            reason = error.errors()[0]["msg"]
+            raise ValueError(f"sft.{name}: {reason}, got {value!r:.80}") from None
+
+
+def _hint(name: str) -> str:
+    similar = difflib.get_close_matches(name, SHARED_SFT_ARGUMENTS, n=1)
+    if similar:
+        return f"did you mean '{similar[0]}'?"
+    return f"a run can set {', '.join(sorted(SHARED_SFT_ARGUMENTS))}"

@@ -1,0 +1,132 @@
+"""Downloads a run's trained weights for export, and derives the variants that `pull` offers.
+
+Shapes: N is the number of values in a fragment.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+
+from torch import Tensor
+
+from decentra.compression.packet import decode_packet, max_packet_bytes
+from decentra.doctor.forecast import FLOAT_BYTES
+from decentra.errors import Unreachable
+from decentra.fragments.layout import Fragment, Layout, unpack_layout
+from decentra.gossip.messages import Get
+from decentra.ids import FragmentId, experts_of
+from decentra.protocol import log
+from decentra.protocol.log import FragmentState
+from decentra.protocol.removal import Removal, plan_removal
+from decentra.runs.reader import RunReader
+from decentra.runs.weight_average import NUM_ENTRIES, mean_of_last, updates_before
+from decentra.storage.fragment_store import decode_weights
+from decentra.storage.personalised import PersonalisedWeights
+
+
+@dataclass(frozen=True)
+class FetchedWeights:
+    """A copy of a run's weights.
+
+    Attributes:
+        layout: The run's layout.
+        vectors: fp32 [N] for each fragment. The functions below change them in place.
+        states: The state of each fragment in the log when its weights were fetched.
+    """
+
+    layout: Layout
+    vectors: dict[FragmentId, Tensor]
+    states: dict[FragmentId, FragmentState]
+
+
+async def fetch_newest_weights(reader: RunReader) -> FetchedWeights:
+    """Downloads the newest weights of every fragment."""
+    layout_file = await reader.blob(reader.manifest.layout_digest)
+    layout = unpack_layout(layout_file, reader.manifest)
+    vectors = {}
+    states = {}
+    for fragment in layout.fragments:
+        blob, state = await reader.retry(partial(_fetch_fragment, reader, fragment))
+        vectors[fragment.id] = decode_weights(fragment, blob)
+        states[fragment.id] = state
+    return FetchedWeights(layout, vectors, states)
+
+
+async def _fetch_fragment(reader: RunReader, fragment: Fragment) -> tuple[bytes, FragmentState]:
+    # Each attempt asks for the digest again, because a running swarm moves on meanwhile.
+    _, counts = await reader.client.status(with_figures=False)
+    state = next(state for state in counts.fragment_states if state.fragment == fragment.id)
+    request = Get(state.weights, fragment.id)
+    blob = await reader.host.fetch(request, FLOAT_BYTES * fragment.num_elements)
+    return blob, state
+
+
+async def average_last_rounds(reader: RunReader, weights: FetchedWeights) -> int:
+    """Replaces the newest weights with their mean over the last rounds.
+
+    The mean goes back only as far as the host still has the updates.
+
+    Returns:
+        The largest number of rounds that a fragment's mean covers.
+    """
+    newest_entry = max(state.entry for state in weights.states.values())
+    signed_entries = await reader.client.log(max(0, newest_entry - NUM_ENTRIES), NUM_ENTRIES)
+    entries = [log.parse(log.line_of(signed)) for signed in signed_entries]
+    num_averaged = 1
+    for fragment in weights.layout.fragments:
+        max_bytes = max_packet_bytes(fragment, "fp32")
+        packets = []
+        with suppress(Unreachable):
+            for digest in updates_before(weights.states[fragment.id], entries):
+                packets.append(await reader.host.fetch(Get(digest), max_bytes))
+        mean_of_last(weights.vectors[fragment.id], packets, fragment)
+        num_averaged = max(num_averaged, len(packets) + 1)
+    return num_averaged
+
+
+async def reset_experts(
+    reader: RunReader, weights: FetchedWeights, peers: Sequence[str]
+) -> Removal:
+    """Resets the experts of some peers, given by name or id, to the run's initial weights.
+
+    Returns:
+        What was removed, and what could not be.
+    """
+    manifest = reader.manifest
+    swarm, _ = await reader.client.status(with_figures=False)
+    has_shared_weights = manifest.model.size.logged_dense > 0
+    removal = plan_removal(swarm.shares, peers, has_shared_weights=has_shared_weights)
+    for fragment in weights.layout.fragments:
+        if set(experts_of(fragment.module)) & set(removal.experts):
+            num_bytes = FLOAT_BYTES * fragment.num_elements
+            blob = await reader.blob(manifest.genesis[fragment.id], num_bytes)
+            weights.vectors[fragment.id] = decode_weights(fragment, blob)
+    return removal
+
+
+async def fetch_offsets(
+    reader: RunReader,
+    weights: FetchedWeights,
+    personalised: PersonalisedWeights,
+) -> dict[FragmentId, Tensor]:
+    """Downloads the offsets of a peer's personalised weights from the run's weights.
+
+    Returns:
+        fp32 [N] for each personalised fragment that has not been rolled back since.
+
+    Raises:
+        RejectedPayload: A packet is malformed.
+        Unreachable: The host does not deliver a packet.
+    """
+    offsets = {}
+    for offset in personalised.parts:
+        state = weights.states.get(offset.fragment)
+        if state is None or state.num_resets != offset.num_resets:
+            continue
+        fragment = weights.layout[offset.fragment]
+        packet = await reader.host.fetch(Get(offset.packet), max_packet_bytes(fragment, "int8"))
+        offsets[fragment.id] = decode_packet(packet, fragment).dense()
+    return offsets

@@ -1,0 +1,62 @@
+"""Fetches and exports runs straight from the organiser's folder, without a host."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
+
+from decentra.hf.result import FROZEN
+from decentra.recipes import Run, create_run
+from decentra.runs.export import EXPORTERS
+from decentra.runs.export_experts import Trained
+from decentra.runs.run_dir import RunDir
+from decentra.runs.weight_average import state_of
+from decentra.storage.fragment_store import decode_weights
+
+
+def finetuning_run(root: Path, model: Path, **options: Any) -> RunDir:
+    """Creates a fine-tuning run in `root / "run"`."""
+    create_run(root / "run", str(model), **options)
+    return RunDir(root / "run")
+
+
+def initial_state(run: RunDir) -> dict[str, Tensor]:
+    """Returns the tensors with which the run's log begins."""
+    manifest = run.manifest()
+    layout = run.layout(manifest)
+    vectors = {}
+    for fragment in layout.fragments:
+        data = (run.genesis / manifest.genesis[fragment.id]).read_bytes()
+        vectors[fragment.id] = decode_weights(fragment, data)
+    return state_of(layout, vectors)
+
+
+def fetch(run: RunDir) -> Run:
+    """Copies the run's files into a folder beside it, as a peer would download them."""
+    manifest = run.manifest()
+    folder = run.root.with_name("fetched")
+    for name, parts in manifest.files.items():
+        path = folder / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(b"".join((run.genesis / part).read_bytes() for part in parts))
+    return Run(folder, manifest)
+
+
+def with_state(run: RunDir, state: dict[str, Tensor]) -> Trained:
+    """Returns the result that the run would have if it had trained these tensors."""
+    fetched = fetch(run)
+    manifest = fetched.manifest
+    files = {name: (fetched.folder / name).read_bytes() for name in manifest.small_files}
+    frozen = fetched.folder / FROZEN if FROZEN in manifest.files else None
+    return Trained(manifest, files, state, frozen)
+
+
+def export(run: RunDir, state: dict[str, Tensor], base: Path | None = None) -> Path:
+    """Writes what `decentra pull` would into a folder beside the run, and returns that folder."""
+    trained = with_state(run, state)
+    folder = run.root.with_name("exported")
+    folder.mkdir()
+    EXPORTERS[trained.manifest.kind].write(folder, trained, None if base is None else str(base))
+    return folder
