@@ -1,1 +1,5 @@
-"""The composition root: the commands people type, and the only place that chooses adapters."""
+"""The `decentra` command. Each command has a module that parses, calls and prints.
+
+`decentra --help` imports all of these modules and must stay fast. They therefore import torch,
+hivemind, gRPC and cryptography only inside their functions.
+"""

@@ -1,125 +1,141 @@
-"""The Typer app and what all its commands share: arguments, logging, reading an invite. Imports
-nothing heavy.
-"""
+"""The Typer app, and the arguments and parsers that several commands share."""
 
 from __future__ import annotations
 
 import json
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from decentra import __version__
-from decentra.cli.help import Commands, GroupedCommands
+from decentra.cli.help import CommandGroup, RootCommandGroup
 from decentra.errors import ConfigError
+
+if TYPE_CHECKING:
+    from decentra.auth.invite import Invite
 
 app = typer.Typer(
     name="decentra",
-    cls=GroupedCommands,
+    cls=RootCommandGroup,
     context_settings={"help_option_names": ["-h", "--help"]},
     add_completion=True,
     pretty_exceptions_enable=False,
     rich_markup_mode=None,
-    help="People who share no cluster train one mixture-of-experts model together over ordinary internet links.",
+    help="Train one mixture-of-experts model together, over ordinary internet links.",
 )
-
 model_app = typer.Typer(
-    cls=Commands,
+    cls=CommandGroup,
     rich_markup_mode=None,
-    help="For model builders: make, merge, measure and take apart models.",
+    help="For model builders: upcycle, merge, evaluate and inspect models.",
 )
 app.add_typer(model_app, name="model")
 
 InviteArg = Annotated[
     str,
     typer.Argument(
-        help="the line the organiser sent, a file that holds it, or the run's folder",
+        help="the invite that the organiser sent, a file that holds it, or the run's folder",
         metavar="INVITE",
     ),
 ]
 RunDirArg = Annotated[
-    Path, typer.Argument(help="run directory made by 'decentra init'", metavar="RUN_DIR")
+    Path,
+    typer.Argument(help="run directory made by 'decentra init'", metavar="RUN_DIR"),
 ]
-JsonOpt = Annotated[bool, typer.Option("--json", help="one JSON object as the last line of stdout")]
-VerboseOpt = Annotated[bool, typer.Option("--verbose", "-v", help="every protocol message")]
-LogJsonOpt = Annotated[bool, typer.Option("--log-json", help="log lines as JSON")]
+CheckpointArg = Annotated[
+    Path,
+    typer.Argument(help="checkpoint folder made by 'decentra pull'", metavar="DIR"),
+]
+JsonOpt = Annotated[
+    bool,
+    typer.Option("--json", help="print one JSON object as the last line of stdout"),
+]
+VerboseOpt = Annotated[bool, typer.Option("--verbose", "-v", help="log every protocol event")]
+LogJsonOpt = Annotated[bool, typer.Option("--log-json", help="write log lines as JSON")]
+ServiceOpt = Annotated[
+    list[str] | None,
+    typer.Option(help="host:port of the averaging service; default: where the host last listened"),
+]
+SftOpt = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--sft",
+        help="for fine-tuning: argument of trl.SFTConfig, such as learning_rate=1e-4; repeatable",
+    ),
+]
+
+_PYTHON_LITERALS = {"True": True, "False": False, "None": None}
 
 
-def _version(asked: bool) -> None:
-    if asked:
+def _print_version(is_requested: bool) -> None:
+    if is_requested:
         print(f"decentra {__version__}")
         raise typer.Exit
 
 
 @app.callback()
-def _root(
+def _global_options(
     version: Annotated[
-        bool, typer.Option("--version", callback=_version, is_eager=True, help="print the version")
+        bool,
+        typer.Option("--version", callback=_print_version, is_eager=True, help="print the version"),
     ] = False,
 ) -> None:
     pass
 
 
-def join_line(invite: str, is_brought: bool) -> str:
-    """``is_brought``: peers bring their models and training loops."""
-    return (
-        f"with decentra.Swarm({invite!r}, model, optimizer):"
-        if is_brought
-        else f"decentra join {invite}"
-    )
-
-
-def logging_to(verbose: bool, log_json: bool) -> None:
+def logging_to(verbose: bool = False, log_json: bool = False) -> None:
+    """Sets up logging as `--verbose` and `--log-json` ask."""
     from decentra.monitoring.logs import set_up_logging
 
     set_up_logging(is_verbose=verbose, is_json=log_json)
 
 
-TextOpt = Annotated[
-    list[str] | None,
-    typer.Option(
-        "--text",
-        help="file or folder, NAME=PATH to give it a name, or embedded domain (code, prose, headers, math); repeatable",
-    ),
-]
+def disable_progress_bars() -> None:
+    """Turns off the progress bars of transformers."""
+    from transformers.utils import logging
+
+    logging.disable_progress_bar()  # type: ignore[no-untyped-call]
 
 
-SftOpt = Annotated[
-    list[str] | None,
-    typer.Option(
-        "--sft",
-        help="argument of trl.SFTConfig, such as learning_rate=1e-4; repeatable; for fine-tuning runs",
-    ),
-]
+def invite_of(text: str) -> Invite:
+    """Parses the value of an `InviteArg`.
 
-
-def sft_arguments(given: list[str] | None) -> dict[str, Any]:
-    """KEY=VALUE as arguments; a value is JSON, or else text. Raises ConfigError."""
-    found: dict[str, Any] = {}
-    for one in given or ():
-        key, is_pair, value = one.partition("=")
-        if not is_pair:
-            raise ConfigError(
-                f"--sft expects KEY=VALUE, such as learning_rate=1e-4, got {one[:80]!r}"
-            )
-        try:
-            found[key.strip()] = json.loads(value)
-        except ValueError:
-            found[key.strip()] = {"True": True, "False": False, "None": None}.get(value, value)
-    return found
-
-
-def numbers_of(text: str | None, option: str) -> tuple[int, ...]:
-    """Numbers with commas between them; none where nothing was given. Raises ConfigError."""
-    try:
-        return tuple(int(part) for part in (text or "").split(",") if part.strip())
-    except ValueError:
-        raise ConfigError(f"{option} expects numbers such as 0,3, got {text!r}") from None
-
-
-def invite_of(text: str) -> Any:
-    """Read the value of an ``InviteArg``. Raises InviteError, ConfigError."""
+    Raises:
+        ConfigError: It is neither an invite nor a file or run directory that holds one.
+    """
     from decentra.runs.run_dir import read_invite
 
     return read_invite(text)
+
+
+def sft_arguments(assignments: list[str] | None) -> dict[str, Any]:
+    """Parses the KEY=VALUE of `--sft`. A value is JSON, True, False, None, or else a string.
+
+    Raises:
+        ConfigError: An assignment has no "=".
+    """
+    arguments = {}
+    for assignment in assignments or ():
+        key, separator, value = assignment.partition("=")
+        if not separator:
+            raise ConfigError(
+                f"--sft expects KEY=VALUE, such as learning_rate=1e-4, got {assignment[:80]!r}"
+            )
+        try:
+            arguments[key.strip()] = json.loads(value)
+        except ValueError:
+            arguments[key.strip()] = _PYTHON_LITERALS.get(value, value)
+    return arguments
+
+
+def numbers_of(text: str | None, option: str) -> tuple[int, ...]:
+    """Parses the value of `option`: integers separated by commas. None gives no integers.
+
+    Raises:
+        ConfigError: An item is no integer.
+    """
+    items = (text or "").split(",")
+    try:
+        return tuple(int(item) for item in items if item.strip())
+    except ValueError:
+        raise ConfigError(f"{option} expects numbers such as 0,3, got {text!r}") from None

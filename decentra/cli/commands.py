@@ -1,10 +1,25 @@
-"""The app with all its commands: importing this module registers them. Imports neither torch nor
-hivemind.
-"""
+"""The app with all its commands. Importing a command's module registers it."""
 
 from __future__ import annotations
 
-from decentra.cli import admin, doctor, init, join, model, status
+from decentra.cli import (  # noqa: F401
+    bootstrap,
+    demo,
+    doctor,
+    generate,
+    history,
+    host,
+    init,
+    invite,
+    join,
+    model,
+    pull,
+    revoke,
+    rollback,
+    show,
+    status,
+    stop,
+)
 from decentra.cli.app import app
 
-__all__ = ["admin", "app", "doctor", "init", "join", "model", "status"]
+__all__ = ["app"]

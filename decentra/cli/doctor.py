@@ -1,90 +1,93 @@
-"""``doctor``: prints what the checks of decentra/doctor found. Imports neither torch nor hivemind
-before a check needs them.
-"""
+"""`decentra doctor`: checks this machine and its connection to a run."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
-from decentra.cli.app import app, invite_of
+from decentra.auth.invite import Invite
+from decentra.cli.app import JsonOpt, app, invite_of
 from decentra.cli.output import print_json
+from decentra.doctor.finding import Finding, Level, exit_code, to_json
+from decentra.errors import ExitCode
 
-if TYPE_CHECKING:
-    from decentra.auth.invite import Invite
-    from decentra.doctor.finding import Finding
-
-_COLOURS = {"ok": "green", "warn": "yellow", "fail": "red", "unreachable": "red"}
+_COLOURS = {
+    Level.OK: "green",
+    Level.WARN: "yellow",
+    Level.FAIL: "red",
+    Level.UNREACHABLE: "red",
+}
 
 
 @app.command()
 def doctor(
-    invite: Annotated[
+    invite_source: Annotated[
         str | None,
         typer.Argument(
-            help="also check the way to this run: its line, a file that holds it, or its folder",
+            help="also check the connection to this run: its invite, a file that holds it, "
+            "or its folder",
             metavar="[INVITE]",
         ),
     ] = None,
     name: Annotated[str, typer.Option(help="the peer whose state directory is checked")] = "peer",
-    state: Annotated[
+    chosen_dir: Annotated[
         Path | None,
         typer.Option(
-            "--dir", help="state directory; default: the user state directory, by run and name"
+            "--dir",
+            help="state directory; default: the user state directory, by run and name",
         ),
     ] = None,
-    as_json: Annotated[
-        bool, typer.Option("--json", help="one JSON object as the last line of stdout")
-    ] = False,
+    as_json: JsonOpt = False,
 ) -> None:
-    """Check this machine, and with an invite the way to its run. Exit code 0: all well, 3: another
-    machine does not answer, 1: anything else.
+    """Check this machine, and with an invite also its connection to the run.
+
+    The exit code is 0 if all is well, 3 if another machine does not answer, and 1 otherwise.
     """
     from decentra.doctor.examine import examine
-    from decentra.doctor.finding import as_json as to_json
-    from decentra.doctor.finding import exit_code
     from decentra.runtime.event_loop import run_once
 
-    line = None if invite is None else invite_of(invite)
-    findings = run_once(lambda: examine(state_dir_of(line, name, state), line))
+    invite = None if invite_source is None else invite_of(invite_source)
+    state_dir = state_dir_to_check(invite, name, chosen_dir)
+    findings = run_once(lambda: examine(state_dir, invite))
     if as_json:
         print_json(to_json(findings))
     else:
-        _print(findings)
-    if code := exit_code(findings):
+        _print_findings(findings)
+    code = exit_code(findings)
+    if code is not ExitCode.OK:
         raise typer.Exit(int(code))
 
 
-def state_dir_of(invite: Invite | None, name: str, state: Path | None) -> Path:
-    """Where the peer keeps its state: as ``join`` decides it; without an invite the folder above
-    all runs.
-    """
+def state_dir_to_check(invite: Invite | None, name: str, chosen_dir: Path | None) -> Path:
+    """Returns the state directory that `join` would use, or without an invite that of all runs."""
     import platformdirs
 
+    if chosen_dir is not None:
+        return chosen_dir
     root = platformdirs.user_state_path("decentra")
-    return state or (root if invite is None else root / invite.run_id[:16] / name)
+    if invite is None:
+        return root
+    return root / invite.run_id[:16] / name
 
 
-def _print(findings: list[Finding]) -> None:
+def _print_findings(findings: Sequence[Finding]) -> None:
     from rich.console import Console
-    from rich.markup import escape
     from rich.table import Table
+    from rich.text import Text
 
-    console, table = Console(), Table("check", "", "found", box=None, pad_edge=False)
+    console = Console(markup=False)
+    table = Table("check", "", "result", box=None, pad_edge=False)
     for finding in findings:
-        table.add_row(
-            escape(finding.check),
-            f"[{_COLOURS[finding.level]}]{finding.level}[/]",
-            escape(finding.found),
-        )
+        table.add_row(finding.check, Text(finding.level, _COLOURS[finding.level]), finding.detail)
     console.print(table)
-    for finding in findings:
-        if finding.fix and finding.level != "ok":
-            console.print(
-                f"[{_COLOURS[finding.level]}]{escape(finding.check)}[/]: {escape(finding.fix)}",
-                soft_wrap=True,
-            )
-    if all(finding.level == "ok" for finding in findings):
-        console.print("all well")
+
+    problems = [finding for finding in findings if finding.level is not Level.OK]
+    for problem in problems:
+        if problem.fix:
+            advice = Text.assemble((problem.check, _COLOURS[problem.level]), f": {problem.fix}")
+            console.print(advice, soft_wrap=True)
+    if not problems:
+        console.print("all is well")

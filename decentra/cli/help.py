@@ -1,6 +1,4 @@
-"""How the help shows the commands: in groups, what most people need first. Text and its layout
-only.
-"""
+"""Lays out the help: commands in groups, with those that most people need first."""
 
 from __future__ import annotations
 
@@ -10,53 +8,54 @@ from typer.core import TyperGroup
 
 GROUPS = {
     "Start here": {
-        "init": "make a run",
-        "host": "serve it, and print the invite for the others",
-        "join": "take part with this machine",
-        "status": "peers, losses, and what the run waits for",
-        "pull": "fetch the model",
+        "init": "create a run",
+        "host": "serve it, and print the invite for the other peers",
+        "join": "train with this machine",
+        "status": "show peers, losses, and what the run waits for",
+        "pull": "download the model",
         "generate": "continue a text with it",
     },
     "Peers": {
-        "show": "what a run is, and what it reveals of your data",
-        "doctor": "check this machine and the way to a run",
-        "store": "store and serve the model, train nothing",
+        "show": "describe a run, and what it reveals of your data",
+        "doctor": "check this machine and its connection to a run",
+        "store": "store and serve the model, without training",
     },
     "Organisers": {
-        "invite, revoke": "make another invite; take back one, or an admission",
+        "invite, revoke": "create another invite; revoke an invite or a peer",
         "stop": "end the run",
-        "history": "the loss of each peer over time; every merge, checked",
-        "rollback": "go on from earlier weights",
-        "bootstrap": "run another node for peers to find each other",
-        "demo": "a swarm on this machine",
+        "history": "plot each peer's loss, and verify the run's log",
+        "rollback": "continue from earlier weights",
+        "bootstrap": "run another node where peers find each other",
+        "demo": "run a swarm on this machine",
     },
-    "Model builders": {"model": "upcycle, merge, combine, measure and take apart models"},
+    "Model builders": {
+        "model": "upcycle, merge, combine, evaluate and inspect models",
+    },
 }
 
 
-class Commands(TyperGroup):
-    """A group of commands that shows its help when it is called alone."""
+class CommandGroup(TyperGroup):
+    """A group of commands that shows its help when it is called without arguments."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         return super().parse_args(ctx, args or ["--help"])
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
-        """The first sentence of each, whole."""
+        """Lists the commands with the first line of their help, which Click would truncate."""
+        rows = []
+        for name, command in self.commands.items():
+            summary, _, _ = (command.help or "").partition("\n")
+            rows.append((name, summary))
         with formatter.section("Commands"):
-            formatter.write_dl(
-                [
-                    (name, (command.help or "").partition(". ")[0])
-                    for name, command in self.commands.items()
-                ]
-            )
+            formatter.write_dl(rows)
 
 
-class GroupedCommands(Commands):
-    """All of decentra, on one screen."""
+class RootCommandGroup(CommandGroup):
+    """The top level, whose help shows `GROUPS` on one screen."""
 
     def format_options(self, _ctx: Any, formatter: Any) -> None:
-        for title, group in GROUPS.items():
+        for title, commands in GROUPS.items():
             with formatter.section(title):
-                formatter.write_dl(list(group.items()))
+                formatter.write_dl(list(commands.items()))
         formatter.write_paragraph()
-        formatter.write_text("Each of them has --help. Options: --version, --install-completion.")
+        formatter.write_text("Each command has --help. Options: --version, --install-completion.")

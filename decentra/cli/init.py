@@ -1,26 +1,25 @@
-"""`decentra init`: makes a run, and says what it will take."""
+"""`decentra init`: creates a run, and prints the resources that it will need."""
 
 from __future__ import annotations
 
-import sys
 import warnings
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from decentra.cli.app import JsonOpt, RunDirArg, SftOpt, app, sft_arguments
-from decentra.cli.output import print_json
+from decentra.cli.app import JsonOpt, RunDirArg, SftOpt, app, disable_progress_bars, sft_arguments
+from decentra.cli.output import print_json, print_note
 from decentra.errors import ConfigError
 from decentra.runtime.system import shell
 
 if TYPE_CHECKING:
     from decentra.config import Manifest
 
-# Windows in a step of one peer, and of all peers together: tests/bench/LOG.md, 21 December 2026.
-LEAST_BATCH = 4
-MOST_BATCH = 8
-ALL_BATCHES = 16
+# Batch sizes from scratch, in windows of text. tests/bench/LOG.md has the measurements.
+GLOBAL_BATCH_SIZE = 16  # of all peers together
+MIN_BATCH_SIZE = 4
+MAX_BATCH_SIZE = 8
 
 
 @app.command()
@@ -37,29 +36,30 @@ def init(
         int | None,
         typer.Option(
             min=1,
-            help="machines that you expect. Each gets this part of a pretrained mixture's experts "
-            "(default: 4); from scratch, it chooses the batch size",
+            help="how many peers you expect. A pretrained mixture's experts are split between "
+            "them (default: 4); from scratch, this chooses the batch size",
         ),
     ] = None,
     num_experts: Annotated[
         int | None,
-        typer.Option(min=1, help="experts of each peer, if their shares are to overlap"),
+        typer.Option(min=1, help="experts per peer, to make their shares overlap"),
     ] = None,
     full: Annotated[
-        bool, typer.Option("--full", help="fine-tune whole weights instead of LoRA adapters")
+        bool,
+        typer.Option("--full", help="fine-tune full weights instead of LoRA adapters"),
     ] = False,
     shared: Annotated[
         bool,
         typer.Option(
             "--shared",
-            help="beside their experts, all peers train an adapter on attention; "
-            "with --full, the routers and all other shared weights",
+            help="besides their experts, all peers train an adapter on attention; "
+            "with --full, the routers and all dense parameters",
         ),
     ] = False,
     sft: SftOpt = None,
     chat_template: Annotated[
         Path | None,
-        typer.Option(help="a Jinja file, instead of the pretrained model's template for chats"),
+        typer.Option(help="a Jinja file, to replace the pretrained model's chat template"),
     ] = None,
     config: Annotated[
         Path | None,
@@ -74,22 +74,24 @@ def init(
     source: Annotated[
         Path | None,
         typer.Option(
-            "--from", help="a run.toml to start from; default: RUN_DIR/run.toml, else the defaults"
+            "--from",
+            help="a run.toml to start from; default: RUN_DIR/run.toml, else the defaults",
         ),
     ] = None,
     settings: Annotated[
-        list[str] | None, typer.Option("--set", help="section.key=value, over the file; repeatable")
+        list[str] | None,
+        typer.Option("--set", help="section.key=value, overrides the file; repeatable"),
     ] = None,
     upload: Annotated[
         str | None,
         typer.Option(
             help="the peers' usual uplink; default: 10mbit. "
-            "Rounds are so far apart that packets take half of it"
+            "Rounds are spaced so that they use half of it"
         ),
     ] = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Make a run: run.toml, run.key (keep it safe), manifest.json and the first weights."""
+    """Create a run: run.toml, run.key (keep it safe), manifest.json and the initial weights."""
     from decentra.models.folder import continues_pretraining
     from decentra.runs.create_mixture import DEFAULT_NUM_PEERS, Sharing
     from decentra.runs.create_pretraining import create
@@ -121,8 +123,7 @@ def init(
                 "a pretrained model; name it with --model"
             )
         if peers is not None:
-            batch_size = max(LEAST_BATCH, min(MOST_BATCH, ALL_BATCHES // peers))
-            defaults.append(f"train.batch_size={batch_size}")
+            defaults.append(f"train.batch_size={_batch_size_for(peers)}")
         if num_experts is not None:
             defaults.append(f"placement.experts_per_peer={num_experts}")
         start = None if model is None else Path(model).expanduser()
@@ -135,27 +136,33 @@ def init(
             stacklevel=1,
         )
     if as_json:
-        print_json(_as_json(run_dir, manifest))
+        print_json(_to_json(run_dir, manifest))
     else:
         _print_summary(run_dir, manifest, model)
+
+
+def _batch_size_for(num_peers: int) -> int:
+    return max(MIN_BATCH_SIZE, min(MAX_BATCH_SIZE, GLOBAL_BATCH_SIZE // num_peers))
 
 
 def _create_finetuning(
     run_dir: Path, model: str, chat_template: Path | None, **options: Any
 ) -> Manifest:
-    from transformers.utils import logging
-
     from decentra.runs.create_finetuning import create_run
 
-    logging.disable_progress_bar()  # type: ignore[no-untyped-call]
-    try:
-        template = None if chat_template is None else chat_template.read_text("utf-8-sig")
-    except (OSError, UnicodeDecodeError) as error:
-        raise ConfigError(f"--chat-template {chat_template}: {error}") from None
+    disable_progress_bars()
+    template = None if chat_template is None else _read_chat_template(chat_template)
     return create_run(run_dir, model, chat_template=template, **options)
 
 
-def _as_json(run_dir: Path, manifest: Manifest) -> dict[str, Any]:
+def _read_chat_template(path: Path) -> str:
+    try:
+        return path.read_text("utf-8-sig")
+    except (OSError, UnicodeDecodeError) as error:
+        raise ConfigError(f"--chat-template {path}: {error}") from None
+
+
+def _to_json(run_dir: Path, manifest: Manifest) -> dict[str, Any]:
     from decentra.doctor.forecast import needs
 
     size = manifest.model.size
@@ -184,6 +191,6 @@ def _print_summary(run_dir: Path, manifest: Manifest, model: str | None) -> None
         print(f"a step reads {manifest.train.batch_size} windows of text (--peers)")
     warning = rate_warning(manifest)
     if warning:
-        print(warning, file=sys.stderr)
+        print_note(warning)
     print(f"keep {RunDir(run_dir).run_key_file} safe: it is the only proof that this run is yours")
     print(f"next: {shell('decentra', 'host', run_dir, '--address', 'YOUR_PUBLIC_NAME')}")

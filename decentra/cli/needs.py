@@ -1,6 +1,8 @@
-"""Sentences about a run's model and what it takes, for `init` and `show`."""
+"""Describes a run's model and the resources that it needs, for `init` and `show`."""
 
 from __future__ import annotations
+
+from collections.abc import Mapping
 
 from decentra.compression.codec import SPARSE
 from decentra.config import Manifest, RunKind
@@ -9,26 +11,23 @@ from decentra.doctor.forecast import describe_memory, needs, peer_memory, usual_
 from decentra.monitoring.terminal import count, size
 
 
+def base_model_name(manifest: Manifest) -> str:
+    """Returns what to call the pretrained model that a run fine-tunes."""
+    return manifest.hub or "a model that the host has"
+
+
 def describe_model(manifest: Manifest, base: str | None = None) -> str:
-    """Says what the run trains, and how much of it a peer trains. `base` names its model."""
+    """Returns what a run trains, and how much of it one peer trains.
+
+    Args:
+        manifest: The run.
+        base: What to call its pretrained model, instead of `base_model_name`.
+    """
     sizes = manifest.model.size
+    num_trained = sizes.logged_dense + sizes.logged_experts
+    task = _describe_task(manifest, base or base_model_name(manifest))
+    text = f"{task}: {count(num_trained)} parameters are trained"
     num_experts = manifest.model.num_experts
-    num_logged = sizes.logged_dense + sizes.logged_experts
-    base = base or manifest.hub or "a model that the host has"
-    what = "LoRA adapters" if manifest.is_adapter else "whole weights"
-    if manifest.kind is RunKind.CUSTOM:
-        text = "peers bring their own model"
-    elif manifest.kind is RunKind.PRETRAIN:
-        start = "further" if manifest.model.is_pretrained else "from scratch"
-        text = f"pretrains a model of {sizes.num_layers} layers {start}"
-    elif manifest.kind is not RunKind.FINETUNE_EXPERTS:
-        text = f"fine-tunes {base} with {what}"
-    elif sizes.logged_dense:
-        shared = "attention" if manifest.is_adapter else "shared weights"
-        text = f"fine-tunes the experts and the {shared} of {base} with {what}"
-    else:
-        text = f"fine-tunes the experts of {base} with {what}, and nothing else"
-    text += f": {count(num_logged)} parameters are trained"
     if num_experts == 1:
         return text
 
@@ -41,51 +40,81 @@ def describe_model(manifest: Manifest, base: str | None = None) -> str:
 
 
 def describe_needs(manifest: Manifest) -> dict[str, str]:
-    """Says what a peer and the host need, by topic."""
-    figures = needs(manifest)
-    traffic = (
-        f"every {manifest.rounds.inner_steps} steps a peer sends about "
-        f"{size(figures['up_bytes_per_round'])} and receives "
-        f"{size(figures['down_bytes_per_round'])}"
-    )
-    if manifest.rounds.every_s:
-        traffic += (
-            f". Rounds are at least {manifest.rounds.every_s:g} s apart for an uplink of "
-            f"{manifest.rounds.up} (--upload): at most {figures['up_mb_per_hour']:.0f} MB an hour"
-        )
-    if manifest.codec_name in SPARSE:
-        traffic += ". The largest changes are sent first"
-    first_download = size(figures["first_download_bytes"])
-    disk = (
-        f"a peer downloads {first_download} at first and keeps up to {size(figures['disk_bytes'])}"
-    )
-    if manifest.hub is not None:
-        disk += ", beside the base model from the Hub"
-    host = (
-        f"{gib(figures['host_memory_bytes'])} of memory and up to "
-        f"{size(figures['host_disk_bytes'])} of disk; it receives "
-        f"{size(figures['host_down_bytes_per_round'])} a round, "
-        f"and sends {first_download} to a new peer"
-    )
-    topics = {"traffic": traffic, "disk": disk, "host": host}
+    """Returns what a peer and the host need, by topic."""
+    forecast = needs(manifest)
+    topics = {}
+    if manifest.kind is not RunKind.CUSTOM:
+        topics["memory"] = _describe_memory(manifest)
+    topics["traffic"] = _describe_traffic(manifest, forecast)
+    topics["disk"] = _describe_disk(manifest, forecast)
+    topics["host"] = _describe_host(forecast)
+    return topics
+
+
+def _describe_task(manifest: Manifest, base: str) -> str:
     if manifest.kind is RunKind.CUSTOM:
-        return topics
-    return {"memory": _describe_memory(manifest)} | topics
+        return "peers bring their own model"
+    if manifest.kind is RunKind.PRETRAIN:
+        start = "further" if manifest.model.is_pretrained else "from scratch"
+        return f"pretrains a model of {manifest.model.size.num_layers} layers {start}"
+
+    method = "LoRA adapters" if manifest.is_adapter else "full weights"
+    if manifest.kind is RunKind.FINETUNE:
+        return f"fine-tunes {base} with {method}"
+    if manifest.model.size.logged_dense:
+        shared = "attention" if manifest.is_adapter else "dense parameters"
+        return f"fine-tunes the experts and the {shared} of {base} with {method}"
+    return f"fine-tunes the experts of {base} with {method}, and nothing else"
 
 
 def _describe_memory(manifest: Manifest) -> str:
     text = describe_memory(manifest, usual_workload(manifest))
+    if not manifest.kind.is_finetuning:
+        return text
+
+    alternatives = []
+    for bits in _lower_precisions(manifest):
+        memory = peer_memory(manifest, usual_workload(manifest, bits))
+        alternatives.append(f"{gib(memory.total_bytes)} in {bits} bits")
+    if alternatives:
+        text += f"; {', '.join(alternatives)}"
+    return f"{text}. That is on a CPU with rows of full length; 'join' computes it for its machine"
+
+
+def _lower_precisions(manifest: Manifest) -> list[int]:
+    """Returns the values of `--bits` that would save memory in a fine-tuning run."""
     if manifest.model.size.expert_parameters:
-        fewer_bits = [16, 8, 4]
-    else:
-        fewer_bits = [4] if manifest.is_adapter else []
-    options = [
-        f"{gib(peer_memory(manifest, usual_workload(manifest, bits)).total_bytes)} in {bits} bits"
-        for bits in fewer_bits
-        if manifest.kind.is_finetuning
-    ]
-    if options:
-        text += f"; {', '.join(options)}"
-    if manifest.kind.is_finetuning:
-        text += ". That is on a CPU with rows of full length; 'join' computes it for its machine"
+        return [16, 8, 4]
+    return [4] if manifest.is_adapter else []
+
+
+def _describe_traffic(manifest: Manifest, forecast: Mapping[str, float]) -> str:
+    rounds = manifest.rounds
+    sent = size(forecast["up_bytes_per_round"])
+    received = size(forecast["down_bytes_per_round"])
+    text = f"every {rounds.inner_steps} steps a peer sends about {sent} and receives {received}"
+    if rounds.every_s:
+        text += (
+            f". Rounds are at least {rounds.every_s:g} s apart for an uplink of {rounds.up} "
+            f"(--upload): at most {forecast['up_mb_per_hour']:.0f} MB an hour"
+        )
+    if manifest.codec_name in SPARSE:
+        text += ". The largest changes are sent first"
     return text
+
+
+def _describe_disk(manifest: Manifest, forecast: Mapping[str, float]) -> str:
+    download = size(forecast["first_download_bytes"])
+    text = f"a peer downloads {download} at first and keeps up to {size(forecast['disk_bytes'])}"
+    if manifest.hub is not None:
+        text += ", plus the base model from the Hub"
+    return text
+
+
+def _describe_host(forecast: Mapping[str, float]) -> str:
+    return (
+        f"{gib(forecast['host_memory_bytes'])} of memory "
+        f"and up to {size(forecast['host_disk_bytes'])} of disk; "
+        f"it receives {size(forecast['host_down_bytes_per_round'])} a round, "
+        f"and sends {size(forecast['first_download_bytes'])} to a new peer"
+    )

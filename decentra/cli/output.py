@@ -1,51 +1,69 @@
-"""Output of commands: one JSON object as the last line, tables, and errors, which end with their
-exit code.
-"""
+"""Prints the results and errors of commands, as text or as JSON."""
 
 from __future__ import annotations
 
 import json
 import sys
+from collections.abc import Mapping
 from typing import Any
 
 from decentra.auth.invite import without_invites
 from decentra.errors import DecentraError, ExitCode, without_escapes
 
 
-def print_json(value: dict[str, Any]) -> None:
-    """One JSON object, the last line of stdout."""
+def print_json(value: Mapping[str, Any]) -> None:
+    """Prints a command's result as one line of JSON. It must be the last line of stdout."""
     print(json.dumps(value, sort_keys=True), flush=True)
 
 
-def fail(error: DecentraError | OSError, *, as_json: bool = False) -> int:
-    """Print the error; returns its exit code."""
-    code = error.exit_code if isinstance(error, DecentraError) else ExitCode.FAILED
-    text = (
-        str(error)
-        if isinstance(error, DecentraError)
-        else f"{error.strerror}: {error.filename}"
-        if error.filename
-        else str(error)
-    )
-    text = without_invites(text)  # an error may quote an argument
-    # Errors quote files and messages of others, which may hold escapes for the terminal.
-    text = "".join(char if char.isprintable() or char in "\n\t" else "?" for char in text)
-    print(f"decentra: {text}", file=sys.stderr, flush=True)
+def print_note(message: str) -> None:
+    """Prints a message that is not part of the result, to stderr."""
+    print(message, file=sys.stderr, flush=True)
+
+
+def print_answer(answer: str, *, as_json: bool) -> None:
+    """Prints the answer to an organiser's order."""
     if as_json:
-        print_json(
-            {"ok": False, "error": text, "kind": type(error).__name__, "exit_code": int(code)}
-        )
-    return int(code)
+        print_json({"ok": True, "answer": answer})
+    else:
+        print(answer)
 
 
-def print_table(rows: dict[str, Any]) -> None:
-    """Names and values, for people."""
+def print_table(rows: Mapping[str, object]) -> None:
+    """Prints names and values in two columns."""
     from rich.console import Console
     from rich.table import Table
 
     table = Table(box=None, show_header=False, pad_edge=False)
     table.add_column(style="dim", no_wrap=True)
     table.add_column()
-    for key, value in rows.items():
-        table.add_row(without_escapes(key), without_escapes(str(value)))
+    for name, value in rows.items():
+        table.add_row(without_escapes(name), without_escapes(str(value)))
     Console(markup=False).print(table)
+
+
+def print_error(error: DecentraError | OSError, *, as_json: bool = False) -> int:
+    """Prints an error to stderr, and optionally as JSON to stdout. Returns its exit code."""
+    exit_code = int(error.exit_code if isinstance(error, DecentraError) else ExitCode.FAILED)
+    message = str(error)
+    if isinstance(error, OSError) and error.filename:
+        message = f"{error.strerror}: {error.filename}"
+    # An error may quote an argument that is an invite, or foreign text with terminal escapes.
+    message = _printable(without_invites(message))
+
+    print_note(f"decentra: {message}")
+    if as_json:
+        kind = type(error).__name__
+        print_json({"ok": False, "error": message, "kind": kind, "exit_code": exit_code})
+    return exit_code
+
+
+def how_to_join(invite: str, *, has_custom_loops: bool) -> str:
+    """Returns the command that joins a run, or the code if peers bring their own training loops."""
+    if has_custom_loops:
+        return f"with decentra.Swarm({invite!r}, model, optimizer):"
+    return f"decentra join {invite}"
+
+
+def _printable(text: str) -> str:
+    return "".join(char if char.isprintable() or char in "\n\t" else "?" for char in text)

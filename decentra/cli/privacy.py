@@ -1,4 +1,4 @@
-"""The statements of `show` and `join` about a peer's data; see docs/private-text.md for more."""
+"""What `show` and `join` say about the privacy of a peer's data. See docs/private-text.md."""
 
 from __future__ import annotations
 
@@ -15,22 +15,23 @@ _ORGANISER_OF_OWN_LOOPS = (
     "and can use both to recover rows"
 )
 JOIN_NOTICE = (
-    f"privacy: the organiser {_ORGANISER}. Other peers can learn parts of them from what you send. "
+    f"privacy: the organiser {_ORGANISER}. "
+    "Other peers can learn parts of them from what you send. "
     "Join only with data that you would show to them; 'decentra show INVITE' says more"
 )
 
 
-def who_learns_what(recipe: str) -> dict[str, str]:
+def who_learns_what(*, has_custom_loops: bool) -> dict[str, str]:
     """Returns what each party can learn about a peer's data.
 
     Args:
-        recipe: The manifest's. With "custom" peers bring their own training loops.
+        has_custom_loops: Peers bring their own training loops.
 
     Returns:
         For each party, the rest of a sentence that begins with it.
     """
     return {
-        "the organiser": _ORGANISER_OF_OWN_LOOPS if recipe == "custom" else _ORGANISER,
+        "the organiser": _ORGANISER_OF_OWN_LOOPS if has_custom_loops else _ORGANISER,
         "a reducer": (
             "sees your deltas, which can show the tokens that you trained on and confirm a guessed "
             "row; in larger runs any peer may become a reducer"

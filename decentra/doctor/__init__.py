@@ -1,3 +1,1 @@
-"""Checks of one machine and of the way to one run, each with what was found and what to do about
-it. Changes and repairs nothing.
-"""
+"""Checks a machine and its connection to a run, and suggests fixes. It changes nothing."""

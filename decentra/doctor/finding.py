@@ -1,60 +1,69 @@
-"""The result of a check as a value, and the exit code for all of them. No I/O."""
+"""The results of checks, and the exit code that follows from them. No I/O."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass
 from enum import StrEnum
 from typing import Any
 
 from decentra.errors import DecentraError, ExitCode, Unreachable
 
+GIB = 1 << 30
+
 
 class Level(StrEnum):
+    """How serious a finding is."""
+
     OK = "ok"
-    WARN = "warn"  # works, but will hurt; does not change the exit code
+    WARN = "warn"  # it works, but not well; the exit code stays 0
     FAIL = "fail"
     UNREACHABLE = "unreachable"  # another machine does not answer
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One line of the report. ``fix`` is one command or action; empty when nothing is wrong."""
+    """The result of one check.
+
+    Attributes:
+        check: What was checked.
+        level: How serious the result is.
+        detail: What the check found.
+        fix: One command or action that solves the problem. Empty if there is no problem.
+    """
 
     check: str
     level: Level
-    found: str
+    detail: str
     fix: str = ""
 
 
 def failure(check: str, error: DecentraError | OSError | ImportError, fix: str) -> Finding:
-    """An error that ended a check, as its finding."""
-    text = str(error) or type(error).__name__
-    return Finding(
-        check, Level.UNREACHABLE if isinstance(error, Unreachable) else Level.FAIL, text, fix
-    )
+    """Returns the finding for a check that ended with an error."""
+    level = Level.UNREACHABLE if isinstance(error, Unreachable) else Level.FAIL
+    return Finding(check, level, str(error) or type(error).__name__, fix)
 
 
 def exit_code(findings: Iterable[Finding]) -> ExitCode:
-    """OK when nothing is bad, UNREACHABLE when another machine did not answer, FAILED for
-    everything else.
-    """
+    """Returns the exit code for a report. An unreachable machine outranks other failures."""
     levels = {finding.level for finding in findings}
     if Level.UNREACHABLE in levels:
         return ExitCode.UNREACHABLE
-    return ExitCode.FAILED if Level.FAIL in levels else ExitCode.OK
+    if Level.FAIL in levels:
+        return ExitCode.FAILED
+    return ExitCode.OK
 
 
-def as_json(findings: Iterable[Finding]) -> dict[str, Any]:
-    """The report as JSON values: ``ok``, ``exit_code`` and one object per check."""
-    code = exit_code(checks := list(findings))
+def to_json(findings: Sequence[Finding]) -> dict[str, Any]:
+    """Returns what `decentra doctor --json` prints."""
+    code = exit_code(findings)
     return {
         "ok": code is ExitCode.OK,
         "exit_code": int(code),
-        "checks": [asdict(one) for one in checks],
+        "checks": [asdict(finding) for finding in findings],
     }
 
 
 def gib(num_bytes: float) -> str:
-    """Bytes for people."""
-    return f"{num_bytes / (1 << 30):.1f} GiB"
+    """Formats a size in GiB, with one decimal."""
+    return f"{num_bytes / GIB:.1f} GiB"

@@ -1,7 +1,7 @@
-"""Checks that need this machine only: disk, memory, ports, keys. Blocking; opens no connection.
+"""Checks this machine's disk, memory, ports and keys. The checks block and open no connection.
 
-Every check of `doctor` returns findings and raises nothing. torch, hivemind and grpc are imported inside, so
-that a broken installation is a finding too.
+The doctor's checks report problems as findings instead of raising. This module imports neither
+torch, hivemind nor gRPC, so that a broken installation can be a finding too.
 """
 
 from __future__ import annotations
@@ -9,108 +9,30 @@ from __future__ import annotations
 import resource
 import shutil
 import tempfile
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 import psutil
 
 from decentra.config import Manifest
-from decentra.doctor.finding import Finding, Level, failure, gib
+from decentra.doctor.finding import GIB, Finding, Level, failure, gib
 from decentra.errors import ConfigError, DecentraError, PortTaken
 from decentra.runtime.system import shell
 from decentra.storage.files import check_free_disk
 
-CGROUPS = Path("/sys/fs/cgroup")
-GROUPS = Path("/proc/self/cgroup")
-FEW_DISK_BYTES, GOOD_DISK_BYTES = 1 << 30, 8 << 30  # the default blob budget has 8 GiB
-MAX_NAMED = 4  # runs whose size is said
-FEW_RAM_BYTES, GOOD_RAM_BYTES = 1 << 30, 2 << 30
-
-
-def without_p2p(check: str) -> Finding:
-    """hivemind is not installed here, or not built for this machine."""
-    what = "hivemind is not installed: this machine can join and pull through the host, and can host no run"
-    return Finding(
-        check,
-        Level.WARN,
-        what,
-        "pip install 'hivemind>=1.1.12,<1.2', on Linux or a Mac with Apple's processor; on Windows use WSL2",
-    )
-
-
-def check_disk(state_dir: Path) -> list[Finding]:
-    """Free space where this peer keeps its state."""
-    wanted = state_dir.expanduser().absolute()
-    where = next(p for p in (wanted, *wanted.parents) if p.is_dir())  # nothing is made just to look
-    try:
-        free_bytes = shutil.disk_usage(where).free
-        with tempfile.TemporaryFile(dir=where):
-            pass
-    except OSError as error:
-        what = f"cannot write in {where}: {error.strerror}"
-        return [
-            Finding(
-                "disk",
-                Level.FAIL,
-                what,
-                "give a folder of your own with --dir, on a disk that has space",
-            )
-        ]
-    fix = "free some space, or use another disk with --dir"
-    return [
-        _enough("disk", free_bytes, FEW_DISK_BYTES, GOOD_DISK_BYTES, f"free at {where}", fix),
-        *_used(state_dir),
-    ]
-
-
-def _used(state_dir: Path) -> list[Finding]:
-    """Disk space that decentra uses here, for each run where the folder is that of all runs."""
-    sizes: dict[str, int] = {}
-    for path in state_dir.rglob("*"):
-        with suppress(OSError):  # a file of a peer that runs may be gone
-            if path.is_file() and not path.is_symlink():
-                sizes[path.relative_to(state_dir).parts[0]] = (
-                    sizes.get(path.relative_to(state_dir).parts[0], 0) + path.stat().st_size
-                )
-    if not sizes:
-        return []
-    largest = sorted(sizes, key=lambda name: -sizes[name])[:MAX_NAMED]
-    text = f"{gib(sum(sizes.values()))} in {state_dir}: " + ", ".join(
-        f"{name} {gib(sizes[name])}" for name in largest
-    )
-    return [
-        Finding(
-            "state", Level.OK, f"{text}; remove the folder of a run that you have left for good"
-        )
-    ]
-
-
-def _enough(check: str, num_bytes: int, few: int, good: int, what: str, fix: str) -> Finding:
-    if num_bytes < few:
-        return Finding(
-            check, Level.FAIL, f"{gib(num_bytes)} {what}, at least {gib(few)} are needed", fix
-        )
-    if num_bytes < good:
-        return Finding(
-            check, Level.WARN, f"{gib(num_bytes)} {what}, {gib(good)} are comfortable", fix
-        )
-    return Finding(check, Level.OK, f"{gib(num_bytes)} {what}")
-
-
-def free_memory_bytes(groups: Path = GROUPS, cgroups: Path = CGROUPS) -> int:
-    """Memory that this process may use in all: the machine's, its control group's and its own
-    limits.
-    """
-    own = psutil.Process().memory_info()
-    found = [psutil.virtual_memory().available + own.rss]
-    found += [left + own.rss for _, left in _in_groups(groups, cgroups)]
-    return max(0, min([*found, *_own_limits(own)]))
+CGROUP_ROOT = Path("/sys/fs/cgroup")
+OWN_CGROUPS_FILE = Path("/proc/self/cgroup")
+MIN_DISK_BYTES = 1 * GIB
+RECOMMENDED_DISK_BYTES = 8 * GIB  # the default budget for blobs
+MIN_MEMORY_BYTES = 1 * GIB
+RECOMMENDED_MEMORY_BYTES = 2 * GIB
+MAX_LISTED_RUNS = 4
 
 
 def check_room(manifest: Manifest, folder: Path, disk_bytes: int, memory_bytes: int) -> None:
-    """Compares the least that a run takes with what this machine has, before it is fetched.
+    """Compares the least that a run needs with what this machine has, before the run is fetched.
 
     Args:
         manifest: The run.
@@ -121,137 +43,225 @@ def check_room(manifest: Manifest, folder: Path, disk_bytes: int, memory_bytes: 
     Raises:
         ConfigError: The disk or the memory is too small.
     """
-    what = f"run '{manifest.name}'"
-    check_free_disk(folder, disk_bytes, what)
+    run = f"run '{manifest.name}'"
+    check_free_disk(folder, disk_bytes, run)
     free_bytes = free_memory_bytes()
     if memory_bytes > free_bytes:
         raise ConfigError(
-            f"{what} needs {gib(memory_bytes)} of memory or more, and {gib(free_bytes)} are free. "
+            f"{run} needs {gib(memory_bytes)} of memory or more, and {gib(free_bytes)} are free. "
             "Close other programs, or take a machine with more memory"
         )
 
 
-def _own_limits(own: Any) -> list[int]:
-    """The limits of this process: RLIMIT_DATA, a quarter of which a trainer reserves and never
-    touches, and RLIMIT_AS less what is only reserved.
+def _check_capacity(
+    check: str,
+    free_bytes: int,
+    *,
+    label: str,
+    min_bytes: int,
+    recommended_bytes: int,
+    fix: str,
+) -> Finding:
+    detail = f"{gib(free_bytes)} {label}"
+    if free_bytes < min_bytes:
+        return Finding(check, Level.FAIL, f"{detail}, at least {gib(min_bytes)} are needed", fix)
+    if free_bytes < recommended_bytes:
+        detail += f", {gib(recommended_bytes)} are recommended"
+        return Finding(check, Level.WARN, detail, fix)
+    return Finding(check, Level.OK, detail)
+
+
+# ---------------------------------------------------------------- disk
+
+
+def check_disk(state_dir: Path) -> list[Finding]:
+    """Checks that a state directory can be written and has room. It is not created."""
+    path = state_dir.expanduser().absolute()
+    existing_dir = next(folder for folder in (path, *path.parents) if folder.is_dir())
+    try:
+        free_bytes = shutil.disk_usage(existing_dir).free
+        tempfile.TemporaryFile(dir=existing_dir).close()
+    except OSError as error:
+        detail = f"cannot write in {existing_dir}: {error.strerror}"
+        fix = "give a folder of your own with --dir, on a disk that has space"
+        return [Finding("disk", Level.FAIL, detail, fix)]
+
+    capacity = _check_capacity(
+        "disk",
+        free_bytes,
+        label=f"free at {existing_dir}",
+        min_bytes=MIN_DISK_BYTES,
+        recommended_bytes=RECOMMENDED_DISK_BYTES,
+        fix="free some space, or use another disk with --dir",
+    )
+    return [capacity, *_report_disk_usage(state_dir)]
+
+
+def _report_disk_usage(state_dir: Path) -> list[Finding]:
+    """Lists the largest children of a folder. In the default state directory these are runs."""
+    bytes_per_child: Counter[str] = Counter()
+    for path in state_dir.rglob("*"):
+        with suppress(OSError):  # a running peer may delete the file meanwhile
+            if path.is_file() and not path.is_symlink():
+                child = path.relative_to(state_dir).parts[0]
+                bytes_per_child[child] += path.stat().st_size
+    if not bytes_per_child:
+        return []
+
+    largest = bytes_per_child.most_common(MAX_LISTED_RUNS)
+    sizes = ", ".join(f"{name} {gib(num_bytes)}" for name, num_bytes in largest)
+    detail = (
+        f"{gib(bytes_per_child.total())} in {state_dir}: {sizes}; "
+        "you can delete the folder of a run that you will not join again"
+    )
+    return [Finding("state", Level.OK, detail)]
+
+
+# ---------------------------------------------------------------- memory
+
+
+def check_memory() -> Finding:
+    """Checks that there is enough memory for a small run."""
+    return _check_capacity(
+        "memory",
+        free_memory_bytes(),
+        label="available",
+        min_bytes=MIN_MEMORY_BYTES,
+        recommended_bytes=RECOMMENDED_MEMORY_BYTES,
+        fix="close other programs, or join a run with a smaller model",
+    )
+
+
+def check_memory_for_run(min_bytes: int, recommended_bytes: int) -> Finding:
+    """Checks that there is enough memory for a particular run.
+
+    Args:
+        min_bytes: What a peer needs to train one expert.
+        recommended_bytes: What it needs to train the run's usual number of experts.
     """
-    data, space = (
-        resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_DATA, resource.RLIMIT_AS)
-    )
-    infinite = resource.RLIM_INFINITY
-    return ([data * 3 // 4] if data != infinite else []) + (
-        [space - own.vms + own.rss] if space != infinite else []
+    return _check_capacity(
+        "memory for this run",
+        free_memory_bytes(),
+        label="available",
+        min_bytes=min_bytes,
+        recommended_bytes=recommended_bytes,
+        fix="close other programs, or join with fewer --bits or a smaller --num-experts",
     )
 
 
-def _reclaimable(folder: Path) -> int:
-    """File pages that a control group counts as used and gives up when asked."""
+def free_memory_bytes(groups: Path = OWN_CGROUPS_FILE, cgroups: Path = CGROUP_ROOT) -> int:
+    """Returns how much memory this process may use in total, including what it uses now.
+
+    That is the lowest of what the machine, the control groups and the resource limits allow.
+
+    Args:
+        groups: The file that lists this process's control groups.
+        cgroups: Where control groups are mounted.
+    """
+    usage = psutil.Process().memory_info()
+    limits = [usage.rss + psutil.virtual_memory().available]
+    limits += [usage.rss + free_bytes for free_bytes in _free_bytes_in_cgroups(groups, cgroups)]
+
+    data_limit, _ = resource.getrlimit(resource.RLIMIT_DATA)
+    if data_limit != resource.RLIM_INFINITY:
+        limits.append(data_limit * 3 // 4)  # a trainer reserves a quarter and never touches it
+    address_space_limit, _ = resource.getrlimit(resource.RLIMIT_AS)
+    if address_space_limit != resource.RLIM_INFINITY:
+        only_reserved_bytes = usage.vms - usage.rss
+        limits.append(address_space_limit - only_reserved_bytes)
+    return max(0, int(min(limits)))
+
+
+def _free_bytes_in_cgroups(groups: Path, cgroups: Path) -> list[int]:
+    """Returns the free memory of every limited control group that contains this process."""
+    try:
+        lines = groups.read_text().splitlines()
+    except OSError:
+        return []
+
+    free_bytes = []
+    for line in lines:
+        fields = line.split(":", 2)
+        if len(fields) != 3:
+            continue
+        _, controllers, group = fields
+        if controllers == "":  # version 2
+            free_bytes += _free_bytes_up_to(cgroups, group, "memory.max", "memory.current")
+        elif "memory" in controllers.split(","):  # version 1
+            free_bytes += _free_bytes_up_to(
+                cgroups / "memory", group, "memory.limit_in_bytes", "memory.usage_in_bytes"
+            )
+    return free_bytes
+
+
+def _free_bytes_up_to(root: Path, group: str, limit_file: str, usage_file: str) -> list[int]:
+    """Returns the free memory of a control group and of its ancestors, where they have a limit."""
+    free_bytes = []
+    group_dir = root / group.strip("/")
+    for folder in (group_dir, *group_dir.parents):
+        with suppress(OSError, ValueError):  # the limit is "max", or this level is not visible
+            limit_bytes = int((folder / limit_file).read_text())
+            used_bytes = int((folder / usage_file).read_text())
+            free_bytes.append(limit_bytes - used_bytes + _reclaimable_bytes(folder))
+        if folder == root:
+            break
+    return free_bytes
+
+
+def _reclaimable_bytes(group_dir: Path) -> int:
+    """Returns the page cache that a control group counts as used but frees on demand."""
     with suppress(OSError, ValueError):
-        for line in (folder / "memory.stat").read_text().splitlines():
+        for line in (group_dir / "memory.stat").read_text().splitlines():
             name, _, value = line.partition(" ")
             if name in ("inactive_file", "total_inactive_file"):
                 return int(value)
     return 0
 
 
-def _in_groups(groups: Path, cgroups: Path) -> list[tuple[int, int]]:
-    """(limit, bytes left) of each control group above this process, versions 1 and 2."""
-    try:
-        lines = [line.split(":", 2) for line in groups.read_text().splitlines()]
-    except OSError:
-        return []
-    found = []
-    for _, controllers, path in (line for line in lines if len(line) == 3):
-        if controllers == "":
-            root, names = cgroups, ("memory.max", "memory.current")
-        elif "memory" in controllers.split(","):
-            root, names = cgroups / "memory", ("memory.limit_in_bytes", "memory.usage_in_bytes")
-        else:
-            continue
-        here = root / path.strip("/")
-        for folder in (here, *here.parents):
-            with suppress(OSError, ValueError):  # "max", or a level that has no files here
-                limit, used = (int((folder / name).read_text()) for name in names)
-                found.append((limit, limit - used + _reclaimable(folder)))
-            if folder == root:
-                break
-    return found
-
-
-def check_memory(need_bytes: int | None = None, good_bytes: int = 0) -> list[Finding]:
-    """Free memory; with ``need_bytes`` against a run: with one expert, and (``good_bytes``) with as
-    many as its manifest gives a peer.
-    """
-    free_bytes = free_memory_bytes()
-    if need_bytes is None:
-        fix = "close other programs, or join a run with a smaller model"
-        return [_enough("memory", free_bytes, FEW_RAM_BYTES, GOOD_RAM_BYTES, "available", fix)]
-    fix = "close other programs, or join with fewer --bits or a smaller --num-experts"
-    return [_enough("memory for this run", free_bytes, need_bytes, good_bytes, "available", fix)]
+# ---------------------------------------------------------------- ports and keys
 
 
 def check_ports(ports: Sequence[int], host: str = "0.0.0.0") -> list[Finding]:
-    """The ports an organiser's host listens on are free. A joiner takes any free port and needs
-    none of them.
-    """
+    """Checks that a host's ports are free. Other peers need no fixed port."""
+    return [_check_port(host, port) for port in ports]
+
+
+def _check_port(host: str, port: int) -> Finding:
     from decentra.gossip.address import claim_ports
 
-    found = []
-    for port in ports:
-        try:
-            claim_ports((f"/ip4/{host}/tcp/{port}",))
-        except PortTaken:
-            fix = "nothing if that is your own 'decentra host'; otherwise end it, or host with --bootstrap-port and --service-port"
-            found.append(Finding(f"port {port}", Level.FAIL, f"in use by {_owner(port)}", fix))
-        except DecentraError as error:
-            found.append(
-                failure(
-                    f"port {port}",
-                    error,
-                    "host on another port with --bootstrap-port and --service-port",
-                )
-            )
-        else:
-            found.append(Finding(f"port {port}", Level.OK, "free"))
-    return found
+    check = f"port {port}"
+    use_other_port = "host on another port with --bootstrap-port and --service-port"
+    try:
+        claim_ports((f"/ip4/{host}/tcp/{port}",))
+    except PortTaken:
+        fix = f"nothing if that is your own 'decentra host'; otherwise end it, or {use_other_port}"
+        return Finding(check, Level.FAIL, f"in use by {_describe_listener(port)}", fix)
+    except DecentraError as error:
+        return failure(check, error, use_other_port)
+    return Finding(check, Level.OK, "free")
 
 
-def _owner(port: int) -> str:
+def _describe_listener(port: int) -> str:
     with suppress(psutil.Error):
         for connection in psutil.net_connections("tcp"):
-            at = connection.laddr
-            if (
-                at
-                and at.port == port
-                and connection.status == psutil.CONN_LISTEN
-                and connection.pid
-            ):
+            is_on_port = connection.laddr and connection.laddr.port == port
+            if is_on_port and connection.status == psutil.CONN_LISTEN and connection.pid:
                 return f"{psutil.Process(connection.pid).name()} (process {connection.pid})"
     return "another process"
 
 
 def check_keys(state_dir: Path) -> list[Finding]:
-    """Key files can be read by their owner only."""
-    files = sorted(
-        p
-        for pattern in ("*.key", "tls.pem")
-        for p in state_dir.expanduser().glob(pattern)
-        if p.is_file()
-    )
-    found = [
-        Finding(
-            "key file",
-            Level.FAIL,
-            f"{path} has mode {mode:04o}: others on this machine can use it",
-            shell("chmod", "600", path),
-        )
-        for path in files
-        if (mode := path.stat().st_mode & 0o777) & 0o077
-    ]
-    return found or [
-        Finding(
-            "key file",
-            Level.OK,
-            f"{len(files)} in {state_dir}" if files else f"none in {state_dir} yet",
-        )
-    ]
+    """Checks that only their owner has access to the key files."""
+    folder = state_dir.expanduser()
+    candidates = [*folder.glob("*.key"), *folder.glob("tls.pem")]
+    key_files = sorted(path for path in candidates if path.is_file())
+    if not key_files:
+        return [Finding("key file", Level.OK, f"none in {state_dir} yet")]
+
+    problems = []
+    for path in key_files:
+        mode = path.stat().st_mode & 0o777
+        if mode & 0o077:
+            detail = f"{path} has mode {mode:04o}, so others on this machine can use it"
+            problems.append(Finding("key file", Level.FAIL, detail, shell("chmod", "600", path)))
+    return problems or [Finding("key file", Level.OK, f"{len(key_files)} in {state_dir}")]

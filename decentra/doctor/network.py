@@ -1,7 +1,6 @@
-"""Checks that open connections: the p2p daemon starts, the bootstrap nodes answer, the averaging
-service is the run's own. Joins nothing.
+"""Checks the p2p daemon, the bootstrap nodes and the averaging service, without joining the run.
 
-Every check returns findings and raises nothing but programming errors; every wait has a deadline.
+Every check reports problems as findings instead of raising, and every wait has a deadline.
 """
 
 from __future__ import annotations
@@ -11,197 +10,232 @@ import tempfile
 import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from decentra.auth.invite import Invite
 from decentra.doctor.finding import Finding, Level, failure
-from decentra.doctor.machine import without_p2p
 from decentra.errors import ConfigError, DecentraError, Refused, Unreachable
 
 if TYPE_CHECKING:
+    from decentra.auth.credentials import TrustChain
     from decentra.config import Manifest
     from decentra.gossip.node import GossipNode
 
-MAX_CLOCK_SKEW_S = 3.0  # more, and DHT nodes refuse this peer's records
-TCP_S, HANDSHAKE_S, START_S = 5.0, 10.0, 60.0
+MAX_CLOCK_SKEW_S = 3.0  # beyond this, DHT nodes refuse this peer's records
+CONNECT_TIMEOUT_S = 5.0
+HANDSHAKE_TIMEOUT_S = 10.0
+NODE_START_TIMEOUT_S = 60.0
 DAY_S = 86_400
 
+_HIVEMIND = "'hivemind>=1.1.12,<1.2'"
+_ASK_FOR_INVITE = "ask the organiser for a new invite"
+_ASK_ABOUT_HOST = (
+    "ask the organiser whether 'decentra host' runs and its port is open; try another network"
+)
+_DO_NOT_JOIN = (
+    "do not join; this may be another service or another version, "
+    "so ask the organiser over another channel"
+)
 
-class Silent:
-    """ports.Events for a probe: its findings are the result."""
+
+class DiscardedEvents:
+    """Implements the `Events` port by ignoring every event."""
 
     def emit(self, event: str, **fields: Any) -> None:
-        del event, fields
+        pass
+
+
+# ---------------------------------------------------------------- p2p
 
 
 @asynccontextmanager
-async def probe_node(findings: list[Finding]) -> AsyncIterator[GossipNode | None]:
-    """A real p2p node on loopback with a throw-away identity, ended afterwards; None when it does
-    not start. Adds one finding.
+async def probe_node() -> AsyncIterator[tuple[GossipNode | None, Finding]]:
+    """Runs a p2p node on loopback, with a temporary identity.
+
+    Yields:
+        The node, or None if it does not start, and a finding that says which.
     """
     with tempfile.TemporaryDirectory(prefix="decentra-doctor-") as folder:
         node = None
         try:
-            from decentra.auth.keys import load_or_create_key
-            from decentra.gossip.node import GossipNode
-
-            key_file = Path(folder) / "probe.key"
-            load_or_create_key(key_file)
-            start_s = time.perf_counter()
-            async with asyncio.timeout(START_S):
-                node = await GossipNode.start(
-                    key_file, listen=("/ip4/127.0.0.1/tcp/0",), events=Silent()
-                )
-            findings.append(
-                Finding(
-                    "p2p node",
-                    Level.OK,
-                    f"started in {time.perf_counter() - start_s:.1f} s, process {node.daemon.pid}",
-                )
-            )
-        except TimeoutError:
-            findings.append(
-                Finding(
-                    "p2p node",
-                    Level.FAIL,
-                    f"did not start within {START_S:g} s",
-                    "close other programs and try again",
-                )
-            )
-        except ModuleNotFoundError:
-            findings.append(without_p2p("p2p node"))
+            node, duration_s = await _start_node(Path(folder) / "probe.key")
         except (DecentraError, OSError, ImportError) as error:
-            fix = "pip install --force-reinstall --no-deps 'hivemind>=1.1.12,<1.2'; look for a full /tmp or a security module"
-            # the other machines are fine
-            what = ConfigError(str(error)) if isinstance(error, Unreachable) else error
-            findings.append(failure("p2p node", what, fix))
+            finding = _explain_start_failure(error)
+        else:
+            detail = f"started in {duration_s:.1f} s, process {node.daemon.pid}"
+            finding = Finding("p2p node", Level.OK, detail)
         try:
-            yield node
+            yield node, finding
         finally:
             if node is not None:
                 await node.close()
 
 
-async def check_bootstrap(addresses: Sequence[str], node: GossipNode | None) -> list[Finding]:
-    """Each bootstrap node accepts TCP and, where a local node runs, proves the peer id its address
-    names.
+async def _start_node(key_file: Path) -> tuple[GossipNode, float]:
+    """Returns a node, and the seconds that it took to start."""
+    from decentra.auth.keys import load_or_create_key
+    from decentra.gossip.node import GossipNode
 
-    One that answers is enough to join: the others are warnings then.
-    """
-    fix = "ask the organiser whether 'decentra host' runs and its port is open; try another network"
-    found = [await _ask_bootstrap(text, node, fix) for text in addresses]
-    if any(f.level is Level.OK for f in found):
-        return [
-            f if f.level is not Level.UNREACHABLE else Finding(f.check, Level.WARN, f.found, f.fix)
-            for f in found
-        ]
-    return found or [
-        Finding(
-            "bootstrap",
-            Level.FAIL,
-            "the invite names no bootstrap node",
-            "ask the organiser for a new invite",
+    load_or_create_key(key_file)
+    start_s = time.perf_counter()
+    async with asyncio.timeout(NODE_START_TIMEOUT_S):
+        node = await GossipNode.start(
+            key_file, listen=("/ip4/127.0.0.1/tcp/0",), events=DiscardedEvents()
         )
-    ]
+    return node, time.perf_counter() - start_s
 
 
-async def _ask_bootstrap(text: str, node: GossipNode | None, fix: str) -> Finding:
+def _explain_start_failure(error: DecentraError | OSError | ImportError) -> Finding:
+    if isinstance(error, TimeoutError):
+        detail = f"did not start within {NODE_START_TIMEOUT_S:g} s"
+        return Finding("p2p node", Level.FAIL, detail, "close other programs and try again")
+    if isinstance(error, ModuleNotFoundError):
+        detail = (
+            "hivemind is not installed: this machine can join and pull through the host, "
+            "but it cannot host a run"
+        )
+        fix = f"pip install {_HIVEMIND}, on Linux or a Mac with Apple silicon; on Windows use WSL2"
+        return Finding("p2p node", Level.WARN, detail, fix)
+    fix = (
+        f"pip install --force-reinstall --no-deps {_HIVEMIND}; "
+        "look for a full /tmp or a security module"
+    )
+    # Even an `Unreachable` is this machine's fault here.
+    return replace(failure("p2p node", error, fix), level=Level.FAIL)
+
+
+async def check_bootstrap(addresses: Sequence[str], node: GossipNode | None) -> list[Finding]:
+    """Checks that the bootstrap nodes accept connections and have the expected peer ids.
+
+    One working node is enough to join. If there is one, unreachable nodes are only warnings.
+
+    Args:
+        addresses: Their multiaddresses.
+        node: A local node. Without one, the peer ids are not checked.
+    """
+    if not addresses:
+        detail = "the invite names no bootstrap node"
+        return [Finding("bootstrap", Level.FAIL, detail, _ASK_FOR_INVITE)]
+    findings = [await _check_bootstrap_node(address, node) for address in addresses]
+    if not any(finding.level is Level.OK for finding in findings):
+        return findings
+    return [_unreachable_as_warning(finding) for finding in findings]
+
+
+def _unreachable_as_warning(finding: Finding) -> Finding:
+    if finding.level is Level.UNREACHABLE:
+        return replace(finding, level=Level.WARN)
+    return finding
+
+
+async def _check_bootstrap_node(multiaddress: str, node: GossipNode | None) -> Finding:
     from decentra.gossip.address import parse_multiaddr
 
     try:
-        address = parse_multiaddr(text)
+        address = parse_multiaddr(multiaddress)
     except ConfigError as error:
-        return failure("bootstrap", error, "ask the organiser for a new invite")
+        return failure("bootstrap", error, _ASK_FOR_INVITE)
+
     start_s = time.perf_counter()
     try:
-        async with asyncio.timeout(TCP_S):
+        async with asyncio.timeout(CONNECT_TIMEOUT_S):
             _, writer = await asyncio.open_connection(address.host, address.port)
         writer.transport.abort()
     except TimeoutError:
-        return failure("bootstrap", Unreachable(f"{text} does not answer within {TCP_S:g} s"), fix)
+        return _unreachable_node(f"{multiaddress} does not answer within {CONNECT_TIMEOUT_S:g} s")
     except OSError as error:
-        return failure("bootstrap", Unreachable(f"{text}: {error.strerror or error}"), fix)
-    connect_ms = 1000 * (time.perf_counter() - start_s)
+        return _unreachable_node(f"{multiaddress}: {error.strerror or error}")
+    latency = f"{1000 * (time.perf_counter() - start_s):.0f} ms"
     if node is None or address.peer is None:
-        return Finding(
-            "bootstrap", Level.OK, f"{address.dial} accepts connections ({connect_ms:.0f} ms)"
-        )
+        return Finding("bootstrap", Level.OK, f"{address.dial} accepts connections ({latency})")
+
     try:
-        await node.connect(address.peer, (text,), HANDSHAKE_S)
+        await node.connect(address.peer, (multiaddress,), HANDSHAKE_TIMEOUT_S)
     except DecentraError as error:
-        return failure(
-            "bootstrap",
-            Unreachable(
-                f"{address.dial} is open, but the node of the invite is not behind it: {error}"
-            ),
-            fix,
+        return _unreachable_node(
+            f"{address.dial} is open, but the node of the invite is not behind it: {error}"
         )
-    return Finding("bootstrap", Level.OK, f"{address.dial} is {address.peer} ({connect_ms:.0f} ms)")
+    return Finding("bootstrap", Level.OK, f"{address.dial} is {address.peer} ({latency})")
 
 
-async def ask_service(
-    invite: Invite, *, wall_s: float | None = None
+def _unreachable_node(detail: str) -> Finding:
+    return Finding("bootstrap", Level.UNREACHABLE, detail, _ASK_ABOUT_HOST)
+
+
+# ---------------------------------------------------------------- averaging service
+
+
+async def check_service(
+    invite: Invite,
+    *,
+    wall_s: float | None = None,
 ) -> tuple[list[Finding], Manifest | None]:
-    """The averaging service shows a TLS certificate that the run key has signed, and takes the
-    invite's token for reading.
+    """Checks the invite's token, the averaging service's certificate, and this machine's clock.
 
-    ``wall_s``: Unix time to measure this machine's clock by; its own by default.
+    Args:
+        invite: The run.
+        wall_s: The Unix time to use instead of this machine's clock.
+
+    Returns:
+        The findings, and the run's manifest if the service could be read.
     """
     from decentra.auth.credentials import TrustChain
     from decentra.averaging.client import AveragingClient
 
     trust = TrustChain(invite.run_id, invite.run_public)
     now_s = time.time() if wall_s is None else wall_s
-    findings = _check_token(invite, trust, now_s)
+    findings = [_check_token(invite, trust, now_s)]
     client = AveragingClient(invite.services, trust, token=invite.token, wall=lambda: now_s)
     try:
-        manifest, link = await client.describe()
-    except Refused as error:
-        return [
-            *findings,
-            failure("averaging service", error, "ask the organiser for a new invite"),
-        ], None
-    except Unreachable as error:
-        fix = "ask the organiser whether 'decentra host' runs and its port is open; try another network"
-        return [*findings, failure("averaging service", error, fix)], None
+        manifest, channel = await client.describe()
     except DecentraError as error:
-        fix = "do not join; ask the organiser over another channel, this may be another service or another version"
-        return [*findings, failure("averaging service", error, fix)], None
+        findings.append(failure("averaging service", error, _fix_for_service_error(error)))
+        return findings, None
     finally:
         await client.close()
-    what = f"run '{manifest.name}' at {link.address}; the run key signed for its TLS certificate {link.certificate.tls_fingerprint.hex()[:12]}"
-    return [
-        *findings,
-        Finding("averaging service", Level.OK, what),
-        check_clock(link.clock_offset_s),
-    ], manifest
+
+    fingerprint = channel.certificate.tls_fingerprint.hex()[:12]
+    detail = (
+        f"run '{manifest.name}' at {channel.address}; "
+        f"the run key signed its TLS certificate {fingerprint}"
+    )
+    findings.append(Finding("averaging service", Level.OK, detail))
+    findings.append(check_clock(channel.clock_offset_s))
+    return findings, manifest
 
 
-def _check_token(invite: Invite, trust: Any, now_s: float) -> list[Finding]:
+def _fix_for_service_error(error: DecentraError) -> str:
+    if isinstance(error, Refused):
+        return _ASK_FOR_INVITE
+    if isinstance(error, Unreachable):
+        return _ASK_ABOUT_HOST
+    return _DO_NOT_JOIN
+
+
+def _check_token(invite: Invite, trust: TrustChain, now_s: float) -> Finding:
+    run = f"run {invite.run_id[:12]}"
     if not invite.token:
-        return [
-            Finding(
-                "invite", Level.OK, f"run {invite.run_id[:12]}, no token: admission has to be open"
-            )
-        ]
+        return Finding("invite", Level.OK, f"{run}, no token: it works only if admission is open")
     try:
         token = trust.check_token(invite.token, now_s)
     except Refused as error:
-        return [failure("invite", error, "ask the organiser for a new invite")]
-    role = f", as {token.role} only" if token.role is not None else ""
-    left = f", {(token.expires_at_s - now_s) / DAY_S:.1f} days left" if token.expires_at_s else ""
-    return [Finding("invite", Level.OK, f"run {invite.run_id[:12]}, {token.uses} uses{left}{role}")]
+        return failure("invite", error, _ASK_FOR_INVITE)
+
+    detail = f"{run}, {token.uses} uses"
+    if token.expires_at_s:
+        detail += f", {(token.expires_at_s - now_s) / DAY_S:.1f} days left"
+    if token.role is not None:
+        detail += f", as {token.role} only"
+    return Finding("invite", Level.OK, detail)
 
 
 def check_clock(offset_s: float) -> Finding:
-    """``offset_s``: what has to be added to this machine's clock to get the service's."""
-    what = f"{abs(offset_s):.1f} s {'behind' if offset_s > 0 else 'ahead of'} the averaging service"
+    """Checks this machine's clock. `offset_s` is the service's time minus the local time."""
+    direction = "behind" if offset_s > 0 else "ahead of"
+    detail = f"{abs(offset_s):.1f} s {direction} the averaging service"
     if abs(offset_s) > MAX_CLOCK_SKEW_S:
-        return Finding(
-            "clock",
-            Level.FAIL,
-            f"{what}, at most {MAX_CLOCK_SKEW_S:g} s are tolerated",
-            "sudo timedatectl set-ntp true",
-        )
-    return Finding("clock", Level.OK, what)
+        detail += f", at most {MAX_CLOCK_SKEW_S:g} s are tolerated"
+        return Finding("clock", Level.FAIL, detail, "sudo timedatectl set-ntp true")
+    return Finding("clock", Level.OK, detail)

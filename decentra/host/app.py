@@ -1,6 +1,4 @@
-"""``host``: bootstrap node, averaging service and storage peer of a run in one process; and a bootstrap
-node alone.
-"""
+"""Runs the host of a run: its averaging service, bootstrap node, storage peer and web page."""
 
 from __future__ import annotations
 
@@ -9,8 +7,8 @@ import itertools
 import os
 from collections.abc import Callable, Collection, Sequence
 from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass
 from importlib import import_module
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from decentra.auth.credentials import Admission, pack_credentials, sign_statement, token_of
@@ -19,7 +17,8 @@ from decentra.auth.keys import load_or_create_key
 from decentra.averaging.client import AveragingClient
 from decentra.config import PeerConfig
 from decentra.errors import DecentraError, PortTaken
-from decentra.host.service import Running, averaging_service
+from decentra.host.service import IDENTITY_KEY_FILE, Running, averaging_service
+from decentra.ids import RunId
 from decentra.protocol.messages import Role
 from decentra.protocol.names import HOST_NAME
 from decentra.runs.run_dir import INVITE_FILE, RunDir, check_genesis
@@ -34,76 +33,167 @@ if TYPE_CHECKING:
     from decentra.peer.agent import Agent
     from decentra.runs.access import RunAccess
 
-BEACON_S, BEACON_TTL_S = 60.0, 300.0
-NUM_FIRST_BEACONS, FIRST_BEACON_S = 6, 10.0  # at the start the node knows few others yet
+ADVERTISE_INTERVAL_S = 60.0
+ADVERTISEMENT_TTL_S = 300.0
+# At the start the node knows few others, so it advertises more often.
+NUM_EARLY_ADVERTISEMENTS = 6
+EARLY_ADVERTISE_INTERVAL_S = 10.0
 
-# the invite, and the addresses of bootstrap node, service and pages
-Ready = Callable[[Invite | None, str, str, tuple[str, str]], None]
+
+@dataclass(frozen=True)
+class HostOptions:
+    """Where a host listens, and how many peers it invites.
+
+    Attributes:
+        public_host: The name or address under which others reach this machine.
+        listen_host: The IP address to listen on.
+        bootstrap_port: The port of the bootstrap node. 0 takes any free one.
+        service_port: The port of the averaging service. 0 takes any free one.
+        invite_uses: How many peers may use the host's invite.
+    """
+
+    public_host: str
+    listen_host: str
+    bootstrap_port: int
+    service_port: int
+    invite_uses: int
+
+
+@dataclass(frozen=True)
+class HostAddresses:
+    """How others reach a running host.
+
+    Attributes:
+        invite: None if the run key is not on this machine.
+        bootstrap: The multiaddress of the bootstrap node.
+        service: The host:port of the averaging service.
+        page_url: The web page. Empty if there is none.
+        organiser_page_url: The same page with the invite.
+    """
+
+    invite: Invite | None
+    bootstrap: str
+    service: str
+    page_url: str
+    organiser_page_url: str
 
 
 async def run_host(
     run: RunDir,
+    options: HostOptions,
     *,
-    address: str,
-    bootstrap_port: int,
-    service_port: int,
-    listen_host: str,
-    uses: int,
     stop: StopRequest,
     events: Events,
-    on_ready: Ready,
+    on_ready: Callable[[HostAddresses], None],
 ) -> str:
-    """Until Ctrl-C. ``on_ready`` is called once.
+    """Hosts a run until `stop` is set, and returns the reason for stopping.
 
-    The service comes first, and the rest when its libraries are loaded, which takes seconds: after
-    a restart rounds need not wait for them.
+    The averaging service starts first. The other parts need libraries that take seconds to load,
+    and after a restart the rounds should not wait for them.
+
+    Args:
+        run: The run's directory.
+        options: Where to listen.
+        stop: Ends the host.
+        events: Gets the events of all parts.
+        on_ready: Is called once, when all parts listen.
+
+    Raises:
+        ConfigError: The run is hosted already, a port is in use, or a key is missing or wrong.
+        ManifestMismatch: The manifest was edited after the run began.
+        IntegrityError: The log or the initial weights are damaged.
     """
     manifest = run.manifest()
-    with locked_dir(
-        run.host,
-        f"this run is already being hosted here; this prints its invite: {shell('decentra', 'show', run.root)}",
-    ):
-        async with AsyncExitStack() as stack:
-            running = await stack.enter_async_context(
-                averaging_service(run, manifest, join_address(listen_host, service_port), events)
-            )
-            # a thread that loads libraries cannot be stopped; no peer is here yet
-            stop.on_stop(lambda _why: interrupts.end())
-            for module in ("decentra.gossip.node", "decentra.monitoring.page"):
-                await asyncio.to_thread(import_module, module)
-            stop.on_stop(lambda _why: None)
-            from decentra.monitoring.page import pages_of_host
+    show_command = shell("decentra", "show", run.root)
+    already_hosted = f"this run is already hosted here; to see its invite, run {show_command}"
+    listen = join_address(options.listen_host, options.service_port)
 
-            agent = await _storage_peer(stack, running, run, listen_host, bootstrap_port, events)
-            bootstrap, service = (
-                _public_multiaddr(agent.hello.addresses, address),
-                join_address(address, running.port),
-            )
-            invite = (
-                current_invite(run, uses, bootstrap, service, running.service.coordinator.revoked)
-                if run.run_key_file.exists()
-                else None
-            )
-            folder = Folder(run.host)
-            pages = pages_of_host(
-                running.service,
-                running.progress,
-                folder,
-                lambda: (folder.read(INVITE_FILE) or b"").decode(),
-                listen_host,
-                address,
-            )
-            on_ready(invite, bootstrap, service, await stack.enter_async_context(pages))
-            network: Any = agent.ports.network  # a storage peer has a p2p node
-            run_chore(stack, _beacon(network.gossip.node, running, service), events)
-            stop.on_stop(agent.leave)
-            serving = run_beside(stack, _serve(agent, stop, events))
-            ended, _ = await asyncio.wait(
-                (serving, running.pump), return_when=asyncio.FIRST_COMPLETED
-            )
-            for task in ended:
-                task.result()
+    async with AsyncExitStack() as stack:
+        stack.enter_context(locked_dir(run.host, already_hosted))
+        running = await stack.enter_async_context(averaging_service(run, manifest, listen, events))
+        await _import_slow_modules(stop)
+        agent = await _storage_peer(
+            stack, running, run, options.listen_host, options.bootstrap_port, events
+        )
+        addresses = await _open_to_peers(stack, running, agent, run, options)
+        on_ready(addresses)
+
+        network: Any = agent.ports.network  # a storage peer always has a p2p node
+        node = network.gossip.node
+        run_chore(stack, _advertise_service(node, manifest.run_id(), addresses.service), events)
+        stop.on_stop(agent.leave)
+        storage_task = run_beside(stack, _serve_weights(agent, stop, events))
+        tasks = (storage_task, running.pump)
+        finished, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        for task in finished:
+            task.result()
     return stop.reason
+
+
+def current_invite(
+    run: RunDir,
+    uses: int,
+    bootstrap: str,
+    service: str,
+    revoked: Collection[str] = (),
+) -> Invite:
+    """Returns the host's invite. It reuses the previous one if it can, so restarts add no invites.
+
+    Args:
+        run: The run's directory, with the run key.
+        uses: How many peers may use the invite.
+        bootstrap: The multiaddress of the bootstrap node.
+        service: The host:port of the averaging service.
+        revoked: The ids of revoked invites.
+    """
+    previous = run.printed_invite()
+    if previous and previous.bootstrap == (bootstrap,) and previous.services == (service,):
+        token = token_of(previous)
+        never_expires = token.expires_at_s == 0
+        if token.uses == uses and never_expires and token.id not in revoked:
+            return previous
+    invite = run.make_invite(uses, bootstrap=(bootstrap,), services=(service,))
+    Folder(run.host).replace(INVITE_FILE, invite.encode().encode())
+    return invite
+
+
+async def _import_slow_modules(stop: StopRequest) -> None:
+    """Imports in a thread, so that the averaging service keeps answering."""
+    # Such a thread cannot be cancelled, so Ctrl-C ends the process. No peer runs here yet.
+    stop.on_stop(lambda _reason: interrupts.end())
+    for module in ("decentra.gossip.node", "decentra.monitoring.page"):
+        await asyncio.to_thread(import_module, module)
+    stop.on_stop(lambda _reason: None)
+
+
+async def _open_to_peers(
+    stack: AsyncExitStack,
+    running: Running,
+    agent: Agent,
+    run: RunDir,
+    options: HostOptions,
+) -> HostAddresses:
+    """Makes the invite and starts the web page."""
+    from decentra.monitoring.page import pages_of_host
+
+    bootstrap = _public_multiaddress(agent.hello.addresses, options.public_host)
+    service = join_address(options.public_host, running.port)
+    invite = None
+    if run.run_key_file.exists():
+        revoked = running.service.coordinator.revoked
+        invite = current_invite(run, options.invite_uses, bootstrap, service, revoked)
+
+    folder = Folder(run.host)
+    pages = pages_of_host(
+        running.service,
+        running.progress,
+        folder,
+        get_invite=lambda: (folder.read(INVITE_FILE) or b"").decode(),
+        listen_host=options.listen_host,
+        public_host=options.public_host,
+    )
+    page_url, organiser_page_url = await stack.enter_async_context(pages)
+    return HostAddresses(invite, bootstrap, service, page_url, organiser_page_url)
 
 
 async def _storage_peer(
@@ -114,138 +204,85 @@ async def _storage_peer(
     port: int,
     events: Events,
 ) -> Agent:
-    """The host's own peer. It has every update and weight, and serves the files of the run, also
-    after its end.
+    """Opens the host's own peer, which serves all weights, updates and files of the run.
+
+    Its p2p node is also the bootstrap node.
     """
     from decentra.peer.app import open_peer
 
     await asyncio.to_thread(check_genesis, run.genesis, running.service.manifest)
-    access = await _own_access(running, run, listen_host)
+    access = await _admit_storage_peer(running, run, listen_host)
     stack.push_async_callback(access.client.close)
-    config = PeerConfig(
-        name=HOST_NAME, role="storage", listen=listen_multiaddresses(listen_host, port)
-    )
+    listen = listen_multiaddresses(listen_host, port)
+    config = PeerConfig(name=HOST_NAME, role="storage", listen=listen)
     blobs = Blobs(run.host / "blobs", also=(run.genesis,))
     try:
         agent = await open_peer(stack, access, config, run.host, events, host_blobs=blobs)
     except PortTaken:
-        what = f"the bootstrap node's port is in use ({config.listen[0]})"
-        raise PortTaken(f"{what}; give another one with --bootstrap-port (0: any)") from None
-    running.server.tunnel, running.service.weights_until = (
-        agent.exchange.serve,
-        agent.replica.weights_until,
-    )
+        raise PortTaken(
+            f"the bootstrap node's port is in use ({listen[0]}); "
+            "give another one with --bootstrap-port (0: any)"
+        ) from None
+    running.server.tunnel = agent.exchange.serve
+    running.service.weights_until = agent.replica.weights_until
     return agent
 
 
-async def _serve(agent: Agent, stop: StopRequest, events: Events) -> None:
-    """Also in a run that is over: a host that was killed at its end has yet to apply the last
-    updates.
-    """
+async def _admit_storage_peer(running: Running, run: RunDir, listen_host: str) -> RunAccess:
+    """Admits the host's own peer to its service, which needs no invite."""
+    from decentra.runs.access import RunAccess
+
+    identity = running.server.identity
+    chain = identity.chain
+    manifest = running.service.manifest
+    key = load_or_create_key(run.host / IDENTITY_KEY_FILE)
+    process = os.urandom(8).hex()
+
+    admission = Admission(key.peer_id, Role.STORAGE)
+    signed_admission = sign_statement(identity.service_key, chain.run_id, admission)
+    credentials = pack_credentials(identity.signed_certificate, signed_admission)
+    # A socket that listens on "::" also accepts IPv4.
+    local_host = "127.0.0.1" if listen_host in ("0.0.0.0", "::") else listen_host
+    service = join_address(local_host, running.port)
+    client = AveragingClient((service,), chain, key=key, credentials=credentials)
+
+    token_id = f"host-{key.peer_id}"
+    token_uses = 1
+    await running.service.join(key.peer_id, Role.STORAGE, process, HOST_NAME, token_id, token_uses)
+    layout = await asyncio.to_thread(run.layout, manifest)
+    invite = Invite(chain.run_id, chain.run_public)
+    return RunAccess(invite, manifest, layout, key, chain, client, process)
+
+
+async def _serve_weights(agent: Agent, stop: StopRequest, events: Events) -> None:
+    # This also runs if the run is over: a host that was killed at the end lacks the last updates.
     await agent.run()
     if not stop.event.is_set():
-        events.emit(
-            "stays",
-            reason="the run is over and the host still serves its model; Ctrl-C when all peers have pulled it",
+        reason = (
+            "the run is over and the host still serves its model; "
+            "press Ctrl-C when all peers have pulled it"
         )
+        events.emit("stays", reason=reason)
     await stop.event.wait()
 
 
-async def _own_access(running: Running, run: RunDir, listen_host: str) -> RunAccess:
-    """The host's storage peer is let in by its own service without an invite."""
-    from decentra.runs.access import RunAccess
-
-    identity, manifest, chain = (
-        running.server.identity,
-        running.service.manifest,
-        running.server.identity.chain,
-    )
-    key, process = load_or_create_key(run.host / "identity.key"), os.urandom(8).hex()
-    admission = sign_statement(
-        identity.service_key, chain.run_id, Admission(key.peer_id, Role.STORAGE)
-    )
-    credentials = pack_credentials(identity.signed_certificate, admission)
-    # "::" also listens for IPv4
-    own_address = "127.0.0.1" if listen_host in ("0.0.0.0", "::") else listen_host
-    client = AveragingClient(
-        (join_address(own_address, running.port),), chain, key=key, credentials=credentials
-    )
-    await running.service.join(
-        key.peer_id, Role.STORAGE, process, HOST_NAME, f"host-{key.peer_id}", 1
-    )
-    layout = await asyncio.to_thread(run.layout, manifest)
-    return RunAccess(
-        Invite(chain.run_id, chain.run_public), manifest, layout, key, chain, client, process
-    )
-
-
-def _public_multiaddr(addresses: Sequence[str], address: str) -> str:
-    """The address to put into invites: the node's port at the host's public name."""
+def _public_multiaddress(listen_addresses: Sequence[str], public_host: str) -> str:
+    """Returns the bootstrap address for invites: the node's port at the host's public name."""
     from decentra.gossip.address import parse_multiaddr
 
-    listening = [parse_multiaddr(one) for one in addresses]
-    one = next((one for one in listening if (one.kind == "ip6") == (":" in address)), listening[0])
-    return f"{multiaddress(address, one.port)}/p2p/{one.peer}"
+    addresses = [parse_multiaddr(address) for address in listen_addresses]
+    is_ipv6 = ":" in public_host
+    same_family = [address for address in addresses if (address.kind == "ip6") == is_ipv6]
+    chosen = (same_family or addresses)[0]
+    return f"{multiaddress(public_host, chosen.port)}/p2p/{chosen.peer}"
 
 
-def current_invite(
-    run: RunDir, uses: int, bootstrap: str, service: str, revoked: Collection[str] = ()
-) -> Invite:
-    """The host's own invite: the one before where it is the same and holds, so that a restart does
-    not use invites up.
-    """
-    if (invite := run.printed_invite()) is not None and (invite.bootstrap, invite.services) == (
-        (bootstrap,),
-        (service,),
-    ):
-        token = token_of(invite)
-        if (token.uses, token.expires_at_s) == (uses, 0) and token.id not in revoked:
-            return invite
-    invite = run.make_invite(uses, bootstrap=(bootstrap,), services=(service,))
-    Folder(run.host).replace(INVITE_FILE, invite.encode().encode())
-    return invite
-
-
-async def _beacon(node: GossipNode, running: Running, service: str) -> None:
-    """Advertise the service in the DHT, for peers whose invite is older than its address."""
+async def _advertise_service(node: GossipNode, run_id: RunId, service: str) -> None:
+    """Keeps the service's address in the DHT, for peers whose invite has an older one."""
     from decentra.gossip import records
 
-    for number in itertools.count():
-        with suppress(DecentraError):  # the node reports its own troubles
-            await records.publish(
-                node, running.server.identity.chain.run_id, service.encode(), BEACON_TTL_S
-            )
-        await asyncio.sleep(FIRST_BEACON_S if number < NUM_FIRST_BEACONS else BEACON_S)
-
-
-async def run_bootstrap_node(
-    root: Path,
-    *,
-    listen: Sequence[str],
-    announce: Sequence[str],
-    peers: Sequence[str],
-    stop: StopRequest,
-    events: Events,
-) -> None:
-    """A bootstrap node alone; it needs no run directory, one can serve many runs."""
-    from decentra.gossip.node import GossipNode
-
-    with locked_dir(root):
-        node = await GossipNode.start(
-            root / "identity.key",
-            listen=listen,
-            announce=announce,
-            initial_peers=peers,
-            events=events,
-        )
-        events.emit(
-            "bootstrap-listening",
-            addresses=node.addresses,
-            reason=f"bootstrap node {node.peer_id} listens",
-        )
-        try:
-            for address in node.addresses:
-                print(address, flush=True)
-            await stop.event.wait()
-        finally:
-            await node.close()
+    for num_published in itertools.count():
+        with suppress(DecentraError):  # the node reports its own failures
+            await records.publish(node, run_id, service.encode(), ADVERTISEMENT_TTL_S)
+        is_early = num_published < NUM_EARLY_ADVERTISEMENTS
+        await asyncio.sleep(EARLY_ADVERTISE_INTERVAL_S if is_early else ADVERTISE_INTERVAL_S)

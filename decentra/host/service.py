@@ -1,5 +1,6 @@
-"""The averaging service of a run directory. Loads no torch and no hivemind, so it listens a second
-after it was started.
+"""Starts the averaging service of a run directory.
+
+This module imports neither torch nor hivemind, so the service listens a second after its start.
 """
 
 from __future__ import annotations
@@ -25,12 +26,27 @@ from decentra.runtime.system import Events, Worker, shell
 from decentra.storage.files import Folder
 from decentra.storage.log_store import LogStore
 
+# Files in the host's folder.
 LOG_FILE = "log.db"
+IDENTITY_KEY_FILE = "identity.key"
+SERVICE_KEY_FILE = "service.key"
+CERTIFICATE_FILE = "certificate"
+MANIFEST_FILE = "manifest.json"
+SIGNED_MANIFEST_FILE = "manifest.signed"
+RUN_PUBLIC_KEY_FILE = "run.public"
 
 
 @dataclass
 class Running:
-    """``pump`` ends only with an error, such as a full disk under the log."""
+    """An averaging service that listens.
+
+    Attributes:
+        service: The coordinator and its log.
+        server: The gRPC server in front of it.
+        port: Where that listens.
+        pump: The task that runs `service`. It ends only with an error, such as a full disk.
+        progress: The peers' losses over time.
+    """
 
     service: Service
     server: AveragingServer
@@ -41,81 +57,106 @@ class Running:
 
 @asynccontextmanager
 async def averaging_service(
-    run: RunDir, manifest: Manifest, listen: str, events: Events
+    run: RunDir,
+    manifest: Manifest,
+    listen: str,
+    events: Events,
 ) -> AsyncIterator[Running]:
-    """Raises ManifestMismatch when the manifest was edited since the run began, and what
-    ``LogStore`` and ``AveragingServer`` raise.
+    """Recovers a run from its log, and serves it until the context ends.
+
+    Args:
+        run: The run's directory.
+        manifest: Its manifest.
+        listen: The host:port to listen on. Port 0 takes any free one.
+        events: Gets the service's events.
+
+    Raises:
+        ManifestMismatch: The manifest was edited after the run began.
+        ConfigError: A key is missing or wrong, or the port is in use.
+        IntegrityError: The log is damaged.
     """
-    check_frozen(run, manifest)
+    _check_manifest_unchanged(run, manifest)
     async with AsyncExitStack() as stack:
         worker = Worker("log")
         stack.callback(worker.close)
-        journal = await asyncio.to_thread(LogStore, run.host / LOG_FILE)
-        stack.callback(journal.close)
+        store = await asyncio.to_thread(LogStore, run.host / LOG_FILE)
+        stack.callback(store.close)
+
         identity = service_identity(run, manifest)
-        host = load_or_create_key(run.host / "identity.key").peer_id
-        service = Service(manifest, journal, events, worker, identity.service_key, time.time, host)
+        host_id = load_or_create_key(run.host / IDENTITY_KEY_FILE).peer_id
+        service = Service(manifest, store, events, worker, identity.service_key, time.time, host_id)
         await asyncio.to_thread(service.recover, asyncio.get_running_loop().time())
+
         progress = ProgressLog(
-            service.coordinator.admitted_trainers,
-            Folder(run.host),
-            events,
-            manifest.rounds.heartbeat_s,
+            peers=service.coordinator.admitted_trainers,
+            folder=Folder(run.host),
+            events=events,
+            heartbeat_s=manifest.rounds.heartbeat_s,
         )
         await asyncio.to_thread(progress.load)
         service.held_out = progress.held_out
+
         server = AveragingServer(identity, service, progress.read)
         port = await server.start(listen)
         stack.push_async_callback(server.close)
         pump = run_beside(stack, service.run())
         run_chore(stack, progress.run(), events)
-        yield Running(service, server, port, pump, progress)
+        yield Running(service=service, server=server, port=port, pump=pump, progress=progress)
 
 
 def service_identity(run: RunDir, manifest: Manifest) -> ServiceIdentity:
-    """Keys, TLS and credentials of the service, made where run.key is. Raises ConfigError."""
-    service_key, tls, folder = (
-        load_or_create_key(run.host / "service.key"),
-        load_or_create_tls(Folder(run.host)),
-        Folder(run.host),
-    )
+    """Returns the service's keys and credentials.
+
+    If the run key is present, the credentials are signed anew and saved. Later starts can use the
+    saved ones, so the run key need not stay on the host.
+
+    Raises:
+        ConfigError: The run key is the wrong one, or neither it nor saved credentials are there.
+    """
+    service_key = load_or_create_key(run.host / SERVICE_KEY_FILE)
+    folder = Folder(run.host)
+    tls = load_or_create_tls(folder)
     if run.run_key_file.exists():
-        key = run.run_key()
-        if folder.read("run.public") not in (None, key.public):
-            what = (
-                f"{run.run_key_file} is not the key this run began with; its invites name another"
-            )
-            raise ConfigError(f"{what}. Restore it from your backup")
-        folder.replace(
-            "certificate",
-            sign_statement(
-                key, manifest.run_id(), Certificate(service_key.public, tls.fingerprint)
-            ),
-        )
-        folder.replace("manifest.signed", sign_manifest(key, manifest))
-        folder.replace("run.public", key.public)
-    certificate, signed_manifest, run_public = map(
-        folder.read, ("certificate", "manifest.signed", "run.public")
-    )
+        _sign_credentials(run, manifest, Certificate(service_key.public, tls.fingerprint))
+
+    certificate = folder.read(CERTIFICATE_FILE)
+    signed_manifest = folder.read(SIGNED_MANIFEST_FILE)
+    run_public = folder.read(RUN_PUBLIC_KEY_FILE)
     if certificate is None or signed_manifest is None or run_public is None:
         raise ConfigError(
-            f"{run.root} has neither run.key nor credentials made with it; start the host once where run.key is"
+            f"{run.root} has neither run.key nor credentials made with it; "
+            "start the host once where run.key is"
         )
-    return ServiceIdentity(
-        TrustChain(manifest.run_id(), run_public), signed_manifest, certificate, service_key, tls
-    )
+    chain = TrustChain(manifest.run_id(), run_public)
+    return ServiceIdentity(chain, signed_manifest, certificate, service_key, tls)
 
 
-def check_frozen(run: RunDir, manifest: Manifest) -> None:
-    """Raises ManifestMismatch when the manifest is not the one of the first start."""
-    folder, data = Folder(run.host), manifest.canonical_bytes()
-    if (served := folder.read("manifest.json")) is None:
-        folder.replace("manifest.json", data)
-    elif served != data:
-        path = run.root / "manifest.json"
-        way = f"put it back: {shell('cp', run.host / 'manifest.json', path)}; or make a new run with 'decentra init'"
+def _sign_credentials(run: RunDir, manifest: Manifest, certificate: Certificate) -> None:
+    folder = Folder(run.host)
+    run_key = run.run_key()
+    if folder.read(RUN_PUBLIC_KEY_FILE) not in (None, run_key.public):
+        raise ConfigError(
+            f"{run.run_key_file} is not the key this run began with; its invites name another. "
+            "Restore it from your backup"
+        )
+    folder.replace(CERTIFICATE_FILE, sign_statement(run_key, manifest.run_id(), certificate))
+    folder.replace(SIGNED_MANIFEST_FILE, sign_manifest(run_key, manifest))
+    folder.replace(RUN_PUBLIC_KEY_FILE, run_key.public)
+
+
+def _check_manifest_unchanged(run: RunDir, manifest: Manifest) -> None:
+    """Saves a copy of the manifest at the first start, and compares with it at later ones."""
+    folder = Folder(run.host)
+    current = manifest.canonical_bytes()
+    original = folder.read(MANIFEST_FILE)
+    if original is None:
+        folder.replace(MANIFEST_FILE, current)
+    elif original != current:
+        path = run.root / MANIFEST_FILE
+        restore_command = shell("cp", run.host / MANIFEST_FILE, path)
+        advice = f"put it back: {restore_command}; or make a new run with 'decentra init'"
         raise ManifestMismatch(
-            digest_of(data)[:12],
-            digest_of(served)[:12],
-            what=f"{path} was changed after the run began ({way}): it",
+            digest_of(current)[:12],
+            digest_of(original)[:12],
+            what=f"{path} was changed after the run began ({advice}): it",
         )

@@ -1,6 +1,4 @@
-"""The past of a run: round by round, as its log says, and the loss of its peers over time, as
-they said. Entries in, values out; no I/O.
-"""
+"""Derives a run's history from its log and from the losses that peers reported. No I/O."""
 
 from __future__ import annotations
 
@@ -17,214 +15,265 @@ from decentra.protocol import log
 from decentra.protocol.messages import PeerProgress
 from decentra.protocol.names import Kind, Subject
 
+Curve = Sequence[tuple[float, float]]  # points of (Unix time, loss in nats per token)
+
+# ---------------------------------------------------------------- commits
+
 
 @dataclass(frozen=True, slots=True)
-class RoundRecord:
-    """An entry that moved weights."""
+class CommitRecord:
+    """The totals of one log entry that updated weights.
+
+    Attributes:
+        number: Its position among the commits, from 1.
+        num_fragments: How many fragments it updated.
+        num_tokens: The tokens that trained the dense parameters. In a commit without them, the
+            tokens that it credits to the run.
+        num_bytes: The size of its updates.
+        num_peers: How many peers have a delta in it.
+    """
 
     number: int
     num_fragments: int
-    num_tokens: (
-        int  # those that trained the dense module; without one, those that it credits to the run
-    )
-    num_bytes: int  # size of its updates
-    num_peers: int  # whose deltas it has
+    num_tokens: int
+    num_bytes: int
+    num_peers: int
 
 
-def merges(entries: Iterable[log.Entry]) -> list[RoundRecord]:
-    """In the log's order."""
-    found = list[RoundRecord]()
-    for entry in entries:
-        if isinstance(entry, log.Commit):
-            tokens = max(
-                (
-                    sum(move.tokens)
-                    for move in entry.moves
-                    if module_of_fragment(move.fragment) == DENSE
-                ),
-                default=sum(move.num_credited_tokens for move in entry.moves),
-            )
-            peers = {sender.peer for sender in entry.senders}
-            found.append(
-                RoundRecord(
-                    len(found) + 1,
-                    len(entry.moves),
-                    tokens,
-                    sum(move.num_bytes for move in entry.moves),
-                    len(peers),
-                )
-            )
-    return found
+def merges(entries: Iterable[log.Entry]) -> list[CommitRecord]:
+    """Returns a record for each commit, oldest first."""
+    return [
+        CommitRecord(
+            number=number,
+            num_fragments=len(commit.moves),
+            num_tokens=_num_tokens(commit),
+            num_bytes=sum(update.num_bytes for update in commit.moves),
+            num_peers=len({sender.peer for sender in commit.senders}),
+        )
+        for number, commit in enumerate(_commits(entries), start=1)
+    ]
 
 
 def tokens_per_peer(entries: Iterable[log.Entry]) -> dict[PeerId, int]:
-    """Tokens that each peer contributed."""
-    most = Counter[tuple[PeerId, str, int]]()  # fragments of one delta may be in several entries
-    for entry in entries:
-        most |= (
-            {(one.peer, one.process, one.serial): one.num_tokens for one in entry.senders}
-            if isinstance(entry, log.Commit)
-            else {}
-        )
-    found = Counter[PeerId]()
-    for (peer, _, _), num_tokens in most.items():
-        found[peer] += num_tokens
-    return dict(found)
+    """Returns the number of tokens that each peer contributed."""
+    # The fragments of one delta can be in several commits, and the delta counts once.
+    tokens_per_delta: Counter[tuple[PeerId, str, int]] = Counter()
+    for commit in _commits(entries):
+        for sender in commit.senders:
+            delta = (sender.peer, sender.process, sender.serial)
+            if sender.num_tokens > tokens_per_delta[delta]:
+                tokens_per_delta[delta] = sender.num_tokens
+
+    totals: Counter[PeerId] = Counter()
+    for (peer, _, _), num_tokens in tokens_per_delta.items():
+        totals[peer] += num_tokens
+    return dict(totals)
 
 
 def tokens_per_expert(entries: Iterable[log.Entry], num_experts: int) -> list[int]:
-    """Inside merged rounds: an expert that lags behind has few peers or few tokens."""
-    tokens = [0] * num_experts
-    for entry in entries:
-        most: Counter[int] = Counter()  # several fragments may have parts of the same experts
-        for move in entry.moves if isinstance(entry, log.Commit) else ():
-            most |= Counter(
-                dict(zip(experts_of(module_of_fragment(move.fragment)), move.tokens, strict=False))
-            )
-        for expert, num_tokens in most.items():
-            tokens[expert] += num_tokens
-    return tokens
+    """Returns the number of committed tokens that were routed to each expert."""
+    totals = [0] * num_experts
+    for commit in _commits(entries):
+        # One expert can be split over several fragments, and its tokens count once.
+        in_commit: Counter[int] = Counter()
+        for update in commit.moves:
+            experts = experts_of(module_of_fragment(update.fragment))
+            for expert, num_tokens in zip(experts, update.tokens, strict=False):
+                in_commit[expert] = max(in_commit[expert], num_tokens)
+        for expert, num_tokens in in_commit.items():
+            totals[expert] += num_tokens
+    return totals
 
 
-# ---------------------------------------------------------------- going back
+def _commits(entries: Iterable[log.Entry]) -> Iterator[log.Commit]:
+    return (entry for entry in entries if isinstance(entry, log.Commit))
+
+
+def _num_tokens(commit: log.Commit) -> int:
+    dense = [update for update in commit.moves if module_of_fragment(update.fragment) == DENSE]
+    if dense:
+        return max(sum(update.tokens) for update in dense)
+    return sum(update.num_credited_tokens for update in commit.moves)
+
+
+# ---------------------------------------------------------------- rounds and rollbacks
 
 
 @dataclass(frozen=True, slots=True)
 class RollbackRecord:
-    """An entry that brought earlier weights back: those that fragments had from merge ``oldest`` to
-    merge ``newest``. These count rounds, see ``log.num_rounds``.
+    """A log entry that restored earlier weights. `log.num_rounds` defines how rounds are counted.
+
+    Attributes:
+        entry: The number of the entry.
+        num_rounds: The rounds that were done before it.
+        oldest: The earliest round from which a fragment's weights were restored.
+        newest: The latest such round.
+        reason: Why the run was rolled back.
     """
 
     entry: int
-    num_merges: int  # rounds before it
+    num_rounds: int
     oldest: int
     newest: int
     reason: str
 
     def __str__(self) -> str:
-        when = (
-            f"merge {self.oldest}"
-            if self.oldest == self.newest
-            else f"merges {self.oldest} to {self.newest}"
-        )
-        return f"after merge {self.num_merges} the run took the weights of {when}{'' if self.newest else ', its first ones'}: {self.reason}"
+        if self.oldest == self.newest:
+            target = f"round {self.oldest}"
+        else:
+            target = f"rounds {self.oldest} to {self.newest}"
+        if self.newest == 0:
+            target += " (the initial weights)"
+        return f"after round {self.num_rounds} the run was rolled back to {target}: {self.reason}"
 
 
-def _replayed(
-    lines: Iterable[log.LogEntry],
-) -> Iterator[tuple[log.LogEntry, int, Iterable[log.FragmentState]]]:
-    """Each line, the number of rounds after it, and the fragments that it moved."""
-    fragment_states = dict[FragmentId, log.FragmentState]()
-    for line in lines:
-        moved = log.after(fragment_states, line.number, line.entry)
-        if isinstance(line.entry, log.Checkpoint):  # a restored log may lack the entries before it
-            moved = {one.fragment: one for one in line.entry.fragment_states}
-        fragment_states |= moved
-        yield line, log.num_rounds(fragment_states.values()), moved.values()
+@dataclass(frozen=True, slots=True)
+class _ReplayStep:
+    number: int
+    entry: log.Entry
+    num_rounds: int  # after the entry
+    changed: list[log.FragmentState]
 
 
-def count_rounds(lines: Iterable[log.LogEntry]) -> int:
-    """Returns the number of rounds after the last of these lines, see ``log.num_rounds``."""
-    return max((num_rounds for _, num_rounds, _ in _replayed(lines)), default=0)
+def _replay(entries: Iterable[log.LogEntry]) -> Iterator[_ReplayStep]:
+    states: dict[FragmentId, log.FragmentState] = {}
+    for logged in entries:
+        changed = log.after(states, logged.number, logged.entry)
+        if isinstance(logged.entry, log.Checkpoint):
+            # A restored log may lack the entries before its checkpoint.
+            changed = {state.fragment: state for state in logged.entry.fragment_states}
+        states |= changed
+        num_rounds = log.num_rounds(states.values())
+        yield _ReplayStep(logged.number, logged.entry, num_rounds, list(changed.values()))
 
 
-def entry_then(lines: Iterable[log.LogEntry], to: int | None, before: str | None) -> int:
-    """Number of the last entry before the merge that follows round ``to``, or before a
-    peer's first delta. Raises ConfigError.
+def count_rounds(entries: Iterable[log.LogEntry]) -> int:
+    """Returns the number of rounds that these entries complete."""
+    return max((step.num_rounds for step in _replay(entries)), default=0)
+
+
+def entry_then(entries: Iterable[log.LogEntry], to: int | None, before: str | None) -> int:
+    """Returns the number of the entry whose weights a rollback should restore.
+
+    Args:
+        entries: The run's log.
+        to: Go back to the end of this round.
+        before: Instead, go back to before the first delta of this peer, given as NAME or id:ID.
+
+    Raises:
+        ConfigError: The log has no later round, or no delta of this peer.
     """
-    lines = list(lines)
-    names = {
-        line.entry.peer: line.entry.name for line in lines if isinstance(line.entry, log.Admitted)
-    }
-    peer = None
     if before is not None:
-        subject = Subject.parse(before)
-        # a restored log may lack the admission
-        peer = subject.find(names) or (subject.value if subject.kind is Kind.ID else None)
-    num_merges = 0
+        return _entry_before_peer(list(entries), before)
+    assert to is not None
+    return _last_entry_of_round(entries, to)
+
+
+def _entry_before_peer(entries: Sequence[log.LogEntry], name_or_id: str) -> int:
+    admissions = [logged.entry for logged in entries if isinstance(logged.entry, log.Admitted)]
+    subject = Subject.parse(name_or_id)
+    peer: str | None = subject.find({admitted.peer: admitted.name for admitted in admissions})
+    if not peer and subject.kind is Kind.ID:
+        peer = subject.value  # a restored log may lack the admission
+
+    for logged in entries:
+        if not isinstance(logged.entry, log.Commit):
+            continue
+        if any(sender.peer == peer for sender in logged.entry.senders):
+            return logged.number - 1
+    raise ConfigError(f"no delta of {name_or_id!r} is in the log; 'decentra status' shows names")
+
+
+def _last_entry_of_round(entries: Iterable[log.LogEntry], target_round: int) -> int:
+    num_rounds = 0
     has_dense_module = False
-    for line, num_after, moved in _replayed(lines):
-        has_dense_module = has_dense_module or log.has_dense_module(
-            fragment_state.fragment for fragment_state in moved
-        )
-        # without a dense module a round is counted when it opens, and lasts until the next one does
-        is_next_round = num_merges == to and (has_dense_module or num_after > num_merges)
-        senders = line.entry.senders if isinstance(line.entry, log.Commit) else ()
-        if senders and (
-            is_next_round if before is None else any(sender.peer == peer for sender in senders)
-        ):
-            return line.number - 1
-        num_merges = num_after
-    if to is None:
-        raise ConfigError(f"no delta of {before!r} is in the log; 'decentra status' shows names")
+    for step in _replay(entries):
+        if log.has_dense_module(state.fragment for state in step.changed):
+            has_dense_module = True
+        has_deltas = isinstance(step.entry, log.Commit) and bool(step.entry.senders)
+        # Without dense parameters, a round is counted when it opens and lasts until the next does.
+        is_in_next_round = has_dense_module or step.num_rounds > num_rounds
+        if has_deltas and num_rounds == target_round and is_in_next_round:
+            return step.number - 1
+        num_rounds = step.num_rounds
     raise ConfigError(
-        f"--to: expected a merge of the log before the newest one, which is {num_merges}, got {to}"
+        f"--to: expected a round before the newest one, which is {num_rounds}, got {target_round}"
     )
 
 
-def rollbacks(lines: Iterable[log.LogEntry]) -> list[RollbackRecord]:
-    """In the log's order. Weights that the log never named, as after a restored host, count as the
-    newest.
+def rollbacks(entries: Iterable[log.LogEntry]) -> list[RollbackRecord]:
+    """Returns a record for each rollback, oldest first.
+
+    Weights that the log never named, as after a host was restored, count as those of the newest
+    round.
     """
-    found, made_at = list[RollbackRecord](), dict[Digest, int]()
-    for line, num_merges, moved in _replayed(lines):
-        merges_then = []
-        for one in moved:  # a fragment may move before the slowest one of the dense module
-            own = (
-                one.num_updates
-                if module_of_fragment(one.fragment) == DENSE
-                else min(1, one.num_updates)
+    records = []
+    round_of_weights: dict[Digest, int] = {}
+    for step in _replay(entries):
+        for state in step.changed:
+            round_of_weights.setdefault(state.weights, _round_of(state, step.num_rounds))
+        if isinstance(step.entry, log.Rollback) and step.changed:
+            rounds = [round_of_weights[state.weights] for state in step.changed]
+            record = RollbackRecord(
+                entry=step.number,
+                num_rounds=step.num_rounds,
+                oldest=min(rounds),
+                newest=max(rounds),
+                reason=step.entry.reason,
             )
-            merges_then.append(made_at.setdefault(one.weights, max(own, num_merges)))
-        if isinstance(line.entry, log.Rollback) and merges_then:
-            found.append(
-                RollbackRecord(
-                    line.number, num_merges, min(merges_then), max(merges_then), line.entry.reason
-                )
-            )
-    return found
+            records.append(record)
+    return records
 
 
-# ---------------------------------------------------------------- what peers said of themselves
+def _round_of(state: log.FragmentState, num_rounds: int) -> int:
+    # A fragment can be ahead of the run's round, which follows the slowest dense fragment.
+    if module_of_fragment(state.fragment) == DENSE:
+        return max(state.num_updates, num_rounds)
+    return max(min(1, state.num_updates), num_rounds)
 
 
-def labels(progress: Sequence[PeerProgress]) -> dict[PeerId, str]:
-    """A label for each peer: its name, and the end of its id where that is not enough."""
-    names = Counter(one.name for one in progress)
-    return {
-        one.peer: one.name
-        if one.name and names[one.name] == 1
-        else f"{one.name} ({short(one.peer)})".strip()
-        for one in sorted(progress, key=lambda one: (one.name, one.peer))
-    }
+# ---------------------------------------------------------------- losses that peers reported
 
 
-def loss_curves(progress: Sequence[PeerProgress]) -> dict[str, list[tuple[float, float]]]:
-    """Label of a peer -> (Unix time, loss)."""
-    points = {one.peer: one.points for one in progress}
-    return {
-        label: [(p.time_s, p.loss) for p in points[peer]]
-        for peer, label in labels(progress).items()
-    }
+def peer_labels(progress: Sequence[PeerProgress]) -> dict[PeerId, str]:
+    """Returns each peer's name, with its short id added where the name is missing or not unique."""
+    name_counts = Counter(series.name for series in progress)
+    labels = {}
+    for series in sorted(progress, key=lambda series: (series.name, series.peer)):
+        if series.name and name_counts[series.name] == 1:
+            labels[series.peer] = series.name
+        else:
+            labels[series.peer] = f"{series.name} ({short(series.peer)})".strip()
+    return labels
 
 
-def _no_formula(name: str) -> str:
-    """A spreadsheet would compute a peer's name that begins like one."""
-    return f"'{name}" if name.startswith(("=", "+", "-", "@")) else name
+def loss_curves(progress: Sequence[PeerProgress]) -> dict[str, Curve]:
+    """Returns the loss curve of each peer, by its label."""
+    points = {series.peer: series.points for series in progress}
+    curves: dict[str, Curve] = {}
+    for peer, label in peer_labels(progress).items():
+        curves[label] = [(point.time_s, point.loss) for point in points[peer]]
+    return curves
 
 
 def to_csv(progress: Sequence[PeerProgress]) -> str:
-    """A row for each peer and time, in the order of time."""
-    out = io.StringIO()
-    writer = csv.writer(out)
+    """Returns CSV with a header and one row for each peer and time, sorted by time."""
+    rows = []
+    for series in progress:
+        peer = _escape_formula(series.peer)
+        name = _escape_formula(series.name)
+        for point in series.points:
+            rows.append((point.time_s, peer, name, point.num_steps, point.num_tokens, point.loss))
+
+    output = io.StringIO()
+    writer = csv.writer(output)
     writer.writerow(("time", "peer", "name", "steps", "tokens", "loss"))
-    rows = [
-        (p.time_s, _no_formula(one.peer), _no_formula(one.name), p.num_steps, p.num_tokens, p.loss)
-        for one in progress
-        for p in one.points
-    ]
-    writer.writerows(
-        (f"{datetime.fromtimestamp(time_s, UTC):%Y-%m-%dT%H:%M:%SZ}", *row)
-        for time_s, *row in sorted(rows)
-    )
-    return out.getvalue()
+    for time_s, *values in sorted(rows):
+        timestamp = datetime.fromtimestamp(time_s, UTC)
+        writer.writerow((f"{timestamp:%Y-%m-%dT%H:%M:%SZ}", *values))
+    return output.getvalue()
+
+
+def _escape_formula(text: str) -> str:
+    """Keeps a spreadsheet from evaluating a name that begins like a formula."""
+    return f"'{text}" if text.startswith(("=", "+", "-", "@")) else text

@@ -1,6 +1,4 @@
-"""The log lines of a process: one for each protocol event, and for people those that matter to
-them. Decides nothing.
-"""
+"""Turns protocol events into log lines, and filters out those that people need not see."""
 
 from __future__ import annotations
 
@@ -9,212 +7,245 @@ import logging
 import re
 import sys
 import time
-from collections.abc import Callable, Mapping, MutableMapping
+from collections.abc import Callable, Mapping
 from logging.handlers import RotatingFileHandler
 from pathlib import Path
 from typing import Any
 
 import structlog
+from structlog.typing import EventDict, Processor
 
 from decentra.auth.invite import without_invites
 from decentra.errors import without_escapes
 
-# Events for people who watch; all others are DEBUG.
-_INFO = frozenset(
+LOG_FILE = "log"
+MAX_LOG_BYTES = 5_000_000
+REMINDER_INTERVAL_S = 3600.0  # a lasting state is logged again after this time
+MAX_REMEMBERED_LINES = 1000
+TRAINING_MESSAGE = "takes part in the run"
+
+# These events are logged as INFO, all others as DEBUG.
+_INFO_EVENTS = frozenset(
     {
-        "training",
-        "recovered",
-        "service-connected",
-        "service-away",
-        "operation-failed",
-        "damaged-file",
-        "bootstrap-waiting",
+        "admitted",
         "bootstrap-attached",
+        "bootstrap-waiting",
+        "clock-skew",
+        "damaged-file",
+        "damaged-weights",
+        "disk-full",
+        "fetching-model",
+        "hands-in",
+        "leaving",
+        "log-lost",
+        "log-restored",
+        "merged",
+        "operation-failed",
         "p2p-crowded",
         "p2p-died",
         "p2p-restarted",
-        "clock-skew",
-        "merged",
-        "disk-full",
-        "log-restored",
-        "log-lost",
+        "placed",
+        "progress-not-saved",
+        "recovered",
+        "rejected",
+        "renamed",
         "returned",
         "run-over",
         "run-stopping",
+        "service-away",
+        "service-connected",
         "service-fault",
-        "admitted",
-        "placed",
-        "share",
-        "renamed",
-        "service-started",
         "service-resumed",
-        "rejected",
-        "waiting",
-        "leaving",
+        "service-started",
+        "share",
         "stays",
-        "hands-in",
-        "progress-not-kept",
         "through-host",
-        "damaged-weights",
-        "fetching-model",
+        "training",
+        "waiting",
     }
 )
-_ENDS = {
+# Each key ends the state that its value reports.
+_RESOLVES = {
     "service-connected": "service-away",
     "bootstrap-attached": "bootstrap-waiting",
     "merged": "disk-full",
-}  # which event ends which state
-_NUMBERS = re.compile(r"[0-9a-f]{8,}|[0-9.]+")
-REMIND_S, MAX_KNOWN = 3600.0, 1000  # a lasting state is logged again after an hour
+}
+# Every one of these events is news, even with the same reason as the last.
+_NEVER_REPEATS = ("returned", "share")
+# What the user of a training loop sees of each event.
+_TRAINER_MESSAGES = {
+    "training": TRAINING_MESSAGE,
+    "service-away": (
+        "the run's host does not answer; training continues, and rounds resume when it is back"
+    ),
+    "service-connected": "the run's host answers again",
+    "returned": "the run was rolled back to other weights: {reason}",
+    "clock-skew": "{reason}",
+    "doubt": "{reason}",
+    "hands-in": "{reason}",
+    "operation-failed": "{reason}",
+    "renamed": "{reason}",
+    "share": "{reason}",
+    "stays": "{reason}",
+    "through-host": "{reason}",
+    "waiting": "{reason}",
+}
+_SECRET_FIELDS = frozenset(
+    {"token", "invite", "credentials", "seed", "run_key", "service_key", "key"}
+)
+_NUMBER = re.compile(r"[0-9a-f]{8,}|[0-9.]+")
 
 
-class Repeats:
-    """A structlog processor that leaves out lines which say the same again while a state lasts;
-    such lines differ in numbers only.
-    """
+class LogEvents:
+    """Implements the `Events` port with structlog. Keyword arguments are added to every line."""
 
-    def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
-        self._now, self._said = now, dict[tuple[str, str], float]()
+    def __init__(self, **context: Any) -> None:
+        self._logger = structlog.get_logger().bind(**context)
 
-    def __call__(self, _logger: Any, _name: str, fields: Any) -> Any:
-        event, reason = (
-            str(fields["event"]),
-            str(fields.get("reason") or fields.get("detail") or ""),
-        )
-        if event in _ENDS:
-            self._said = {key: at for key, at in self._said.items() if key[0] != _ENDS[event]}
-        if reason and event not in ("returned", "share"):  # each of these is news
-            key, now = (event, _NUMBERS.sub("#", reason)), self._now()
-            if now < self._said.get(key, -REMIND_S) + REMIND_S:
-                raise structlog.DropEvent
-            if len(self._said) >= MAX_KNOWN:
-                self._said.clear()
-            self._said[key] = now
-        return fields
-
-
-_SECRET = frozenset({"token", "invite", "credentials", "seed", "run_key", "service_key", "key"})
+    def emit(self, event: str, **fields: Any) -> None:
+        level = logging.INFO if event in _INFO_EVENTS else logging.DEBUG
+        self._logger.log(level, event, **fields)
 
 
 def set_up_logging(*, is_verbose: bool, is_json: bool) -> None:
-    """structlog to stderr: colours on a terminal, JSON lines on request. Foreign libraries stay
-    quiet unless they warn.
+    """Sends events to stderr. Other libraries stay quiet unless they warn.
+
+    Args:
+        is_verbose: Also log DEBUG events and repeated lines.
+        is_json: Write JSON lines instead of text.
     """
-    level = logging.DEBUG if is_verbose else logging.INFO
     logging.basicConfig(level=logging.WARNING, stream=sys.stderr, format="%(name)s: %(message)s")
-    renderer: Any = (
-        structlog.processors.JSONRenderer()
-        if is_json
-        else structlog.dev.ConsoleRenderer(colors=sys.stderr.isatty(), pad_event_to=16)
-    )
+
+    processors: list[Processor] = []
+    if not is_verbose:
+        processors.append(RepeatFilter())
+    if not is_verbose and not is_json:
+        processors.append(_RecoveryFilter())
+    processors.append(structlog.contextvars.merge_contextvars)
+    processors.append(structlog.processors.add_log_level)
+    processors.append(lambda _logger, _level, fields: redacted(fields))
+    if is_json:
+        processors.append(structlog.processors.TimeStamper(fmt="iso", utc=True))
+        processors.append(structlog.processors.JSONRenderer())
+    else:
+        has_colours = sys.stderr.isatty()
+        processors.append(structlog.processors.TimeStamper(fmt="%H:%M:%S", utc=False))
+        processors.append(structlog.dev.ConsoleRenderer(colors=has_colours, pad_event_to=16))
+
+    level = logging.DEBUG if is_verbose else logging.INFO
     structlog.configure(
-        processors=[
-            *(() if is_verbose else (Repeats(),)),
-            *(() if is_verbose or is_json else (_OneRecovery(),)),
-            structlog.contextvars.merge_contextvars,
-            structlog.processors.add_log_level,
-            lambda _logger, _name, fields: redacted(fields),
-            structlog.processors.TimeStamper(fmt="iso" if is_json else "%H:%M:%S", utc=is_json),
-            renderer,
-        ],
+        processors=processors,
         wrapper_class=structlog.make_filtering_bound_logger(level),
         logger_factory=structlog.PrintLoggerFactory(file=sys.stderr),
         cache_logger_on_first_use=False,
     )
 
 
-class _OneRecovery:
-    """A newcomer recovers each fragment; for people the first of them speaks for all."""
-
-    def __init__(self) -> None:
-        self._fragment: str | None = None
-
-    def __call__(self, _logger: Any, _name: str, fields: Any) -> Any:
-        if fields["event"] == "recovered":
-            self._fragment = self._fragment or fields["fragment"]
-            if fields["fragment"] != self._fragment:
-                raise structlog.DropEvent
-        return fields
+def log_few_lines(file: Path) -> None:
+    """Prints only what the user of a training loop should know, and logs the events to `file`."""
+    structlog.configure(
+        processors=[LogFile(file), TrainerLogRenderer()],
+        logger_factory=structlog.PrintLoggerFactory(file=sys.stderr),
+    )
 
 
 def redacted(fields: Mapping[str, Any]) -> dict[str, Any]:
-    """Without keys, tokens, invites and escapes for the terminal."""
-    return {name: "***" if name in _SECRET else _redact(value) for name, value in fields.items()}
+    """Returns an event's fields without keys, tokens, invites and terminal escapes."""
+    return {
+        name: "***" if name in _SECRET_FIELDS else _redact_value(value)
+        for name, value in fields.items()
+    }
 
 
-def _redact(value: Any) -> Any:
-    return without_escapes(without_invites(value)) if isinstance(value, str) else value
+def _redact_value(value: Any) -> Any:
+    if isinstance(value, str):
+        return without_escapes(without_invites(value))
+    return value
 
 
-class LogEvents:
-    """The Events port over structlog."""
-
-    def __init__(self, **bound: Any) -> None:
-        self._log = structlog.get_logger().bind(**bound)
-
-    def emit(self, event: str, **fields: Any) -> None:
-        self._log.log(logging.INFO if event in _INFO else logging.DEBUG, event, **fields)
+def _reason_of(fields: Mapping[str, Any]) -> str:
+    return str(fields.get("reason") or fields.get("detail") or "")
 
 
-# ---------------------------------------------------------------- beside a training loop
-
-LOG_FILE, MAX_LOG_BYTES = "log", 5_000_000
-TAKES_PART = "takes part in the run"
-_LINES = {
-    "training": TAKES_PART,
-    "service-away": "the run's host does not answer; training goes on, and so do exchanges when it is back",
-    "service-connected": "the run's host answers again",
-    **dict.fromkeys(
-        ("stays", "waiting", "operation-failed", "doubt", "clock-skew", "through-host", "hands-in"),
-        "{reason}",
-    ),
-    "share": "{reason}",
-    "renamed": "{reason}",
-    "returned": "the run goes on from other weights: {reason}",
-}
+# ---------------------------------------------------------------- structlog processors
 
 
-class FewLines:
-    """A structlog processor: a plain line for what the user of a training loop should know, the
-    same one once.
-    """
+class RepeatFilter:
+    """Drops an event whose reason differs from that of a recent one in its numbers only."""
+
+    def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
+        self._now = now
+        self._logged_at_s: dict[tuple[str, str], float] = {}  # by event and reason
+
+    def __call__(self, _logger: object, _level: str, fields: EventDict) -> EventDict:
+        event = str(fields["event"])
+        if event in _RESOLVES:
+            self._forget(_RESOLVES[event])
+        reason = _reason_of(fields)
+        if not reason or event in _NEVER_REPEATS:
+            return fields
+
+        key = (event, _NUMBER.sub("#", reason))
+        now_s = self._now()
+        logged_at_s = self._logged_at_s.get(key)
+        if logged_at_s is not None and now_s < logged_at_s + REMINDER_INTERVAL_S:
+            raise structlog.DropEvent
+        if len(self._logged_at_s) >= MAX_REMEMBERED_LINES:
+            self._logged_at_s.clear()
+        self._logged_at_s[key] = now_s
+        return fields
+
+    def _forget(self, event: str) -> None:
+        self._logged_at_s = {
+            key: time_s for key, time_s in self._logged_at_s.items() if key[0] != event
+        }
+
+
+class _RecoveryFilter:
+    """Logs the recovery of one fragment only, because a new peer recovers all of them."""
 
     def __init__(self) -> None:
-        # it is no news at the start
-        self._last: dict[str, str] = {"service": _LINES["service-connected"]}
+        self._first_fragment: str | None = None
+
+    def __call__(self, _logger: object, _level: str, fields: EventDict) -> EventDict:
+        if fields["event"] != "recovered":
+            return fields
+        if self._first_fragment is None:
+            self._first_fragment = fields["fragment"]
+        if fields["fragment"] != self._first_fragment:
+            raise structlog.DropEvent
+        return fields
+
+
+class TrainerLogRenderer:
+    """Renders the events that concern a training loop's user as plain lines, without repeats."""
+
+    def __init__(self) -> None:
+        # At the start it is no news that the host answers.
+        self._last_messages = {"service": _TRAINER_MESSAGES["service-connected"]}
 
     def __call__(self, _logger: object, _level: str, fields: Mapping[str, Any]) -> str:
         event = str(fields["event"])
-        kind = "service" if event in ("service-away", "service-connected") else event
-        line = _LINES.get(event, "").format(reason=fields.get("reason") or fields.get("detail"))
-        if not line or (self._last.get(kind) == line and event != "returned"):
+        message = _TRAINER_MESSAGES.get(event, "").format(reason=_reason_of(fields))
+        topic = "service" if event in ("service-away", "service-connected") else event
+        is_repeat = self._last_messages.get(topic) == message and event != "returned"
+        if not message or is_repeat:
             raise structlog.DropEvent
-        self._last[kind] = line
-        return f"decentra: {fields.get('peer', 'this peer')}: {_redact(line)}"
+        self._last_messages[topic] = message
+        peer = fields.get("peer", "this peer")
+        return f"decentra: {peer}: {_redact_value(message)}"
 
 
 class LogFile(RotatingFileHandler):
-    """A structlog processor: all events as JSON lines in a file, of which the older half goes when
-    it is full.
-    """
+    """Writes every event as a JSON line. It keeps two files of `MAX_LOG_BYTES` at most."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(path, maxBytes=MAX_LOG_BYTES, backupCount=1, delay=True)
 
-    def __call__(
-        self, _logger: object, _level: str, fields: MutableMapping[str, Any]
-    ) -> MutableMapping[str, Any]:
+    def __call__(self, _logger: object, _level: str, fields: EventDict) -> EventDict:
         line = json.dumps({"time": round(time.time(), 3), **redacted(fields)}, default=str)
         self.handle(logging.makeLogRecord({"msg": line}))
         return fields
 
     def handleError(self, record: logging.LogRecord) -> None:
-        """A full disk, or a folder that is not there yet, must not end the peer."""
-
-
-def log_few_lines(file: Path) -> None:
-    """Few for people, and all events in ``file``; ``--verbose`` and ``--log-json`` print all."""
-    structlog.configure(
-        processors=[LogFile(file), FewLines()],
-        logger_factory=structlog.PrintLoggerFactory(file=sys.stderr),
-    )
+        """Ignores the error: a full disk or a missing folder must not end the peer."""

@@ -1,66 +1,84 @@
-"""A run's figures for other programs: for a peer's training loop, and for Prometheus in its text
-format 0.0.4.
+"""Formats a snapshot for Prometheus, in its text format 0.0.4.
 
-``deploy/grafana.json`` is a dashboard of the latter.
+`deploy/grafana.json` is a dashboard of these metrics.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Any
 
 from decentra.ids import short
+from decentra.monitoring.snapshot import RunSnapshot
 
-OF_RUN = {
-    "num_rounds": (
-        "decentra_merges_total",
-        "rounds of the run",
-    ),
-    "held_out_loss": (
+
+@dataclass(frozen=True)
+class PrometheusMetric:
+    """A metric, and the `key` under which a snapshot has its value."""
+
+    key: str
+    name: str
+    help_text: str
+
+
+RUN_METRICS = (
+    PrometheusMetric("num_rounds", "decentra_rounds_total", "rounds of the run"),
+    PrometheusMetric(
+        "held_out_loss",
         "decentra_held_out_loss",
-        "loss of the shared model on text that peers kept back, in nats per token",
+        "loss of the shared model on held-out text, in nats per token",
     ),
-    "num_live": ("decentra_peers_connected", "peers that are connected now"),
-    "num_participating": (
+    PrometheusMetric("num_live", "decentra_peers_connected", "peers that are connected now"),
+    PrometheusMetric(
+        "num_participating",
         "decentra_peers_training",
-        "peers with work in one of the last two merges",
+        "peers with a delta in one of the last two rounds",
     ),
-    "num_tokens": ("decentra_tokens_total", "tokens that peers trained on"),
-}
-OF_PEER = {
-    "is_live": ("decentra_peer_connected", "1 while the peer is connected"),
-    "num_steps": ("decentra_peer_steps_total", "training steps"),
-    "tokens_per_s": ("decentra_peer_tokens_per_second", "training speed"),
-    "loss": ("decentra_peer_loss", "training loss on the peer's own text, in nats per token"),
-    "sent_bytes": ("decentra_peer_sent_bytes_total", "bytes sent"),
-    "received_bytes": ("decentra_peer_received_bytes_total", "bytes received"),
-}
+    PrometheusMetric("num_tokens", "decentra_tokens_total", "tokens that peers trained on"),
+)
+PEER_METRICS = (
+    PrometheusMetric("is_live", "decentra_peer_connected", "1 while the peer is connected"),
+    PrometheusMetric("num_steps", "decentra_peer_steps_total", "training steps"),
+    PrometheusMetric("tokens_per_s", "decentra_peer_tokens_per_second", "training speed"),
+    PrometheusMetric(
+        "loss",
+        "decentra_peer_loss",
+        "training loss on the peer's own text, in nats per token",
+    ),
+    PrometheusMetric("sent_bytes", "decentra_peer_sent_bytes_total", "bytes sent"),
+    PrometheusMetric("received_bytes", "decentra_peer_received_bytes_total", "bytes received"),
+)
 
 
-def metrics(snap: Mapping[str, Any]) -> str:
-    """Figures that are not known yet are left out."""
-    run = _quoted(snap["name"])
-    lines = [
-        line
-        for key, (name, help_text) in OF_RUN.items()
-        for line in _family(name, help_text, [(f'run="{run}"', snap[key])])
-    ]
-    for key, (name, help_text) in OF_PEER.items():
-        samples = [
-            (f'run="{run}",peer="{_quoted(m["name"])}",peer="{short(m["peer"])}"', m[key])
-            for m in snap["peers"]
-        ]
-        lines += _family(name, help_text, samples)
+def metrics(status: RunSnapshot) -> str:
+    """Returns the response to a scrape. Values that are not known yet have no sample."""
+    run_labels = f'run="{_escape(status["name"])}"'
+    peers = {}
+    for peer in status["peers"]:
+        name = _escape(peer["name"])
+        peers[f'{run_labels},peer="{name}",peer_id="{short(peer["peer"])}"'] = peer
+
+    lines = []
+    for metric in RUN_METRICS:
+        lines += _format_metric(metric, {run_labels: status})
+    for metric in PEER_METRICS:
+        lines += _format_metric(metric, peers)
     return "\n".join(lines) + "\n"
 
 
-def _family(name: str, help_text: str, samples: list[tuple[str, Any]]) -> Iterator[str]:
-    yield f"# HELP {name} {help_text}"
-    yield f"# TYPE {name} {'counter' if name.endswith('_total') else 'gauge'}"
-    yield from (
-        f"{name}{{{labels}}} {float(value)}" for labels, value in samples if value is not None
-    )
+def _format_metric(
+    metric: PrometheusMetric,
+    values_by_labels: Mapping[str, Mapping[str, Any]],
+) -> list[str]:
+    kind = "counter" if metric.name.endswith("_total") else "gauge"
+    lines = [f"# HELP {metric.name} {metric.help_text}", f"# TYPE {metric.name} {kind}"]
+    for labels, values in values_by_labels.items():
+        value = values[metric.key]
+        if value is not None:
+            lines.append(f"{metric.name}{{{labels}}} {float(value)}")
+    return lines
 
 
-def _quoted(text: str) -> str:
-    return text.replace("\\", "\\\\").replace('"', '\\"').replace("\n", " ")
+def _escape(label_value: str) -> str:
+    return label_value.replace("\\", "\\\\").replace('"', '\\"').replace("\n", " ")

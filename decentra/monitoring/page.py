@@ -1,5 +1,7 @@
-"""A page about a run for browsers, served by its host. It only reads, and its address has a secret:
-without that it shows nothing.
+"""Serves a read-only web page about a run, from its host.
+
+Every path begins with a secret, and without one the server answers "not found". There are two
+secrets: one to share, and one for the organiser, whose page also shows the invite.
 """
 
 from __future__ import annotations
@@ -7,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import gzip
 import json
+import math
 import secrets
 import socket
 import time
@@ -25,21 +28,27 @@ from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
 from decentra.averaging.service import Service
-from decentra.monitoring.history import loss_curves
+from decentra.monitoring.history import Curve, loss_curves
 from decentra.monitoring.metrics import metrics
 from decentra.monitoring.progress import SHARED_NAME, ProgressLog
-from decentra.monitoring.snapshot import describe_shares, snapshot
+from decentra.monitoring.snapshot import RunSnapshot, describe_shares, snapshot
 from decentra.storage.files import Folder
 from decentra.transport.hostnames import LOOPBACK, join_address
 from decentra.transport.listener import Listener, bind
 
-PAGE_FILE = "page"  # the secrets in the pages' addresses
-PORT = 7412  # another one is taken where it is in use
-EVERY_S = 2.0  # between two looks at the run
-SHARE = 0.01  # most of the host's time that looks take
-MAX_CURVES, MAX_POINTS, MAX_PEERS, MAX_BROWSERS = 20, 300, 200, 50
-MAX_STRANGERS = 8  # connections that ask without a secret; all they get is "not found"
-OF_PEERS = (
+SECRETS_FILE = "page"
+PORT = 7412  # if it is in use, any free port is taken
+REFRESH_INTERVAL_S = 2.0
+MAX_TIME_FRACTION = 0.01  # of the host's time that building snapshots for browsers may take
+MAX_CURVES = 20
+MAX_POINTS_PER_CURVE = 300
+MAX_PEERS = 200
+MAX_BROWSERS = 50
+MAX_STRANGERS = 8  # connections that have shown no secret
+
+_STATIC_DIR = Path(__file__).parent / "static"
+_MEDIA_TYPES = {".html": "text/html", ".js": "text/javascript", ".css": "text/css"}
+_PUBLIC_PEER_KEYS = (
     "name",
     "role",
     "is_live",
@@ -52,9 +61,7 @@ OF_PEERS = (
     "max_up",
     "experts",
 )
-STATIC = Path(__file__).parent / "static"
-KINDS = {".html": "text/html", ".js": "text/javascript", ".css": "text/css"}
-POLICY = (
+_CONTENT_SECURITY_POLICY = (
     "default-src 'none'",
     "script-src 'self'",
     "style-src 'self' 'unsafe-inline'",
@@ -63,21 +70,16 @@ POLICY = (
     "base-uri 'none'",
     "frame-ancestors 'none'",
 )
-HEADERS = {
-    "Content-Security-Policy": "; ".join(POLICY),
+_SECURITY_HEADERS = {
+    "Content-Security-Policy": "; ".join(_CONTENT_SECURITY_POLICY),
     "Referrer-Policy": "no-referrer",
     "X-Content-Type-Options": "nosniff",
 }
+_NO_STORE = {"Cache-Control": "no-store"}
 
-Look = Callable[[], Awaitable[dict[str, Any]]]  # a snapshot of the run
-Curves = Callable[[], Mapping[str, Sequence[tuple[float, float]]]]  # by peer: (Unix time, loss)
-
-
-class _Server(uvicorn.Server):
-    @contextmanager
-    def capture_signals(self) -> Iterator[None]:
-        """Ctrl-C is for the host, which then ends this."""
-        yield
+GetSnapshot = Callable[[], Awaitable[RunSnapshot]]
+GetCurves = Callable[[], Mapping[str, Curve]]
+_Endpoint = Callable[[Request], Awaitable[Response]]
 
 
 @asynccontextmanager
@@ -85,243 +87,302 @@ async def pages_of_host(
     service: Service,
     progress: ProgressLog,
     folder: Folder,
-    invite: Callable[[], str],
+    get_invite: Callable[[], str],
     listen_host: str,
     public_host: str,
 ) -> AsyncIterator[tuple[str, str]]:
-    """Addresses of the run's page and of the organiser's, the same after a restart; empty where
-    there is none: the run goes on without it.
+    """Serves the page of a hosted run. If it cannot listen, the run continues without a page.
 
-    ``folder``: keeps the addresses' secrets.
+    Args:
+        service: The run's averaging service.
+        progress: The losses of its peers.
+        folder: Keeps the secrets, so that the URLs survive a restart.
+        get_invite: Returns the invite for the organiser's page.
+        listen_host: The IP address to listen on.
+        public_host: The name or address to put in the URLs.
+
+    Yields:
+        The URL to share and the organiser's URL. Both are empty if there is no page.
     """
 
-    async def look() -> dict[str, Any]:
-        return snapshot(service.manifest, *await service.status())
+    async def get_snapshot() -> RunSnapshot:
+        swarm, summary = await service.status()
+        return snapshot(service.manifest, swarm, summary)
 
-    def curves() -> dict[str, list[tuple[float, float]]]:
-        return loss_curves(progress.read())
-
-    if b" " not in (known := folder.read(PAGE_FILE) or b""):
-        folder.replace(
-            PAGE_FILE, known := f"{secrets.token_urlsafe(12)} {secrets.token_urlsafe(12)}".encode()
-        )
-    secret, own_secret = known.decode().split()
+    secret, organiser_secret = _load_or_create_secrets(folder)
+    server = page(
+        get_snapshot,
+        lambda: loss_curves(progress.read()),
+        secret,
+        listen_host,
+        public_host,
+        organiser_secret=organiser_secret,
+        get_invite=get_invite,
+    )
     async with AsyncExitStack() as stack:
-        where, shown = (
-            "",
-            page(
-                look, curves, secret, listen_host, public_host, own_secret=own_secret, invite=invite
-            ),
-        )
         try:
-            where = await stack.enter_async_context(shown)
+            url = await stack.enter_async_context(server)
         except OSError as error:
-            service.events.emit("operation-failed", what="the page for browsers", reason=str(error))
-        yield where, where.replace(secret, own_secret)
+            service.events.emit("operation-failed", what="the web page", reason=str(error))
+            url = ""
+        yield url, url.replace(secret, organiser_secret)
 
 
 @asynccontextmanager
 async def page(
-    look: Look,
-    curves: Curves,
+    get_snapshot: GetSnapshot,
+    get_curves: GetCurves,
     secret: str,
     listen_host: str,
     public_host: str,
     *,
-    own_secret: str = "",
-    invite: Callable[[], str] = str,
+    organiser_secret: str = "",
+    get_invite: Callable[[], str] = lambda: "",
 ) -> AsyncIterator[str]:
-    """Serve the page of a run meanwhile. Gives its address. Raises OSError where it cannot listen.
+    """Serves a page until the context ends, and yields its URL.
 
-    ``secret``: the first part of its path. With ``own_secret`` there instead it also shows the
-    invite: that address is the organiser's.
+    Args:
+        get_snapshot: Returns the run's current state.
+        get_curves: Returns the loss curves by their label.
+        secret: The first segment of every path.
+        listen_host: The IP address to listen on.
+        public_host: The name or address to put in the URL.
+        organiser_secret: With this in place of `secret`, the page also shows the invite.
+        get_invite: Returns that invite.
+
+    Raises:
+        OSError: The server cannot listen.
     """
-    known = (secret, own_secret or secret)
-    listening = _listen(listen_host)
-    inner = bind(LOOPBACK, 0)
+    organiser_secret = organiser_secret or secret
+    public_socket = _bind_preferred_port(listen_host)
+    loopback_socket = bind(LOOPBACK, 0)
     listener = Listener(
-        [listening],
-        inner.getsockname()[1],
+        [public_socket],
+        loopback_socket.getsockname()[1],
         max_strangers=MAX_STRANGERS,
-        has_ticket=partial(_starts_with_secret, known),
+        has_ticket=partial(_request_has_secret, (secret, organiser_secret)),
     )
-
-    def admit(request: Request) -> None:
-        connection = listener.connection_from(request.client.port if request.client else 0)
-        if connection is not None:
-            listener.admit(connection, owner=request.path_params["secret"])
-
-    over = asyncio.Event()
+    endpoints = _PageEndpoints(
+        get_snapshot=get_snapshot,
+        get_curves=get_curves,
+        get_invite=get_invite,
+        secret=secret,
+        organiser_secret=organiser_secret,
+        listener=listener,
+    )
     config = uvicorn.Config(
-        app(look, curves, known, invite, over, admit),
+        Starlette(routes=endpoints.routes()),
         log_config=None,
-        log_level="critical",  # errors of a browser that leaves are no news
+        log_level="critical",  # otherwise every browser that leaves is logged as an error
         lifespan="off",
         proxy_headers=False,  # every request comes from loopback, but its headers are a stranger's
         timeout_graceful_shutdown=2,
     )
-    server = _Server(config)
-    serving = asyncio.create_task(server.serve(sockets=[inner]))
+    server = _ServerWithoutSignals(config)
+    server_task = asyncio.create_task(server.serve(sockets=[loopback_socket]))
     try:
-        yield f"http://{join_address(public_host, listening.getsockname()[1])}/{secret}/"
+        address = join_address(public_host, public_socket.getsockname()[1])
+        yield f"http://{address}/{secret}/"
     finally:
-        over.set()
+        endpoints.end_streams()
         server.should_exit = True
         await listener.close()
-        await asyncio.gather(serving, return_exceptions=True)
-        inner.close()
+        await asyncio.gather(server_task, return_exceptions=True)
+        loopback_socket.close()
 
 
-def _listen(host: str) -> socket.socket:
+def shown(status: RunSnapshot) -> dict[str, Any]:
+    """Returns the part of a snapshot that browsers get. It has no addresses and no peer ids."""
+    live_first = sorted(status["peers"], key=lambda peer: not peer["is_live"])
+    peers = []
+    for peer in live_first[:MAX_PEERS]:
+        peers.append({key: value for key, value in peer.items() if key in _PUBLIC_PEER_KEYS})
+    return {
+        "name": status["name"],
+        "headline": f"{status['headline']} {status['clipping']}".strip(),
+        "reason": "" if status["is_over"] else status["round"]["reason"],
+        "is_over": status["is_over"],
+        "shares": describe_shares(status),
+        "num_experts": len(status["tokens_per_expert"]),
+        "peers": peers,
+    }
+
+
+class _ServerWithoutSignals(uvicorn.Server):
+    @contextmanager
+    def capture_signals(self) -> Iterator[None]:
+        """Leaves Ctrl-C to the host, which then ends this server."""
+        yield
+
+
+class _SnapshotCache:
+    """Builds one snapshot for all browsers, and does so less often if it is slow."""
+
+    def __init__(self, get_snapshot: GetSnapshot) -> None:
+        self._get_snapshot = get_snapshot
+        self._lock = asyncio.Lock()
+        self._json = ""
+        self._expires_s = 0.0
+
+    async def get_json(self) -> str:
+        async with self._lock:
+            start_s = time.monotonic()
+            if start_s > self._expires_s:
+                self._json = json.dumps(shown(await self._get_snapshot()))
+                end_s = time.monotonic()
+                pause_s = (end_s - start_s) / MAX_TIME_FRACTION
+                self._expires_s = max(start_s + REFRESH_INTERVAL_S / 2, end_s + pause_s)
+            return self._json
+
+
+class _PageEndpoints:
+    """The request handlers of the page."""
+
+    def __init__(
+        self,
+        *,
+        get_snapshot: GetSnapshot,
+        get_curves: GetCurves,
+        get_invite: Callable[[], str],
+        secret: str,
+        organiser_secret: str,
+        listener: Listener,
+    ) -> None:
+        self._get_snapshot = get_snapshot
+        self._get_curves = get_curves
+        self._get_invite = get_invite
+        self._secret = secret
+        self._organiser_secret = organiser_secret
+        self._listener = listener
+        self._cache = _SnapshotCache(get_snapshot)
+        self._closed = asyncio.Event()
+        self._num_streams = 0
+
+    def routes(self) -> list[Route]:
+        endpoints: dict[str, _Endpoint] = {
+            "": self._static_file,
+            "losses": self._losses,
+            "events": self._events,
+            "invite": self._invite,
+            "metrics": self._metrics,
+            "plotly.js": self._plotly,
+            "{name}": self._static_file,
+        }
+        return [
+            Route("/{secret}/" + path, self._require_secret(endpoint))
+            for path, endpoint in endpoints.items()
+        ]
+
+    def end_streams(self) -> None:
+        self._closed.set()
+
+    def _require_secret(self, endpoint: _Endpoint) -> _Endpoint:
+        async def guarded(request: Request) -> Response:
+            secret = request.path_params["secret"]
+            if not _is_one_of(secret.encode(), (self._secret, self._organiser_secret)):
+                return Response("not found", 404)
+            # From now on the connection does not count as a stranger's.
+            client_port = request.client.port if request.client else 0
+            connection = self._listener.connection_from(client_port)
+            if connection is not None:
+                self._listener.admit(connection, owner=secret)
+            response = await endpoint(request)
+            response.headers.update(_SECURITY_HEADERS)
+            return response
+
+        return guarded
+
+    async def _static_file(self, request: Request) -> Response:
+        path = _STATIC_DIR / request.path_params.get("name", "index.html")
+        if path.parent != _STATIC_DIR or not path.is_file():
+            return Response("not found", 404)
+        return Response(path.read_bytes(), media_type=_MEDIA_TYPES.get(path.suffix, "text/plain"))
+
+    async def _plotly(self, _request: Request) -> Response:
+        script = await asyncio.to_thread(_gzipped_plotly)
+        headers = {"Content-Encoding": "gzip", "Cache-Control": "max-age=86400"}
+        return Response(script, media_type=_MEDIA_TYPES[".js"], headers=headers)
+
+    async def _losses(self, _request: Request) -> Response:
+        curves = self._get_curves()
+        # The shared model comes first, then the peers that trained longest.
+        labels = sorted(curves, key=lambda label: (label != SHARED_NAME, -len(curves[label])))
+        body = {
+            "curves": {label: _downsample(curves[label]) for label in labels[:MAX_CURVES]},
+            "shared": SHARED_NAME,
+        }
+        return Response(json.dumps(body), media_type="application/json")
+
+    async def _invite(self, request: Request) -> Response:
+        """Returns the invite as text and as a QR code. Both are empty except for the organiser."""
+        secret = request.path_params["secret"]
+        is_organiser = _is_one_of(secret.encode(), (self._organiser_secret,))
+        invite = self._get_invite() if is_organiser else ""
+        picture = ""
+        if invite:
+            picture = segno.make(invite, error="l").svg_data_uri(scale=3, border=2, light="white")
+        body = {"invite": invite, "picture": picture}
+        return Response(json.dumps(body), media_type="application/json", headers=_NO_STORE)
+
+    async def _metrics(self, _request: Request) -> Response:
+        status = await self._get_snapshot()
+        return Response(metrics(status), media_type="text/plain; version=0.0.4")
+
+    async def _events(self, _request: Request) -> Response:
+        if self._num_streams >= MAX_BROWSERS:
+            return Response("too many browsers have this page open; try again later", 503)
+        return StreamingResponse(self._stream(), media_type="text/event-stream", headers=_NO_STORE)
+
+    async def _stream(self) -> AsyncIterator[str]:
+        """Yields snapshots as server-sent events."""
+        self._num_streams += 1
+        try:
+            while not self._closed.is_set():
+                yield f"data: {await self._cache.get_json()}\n\n"
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(REFRESH_INTERVAL_S):
+                        await self._closed.wait()
+        finally:
+            self._num_streams -= 1
+
+
+def _load_or_create_secrets(folder: Folder) -> tuple[str, str]:
+    content = folder.read(SECRETS_FILE) or b""
+    if b" " not in content:
+        content = f"{secrets.token_urlsafe(12)} {secrets.token_urlsafe(12)}".encode()
+        folder.replace(SECRETS_FILE, content)
+    secret, organiser_secret = content.decode().split()
+    return secret, organiser_secret
+
+
+def _bind_preferred_port(host: str) -> socket.socket:
     try:
         return bind(host, PORT)
     except OSError:
         return bind(host, 0)
 
 
-def _starts_with_secret(known: Sequence[str], request: bytes) -> bool:
-    """Returns whether the path in the first bytes of an HTTP request begins with a known secret."""
-    path = request.partition(b" /")[2]
-    first_part = path.partition(b"/")[0]
-    return any(secrets.compare_digest(first_part, secret.encode()) for secret in known)
+def _is_one_of(candidate: bytes, valid_secrets: Sequence[str]) -> bool:
+    return any(secrets.compare_digest(candidate, secret.encode()) for secret in valid_secrets)
 
 
-def shown(snap: Mapping[str, Any]) -> dict[str, Any]:
-    """The part of a snapshot that browsers get: no addresses and ids."""
-    peers = sorted(snap["peers"], key=lambda one: not one["is_live"])[:MAX_PEERS]
-    return {
-        "name": snap["name"],
-        "headline": f"{snap['headline']} {snap['clipping']}".strip(),
-        "reason": "" if snap["is_over"] else snap["round"]["reason"],
-        "is_over": snap["is_over"],
-        "shares": describe_shares(snap),
-        "num_experts": len(snap["tokens_per_expert"]),
-        "peers": [{key: one[key] for key in OF_PEERS} for one in peers],
-    }
-
-
-def app(
-    look: Look,
-    curves: Curves,
-    known: tuple[str, str],
-    invite: Callable[[], str],
-    over: asyncio.Event,
-    admit: Callable[[Request], None],
-) -> Starlette:
-    """``known``: secrets of the page and of the organiser's. ``over``: ends the streams of events.
-    ``admit``: is called for each request that has one of the secrets.
-    """
-    newest, next_look_at, looking, watching = "", 0.0, asyncio.Lock(), set[object]()
-
-    async def newest_look() -> str:
-        """The same for all browsers."""
-        nonlocal newest, next_look_at
-        async with looking:
-            if (began := time.monotonic()) > next_look_at:
-                newest = json.dumps(shown(await look()))
-                next_look_at = max(
-                    began + EVERY_S / 2, time.monotonic() + (time.monotonic() - began) / SHARE
-                )
-            return newest
-
-    def guarded(
-        answer: Callable[[Request], Awaitable[Response]],
-    ) -> Callable[[Request], Awaitable[Response]]:
-        async def checked(request: Request) -> Response:
-            if not any(
-                secrets.compare_digest(request.path_params["secret"].encode(), secret.encode())
-                for secret in known
-            ):
-                return Response("not found", 404)
-            admit(request)
-            response = await answer(request)
-            response.headers.update(HEADERS)
-            return response
-
-        return checked
-
-    async def file(request: Request) -> Response:
-        name = request.path_params.get("name", "index.html")
-        if name == "plotly.js":
-            headers = {"Content-Encoding": "gzip", "Cache-Control": "max-age=86400"}
-            return Response(
-                await asyncio.to_thread(_plotly), media_type=KINDS[".js"], headers=headers
-            )
-        path = STATIC / name
-        if path.parent != STATIC or not path.is_file():
-            return Response("not found", 404)
-        return Response(path.read_bytes(), media_type=KINDS.get(path.suffix, "text/plain"))
-
-    async def losses(_request: Request) -> Response:
-        known = curves()
-        shown = sorted(known.items(), key=lambda one: (one[0] != SHARED_NAME, -len(one[1])))[
-            :MAX_CURVES
-        ]
-        found = {"curves": {name: _thinned(curve) for name, curve in shown}, "shared": SHARED_NAME}
-        return Response(json.dumps(found), media_type="application/json")
-
-    async def joining(request: Request) -> Response:
-        """The invite as text and as a picture, for the organiser."""
-        line = (
-            invite()
-            if secrets.compare_digest(request.path_params["secret"].encode(), known[1].encode())
-            else ""
-        )
-        found = {
-            "invite": line,
-            "picture": segno.make(line, error="l").svg_data_uri(scale=3, border=2, light="white")
-            if line
-            else "",
-        }
-        return Response(
-            json.dumps(found), media_type="application/json", headers={"Cache-Control": "no-store"}
-        )
-
-    async def figures(_request: Request) -> Response:
-        return Response(metrics(await look()), media_type="text/plain; version=0.0.4")
-
-    async def events(_request: Request) -> Response:
-        if len(watching) >= MAX_BROWSERS:
-            return Response("too many browsers look at this page", 503)
-
-        async def looks() -> AsyncIterator[str]:
-            watching.add(me := object())
-            try:
-                while not over.is_set():
-                    yield f"data: {await newest_look()}\n\n"
-                    with suppress(TimeoutError):
-                        async with asyncio.timeout(EVERY_S):
-                            await over.wait()
-            finally:
-                watching.discard(me)
-
-        return StreamingResponse(
-            looks(), media_type="text/event-stream", headers={"Cache-Control": "no-store"}
-        )
-
-    routes = {
-        "": file,
-        "losses": losses,
-        "events": events,
-        "invite": joining,
-        "metrics": figures,
-        "{name}": file,
-    }
-    return Starlette(
-        routes=[Route("/{secret}/" + path, guarded(answer)) for path, answer in routes.items()]
-    )
+def _request_has_secret(valid_secrets: Sequence[str], first_bytes: bytes) -> bool:
+    """Returns whether the path in the first bytes of an HTTP request begins with a secret."""
+    path = first_bytes.partition(b" /")[2]
+    first_segment = path.partition(b"/")[0]
+    return _is_one_of(first_segment, valid_secrets)
 
 
 @cache
-def _plotly() -> bytes:
-    """plotly.js as the package of that name brings it. Importing the package would take a second."""
-    origin: Any = find_spec("plotly")
-    return gzip.compress(
-        (Path(origin.origin).parent / "package_data" / "plotly.min.js").read_bytes(), 6
-    )
+def _gzipped_plotly() -> bytes:
+    """Returns plotly.js from the Python package, without the second that importing it takes."""
+    spec: Any = find_spec("plotly")
+    script = Path(spec.origin).parent / "package_data" / "plotly.min.js"
+    return gzip.compress(script.read_bytes(), compresslevel=6)
 
 
-def _thinned(curve: Sequence[tuple[float, float]]) -> list[tuple[float, float]]:
-    """The newest point stays."""
-    step = -(-len(curve) // MAX_POINTS) or 1
-    return [(round(at, 1), round(loss, 4)) for at, loss in curve[::-step][::-1]]
+def _downsample(curve: Curve) -> Curve:
+    """Returns at most `MAX_POINTS_PER_CURVE` evenly spaced points, including the newest."""
+    stride = max(1, math.ceil(len(curve) / MAX_POINTS_PER_CURVE))
+    newest_first = curve[::-stride]
+    return [(round(time_s, 1), round(loss, 4)) for time_s, loss in reversed(newest_first)]

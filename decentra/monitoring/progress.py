@@ -1,5 +1,6 @@
-"""Losses and steps of the peers over time, for people. Bounded however long a run lasts; no
-decision depends on it.
+"""Records the peers' losses and counters over time, in bounded space however long a run lasts.
+
+The records are for people. No decision of the protocol depends on them.
 """
 
 from __future__ import annotations
@@ -9,9 +10,8 @@ import json
 import time
 import zlib
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from statistics import median
-from typing import Any
 
 from decentra.ids import PeerId
 from decentra.protocol.messages import PeerProgress, ProgressPoint
@@ -19,22 +19,41 @@ from decentra.protocol.roster import PeerRecord
 from decentra.runtime.system import Events
 from decentra.storage.files import Folder
 
-FILE = "progress.log"
-# the shared model's median loss at its peers, and that of its first weights, are kept like a
-# peer's
-SHARED, SHARED_NAME = PeerId("shared"), "shared model, held-out text"
-FIRST, FIRST_NAME = PeerId("first"), "first weights, held-out text"
-LATELY = 0.2  # share of the time since the first measurement
-# points are moved back if the clock was further ahead than this, and for a shorter time
-AHEAD_S = 3600.0
-MAX_PEERS = 256  # whose losses are kept
-# of one peer, of all together; beyond that every second one goes
-MAX_POINTS_EACH, MAX_POINTS = 1024, 1 << 15
+PROGRESS_FILE = "progress.log"
+
+# The held-out losses of the shared model and of the initial weights are stored like two more peers.
+SHARED_MODEL = PeerId("shared")
+SHARED_NAME = "shared model, held-out text"
+INITIAL_MODEL = PeerId("first")
+FIRST_NAME = "initial weights, held-out text"
+
+RECENT_FRACTION = 0.2  # an evaluation counts if it is in this last part of the time since the first
+CLOCK_JUMP_S = 3600.0  # see `ProgressLog._repair_clock_jump`
+MAX_PEERS = 256
+MAX_POINTS_PER_PEER = 1024
+MAX_POINTS = 1 << 15  # of all peers together
+
+
+@dataclass(frozen=True)
+class _HeldOutReport:
+    """The held-out losses that a peer measured, and when they first appeared."""
+
+    time_s: float
+    shared_loss: float
+    initial_loss: float
 
 
 class ProgressLog:
-    """Notes the counters of all peers that train, first every ``heartbeat_s``, then half as often
-    each time that points are thinned out.
+    """Samples the counters of all trainers, and keeps the samples in memory and in a file.
+
+    When there are too many points, every second one is dropped and the sampling interval doubles.
+
+    Args:
+        peers: Returns the trainers that are admitted now.
+        folder: Where the file is.
+        events: Gets a failure to write.
+        heartbeat_s: The initial sampling interval.
+        wall: Returns the Unix time.
     """
 
     def __init__(
@@ -45,169 +64,203 @@ class ProgressLog:
         heartbeat_s: float,
         wall: Callable[[], float] = time.time,
     ) -> None:
-        self._peers, self._folder, self._events, self._wall = peers, folder, events, wall
-        self._heartbeat_s, self._every_s, self._newest_s = heartbeat_s, heartbeat_s, 0.0
+        self._peers = peers
+        self._folder = folder
+        self._events = events
+        self._heartbeat_s = heartbeat_s
+        self._wall = wall
+
+        self._interval_s = heartbeat_s
+        self._newest_s = 0.0
         self._names: dict[PeerId, str] = {}
         self._points: dict[PeerId, list[ProgressPoint]] = {}
-        # when a peer's losses of the shared model were new, and they
-        self._measures: dict[PeerId, tuple[float, tuple[Any, ...]]] = {}
-        # the second: the file has other times than the points
-        self._is_failing = self._is_rewritten = False
+        self._reports: dict[PeerId, _HeldOutReport] = {}
+        self._last_write_failed = False
+        self._file_has_wrong_times = False
 
     def load(self) -> None:
-        """Read the file of earlier processes; blocks. Lines that are torn or damaged are left out."""
-        for line in (self._folder.read(FILE) or b"").split(b"\n"):
+        """Reads the file of earlier processes, skipping damaged lines. Blocks."""
+        content = self._folder.read(PROGRESS_FILE) or b""
+        for line in content.split(b"\n"):
             checksum, _, body = line.partition(b" ")
-            if checksum == b"%08x" % zlib.crc32(body):
-                self._every_s, peer, name, points = json.loads(body)
-                self._add(
-                    PeerProgress(peer, name, tuple(ProgressPoint(*point) for point in points))
-                )
-        self._thin()
+            if checksum != _checksum(body):
+                continue
+            self._interval_s, peer, name, rows = json.loads(body)
+            points = tuple(ProgressPoint(*row) for row in rows)
+            self._add(PeerProgress(peer, name, points))
+        self._enforce_bounds()
 
     def read(self) -> list[PeerProgress]:
-        """One for each peer that ever trained."""
+        """Returns the points of every peer that has trained."""
         return [
             PeerProgress(peer, self._names[peer], tuple(points))
             for peer, points in self._points.items()
         ]
 
     async def run(self) -> None:
-        """Until cancelled. A disk that refuses is reported once, and the run goes on."""
+        """Samples until it is cancelled. A failing disk is reported once and stops nothing."""
         while True:
-            due_s = self._newest_s + self._every_s - self._wall()
-            await asyncio.sleep(min(max(due_s, self._heartbeat_s), self._every_s))
+            until_due_s = self._newest_s + self._interval_s - self._wall()
+            await asyncio.sleep(min(max(until_due_s, self._heartbeat_s), self._interval_s))
             self.note()
 
     def note(self) -> None:
-        self._keep(self._look())
+        """Takes one sample of all peers."""
+        now_s = self._now_s()
+        self._record(self._sample_held_out() + self._sample_trainers(now_s))
 
     def held_out(self) -> tuple[float, float, float] | None:
-        """As ``log.RunSummary`` has it."""
-        if found := self._measured():
-            self._keep(found)
-        now, first = self._points.get(SHARED), self._points.get(FIRST)
-        return (now[-1].loss, first[-1].loss, now[-1].time_s) if now and first else None
+        """Returns the value of `log.RunSummary.held_out`, or None before the first evaluation."""
+        samples = self._sample_held_out()
+        if samples:
+            self._record(samples)
+        shared = self._points.get(SHARED_MODEL)
+        initial = self._points.get(INITIAL_MODEL)
+        if not shared or not initial:
+            return None
+        return shared[-1].loss, initial[-1].loss, shared[-1].time_s
 
-    def _keep(self, newest: Sequence[PeerProgress]) -> None:
-        for one in newest:
-            self._add(one)
-        try:
-            if self._thin() or self._is_rewritten:
-                self._folder.replace(FILE, *map(self._line, self.read()))
-            elif newest:
-                self._folder.append(FILE, b"".join(map(self._line, newest)))
-            self._is_failing = self._is_rewritten = False
-        except OSError as error:
-            if not self._is_failing:
-                self._events.emit(
-                    "progress-not-kept",
-                    reason=f"{FILE}: {error.strerror}; the run goes on, free some space",
-                )
-            self._is_failing = True
+    # ------------------------------------------------------------ sampling
 
-    def _now_s(self) -> float:
-        """Unix time that never falls, although the machine's clock may. Points from a time when it
-        was far ahead are moved back to now.
-        """
-        now_s = round(self._wall(), 1)
-        times = (
-            [point.time_s for points in self._points.values() for point in points]
-            if now_s < self._newest_s
-            else []
-        )
-        ahead = [time_s - now_s for time_s in times if time_s > now_s]
-        # else it is the present reading that is wrong
-        if 0 < len(ahead) < len(times) and min(ahead) > AHEAD_S > max(ahead) - min(ahead):
-            self._points = {
-                peer: [replace(p, time_s=min(p.time_s, now_s)) for p in points]
-                for peer, points in self._points.items()
-            }
-            self._measures = {
-                peer: (min(at, now_s), losses) for peer, (at, losses) in self._measures.items()
-            }
-            self._newest_s, self._is_rewritten = now_s, True
-        return max(now_s, self._newest_s)
+    def _sample_trainers(self, now_s: float) -> list[PeerProgress]:
+        samples = []
+        for peer in self._peers():
+            counters = peer.counters
+            points = self._points.get(peer.peer)
+            num_recorded_steps = points[-1].num_steps if points else 0
+            # A peer that left since the last sample gets one more point.
+            is_active = peer.is_live or counters.num_steps > num_recorded_steps
+            if is_active and counters.loss is not None:
+                loss = round(counters.loss, 4)
+                point = ProgressPoint(now_s, counters.num_steps, counters.num_tokens, loss)
+                samples.append(PeerProgress(peer.peer, peer.name, (point,)))
+        return samples
 
-    def _look(self) -> list[PeerProgress]:
-        now_s = self._now_s()
-        # a peer may have left since
-        noted = {peer: points[-1].num_steps for peer, points in self._points.items()}
-        training = [
-            (m, m.counters, m.counters.loss)
-            for m in self._peers()
-            if m.is_live or m.counters.num_steps > noted.get(m.peer, 0)
-        ]
-        return self._measured() + [
-            PeerProgress(
-                m.peer,
-                m.name,
-                (ProgressPoint(now_s, said.num_steps, said.num_tokens, round(loss, 4)),),
-            )
-            for m, said, loss in training
-            if loss is not None
-        ]
-
-    def _measured(self) -> list[PeerProgress]:
-        """The losses of the shared model, if there are new ones: their median over the peers that
-        measured it lately.
-        """
-        now_s = self._now_s()
-        peers = {member.peer: member for member in self._peers()}
-        # what revoked peers said does not count any more
-        self._measures = {peer: last for peer, last in self._measures.items() if peer in peers}
-        for m in peers.values():
-            losses = m.counters.shared_loss, m.counters.first_loss
-            if None not in losses and self._measures.get(m.peer, (0.0, ()))[1] != losses:
-                self._measures[m.peer] = now_s, losses
-        if not self._measures:
+    def _sample_held_out(self) -> list[PeerProgress]:
+        """Returns the medians of the recent held-out losses, or nothing if they are unchanged."""
+        self._update_reports()
+        if not self._reports:
             return []
-        known, newest_s = self._points.get(SHARED), max(at for at, _ in self._measures.values())
-        since_s = newest_s - LATELY * (newest_s - known[0].time_s) if known else 0.0
-        lately = [losses for at, losses in self._measures.values() if at >= since_s]
-        shared, first = (
-            ProgressPoint(newest_s, 0, 0, round(median(some), 4))
-            for some in zip(*lately, strict=True)
-        )
-        if known and known[-1].loss == shared.loss:
+
+        newest_s = max(report.time_s for report in self._reports.values())
+        recorded = self._points.get(SHARED_MODEL)
+        since_s = 0.0
+        if recorded:
+            since_s = newest_s - RECENT_FRACTION * (newest_s - recorded[0].time_s)
+        recent = [report for report in self._reports.values() if report.time_s >= since_s]
+        shared_loss = round(median(report.shared_loss for report in recent), 4)
+        initial_loss = round(median(report.initial_loss for report in recent), 4)
+        if recorded and recorded[-1].loss == shared_loss:
             return []
         return [
-            PeerProgress(SHARED, SHARED_NAME, (shared,)),
-            PeerProgress(FIRST, FIRST_NAME, (first,)),
+            PeerProgress(SHARED_MODEL, SHARED_NAME, (ProgressPoint(newest_s, 0, 0, shared_loss),)),
+            PeerProgress(INITIAL_MODEL, FIRST_NAME, (ProgressPoint(newest_s, 0, 0, initial_loss),)),
         ]
 
-    def _add(self, new: PeerProgress) -> None:
-        self._names[new.peer] = new.name
-        self._points.setdefault(new.peer, []).extend(new.points)
-        self._newest_s = max(self._newest_s, new.points[-1].time_s)
+    def _update_reports(self) -> None:
+        now_s = self._now_s()
+        admitted = {record.peer: record.counters for record in self._peers()}
+        # The report of a revoked peer no longer counts.
+        self._reports = {peer: report for peer, report in self._reports.items() if peer in admitted}
+        for peer, counters in admitted.items():
+            if counters.shared_loss is None or counters.first_loss is None:
+                continue
+            losses = (counters.shared_loss, counters.first_loss)
+            previous = self._reports.get(peer)
+            if previous is None or (previous.shared_loss, previous.initial_loss) != losses:
+                self._reports[peer] = _HeldOutReport(now_s, *losses)
 
-    def _thin(self) -> bool:
-        """Keep to the bounds; whether points went. Of very many peers those that are here stay,
-        and those that trained longest.
+    # ------------------------------------------------------------ time
+
+    def _now_s(self) -> float:
+        """Returns a Unix time that is not before the newest point, whatever the clock says."""
+        now_s = round(self._wall(), 1)
+        if now_s < self._newest_s:
+            self._repair_clock_jump(now_s)
+        return max(now_s, self._newest_s)
+
+    def _repair_clock_jump(self, now_s: float) -> None:
+        """Moves points back to `now_s` if they were taken while the clock was briefly far ahead.
+
+        "Far" is more than `CLOCK_JUMP_S`, and "briefly" is less. In every other case the present
+        reading is taken to be the wrong one.
         """
-        num_before = len(self._points)
-        if num_before > 2 * MAX_PEERS:
-            order = sorted(
-                self._points,
-                key=lambda p: (
-                    p in (SHARED, FIRST),
-                    self._points[p][-1].time_s >= self._newest_s,
-                    len(self._points[p]),
-                ),
-            )
-            self._points = {peer: self._points[peer] for peer in order[-MAX_PEERS:]}
-            self._names = {peer: self._names[peer] for peer in self._points}
-        most = max(1, min(MAX_POINTS_EACH, MAX_POINTS // max(1, len(self._points))))
-        is_thinned = len(self._points) < num_before
-        while any(len(points) > most for points in self._points.values()):
-            self._points = {peer: points[::-2][::-1] for peer, points in self._points.items()}
-            self._every_s, is_thinned = 2 * self._every_s, True
-        return is_thinned
+        times_s: list[float] = []
+        for points in self._points.values():
+            times_s += [point.time_s for point in points]
+        ahead_s = [time_s - now_s for time_s in times_s if time_s > now_s]
+        if not ahead_s or len(ahead_s) == len(times_s):
+            return
+        was_far_ahead = min(ahead_s) > CLOCK_JUMP_S
+        was_brief = max(ahead_s) - min(ahead_s) < CLOCK_JUMP_S
+        if not (was_far_ahead and was_brief):
+            return
 
-    def _line(self, one: PeerProgress) -> bytes:
-        """Begins with the line break, so that what follows a torn line is whole."""
-        points: Sequence[tuple[float, int, int, float]] = [
-            (p.time_s, p.num_steps, p.num_tokens, p.loss) for p in one.points
+        for points in self._points.values():
+            points[:] = [replace(point, time_s=min(point.time_s, now_s)) for point in points]
+        for peer, report in self._reports.items():
+            self._reports[peer] = replace(report, time_s=min(report.time_s, now_s))
+        self._newest_s = now_s
+        self._file_has_wrong_times = True
+
+    # ------------------------------------------------------------ storing
+
+    def _record(self, samples: Sequence[PeerProgress]) -> None:
+        for sample in samples:
+            self._add(sample)
+        has_dropped_points = self._enforce_bounds()
+        try:
+            if has_dropped_points or self._file_has_wrong_times:
+                self._folder.replace(PROGRESS_FILE, *map(self._encode, self.read()))
+            elif samples:
+                self._folder.append(PROGRESS_FILE, b"".join(map(self._encode, samples)))
+        except OSError as error:
+            if not self._last_write_failed:
+                reason = f"{PROGRESS_FILE}: {error.strerror}; the run continues, free some space"
+                self._events.emit("progress-not-saved", reason=reason)
+            self._last_write_failed = True
+        else:
+            self._last_write_failed = False
+            self._file_has_wrong_times = False
+
+    def _add(self, sample: PeerProgress) -> None:
+        self._names[sample.peer] = sample.name
+        self._points.setdefault(sample.peer, []).extend(sample.points)
+        self._newest_s = max(self._newest_s, sample.points[-1].time_s)
+
+    def _enforce_bounds(self) -> bool:
+        """Drops peers and points that exceed the bounds, and returns whether it dropped any."""
+        has_dropped = False
+        if len(self._points) > 2 * MAX_PEERS:
+            kept = sorted(self._points, key=self._priority)[-MAX_PEERS:]
+            self._points = {peer: self._points[peer] for peer in kept}
+            self._names = {peer: self._names[peer] for peer in kept}
+            has_dropped = True
+
+        fair_share = MAX_POINTS // max(1, len(self._points))
+        max_points = max(1, min(MAX_POINTS_PER_PEER, fair_share))
+        while any(len(points) > max_points for points in self._points.values()):
+            for points in self._points.values():
+                points[:] = reversed(points[::-2])  # every second point, including the newest
+            self._interval_s *= 2
+            has_dropped = True
+        return has_dropped
+
+    def _priority(self, peer: PeerId) -> tuple[bool, bool, int]:
+        """Ranks the held-out curves highest, then present peers, then those with most points."""
+        points = self._points[peer]
+        is_held_out = peer in (SHARED_MODEL, INITIAL_MODEL)
+        is_present = points[-1].time_s >= self._newest_s
+        return is_held_out, is_present, len(points)
+
+    def _encode(self, series: PeerProgress) -> bytes:
+        rows = [
+            (point.time_s, point.num_steps, point.num_tokens, point.loss) for point in series.points
         ]
-        body = json.dumps([self._every_s, one.peer, one.name, points]).encode()
-        return b"\n%08x %s" % (zlib.crc32(body), body)
+        body = json.dumps([self._interval_s, series.peer, series.name, rows]).encode()
+        # The line break comes first, so that a torn write does not damage the next line.
+        return b"\n" + _checksum(body) + b" " + body
+
+
+def _checksum(body: bytes) -> bytes:
+    return b"%08x" % zlib.crc32(body)

@@ -1,10 +1,8 @@
-"""Reads a run from its averaging service: how it is now, its log, checked line by line, and the
-loss of its peers over time. Changes nothing.
-"""
+"""Reads a run's status, log and losses from its averaging service, and summarises them."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -14,34 +12,50 @@ from decentra.auth.credentials import TrustChain
 from decentra.auth.invite import Invite
 from decentra.averaging.client import AveragingClient
 from decentra.config import Manifest
-from decentra.ids import short
+from decentra.ids import PeerId, short
 from decentra.monitoring.history import (
     RollbackRecord,
     count_rounds,
-    labels,
     loss_curves,
     merges,
+    peer_labels,
     rollbacks,
     to_csv,
     tokens_per_expert,
     tokens_per_peer,
 )
-from decentra.monitoring.plot import loss_text
-from decentra.monitoring.progress import FIRST, SHARED
-from decentra.monitoring.snapshot import snapshot, words_for_progress
+from decentra.monitoring.plot import plot_losses
+from decentra.monitoring.progress import INITIAL_MODEL, SHARED_MODEL
+from decentra.monitoring.snapshot import RunSnapshot, describe_held_out_loss, snapshot
 from decentra.monitoring.terminal import count
 from decentra.protocol import log
 from decentra.protocol.messages import PeerProgress
 
-PAGE = 2000
+ENTRIES_PER_REQUEST = 2000
+MAX_LISTED_PEERS = 8
+MAX_LISTED_ROLLBACKS = 5
+
+
+@dataclass(frozen=True)
+class History:
+    """A run's past.
+
+    Attributes:
+        manifest: The run.
+        entries: Its log, verified.
+        progress: The losses and counters that its peers reported over time.
+    """
+
+    manifest: Manifest
+    entries: list[log.LogEntry]
+    progress: list[PeerProgress]
 
 
 @asynccontextmanager
-async def watching(invite: Invite) -> AsyncIterator[AveragingClient]:
-    """A client that can only read."""
-    client = AveragingClient(
-        invite.services, TrustChain(invite.run_id, invite.run_public), token=invite.token
-    )
+async def read_only_client(invite: Invite) -> AsyncIterator[AveragingClient]:
+    """Opens a client that has only the invite's token, so it can read but is no peer."""
+    trust = TrustChain(invite.run_id, invite.run_public)
+    client = AveragingClient(invite.services, trust, token=invite.token)
     try:
         yield client
     finally:
@@ -49,78 +63,87 @@ async def watching(invite: Invite) -> AsyncIterator[AveragingClient]:
 
 
 async def fetch_status(
-    client: AveragingClient, manifest: Manifest | None = None
-) -> tuple[Manifest, dict[str, Any]]:
-    """The run's snapshot; the manifest is fetched once and handed back."""
-    known = manifest if manifest is not None else (await client.describe())[0]
-    return known, snapshot(known, *await client.status())
-
-
-@dataclass(frozen=True)
-class History:
-    manifest: Manifest
-    lines: list[log.LogEntry]
-    progress: list[PeerProgress]
+    client: AveragingClient,
+    manifest: Manifest | None = None,
+) -> tuple[Manifest, RunSnapshot]:
+    """Returns a run's manifest and snapshot. Pass the manifest back in to fetch it only once."""
+    if manifest is None:
+        manifest, _ = await client.describe()
+    swarm, run_summary = await client.status()
+    return manifest, snapshot(manifest, swarm, run_summary)
 
 
 async def read(invite: Invite, earlier: History | None = None) -> History:
-    """All that the service can tell of the past. Raises IntegrityError where the log's chain or the
-    service's signature does not hold.
+    """Downloads and verifies a run's history.
 
-    ``earlier``: its lines are not read again.
+    Args:
+        invite: The run.
+        earlier: The result of an earlier call. Its entries are not downloaded again.
+
+    Raises:
+        IntegrityError: The log's hash chain or the service's signature is wrong.
     """
-    lines = [] if earlier is None else list(earlier.lines)
-    checked = log.HashChain(lines[-1].number, lines[-1].digest) if lines else log.HashChain()
-    async with watching(invite) as client:
+    entries = [] if earlier is None else list(earlier.entries)
+    chain = log.HashChain()
+    if entries:
+        chain = log.HashChain(entries[-1].number, entries[-1].digest)
+
+    async with read_only_client(invite) as client:
         manifest, _ = await client.describe()
-        while page := await client.log(checked.number, PAGE):
-            lines += (checked.accept(log.line_of(signed), may_skip=True) for signed in page)
-        return History(manifest, lines, await client.progress())
+        while batch := await client.log(chain.number, ENTRIES_PER_REQUEST):
+            for signed in batch:
+                entries.append(chain.accept(log.line_of(signed), may_skip=True))
+        progress = await client.progress()
+    return History(manifest, entries, progress)
 
 
 def summary(history: History, csv_file: Path | None) -> dict[str, Any]:
-    """Sums for people and programs; writes the losses into a file if one is given."""
-    manifest, progress = history.manifest, history.progress
-    entries = [line.entry for line in history.lines]
-    done = merges(entries)
+    """Returns what `decentra history --json` prints, and writes the losses to `csv_file` if set."""
     if csv_file is not None:
-        csv_file.write_text(to_csv(progress))
+        csv_file.write_text(to_csv(history.progress))
+    entries = [logged.entry for logged in history.entries]
+    commits = merges(entries)
     return {
         "ok": True,
-        "run": manifest.run_id(),
-        "name": manifest.name,
+        "run": history.manifest.run_id(),
+        "name": history.manifest.name,
         "num_entries": len(entries),
-        "rounds_merged": len(done),
-        "update_bytes": sum(r.num_bytes for r in done),
-        "tokens_per_expert": tokens_per_expert(entries, manifest.model.num_experts),
+        "num_rounds": count_rounds(history.entries),
+        "num_commits": len(commits),
+        "update_bytes": sum(commit.num_bytes for commit in commits),
+        "tokens_per_expert": tokens_per_expert(entries, history.manifest.model.num_experts),
         "tokens_per_peer": tokens_per_peer(entries),
         "csv": None if csv_file is None else str(csv_file),
-        "rounds": [asdict(r) for r in done],
-        "progress": [asdict(one) for one in progress],
-        "rollbacks": [asdict(one) for one in rollbacks(history.lines)],
+        "commits": [asdict(commit) for commit in commits],
+        "progress": [asdict(series) for series in history.progress],
+        "rollbacks": [asdict(rollback) for rollback in rollbacks(history.entries)],
     }
 
 
-def describe_history(history: History, found: dict[str, Any]) -> str:
-    """The loss as a plot in text, and sums."""
-    names, tokens = labels(history.progress), found["tokens_per_peer"]
-    peers = ", ".join(
-        f"{names.get(peer, short(peer))} {count(tokens[peer])}"
-        for peer in sorted(tokens, key=lambda p: -tokens[p])[:8]
-    )
-    of_run = {one.peer: one.points[-1] for one in history.progress if one.peer in (SHARED, FIRST)}
-    better = (
-        words_for_progress(of_run[SHARED].loss, of_run[FIRST].loss, of_run[SHARED].time_s)
-        if len(of_run) == 2
-        else ""
-    )
-    experts = ", ".join(
-        f"{expert}: {count(num)}" for expert, num in enumerate(found["tokens_per_expert"])
-    )
-    back = "".join(f"\n{RollbackRecord(**one)}" for one in found["rollbacks"][-5:])
-    return (
-        f"{loss_text(history.manifest, loss_curves(history.progress))}\n"
-        f"{found['num_entries']} entries of the log checked, {count_rounds(history.lines)} rounds\n"
-        f"tokens in them, of peers: {peers}\n"
-        f"of experts: {experts}{back}{better and chr(10) + better}"
-    )
+def describe_history(history: History, totals: Mapping[str, Any]) -> str:
+    """Returns what `decentra history` prints: a plot of the losses, and `totals` from `summary`."""
+    experts = [
+        f"{expert}: {count(num_tokens)}"
+        for expert, num_tokens in enumerate(totals["tokens_per_expert"])
+    ]
+    lines = [
+        plot_losses(history.manifest, loss_curves(history.progress)),
+        f"{totals['num_entries']} log entries verified, {totals['num_rounds']} rounds",
+        f"tokens by peer: {_describe_contributors(history, totals['tokens_per_peer'])}",
+        f"tokens by expert: {', '.join(experts)}",
+    ]
+    for rollback in totals["rollbacks"][-MAX_LISTED_ROLLBACKS:]:
+        lines.append(str(RollbackRecord(**rollback)))
+
+    points = {series.peer: series.points for series in history.progress}
+    if SHARED_MODEL in points and INITIAL_MODEL in points:
+        current = points[SHARED_MODEL][-1]
+        initial = points[INITIAL_MODEL][-1]
+        lines.append(describe_held_out_loss(current.loss, initial.loss, current.time_s))
+    return "\n".join(lines)
+
+
+def _describe_contributors(history: History, tokens: Mapping[PeerId, int]) -> str:
+    labels = peer_labels(history.progress)
+    largest = sorted(tokens, key=lambda peer: -tokens[peer])[:MAX_LISTED_PEERS]
+    return ", ".join(f"{labels.get(peer, short(peer))} {count(tokens[peer])}" for peer in largest)

@@ -1,19 +1,23 @@
-"""A run's state as one plain dictionary, from the service's views; what ``status --json`` prints.
-No I/O.
+"""Builds the snapshot of a run that `decentra status --json` prints, and describes it. No I/O.
+
+New keys may be added at any time. Removing or renaming one raises `SCHEMA_VERSION`.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from statistics import median
-from typing import Any
+from typing import TypedDict
 
 from decentra.config import Manifest
 from decentra.ids import (
+    Digest,
     FragmentId,
+    ModuleId,
     PeerId,
+    RunId,
     experts_of,
     format_experts,
     is_trained,
@@ -24,219 +28,341 @@ from decentra.protocol import log
 from decentra.protocol.log import FragmentState, RunSummary
 from decentra.protocol.messages import PeerView, Role, SwarmView
 
-# a peer takes part when it has a delta in one of the newest entries, this many for each fragment
-NUM_RECENT = 2
-MAX_NAMED_OWNERS = 16  # in ``describe_shares``
-OFTEN_CLIPPED = 0.5  # a share of a peer's recent deltas; honest ones are clipped now and then
+SCHEMA_VERSION = 5
+NUM_RECENT_ROUNDS = 2  # a peer participates if one of these rounds has a delta of it
+MAX_NAMED_PEERS = 16  # in one sentence
+OFTEN_CLIPPED_FRACTION = 0.5  # of a peer's recent deltas; honest ones are clipped now and then
 
 
-def snapshot(manifest: Manifest, swarm: SwarmView, counts: RunSummary) -> dict[str, Any]:
-    """Peers, modules, rounds and sums. Keys are stable; new ones may be added."""
-    names = {m.peer: m.name or m.peer for m in swarm.peers}
-    contributed = dict(counts.contributed)
-    clipped = dict(counts.clipped)
-    active = {
-        peer
-        for peer, number in contributed.items()
-        if number > counts.num_commits - NUM_RECENT * len(counts.fragment_states)
-    }
-    live = [m for m in swarm.peers if m.is_live]
-    trainers = [m for m in live if m.role is Role.TRAINER]
-    losses = [m.counters.loss for m in trainers if m.counters.loss is not None]
-    rounds = {one.fragment: one.num_updates for one in counts.fragment_states}
-    now, first, at_s = counts.held_out or (None, None, None)
-    frozen = manifest.placement.frozen_experts
-    trained = [
-        e
-        for e in range(manifest.model.num_experts)
-        if e not in frozen and any(e in experts_of(module_of_fragment(f)) for f in rounds)
-    ]
-    num_merges = log.num_rounds(counts.fragment_states)
-    merged_tokens = log.num_tokens(counts.fragment_states)
+class PeerSnapshot(TypedDict):
+    """One peer. It reports its counters itself."""
+
+    peer: PeerId
+    name: str
+    role: str
+    is_live: bool
+    is_participating: bool
+    experts: list[int]
+    state: str  # for people: "training", "fetching weights", ...
+    num_steps: int
+    num_tokens: int
+    tokens_per_s: float
+    loss: float | None  # training loss on its own data
+    sent_bytes: int
+    received_bytes: int
+    max_up: float  # its upload limit in bytes per second; 0 if it has none
+    position: int  # the newest entry whose weights it has; 0 before it has any
+    addresses: list[str]
+    clipped_share: float  # the fraction of its recent deltas that were clipped
+
+
+class FragmentSnapshot(TypedDict):
+    """One fragment of a module."""
+
+    fragment: FragmentId
+    rounds: int
+    weights: Digest
+    num_tokens: int
+
+
+class ModuleSnapshot(TypedDict):
+    """The dense parameters, the router, or a group of experts."""
+
+    module: ModuleId
+    trained_by: list[str]  # names of connected trainers
+    fragments: list[FragmentSnapshot]
+
+
+class ShareSnapshot(TypedDict):
+    """The experts that a peer owns, in a run with fixed shares."""
+
+    peer: PeerId
+    name: str
+    experts: list[int]
+    is_live: bool
+
+
+class RoundSnapshot(TypedDict):
+    """The round in progress."""
+
+    number: int  # of commits so far
+    reason: str  # what the run waits for
+
+
+class RunSnapshot(TypedDict):
+    """The state of a run at one moment."""
+
+    ok: bool
+    schema: int
+    run: RunId
+    name: str
+    is_stopping: bool
+    is_over: bool
+    reason: str  # why the run stops
+    num_live: int
+    num_participating: int
+    round: RoundSnapshot
+    peers: list[PeerSnapshot]
+    modules: list[ModuleSnapshot]
+    contributed: dict[str, int]  # by peer name: the newest commit that has a delta of it
+    experts_without_peers: list[int]
+    has_fixed_shares: bool
+    shares: list[ShareSnapshot]
+    experts_without_owner: list[int]
+    tokens_per_expert: list[int]
+    num_rounds: int
+    rounds_least_expert: int  # the rounds of the expert that has the fewest
+    loss: float | None  # the median training loss of the connected trainers
+    held_out_loss: float | None  # of the shared model
+    held_out_first_loss: float | None  # of the initial weights
+    held_out_at: float | None  # the Unix time of the last evaluation
+    num_tokens: int
+    sent_bytes: int
+    received_bytes: int
+    log_entries: int
+    headline: str  # see `headline`
+    clipping: str  # see `describe_clipping`
+
+
+def snapshot(manifest: Manifest, swarm: SwarmView, summary: RunSummary) -> RunSnapshot:
+    """Combines the averaging service's views of the peers and of the log into a snapshot."""
+    states = summary.fragment_states
+    names = {peer.peer: peer.name or peer.peer for peer in swarm.peers}
+    peers = _peer_snapshots(swarm, summary)
+    live = [peer for peer in peers if peer["is_live"]]
+    trainers = [peer for peer in swarm.peers if peer.is_live and peer.role is Role.TRAINER]
+    losses = [peer.counters.loss for peer in trainers if peer.counters.loss is not None]
+    held_out_loss, initial_loss, evaluated_at_s = summary.held_out or (None, None, None)
+    experts = _trainable_experts(manifest, states)
     has_fixed_shares = manifest.placement.has_fixed_shares
-    owned = {expert for share in swarm.shares for expert in share.experts}
-    found = {
-        "ok": True,
-        "schema": 4,
-        "run": manifest.run_id(),
-        "name": manifest.name,
-        "is_stopping": swarm.is_stopping,
-        "is_over": swarm.is_over,
-        "reason": swarm.reason,
-        "num_live": len(live),
-        "num_participating": len(active & {m.peer for m in live}),
-        "round": {"number": counts.num_commits, "reason": _with_names(counts.reason, names)},
-        "peers": [
-            _peer(m, m.peer in active) | {"clipped_share": clipped.get(m.peer, 0.0)}
-            for m in sorted(swarm.peers, key=lambda m: (m.role, m.name))
-        ],
-        "modules": _modules(counts.fragment_states, swarm),
-        "contributed": {names.get(peer, peer): number for peer, number in contributed.items()},
-        "experts_without_peers": [
-            e for e in trained if not any(m.role is Role.TRAINER and e in m.experts for m in live)
-        ],
-        "has_fixed_shares": has_fixed_shares,
-        "shares": _shares(swarm),
-        "experts_without_owner": [e for e in trained if has_fixed_shares and e not in owned],
-        "tokens_per_expert": tokens_per_expert(manifest, counts.fragment_states),
-        "rounds_merged": num_merges,
-        "num_rounds": num_merges,
-        "rounds_least_expert": min(
-            (n for f, n in rounds.items() if set(experts_of(module_of_fragment(f))) & set(trained)),
-            default=0,
-        ),
-        "loss": round(median(losses), 4) if losses else None,
-        "held_out_loss": now,
-        "held_out_first_loss": first,
-        "held_out_at": at_s,
-        # counters begin anew with each process
-        "num_tokens": max(merged_tokens, sum(m.counters.num_tokens for m in swarm.peers)),
-        "sent_bytes": sum(m.counters.sent_bytes for m in swarm.peers),
-        "received_bytes": sum(m.counters.received_bytes for m in swarm.peers),
-        "log_entries": counts.position,
-    }
-    return found | {"headline": headline(found), "clipping": describe_clipping(found)}
+    # A peer's counters restart with its process, so the log may know of more tokens.
+    num_tokens = max(log.num_tokens(states), sum(peer["num_tokens"] for peer in peers))
+
+    status = RunSnapshot(
+        ok=True,
+        schema=SCHEMA_VERSION,
+        run=manifest.run_id(),
+        name=manifest.name,
+        is_stopping=swarm.is_stopping,
+        is_over=swarm.is_over,
+        reason=swarm.reason,
+        num_live=len(live),
+        num_participating=sum(peer["is_participating"] for peer in live),
+        round=RoundSnapshot(number=summary.num_commits, reason=_with_names(summary.reason, names)),
+        peers=peers,
+        modules=_module_snapshots(states, trainers),
+        contributed={names.get(peer, peer): commit for peer, commit in summary.contributed},
+        experts_without_peers=_without_trainer(experts, trainers),
+        has_fixed_shares=has_fixed_shares,
+        shares=_share_snapshots(swarm),
+        experts_without_owner=_without_owner(experts, swarm) if has_fixed_shares else [],
+        tokens_per_expert=_tokens_per_expert(manifest, states),
+        num_rounds=log.num_rounds(states),
+        rounds_least_expert=_min_rounds(experts, states),
+        loss=round(median(losses), 4) if losses else None,
+        held_out_loss=held_out_loss,
+        held_out_first_loss=initial_loss,
+        held_out_at=evaluated_at_s,
+        num_tokens=num_tokens,
+        sent_bytes=sum(peer["sent_bytes"] for peer in peers),
+        received_bytes=sum(peer["received_bytes"] for peer in peers),
+        log_entries=summary.position,
+        headline="",
+        clipping=describe_clipping(peers),
+    )
+    status["headline"] = headline(status)
+    return status
 
 
-def describe_clipping(snap: Mapping[str, Any]) -> str:
-    """Names the peers whose deltas are often clipped, for people; empty if there are none."""
-    peers = [
-        f"{peer['name']} ({peer['clipped_share']:.0%})"
-        for peer in snap["peers"]
-        if peer["clipped_share"] >= OFTEN_CLIPPED
+def _peer_snapshots(swarm: SwarmView, summary: RunSummary) -> list[PeerSnapshot]:
+    # A round has at most one commit for each fragment.
+    last_old_commit = summary.num_commits - NUM_RECENT_ROUNDS * len(summary.fragment_states)
+    participating = {peer for peer, commit in summary.contributed if commit > last_old_commit}
+    clipped = dict(summary.clipped)
+    return [
+        PeerSnapshot(
+            peer=peer.peer,
+            name=peer.name,
+            role=str(peer.role),
+            is_live=peer.is_live,
+            is_participating=peer.peer in participating,
+            experts=list(peer.experts),
+            state=peer.counters.state,
+            num_steps=peer.counters.num_steps,
+            num_tokens=peer.counters.num_tokens,
+            tokens_per_s=round(peer.counters.tokens_per_s, 1),
+            loss=peer.counters.loss,
+            sent_bytes=peer.counters.sent_bytes,
+            received_bytes=peer.counters.received_bytes,
+            max_up=peer.counters.max_up,
+            position=peer.position,
+            addresses=list(peer.addresses),
+            clipped_share=clipped.get(peer.peer, 0.0),
+        )
+        for peer in sorted(swarm.peers, key=lambda peer: (peer.role, peer.name))
     ]
-    if not peers:
+
+
+def _module_snapshots(
+    states: Sequence[FragmentState],
+    trainers: Sequence[PeerView],
+) -> list[ModuleSnapshot]:
+    modules: dict[ModuleId, ModuleSnapshot] = {}
+    for state in states:
+        module = module_of_fragment(state.fragment)
+        if module not in modules:
+            trained_by = [peer.name for peer in trainers if is_trained(module, peer.experts)]
+            modules[module] = ModuleSnapshot(module=module, trained_by=trained_by, fragments=[])
+        fragment = FragmentSnapshot(
+            fragment=state.fragment,
+            rounds=state.num_updates,
+            weights=state.weights,
+            num_tokens=state.num_tokens,
+        )
+        modules[module]["fragments"].append(fragment)
+    return list(modules.values())
+
+
+def _share_snapshots(swarm: SwarmView) -> list[ShareSnapshot]:
+    live = {peer.peer for peer in swarm.peers if peer.is_live}
+    return [
+        ShareSnapshot(
+            peer=share.peer,
+            name=share.name,
+            experts=list(share.experts),
+            is_live=share.peer in live,
+        )
+        for share in swarm.shares
+    ]
+
+
+def _experts_in(state: FragmentState) -> tuple[int, ...]:
+    return experts_of(module_of_fragment(state.fragment))
+
+
+def _trainable_experts(manifest: Manifest, states: Sequence[FragmentState]) -> set[int]:
+    experts: set[int] = set()
+    for state in states:
+        experts.update(_experts_in(state))
+    experts &= set(range(manifest.model.num_experts))
+    return experts - set(manifest.placement.frozen_experts)
+
+
+def _without_trainer(experts: set[int], trainers: Sequence[PeerView]) -> list[int]:
+    return sorted(experts.difference(*(peer.experts for peer in trainers)))
+
+
+def _without_owner(experts: set[int], swarm: SwarmView) -> list[int]:
+    return sorted(experts.difference(*(share.experts for share in swarm.shares)))
+
+
+def _min_rounds(experts: set[int], states: Sequence[FragmentState]) -> int:
+    rounds = [state.num_updates for state in states if experts.intersection(_experts_in(state))]
+    return min(rounds, default=0)
+
+
+def _tokens_per_expert(manifest: Manifest, states: Sequence[FragmentState]) -> list[int]:
+    tokens = [0] * manifest.model.num_experts
+    for state in states:
+        for expert, num_tokens in zip(_experts_in(state), state.tokens, strict=False):
+            tokens[expert] = max(tokens[expert], num_tokens)
+    return tokens
+
+
+def _with_names(reason: str, names: Mapping[PeerId, str]) -> str:
+    """Replaces the short peer ids in a message of the service by the peers' names."""
+    names_by_id = {short(peer): name for peer, name in names.items()}
+    # One pass only, because a name may contain the id of another peer.
+    return re.sub(r"[\w-]+", lambda word: names_by_id.get(word[0], word[0]), reason)
+
+
+# ---------------------------------------------------------------- sentences for people
+
+
+def headline(status: RunSnapshot) -> str:
+    """Returns the state of the run in two or three sentences."""
+    num_rounds = status["num_rounds"]
+    rounds_done = "1 round done" if num_rounds == 1 else f"{num_rounds} rounds done"
+    if status["is_over"]:
+        text = f"The run is finished, with {rounds_done}. 'decentra pull' gets the model."
+        return _with_held_out_loss(text, status)
+    if status["is_stopping"]:
+        return f"The run is ending: its peers send their last deltas. {rounds_done}."
+
+    trainers = [peer for peer in status["peers"] if peer["role"] == "trainer" and peer["is_live"]]
+    num_training = sum(peer["position"] > 0 and peer["state"] != "done" for peer in trainers)
+    num_downloading = sum(peer["position"] == 0 for peer in trainers)
+    if num_training:
+        subject = "1 peer trains" if num_training == 1 else f"{num_training} peers train"
+        return _with_held_out_loss(f"{subject}. {rounds_done}.", status)
+    if num_downloading == 1:
+        return f"1 peer downloads the model. {rounds_done}."
+    if num_downloading:
+        return f"{num_downloading} peers download the model. {rounds_done}."
+    return f"No peer trains now. {rounds_done}; training continues when a peer joins."
+
+
+def _with_held_out_loss(text: str, status: RunSnapshot) -> str:
+    loss = status["held_out_loss"]
+    initial_loss = status["held_out_first_loss"]
+    time_s = status["held_out_at"]
+    if loss is None or initial_loss is None or time_s is None:
+        return text
+    return f"{text} {describe_held_out_loss(loss, initial_loss, time_s, is_over=status['is_over'])}"
+
+
+def describe_held_out_loss(
+    loss: float,
+    initial_loss: float,
+    time_s: float,
+    *,
+    is_over: bool = False,
+) -> str:
+    """Returns a sentence that shows whether the shared model improves.
+
+    Args:
+        loss: The shared model's held-out loss, in nats per token.
+        initial_loss: That of the initial weights.
+        time_s: The Unix time of the evaluation.
+        is_over: The run has ended. The loss is then not that of the final weights, which peers
+            evaluate only after they have left.
+    """
+    when = f"{datetime.fromtimestamp(time_s).astimezone():%-d %B, %H:%M}"
+    if is_over:
+        when += ", before the run ended"
+    return f"Held-out loss of the shared model: {loss:.2f} ({when}), at first {initial_loss:.2f}."
+
+
+def describe_clipping(peers: Sequence[PeerSnapshot]) -> str:
+    """Returns a warning that names the peers whose deltas are often clipped, or "" for none."""
+    clipped = [
+        f"{peer['name']} ({peer['clipped_share']:.0%})"
+        for peer in peers
+        if peer["clipped_share"] >= OFTEN_CLIPPED_FRACTION
+    ]
+    if not clipped:
         return ""
     return (
-        f"Recent deltas were clipped: {', '.join(peers[:MAX_NAMED_OWNERS])}. "
+        f"Recent deltas were clipped: {', '.join(clipped[:MAX_NAMED_PEERS])}. "
         "Such a peer is much faster than the others, pulls against them, or sends false deltas. "
         "A run with outer.merge = 'mean' clips nothing."
     )
 
 
-def headline(snap: dict[str, Any]) -> str:
-    """How the run is, in a sentence or two."""
-    held_out = snap["held_out_loss"], snap["held_out_first_loss"], snap["held_out_at"]
-    better = (
-        "" if None in held_out else " " + words_for_progress(*held_out, is_over=snap["is_over"])
-    )
-    merges = f"{snap['num_rounds']} {'merge' if snap['num_rounds'] == 1 else 'merges'} done"
-    if snap["is_over"]:
-        return f"The run is finished, with {merges}. 'decentra pull' gets the model.{better}"
-    if snap["is_stopping"]:
-        return f"The run is ending: its peers hand in their last work. {merges.capitalize()}."
-    num_training = sum(
-        m["role"] == "trainer" and m["is_live"] and m["position"] > 0 and m["state"] != "done"
-        for m in snap["peers"]
-    )
-    if num_training == 0 and (
-        num_new := sum(
-            m["role"] == "trainer" and m["is_live"] and not m["position"] for m in snap["peers"]
-        )
-    ):
-        return f"{num_new} {'peer downloads' if num_new == 1 else 'peers download'} the model. {merges.capitalize()}."
-    if not num_training:
-        return f"No peer trains now. {merges.capitalize()}; training goes on when a peer joins."
-    return f"{num_training} {'peer trains' if num_training == 1 else 'peers train'}. {merges.capitalize()}.{better}"
-
-
-def describe_shares(snap: Mapping[str, Any]) -> str:
-    """Returns who owns which experts, for people; empty where placement moves."""
+def describe_shares(status: RunSnapshot) -> str:
+    """Returns who owns which experts, or "" in a run without fixed shares."""
     owners = [
         f"{share['name']} {format_experts(share['experts'])}"
-        for share in snap["shares"][:MAX_NAMED_OWNERS]
+        for share in status["shares"][:MAX_NAMED_PEERS]
     ]
-    num_unnamed = len(snap["shares"]) - len(owners)
+    num_unnamed = len(status["shares"]) - len(owners)
     if num_unnamed:
         owners.append(f"{num_unnamed} more")
+
     sentences = []
     if owners:
         sentences.append(f"Owners of experts: {'; '.join(owners)}.")
-    if snap["experts_without_owner"]:
-        ownerless = format_experts(snap["experts_without_owner"])
+    if status["experts_without_owner"]:
+        ownerless = format_experts(status["experts_without_owner"])
         sentences.append(f"Experts without an owner stay the base model's: {ownerless}.")
     return " ".join(sentences)
-
-
-def words_for_progress(now: float, first: float, at_s: float, *, is_over: bool = False) -> str:
-    """Whether the shared model gets better. ``at_s``: Unix time of the last measurement. Peers
-    measure the final weights only after they have left.
-    """
-    when = f"{datetime.fromtimestamp(at_s).astimezone():%-d %B, %H:%M}{', before the run ended' * is_over}"
-    return f"The shared model's loss on text that no peer trains on: {now:.2f} ({when}), at first {first:.2f}."
-
-
-def tokens_per_expert(manifest: Manifest, fragment_states: tuple[FragmentState, ...]) -> list[int]:
-    """Tokens routed to each expert inside merged rounds."""
-    tokens = [0] * manifest.model.num_experts
-    for one in fragment_states:
-        for expert, num_tokens in zip(
-            experts_of(module_of_fragment(one.fragment)), one.tokens, strict=False
-        ):
-            tokens[expert] = max(tokens[expert], num_tokens)
-    return tokens
-
-
-def _peer(m: PeerView, is_participating: bool) -> dict[str, Any]:
-    c = m.counters
-    return {
-        "peer": m.peer,
-        "name": m.name,
-        "role": str(m.role),
-        "is_live": m.is_live,
-        "is_participating": is_participating,
-        "experts": list(m.experts),
-        "state": c.state,
-        "num_steps": c.num_steps,
-        "num_tokens": c.num_tokens,
-        "tokens_per_s": round(c.tokens_per_s, 1),
-        "loss": c.loss,
-        "sent_bytes": c.sent_bytes,
-        "received_bytes": c.received_bytes,
-        "max_up": c.max_up,
-        "position": m.position,
-        "addresses": list(m.addresses),
-    }
-
-
-def _shares(swarm: SwarmView) -> list[dict[str, Any]]:
-    present = {peer.peer for peer in swarm.peers if peer.is_live}
-    return [
-        {
-            "peer": share.peer,
-            "name": share.name,
-            "experts": list(share.experts),
-            "is_live": share.peer in present,
-        }
-        for share in swarm.shares
-    ]
-
-
-def _with_names(reason: str, names: dict[PeerId, str]) -> str:
-    """The service speaks of peers by the end of their id; people know them by name."""
-    by_id = {short(peer): name for peer, name in names.items()}
-    # in one pass: a name may contain the ids of other peers
-    return re.sub(r"[\w-]+", lambda word: by_id.get(word[0], word[0]), reason)
-
-
-def _modules(fragment_states: tuple[FragmentState, ...], swarm: SwarmView) -> list[dict[str, Any]]:
-    modules: dict[str, dict[str, Any]] = {}
-    for one in fragment_states:
-        module = module_of_fragment(one.fragment)
-        trained_by = [
-            m.name
-            for m in swarm.peers
-            if m.role is Role.TRAINER and m.is_live and is_trained(module, m.experts)
-        ]
-        known = modules.setdefault(
-            module, {"module": module, "trained_by": trained_by, "fragments": []}
-        )
-        known["fragments"].append(
-            {
-                "fragment": FragmentId(one.fragment),
-                "rounds": one.num_updates,
-                "weights": one.weights,
-                "num_tokens": one.num_tokens,
-            }
-        )
-    return list(modules.values())

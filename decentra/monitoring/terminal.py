@@ -1,122 +1,132 @@
-"""A snapshot as tables for the terminal. Pure: data in, rich renderables out."""
+"""Renders a snapshot as tables for the terminal, and formats numbers for people. No I/O."""
 
 from __future__ import annotations
-
-from typing import Any
 
 from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from decentra.ids import DENSE, ROUTER, ModuleId, experts_of, format_experts
-from decentra.monitoring.snapshot import describe_shares
+from decentra.ids import DENSE, ROUTER, experts_of, format_experts, short
+from decentra.monitoring.snapshot import (
+    ModuleSnapshot,
+    PeerSnapshot,
+    RunSnapshot,
+    describe_shares,
+)
 
 
-def render(snap: dict[str, Any], *, with_modules: bool = False) -> RenderableType:
-    """How the run is, its peers, and what it waits for; ``with_modules``: also each part of the
-    model.
-    """
-    parts: list[RenderableType] = [_headline(snap), Text(), peers_table(snap)]
-    return Group(*parts, Text(), modules_table(snap)) if with_modules else Group(*parts)
-
-
-def _ordered(snap: dict[str, Any]) -> list[dict[str, Any]]:
-    """Trunk, router, experts by number."""
-
-    def place(module: dict[str, Any]) -> tuple[bool, bool, tuple[int, ...]]:
-        name: ModuleId = module["module"]
-        return name != DENSE, name != ROUTER, experts_of(name)
-
-    return sorted(snap["modules"], key=place)
-
-
-def _label(module: dict[str, Any], fragment: dict[str, Any]) -> str:
-    return str(fragment["fragment"] if len(module["fragments"]) > 1 else module["module"])
-
-
-def _headline(snap: dict[str, Any]) -> Text:
-    text = Text.assemble((snap["name"], "bold"), f": {snap['headline']}")
-    if snap["reason"]:
-        text.append(f" ({snap['reason']})", "dim")
-    if not snap["is_over"]:
-        text.append(f"\n{snap['round']['reason'][:1].upper()}{snap['round']['reason'][1:]}", "dim")
-    text.append(f"\nrun {snap['run'][:12]}: {count(snap['num_tokens'])} tokens", "dim")
-    if snap["has_fixed_shares"]:
-        text.append(f"\n{describe_shares(snap)}")
-    elif snap["experts_without_peers"] and not snap["is_over"]:
-        few = ", ".join(map(str, snap["experts_without_peers"]))
-        text.append(
-            f"\nexperts that no peer trains: {few}; the run goes on, another peer would take them",
-            "yellow",
-        )
-    if snap["clipping"]:
-        text.append(f"\n{snap['clipping']}", "yellow")
-    return text
-
-
-def peers_table(snap: dict[str, Any]) -> Table:
-    table = Table(box=None, pad_edge=False, header_style="dim")
-    has_state, has_experts = not snap["is_over"], len(snap["tokens_per_expert"]) > 1
-    for name in ("peer", *["state"] * has_state, *["experts"] * has_experts):
-        table.add_column(name)
-    for name in ("steps", "tokens/s", "loss", "sent", "received"):
-        table.add_column(name, justify="right", no_wrap=True)
-    for m in snap["peers"]:
-        is_trainer = m["role"] == "trainer"
-        state = (m["state"] or "connecting") if m["is_live"] else "away"
-        table.add_row(
-            Text(m["name"] or m["peer"][-8:], "bold" if m["is_live"] else "dim"),
-            *[state] * has_state,
-            *[_experts(m)] * has_experts,
-            count(m["num_steps"]) if is_trainer else "",
-            f"{m['tokens_per_s']:.0f}" if is_trainer and m["is_live"] else "",
-            "" if m["loss"] is None else f"{m['loss']:.3f}",
-            size(m["sent_bytes"]),
-            size(m["received_bytes"]),
-        )
-    return table
-
-
-def modules_table(snap: dict[str, Any]) -> Table:
-    table = Table(box=None, pad_edge=False, header_style="dim")
-    table.add_column("part of the model", no_wrap=True)
-    table.add_column("trained by")
-    for name in ("merges", "tokens"):
-        table.add_column(name, justify="right", no_wrap=True)
-    for module in _ordered(snap):
-        for f in module["fragments"]:
-            table.add_row(
-                _label(module, f),
-                ", ".join(module["trained_by"]) or _untrained(snap, module),
-                str(f["rounds"]),
-                count(f["num_tokens"]),
-            )
-    return table
-
-
-def _untrained(snap: dict[str, Any], module: dict[str, Any]) -> Text:
-    """Says why no present peer trains a module. With fixed shares that is no fault."""
-    experts = experts_of(module["module"])
-    if not snap["has_fixed_shares"] or not experts:
-        return Text("no peer", "red")
-    owners = [share["name"] for share in snap["shares"] if experts[0] in share["experts"]]
-    return Text(f"{', '.join(owners)} (away)" if owners else "no owner", "dim")
-
-
-def _experts(peer: dict[str, Any]) -> str:
-    return format_experts(peer["experts"])
+def render(status: RunSnapshot, *, with_modules: bool = False) -> RenderableType:
+    """Returns the run's state and a table of its peers, and optionally a table of its modules."""
+    sections: list[RenderableType] = [_header(status), Text(), _peers_table(status)]
+    if with_modules:
+        sections += [Text(), _modules_table(status)]
+    return Group(*sections)
 
 
 def count(number: int) -> str:
-    """1234567 -> 1.23M."""
-    for unit, scale in (("G", 1e9), ("M", 1e6), ("k", 1e3)):
-        if number >= scale * 10 or (unit != "k" and number >= scale):
-            return f"{number / scale:.3g}{unit}"
+    """Formats a count with three digits from 10,000 on: 1234567 becomes "1.23M"."""
+    if number >= 1e9:
+        return f"{number / 1e9:.3g}G"
+    if number >= 1e6:
+        return f"{number / 1e6:.3g}M"
+    if number >= 1e4:
+        return f"{number / 1e3:.3g}k"
     return str(number)
 
 
 def size(num_bytes: float) -> str:
-    for unit, scale in (("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
-        if num_bytes >= scale:
-            return f"{num_bytes / scale:.3g} {unit}"
+    """Formats a size in decimal units: 1500 becomes "1.5 kB"."""
+    for unit, unit_bytes in (("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
+        if num_bytes >= unit_bytes:
+            return f"{num_bytes / unit_bytes:.3g} {unit}"
     return f"{num_bytes:.0f} B"
+
+
+def _header(status: RunSnapshot) -> Text:
+    text = Text.assemble((status["name"], "bold"), f": {status['headline']}")
+    if status["reason"]:
+        text.append(f" ({status['reason']})", "dim")
+    if not status["is_over"]:
+        waits_for = status["round"]["reason"]
+        text.append(f"\n{waits_for[:1].upper()}{waits_for[1:]}", "dim")
+    text.append(f"\nrun {status['run'][:12]}: {count(status['num_tokens'])} tokens", "dim")
+
+    if status["has_fixed_shares"]:
+        text.append(f"\n{describe_shares(status)}")
+    elif status["experts_without_peers"] and not status["is_over"]:
+        experts = ", ".join(map(str, status["experts_without_peers"]))
+        text.append(
+            f"\nexperts that no peer trains: {experts}; "
+            "the run continues, and a new peer would take them",
+            "yellow",
+        )
+    if status["clipping"]:
+        text.append(f"\n{status['clipping']}", "yellow")
+    return text
+
+
+def _peers_table(status: RunSnapshot) -> Table:
+    text_columns = ["peer"]
+    if not status["is_over"]:
+        text_columns.append("state")
+    if len(status["tokens_per_expert"]) > 1:
+        text_columns.append("experts")
+    number_columns = ["steps", "tokens/s", "loss", "sent", "received"]
+
+    table = Table(box=None, pad_edge=False, header_style="dim")
+    for column in text_columns:
+        table.add_column(column)
+    for column in number_columns:
+        table.add_column(column, justify="right", no_wrap=True)
+    for peer in status["peers"]:
+        cells = _peer_cells(peer)
+        table.add_row(*(cells[column] for column in text_columns + number_columns))
+    return table
+
+
+def _peer_cells(peer: PeerSnapshot) -> dict[str, RenderableType]:
+    is_trainer = peer["role"] == "trainer"
+    is_live = peer["is_live"]
+    state = peer["state"] or "connecting"
+    return {
+        "peer": Text(peer["name"] or short(peer["peer"]), "bold" if is_live else "dim"),
+        "state": state if is_live else "away",
+        "experts": format_experts(peer["experts"]),
+        "steps": count(peer["num_steps"]) if is_trainer else "",
+        "tokens/s": f"{peer['tokens_per_s']:.0f}" if is_trainer and is_live else "",
+        "loss": "" if peer["loss"] is None else f"{peer['loss']:.3f}",
+        "sent": size(peer["sent_bytes"]),
+        "received": size(peer["received_bytes"]),
+    }
+
+
+def _modules_table(status: RunSnapshot) -> Table:
+    table = Table(box=None, pad_edge=False, header_style="dim")
+    table.add_column("part of the model", no_wrap=True)
+    table.add_column("trained by")
+    table.add_column("rounds", justify="right", no_wrap=True)
+    table.add_column("tokens", justify="right", no_wrap=True)
+    for module in sorted(status["modules"], key=_module_order):
+        trained_by = ", ".join(module["trained_by"]) or _explain_no_trainer(status, module)
+        is_split = len(module["fragments"]) > 1
+        for fragment in module["fragments"]:
+            label = fragment["fragment"] if is_split else module["module"]
+            table.add_row(label, trained_by, str(fragment["rounds"]), count(fragment["num_tokens"]))
+    return table
+
+
+def _module_order(module: ModuleSnapshot) -> tuple[bool, bool, tuple[int, ...]]:
+    """Sorts the dense parameters first, then the router, then the experts by number."""
+    name = module["module"]
+    return name != DENSE, name != ROUTER, experts_of(name)
+
+
+def _explain_no_trainer(status: RunSnapshot, module: ModuleSnapshot) -> Text:
+    experts = experts_of(module["module"])
+    if not status["has_fixed_shares"] or not experts:
+        return Text("no peer", "red")
+    # With fixed shares this is normal, so it raises no alarm.
+    owners = [share["name"] for share in status["shares"] if experts[0] in share["experts"]]
+    if not owners:
+        return Text("no owner", "dim")
+    return Text(f"{', '.join(owners)} (away)", "dim")

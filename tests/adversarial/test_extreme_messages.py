@@ -299,7 +299,7 @@ async def check_page(host: Hosted) -> None:
         first_event = await asyncio.to_thread(download, f"{address}events")
         check_strict_json(first_event.removeprefix("data: "))
         check_strict_json(await asyncio.to_thread(download, f"{address}losses"))
-        assert "decentra_merges_total" in await asyncio.to_thread(download, f"{address}metrics")
+        assert "decentra_rounds_total" in await asyncio.to_thread(download, f"{address}metrics")
 
 
 @given(st.tuples(*map(scripts, KEYS)))

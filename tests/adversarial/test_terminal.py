@@ -19,7 +19,7 @@ from decentra.cli.output import print_table
 from decentra.hf.pretrained import load_model
 from decentra.ids import PeerId
 from decentra.monitoring.history import to_csv
-from decentra.monitoring.logs import FewLines, redacted
+from decentra.monitoring.logs import TrainerLogRenderer, redacted
 from decentra.protocol.messages import PeerProgress, ProgressPoint
 from decentra.tools.colours import coloured
 from tests.unit.pretrained import pretrained
@@ -27,7 +27,7 @@ from tests.unit.pretrained import pretrained
 WRITES_CLIPBOARD = "\x1b]52;c;cm0gLXJmIH4K\x07"
 
 
-def test_a_model_writes_no_escapes(tmp_path: Path) -> None:
+def test_generated_text_has_no_escapes(tmp_path: Path) -> None:
     file = str(pretrained(tmp_path) / "tokenizer.json")
     tokenizer = Tokenizer.from_file(file)
     replace = decoders.Replace("e", f"\u200d\t{WRITES_CLIPBOARD}")
@@ -43,12 +43,14 @@ def test_a_template_that_refuses_the_prompt_is_one_plain_error(tmp_path: Path) -
     decentra("generate", str(tmp_path), "Hello").refused(2, "chat template", "?]52")
 
 
-def test_libraries_quote_no_escapes(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_the_logs_of_libraries_have_no_escapes(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     file = pretrained(tmp_path) / "model.safetensors"
     tensors = safetensors.torch.load_file(file)
     tensors[WRITES_CLIPBOARD] = tensors["model.norm.weight"].clone()
     safetensors.torch.save_file(tensors, file, {"format": "pt"})
-    decentra("--version")
+    decentra("--version")  # any command installs the filters
     logger = logging.getLogger("transformers")
     logger.addHandler(caplog.handler)
     try:
@@ -59,13 +61,18 @@ def test_libraries_quote_no_escapes(tmp_path: Path, caplog: pytest.LogCaptureFix
 
 
 def test_warnings_tracebacks_and_tables_have_no_escapes(capsys: pytest.CaptureFixture[str]) -> None:
-    decentra("--version")
+    decentra("--version")  # any command installs the filters
     assert "?]52" in warnings.formatwarning(WRITES_CLIPBOARD, UserWarning, "file", 1)
     sys.excepthook(ValueError, ValueError(WRITES_CLIPBOARD), None)
     print_table({"licence": WRITES_CLIPBOARD})
     printed = capsys.readouterr()
     assert "ValueError: ?]52" in printed.err
     assert "?]52" in printed.out
+
+
+def test_tables_do_not_interpret_markup(capsys: pytest.CaptureFixture[str]) -> None:
+    print_table({"run": "letters [a] [/x]"})
+    assert "letters [a] [/x]" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("kind", ["", "AlreadyHere", "RejectedPayload"])
@@ -76,16 +83,16 @@ def test_an_error_of_the_host_has_no_escapes(kind: str) -> None:
 
 
 def test_log_lines_have_no_escapes() -> None:
-    """They quote the names of fragments, which the organiser chooses."""
+    """Log lines quote the names of fragments, which the organiser chooses."""
     fields = {"event": "operation-failed", "reason": WRITES_CLIPBOARD}
     assert redacted(fields)["reason"].isprintable()
-    assert FewLines()(None, "info", fields).isprintable()
+    assert TrainerLogRenderer()(None, "info", fields).isprintable()
 
 
 def test_routed_tokens_have_no_escapes() -> None:
     assert "\x1b" not in coloured([(0, WRITES_CLIPBOARD)]).plain
 
 
-def test_the_host_puts_no_formula_into_a_spreadsheet() -> None:
+def test_a_peer_id_from_the_host_cannot_become_a_spreadsheet_formula() -> None:
     progress = PeerProgress(PeerId("=1+1"), "anna", (ProgressPoint(0.0, 1, 1, 1.0),))
     assert ",=" not in to_csv([progress])

@@ -266,9 +266,9 @@ def share_right(model: Any, rows: Sequence[tuple[str, str]], *, is_part: bool = 
 
 def one(folder: Path, base: str, seed: int, num_owners: int) -> dict[str, float]:
     """Odd seeds teach the questions as they stand, even ones their other wording."""
-    from decentra.cli.look import load_fitting
     from decentra.config import DataSpec
     from decentra.data.domains import embedded_domain
+    from decentra.runs.loading import load_for_inference
     from decentra.tools.adapter_routing import Model, add, evaluate
 
     known = facts_of(num_owners, seed)
@@ -286,9 +286,9 @@ def one(folder: Path, base: str, seed: int, num_owners: int) -> dict[str, float]
             "\n".join(json.dumps({"prompt": q, "completion": a}) for q, _, a, _ in rows)
         )
         questions.append(f"{owner}={asked}")
-    add(base, folder / "model", adapters, questions, load_fitting)
+    add(base, folder / "model", adapters, questions, load_for_inference)
     model, every = (
-        Model(folder / "model", load_fitting),
+        Model(folder / "model", load_for_inference),
         [(owner, *row) for owner, rows in facts.items() for row in rows],
     )
     texts = {
@@ -297,7 +297,7 @@ def one(folder: Path, base: str, seed: int, num_owners: int) -> dict[str, float]
         )
         for name in ("prose", "code")
     }
-    told = evaluate(folder / "model", texts, load_fitting)
+    told = evaluate(folder / "model", texts, load_for_inference)
     general = [
         question.strip() for question in GENERAL.replace("\n", "|").split("|") if question.strip()
     ]

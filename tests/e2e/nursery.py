@@ -34,11 +34,11 @@ LOADED = (
     "cli.commands",
     "cli.train",
     "gossip.node",
-    "processes.host",
-    "processes.peer",
-    "status.page",
-    "training.fetch",
-    "training.pretrain",
+    "host.app",
+    "peer.app",
+    "monitoring.page",
+    "runs.fetch",
+    "recipes.pretrain",
 )
 
 

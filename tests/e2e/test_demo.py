@@ -34,7 +34,7 @@ FIELDS = {
     "seconds_to_first_confirmed",
     "loss_start",
     "loss_end",
-    "anchors_equal",
+    "weights_equal",
     "peers_killed",
     "peers_rejoined",
     "sent_bytes_per_peer",
@@ -65,7 +65,7 @@ def test_the_demo_kills_a_peer_and_ends_with_one_model(tmp_path: Path) -> None:
     result = json.loads(done.stdout.splitlines()[-1])
     assert result.keys() >= FIELDS
     assert result["ok"]
-    assert result["anchors_equal"]
+    assert result["weights_equal"]
     assert (result["num_peers"], result["num_experts"]) == (4, 8)
     assert (result["peers_killed"], result["peers_rejoined"]) == (1, 1)
     assert result["num_rounds"] >= 12

@@ -36,7 +36,7 @@ def test_a_run_goes_on_from_before_a_liar_came(tmp_path: Path) -> None:
         assert (code, "nobody" in err) == (2, True), err
         code, said, err = world.run("rollback", str(run.root), "--before", peer, "--json")
         assert code == 0, err
-        assert "the run took the weights of merge" in said["answer"]
+        assert "the run was rolled back to round" in said["answer"]
         assert world.run("pull", invite, str(tmp_path / "clean"), "--json")[0] == 0
         losses = {
             name: world.run("model", "eval", str(tmp_path / name), "--json")[1]["loss"]

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import yaml
 
-from decentra.cli import admin
+from decentra.cli.host import host as host_command
 from decentra.config import Manifest, PeerConfig, load_toml
 from decentra.monitoring import page
 from tests.unit.cli_lines import cli, in_comments, problem_of
@@ -100,8 +100,8 @@ def test_every_named_volume_and_secret_is_used() -> None:
 
 def test_the_host_publishes_the_ports_it_listens_on() -> None:
     expected = {
-        default_of(admin.host, "bootstrap_port"),
-        default_of(admin.host, "service_port"),
+        default_of(host_command, "bootstrap_port"),
+        default_of(host_command, "service_port"),
         page.PORT,
     }
     assert {tuple(map(int, p.split(":"))) for p in SERVICES["host"]["ports"]} == {
@@ -116,7 +116,7 @@ def test_a_healthcheck_asks_a_port_the_service_listens_on(name: str) -> None:
     check = service["healthcheck"]
     asked = int(re.search(r"'127\.0\.0\.1', (\d+)", " ".join(check["test"])).group(1))  # type: ignore[union-attr]
     listens = (
-        {default_of(admin.host, "service_port")}
+        {default_of(host_command, "service_port")}
         if name == "host"
         else {int(x) for x in re.findall(r"/tcp/(\d+)", " ".join(service["command"]))}
     )

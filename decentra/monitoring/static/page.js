@@ -1,112 +1,170 @@
+// Shows a run's state, which the host sends as server-sent events. Names come from other people,
+// so they are only ever inserted as text.
 "use strict";
 
-const element = (id) => document.getElementById(id);
-const LOSSES_EVERY_MS = 10000;
+const LOSSES_INTERVAL_MS = 10000;
+const BYTE_UNITS = [["GB", 1e9], ["MB", 1e6], ["kB", 1e3]];
+const TRANSPARENT = "rgba(0,0,0,0)";
 
-function cell(text, className = "") {
-  const made = document.createElement("td");
-  made.textContent = text;
-  made.className = className;
-  return made;
+let isOver = false;
+
+function element(id) {
+  return document.getElementById(id);
 }
 
-function size(bytes) {
-  for (const [unit, scale] of [["GB", 1e9], ["MB", 1e6], ["kB", 1e3]]) {
-    if (bytes >= scale) return `${(bytes / scale).toPrecision(3)} ${unit}`;
+function setText(id, text) {
+  // Screen readers would read out a text that is set again, even if it is the same.
+  if (element(id).textContent !== text) {
+    element(id).textContent = text;
+  }
+}
+
+function dataCell(text, className = "") {
+  const cell = document.createElement("td");
+  cell.textContent = text;
+  cell.className = className;
+  return cell;
+}
+
+function headerCell(text, scope) {
+  const cell = document.createElement("th");
+  cell.textContent = text;
+  cell.scope = scope;
+  return cell;
+}
+
+function tableRow(cells, className = "") {
+  const row = document.createElement("tr");
+  row.className = className;
+  row.append(...cells);
+  return row;
+}
+
+function formatBytes(bytes) {
+  for (const [unit, unitBytes] of BYTE_UNITS) {
+    if (bytes >= unitBytes) {
+      return `${(bytes / unitBytes).toPrecision(3)} ${unit}`;
+    }
   }
   return `${bytes} B`;
 }
 
-function showPeers(peers) {
-  element("peers").replaceChildren(...peers.map((one) => {
-    const row = document.createElement("tr");
-    row.className = one.is_live ? "" : "away";
-    const isTrainer = one.role === "trainer";
-    row.append(
-      cell(one.name),
-      cell(one.is_live ? one.state || "connecting" : "away"),
-      cell(isTrainer ? one.num_steps.toLocaleString("en") : "", "number"),
-      cell(isTrainer ? Math.round(one.tokens_per_s).toLocaleString("en") : "", "number"),
-      cell(one.loss === null ? "" : one.loss.toFixed(3), "number"),
-      cell(size(one.sent_bytes) + (one.max_up ? ` (at most ${size(one.max_up)}/s)` : ""), "number"),
-      cell(size(one.received_bytes), "number"),
-    );
-    return row;
-  }));
+function formatCount(count) {
+  return Math.round(count).toLocaleString("en");
+}
+
+function peerRow(peer) {
+  const isTrainer = peer.role === "trainer";
+  const state = peer.state || "connecting";
+  const uploadLimit = peer.max_up ? ` (at most ${formatBytes(peer.max_up)}/s)` : "";
+  const cells = [
+    dataCell(peer.name),
+    dataCell(peer.is_live ? state : "away"),
+    dataCell(isTrainer ? formatCount(peer.num_steps) : "", "number"),
+    dataCell(isTrainer ? formatCount(peer.tokens_per_s) : "", "number"),
+    dataCell(peer.loss === null ? "" : peer.loss.toFixed(3), "number"),
+    dataCell(formatBytes(peer.sent_bytes) + uploadLimit, "number"),
+    dataCell(formatBytes(peer.received_bytes), "number"),
+  ];
+  return tableRow(cells, peer.is_live ? "" : "away");
+}
+
+function expertsRow(trainer, experts) {
+  const trained = new Set(trainer.experts);
+  const marks = experts.map((expert) => {
+    return trained.has(expert) ? dataCell("\u2713", "own") : dataCell("");
+  });
+  return tableRow([headerCell(trainer.name, "row"), ...marks]);
 }
 
 function showExperts(peers, numExperts) {
-  const trainers = peers.filter((one) => one.role === "trainer" && one.is_live);
-  element("experts-section").hidden = numExperts < 2 || !trainers.length;
-  const head = document.createElement("tr");
-  head.append(document.createElement("td"));
-  for (let expert = 0; expert < numExperts; expert++) {
-    const made = document.createElement("th");
-    made.scope = "col";
-    made.textContent = expert;
-    head.append(made);
-  }
-  element("experts").replaceChildren(head, ...trainers.map((one) => {
-    const row = document.createElement("tr");
-    const own = new Set(one.experts);
-    const name = document.createElement("th");
-    name.scope = "row";
-    name.textContent = one.name;
-    row.append(name);
-    for (let expert = 0; expert < numExperts; expert++) {
-      row.append(own.has(expert) ? cell("\u2713", "own") : cell(""));
-    }
-    return row;
-  }));
+  const trainers = peers.filter((peer) => peer.role === "trainer" && peer.is_live);
+  const experts = [...Array(numExperts).keys()];
+  const header = tableRow([dataCell(""), ...experts.map((expert) => headerCell(expert, "col"))]);
+  const rows = trainers.map((trainer) => expertsRow(trainer, experts));
+  element("experts").replaceChildren(header, ...rows);
+  element("experts-section").hidden = numExperts < 2 || trainers.length === 0;
 }
 
-function say(id, text) {
-  if (element(id).textContent !== text) element(id).textContent = text; // else screen readers would read it out again
-}
-
-let isOver = false;
-
-function show(run) {
+function showRun(run) {
+  isOver = run.is_over;
   document.title = `${run.name}: decentra`;
-  element("join").hidden = isOver = run.is_over;
-  say("name", run.name);
-  say("headline", run.headline);
-  say("waits", run.reason.charAt(0).toUpperCase() + run.reason.slice(1));
-  say("shares", run.shares);
-  showPeers(run.peers);
+  element("join").hidden = isOver;
+  setText("name", run.name);
+  setText("headline", run.headline);
+  setText("waits", run.reason.charAt(0).toUpperCase() + run.reason.slice(1));
+  setText("shares", run.shares);
+  element("peers").replaceChildren(...run.peers.map(peerRow));
   showExperts(run.peers, run.num_experts);
 }
 
-const plain = (name) => name.replaceAll("&", "&amp;").replaceAll("<", "&lt;"); // Plotly reads tags in names
+function showHostAway() {
+  if (!isOver) {
+    setText(
+      "headline",
+      "The host does not answer. Peers keep training, and rounds resume when it is back.",
+    );
+  }
+}
+
+// Plotly interprets HTML tags in the names of traces.
+function escapeHtml(text) {
+  return text.replaceAll("&", "&amp;").replaceAll("<", "&lt;");
+}
+
+function lossTrace(label, curve, isShared, color) {
+  return {
+    name: escapeHtml(label),
+    type: "scatter",
+    mode: isShared ? "lines+markers" : "lines",
+    x: curve.map(([timeS]) => new Date(1000 * timeS)),
+    y: curve.map(([, loss]) => loss),
+    line: isShared ? { width: 4, color } : { width: 1.5 },
+  };
+}
+
+// Plotly modifies the objects that it gets, so each axis needs its own.
+function axisLayout() {
+  return { gridcolor: "rgba(128,128,128,0.25)", zeroline: false };
+}
 
 async function showLosses() {
-  const { curves, shared } = await (await fetch("losses")).json();
-  const style = getComputedStyle(document.body);
-  const traces = Object.entries(curves).map(([name, curve]) => ({
-    name: plain(name), type: "scatter", mode: name === shared ? "lines+markers" : "lines", x: curve.map((point) => new Date(1000 * point[0])), y: curve.map((point) => point[1]),
-    line: name === shared ? { width: 4, color: style.color } : { width: 1.5 },
-  }));
-  const axis = () => ({ gridcolor: "rgba(128,128,128,0.25)", zeroline: false }); // Plotly writes into what it gets
-  Plotly.react("loss", traces, {
-    paper_bgcolor: "rgba(0,0,0,0)", plot_bgcolor: "rgba(0,0,0,0)", font: { color: style.color }, margin: { l: 45, r: 10, t: 10, b: 40 },
-    xaxis: axis(), yaxis: axis(), showlegend: traces.length > 1, legend: { orientation: "h" }, hovermode: "x unified",
-  }, { displayModeBar: false, responsive: true });
+  const response = await fetch("losses");
+  const { curves, shared } = await response.json();
+  const color = getComputedStyle(document.body).color;
+  const traces = Object.entries(curves).map(([label, curve]) => {
+    return lossTrace(label, curve, label === shared, color);
+  });
+  const layout = {
+    paper_bgcolor: TRANSPARENT,
+    plot_bgcolor: TRANSPARENT,
+    font: { color },
+    margin: { l: 45, r: 10, t: 10, b: 40 },
+    xaxis: axisLayout(),
+    yaxis: axisLayout(),
+    showlegend: traces.length > 1,
+    legend: { orientation: "h" },
+    hovermode: "x unified",
+  };
+  Plotly.react("loss", traces, layout, { displayModeBar: false, responsive: true });
 }
 
 async function showInvite() {
-  const { invite, picture } = await (await fetch("invite")).json();
+  const response = await fetch("invite");
+  const { invite, picture } = await response.json();
   element("invite-section").hidden = !invite;
-  say("invite", invite);
-  if (picture) element("picture").src = picture;
+  setText("invite", invite);
+  if (picture) {
+    element("picture").src = picture;
+  }
 }
 
 const events = new EventSource("events");
-events.onmessage = (event) => show(JSON.parse(event.data));
-events.onerror = () => {
-  if (!isOver) say("headline", "The host does not answer. Peers train on, and their work is merged when it is back.");
-};
+events.onmessage = (event) => showRun(JSON.parse(event.data));
+events.onerror = showHostAway;
+
 window.addEventListener("load", () => {
   showLosses();
-  setInterval(showLosses, LOSSES_EVERY_MS);
+  setInterval(showLosses, LOSSES_INTERVAL_MS);
   showInvite();
 });

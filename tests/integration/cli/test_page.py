@@ -1,24 +1,30 @@
-"""The page that a host serves: over a real socket, and in a real browser where there is one."""
+"""The host's web page, over a real socket, and in a real browser if one is installed."""
 
 from __future__ import annotations
 
 import asyncio
+import copy
 import gzip
 import json
 import os
 import shutil
-from http.client import HTTPConnection
+from contextlib import AbstractAsyncContextManager, closing
+from dataclasses import dataclass
+from http.client import HTTPConnection, HTTPMessage
 from typing import Any
 from urllib.parse import urlsplit
 
 import pytest
 
-from decentra.monitoring.page import page
+from decentra.monitoring.page import _gzipped_plotly, page
 from decentra.monitoring.progress import SHARED_NAME
 
 CHROMIUM = (
     shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 )
+BROWSER_TIMEOUT_MS = 60_000
+PHONE_WIDTH = 360
+INVITE = "decentra2_abc"
 PEER = {
     "peer": "12D3KooW",
     "name": "anna <b>",
@@ -35,9 +41,9 @@ PEER = {
     "position": 9,
     "addresses": ["/ip4/203.0.113.7/tcp/7420"],
 }
-RUN = {
+STATUS: dict[str, Any] = {
     "name": "my-run",
-    "headline": "1 peer trains. 96 merges done.",
+    "headline": "1 peer trains. 96 rounds done.",
     "clipping": "",
     "is_over": False,
     "peers": [PEER],
@@ -49,139 +55,143 @@ RUN = {
     "num_live": 1,
     "num_participating": 1,
     "num_tokens": 5,
-    "round": {"reason": "peers train; the newest merge was 3 s ago"},
+    "round": {"reason": "peers train; the newest round was 3 s ago"},
 }
 CURVES = {
-    SHARED_NAME: [(1e9 + number, 2.5 - number / 1000) for number in range(0, 1000, 50)],
-    "anna <b>": [
-        (1e9 + number, 2.0 - number / 2000) for number in range(1000) if not 300 < number < 500
-    ],
+    SHARED_NAME: [(1e9 + step, 2.5 - step / 1000) for step in range(0, 1000, 50)],
+    "anna <b>": [(1e9 + step, 2.0 - step / 2000) for step in range(1000) if not 300 < step < 500],
 }
 
 
-async def look() -> dict[str, Any]:
-    return json.loads(json.dumps(RUN))  # type: ignore[no-any-return]
+@dataclass(frozen=True)
+class HttpResponse:
+    status: int
+    headers: HTTPMessage
+    body: bytes  # the first 100 kB
 
 
-def get(where: str) -> tuple[int, dict[str, str], bytes]:
-    """The status, headers and first 100 kB of an answer."""
-    parts = urlsplit(where)
-    connection = HTTPConnection(parts.hostname or "", parts.port, timeout=20)
-    connection.request("GET", parts.path)
-    answer = connection.getresponse()
-    try:
-        return (
-            answer.status,
-            {name.lower(): value for name, value in answer.getheaders()},
-            answer.read1(100_000),
-        )
-    finally:
-        connection.close()
+def serve(
+    status: dict[str, Any] = STATUS, public_host: str = "127.0.0.1"
+) -> AbstractAsyncContextManager[str]:
+    async def get_snapshot() -> Any:
+        return status
+
+    return page(
+        get_snapshot,
+        lambda: CURVES,
+        "secret",
+        "127.0.0.1",
+        public_host,
+        organiser_secret="organiser",
+        get_invite=lambda: INVITE,
+    )
 
 
-def test_it_shows_the_run_to_those_who_have_its_address() -> None:
-    async def story() -> None:
-        mine = {"own_secret": "own", "invite": lambda: "decentra2_abc"}
-        async with page(look, lambda: CURVES, "secret", "127.0.0.1", "127.0.0.1", **mine) as where:
-            status, headers, body = await asyncio.to_thread(get, where)
-            assert status == 200
-            assert b"<title>decentra" in body
-            assert "script-src 'self'" in headers["content-security-policy"]
-            assert headers["referrer-policy"] == "no-referrer", "the address has a secret"
-            told = json.loads(
-                (await asyncio.to_thread(get, where + "events"))[2].removeprefix(b"data: ")
-            )
-            assert told.pop("shares").startswith("Owners of experts: anna <b> 0.")
-            assert told.keys() == {"name", "headline", "reason", "is_over", "num_experts", "peers"}
-            assert PEER.keys() - told["peers"][0] == {"peer", "position", "addresses"}, (
-                "these are no business of those who look"
-            )
-            losses = json.loads((await asyncio.to_thread(get, where + "losses"))[2])
-            curve = losses["curves"]["anna <b>"]
-            assert len(curve) <= 300
-            assert curve[-1] == [1e9 + 999, 1.5005], "the newest point stays"
-            assert (
-                b'decentra_peer_steps_total{run="my-run",peer="anna <b>",peer='
-                in (await asyncio.to_thread(get, where + "metrics"))[2]
-            )
-            assert json.loads((await asyncio.to_thread(get, where + "invite"))[2]) == {
-                "invite": "",
-                "picture": "",
-            }
-            own = json.loads(
-                (await asyncio.to_thread(get, where.replace("secret", "own") + "invite"))[2]
-            )
-            assert own["invite"] == "decentra2_abc"
-            assert own["picture"].startswith("data:image/svg+xml")
-            plotly = (await asyncio.to_thread(get, where + "plotly.js"))[1]
-            assert plotly["content-encoding"] == "gzip"
-            for wrong in (
-                where[:-3] + "xx/",
-                where[: where.rindex("/", 0, -1)] + "/",
-                where + "..%2fpage.py",
-                where + "nothing.js",
-            ):
-                assert (await asyncio.to_thread(get, wrong))[0] == 404, wrong
+def fetch(path: str) -> HttpResponse:
+    """Starts a page, and requests one path from it."""
 
-    asyncio.run(story())
+    def request(port: int | None) -> HttpResponse:
+        with closing(HTTPConnection("127.0.0.1", port, timeout=20)) as connection:
+            connection.request("GET", path)
+            response = connection.getresponse()
+            return HttpResponse(response.status, response.headers, response.read1(100_000))
+
+    async def scenario() -> HttpResponse:
+        async with serve() as url:
+            assert urlsplit(url).path == "/secret/"
+            return await asyncio.to_thread(request, urlsplit(url).port)
+
+    return asyncio.run(scenario())
 
 
-def test_two_pages_on_one_machine() -> None:
-    async def story() -> None:
-        async with (
-            page(look, dict, "secret", "127.0.0.1", "::1") as first,
-            page(look, dict, "secret", "127.0.0.1", "::1") as second,
-        ):
+def test_the_page_has_security_headers() -> None:
+    response = fetch("/secret/")
+    assert response.status == 200
+    assert b"<title>decentra" in response.body
+    assert "script-src 'self'" in response.headers["content-security-policy"]
+    assert response.headers["referrer-policy"] == "no-referrer", "the URL holds a secret"
+
+
+def test_browsers_get_no_peer_ids_and_no_addresses() -> None:
+    run = json.loads(fetch("/secret/events").body.removeprefix(b"data: "))
+    assert run.pop("shares").startswith("Owners of experts: anna <b> 0.")
+    assert run.keys() == {"name", "headline", "reason", "is_over", "num_experts", "peers"}
+    assert PEER.keys() - run["peers"][0] == {"peer", "position", "addresses"}
+
+
+def test_curves_are_downsampled_and_keep_their_newest_point() -> None:
+    curve = json.loads(fetch("/secret/losses").body)["curves"]["anna <b>"]
+    assert len(curve) <= 300
+    assert curve[-1] == [1e9 + 999, 1.5005]
+
+
+def test_prometheus_can_scrape_the_page() -> None:
+    sample = b'decentra_peer_steps_total{run="my-run",peer="anna <b>",peer_id='
+    assert sample in fetch("/secret/metrics").body
+
+
+def test_only_the_organiser_sees_the_invite() -> None:
+    assert json.loads(fetch("/secret/invite").body) == {"invite": "", "picture": ""}
+    for_organiser = json.loads(fetch("/organiser/invite").body)
+    assert for_organiser["invite"] == INVITE
+    assert for_organiser["picture"].startswith("data:image/svg+xml")
+
+
+def test_plotly_is_served_compressed_and_is_compressed_only_once() -> None:
+    assert fetch("/secret/plotly.js").headers["content-encoding"] == "gzip"
+    assert b"plotly.js" in gzip.decompress(_gzipped_plotly())[:400]
+    assert _gzipped_plotly() is _gzipped_plotly()
+
+
+@pytest.mark.parametrize("path", ["/secrxx/", "/", "/secret/..%2fpage.py", "/secret/nothing.js"])
+def test_a_wrong_secret_or_path_is_not_found(path: str) -> None:
+    assert fetch(path).status == 404
+
+
+def test_two_pages_on_one_machine_take_different_ports() -> None:
+    async def scenario() -> None:
+        async with serve(public_host="::1") as first, serve(public_host="::1") as second:
             assert urlsplit(first).port != urlsplit(second).port
             assert urlsplit(first).hostname == "::1"
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason="needs Chromium: apt install chromium")
-def test_a_browser_draws_it() -> None:
-    api = pytest.importorskip("playwright.async_api")
+def test_a_phone_draws_the_page_and_follows_the_run() -> None:
+    playwright_api = pytest.importorskip("playwright.async_api")
+    status = copy.deepcopy(STATUS)
 
-    async def story() -> None:
-        async with (
-            page(look, lambda: CURVES, "secret", "127.0.0.1", "127.0.0.1") as where,
-            api.async_playwright() as playing,
-        ):
-            browser = await playing.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
-            tab = await browser.new_page(viewport={"width": 360, "height": 700})
-            said: list[str] = []
-            tab.on("console", lambda message: said.append(message.text))
-            await tab.goto(where)
-            await tab.get_by_text("1 peer trains. 96 merges done.").wait_for(timeout=60_000)
-            # names are text
-            await tab.get_by_role("cell", name="anna <b>", exact=True).wait_for(timeout=60_000)
-            await tab.locator("#loss .scatterlayer path").first.wait_for(
-                state="attached", timeout=60_000
-            )
-            for changes, state in (
-                ({"is_live": False}, "away"),
-                ({"is_live": True, "state": "training"}, "training"),
-            ):
-                RUN["peers"][0].update(changes)  # type: ignore[index]
-                await tab.get_by_role("cell", name=state, exact=True).wait_for(timeout=60_000)
-            assert await tab.evaluate("document.documentElement.scrollWidth") <= 360, (
-                "a phone shows it whole"
-            )
-            join = tab.get_by_role("heading", name="Join")
-            await join.wait_for(timeout=60_000)
-            RUN["is_over"] = True
-            await join.wait_for(state="hidden", timeout=60_000)
-            RUN["is_over"] = False
-            assert said == []
-            if where_to := os.environ.get("DECENTRA_SCREENSHOT"):
-                await tab.screenshot(path=where_to, full_page=True)
+    async def check_tab(tab: Any) -> None:
+        await tab.get_by_text(STATUS["headline"]).wait_for()
+        await tab.get_by_role("cell", name="anna <b>", exact=True).wait_for()  # not read as HTML
+        await tab.locator("#loss .scatterlayer path").first.wait_for(state="attached")
+
+        status["peers"][0]["is_live"] = False
+        await tab.get_by_role("cell", name="away", exact=True).wait_for()
+        status["peers"][0]["is_live"] = True
+        await tab.get_by_role("cell", name="training", exact=True).wait_for()
+        assert await tab.evaluate("document.documentElement.scrollWidth") <= PHONE_WIDTH
+
+        join_heading = tab.get_by_role("heading", name="Join")
+        await join_heading.wait_for()
+        status["is_over"] = True
+        await join_heading.wait_for(state="hidden")
+
+    async def scenario() -> None:
+        async with serve(status) as url, playwright_api.async_playwright() as playwright:
+            chromium = playwright.chromium
+            browser = await chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
+            tab = await browser.new_page(viewport={"width": PHONE_WIDTH, "height": 700})
+            tab.set_default_timeout(BROWSER_TIMEOUT_MS)
+            console_messages: list[str] = []
+            tab.on("console", lambda message: console_messages.append(message.text))
+            await tab.goto(url)
+            await check_tab(tab)
+            assert console_messages == []
+            screenshot_file = os.environ.get("DECENTRA_SCREENSHOT")
+            if screenshot_file:
+                await tab.screenshot(path=screenshot_file, full_page=True)
             await browser.close()
 
-    asyncio.run(story())
-
-
-def test_the_file_is_packed_once() -> None:
-    from decentra.monitoring.page import _plotly
-
-    assert b"plotly.js" in gzip.decompress(_plotly())[:400]
-    assert _plotly() is _plotly()
+    asyncio.run(scenario())

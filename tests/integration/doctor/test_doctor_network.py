@@ -1,6 +1,4 @@
-"""The doctor against a real run on loopback: a real averaging service and bootstrap node, then each
-of them gone or somebody else.
-"""
+"""The doctor against a real service and bootstrap node: healthy, gone, or impersonated."""
 
 from __future__ import annotations
 
@@ -18,9 +16,9 @@ import torch
 from cli_world import decentra
 
 from decentra.auth.invite import Invite, parse_invite
-from decentra.auth.keys import Keypair
+from decentra.auth.keys import Keypair, save_key
 from decentra.averaging.tls import TLS_NAME, create_tls
-from decentra.cli.doctor import state_dir_of
+from decentra.cli.doctor import state_dir_to_check
 from decentra.config import Manifest, PeerConfig
 from decentra.doctor import network
 from decentra.doctor.examine import examine
@@ -30,13 +28,12 @@ from decentra.gossip.node import MAX_CLOCK_SKEW_S, GossipNode
 from decentra.host.service import averaging_service
 from decentra.runs.create_pretraining import create
 from decentra.runs.peer_state import state_dir
-from decentra.runs.run_dir import RunDir
 
 torch.set_num_threads(1)
 
 T = TypeVar("T")
 DEADLINE_S = 100.0
-SMALL = (
+SMALL_MODEL = (
     "model.config.hidden_size=16",
     "model.config.num_hidden_layers=1",
     "model.config.num_attention_heads=1",
@@ -47,131 +44,96 @@ SMALL = (
 )
 
 
-def run(job: Coroutine[Any, Any, T]) -> T:
-    async def bounded() -> T:
-        async with asyncio.timeout(DEADLINE_S):
-            return await job
-
-    return asyncio.run(bounded())
+def run_with_deadline(coroutine: Coroutine[Any, Any, T]) -> T:
+    return asyncio.run(asyncio.wait_for(coroutine, DEADLINE_S))
 
 
-@dataclass
-class Lab:
-    """One run with its service, and the invite to it."""
+def by_check(findings: list[Finding]) -> dict[str, Finding]:
+    return {finding.check: finding for finding in findings}
 
-    run: RunDir
+
+@dataclass(frozen=True)
+class ServedRun:
     manifest: Manifest
     service: str
     invite: Invite
 
 
 @asynccontextmanager
-async def lab(
+async def serve_run(
     root: Path,
     *,
     bootstrap: str = "/ip4/127.0.0.1/tcp/9",
-    days: float = 1.0,
-    rules: Manifest | None = None,
-) -> AsyncIterator[Lab]:
-    """``rules``: those of another run."""
-    made, manifest = create(root / "run", None, SMALL)
-    if rules is not None:
-        (made.root / "manifest.json").write_bytes((manifest := rules).canonical_bytes())
-    async with averaging_service(made, manifest, "127.0.0.1:0", network.Silent()) as service:
-        address = f"127.0.0.1:{service.port}"
-        invite = made.make_invite(3, days, bootstrap=(f"{bootstrap}",), services=(address,))
-        yield Lab(made, manifest, address, invite)
+    invite_days: float = 1.0,
+    copied_manifest: Manifest | None = None,
+) -> AsyncIterator[ServedRun]:
+    """Creates a run with a new run key, and starts its averaging service."""
+    run, manifest = create(root / "run", None, SMALL_MODEL)
+    if copied_manifest is not None:
+        manifest = copied_manifest
+        (run.root / "manifest.json").write_bytes(manifest.canonical_bytes())
+    events = network.DiscardedEvents()
+    async with averaging_service(run, manifest, "127.0.0.1:0", events) as running:
+        service = f"127.0.0.1:{running.port}"
+        invite = run.make_invite(3, invite_days, bootstrap=(bootstrap,), services=(service,))
+        yield ServedRun(manifest, service, invite)
 
 
-def by_check(findings: list[Finding]) -> dict[str, Finding]:
-    return {f.check: f for f in findings}
-
-
-def test_a_healthy_run_then_a_dead_bootstrap_node_and_service(tmp_path: Path) -> None:
-    async def story() -> tuple[list[Finding], list[Finding], Invite]:
-        bootstrap = await GossipNode.start(
-            tmp_path / "b.key", listen=("/ip4/127.0.0.1/tcp/0",), events=network.Silent()
-        )
-        try:
-            async with lab(tmp_path, bootstrap=bootstrap.addresses[0]) as one:
-                alive = await examine(tmp_path / "state", one.invite)
-        finally:
-            await bootstrap.close()
-        return alive, await examine(tmp_path / "state", one.invite), one.invite
-
-    alive, dead, invite = run(story())
-    assert [f for f in alive if f.level is not Level.OK] == []
-    assert exit_code(alive) is ExitCode.OK
-    found = by_check(alive)
-    assert found["bootstrap"].found.startswith(
-        invite.bootstrap[0].split("/p2p/")[0] + " is 12D3KooW"
+@asynccontextmanager
+async def bootstrap_node(root: Path) -> AsyncIterator[str]:
+    """Runs a bootstrap node, and yields its multiaddress."""
+    node = await GossipNode.start(
+        root / "bootstrap.key",
+        listen=("/ip4/127.0.0.1/tcp/0",),
+        events=network.DiscardedEvents(),
     )
-    assert "run key signed for" in found["averaging service"].found
-    assert {"clock", "invite", "embedded text", "memory for this run", "p2p node"} <= found.keys()
-    assert not any(check.startswith("port ") for check in found), "a joiner needs no fixed port"
-
-    assert exit_code(dead) is ExitCode.UNREACHABLE
-    bad = {f.check: f for f in dead if f.level is not Level.OK}
-    assert bad.keys() == {"bootstrap", "averaging service"}
-    for finding in bad.values():
-        assert finding.level is Level.UNREACHABLE
-        assert "127.0.0.1" in finding.found
-        assert "organiser" in finding.fix
+    try:
+        yield node.addresses[0]
+    finally:
+        await node.close()
 
 
-def test_bootstrap_that_is_another_node_than_the_invite_names(tmp_path: Path) -> None:
-    async def story() -> list[Finding]:
-        bootstrap = await GossipNode.start(
-            tmp_path / "b.key", listen=("/ip4/127.0.0.1/tcp/0",), events=network.Silent()
-        )
-        probe: list[Finding] = []
-        try:
-            wrong = bootstrap.addresses[0].split("/p2p/")[0] + f"/p2p/{Keypair.generate().peer_id}"
-            async with network.probe_node(probe) as node:
-                alone = await network.check_bootstrap((wrong,), node)
-                together = await network.check_bootstrap((wrong, bootstrap.addresses[0]), node)
-        finally:
-            await bootstrap.close()
-        return [*alone, *together]
+def without_peer_id(multiaddress: str) -> str:
+    return multiaddress.split("/p2p/")[0]
 
-    alone, wrong, right = run(story())
-    assert alone.level is Level.UNREACHABLE
-    assert "not behind it" in alone.found
-    assert (wrong.level, right.level) == (Level.WARN, Level.OK), (
-        "one bootstrap node that answers is enough"
-    )
+
+def intercepting_contexts(folder: Path) -> tuple[ssl.SSLContext, ssl.SSLContext]:
+    """Returns a server context with a new certificate, and a client context that trusts anyone."""
+    tls = create_tls()
+    pem_file = folder / "middle.pem"
+    pem_file.write_bytes(tls.key_pem + tls.certificate_pem)
+    server_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    server_context.load_cert_chain(pem_file)
+    server_context.set_alpn_protocols(["h2"])
+
+    client_context = ssl.create_default_context()
+    client_context.check_hostname = False
+    client_context.verify_mode = ssl.CERT_NONE
+    client_context.set_alpn_protocols(["h2"])
+    return server_context, client_context
 
 
 @asynccontextmanager
 async def man_in_the_middle(service: str, folder: Path) -> AsyncIterator[str]:
-    """Speaks TLS with a certificate of its own, and passes every byte on to the real service."""
-    tls = create_tls()
-    (folder / "middle.pem").write_bytes(tls.key_pem + tls.certificate_pem)
-    server_side = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    server_side.load_cert_chain(folder / "middle.pem")
-    client_side = ssl.create_default_context()
-    client_side.check_hostname, client_side.verify_mode = False, ssl.CERT_NONE
-    for context in (server_side, client_side):
-        context.set_alpn_protocols(["h2"])
-    tasks: set[asyncio.Task[None]] = set()
+    """Terminates TLS with its own certificate, and forwards every byte to the real service."""
+    server_context, client_context = intercepting_contexts(folder)
+    host, port = service.split(":")
+    tasks: list[asyncio.Task[None]] = []
 
-    async def pass_on(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(OSError):
-            while data := await reader.read(65536):
-                writer.write(data)
+            while chunk := await reader.read(65536):
+                writer.write(chunk)
         writer.transport.abort()
 
-    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        host, port = service.split(":")
-        to_service = await asyncio.open_connection(
-            host, int(port), ssl=client_side, server_hostname=TLS_NAME
+    async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        service_reader, service_writer = await asyncio.open_connection(
+            host, int(port), ssl=client_context, server_hostname=TLS_NAME
         )
-        tasks.update(
-            asyncio.create_task(pass_on(*pair))
-            for pair in ((reader, to_service[1]), (to_service[0], writer))
-        )
+        tasks.append(asyncio.create_task(forward(reader, service_writer)))
+        tasks.append(asyncio.create_task(forward(service_reader, writer)))
 
-    server = await asyncio.start_server(answer, "127.0.0.1", 0, ssl=server_side)
+    server = await asyncio.start_server(accept, "127.0.0.1", 0, ssl=server_context)
     try:
         yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
     finally:
@@ -181,88 +143,122 @@ async def man_in_the_middle(service: str, folder: Path) -> AsyncIterator[str]:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def test_services_that_are_not_the_runs_own(tmp_path: Path) -> None:
-    """The same manifest under another run key, and one that stands between: its answers are the
-    service's, its TLS certificate is not.
-    """
+def test_a_run_is_healthy_and_then_unreachable_when_its_host_is_gone(tmp_path: Path) -> None:
+    async def scenario() -> tuple[Invite, list[Finding], list[Finding]]:
+        async with bootstrap_node(tmp_path) as bootstrap:
+            async with serve_run(tmp_path, bootstrap=bootstrap) as served:
+                healthy = await examine(tmp_path / "state", served.invite)
+        gone = await examine(tmp_path / "state", served.invite)
+        return served.invite, healthy, gone
 
-    async def story() -> list[Finding]:
+    invite, healthy, gone = run_with_deadline(scenario())
+    assert [finding for finding in healthy if finding.level is not Level.OK] == []
+    assert exit_code(healthy) is ExitCode.OK
+    checks = by_check(healthy)
+    bootstrap_address = without_peer_id(invite.bootstrap[0])
+    assert checks["bootstrap"].detail.startswith(f"{bootstrap_address} is 12D3KooW")
+    assert "the run key signed its TLS certificate" in checks["averaging service"].detail
+    assert {"clock", "invite", "embedded text", "memory for this run", "p2p node"} <= checks.keys()
+    assert not any(check.startswith("port ") for check in checks), "a peer needs no fixed port"
+
+    assert exit_code(gone) is ExitCode.UNREACHABLE
+    problems = [finding for finding in gone if finding.level is not Level.OK]
+    assert by_check(problems).keys() == {"bootstrap", "averaging service"}
+    for problem in problems:
+        assert problem.level is Level.UNREACHABLE
+        assert "127.0.0.1" in problem.detail
+        assert "organiser" in problem.fix
+
+
+def test_a_bootstrap_node_with_another_id_fails_unless_a_second_one_works(tmp_path: Path) -> None:
+    async def scenario() -> list[Finding]:
+        async with bootstrap_node(tmp_path) as address, network.probe_node() as (node, _):
+            wrong_address = f"{without_peer_id(address)}/p2p/{Keypair.generate().peer_id}"
+            findings = await network.check_bootstrap((wrong_address,), node)
+            findings += await network.check_bootstrap((wrong_address, address), node)
+        return findings
+
+    wrong_alone, wrong_of_two, right_of_two = run_with_deadline(scenario())
+    assert wrong_alone.level is Level.UNREACHABLE
+    assert "not behind it" in wrong_alone.detail
+    assert wrong_of_two.level is Level.WARN
+    assert right_of_two.level is Level.OK
+
+
+def test_a_service_under_another_run_key_and_a_man_in_the_middle_fail(tmp_path: Path) -> None:
+    async def check(invite: Invite, service: str) -> Finding:
+        findings, _ = await network.check_service(replace(invite, services=(service,)))
+        return by_check(findings)["averaging service"]
+
+    async def scenario() -> list[Finding]:
         async with (
-            lab(tmp_path / "mine") as mine,
-            lab(tmp_path / "other", rules=mine.manifest) as other,
-            man_in_the_middle(mine.service, tmp_path) as middle,
+            serve_run(tmp_path / "genuine") as genuine,
+            serve_run(tmp_path / "copy", copied_manifest=genuine.manifest) as copy,
+            man_in_the_middle(genuine.service, tmp_path) as middle,
         ):
-            found = [
-                await network.ask_service(replace(mine.invite, services=(where,)))
-                for where in (other.service, middle, mine.service)
-            ]
-        return [
-            one for findings, _ in found for one in findings if one.check == "averaging service"
-        ]
+            services = (copy.service, middle, genuine.service)
+            return [await check(genuine.invite, service) for service in services]
 
-    other_run, middle, mine = run(story())
-    assert other_run.level is middle.level is Level.FAIL
-    assert "no valid certificate of the run key" in other_run.found
-    assert "the connection is intercepted" in middle.found
-    assert "do not join" in middle.fix
-    assert exit_code([middle]) is ExitCode.FAILED
-    assert mine.level is Level.OK
+    other_key, intercepted, genuine = run_with_deadline(scenario())
+    assert other_key.level is Level.FAIL
+    assert "no valid certificate of the run key" in other_key.detail
+    assert intercepted.level is Level.FAIL
+    assert "the connection is intercepted" in intercepted.detail
+    assert "do not join" in intercepted.fix
+    assert exit_code([intercepted]) is ExitCode.FAILED
+    assert genuine.level is Level.OK
 
 
-def test_wrong_clock_and_expired_invite(tmp_path: Path) -> None:
-    async def story() -> tuple[list[Finding], list[Finding]]:
-        async with lab(tmp_path, days=1 / 24) as one:
-            early, _ = await network.ask_service(one.invite, wall_s=time.time() - 60)
-            late, _ = await network.ask_service(one.invite, wall_s=time.time() + 7200)
-        return early, late
+def test_a_wrong_clock_and_an_expired_invite_fail(tmp_path: Path) -> None:
+    async def scenario() -> tuple[Finding, Finding]:
+        async with serve_run(tmp_path, invite_days=1 / 24) as served:
+            early, _ = await network.check_service(served.invite, wall_s=time.time() - 60)
+            late, _ = await network.check_service(served.invite, wall_s=time.time() + 7200)
+        return by_check(early)["clock"], by_check(late)["invite"]
 
-    early, late = run(story())
-    clock = by_check(early)["clock"]
+    clock, invite = run_with_deadline(scenario())
     assert clock.level is Level.FAIL
-    assert clock.found.startswith("60")
-    assert "behind" in clock.found
-    assert by_check(late)["invite"].level is Level.FAIL
-    assert "expired" in by_check(late)["invite"].found
+    assert clock.detail.startswith("60")
+    assert "behind" in clock.detail
+    assert invite.level is Level.FAIL
+    assert "expired" in invite.detail
 
 
-def test_tolerance_is_the_dhts() -> None:
+def test_the_tolerated_clock_skew_is_that_of_the_dht() -> None:
     assert network.MAX_CLOCK_SKEW_S == MAX_CLOCK_SKEW_S
 
 
-def test_command_prints_json_last_and_exits_with_3_when_nobody_answers(tmp_path: Path) -> None:
-    async def make() -> str:
-        async with lab(tmp_path) as one:
-            return one.invite.encode()
+def test_the_command_prints_json_and_exits_with_3_when_nobody_answers(tmp_path: Path) -> None:
+    async def invite_to_stopped_run() -> str:
+        async with serve_run(tmp_path) as served:
+            return served.invite.encode()
 
-    line = run(make())
-    file = tmp_path / "invite"
-    file.write_text(line + "\n")
-    said = decentra("doctor", str(file), "--json", "--dir", str(tmp_path / "state"))
-    assert said.code == 3, said.err
-    report = said.json
-    assert report["exit_code"] == 3
-    assert not report["ok"]
-    assert {c["check"] for c in report["checks"] if c["level"] == "unreachable"} == {
-        "bootstrap",
-        "averaging service",
-    }
-    assert all(bool(c["fix"]) is (c["level"] != "ok") for c in report["checks"])
+    invite_file = tmp_path / "invite"
+    invite_file.write_text(run_with_deadline(invite_to_stopped_run()) + "\n")
+    result = decentra("doctor", str(invite_file), "--json", "--dir", str(tmp_path / "state"))
+    assert result.code == 3, result.err
+    assert result.json["exit_code"] == 3
+    assert not result.json["ok"]
+
+    checks = result.json["checks"]
+    unreachable = {check["check"] for check in checks if check["level"] == "unreachable"}
+    assert unreachable == {"bootstrap", "averaging service"}
+    for check in checks:
+        assert bool(check["fix"]) is (check["level"] != "ok")
 
 
-def test_table_names_every_fix(tmp_path: Path) -> None:
-    from decentra.auth.keys import save_key
-
-    save_key(tmp_path / "identity.key", Keypair.generate())
-    (tmp_path / "identity.key").chmod(0o644)
-    said = decentra("doctor", "--dir", str(tmp_path))
-    assert said.code == 1, said.err
-    assert "chmod 600" in said.out
+def test_the_command_prints_the_fix_for_a_problem(tmp_path: Path) -> None:
+    key_file = tmp_path / "identity.key"
+    save_key(key_file, Keypair.generate())
+    key_file.chmod(0o644)
+    result = decentra("doctor", "--dir", str(tmp_path))
+    assert result.code == 1, result.err
+    assert "chmod 600" in result.out
 
 
 @pytest.mark.parametrize("name", ["peer", "second"])
-def test_state_directory_is_the_one_join_uses(name: str, tmp_path: Path) -> None:
-    invite = Invite(Manifest(name="x").run_id(), bytes(32))
-    assert state_dir_of(parse_invite(invite.encode()), name, None) == state_dir(
-        invite.run_id, PeerConfig(name=name)
-    )
-    assert state_dir_of(invite, name, tmp_path) == tmp_path
+def test_the_checked_state_directory_is_the_one_that_join_uses(name: str, tmp_path: Path) -> None:
+    invite = parse_invite(Invite(Manifest(name="x").run_id(), bytes(32)).encode())
+    used_by_join = state_dir(invite.run_id, PeerConfig(name=name))
+    assert state_dir_to_check(invite, name, None) == used_by_join
+    assert state_dir_to_check(invite, name, tmp_path) == tmp_path

@@ -3,4 +3,5 @@
 import sys
 from pathlib import Path
 
-sys.path[:0] = [str(Path(__file__).parents[1]), str(Path(__file__).parents[2] / "e2e")]
+TESTS_DIR = Path(__file__).parents[2]
+sys.path[:0] = [str(TESTS_DIR / "unit"), str(TESTS_DIR / "e2e")]

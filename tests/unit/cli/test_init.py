@@ -1,9 +1,10 @@
-"""``decentra init`` chooses settings for the machines that people expect."""
+"""`decentra init` chooses settings for the expected peers, and reads and writes run.toml."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 from typer.testing import CliRunner
 
 from decentra.cli.commands import app
@@ -11,34 +12,50 @@ from decentra.config import Manifest, load_toml
 from decentra.runs.run_dir import RunDir
 
 
-def test_init_chooses_a_batch_for_the_number_of_peers_and_packets_for_their_lines(
-    tmp_path: Path,
+def init(run_dir: Path, *options: str) -> Manifest:
+    result = CliRunner().invoke(app, ["init", str(run_dir), *options])
+    assert result.exit_code == 0, result.exception
+    return RunDir(run_dir).manifest()
+
+
+@pytest.fixture(scope="module")
+def default(tmp_path_factory: pytest.TempPathFactory) -> Manifest:
+    return init(tmp_path_factory.mktemp("default"), "--json")
+
+
+def test_more_peers_get_smaller_batches_unless_the_size_is_set(
+    default: Manifest, tmp_path: Path
 ) -> None:
-    def made(name: str, *more: str) -> Manifest:
-        assert (
-            CliRunner().invoke(app, ["init", str(tmp_path / name), "--json", *more]).exit_code == 0
-        )
-        return RunDir(tmp_path / name).manifest()
-
-    usual, few, many = (
-        made("a"),
-        made("b", "--peers", "2", "--upload", "1mbit"),
-        made("c", "--peers", "50", "--set", "train.batch_size=3"),
-    )
-    assert [one.train.batch_size for one in (usual, few, many)] == [8, 8, 3]
-    assert made("d", "--peers", "4").train.batch_size == 4
-    assert (few.rounds.every_s or 0) > 5 * (usual.rounds.every_s or 1)
-    assert (usual.codec_name, made("f", "--upload", "50mbit").codec_name) == ("topk256", "int2")
-    refused = CliRunner().invoke(app, ["init", str(tmp_path / "e"), "--upload", "10"])
-    assert "such as 5mbit" in str(refused.exception)
+    assert default.train.batch_size == 8
+    assert init(tmp_path / "two", "--peers", "2").train.batch_size == 8
+    assert init(tmp_path / "four", "--peers", "4").train.batch_size == 4
+    explicit = init(tmp_path / "fifty", "--peers", "50", "--set", "train.batch_size=3")
+    assert explicit.train.batch_size == 3
 
 
-def test_the_written_rules_can_be_read_again_whatever_their_text(tmp_path: Path) -> None:
-    text = 'a "run" \N{ROCKET}'
-    assert (
-        CliRunner()
-        .invoke(app, ["init", str(tmp_path), "--json", "--set", f"description={text}"])
-        .exit_code
-        == 0
-    )
-    assert load_toml(Manifest, RunDir(tmp_path).toml).description == text
+def test_a_slower_uplink_gets_rarer_rounds(default: Manifest, tmp_path: Path) -> None:
+    slow = init(tmp_path, "--peers", "2", "--upload", "1mbit")
+    assert (slow.rounds.every_s or 0) > 5 * (default.rounds.every_s or 1)
+
+
+def test_a_faster_uplink_gets_a_dense_codec(default: Manifest, tmp_path: Path) -> None:
+    assert default.codec_name == "topk256"
+    assert init(tmp_path, "--upload", "50mbit").codec_name == "int2"
+
+
+def test_an_uplink_needs_a_unit(tmp_path: Path) -> None:
+    result = CliRunner().invoke(app, ["init", str(tmp_path), "--upload", "10"])
+    assert "such as 5mbit" in str(result.exception)
+
+
+def test_quotes_and_emoji_survive_in_the_written_toml(tmp_path: Path) -> None:
+    description = 'a "run" \N{ROCKET}'
+    init(tmp_path, "--set", f"description={description}")
+    assert load_toml(Manifest, RunDir(tmp_path).toml).description == description
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_toml_with_a_byte_order_mark_is_read(encoding: str, tmp_path: Path) -> None:
+    source = tmp_path / "run.toml"
+    source.write_text('name = "Zo\u00eb"\n', encoding)
+    assert init(tmp_path / "run", "--from", str(source)).name == "Zo\u00eb"

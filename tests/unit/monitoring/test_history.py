@@ -1,4 +1,4 @@
-"""Merges and tokens from the log; peers' progress as curves and rows."""
+"""Commits, tokens and rollbacks from the log, and the peers' losses as curves and CSV."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 from decentra.errors import ConfigError
 from decentra.ids import Digest, FragmentId, PeerId, RunId
 from decentra.monitoring.history import (
-    RoundRecord,
+    CommitRecord,
     entry_then,
     loss_curves,
     merges,
@@ -19,102 +19,107 @@ from decentra.monitoring.history import (
 from decentra.protocol import log
 from decentra.protocol.messages import PeerProgress, ProgressPoint, Role
 
-A, B = PeerId("12D3KooA"), PeerId("12D3KooB")
-HASH = Digest("a" * 64)
-DENSE, ROUTER = FragmentId("dense/0"), FragmentId("router/0")
+ANNA = PeerId("12D3KooA")
+BEN = PeerId("12D3KooB")
+ANY_DIGEST = Digest("a" * 64)
+DENSE = FragmentId("dense/0")
+ROUTER = FragmentId("router/0")
 
 
-def move(fragment: str, *tokens: int) -> log.Update:
-    return log.Update(FragmentId(fragment), HASH, 100, HASH, (0,), tokens=tokens)
+def update(fragment: str, *tokens: int, weights: str = ANY_DIGEST) -> log.Update:
+    return log.Update(FragmentId(fragment), ANY_DIGEST, 100, Digest(weights), (0,), tokens=tokens)
 
 
-ENTRIES: list[log.Entry] = [
+def numbered(entries: list[log.Entry]) -> list[log.LogEntry]:
+    return [log.LogEntry(number, entry, ANY_DIGEST) for number, entry in enumerate(entries, 1)]
+
+
+def four_rounds() -> list[log.Entry]:
+    """Returns a log whose weights are d1 and r1, d2 and r2, and so on. Ben trains the last two."""
+    entries: list[log.Entry] = [
+        log.Started(RunId("run"), ((DENSE, Digest("d0")), (ROUTER, Digest("r0")))),
+        log.Admitted(BEN, Role.TRAINER, "ben", ""),
+    ]
+    for number, peer in enumerate((ANNA, ANNA, BEN, BEN), start=1):
+        updates = (update(DENSE, 1, weights=f"d{number}"), update(ROUTER, 1, weights=f"r{number}"))
+        entries.append(log.Commit((log.Sender(peer, "p", number, 1),), updates))
+    return entries
+
+
+TWO_COMMITS: list[log.Entry] = [
     log.Commit(
-        (log.Sender(A, "p", 1, 10), log.Sender(B, "q", 1, 20)),
-        (move("dense/0", 30), move("expert.1/0", 4)),
+        (log.Sender(ANNA, "p", 1, 10), log.Sender(BEN, "q", 1, 20)),
+        (update("dense/0", 30), update("expert.1/0", 4)),
     ),
     log.Stopping("enough"),
     log.Commit(
-        (log.Sender(B, "q", 2, 5),),
+        (log.Sender(BEN, "q", 2, 5),),
         (
-            move("dense/0", 5),
-            move("expert.2.3/0", 2, 7),
-            move("expert.1/0", 8),
-            move("expert.1/1", 8),
+            update("dense/0", 5),
+            update("expert.2.3/0", 2, 7),
+            update("expert.1/0", 8),
+            update("expert.1/1", 8),
         ),
     ),
 ]
 
 
-def test_merges_and_tokens_of_a_log() -> None:
-    assert merges(ENTRIES) == [RoundRecord(1, 2, 30, 200, 2), RoundRecord(2, 4, 5, 400, 1)]
-    assert tokens_per_peer(ENTRIES) == tokens_per_peer([*ENTRIES, ENTRIES[0]]) == {A: 10, B: 25}, (
-        "fragments of a delta may be merged apart"
-    )
-    assert tokens_per_expert(ENTRIES, 4) == [0, 12, 2, 7], (
-        "of a group one by one, of several parts once"
-    )
-
-
-def lines_of(*later: log.Entry) -> list[log.LogEntry]:
-    """Four merges of dense module and router, whose weights are d1, r1, d2, ...; Ben's deltas are in the
-    last two.
-    """
-    entries: list[log.Entry] = [
-        log.Started(RunId("run"), ((DENSE, Digest("d0")), (ROUTER, Digest("r0"))))
+def test_each_commit_has_its_totals() -> None:
+    assert merges(TWO_COMMITS) == [
+        CommitRecord(number=1, num_fragments=2, num_tokens=30, num_bytes=200, num_peers=2),
+        CommitRecord(number=2, num_fragments=4, num_tokens=5, num_bytes=400, num_peers=1),
     ]
-    entries.append(log.Admitted(B, Role.TRAINER, "ben", ""))
-    for number in range(1, 5):
-        moves = tuple(
-            log.Update(f, HASH, 100, Digest(f"{f[0]}{number}"), (0,), (1,)) for f in (DENSE, ROUTER)
-        )
-        entries.append(log.Commit((log.Sender(A if number < 3 else B, "p", number, 1),), moves))
-    return [log.LogEntry(number, entry, HASH) for number, entry in enumerate([*entries, *later], 1)]
 
 
-def test_the_entry_to_go_back_to() -> None:
-    assert [entry_then(lines_of(), to, None) for to in range(4)] == [2, 3, 4, 5]
-    assert entry_then(lines_of(), None, "ben") == entry_then(lines_of(), None, f"id:{B}") == 4
+def test_a_delta_in_several_commits_counts_once() -> None:
+    assert tokens_per_peer(TWO_COMMITS) == {ANNA: 10, BEN: 25}
+    assert tokens_per_peer([*TWO_COMMITS, TWO_COMMITS[0]]) == {ANNA: 10, BEN: 25}
+
+
+def test_grouped_experts_count_separately_and_a_split_expert_counts_once() -> None:
+    assert tokens_per_expert(TWO_COMMITS, 4) == [0, 12, 2, 7]
+
+
+def test_a_rollback_to_a_round_targets_its_last_entry() -> None:
+    entries = numbered(four_rounds())
+    assert [entry_then(entries, target, None) for target in range(4)] == [2, 3, 4, 5]
     with pytest.raises(ConfigError, match="which is 4, got 9"):
-        entry_then(lines_of(), 9, None)
+        entry_then(entries, 9, None)
 
 
-def test_rollbacks_are_told_in_merges() -> None:
-    back = [
-        log.Rollback(((DENSE, Digest(f"d{t}")), (ROUTER, Digest(f"r{r}"))), "reason")
-        for t, r in ((3, 2), (0, 0))
+@pytest.mark.parametrize("peer", ["ben", f"id:{BEN}"])
+def test_a_rollback_before_a_peer_targets_the_entry_before_its_first_delta(peer: str) -> None:
+    assert entry_then(numbered(four_rounds()), None, peer) == 4
+
+
+def test_rollbacks_are_described_in_rounds() -> None:
+    entries = four_rounds()
+    entries.append(log.Rollback(((DENSE, Digest("d3")), (ROUTER, Digest("r2"))), "reason"))
+    entries.append(log.Rollback(((DENSE, Digest("d0")), (ROUTER, Digest("r0"))), "reason"))
+    assert [str(record) for record in rollbacks(numbered(entries))] == [
+        "after round 4 the run was rolled back to rounds 2 to 3: reason",
+        "after round 4 the run was rolled back to round 0 (the initial weights): reason",
     ]
-    assert list(map(str, rollbacks(lines_of(*back)))) == [
-        "after merge 4 the run took the weights of merges 2 to 3: reason",
-        "after merge 4 the run took the weights of merge 0, its first ones: reason",
-    ]
 
 
-def test_weights_of_an_unfinished_merge_are_not_called_the_first_ones() -> None:
-    other = FragmentId("dense/1")
+def test_weights_of_an_unfinished_round_are_not_called_the_initial_ones() -> None:
+    lagging = FragmentId("dense/1")
     entries: list[log.Entry] = [
-        log.Started(RunId("run"), ((DENSE, Digest("d0")), (other, Digest("o0"))))
+        log.Started(RunId("run"), ((DENSE, Digest("d0")), (lagging, Digest("l0")))),
+        log.Commit((log.Sender(ANNA, "p", 1, 1),), (update(DENSE, 1, weights="d1"),)),
+        log.Commit((log.Sender(ANNA, "p", 2, 1),), (update(DENSE, 1, weights="d2"),)),
+        log.Rollback(((DENSE, Digest("d1")),), "reason"),
     ]
-    for number in (1, 2):
-        entries.append(
-            log.Commit(
-                (log.Sender(A, "p", number, 1),),
-                (log.Update(DENSE, HASH, 100, Digest(f"d{number}"), (0,), (1,)),),
-            )
-        )
-    entries.append(log.Rollback(((DENSE, Digest("d1")),), "reason"))
-    (found,) = rollbacks(
-        log.LogEntry(number, entry, HASH) for number, entry in enumerate(entries, 1)
-    )
-    assert (found.oldest, found.newest) == (1, 1)
+    (record,) = rollbacks(numbered(entries))
+    assert record.oldest == record.newest == 1
 
 
-def test_peers_of_one_name_are_told_apart() -> None:
-    """As curves and as rows, which are in the order of time."""
-    early, late = ProgressPoint(60.0, 1, 64, 5.5), ProgressPoint(90_000.4, 2, 128, 5.25)
+def test_peers_with_the_same_name_stay_apart_in_curves_and_csv() -> None:
+    early = ProgressPoint(60.0, 1, 64, 5.5)
+    late = ProgressPoint(90_000.4, 2, 128, 5.25)
     progress = [
-        PeerProgress(B, "anna", (late,)),
-        PeerProgress(A, "anna", (early,)),
+        PeerProgress(BEN, "anna", (late,)),
+        PeerProgress(ANNA, "anna", (early,)),
         PeerProgress(PeerId("12D3KooC"), "ben", (early, late)),
     ]
     assert loss_curves(progress) == {
@@ -131,6 +136,7 @@ def test_peers_of_one_name_are_told_apart() -> None:
     ]
 
 
-def test_a_name_is_no_formula() -> None:
-    told = PeerProgress(A, "=HYPERLINK(1)", (ProgressPoint(60.0, 1, 64, 5.5),))
-    assert to_csv([told]).splitlines()[1] == "1970-01-01T00:01:00Z,12D3KooA,'=HYPERLINK(1),1,64,5.5"
+def test_a_name_cannot_become_a_spreadsheet_formula() -> None:
+    progress = PeerProgress(ANNA, "=HYPERLINK(1)", (ProgressPoint(60.0, 1, 64, 5.5),))
+    _, row = to_csv([progress]).splitlines()
+    assert row == "1970-01-01T00:01:00Z,12D3KooA,'=HYPERLINK(1),1,64,5.5"

@@ -1,27 +1,38 @@
-"""What Prometheus reads, and the dashboard that asks for it."""
+"""The Prometheus metrics, and the Grafana dashboard that uses them."""
 
 from __future__ import annotations
 
 import re
 from pathlib import Path
+from typing import Any
 
-from decentra.monitoring.metrics import OF_PEER, OF_RUN, metrics
+from decentra.monitoring.metrics import PEER_METRICS, RUN_METRICS, metrics
 
 DASHBOARD = Path(__file__).parents[3] / "deploy/grafana.json"
 
 
-def test_the_dashboard_asks_for_figures_that_exist() -> None:
-    asked = set(re.findall(r"decentra_\w+", DASHBOARD.read_text()))
-    assert asked
-    assert asked <= {name for name, _ in (*OF_RUN.values(), *OF_PEER.values())}
+def scrape() -> str:
+    """Returns the metrics of a run with one peer, before any loss is known."""
+    peer: dict[str, Any] = {metric.key: 1 for metric in PEER_METRICS}
+    peer.update(loss=None, name='a"b', peer="12D3KooWabcdefgh")
+    status: Any = {metric.key: 2 for metric in RUN_METRICS}
+    status.update(name="my-run", held_out_loss=None, peers=[peer])
+    return metrics(status)
 
 
-def test_unknown_figures_are_left_out_and_names_are_quoted() -> None:
-    peer = dict.fromkeys(OF_PEER, 1) | {"loss": None, "name": 'a"b', "peer": "12D3KooWabcdefgh"}
-    found = metrics(
-        dict.fromkeys(OF_RUN, 2) | {"name": "my-run", "held_out_loss": None, "peers": [peer]}
-    )
-    assert 'decentra_merges_total{run="my-run"} 2.0\n' in found
-    assert 'decentra_peer_steps_total{run="my-run",peer="a\\"b",peer=' in found
-    assert "decentra_peer_loss{" not in found
-    assert "decentra_held_out_loss{" not in found
+def test_the_dashboard_uses_only_metrics_that_exist() -> None:
+    used = set(re.findall(r"decentra_\w+", DASHBOARD.read_text()))
+    assert used
+    assert used <= {metric.name for metric in (*RUN_METRICS, *PEER_METRICS)}
+
+
+def test_samples_have_escaped_labels_with_distinct_names() -> None:
+    """Prometheus rejects the whole scrape if a sample has the same label twice."""
+    lines = scrape().splitlines()
+    assert 'decentra_rounds_total{run="my-run"} 2.0' in lines
+    assert r'decentra_peer_steps_total{run="my-run",peer="a\"b",peer_id="abcdefgh"} 1.0' in lines
+
+
+def test_unknown_values_have_no_sample() -> None:
+    assert "decentra_peer_loss{" not in scrape()
+    assert "decentra_held_out_loss{" not in scrape()

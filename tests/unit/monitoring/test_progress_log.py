@@ -1,7 +1,8 @@
-"""Losses over time stay useful however many peers came."""
+"""The recorded losses stay useful with many peers, across restarts, and with a wrong clock."""
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
@@ -14,103 +15,96 @@ from decentra.storage.files import Folder
 from tests.recorder import Recorder
 
 
-def test_ten_thousand_visitors_leave_the_curve_of_one_that_stays(tmp_path: Path) -> None:
-    here, now = list[PeerRecord](), [0.0]
-    log = ProgressLog(lambda: here, Folder(tmp_path), Recorder(), 1.0, lambda: now[0])
-    for number in range(500):
-        visitors = [
-            PeerRecord(
-                PeerId(f"v{number}-{i}"),
-                "visitor",
-                Role.TRAINER,
-                is_live=True,
-                counters=Counters(1, 8, loss=6.0),
-            )
-            for i in range(20)
-        ]
-        here[:] = [
-            PeerRecord(
-                PeerId("anna"),
-                "anna",
-                Role.TRAINER,
-                is_live=True,
-                counters=Counters(number, number, loss=5.0),
-            ),
-            *visitors,
-        ]
-        now[0] += 1
-        log.note()
-    found = {one.peer: one.points for one in log.read()}
-    assert len(found) <= 2 * MAX_PEERS
-    assert len(found[PeerId("anna")]) > 60
+@dataclass
+class FakeHost:
+    """The peers and the clock that a `ProgressLog` sees."""
 
+    folder: Path
+    now_s: float = 0.0
+    peers: dict[str, PeerRecord] = field(default_factory=dict)
 
-def test_the_shared_models_loss_is_the_mean_of_what_peers_found(tmp_path: Path) -> None:
-    """With the time at which it changed last, also after a restart."""
-    here = [
-        PeerRecord(
-            PeerId(name),
-            name,
-            Role.TRAINER,
-            is_live=True,
-            counters=Counters(shared_loss=now, first_loss=first),
+    def report(self, name: str, counters: Counters, *, is_live: bool = True) -> None:
+        self.peers[name] = PeerRecord(
+            PeerId(name), name, Role.TRAINER, is_live=is_live, counters=counters
         )
-        for name, now, first in (("anna", 2.0, 5.0), ("ben", 3.0, 6.0), ("cleo", None, None))
-    ]
-    now = [100.0]
-    log = ProgressLog(lambda: here, Folder(tmp_path), Recorder(), 1.0, lambda: now[0])
-    for now[0] in (101.0, 102.0):
+
+    def open_log(self) -> ProgressLog:
+        log = ProgressLog(
+            peers=self.peers.values,
+            folder=Folder(self.folder),
+            events=Recorder(),
+            heartbeat_s=1.0,
+            wall=lambda: self.now_s,
+        )
+        log.load()
+        return log
+
+
+def test_ten_thousand_visitors_do_not_displace_a_peer_that_stays(tmp_path: Path) -> None:
+    host = FakeHost(tmp_path)
+    log = host.open_log()
+    for step in range(500):
+        host.peers.clear()
+        host.report("anna", Counters(step, step, loss=5.0))
+        for index in range(20):
+            host.report(f"visitor-{step}-{index}", Counters(1, 8, loss=6.0))
+        host.now_s += 1
+        log.note()
+    points = {series.peer: series.points for series in log.read()}
+    assert len(points) <= 2 * MAX_PEERS
+    assert len(points[PeerId("anna")]) > 60
+
+
+def test_the_held_out_loss_is_the_median_and_keeps_the_time_of_its_last_change(
+    tmp_path: Path,
+) -> None:
+    host = FakeHost(tmp_path)
+    host.report("anna", Counters(shared_loss=2.0, first_loss=5.0))
+    host.report("ben", Counters(shared_loss=3.0, first_loss=6.0))
+    host.report("cleo", Counters())
+    log = host.open_log()
+    for time_s in (101.0, 102.0):
+        host.now_s = time_s
         log.note()
     assert log.held_out() == (2.5, 5.5, 101.0)
-    again = ProgressLog(lambda: here, Folder(tmp_path), Recorder(), 1.0, lambda: 200.0)
-    again.load()
-    again.note()
-    assert again.held_out() == (2.5, 5.5, 101.0)
+
+    host.now_s = 200.0
+    after_restart = host.open_log()
+    after_restart.note()
+    assert after_restart.held_out() == (2.5, 5.5, 101.0)
 
 
-def test_a_measurement_counts_until_it_is_old(tmp_path: Path) -> None:
-    losses, now = {"anna": 5.0, "ben": 5.0}, [0.0]
-    here = [PeerId(name) for name in losses]
-
-    def peers() -> list[PeerRecord]:
-        return [
-            PeerRecord(
-                name,
-                name,
-                Role.TRAINER,
-                is_live=False,
-                counters=Counters(shared_loss=losses[name], first_loss=6.0),
-            )
-            for name in here
-        ]
-
-    log = ProgressLog(peers, Folder(tmp_path), Recorder(), 1.0, lambda: now[0])
-    for now[0], name, loss, mean in (
+def test_an_evaluation_counts_until_it_is_old(tmp_path: Path) -> None:
+    host = FakeHost(tmp_path)
+    for name in ("anna", "ben"):
+        host.report(name, Counters(shared_loss=5.0, first_loss=6.0), is_live=False)
+    log = host.open_log()
+    evaluations = [
         (10.0, "anna", 4.0, 4.5),
         (20.0, "ben", 3.0, 3.0),
         (100.0, "anna", 2.0, 2.0),
         (110.0, "ben", 1.0, 1.5),
-    ):
-        losses[name] = loss
+    ]
+    for time_s, name, loss, expected_median in evaluations:
+        host.now_s = time_s
+        host.report(name, Counters(shared_loss=loss, first_loss=6.0), is_live=False)
         log.note()
-        assert log.held_out() == (mean, 6.0, now[0])
+        assert log.held_out() == (expected_median, 6.0, time_s)
 
 
-@pytest.mark.parametrize("wrong_s", [3e7, -1e9])
-def test_one_wrong_reading_of_the_clock_spoils_no_other_point(
-    tmp_path: Path, wrong_s: float
+@pytest.mark.parametrize("wrong_offset_s", [3e7, -1e9])
+def test_one_wrong_clock_reading_spoils_no_other_point(
+    tmp_path: Path, wrong_offset_s: float
 ) -> None:
-    anna, now = (
-        PeerRecord(
-            PeerId("anna"), "anna", Role.TRAINER, is_live=True, counters=Counters(1, 1, loss=1.0)
-        ),
-        [0.0],
-    )
-    log = ProgressLog(lambda: [anna], Folder(tmp_path), Recorder(), 5.0, lambda: 1e9 + now[0])
-    for now[0] in (0, 5, wrong_s, 15, 20):
+    start_s = 1e9
+    host = FakeHost(tmp_path)
+    host.report("anna", Counters(1, 1, loss=1.0))
+    log = host.open_log()
+    for offset_s in (0, 5, wrong_offset_s, 15, 20):
+        host.now_s = start_s + offset_s
         log.note()
-    again = ProgressLog(list, Folder(tmp_path), Recorder(), 5.0)
-    again.load()
-    times = [point.time_s - 1e9 for point in again.read()[0].points]
-    assert times == sorted(times)
-    assert times[:2] + times[3:] == [0, 5, 15, 20]
+
+    (series,) = host.open_log().read()
+    offsets_s = [point.time_s - start_s for point in series.points]
+    assert offsets_s == sorted(offsets_s)
+    assert offsets_s[:2] + offsets_s[3:] == [0, 5, 15, 20]

@@ -1,4 +1,4 @@
-"""The snapshot, its tables and its plots, from views of the real coordinator."""
+"""The snapshot, its tables and the loss plot, from views of the real coordinator."""
 
 from __future__ import annotations
 
@@ -7,18 +7,21 @@ import json
 from datetime import datetime
 from typing import Any
 
+import pytest
 from rich.console import Console
 
 from decentra.config import Manifest, ModelSpec
 from decentra.ids import Digest, FragmentId, PeerId
-from decentra.monitoring.plot import loss_text
-from decentra.monitoring.snapshot import headline, snapshot
+from decentra.monitoring.page import shown
+from decentra.monitoring.plot import plot_losses
+from decentra.monitoring.snapshot import RunSnapshot, headline, snapshot
 from decentra.monitoring.terminal import count, render, size
 from decentra.protocol.admission import Applicant
 from decentra.protocol.coordinator import Coordinator
 from decentra.protocol.log import FragmentState, RunSummary
 from decentra.protocol.messages import (
     Counters,
+    Goodbye,
     Heartbeat,
     Hello,
     IncludedDelta,
@@ -27,25 +30,36 @@ from decentra.protocol.messages import (
     SwarmView,
     UpdateReport,
 )
+from tests.unit.protocol.coordinating import started, with_shares
 
-TRAINER, STORAGE = PeerId("12D3KooWTrainer1"), PeerId("12D3KooWKeeper01")
-FRAGMENTS = tuple(map(FragmentId, ("dense/0", "router/0", "expert.0/0", "expert.1/0")))
+TRAINER = PeerId("12D3KooWTrainer1")
+STORAGE = PeerId("12D3KooWStorage1")
+DENSE = FragmentId("dense/0")
+EXPERT_0 = FragmentId("expert.0/0")
+FRAGMENTS = (DENSE, FragmentId("router/0"), EXPERT_0, FragmentId("expert.1/0"))
+INITIAL_WEIGHTS = Digest("0" * 64)
+EVALUATED = {
+    "held_out_loss": 1.934,
+    "held_out_first_loss": 5.6,
+    "held_out_at": datetime(2026, 12, 5, 14, 3).timestamp(),
+}
 
 
-def snap_of(num_merges: int) -> dict[str, Any]:
-    """A storage peer that merges deltas of expert 0, and the trainer that they are from; before the first
-    one it still gets the weights.
+def small_run(*, has_trained: bool) -> RunSnapshot:
+    """Returns the status of a run with a storage peer, which reduces, and a trainer of expert 0.
+
+    Args:
+        has_trained: One delta of the trainer is committed. Otherwise it still gets the weights.
     """
     manifest = Manifest(
-        name="looked-at",
+        name="small-run",
         model=ModelSpec(num_experts=2),
-        genesis=dict.fromkeys(FRAGMENTS, Digest("0" * 64)),
+        genesis=dict.fromkeys(FRAGMENTS, INITIAL_WEIGHTS),
     )
-    one = Coordinator(manifest, 0.0)
-    one.start()
+    coordinator = Coordinator(manifest, 0.0)
+    coordinator.start()
     for peer, role, experts in ((STORAGE, Role.STORAGE, None), (TRAINER, Role.TRAINER, (0,))):
-        one.admit(Applicant(peer, role, "p", role.value, "t", 9), 0.0)
-        has_weights = role is Role.STORAGE or num_merges > 0
+        coordinator.admit(Applicant(peer, role, "p", role.value, "t", 9), 0.0)
         hello = Hello(
             peer,
             "p",
@@ -54,168 +68,173 @@ def snap_of(num_merges: int) -> dict[str, Any]:
             experts=experts,
             position=1,
             may_reduce=role is Role.STORAGE,
-            has_weights=has_weights,
+            has_weights=role is Role.STORAGE or has_trained,
         )
-        one.handle(peer, hello, 1.0)
-    one.commit(1.0)
-    for number in range(num_merges):
-        start, after = Digest(f"{number:064}"), Digest(f"{number + 1:064}")
-        included = (IncludedDelta(TRAINER, Stamp("p", number + 1), 500),)
-        one.handle(
-            STORAGE,
-            UpdateReport(FRAGMENTS[2], start, Digest("b" * 64), 10, after, included, (500,)),
-            3.0,
-        )
-        one.commit(3.0)
-    counters = Counters(12, 900, 1000, 2000, 2.5, 99.0, "training", ((0, 500),))
-    one.handle(TRAINER, Heartbeat(5 if num_merges else 0, counters), 5.0)
-    contributed = tuple((m.peer, m.contributed) for m in one.peers.values() if m.contributed)
-    return snapshot(
-        manifest,
-        one.swarm(),
-        RunSummary(
-            one.num_commits,
-            one.number,
-            tuple(one.fragment_states.values()),
-            contributed,
-            reason=one.waits_for(5.0),
-        ),
+        coordinator.handle(peer, hello, 1.0)
+    coordinator.commit(1.0)
+
+    if has_trained:
+        update = Digest("b" * 64)
+        weights = Digest("1" * 64)
+        deltas = (IncludedDelta(TRAINER, Stamp("p", 1), 500),)
+        report = UpdateReport(EXPERT_0, INITIAL_WEIGHTS, update, 10, weights, deltas, (500,))
+        coordinator.handle(STORAGE, report, 3.0)
+        coordinator.commit(3.0)
+    counters = Counters(num_steps=12, num_tokens=900, loss=2.5, state="training")
+    coordinator.handle(TRAINER, Heartbeat(5 if has_trained else 0, counters), 5.0)
+    return snapshot_of(manifest, coordinator, now_s=5.0)
+
+
+def snapshot_of(manifest: Manifest, coordinator: Coordinator, now_s: float) -> RunSnapshot:
+    contributors = [peer for peer in coordinator.peers.values() if peer.contributed]
+    summary = RunSummary(
+        num_commits=coordinator.num_commits,
+        position=coordinator.number,
+        fragment_states=tuple(coordinator.fragment_states.values()),
+        contributed=tuple((peer.peer, peer.contributed) for peer in contributors),
+        reason=coordinator.waits_for(now_s),
     )
+    return snapshot(manifest, coordinator.swarm(), summary)
 
 
-def text_of(snap: dict[str, Any], width: int = 160, *, with_modules: bool = False) -> str:
-    out = io.StringIO()
-    Console(file=out, width=width).print(render(snap, with_modules=with_modules))
-    return out.getvalue()
+def rendered(status: RunSnapshot, width: int = 200, *, with_modules: bool = False) -> str:
+    output = io.StringIO()
+    Console(file=output, width=width).print(render(status, with_modules=with_modules))
+    return output.getvalue()
 
 
-def test_tokens_of_the_log_count_when_a_restarted_host_has_no_counters() -> None:
-    dense = FragmentState(FRAGMENTS[0], Digest("0" * 64), tokens=(700,))
-    assert (
-        snapshot(Manifest(name="restarted"), SwarmView(), RunSummary(1, 2, (dense,)))["num_tokens"]
-        == 700
-    )
+def test_tokens_come_from_the_log_when_a_restarted_host_has_no_counters() -> None:
+    dense = FragmentState(DENSE, INITIAL_WEIGHTS, tokens=(700,))
+    status = snapshot(Manifest(name="restarted"), SwarmView(), RunSummary(1, 2, (dense,)))
+    assert status["num_tokens"] == 700
 
 
-def test_a_finished_run_has_no_column_for_states() -> None:
-    snap = snap_of(1)
-    assert "state" in text_of(snap).split()
-    assert "state" not in text_of(snap | {"is_over": True}).split()
+def test_a_connected_peer_does_not_participate_before_its_first_delta() -> None:
+    status = small_run(has_trained=False)
+    assert status["num_live"] == 2
+    assert status["num_participating"] == 0
+    assert status["tokens_per_expert"] == [0, 0]
 
 
-def test_live_taking_part_and_tokens_are_three_numbers() -> None:
-    before, after = snap_of(0), snap_of(1)
-    assert (before["num_live"], before["num_participating"], before["tokens_per_expert"]) == (
-        2,
-        0,
-        [0, 0],
-    )
-    assert (after["num_live"], after["num_participating"], after["tokens_per_expert"]) == (
-        2,
-        1,
-        [500, 0],
-    )
-    assert (after["loss"], after["round"]["number"], after["contributed"]) == (
-        2.5,
-        1,
-        {"trainer": 1},
-    )
-    assert (
-        after["num_rounds"],
-        after["rounds_least_expert"],
-        after["experts_without_peers"],
-    ) == (0, 0, [1])
+def test_a_delta_of_one_expert_counts_but_completes_no_round() -> None:
+    status = small_run(has_trained=True)
+    assert status["num_live"] == 2
+    assert status["num_participating"] == 1
+    assert status["tokens_per_expert"] == [500, 0]
+    assert status["loss"] == 2.5
+    assert status["round"]["number"] == 1
+    assert status["contributed"] == {"trainer": 1}
+    assert status["num_rounds"] == 0
+    assert status["rounds_least_expert"] == 0
+    assert status["experts_without_peers"] == [1]
 
 
-def test_the_snapshot_names_peers_modules_and_reasons() -> None:
-    snap = snap_of(1)
-    json.dumps(snap)
-    assert {m["name"]: m["role"] for m in snap["peers"]} == {
-        "storage": "storage",
-        "trainer": "trainer",
-    }
-    modules = {m["module"]: m["trained_by"] for m in snap["modules"]}
-    assert modules == {
+def test_the_snapshot_is_json_and_says_who_trains_what() -> None:
+    status = json.loads(json.dumps(small_run(has_trained=True)))
+    roles = {peer["name"]: peer["role"] for peer in status["peers"]}
+    assert roles == {"storage": "storage", "trainer": "trainer"}
+    trained_by = {module["module"]: module["trained_by"] for module in status["modules"]}
+    assert trained_by == {
         "dense": ["trainer"],
         "router": ["trainer"],
         "expert.0": ["trainer"],
         "expert.1": [],
     }
-    assert snap["round"]["reason"] == "peers train; the newest merge was 2 s ago"
-    assert snap_of(0)["round"]["reason"] == "waits for trainer to get the weights", (
-        "by name, not by the end of an id"
-    )
 
 
-def test_tables_fit_eighty_columns() -> None:
-    for with_modules in (False, True):
-        text = text_of(snap_of(1), 80, with_modules=with_modules)
-        assert "…" not in text
-        assert max(map(len, text.splitlines())) <= 80
-        for word in (
-            "looked-at",
-            "1 peer trains",
-            "Peers train; the newest merge",
-            "experts that no peer trains: 1",
-        ):
-            assert word in text, word
-        assert any(line.startswith("expert.1 ") for line in text.splitlines()) == with_modules
+def test_the_snapshot_says_what_the_run_waits_for_with_names_instead_of_ids() -> None:
+    waiting = small_run(has_trained=False)
+    training = small_run(has_trained=True)
+    assert waiting["round"]["reason"] == "waits for trainer to get the weights"
+    assert training["round"]["reason"] == "peers train; the newest merge was 2 s ago"
 
 
-def test_the_first_sentence_says_how_the_run_is() -> None:
-    snap = snap_of(1)
-    for changes, said in (
+def test_a_finished_run_has_no_state_column() -> None:
+    status = small_run(has_trained=True)
+    assert "state" in rendered(status).split()
+    status["is_over"] = True
+    assert "state" not in rendered(status).split()
+
+
+@pytest.mark.parametrize("with_modules", [False, True])
+def test_the_tables_fit_eighty_columns(with_modules: bool) -> None:
+    text = rendered(small_run(has_trained=True), 80, with_modules=with_modules)
+    lines = text.splitlines()
+    assert "\N{HORIZONTAL ELLIPSIS}" not in text
+    assert max(map(len, lines)) <= 80
+    assert "small-run: 1 peer trains" in text
+    assert "Peers train; the newest merge" in text
+    assert "experts that no peer trains: 1" in text
+    assert any(line.startswith("expert.1 ") for line in lines) == with_modules
+
+
+def test_fixed_shares_name_all_owners_and_raise_no_alarm() -> None:
+    manifest = with_shares(32, 4)
+    coordinator, _ = started(manifest, "anna", "ben")
+    coordinator.handle(PeerId("ben"), Goodbye("bye"), 0.0)
+    status = snapshot_of(manifest, coordinator, now_s=0.0)
+    assert status["shares"] == [
+        {"peer": "anna", "name": "anna", "experts": list(range(8)), "is_live": True},
+        {"peer": "ben", "name": "ben", "experts": list(range(8, 16)), "is_live": False},
+    ]
+    text = rendered(status, with_modules=True)
+    assert shown(status)["shares"] in text
+    assert "Owners of experts: anna 0-7; ben 8-15." in text
+    assert "Experts without an owner stay the base model's: 16-31." in text
+    assert "ben (away)" in text
+    assert "no peer" not in text
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
         (
-            {
-                "held_out_loss": 1.934,
-                "held_out_first_loss": 5.6,
-                "held_out_at": datetime(2026, 12, 5, 14, 3).timestamp(),
-            },
-            "1 peer trains. 0 merges done. The shared model's loss on text that no peer trains on: 1.93 (5 December, 14:03), at first 5.60.",
+            EVALUATED,
+            "1 peer trains. 0 rounds done. "
+            "Held-out loss of the shared model: 1.93 (5 December, 14:03), at first 5.60.",
         ),
         (
-            {"peers": [snap["peers"][1] | {"position": 0}]},
-            "1 peer downloads the model. 0 merges done.",
+            {"peers": [{"role": "trainer", "is_live": True, "position": 0}]},
+            "1 peer downloads the model. 0 rounds done.",
         ),
         (
             {"peers": []},
-            "No peer trains now. 0 merges done; training goes on when a peer joins.",
+            "No peer trains now. 0 rounds done; training continues when a peer joins.",
         ),
         (
             {"is_over": True, "num_rounds": 1},
-            "The run is finished, with 1 merge done. 'decentra pull' gets the model.",
+            "The run is finished, with 1 round done. 'decentra pull' gets the model.",
         ),
         (
-            {
-                "is_over": True,
-                "held_out_loss": 2.0,
-                "held_out_first_loss": 5.6,
-                "held_out_at": datetime(2026, 12, 5, 14, 3).timestamp(),
-            },
-            "The run is finished, with 0 merges done. 'decentra pull' gets the model. The shared model's loss on text that no peer trains on: "
-            "2.00 (5 December, 14:03, before the run ended), at first 5.60.",
+            {"is_over": True, **EVALUATED},
+            "The run is finished, with 0 rounds done. 'decentra pull' gets the model. "
+            "Held-out loss of the shared model: 1.93 (5 December, 14:03, before the run ended), "
+            "at first 5.60.",
         ),
-    ):
-        assert headline(snap | changes) == said
+    ],
+    ids=["training", "downloading", "idle", "finished", "finished and evaluated"],
+)
+def test_the_headline_describes_the_state_of_the_run(changes: Any, expected: str) -> None:
+    assert headline(small_run(has_trained=True) | changes) == expected
 
 
-def test_numbers_for_people() -> None:
-    assert [count(n) for n in (7, 9_999, 12_345, 1_234_567)] == ["7", "9999", "12.3k", "1.23M"]
-    assert [size(n) for n in (999, 1_500, 2_500_000, 3_000_000_000)] == [
-        "999 B",
-        "1.5 kB",
-        "2.5 MB",
-        "3 GB",
-    ]
+def test_counts_and_sizes_have_three_digits() -> None:
+    counts = [count(number) for number in (7, 9_999, 12_345, 1_234_567)]
+    assert counts == ["7", "9999", "12.3k", "1.23M"]
+    sizes = [size(num_bytes) for num_bytes in (999, 1_500, 2_500_000, 3_000_000_000)]
+    assert sizes == ["999 B", "1.5 kB", "2.5 MB", "3 GB"]
 
 
-def test_plots_are_drawn() -> None:
+def test_the_plot_has_labels_and_caps_a_diverging_loss() -> None:
     manifest = Manifest(name="$\\frac")
     curves = {"peer-1": [(0.0, 5.5), (7200.0, 3.0)], "_$x^": [(1.0, 5.4), (9.0, 1e300)]}
-    text = loss_text(manifest, curves)
-    # a loss beyond twice that of guessing is cut
-    for words in ("peer-1", "nats per byte", "minutes since 1970-01-01 00:00 UTC", "11.1"):
-        assert words in text
-    assert "\x1b" not in text
-    assert text.splitlines()[-1] == "o peer-1   x _$x^"
-    assert "no peer has trained yet" in loss_text(manifest, {})
+    plot = plot_losses(manifest, curves)
+    assert "nats per byte" in plot
+    assert "minutes since 1970-01-01 00:00 UTC" in plot
+    assert "11.1" in plot, "twice the loss of guessing"
+    assert "\x1b" not in plot
+    assert plot.splitlines()[-1] == "o peer-1   x _$x^"
+
+
+def test_a_plot_without_curves_says_so() -> None:
+    assert "no peer has trained yet" in plot_losses(Manifest(name="new"), {})

@@ -1,0 +1,157 @@
+"""Prepares the process of a command: its arguments, its terminal and its home directory."""
+
+from __future__ import annotations
+
+import codecs
+import errno
+import fcntl
+import json
+import logging
+import os
+import re
+import sys
+import tempfile
+import traceback
+import warnings
+from collections.abc import Sequence
+from itertools import pairwise
+
+from decentra.errors import without_escapes
+
+HIDDEN_ARGUMENTS_VARIABLE = "DECENTRA_HIDDEN_ARGUMENTS"
+_INVITE_PREFIX = re.compile(r"decentra[0-9]{1,4}_")
+
+# ---------------------------------------------------------------- arguments
+
+
+def hide_invites() -> None:
+    """Restarts this process without the invites in its command line, which all users can read.
+
+    The invites travel in the environment, which only this user can read, and the new process puts
+    them back into `sys.argv`. So they are not in the command line of the forked sidecar either.
+    """
+    if HIDDEN_ARGUMENTS_VARIABLE in os.environ:
+        hidden = json.loads(os.environ.pop(HIDDEN_ARGUMENTS_VARIABLE))
+        sys.argv[:] = [hidden.get(argument, argument) for argument in sys.argv]
+        return
+
+    placeholders = {}
+    for index, argument in enumerate(sys.argv[1:], start=1):
+        if _INVITE_PREFIX.search(argument) and argument in sys.orig_argv:
+            placeholders[argument] = f"INVITE-{index}"
+    if not placeholders:
+        return
+    hidden = {placeholder: argument for argument, placeholder in placeholders.items()}
+    arguments = [placeholders.get(argument, argument) for argument in sys.orig_argv[1:]]
+    variables = {**os.environ, HIDDEN_ARGUMENTS_VARIABLE: json.dumps(hidden)}
+    os.execve(sys.executable, [sys.executable, *arguments], variables)
+
+
+# ---------------------------------------------------------------- terminal
+
+
+def tolerate_non_utf8_terminal() -> None:
+    """Makes stdout and stderr replace the characters that their encoding lacks."""
+    codecs.register_error("decentra", _replace_with_ascii)
+    for stream in (sys.stdout, sys.stderr):
+        if stream is not None:
+            stream.reconfigure(errors="decentra")  # type: ignore[union-attr]
+
+
+def _replace_with_ascii(error: UnicodeError) -> tuple[str, int]:
+    assert isinstance(error, UnicodeEncodeError)
+    unencodable = error.object[error.start : error.end]
+    return "".join(map(_ascii_substitute, unencodable)), error.end
+
+
+def _ascii_substitute(char: str) -> str:
+    if char == "\N{BOX DRAWINGS LIGHT HORIZONTAL}":
+        return "-"
+    if char == "\N{BOX DRAWINGS LIGHT VERTICAL}":
+        return "|"
+    is_box_drawing = "\u2500" <= char <= "\u257f"
+    return "+" if is_box_drawing else "?"
+
+
+def sanitise_warnings_and_logs() -> None:
+    """Removes terminal escapes from warnings and logs, in which libraries quote a model's files.
+
+    Each warning is also printed only once, as one line. Python would repeat it whenever an import
+    adds a warning filter.
+    """
+    printed: set[str] = set()
+
+    def format_warning(message: object, *_: object) -> str:
+        text = str(message)
+        if text in printed:
+            return ""
+        printed.add(text)
+        return without_escapes(f"{text}\n")
+
+    warnings.formatwarning = format_warning  # type: ignore[assignment]
+    logging.setLogRecordFactory(_RecordWithoutEscapes)
+
+
+def sanitise_tracebacks() -> None:
+    """Removes terminal escapes from the traceback of an uncaught exception."""
+    sys.excepthook = _print_traceback
+
+
+class _RecordWithoutEscapes(logging.LogRecord):
+    def getMessage(self) -> str:
+        return without_escapes(super().getMessage())
+
+
+def _print_traceback(_kind: object, error: BaseException, _traceback: object) -> None:
+    sys.stderr.write(without_escapes("".join(traceback.format_exception(error))))
+
+
+# ---------------------------------------------------------------- home directory
+
+
+def is_usable_home(home: str) -> bool:
+    """Returns whether files can be written and locked in a directory.
+
+    A user in a container may have no home directory, and some network disks have no locks.
+    """
+    if not os.path.isabs(home):
+        return False
+    try:
+        with tempfile.TemporaryFile(dir=home) as file:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError:
+        return False
+    return True
+
+
+def use_fallback_home(arguments: Sequence[str]) -> None:
+    """Points HOME, and with it the state and all libraries' caches, at another folder.
+
+    Args:
+        arguments: The command line. Its `--dir` is used if it has one, else a temporary folder.
+
+    Raises:
+        PermissionError: The folder belongs to another user.
+    """
+    chosen_dir = _dir_option(arguments)
+    temporary_dir = f"{tempfile.gettempdir()}/decentra-{os.getuid()}"
+    home = os.path.abspath(temporary_dir if chosen_dir is None else chosen_dir)
+    is_new = not os.path.exists(home)
+    os.makedirs(home, mode=0o700, exist_ok=True)
+    if os.stat(home).st_uid != os.getuid():
+        reason = "belongs to another user; set HOME to a folder of yours"
+        raise PermissionError(errno.EACCES, reason, home)
+    if is_new and chosen_dir is None:
+        print(
+            f"this user's home directory cannot be used, so state and caches are in {home}; "
+            "--dir chooses another folder",
+            file=sys.stderr,
+        )
+    os.environ["HOME"] = home
+
+
+def _dir_option(arguments: Sequence[str]) -> str | None:
+    for previous, argument in pairwise(arguments):
+        if previous == "--dir" or argument.startswith("--dir="):
+            return argument.removeprefix("--dir=")
+    return None

@@ -1,0 +1,34 @@
+"""`decentra history`: verifies a run's log, and shows its losses and contributors."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from decentra.cli.app import InviteArg, JsonOpt, app, invite_of, logging_to
+from decentra.cli.output import print_json
+
+
+@app.command()
+def history(
+    invite_source: InviteArg,
+    csv_file: Annotated[
+        Path | None,
+        typer.Option("--csv", help="write each peer's loss, tokens and steps over time"),
+    ] = None,
+    as_json: JsonOpt = False,
+) -> None:
+    """Plot each peer's loss over time, and count rounds and tokens in the verified log."""
+    logging_to()
+    from decentra.monitoring import reader
+    from decentra.runtime.event_loop import run_once
+
+    invite = invite_of(invite_source)
+    run_history = run_once(lambda: reader.read(invite))
+    totals = reader.summary(run_history, csv_file)
+    if as_json:
+        print_json(totals)
+    else:
+        print(reader.describe_history(run_history, totals))

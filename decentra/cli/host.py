@@ -1,0 +1,124 @@
+"""`decentra host`: serves a run, and prints how to join it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from decentra.cli.app import JsonOpt, LogJsonOpt, RunDirArg, VerboseOpt, app, logging_to
+from decentra.cli.output import how_to_join, print_json, print_note
+from decentra.runtime.system import shell
+
+if TYPE_CHECKING:
+    from decentra.host.app import HostAddresses
+
+BOOTSTRAP_PORT = 7410
+SERVICE_PORT = 7411
+MAX_PORT = 65535
+
+
+@app.command()
+def host(
+    run_dir: RunDirArg,
+    address: Annotated[
+        str | None,
+        typer.Option(help="public name or address of this machine; default: its local address"),
+    ] = None,
+    bootstrap_port: Annotated[
+        int,
+        typer.Option(min=0, max=MAX_PORT, help="port of the bootstrap node; 0: any"),
+    ] = BOOTSTRAP_PORT,
+    service_port: Annotated[
+        int,
+        typer.Option(min=0, max=MAX_PORT, help="port of the averaging service; 0: any"),
+    ] = SERVICE_PORT,
+    listen: Annotated[
+        str | None,
+        typer.Option(help="IP address of this machine to listen on; default: all"),
+    ] = None,
+    uses: Annotated[
+        int,
+        typer.Option(min=1, help="how many peers may use the printed invite"),
+    ] = 32,
+    as_json: JsonOpt = False,
+    verbose: VerboseOpt = False,
+    log_json: LogJsonOpt = False,
+) -> None:
+    """Serve a run, and print an invite for the other peers.
+
+    One process runs the bootstrap node, the averaging service, a storage peer and a web page.
+    """
+    logging_to(verbose, log_json)
+    from decentra.config import RunKind
+    from decentra.host.app import HostOptions, run_host
+    from decentra.host.interfaces import local_address, wildcard_address
+    from decentra.monitoring.logs import LogEvents
+    from decentra.runs.run_dir import RunDir
+    from decentra.runtime.event_loop import run_main
+    from decentra.transport.hostnames import host_name
+
+    run = RunDir(run_dir)
+    public_host = host_name(address or local_address())
+    options = HostOptions(
+        public_host=public_host,
+        listen_host=host_name(listen or wildcard_address(public_host)),
+        bootstrap_port=bootstrap_port,
+        service_port=service_port,
+        invite_uses=uses,
+    )
+    has_custom_loops = run.manifest().kind is RunKind.CUSTOM
+
+    def announce(addresses: HostAddresses) -> None:
+        if as_json:
+            _print_as_json(addresses)
+        else:
+            _print_as_text(addresses, run_dir, uses, has_custom_loops=has_custom_loops)
+
+    events = LogEvents(peer="host")
+    reason = run_main(
+        lambda stop: run_host(run, options, stop=stop, events=events, on_ready=announce)
+    )
+    print_note(f"host ended: {reason}")
+
+
+def _print_as_json(addresses: HostAddresses) -> None:
+    print_json(
+        {
+            "ok": True,
+            "invite": None if addresses.invite is None else addresses.invite.encode(),
+            "bootstrap": [addresses.bootstrap],
+            "services": [addresses.service],
+            "page": addresses.page_url,
+            "organiser_page": addresses.organiser_page_url,
+        }
+    )
+
+
+def _print_as_text(
+    addresses: HostAddresses,
+    run_dir: Path,
+    uses: int,
+    *,
+    has_custom_loops: bool,
+) -> None:
+    paragraphs = [f"bootstrap {addresses.bootstrap}\naveraging service {addresses.service}"]
+    if addresses.page_url:
+        paragraphs.append(
+            f"see the run in a browser: {addresses.page_url}\n"
+            f"the same page with the invite, for you alone: {addresses.organiser_page_url}"
+        )
+    if addresses.invite is None:
+        paragraphs.append("run.key is not here: make invites where it is, with 'decentra invite'")
+    else:
+        invite_command = shell("decentra", "invite", run_dir)
+        show_command = shell("decentra", "show", run_dir)
+        paragraphs.append(
+            f"Anyone who has this invite can take all its {uses} places. "
+            f"For people that you hardly know, make one each: {invite_command}\n"
+            f"Send this invite to the other peers ({show_command} prints it again):"
+        )
+        paragraphs.append(how_to_join(addresses.invite.encode(), has_custom_loops=has_custom_loops))
+    # One write, so that no log line comes in between.
+    print("\n" + "\n\n".join(paragraphs) + "\n", flush=True)

@@ -1,0 +1,133 @@
+"""`decentra pull`: downloads a run's model. The hidden `fetch-model` gets its base model."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from decentra.cli.app import InviteArg, JsonOpt, VerboseOpt, app, invite_of, logging_to
+from decentra.cli.output import print_json
+
+
+@app.command()
+def pull(
+    invite_source: InviteArg,
+    target: Annotated[
+        Path,
+        typer.Argument(help="a new or empty folder, or that of an earlier pull", metavar="DIR"),
+    ],
+    merge: Annotated[
+        bool,
+        typer.Option("--merge", help="merge the adapter into its base model"),
+    ] = False,
+    peer: Annotated[
+        str | None,
+        typer.Option(help="get this peer's personalised weights; NAME or id:ID", metavar="PEER"),
+    ] = None,
+    ensemble: Annotated[
+        bool,
+        typer.Option(
+            "--ensemble",
+            help="also get the personalised weights of all peers; 'generate' chooses between them",
+        ),
+    ] = False,
+    without: Annotated[
+        list[str] | None,
+        typer.Option(
+            help="reset the experts that this peer trained; NAME or id:ID; repeatable",
+            metavar="PEER",
+        ),
+    ] = None,
+    last: Annotated[
+        bool,
+        typer.Option("--last", help="get the newest weights, not the mean over the last rounds"),
+    ] = False,
+    as_json: JsonOpt = False,
+    verbose: VerboseOpt = False,
+) -> None:
+    """Download and verify the model, as a folder that transformers or PEFT can load."""
+    logging_to(verbose)
+    from decentra.protocol.removal import Removal
+    from decentra.runs import export
+    from decentra.runtime.event_loop import run_once
+
+    invite = invite_of(invite_source)
+    result = run_once(
+        lambda: export.pull(
+            invite,
+            target,
+            is_merged=merge,
+            is_last=last,
+            peer=peer,
+            is_whole=ensemble,
+            without=without or (),
+        )
+    )
+    if as_json:
+        print_json(result)
+        return
+
+    print(_describe_download(result, target, peer=peer, is_ensemble=ensemble))
+    if ensemble and result["versions"]:
+        print(_how_to_use_ensemble(result, target))
+    if without:
+        print(Removal(**result["without"]).describe())
+    if result.get("base") == "":
+        print(
+            "the run does not know where the adapter's base model is; "
+            "load the adapter onto your copy with PeftModel.from_pretrained(BASE_MODEL, FOLDER)"
+        )
+
+
+@app.command("fetch-model", hidden=True)
+def fetch_model(
+    invite_source: InviteArg,
+    with_weights: Annotated[bool, typer.Option("--weights")] = False,
+) -> None:
+    """Fetch the model that a run fine-tunes, and print its folder.
+
+    `decentra.recipes.fetch_run` calls this, so that a trainer's process needs no network code.
+    """
+    logging_to()
+    from decentra.runs import fetch
+    from decentra.runtime.event_loop import run_once
+
+    invite = invite_of(invite_source)
+    print(run_once(lambda: fetch.fetch_model(invite, with_weights=with_weights)))
+
+
+def _describe_download(
+    result: Mapping[str, Any],
+    target: Path,
+    *,
+    peer: str | None,
+    is_ensemble: bool,
+) -> str:
+    from decentra.monitoring.terminal import count
+
+    num_rounds = result["num_rounds"]
+    rounds = "1 round" if num_rounds == 1 else f"{num_rounds} rounds"
+    text = f"{count(result['num_parameters'])} parameters in {target}, after {rounds}"
+    if result["num_averaged"] > 1:
+        text += f", the mean over the last {result['num_averaged']}"
+    if is_ensemble:
+        peers = ", ".join(result["versions"]) or "no peer, since none has left yet"
+        return f"the shared model and the personalised weights of {peers}, {text}"
+    if peer:
+        return f"{peer}'s personalised weights, {text}"
+    return text
+
+
+def _how_to_use_ensemble(result: Mapping[str, Any], target: Path) -> str:
+    from decentra.models.ensemble import PEERS
+
+    example = target / PEERS / result["versions"][0]
+    if result["is_adapter"]:
+        code = f"model.load_adapter({str(example)!r}, {example.name!r})"
+        return f"each peer's weights are an adapter, which PEFT loads with {code}"
+    if "base" in result:
+        return f"each peer's weights are a full model, such as {example}"
+    return f"'decentra generate {target} TEXT' takes the experts that fit the text best"

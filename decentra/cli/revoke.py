@@ -1,0 +1,50 @@
+"""`decentra revoke`: shuts a peer or an invite out of a run."""
+
+from __future__ import annotations
+
+import os
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from decentra.auth.invite import is_invite
+from decentra.cli.app import JsonOpt, RunDirArg, ServiceOpt, app, invite_of
+from decentra.cli.output import print_answer
+
+if TYPE_CHECKING:
+    from decentra.protocol.names import Subject
+
+
+@app.command()
+def revoke(
+    run_dir: RunDirArg,
+    subject: Annotated[
+        str,
+        typer.Argument(
+            help="name:NAME, id:PEER or invite:ID; or just a name, a full peer id, an invite, "
+            "or a file that holds one"
+        ),
+    ],
+    service: ServiceOpt = None,
+    as_json: JsonOpt = False,
+) -> None:
+    """Revoke a peer's admission, or an invite with all peers and observers that used it."""
+    from decentra.host.orders import Organiser
+    from decentra.runs.run_dir import RunDir
+    from decentra.runtime.event_loop import run_once
+
+    target = _parse_subject(subject)
+    organiser = Organiser(RunDir(run_dir), service)
+    answer = run_once(lambda: organiser.revoke(target))
+    print_answer(answer, as_json=as_json)
+
+
+def _parse_subject(text: str) -> Subject:
+    from decentra.auth.credentials import token_of
+    from decentra.protocol.names import Kind, Subject
+
+    subject = Subject.parse(text)
+    is_bare_name = subject.kind is Kind.NAME and not text.startswith("name:")
+    if is_bare_name and (is_invite(text) or os.path.isfile(text)):
+        return Subject(Kind.INVITE, token_of(invite_of(text)).id)
+    return subject

@@ -1,0 +1,126 @@
+"""`decentra show`: describes a run to someone who considers joining it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from decentra.cli import privacy
+from decentra.cli.app import InviteArg, JsonOpt, app, invite_of, logging_to
+from decentra.cli.output import how_to_join, print_json, print_table
+
+if TYPE_CHECKING:
+    from decentra.auth.invite import Invite
+    from decentra.config import Manifest
+
+
+@app.command()
+def show(invite_source: InviteArg, as_json: JsonOpt = False) -> None:
+    """Describe a run before you join it.
+
+    This shows its model, data, licence, sizes and organiser, and what others can learn about your
+    data.
+    """
+    logging_to()
+    from decentra.runtime.event_loop import run_once
+
+    invite = invite_of(invite_source)
+    manifest, clock_offset_s = run_once(lambda: _fetch_manifest(invite))
+    if as_json:
+        print_json(_to_json(invite, manifest, clock_offset_s))
+    else:
+        _print_description(invite, manifest)
+
+
+async def _fetch_manifest(invite: Invite) -> tuple[Manifest, float]:
+    """Returns the run's manifest, and the seconds by which the service's clock is ahead."""
+    from decentra.monitoring.reader import read_only_client
+
+    async with read_only_client(invite) as client:
+        manifest, channel = await client.describe()
+        return manifest, channel.clock_offset_s
+
+
+def _to_json(invite: Invite, manifest: Manifest, clock_offset_s: float) -> dict[str, Any]:
+    from decentra.cli.needs import base_model_name, describe_model, describe_needs
+    from decentra.doctor.forecast import needs
+
+    size = manifest.model.size
+    expert_fraction = manifest.experts_per_peer / manifest.model.num_experts
+    return {
+        "ok": True,
+        "run": manifest.run_id(),
+        "name": manifest.name,
+        "description": manifest.description,
+        "licence": manifest.licence,
+        "organiser": _describe_organiser(invite, manifest),
+        "services": list(invite.services),
+        "bootstrap": list(invite.bootstrap),
+        "kind": manifest.kind.value,
+        "model": manifest.model.model_dump(),
+        "summary": describe_model(manifest),
+        "num_parameters": size.logged_dense + size.logged_experts,
+        "num_parameters_trained": size.logged_dense + round(expert_fraction * size.logged_experts),
+        "data": manifest.data.model_dump(mode="json", exclude={"held_out"}),
+        "inner_steps": manifest.rounds.inner_steps,
+        "codec": manifest.codec_name,
+        **needs(manifest),
+        "needs": describe_needs(manifest),
+        "admission": manifest.admission.mode,
+        "fine_tunes": base_model_name(manifest) if manifest.kind.is_finetuning else None,
+        "stop": manifest.stop.model_dump(),
+        "clock_offset_s": round(clock_offset_s, 2),
+        "leaves_your_machine": privacy.LEAVES_YOUR_MACHINE,
+        "who_learns_what": privacy.who_learns_what(has_custom_loops=_has_custom_loops(manifest)),
+    }
+
+
+def _print_description(invite: Invite, manifest: Manifest) -> None:
+    from decentra.cli.needs import describe_model, describe_needs
+
+    print_table(
+        {
+            "run": f"{manifest.name}  {manifest.run_id()[:12]}",
+            "about": manifest.description or "-",
+            "run by": _describe_organiser(invite, manifest),
+            "licence": manifest.licence,
+            "model": describe_model(manifest),
+            "data": _describe_data(manifest),
+            **describe_needs(manifest),
+            "ends": _describe_end(manifest),
+            "leaves your machine": privacy.LEAVES_YOUR_MACHINE,
+            **privacy.who_learns_what(has_custom_loops=_has_custom_loops(manifest)),
+        }
+    )
+    # This is not in the table, which would wrap the invite at the edge of the terminal.
+    command = how_to_join(invite.encode(), has_custom_loops=_has_custom_loops(manifest))
+    print(f"\njoin with:\n\n{command}")
+
+
+def _has_custom_loops(manifest: Manifest) -> bool:
+    from decentra.config import RunKind
+
+    return manifest.kind is RunKind.CUSTOM
+
+
+def _describe_organiser(invite: Invite, manifest: Manifest) -> str:
+    return manifest.organiser or f"the holder of run key {invite.run_public.hex()[:16]}"
+
+
+def _describe_data(manifest: Manifest) -> str:
+    from decentra.config import RunKind
+
+    if manifest.kind is not RunKind.PRETRAIN:
+        return "each peer's own"
+    data = manifest.data
+    unit = "tokens" if data.tokenizer else "bytes"
+    return (
+        f"{', '.join(data.domains)}; windows of {data.seq_len} {unit}, "
+        f"{data.shared_fraction:.0%} of them common text"
+    )
+
+
+def _describe_end(manifest: Manifest) -> str:
+    limits = manifest.stop.model_dump(exclude_none=True)
+    if not limits:
+        return "when the organiser says so"
+    return ", ".join(f"{name} {value}" for name, value in limits.items())

@@ -1,0 +1,52 @@
+"""Runs a bootstrap node on its own. It needs no run directory and can serve many runs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from decentra.runtime.event_loop import StopRequest, locked_dir
+from decentra.runtime.system import Events
+
+
+async def run_bootstrap_node(
+    state_dir: Path,
+    *,
+    listen: Sequence[str],
+    announce: Sequence[str],
+    peers: Sequence[str],
+    stop: StopRequest,
+    events: Events,
+    on_ready: Callable[[Sequence[str]], None],
+) -> None:
+    """Runs a node until `stop` is set.
+
+    Args:
+        state_dir: Keeps the node's key.
+        listen: The multiaddresses to listen on.
+        announce: The multiaddresses to give to others instead, behind a forwarded port.
+        peers: Other bootstrap nodes of the same network.
+        stop: Ends the node.
+        events: Gets the node's events.
+        on_ready: Is called once with the node's multiaddresses.
+
+    Raises:
+        ConfigError: A port or `state_dir` is in use.
+    """
+    from decentra.gossip.node import GossipNode
+
+    with locked_dir(state_dir):
+        node = await GossipNode.start(
+            state_dir / "identity.key",
+            listen=listen,
+            announce=announce,
+            initial_peers=peers,
+            events=events,
+        )
+        try:
+            reason = f"bootstrap node {node.peer_id} listens"
+            events.emit("bootstrap-listening", addresses=node.addresses, reason=reason)
+            on_ready(node.addresses)
+            await stop.event.wait()
+        finally:
+            await node.close()

@@ -1,0 +1,33 @@
+"""Chooses the default addresses of a host or bootstrap node. Sends nothing."""
+
+from __future__ import annotations
+
+import socket
+from contextlib import suppress
+
+from decentra.transport.hostnames import multiaddress
+
+# Addresses that are reserved for documentation (RFC 5737, RFC 3849).
+_PROBE_TARGETS = ((socket.AF_INET, "192.0.2.1"), (socket.AF_INET6, "2001:db8::1"))
+_DISCARD_PORT = 9
+
+
+def local_address() -> str:
+    """Returns this machine's IP address on its network, IPv4 if it has one."""
+    for family, target in _PROBE_TARGETS:
+        with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+            # Connecting a UDP socket sends nothing. The kernel only picks a route.
+            probe.connect((target, _DISCARD_PORT))
+            return str(probe.getsockname()[0])
+    return "127.0.0.1"
+
+
+def wildcard_address(public_host: str) -> str:
+    """Returns the address to listen on so that `public_host` can be reached.
+
+    For a name or an IPv6 address that is "::", which covers both address families.
+    """
+    is_ipv4 = multiaddress(public_host, 0).startswith("/ip4/")
+    if is_ipv4 or not socket.has_dualstack_ipv6():
+        return "0.0.0.0"
+    return "::"

@@ -1,0 +1,89 @@
+"""Sends the organiser's signed orders to a run's averaging service: stop, revoke, roll back."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from decentra.auth.credentials import NextRun, TrustChain, sign_statement
+from decentra.auth.invite import Invite
+from decentra.averaging.client import AveragingClient
+from decentra.protocol.names import Subject
+from decentra.runs.run_dir import RunDir
+
+if TYPE_CHECKING:
+    from decentra.monitoring.history import RollbackRecord
+
+
+class Organiser:
+    """Gives orders to a run. Every order needs the run key.
+
+    All methods raise `Unreachable` if the service does not answer, and `Refused` if it rejects the
+    order. Those that return a string return the service's answer.
+
+    Args:
+        run: The run's directory.
+        services: The host:port of the averaging service. By default, where the host last listened.
+
+    Raises:
+        ConfigError: The directory has no run or no run key, or no address is known.
+    """
+
+    def __init__(self, run: RunDir, services: Sequence[str] | None = None) -> None:
+        self._run = run
+        self._run_id = run.manifest().run_id()
+        self._key = run.run_key()
+        if not services:
+            _, services = run.addresses()
+        self._services = tuple(services)
+
+    async def revoke(self, subject: Subject) -> str:
+        """Revokes a peer's admission, or an invite and all admissions that were made with it."""
+        return await self._send("revoke", str(subject))
+
+    async def stop(self, reason: str) -> str:
+        """Ends the run. The peers see `reason`."""
+        return await self._send("stop", reason)
+
+    async def continue_as(self, next_run: Invite) -> str:
+        """Ends the run, and gives its peers the invite to the next one."""
+        order = sign_statement(self._key, self._run_id, NextRun(next_run.encode()))
+        return await self._send("next", order.hex())
+
+    async def roll_back(
+        self,
+        *,
+        to_round: int | None = None,
+        before_peer: str | None = None,
+    ) -> RollbackRecord | None:
+        """Restores earlier weights: the newest from that time that the host still has.
+
+        Args:
+            to_round: Go back to the end of this round.
+            before_peer: Instead, go back to before this peer's first delta; NAME or id:ID.
+
+        Returns:
+            What was restored, or None if the run has those weights already.
+
+        Raises:
+            ConfigError: The log has no later round, or no delta of this peer.
+        """
+        from decentra.monitoring import history, reader
+
+        invite = self._run.invite()
+        before = await reader.read(invite)
+        target = history.entry_then(before.entries, to_round, before_peer)
+        await self._send("return", str(target))
+
+        after = await reader.read(invite, before)
+        rollbacks = history.rollbacks(after.entries)
+        if rollbacks and rollbacks[-1].entry > before.entries[-1].number:
+            return rollbacks[-1]
+        return None
+
+    async def _send(self, kind: str, argument: str) -> str:
+        client = AveragingClient(self._services, TrustChain(self._run_id, self._key.public))
+        try:
+            return await client.command(self._key, kind, argument)
+        finally:
+            await client.close()

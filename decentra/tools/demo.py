@@ -1,0 +1,408 @@
+"""Runs a whole swarm on this machine, through the real commands.
+
+The demo starts a host and peers, kills one peer and restarts it, ends the run, and pulls and
+evaluates the model. It only starts processes and watches them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import signal
+import sys
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from enum import Enum, auto
+from pathlib import Path
+from typing import Any
+
+from decentra.auth.invite import Invite, parse_invite
+from decentra.averaging.client import AveragingClient
+from decentra.errors import DecentraError, Unreachable
+from decentra.monitoring import reader
+from decentra.monitoring.logs import TRAINING_MESSAGE
+from decentra.monitoring.snapshot import RunSnapshot
+from decentra.runs.create_pretraining import create
+from decentra.runs.export import pull
+from decentra.runs.run_dir import RunDir
+from decentra.runtime.event_loop import StopRequest, die_with_parent
+from decentra.storage.files import Folder
+from decentra.storage.output_folder import OutputFolder
+from decentra.tools.checkpoint_loss import evaluate_checkpoint
+
+DEMO_SETTINGS = (
+    'name="demo"',
+    "rounds.up=1gbit",  # traffic on loopback is free
+    "rounds.inner_steps=10",  # all peers share one machine's cores, so rounds cost training time
+)
+# Fractions of the run's rounds.
+KILL_AT_FRACTION = 0.35
+DOWNTIME_FRACTION = 0.12
+MIN_EXPERT_FRACTION = 0.6  # the demo goes on until every expert has this many
+# A shorter demo has no fixed end, because the killed peer may need more rounds to come back.
+MIN_ROUNDS_FOR_FIXED_END = 24
+
+STARTUP_POLL_S = 0.2
+STATUS_POLL_S = 1.0
+REPORT_INTERVAL_S = 10.0
+HOST_START_TIMEOUT_S = 120.0
+PEER_EXIT_TIMEOUT_S = 60.0
+SHUTDOWN_TIMEOUT_S = 10.0
+DEADLINE_S = 1500.0
+NUM_TAIL_LINES = 8
+
+RESULT_FILE = "decentra-demo.json"
+INVITE_FILE = "invite.txt"
+HOST_OPTIONS = "--address 127.0.0.1 --listen 127.0.0.1 --bootstrap-port 0 --service-port 0 --json"
+PEER_OPTIONS = "--listen /ip4/127.0.0.1/tcp/0 --threads 1 --json"
+
+
+@dataclass(frozen=True)
+class DemoResult:
+    """What `decentra demo --json` prints. Losses are held-out, in nats per token."""
+
+    ok: bool
+    dir: str
+    seconds: float
+    seconds_to_first_confirmed: float | None  # until the first round was done
+    num_peers: int
+    num_experts: int
+    experts_of: dict[str, list[int]]  # by peer name
+    num_rounds: int
+    rounds_least_expert: int
+    loss_start: float | None
+    loss_end: float
+    loss_per_domain: dict[str, float]
+    weights_equal: bool  # every peer ended with the weights that were pulled
+    peers_killed: int
+    peers_rejoined: int
+    sent_bytes_per_peer: int
+
+
+class _DemoProcess:
+    """A decentra command in a child process. Its output goes to files."""
+
+    def __init__(self, name: str, arguments: Sequence[object], log_dir: Path) -> None:
+        self.name = name
+        self._arguments = [str(argument) for argument in arguments]
+        self._stdout_file = log_dir / f"{name}.out"
+        self._stderr_file = log_dir / f"{name}.log"
+        self._process: asyncio.subprocess.Process | None = None
+
+    @property
+    def exit_code(self) -> int | None:
+        """The exit code, or None if the process has not ended."""
+        return None if self._process is None else self._process.returncode
+
+    async def start(self) -> None:
+        environment = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"}
+        command = [sys.executable, "-m", "decentra.cli.main", *self._arguments]
+        with self._stdout_file.open("ab") as stdout, self._stderr_file.open("ab") as stderr:
+            self._process = await asyncio.create_subprocess_exec(
+                *command,
+                stdin=asyncio.subprocess.DEVNULL,
+                stdout=stdout,
+                stderr=stderr,
+                env=environment,
+                start_new_session=True,
+                preexec_fn=die_with_parent,
+            )
+
+    def kill(self) -> None:
+        assert self._process is not None
+        self._process.kill()
+
+    async def wait(self, timeout_s: float) -> None:
+        """Returns when the process has ended, or after the timeout."""
+        assert self._process is not None
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self._process.wait()
+
+    async def shut_down(self) -> None:
+        """Sends Ctrl-C, and kills the process if that does not end it in time."""
+        if self._process is None or self.exit_code is not None:
+            return
+        self._process.send_signal(signal.SIGINT)
+        await self.wait(SHUTDOWN_TIMEOUT_S)
+        if self.exit_code is None:
+            self.kill()
+
+    def last_json(self) -> dict[str, Any]:
+        """Returns the last JSON object on stdout, or an empty one."""
+        lines = self._stdout_file.read_text().splitlines()
+        json_lines = [line for line in lines if line.startswith("{")]
+        return json.loads(json_lines[-1]) if json_lines else {}
+
+    def log_tail(self) -> str:
+        lines = self._stderr_file.read_text(errors="replace").splitlines()
+        return "\n".join(lines[-NUM_TAIL_LINES:])
+
+
+class _CrashPhase(Enum):
+    PENDING = auto()
+    KILLED = auto()
+    RESTARTED = auto()
+    REJOINED = auto()
+
+
+class _CrashScenario:
+    """Kills a peer during the run, restarts it, and notices when its deltas count again."""
+
+    def __init__(
+        self,
+        victim: _DemoProcess,
+        num_rounds: int,
+        report: Callable[[str], None],
+    ) -> None:
+        self.victim = victim
+        self.phase = _CrashPhase.PENDING
+        self._num_rounds = num_rounds
+        self._report = report
+        self._restart_round = 0.0
+        self._commit_at_restart = 0
+
+    async def advance(self, status: RunSnapshot) -> None:
+        """Moves on to the next phase if it is due."""
+        name = self.victim.name
+        num_rounds = status["num_rounds"]
+        last_contribution = status["contributed"].get(name, 0)
+        if self.phase is _CrashPhase.PENDING:
+            if num_rounds >= KILL_AT_FRACTION * self._num_rounds and last_contribution:
+                self.victim.kill()
+                self._restart_round = num_rounds + max(1, DOWNTIME_FRACTION * self._num_rounds)
+                self.phase = _CrashPhase.KILLED
+                self._report(f"{name} killed (kill -9)")
+        elif self.phase is _CrashPhase.KILLED:
+            if num_rounds >= self._restart_round:
+                await self.victim.start()
+                self._commit_at_restart = status["round"]["number"]
+                self.phase = _CrashPhase.RESTARTED
+                self._report(f"{name} started again")
+        elif self.phase is _CrashPhase.RESTARTED and last_contribution > self._commit_at_restart:
+            self.phase = _CrashPhase.REJOINED
+            self._report(f"{name} contributes to rounds again")
+
+
+class Demo:
+    """One demo.
+
+    Args:
+        root: Where all files go. An earlier demo there is replaced.
+        num_peers: How many trainers to start.
+        num_rounds: The run ends after this many rounds, once the killed peer is back. A
+            `stop.rounds` in the run's settings takes precedence.
+        report: Gets lines about the progress.
+    """
+
+    def __init__(
+        self,
+        root: Path,
+        *,
+        num_peers: int,
+        num_rounds: int,
+        report: Callable[[str], None],
+    ) -> None:
+        self._root = root
+        self._peer_names = [f"peer-{number}" for number in range(1, num_peers + 1)]
+        self._num_rounds = num_rounds
+        self._report_line = report
+        self._start_s = time.monotonic()
+        self._first_round_s: float | None = None
+        self._peers: list[_DemoProcess] = []
+        host_arguments = ["host", root / "run", *HOST_OPTIONS.split()]
+        self._host = _DemoProcess("host", host_arguments, root / "logs")
+
+    async def run(
+        self,
+        source: Path | None,
+        settings: Sequence[str],
+        stop: StopRequest,
+    ) -> DemoResult:
+        """Runs the demo to its end, and leaves the model in `root / "model"`.
+
+        Args:
+            source: A run.toml. None uses the built-in settings.
+            settings: Overrides, each as section.key=value.
+            stop: Aborts the demo.
+
+        Raises:
+            KeyboardInterrupt: `stop` was set.
+            Unreachable: A process failed, or the demo took too long.
+        """
+        outputs = ["run", "logs", "model", INVITE_FILE, RESULT_FILE, *self._peer_names]
+        with OutputFolder(self._root, "demo").writing(outputs):
+            (self._root / "logs").mkdir(exist_ok=True)
+            run = await asyncio.to_thread(self._create_run, source, settings)
+            task = asyncio.create_task(self._run_swarm(run))
+            stop.on_stop(lambda _reason: task.cancel())
+            try:
+                return await task
+            except asyncio.CancelledError:
+                raise KeyboardInterrupt from None
+            finally:
+                shutdowns = [process.shut_down() for process in (self._host, *self._peers)]
+                await asyncio.gather(*shutdowns, return_exceptions=True)
+
+    def _create_run(self, source: Path | None, settings: Sequence[str]) -> RunDir:
+        defaults: list[str] = []
+        if source is None:
+            defaults += DEMO_SETTINGS
+            if self._num_rounds >= MIN_ROUNDS_FOR_FIXED_END:
+                # With a fixed end, the learning rate decays towards it.
+                defaults.append(f"stop.rounds={self._num_rounds}")
+        run, _ = create(self._root / "run", source, [*defaults, *settings])
+        return run
+
+    async def _run_swarm(self, run: RunDir) -> DemoResult:
+        manifest = run.manifest()
+        self._num_rounds = manifest.stop.rounds or self._num_rounds
+        invite = await self._start_host()
+        await self._start_peers(invite, manifest.data.domains)
+
+        crash = _CrashScenario(self._peers[-1], self._num_rounds, self._report)
+        async with reader.read_only_client(invite) as client:
+            status = await self._supervise(run, client, crash)
+        self._report(f"the run is over: {status['reason']}")
+        await asyncio.gather(*(peer.wait(PEER_EXIT_TIMEOUT_S) for peer in self._peers))
+
+        result = await self._evaluate(invite, status, crash)
+        (self._root / RESULT_FILE).write_text(json.dumps(asdict(result), indent=1))
+        return result
+
+    async def _start_host(self) -> Invite:
+        await self._host.start()
+        deadline_s = time.monotonic() + HOST_START_TIMEOUT_S
+        while not self._host.last_json().get("invite"):
+            if self._host.exit_code is not None or time.monotonic() > deadline_s:
+                raise Unreachable(f"the host did not start:\n{self._host.log_tail()}")
+            await asyncio.sleep(STARTUP_POLL_S)
+        addresses = self._host.last_json()
+        self._report(f"see the run in a browser: {addresses['page']}")
+        return parse_invite(addresses["invite"])
+
+    async def _start_peers(self, invite: Invite, domains: Sequence[str]) -> None:
+        # The invite goes in a file, because other users can read command lines.
+        Folder(self._root).replace(INVITE_FILE, invite.encode().encode())
+        for index, name in enumerate(self._peer_names):
+            domain = domains[index % len(domains)]
+            arguments = ["join", self._root / INVITE_FILE, *PEER_OPTIONS.split()]
+            arguments += ["--name", name, "--dir", self._root / name, "--domain", domain]
+            peer = _DemoProcess(name, arguments, self._root / "logs")
+            self._peers.append(peer)
+            await peer.start()
+            self._report(f"{name} joins and trains on {domain}")
+            if index == 0:
+                # A round needs only one peer, so the first gets all cores until it trains.
+                await _wait_until_training(peer)
+
+    async def _supervise(
+        self,
+        run: RunDir,
+        client: AveragingClient,
+        crash: _CrashScenario,
+    ) -> RunSnapshot:
+        """Follows the run, ends it when it has enough rounds, and returns its final status."""
+        manifest = None
+        next_report_s = 0.0
+        while self._elapsed_s() < DEADLINE_S:
+            try:
+                manifest, status = await reader.fetch_status(client, manifest)
+            except DecentraError as error:
+                self._report(f"status: {error}")
+                await asyncio.sleep(STATUS_POLL_S)
+                continue
+
+            if self._first_round_s is None and status["num_rounds"]:
+                self._first_round_s = round(self._elapsed_s(), 1)
+                self._report("the first round is done")
+            if self._elapsed_s() > next_report_s:
+                next_report_s = self._elapsed_s() + REPORT_INTERVAL_S
+                self._report(f"{status['headline']} The demo needs {self._num_rounds} or more.")
+
+            may_stop = crash.phase is _CrashPhase.REJOINED and not status["is_stopping"]
+            if may_stop and self._has_enough_rounds(status):
+                reason = f"the demo has its {self._num_rounds} rounds"
+                await client.command(run.run_key(), "stop", reason)
+            await crash.advance(status)
+            if status["is_over"]:
+                return status
+            self._check_processes(status, crash)
+            await asyncio.sleep(STATUS_POLL_S)
+        raise Unreachable(
+            f"the demo did not end within {DEADLINE_S:g} s; its logs are in {self._root / 'logs'}"
+        )
+
+    def _has_enough_rounds(self, status: RunSnapshot) -> bool:
+        min_expert_rounds = max(1, round(MIN_EXPERT_FRACTION * self._num_rounds))
+        if status["rounds_least_expert"] < min_expert_rounds:
+            return False
+        return status["num_rounds"] >= self._num_rounds
+
+    def _check_processes(self, status: RunSnapshot, crash: _CrashScenario) -> None:
+        """Raises `Unreachable` if a process has ended that should be running."""
+        expected_running = [self._host]
+        if not status["is_stopping"]:
+            for peer in self._peers:
+                is_killed = peer is crash.victim and crash.phase is _CrashPhase.KILLED
+                # Exit code 0 means that the run has ended since `status` was read.
+                if not is_killed and peer.exit_code != 0:
+                    expected_running.append(peer)
+        for process in expected_running:
+            if process.exit_code is not None:
+                raise Unreachable(
+                    f"{process.name} ended on its own; the end of its log:\n{process.log_tail()}"
+                )
+
+    async def _evaluate(
+        self,
+        invite: Invite,
+        status: RunSnapshot,
+        crash: _CrashScenario,
+    ) -> DemoResult:
+        pulled = await pull(invite, self._root / "model")
+        self._report("evaluating on the held-out parts of all domains")
+        evaluation = await asyncio.to_thread(evaluate_checkpoint, self._root / "model")
+
+        outputs = [peer.last_json() for peer in self._peers]
+        weights_equal = all(output.get("weights") == pulled["weights"] for output in outputs)
+        first_losses = [output.get("first_loss") for output in outputs]
+        measured = [loss for loss in first_losses if loss is not None]
+        loss_start = sum(measured) / len(measured) if measured else None
+        has_improved = loss_start is None or evaluation["loss"] < loss_start
+        trainers = [peer for peer in status["peers"] if peer["role"] == "trainer"]
+        sent_bytes = sum(trainer["sent_bytes"] for trainer in trainers)
+        return DemoResult(
+            ok=weights_equal and has_improved and self._has_enough_rounds(status),
+            dir=str(self._root),
+            seconds=round(self._elapsed_s(), 1),
+            seconds_to_first_confirmed=self._first_round_s,
+            num_peers=len(trainers),
+            num_experts=len(status["tokens_per_expert"]),
+            experts_of={trainer["name"]: trainer["experts"] for trainer in trainers},
+            num_rounds=status["num_rounds"],
+            rounds_least_expert=status["rounds_least_expert"],
+            loss_start=loss_start,
+            loss_end=evaluation["loss"],
+            loss_per_domain=evaluation["loss_per_domain"],
+            weights_equal=weights_equal,
+            peers_killed=int(crash.phase is not _CrashPhase.PENDING),
+            peers_rejoined=int(crash.phase is _CrashPhase.REJOINED),
+            sent_bytes_per_peer=round(sent_bytes / max(1, len(trainers))),
+        )
+
+    def _elapsed_s(self) -> float:
+        return time.monotonic() - self._start_s
+
+    def _report(self, message: str) -> None:
+        self._report_line(f"[{self._elapsed_s():6.1f} s] {message}")
+
+
+async def _wait_until_training(peer: _DemoProcess) -> None:
+    while peer.exit_code is None:
+        if TRAINING_MESSAGE in peer.log_tail():
+            return
+        await asyncio.sleep(STARTUP_POLL_S)

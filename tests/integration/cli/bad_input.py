@@ -1,0 +1,64 @@
+"""Helpers for the tests of bad input at the command line.
+
+Bad input must give one clear line that says what was expected, what came and what to do, and the
+documented exit code.
+"""
+
+from __future__ import annotations
+
+import socket
+import tempfile
+from dataclasses import dataclass
+from pathlib import Path
+
+import cli_world
+from cli_world import Said
+from processes import Command, Lab
+
+from decentra.runs.run_dir import RunDir
+
+# The documented exit codes.
+USAGE = 2
+UNREACHABLE = 3
+REFUSED = 4
+INTEGRITY = 5
+VERSION = 6
+
+ANY_LOOPBACK_PORT = "/ip4/127.0.0.1/tcp/0"
+JOIN_TIMEOUT_S = 90
+
+
+@dataclass(frozen=True)
+class HostedRun:
+    world: Lab
+    run: RunDir
+    invite: str
+
+
+def free_port() -> int:
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return int(probe.getsockname()[1])
+
+
+def decentra(*arguments: str | Path) -> Said:
+    """Runs a command in this process, except for `join`, which forks."""
+    words = tuple(map(str, arguments))
+    if words[0] != "join":
+        return cli_world.decentra(*words)
+    with tempfile.TemporaryDirectory() as folder:
+        command = Command("join", words, Path(folder)).start()
+        return Said(command.exit_code(JOIN_TIMEOUT_S), command.out, command.err)
+
+
+def join(invite: str, state_dir: Path, *options: str | Path, max_steps: int = 60) -> Said:
+    """Joins with a step limit, so that a peer that should have been refused ends anyway."""
+    arguments = ["--dir", str(state_dir), "--listen", ANY_LOOPBACK_PORT]
+    arguments += ["--max-steps", str(max_steps), "--json", "--log-json"]
+    return decentra("join", invite, *arguments, *options)
+
+
+def new_invite(run: RunDir, *options: str) -> str:
+    result = decentra("invite", run.root, "--json", *options)
+    assert result.code == 0, result.err
+    return str(result.json["invite"])

@@ -1,0 +1,92 @@
+"""Training data and model folders that are missing, unusable or damaged."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.integration.cli.bad_input import INTEGRITY, USAGE, HostedRun, decentra, join
+from tests.unit.tiny import save_model, tiny_model
+
+pytestmark = pytest.mark.timeout(180)
+
+UNUSABLE_FILES = {
+    "empty.txt": b"",
+    "binary.bin": bytes(range(256)) * 40,
+    "short.txt": b"too short",
+    "bad.jsonl": b'{"text": "fine"}\n{"txet": "typo"}\n',
+}
+
+
+@pytest.mark.parametrize(
+    ("name", "words"),
+    [
+        ("missing.txt", "no such file"),
+        ("empty.txt", "empty.txt"),
+        ("binary.bin", "binary"),
+        ("short.txt", "one window"),
+        ("folder", "folder"),
+        ("bad.jsonl", "text"),
+    ],
+)
+def test_unusable_data_is_named(name: str, words: str, hosted: HostedRun, tmp_path: Path) -> None:
+    (tmp_path / "folder").mkdir()
+    for file_name, content in UNUSABLE_FILES.items():
+        (tmp_path / file_name).write_bytes(content)
+    result = join(hosted.invite, tmp_path / "peer", "--data", tmp_path / name)
+    result.refused(USAGE, str(tmp_path / name), words)
+    assert result.json["kind"] == "DataError"
+
+
+def test_skipped_files_are_reported_and_a_partial_last_round_counts(
+    hosted: HostedRun, tmp_path: Path
+) -> None:
+    num_steps = 14  # a round has 5
+    notes = tmp_path / "notes"
+    notes.mkdir()
+    for name in ("a.txt", "b.md"):
+        (notes / name).write_text(f"what is in {name}, " * 300)
+    (notes / "c.png").write_bytes(b"\x89PNG\0\0")
+
+    result = join(hosted.invite, tmp_path / "peer", "--data", notes, max_steps=num_steps)
+    assert result.code == 0, result.err
+    expected_line = (
+        f"{notes}: 10.5 kB in 2 files; "
+        f"skipped 1 that are empty, binary or unreadable, such as {notes / 'c.png'}"
+    )
+    assert expected_line in result.err.splitlines()
+    assert result.json["num_steps"] == num_steps
+
+    peer_id = result.json["peer"]
+    tokens_per_peer = decentra("history", hosted.invite, "--json").json["tokens_per_peer"]
+    # The first step may begin before tokens are counted.
+    assert tokens_per_peer[peer_id] >= result.json["num_tokens"] * (num_steps - 1) / num_steps
+    peers = decentra("status", hosted.invite, "--json").json["peers"]
+    assert [peer["num_steps"] for peer in peers if peer["peer"] == peer_id] == [num_steps]
+
+
+def test_a_missing_model_folder_points_to_pull(tmp_path: Path) -> None:
+    missing = tmp_path / "nothing"
+    decentra("generate", missing, "--json").refused(USAGE, "no such folder", "decentra pull")
+    decentra("model", "eval", missing, "--json").refused(USAGE, "no such folder")
+
+
+def test_generate_needs_a_prompt_that_is_not_empty(tmp_path: Path) -> None:
+    model = tmp_path / "model"
+    save_model(model, tiny_model())
+    assert decentra("generate", model, "--num-tokens", "4", "--json").json["ok"]
+    decentra("generate", model, "").refused(USAGE, "prompt is empty")
+
+
+def test_damaged_weights_or_a_damaged_card_are_noticed(tmp_path: Path) -> None:
+    model = tmp_path / "model"
+    save_model(model, tiny_model())
+    weights = model / "model.safetensors"
+    intact = weights.read_bytes()
+    weights.write_bytes(intact[:-4] + bytes(4))
+    decentra("model", "eval", model).refused(INTEGRITY, "damaged", "pull the model again")
+
+    weights.write_bytes(intact)
+    (model / "decentra.json").write_text("{")
+    decentra("model", "eval", model).refused(INTEGRITY, "damaged", "pull the model again")

@@ -1,0 +1,146 @@
+"""Invites that are malformed, expired, revoked, used up, or for another run or role."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from processes import Lab
+
+from decentra.auth.invite import Invite, parse_invite
+from decentra.auth.keys import Keypair
+from decentra.runs.run_dir import RunDir
+from tests.integration.cli.bad_input import (
+    INTEGRITY,
+    REFUSED,
+    UNREACHABLE,
+    USAGE,
+    VERSION,
+    HostedRun,
+    decentra,
+    join,
+    new_invite,
+)
+
+pytestmark = pytest.mark.timeout(180)
+
+BOOTSTRAP = f"/ip4/127.0.0.1/tcp/1/p2p/{Keypair.from_seed(bytes(32)).peer_id}"
+VALID = Invite("ab" * 32, bytes(32), (BOOTSTRAP,), ("127.0.0.1:1",), b"t" * 20).encode()
+TYPO = "B" if VALID[40] == "A" else "A"
+# The text, and words of the error.
+MALFORMED = {
+    "no invite at all": ("hello", "starts with 'decentra2_'"),
+    "empty": ("", "starts with 'decentra2_'"),
+    "truncated": (VALID[:-9], "truncated or mistyped"),
+    "mistyped": (VALID[:40] + TYPO + VALID[41:], "truncated or mistyped"),
+    "newer format": ("decentra7_" + VALID[10:], "update decentra"),
+    "foreign character": (VALID[:30] + "!" + VALID[31:], "copy the whole line"),
+    "missing file": ("no/such/invite.txt", "no such file"),
+    "half an invite": (VALID[60:], "a text of "),
+    "far too long": ("decentra2_" + "A" * 5000, "at most 4096 characters"),
+}
+
+
+@pytest.mark.parametrize("case", MALFORMED)
+@pytest.mark.parametrize("command", ["join", "status", "show", "store"])
+def test_a_malformed_invite_is_a_usage_error(case: str, command: str) -> None:
+    text, words = MALFORMED[case]
+    result = decentra(command, text, "--json")
+    error_line = result.refused(USAGE, words)
+    assert result.json == {
+        "ok": False,
+        "error": error_line.removeprefix("decentra: "),
+        "kind": "InviteError",
+        "exit_code": USAGE,
+    }
+
+
+def test_an_invite_may_be_wrapped_in_a_file_padded_or_a_run_directory(
+    offline: RunDir, tmp_path: Path
+) -> None:
+    invite = new_invite(offline)
+    file = tmp_path / "invite.txt"
+    file.write_text(f"{invite[:50]}\n  {invite[50:]}\n")
+    for source in (file, f" {invite}\n", offline.root):
+        decentra("status", source).refused(UNREACHABLE, "no averaging service answers")
+
+
+def test_the_directory_of_a_hosted_run_serves_as_its_invite(hosted: HostedRun) -> None:
+    status = decentra("status", hosted.run.root, "--json").json
+    assert status["run"] == hosted.run.manifest().run_id()
+    description = decentra("show", hosted.run.root).out
+    assert f"decentra join {hosted.invite}" in description.splitlines()
+    assert (hosted.run.host / "invite").stat().st_mode & 0o777 == 0o600
+
+
+def test_a_directory_without_an_invite_says_what_to_do(tmp_path: Path) -> None:
+    result = decentra("status", tmp_path)
+    result.refused(USAGE, f"{tmp_path} is no run directory", "decentra init")
+
+    run = Lab(tmp_path).init()
+    result = decentra("status", run.root)
+    result.refused(USAGE, "no host has run", f"decentra host {run.root}")
+
+
+def test_an_invite_without_a_service_says_what_is_missing(offline: RunDir, tmp_path: Path) -> None:
+    invite = replace(parse_invite(new_invite(offline)), services=())
+    join(invite.encode(), tmp_path / "peer").refused(USAGE, "no address of an averaging")
+
+
+def test_an_expired_invite_is_refused(hosted: HostedRun, tmp_path: Path) -> None:
+    result = join(new_invite(hosted.run, "--days", "0"), tmp_path / "peer")
+    result.refused(REFUSED, "has expired", "ask the organiser")
+    assert result.json["ok"] is False
+
+
+@pytest.mark.parametrize("given_as", ["text", "file"])
+def test_a_revoked_invite_is_refused(given_as: str, hosted: HostedRun, tmp_path: Path) -> None:
+    invite = new_invite(hosted.run)
+    file = tmp_path / "INVITE"
+    file.write_text(invite)
+    result = decentra("revoke", hosted.run.root, invite if given_as == "text" else file)
+    assert result.code == 0, result.err
+    join(invite, tmp_path / "peer").refused(REFUSED, "revoked this invite")
+
+
+def test_a_used_up_invite_admits_only_its_first_user(hosted: HostedRun, tmp_path: Path) -> None:
+    invite = new_invite(hosted.run, "--uses", "1")
+    first = join(invite, tmp_path / "first", max_steps=1)
+    assert first.code == 0, first.err
+    join(invite, tmp_path / "second").refused(REFUSED, "used up", "ask for a new one")
+    first_again = join(invite, tmp_path / "first", max_steps=2)
+    assert first_again.code == 0, first_again.err
+
+
+def test_a_service_of_another_run_is_a_version_error_that_names_both_runs(
+    hosted: HostedRun, offline: RunDir, tmp_path: Path
+) -> None:
+    service = parse_invite(hosted.invite).services[0]
+    invite = new_invite(offline, "--service", service)
+    error_line = join(invite, tmp_path / "peer").refused(VERSION, "the run served at")
+    assert offline.manifest().run_id()[:12] in error_line
+    assert hosted.run.manifest().run_id()[:12] in error_line
+
+
+def test_a_token_of_another_run_is_refused(
+    hosted: HostedRun, offline: RunDir, tmp_path: Path
+) -> None:
+    foreign_token = parse_invite(new_invite(offline)).token
+    invite = replace(parse_invite(hosted.invite), token=foreign_token)
+    join(invite.encode(), tmp_path / "peer").refused(REFUSED, "belongs to another run")
+
+
+def test_a_wrong_run_key_is_an_integrity_error(hosted: HostedRun, tmp_path: Path) -> None:
+    invite = replace(parse_invite(hosted.invite), run_public=Keypair.generate().public)
+    join(invite.encode(), tmp_path / "peer").refused(INTEGRITY, "no valid certificate")
+
+
+def test_an_invite_for_a_storage_peer_admits_no_trainer(hosted: HostedRun, tmp_path: Path) -> None:
+    invite = new_invite(hosted.run, "--role", "storage")
+    join(invite, tmp_path / "peer").refused(REFUSED, "for a storage peer")
+
+
+def test_an_unknown_role_is_a_usage_error(offline: RunDir) -> None:
+    result = decentra("invite", offline.root, "--role", "boss")
+    result.refused(USAGE, "trainer, storage or observer", "boss")
