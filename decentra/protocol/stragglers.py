@@ -7,6 +7,11 @@ A source's duration is the time from the round that had its last delta to the ar
 one. A source that takes more than twice as long as the quicker half is a straggler. Stragglers are
 not waited for until they were on time twice in a row, so a source that becomes slow delays the
 others once. What arrives late counts in the next round.
+
+A source's first duration is too short, since its work began at an unknown earlier time. Among many
+sources that does little harm. Of two, however, one alone is the quicker half. Its first duration
+would make the other seem slow, and two equal trainers would take turns in rounds of their own. So
+that duration is not held against the other source.
 """
 
 from __future__ import annotations
@@ -21,6 +26,9 @@ Source = TypeVar("Source", bound=Hashable)
 # Processes on busy machines are late by fractions of a second, which says nothing about them.
 MARGIN_S = 0.25
 NUM_ON_TIME_TO_RECOVER = 2
+# How long one of two sources waits for the other's first delta. Peers that are started together are
+# ready some seconds apart.
+FIRST_WAIT_S = 10.0
 # A source's usual duration is the longest of this many. After a late delta the next one comes at
 # once, which would make all other sources seem slow.
 NUM_DURATIONS = 4
@@ -57,11 +65,15 @@ class StragglerPolicy(Generic[Source]):
         """Returns the time at which the round goes on without the missing sources."""
         awaited = self._awaited(expected, arrived)
         since = max((self._start_of(source) for source in awaited), default=self.began)
-        usual_s = sorted(self._usual_s(source) for source in expected if source in arrived)
+        present = [source for source in expected if source in arrived]
+        usual_s = sorted(map(self._usual_s, present))
         half = (len(expected) + 1) // 2
         if not 0 < half <= len(usual_s):
             return since + self.max_wait_s
-        return since + min(self.max_wait_s, _allowed_s(usual_s[half - 1]))
+        wait_s = _allowed_s(usual_s[half - 1])
+        if len(expected) == 2 and awaited and not self._is_pace_known(present[0]):
+            wait_s = max(wait_s, self._min_wait_s(awaited[0]))
+        return since + min(self.max_wait_s, wait_s)
 
     def add(self, source: Source, now: float) -> None:
         """Records that a source has arrived, and whether it was on time."""
@@ -71,7 +83,10 @@ class StragglerPolicy(Generic[Source]):
         durations_s.append(duration_s)
         del durations_s[:-NUM_DURATIONS]
 
-        median_s = median_low(self._usual_s(other) for other in {source, *self._started_at})
+        others = [other for other in self._started_at if other != source]
+        if len(others) == 1 and not self._is_pace_known(others[0]):
+            others = []
+        median_s = median_low(map(self._usual_s, [source, *others]))
         if duration_s > _allowed_s(median_s):
             self._stragglers[source] = 0
         elif source in self._stragglers:
@@ -103,6 +118,17 @@ class StragglerPolicy(Generic[Source]):
 
     def _start_of(self, source: Source) -> float:
         return self._started_at.get(source, self.began)
+
+    def _min_wait_s(self, source: Source) -> float:
+        """Returns how long one of two sources is awaited while the other's pace is unknown."""
+        if source not in self._started_at:  # it may still be starting up, or be far slower
+            return FIRST_WAIT_S
+        if not self._is_pace_known(source):  # it was the first to deliver, so it is hardly slower
+            return self.max_wait_s
+        return _allowed_s(self._usual_s(source))
+
+    def _is_pace_known(self, source: Source) -> bool:
+        return len(self._durations_s.get(source, ())) > 1
 
     def _usual_s(self, source: Source) -> float:
         return max(self._durations_s.get(source, ()), default=0.0)
