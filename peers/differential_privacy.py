@@ -33,7 +33,8 @@ NUM_STEPS = 200
 BATCH_SIZE = 64
 MAX_GRAD_NORM = 1.0
 ROWS = {"even": slice(0, 1500, 2), "odd": slice(1, 1500, 2), "public": slice(1500, None)}
-TWISTER_WORDS = slice(24, 24 + 624 * 8)  # their bytes in the state of torch's CPU generator
+# The bytes of the Mersenne Twister's 624 words in the state of torch's CPU generator.
+TWISTER_WORDS = slice(24, 24 + 624 * 8)
 
 
 def digits(part: str) -> tuple[Tensor, Tensor]:
@@ -90,7 +91,7 @@ def private_step(loss: Tensor, optimizer: DPOptimizer) -> None:
     """Makes one step of DP-SGD."""
     loss.backward()
     # Clipping does not bound a NaN. Others choose the weights, and could choose some that overflow
-    # on one particular row: the failure of this peer would then tell that it has that row.
+    # on one particular row: the failure of this peer would then reveal that it has that row.
     for parameter in optimizer.params:
         parameter.grad_sample.nan_to_num_(nan=0.0, posinf=0.0, neginf=0.0)
     optimizer.step()
@@ -120,12 +121,8 @@ def train(invite: str, name: str) -> None:
     print(f"{name}: reads {accuracy:.0%} of the public digits")
 
 
-def main(invite: str, name: str) -> None:
-    if invite == "create":
-        decentra.Swarm.create(name, make_model(), inner_steps=20)
-    else:
-        train(invite, name)
-
-
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    if sys.argv[1] == "create":
+        decentra.Swarm.create(sys.argv[2], make_model(), inner_steps=20)
+    else:
+        train(invite=sys.argv[1], name=sys.argv[2])

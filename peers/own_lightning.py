@@ -1,10 +1,11 @@
-"""A LightningModule in a swarm: two peers learn sums, each from numbers of its own range.
+"""A LightningModule in a swarm: two peers learn to add, each from numbers of its own range.
 
-    python peers/own_lightning.py create my-run      # the organiser, once; then 'decentra host my-run' prints the invite
-    python peers/own_lightning.py INVITE small       # a peer
-    python peers/own_lightning.py INVITE large       # another one
+    python peers/own_lightning.py create my-run   # the organiser, once
+    decentra host my-run                          # prints the invite
+    python peers/own_lightning.py INVITE small    # a peer
+    python peers/own_lightning.py INVITE large    # another one
 
-``InSwarm`` is all there is about it: copy it. Needs `pip install lightning`.
+Copy `LightningSwarmCallback` into your own script. Needs `pip install lightning`.
 """
 
 import sys
@@ -19,20 +20,22 @@ from torch.utils.data import DataLoader, TensorDataset
 import decentra
 
 NUM_EPOCHS = 30
+SMALLEST_NUMBER = {"small": 0.0, "large": 1.0}
 
 
-class InSwarm(lightning.Callback):
-    """Of a module with one optimizer."""
+class LightningSwarmCallback(lightning.Callback):
+    """Trains a module with one optimizer in a run. `options` are those of `decentra.Swarm`."""
 
     def __init__(self, invite: str, **options: Any) -> None:
-        self.invite, self.options = invite, options
+        self.invite = invite
+        self.options = options
 
     def on_train_start(
         self, trainer: lightning.Trainer, pl_module: lightning.LightningModule
     ) -> None:
-        self.swarm = decentra.Swarm(
-            self.invite, pl_module, trainer.optimizers[0], **self.options
-        ).join()
+        optimizer = trainer.optimizers[0]
+        self.swarm = decentra.Swarm(self.invite, pl_module, optimizer, **self.options)
+        self.swarm.join()
 
     def on_train_batch_end(self, trainer: lightning.Trainer, *_: Any) -> None:
         trainer.should_stop |= self.swarm.is_over
@@ -40,7 +43,7 @@ class InSwarm(lightning.Callback):
     def on_train_end(self, *_: Any) -> None:
         self.swarm.finish()
 
-    def on_exception(self, *_: Any) -> None:  # Ctrl-C, too
+    def on_exception(self, *_: Any) -> None:  # also called for Ctrl-C
         self.swarm.leave()
 
 
@@ -49,48 +52,47 @@ class Adder(lightning.LightningModule):
         super().__init__()
         self.layers = nn.Sequential(nn.Linear(2, 64), nn.ReLU(), nn.Linear(64, 1))
 
-    def forward(self, x: Tensor) -> Tensor:
-        return self.layers(x)  # type: ignore[no-any-return]
+    def forward(self, pairs: Tensor) -> Tensor:
+        return self.layers(pairs)
 
     def training_step(self, batch: list[Tensor]) -> Tensor:
-        x, y = batch
-        return mse_loss(self(x), y)  # through forward, where the swarm counts examples
+        pairs, sums = batch
+        return mse_loss(self(pairs), sums)  # the swarm counts the examples that `self` gets
 
     def configure_optimizers(self) -> torch.optim.Optimizer:
-        return torch.optim.AdamW(self.parameters(), 3e-3)
+        return torch.optim.AdamW(self.parameters(), lr=3e-3)
 
 
-def sums(of: str) -> TensorDataset:
-    """Of two numbers between 0 and 1, or between 1 and 2."""
-    x = torch.rand(1024, 2) + (of == "large")
-    return TensorDataset(x, x.sum(1, keepdim=True))
+def make_dataset(size: str) -> TensorDataset:
+    """Returns pairs of numbers and their sums: "small" from 0 to 1, "large" from 1 to 2."""
+    pairs = torch.rand(1024, 2) + SMALLEST_NUMBER[size]
+    return TensorDataset(pairs, pairs.sum(1, keepdim=True))
 
 
-def main(invite: str, name: str) -> None:
+@torch.no_grad()
+def rms_error(module: Adder, size: str) -> float:
+    pairs, sums = make_dataset(size).tensors
+    return mse_loss(module(pairs), sums).sqrt().item()
+
+
+def train(invite: str, size: str) -> None:
     module = Adder()
-    if invite == "create":
-        decentra.Swarm.create(name, module, inner_steps=20)
-        return
     trainer = lightning.Trainer(
         max_epochs=NUM_EPOCHS,
         accelerator="cpu",
-        callbacks=[InSwarm(invite, name=name)],
+        callbacks=[LightningSwarmCallback(invite, name=size)],
         logger=False,
         enable_checkpointing=False,
         enable_progress_bar=False,
     )
-    trainer.fit(module, DataLoader(sums(name), 32, shuffle=True))
-    with torch.no_grad():
-        errors = {
-            of: mse_loss(module.layers(x), y).item() ** 0.5
-            for of in ("small", "large")
-            for x, y in [sums(of).tensors]
-        }
-    print(
-        f"{name}: wrong by "
-        + ", ".join(f"{error:.3f} for {of} numbers" for of, error in errors.items())
-    )
+    trainer.fit(module, DataLoader(make_dataset(size), batch_size=32, shuffle=True))
+
+    errors = [f"{rms_error(module, other):.3f} for {other} numbers" for other in SMALLEST_NUMBER]
+    print(f"{size}: wrong by {', '.join(errors)}")
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    if sys.argv[1] == "create":
+        decentra.Swarm.create(sys.argv[2], Adder(), inner_steps=20)
+    else:
+        train(invite=sys.argv[1], size=sys.argv[2])

@@ -1,12 +1,11 @@
-"""A training loop of your own in a swarm: read letters in all fonts, while each peer has pictures
-of one kind of font only.
+"""Your own training loop in a swarm: each peer sees one style of font, and learns to read both.
 
-    python peers/own_loop.py create my-run      # the organiser, once; then 'decentra host my-run' prints the invite
-    python peers/own_loop.py INVITE serif       # a peer
-    python peers/own_loop.py INVITE sans        # another one
+    python peers/own_loop.py create my-run   # the organiser, once
+    decentra host my-run                     # prints the invite
+    python peers/own_loop.py INVITE serif    # a peer
+    python peers/own_loop.py INVITE sans     # another one
 
-Only the lines with ``swarm`` in them are about it. The fonts are those that matplotlib brings
-along.
+Only the lines that mention the swarm are specific to decentra. The fonts come with matplotlib.
 """
 
 import sys
@@ -17,45 +16,47 @@ import matplotlib
 import numpy as np
 import torch
 from PIL import Image, ImageDraw, ImageFont
-from torch import nn
+from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 import decentra
 
+NUM_STEPS = 600
 LETTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZ"
 FONTS = {
     "serif": ("DejaVuSerif", "STIXGeneral", "cmr10"),
     "sans": ("DejaVuSans", "DejaVuSansMono", "cmss10"),
 }
-NUM_STEPS = 600
 
 
-def pictures(kind: str) -> torch.Tensor:
-    """Every letter in every font of a kind, [fonts, letters, 1, 24, 24]."""
+def draw_glyphs(style: str) -> Tensor:
+    """Returns a picture of every letter in every font of a style, [fonts, letters, 1, 24, 24]."""
     folder = Path(matplotlib.get_data_path()) / "fonts" / "ttf"
-    rows = []
-    for font in FONTS[kind]:
-        face = ImageFont.truetype(folder / f"{font}.ttf", 18)
+    glyphs = []
+    for font_name in FONTS[style]:
+        font = ImageFont.truetype(folder / f"{font_name}.ttf", 18)
         for letter in LETTERS:
             picture = Image.new("L", (24, 24))
-            ImageDraw.Draw(picture).text((12, 12), letter, fill=255, font=face, anchor="mm")
-            rows.append(np.asarray(picture, dtype=np.float32) / 255)
-    return torch.tensor(np.stack(rows)).view(len(FONTS[kind]), len(LETTERS), 1, 24, 24)
+            ImageDraw.Draw(picture).text((12, 12), letter, fill=255, font=font, anchor="mm")
+            glyphs.append(np.asarray(picture, dtype=np.float32) / 255)
+    return torch.tensor(np.stack(glyphs)).view(len(FONTS[style]), len(LETTERS), 1, 24, 24)
 
 
-def batch(known: torch.Tensor, size: int = 64) -> tuple[torch.Tensor, torch.Tensor]:
-    """Letters somewhere near the middle, under noise."""
-    letters = torch.randint(len(LETTERS), (size,))
-    chosen = known[torch.randint(len(known), (size,)), letters]
-    moved = torch.stack(
-        [one.roll(tuple(torch.randint(-3, 4, (2,)).tolist()), (1, 2)) for one in chosen]
-    )
-    return moved + 0.3 * torch.randn_like(moved), letters
+def sample_batch(glyphs: Tensor, batch_size: int = 64) -> tuple[Tensor, Tensor]:
+    """Returns noisy pictures of letters, each shifted by a few pixels, and their labels."""
+    labels = torch.randint(len(LETTERS), (batch_size,))
+    fonts = torch.randint(len(glyphs), (batch_size,))
+    shifted = []
+    for glyph in glyphs[fonts, labels]:
+        shifts = torch.randint(-3, 4, (2,)).tolist()
+        shifted.append(glyph.roll(shifts, dims=(1, 2)))
+    pictures = torch.stack(shifted)
+    return pictures + 0.3 * torch.randn_like(pictures), labels
 
 
-def batches(known: torch.Tensor) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+def endless_batches(glyphs: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
     while True:
-        yield batch(known)
+        yield sample_batch(glyphs)
 
 
 def make_model() -> nn.Module:
@@ -71,32 +72,32 @@ def make_model() -> nn.Module:
     )
 
 
-def share_read(model: nn.Module, kind: str) -> float:
-    """Of letters in these fonts."""
+@torch.no_grad()
+def accuracy(model: nn.Module, style: str) -> float:
     model.eval()
-    with torch.no_grad():
-        x, letters = batch(pictures(kind), 2000)
-        return float((model(x).argmax(1) == letters).float().mean())
+    pictures, labels = sample_batch(draw_glyphs(style), batch_size=2000)
+    return (model(pictures).argmax(1) == labels).float().mean().item()
 
 
-def main(invite: str, kind: str) -> None:
+def train(invite: str, style: str) -> None:
     model = make_model()
-    if invite == "create":
-        decentra.Swarm.create(kind, model, inner_steps=20)
-        return
-    known, optimizer = pictures(kind), torch.optim.AdamW(model.parameters(), 3e-3)
-    with decentra.Swarm(invite, model, optimizer, name=kind) as swarm:
-        for x, letters in swarm.batches(batches(known), NUM_STEPS):
-            loss = cross_entropy(model(x), letters)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
+    loader = endless_batches(draw_glyphs(style))
+
+    with decentra.Swarm(invite, model, optimizer, name=style) as swarm:
+        for pictures, labels in swarm.batches(loader, NUM_STEPS):
+            loss = cross_entropy(model(pictures), labels)
             loss.backward()
-            swarm.loss = loss.item()  # for 'decentra status' and 'history'
+            swarm.loss = loss.item()  # for `decentra status` and `decentra history`
             optimizer.step()
             optimizer.zero_grad()
-    print(
-        f"{kind}: reads "
-        + ", ".join(f"{share_read(model, other):.0%} of {other}" for other in FONTS)
-    )
+
+    scores = [f"{accuracy(model, other):.0%} of {other}" for other in FONTS]
+    print(f"{style}: reads {', '.join(scores)}")
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    if sys.argv[1] == "create":
+        decentra.Swarm.create(sys.argv[2], make_model(), inner_steps=20)
+    else:
+        train(invite=sys.argv[1], style=sys.argv[2])

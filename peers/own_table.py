@@ -1,11 +1,11 @@
-"""A table in a swarm: heights of the land around Vancouver, of which each peer has measured one
-half, and both end with one map.
+"""Regression on a table in a swarm: each peer has half of a height map, and both learn all of it.
 
-    python peers/own_table.py create my-run      # the organiser, once; then 'decentra host my-run' prints the invite
-    python peers/own_table.py INVITE west        # a peer
-    python peers/own_table.py INVITE east        # another one
+    python peers/own_table.py create my-run   # the organiser, once
+    decentra host my-run                      # prints the invite
+    python peers/own_table.py INVITE west     # a peer
+    python peers/own_table.py INVITE east     # another one
 
-The table comes with matplotlib: 10,920 rows of longitude, latitude and metres above the sea.
+The table comes with matplotlib: 10,920 rows of longitude, latitude and height around Vancouver.
 """
 
 import sys
@@ -13,65 +13,65 @@ import sys
 import numpy as np
 import torch
 from matplotlib import cbook
-from torch import nn
+from torch import Tensor, nn
 from torch.nn.functional import mse_loss
 from torch.utils.data import DataLoader, TensorDataset
 
 import decentra
 
 NUM_STEPS = 1500
+HALVES = ("west", "east")
 
 
-def table(half: str) -> tuple[torch.Tensor, torch.Tensor]:
-    """Where, [rows, 2] from -1 to 1, and how high, [rows, 1] in km."""
-    data = cbook.get_sample_data("topobathy.npz")
-    rows, columns = data["topo"].shape
-    y, x = np.meshgrid(np.linspace(-1, 1, rows), np.linspace(-1, 1, columns), indexing="ij")
-    chosen = x < 0 if half == "west" else x >= 0
-    where = np.stack([x[chosen], y[chosen]], 1)
-    return torch.tensor(where, dtype=torch.float32), torch.tensor(data["topo"][chosen])[
-        :, None
-    ] / 1000
+def load_table(half: str) -> tuple[Tensor, Tensor]:
+    """Returns places, [rows, 2] from -1 to 1, and their heights, [rows, 1] in km."""
+    heights_m = cbook.get_sample_data("topobathy.npz")["topo"]
+    num_rows, num_columns = heights_m.shape
+    y, x = np.meshgrid(np.linspace(-1, 1, num_rows), np.linspace(-1, 1, num_columns), indexing="ij")
+    is_chosen = x < 0 if half == "west" else x >= 0
+    places = torch.tensor(np.stack([x[is_chosen], y[is_chosen]], 1), dtype=torch.float32)
+    heights_km = torch.tensor(heights_m[is_chosen])[:, None] / 1000
+    return places, heights_km
 
 
-class Map(nn.Module):
-    """Waves over the land, and a network that reads them."""
+class HeightMap(nn.Module):
+    """A small network on random Fourier features of the place."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.register_buffer(
-            "waves", 4 * torch.randn(2, 64, generator=torch.Generator().manual_seed(0))
-        )
+        # Buffers are not shared, so all peers draw the same frequencies.
+        generator = torch.Generator().manual_seed(0)
+        self.register_buffer("frequencies", 4 * torch.randn(2, 64, generator=generator))
         self.layers = nn.Sequential(nn.Linear(128, 128), nn.ReLU(), nn.Linear(128, 1))
 
-    def forward(self, where: torch.Tensor) -> torch.Tensor:
-        angles = where @ self.waves
+    def forward(self, places: Tensor) -> Tensor:
+        angles = places @ self.frequencies
         return self.layers(torch.cat([angles.sin(), angles.cos()], 1))
 
 
-def main(invite: str, half: str) -> None:
-    model = Map()
-    if invite == "create":
-        decentra.Swarm.create(half, model, inner_steps=20)
-        return
-    loader = DataLoader(TensorDataset(*table(half)), 256, shuffle=True)
-    optimizer = torch.optim.AdamW(model.parameters(), 2e-3)
+@torch.no_grad()
+def mean_error_m(model: HeightMap, half: str) -> float:
+    places, heights_km = load_table(half)
+    return 1000 * (model(places) - heights_km).abs().mean().item()
+
+
+def train(invite: str, half: str) -> None:
+    model = HeightMap()
+    optimizer = torch.optim.AdamW(model.parameters(), lr=2e-3)
+    loader = DataLoader(TensorDataset(*load_table(half)), batch_size=256, shuffle=True)
+
     with decentra.Swarm(invite, model, optimizer, name=half) as swarm:
-        for x, y in swarm.batches(loader, NUM_STEPS):
-            mse_loss(model(x), y).backward()
+        for places, heights_km in swarm.batches(loader, NUM_STEPS):
+            mse_loss(model(places), heights_km).backward()
             optimizer.step()
             optimizer.zero_grad()
-    with torch.no_grad():
-        errors = {
-            one: 1000 * (model(x) - y).abs().mean().item()
-            for one in ("west", "east")
-            for x, y in [table(one)]
-        }
-    print(
-        f"{half}: wrong by "
-        + ", ".join(f"{error:.0f} m in the {one}" for one, error in errors.items())
-    )
+
+    errors = [f"{mean_error_m(model, other):.0f} m in the {other}" for other in HALVES]
+    print(f"{half}: wrong by {', '.join(errors)}")
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    if sys.argv[1] == "create":
+        decentra.Swarm.create(sys.argv[2], HeightMap(), inner_steps=20)
+    else:
+        train(invite=sys.argv[1], half=sys.argv[2])

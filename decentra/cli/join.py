@@ -1,11 +1,18 @@
-"""The peers' commands: join, keep. Arguments in, one call out."""
+"""The commands that take part in a run: `join` and `store`.
+
+`join` runs as two processes. This one trains, and imports neither gRPC nor p2p. It forks a sidecar
+for those before the training begins. `decentra.Swarm` starts only the sidecar, with `--attach`.
+"""
 
 from __future__ import annotations
 
+import os
 import sys
-from collections.abc import Callable, Sequence
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import typer
 
@@ -22,23 +29,21 @@ from decentra.cli.app import (
     sft_arguments,
 )
 from decentra.cli.output import print_json
+from decentra.cli.privacy import JOIN_NOTICE
 from decentra.errors import ConfigError
 
-OF_PRETRAINING = ("domain", "shared_fraction", "threads")
+if TYPE_CHECKING:
+    from decentra.auth.invite import Invite
+    from decentra.config import Manifest, PeerConfig
+    from decentra.recipes.runner import TrainingOutcome
+    from decentra.runtime.event_loop import StopRequest
 
+PRETRAINING_ONLY_SETTINGS = ("domain", "shared_fraction", "threads")
+FIRST_CONTACT_S = 300.0
 
-def _peer_config(path: Path | None, given: dict[str, Any]) -> Any:
-    """Command line over TOML over defaults."""
-    from decentra.config import PeerConfig, load_toml, parse_config
-
-    base = load_toml(PeerConfig, path) if path is not None else PeerConfig()
-    raw = base.model_dump(exclude_defaults=True) | {
-        k: v for k, v in given.items() if v is not None and v not in ([], {})
-    }
-    return parse_config(PeerConfig, raw, "options")
-
-
-ConfigOpt = Annotated[Path | None, typer.Option("--config", help="peer TOML; see peers/")]
+ConfigOpt = Annotated[
+    Path | None, typer.Option("--config", help="a TOML file with this peer's settings; see peers/")
+]
 NameOpt = Annotated[
     str | None,
     typer.Option(
@@ -55,21 +60,87 @@ ListenOpt = Annotated[
     list[str] | None, typer.Option(help="multiaddress to listen on; default: any port")
 ]
 AnnounceOpt = Annotated[
-    list[str] | None, typer.Option(help="multiaddress to tell others, behind a forwarded port")
+    list[str] | None,
+    typer.Option(help="multiaddress at which others reach this peer, behind a forwarded port"),
+]
+WaitOpt = Annotated[
+    float, typer.Option("--wait", help="seconds to try for the first contact", min=0.0)
+]
+ExpertsOpt = Annotated[
+    str | None, typer.Option(help="experts to train, such as 0,3; default: placed where needed")
+]
+NumExpertsOpt = Annotated[
+    int | None, typer.Option(min=0, help="how many experts to train; default: the run's")
+]
+DataOpt = Annotated[
+    list[Path] | None,
+    typer.Option(
+        help="text, JSONL or Parquet, file or folder; repeatable; default: embedded text. "
+        "The organiser and other peers can learn it: see 'decentra show'"
+    ),
+]
+DomainOpt = Annotated[str | None, typer.Option(help="train on one embedded domain")]
+SharedFractionOpt = Annotated[
+    float | None, typer.Option(help="fraction of common text; default: the run's")
+]
+DeviceOpt = Annotated[str | None, typer.Option(help="auto, cpu, cuda, cuda:N")]
+ThreadsOpt = Annotated[int | None, typer.Option(help="number of torch threads for training")]
+OutboundOnlyOpt = Annotated[
+    bool,
+    typer.Option("--outbound-only", help="open no port; only other peers act as reducers"),
 ]
 ThroughHostOpt = Annotated[
     bool,
     typer.Option(
         "--through-host",
-        help="exchange through the host's service port alone, without p2p; its traffic grows by yours",
+        help="use no p2p, only the host's service port; the host then relays your traffic",
     ),
 ]
-PatienceOpt = Annotated[
-    float, typer.Option("--wait", help="seconds to try for the first contact", min=0.0)
+MaxStepsOpt = Annotated[
+    int | None, typer.Option(min=1, help="leave after this many steps, once the others have them")
 ]
-UpOpt = Annotated[
-    str | None, typer.Option(help="most that exchanges may take of the uplink, such as 5mbit")
+UpOpt = Annotated[str | None, typer.Option(help="limit on the upload rate, such as 5mbit")]
+BitsOpt = Annotated[
+    int | None,
+    typer.Option(
+        help="precision of frozen weights: 32, 16, 8 (experts only) or 4; default: as many as fit"
+    ),
 ]
+TrustTokenizerOpt = Annotated[
+    bool,
+    typer.Option(
+        "--trust-tokenizer",
+        help="use the run's tokenizer and chat template where they are not the Hub's",
+    ),
+]
+MinPeersOpt = Annotated[
+    int | None, typer.Option(min=1, help="wait for this number of peers before training")
+]
+FollowOpt = Annotated[
+    bool,
+    typer.Option(
+        "--follow",
+        help="if the organiser goes on in another run, train on your --data there as well",
+    ),
+]
+AttachOpt = Annotated[
+    str | None,
+    typer.Option(
+        hidden=True,
+        help="run only the sidecar, on these inherited descriptors of a socket and of memory",
+    ),
+]
+
+
+@dataclass(frozen=True)
+class _PeerOptions:
+    """The options of the process that talks to the run: a sidecar or a storage peer."""
+
+    config: PeerConfig
+    patience_s: float
+    verbose: bool
+    log_json: bool
+    outbound_only: bool = False
 
 
 @app.command()
@@ -78,87 +149,47 @@ def join(
     config: ConfigOpt = None,
     name: NameOpt = None,
     state: DirOpt = None,
-    experts: Annotated[
-        str | None, typer.Option(help="experts to train, such as 0,3; default: placed where needed")
-    ] = None,
-    num_experts: Annotated[
-        int | None, typer.Option(min=0, help="how many experts to train; default: the run's")
-    ] = None,
-    data: Annotated[
-        list[Path] | None,
-        typer.Option(
-            help="text, JSONL or Parquet, file or folder; repeatable; default: embedded text. "
-            "The organiser and other peers can learn it: see 'decentra show'"
-        ),
-    ] = None,
-    domain: Annotated[str | None, typer.Option(help="train on one embedded domain")] = None,
-    shared_fraction: Annotated[
-        float | None, typer.Option(help="share of common text; default: the run's")
-    ] = None,
-    device: Annotated[str | None, typer.Option(help="auto, cpu, cuda, cuda:N")] = None,
-    threads: Annotated[int | None, typer.Option(help="torch threads of the training")] = None,
+    experts: ExpertsOpt = None,
+    num_experts: NumExpertsOpt = None,
+    data: DataOpt = None,
+    domain: DomainOpt = None,
+    shared_fraction: SharedFractionOpt = None,
+    device: DeviceOpt = None,
+    threads: ThreadsOpt = None,
     listen: ListenOpt = None,
     announce: AnnounceOpt = None,
-    outbound_only: Annotated[
-        bool, typer.Option("--outbound-only", help="listen nowhere; others merge for this peer")
-    ] = False,
+    outbound_only: OutboundOnlyOpt = False,
     through_host: ThroughHostOpt = False,
-    max_steps: Annotated[
-        int | None,
-        typer.Option(min=1, help="leave after this many steps, once the others have them"),
-    ] = None,
+    max_steps: MaxStepsOpt = None,
     up: UpOpt = None,
-    patience_s: PatienceOpt = 300.0,
+    patience_s: WaitOpt = FIRST_CONTACT_S,
     sft: SftOpt = None,
-    bits: Annotated[
-        int | None,
-        typer.Option(
-            help="precision of frozen weights: 32, 16, 8 (experts only) or 4; default: as many as fit"
-        ),
-    ] = None,
-    trust_tokenizer: Annotated[
-        bool,
-        typer.Option(
-            "--trust-tokenizer",
-            help="use the run's tokenizer and chat template where they are not the Hub's",
-        ),
-    ] = False,
-    min_peers: Annotated[
-        int | None, typer.Option(min=1, help="wait for this number of peers before training")
-    ] = None,
-    follow: Annotated[
-        bool,
-        typer.Option(
-            "--follow",
-            help="if the organiser goes on in another run, train on your --data there as well",
-        ),
-    ] = False,
-    attach: Annotated[
-        str | None,
-        typer.Option(
-            hidden=True,
-            help="for a loop in another process: inherited descriptors of a socket and of memory",
-        ),
-    ] = None,
+    bits: BitsOpt = None,
+    trust_tokenizer: TrustTokenizerOpt = False,
+    min_peers: MinPeersOpt = None,
+    follow: FollowOpt = False,
+    attach: AttachOpt = None,
     as_json: JsonOpt = False,
     verbose: VerboseOpt = False,
     log_json: LogJsonOpt = False,
 ) -> None:
-    """Join a run and train. Ctrl-C leaves cleanly, a second Ctrl-C at once; joining again goes on
-    where it stopped.
+    """Join a run and train.
+
+    Ctrl-C leaves cleanly, and a second Ctrl-C at once. If you join again, the peer goes on where it
+    stopped.
     """
-    given = {
+    overrides = {
         "name": name,
         "dir": state,
         "experts": None if experts is None else numbers_of(experts, "--experts"),
         "num_experts": num_experts,
-        "data": [str(d) for d in data or ()],
+        "data": [str(path) for path in data or ()],
         "domain": domain,
         "shared_fraction": shared_fraction,
         "device": device,
         "threads": threads,
-        "listen": list(listen or ()),
-        "announce": list(announce or ()),
+        "listen": listen,
+        "announce": announce,
         "through_host": through_host or None,
         "max_steps": max_steps,
         "up": up,
@@ -167,109 +198,25 @@ def join(
         "trust_tokenizer": trust_tokenizer or None,
         "min_peers": min_peers,
     }
-    peer = _peer_config(config, given)
-
-    def log(line: Any) -> None:
-        from decentra.monitoring.logs import LOG_FILE, log_few_lines
-        from decentra.runs.peer_state import claim_state_dir
-
-        logging_to(verbose, log_json)
-        if not (verbose or log_json):
-            log_few_lines(claim_state_dir(line.run_id, peer) / LOG_FILE)
-
-    if attach is None:
-        _train(invite, peer, outbound_only, patience_s, as_json, follow, log)
-        return
-    from decentra.peer.app import telling
-
-    inherited = numbers_of(attach, "--attach")
-    with telling(inherited):
-        line = invite_of(invite)  # from a pipe it can be read once
-        log(line)
-        _take_part(line, peer, outbound_only, patience_s, inherited)
-
-
-def _train(
-    invite: str,
-    peer: Any,
-    outbound_only: bool,
-    patience_s: float,
-    as_json: bool,
-    may_follow: bool,
-    log: Callable[[Any], None],
-) -> None:
-    """This process trains, the one beside it exchanges."""
-    from decentra.data.files import find_files, is_hub_name, path_of
-
-    line = invite_of(invite)
-    if files := [one for one in peer.data if path_of(one).exists() or not is_hub_name(one)]:
-        print(f"{', '.join(files)}: {find_files(files)}", file=sys.stderr, flush=True)
-    from decentra.cli import train
-
-    def member(inherited: Sequence[int]) -> int:
-        from decentra.peer.app import telling
-
-        with telling(inherited):
-            log(line)
-            _take_part(line, peer, outbound_only, patience_s, inherited, brings_files=True)
-        return 0
-
-    train.run(
-        invite,
-        line,
-        peer,
-        member,
-        lambda manifest: _check_options(manifest, peer),
-        as_json=as_json,
-        may_follow=may_follow,
+    options = _PeerOptions(
+        config=_peer_config(config, overrides),
+        patience_s=patience_s,
+        verbose=verbose,
+        log_json=log_json,
+        outbound_only=outbound_only,
     )
+    if attach is not None:
+        _run_attached_sidecar(invite, options, numbers_of(attach, "--attach"))
+        return
 
-
-def _check_options(manifest: Any, peer: Any) -> None:
-    """Raises ConfigError for options that this run cannot use."""
-    from decentra.config import RunKind
-
-    if manifest.kind is RunKind.CUSTOM:
-        raise ConfigError(
-            f"peers of run '{manifest.name}' bring their own training loops: "
-            "put decentra.Swarm(INVITE, model, optimizer) around yours"
-        )
-    if manifest.kind.is_finetuning:
-        _check_finetuning_options(manifest, peer)
-    elif peer.sft:
-        raise ConfigError(
-            "--sft is for runs that fine-tune a pretrained model; "
-            f"'{manifest.name}' trains with settings of its own"
-        )
-    if peer.num_experts is not None and peer.num_experts > manifest.model.num_experts:
-        raise ConfigError(
-            f"--num-experts {peer.num_experts}: this run has {manifest.model.num_experts}"
-        )
-    if peer.experts is not None:
-        from decentra.protocol.placement import check_experts
-
-        check_experts(peer.experts, manifest.expert_groups(), manifest.placement.frozen_experts)
-
-
-def _check_finetuning_options(manifest: Any, peer: Any) -> None:
-    from decentra.config import RunKind
-
-    for key in OF_PRETRAINING:
-        if getattr(peer, key) != type(peer).model_fields[key].default:
-            raise ConfigError(
-                f"--{key.replace('_', '-')} is for runs from scratch; "
-                "this one fine-tunes a pretrained model"
-            )
-    asks_for_experts = peer.experts is not None or peer.num_experts is not None
-    if asks_for_experts and manifest.kind is not RunKind.FINETUNE_EXPERTS:
-        raise ConfigError(
-            "--experts and --num-experts are for runs that share out the experts of a mixture; "
-            "in this one all peers train the same weights"
-        )
-    if not peer.data:
-        raise ConfigError(
-            "this run fine-tunes a pretrained model on its peers' own data: give yours with --data"
-        )
+    began_at = time.monotonic()
+    outcome = _train(invite, options)
+    next_invite_file = outcome.swarm.result.get("next_invite_file")
+    if next_invite_file and not outcome.signal_name:
+        if follow or not options.config.data:
+            _join_next_run(invite, next_invite_file)
+        _print_next_run(next_invite_file)
+    _print_outcome(outcome, seconds=round(time.monotonic() - began_at, 1), as_json=as_json)
 
 
 @app.command()
@@ -280,61 +227,257 @@ def store(
     state: DirOpt = None,
     listen: ListenOpt = None,
     announce: AnnounceOpt = None,
-    patience_s: PatienceOpt = 300.0,
+    patience_s: WaitOpt = FIRST_CONTACT_S,
     as_json: JsonOpt = False,
     verbose: VerboseOpt = False,
     log_json: LogJsonOpt = False,
 ) -> None:
-    """Keep a second copy of all weights, and merge for others; trains nothing. A run with two
-    storage peers survives its organiser's disk.
+    """Keep a second copy of all weights, without training.
+
+    A storage peer also acts as a reducer. With one, a run survives the loss of the host's disk.
     """
     logging_to(verbose, log_json)
-    given = {
+    overrides = {
         "name": name or "storage",
         "dir": state,
-        "listen": list(listen or ()),
-        "announce": list(announce or ()),
+        "listen": listen,
+        "announce": announce,
         "role": "storage",
     }
-    result = _take_part(invite_of(invite), _peer_config(config, given), False, patience_s)
-    print_json(result) if as_json else print(_thanks(result), file=sys.stderr)
-    if next_invite := result["next_invite_file"]:
-        print(f"the run goes on as another one; its invite is in {next_invite}", file=sys.stderr)
+    parsed_invite = invite_of(invite)
+    options = _PeerOptions(_peer_config(config, overrides), patience_s, verbose, log_json)
+    result = _run_peer(parsed_invite, options)
+    if as_json:
+        print_json(result)
+    else:
+        _print_storage_result(result)
+    if result["next_invite_file"]:
+        _print(f"the run goes on as another one; its invite is in {result['next_invite_file']}")
 
 
-def _thanks(result: dict[str, Any]) -> str:
-    from decentra.ids import short
+# Options.
 
-    up, down = (f"{result[name] / 1e6:.1f} MB" for name in ("sent_bytes", "received_bytes"))
-    steps = (
-        f"{result['num_steps']} steps, {result['num_tokens']} tokens, "
-        if result["num_steps"]
-        else ""
+
+def _peer_config(path: Path | None, overrides: dict[str, Any]) -> PeerConfig:
+    """Options that were given override the TOML file, which overrides the defaults."""
+    from decentra.config import PeerConfig, load_toml, parse_config
+
+    from_file = PeerConfig() if path is None else load_toml(PeerConfig, path)
+    settings = from_file.model_dump(exclude_defaults=True)
+    for key, value in overrides.items():
+        if value not in (None, [], {}):
+            settings[key] = value
+    return parse_config(PeerConfig, settings, "options")
+
+
+def _check_options(manifest: Manifest, config: PeerConfig) -> None:
+    """Raises ConfigError for options that this run cannot use."""
+    from decentra.config import RunKind
+    from decentra.protocol.placement import check_experts
+
+    if manifest.kind is RunKind.CUSTOM:
+        raise ConfigError(
+            f"peers of run '{manifest.name}' bring their own training loops: "
+            "put decentra.Swarm(INVITE, model, optimizer) around yours"
+        )
+    if manifest.kind.is_finetuning:
+        _check_finetuning_options(manifest, config)
+    elif config.sft:
+        raise ConfigError(
+            "--sft is for runs that fine-tune a pretrained model; "
+            f"'{manifest.name}' trains with settings of its own"
+        )
+    if config.num_experts is not None and config.num_experts > manifest.model.num_experts:
+        raise ConfigError(
+            f"--num-experts {config.num_experts}: this run has {manifest.model.num_experts}"
+        )
+    if config.experts is not None:
+        check_experts(config.experts, manifest.expert_groups(), manifest.placement.frozen_experts)
+
+
+def _check_finetuning_options(manifest: Manifest, config: PeerConfig) -> None:
+    from decentra.config import PeerConfig, RunKind
+
+    for key in PRETRAINING_ONLY_SETTINGS:
+        if getattr(config, key) != PeerConfig.model_fields[key].default:
+            raise ConfigError(
+                f"--{key.replace('_', '-')} is for runs from scratch; "
+                "this one fine-tunes a pretrained model"
+            )
+    asks_for_experts = config.experts is not None or config.num_experts is not None
+    if asks_for_experts and manifest.kind is not RunKind.FINETUNE_EXPERTS:
+        raise ConfigError(
+            "--experts and --num-experts are for runs that share out the experts of a mixture; "
+            "in this one all peers train the same weights"
+        )
+    if not config.data:
+        raise ConfigError(
+            "this run fine-tunes a pretrained model on its peers' own data: give yours with --data"
+        )
+
+
+def _options_of_this_command(invite: str) -> list[str]:
+    words = sys.argv[1:]
+    if "join" not in words:
+        return []
+    return [word for word in words[words.index("join") + 1 :] if word != invite]
+
+
+# The trainer's process.
+
+
+def _train(invite: str, options: _PeerOptions) -> TrainingOutcome:
+    config = options.config
+    parsed_invite = invite_of(invite)
+    _print_data_files(config.data)
+
+    from decentra.ipc.sidecar import ABORT_TIMEOUT_S, DEFAULT_NAME, fork_sidecar
+    from decentra.runs.cache import fetched_model
+
+    sidecar = fork_sidecar(
+        invite,
+        config.name or DEFAULT_NAME,
+        main=lambda descriptors: _run_forked_sidecar(parsed_invite, options, descriptors),
     )
-    return f"{result['name']} ({short(result['peer'])}) left: {result['reason']}. {steps}{up} up, {down} down in {result['seconds']:.0f} s"
+    try:
+        sidecar.wait_for_files()
+        manifest = fetched_model(parsed_invite.run_id)
+        assert manifest is not None
+        _check_options(manifest, config)
+        if config.data:
+            _print(JOIN_NOTICE)
+
+        # Only now, so that the sidecar does not carry the libraries of the training.
+        from decentra.recipes.runner import run_recipe
+
+        restart_options = _options_of_this_command(invite)
+        return run_recipe(
+            invite, manifest, config, sidecar=sidecar, restart_options=restart_options
+        )
+    finally:
+        sidecar.close(ABORT_TIMEOUT_S)
 
 
-def _take_part(
-    line: Any,
-    config: Any,
-    outbound_only: bool,
-    patience_s: float,
-    inherited: Sequence[int] = (),
+def _join_next_run(invite: str, next_invite_file: str) -> NoReturn:
+    """Replaces this process with the same command for the next run."""
+    _print("the run goes on as another one; this peer follows")
+    words = [next_invite_file if word == invite else word for word in sys.argv[1:]]
+    os.execv(sys.executable, [sys.executable, "-P", "-m", "decentra.cli.main", *words])
+
+
+# The process that talks to the run.
+
+
+def _run_forked_sidecar(invite: Invite, options: _PeerOptions, descriptors: Sequence[int]) -> None:
+    from decentra.ipc.sidecar import forward_errors
+
+    with forward_errors(descriptors[0]):
+        _set_up_sidecar_logging(invite, options)
+        _run_peer(invite, options, descriptors, fetches_files=True)
+
+
+def _run_attached_sidecar(invite: str, options: _PeerOptions, descriptors: Sequence[int]) -> None:
+    from decentra.ipc.sidecar import forward_errors
+
+    with forward_errors(descriptors[0]):
+        parsed_invite = invite_of(invite)  # it may be a pipe, which can be read only once
+        _set_up_sidecar_logging(parsed_invite, options)
+        _run_peer(parsed_invite, options, descriptors)
+
+
+def _set_up_sidecar_logging(invite: Invite, options: _PeerOptions) -> None:
+    """By default the terminal gets only a few lines, and a file gets all."""
+    from decentra.monitoring.logs import LOG_FILE, log_few_lines
+    from decentra.runs.peer_state import claim_state_dir
+
+    logging_to(options.verbose, options.log_json)
+    if not options.verbose and not options.log_json:
+        log_few_lines(claim_state_dir(invite.run_id, options.config) / LOG_FILE)
+
+
+def _run_peer(
+    invite: Invite,
+    options: _PeerOptions,
+    descriptors: Sequence[int] = (),
     *,
-    brings_files: bool = False,
+    fetches_files: bool = False,
 ) -> dict[str, Any]:
+    """Runs a sidecar, or without `descriptors` a storage peer, and returns its result."""
+    from decentra.peer.app import run_peer
     from decentra.runtime.event_loop import run_main
 
-    if outbound_only:
+    config = options.config
+    if options.outbound_only:
         config = config.model_copy(update={"listen": ()})
 
-    async def work(stop: Any) -> dict[str, Any]:
-        from decentra.peer.app import run_peer
-
-        if brings_files:
+    async def main(stop: StopRequest) -> dict[str, Any]:
+        if fetches_files:
             from decentra.runs.fetch import bring_files
 
-            await bring_files(line, inherited[0], patience_s)
-        return await run_peer(line, config, stop, inherited, patience_s)
+            await bring_files(invite, descriptors[0], options.patience_s)
+        return await run_peer(invite, config, stop, descriptors, options.patience_s)
 
-    return run_main(work)
+    return run_main(main)
+
+
+# Output.
+
+
+def _print(line: str) -> None:
+    print(line, file=sys.stderr, flush=True)
+
+
+def _print_data_files(sources: Sequence[str]) -> None:
+    from decentra.data.files import find_files, is_hub_name, path_of
+
+    local = [source for source in sources if path_of(source).exists() or not is_hub_name(source)]
+    if local:
+        _print(f"{', '.join(local)}: {find_files(local)}")
+
+
+def _print_next_run(next_invite_file: str) -> None:
+    from decentra.runtime.system import shell
+
+    show_command = shell("decentra", "show", next_invite_file)
+    _print(
+        "the run goes on as another one, which may have other rules and peers. "
+        f"Your data goes there only with --follow. Look at it with {show_command}, "
+        "and give that file to 'decentra join' to take part"
+    )
+
+
+def _print_outcome(outcome: TrainingOutcome, *, seconds: float, as_json: bool) -> None:
+    swarm = outcome.swarm
+    reason = outcome.signal_name or swarm.reason or "all its steps are done"
+    if as_json:
+        summary = {
+            "ok": True,
+            "reason": reason,
+            "num_steps": outcome.num_steps,
+            "losses": outcome.losses,
+            "seconds": seconds,
+            "shared_loss": swarm.shared_loss,
+            "first_loss": swarm.first_loss,
+        }
+        print_json(swarm.result | summary | swarm.metrics())
+        return
+    if swarm.shared_loss is not None and swarm.first_loss is not None:
+        _print(
+            "the shared model's loss on text that you did not train on: "
+            f"{swarm.shared_loss:.3f}, {swarm.first_loss:.3f} at first"
+        )
+    _print(
+        f"left after {outcome.num_steps} steps in {seconds:.0f} s: {reason}. "
+        "'decentra pull INVITE my-model' gets the model"
+    )
+
+
+def _print_storage_result(result: dict[str, Any]) -> None:
+    from decentra.ids import short
+
+    sent_mb = result["sent_bytes"] / 1e6
+    received_mb = result["received_bytes"] / 1e6
+    _print(
+        f"{result['name']} ({short(result['peer'])}) left: {result['reason']}. "
+        f"{sent_mb:.1f} MB up, {received_mb:.1f} MB down in {result['seconds']:.0f} s"
+    )

@@ -1,7 +1,6 @@
-"""A decoded packet: some values of a fragment dense, some sparse. Adds itself to a sum without
-becoming a whole vector first.
+"""A decoded packet, which can be added to a sum without becoming a dense vector first.
 
-``dense`` is elementwise fp32, so every machine gets the same bits.
+Shapes: N elements of a fragment, n of a segment, K sparse values.
 """
 
 from __future__ import annotations
@@ -13,80 +12,101 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from decentra.compression.codec.block import Blocks
-from decentra.fragments.raw import Floats, Ints
+from decentra.compression.codec.block import QuantizedValues
+from decentra.compression.codec.topk import SparseValues
 
-# N elements of a fragment, n of a run of it, K values of the sparse part
+# The index of a first element, and the fp32 [n] values from there on.
+Segment = tuple[int, Tensor | QuantizedValues]
+
+
+def no_sparse_values() -> SparseValues:
+    """Returns the sparse part of a packet that has only dense sections."""
+    return SparseValues(np.empty(0, np.int64), np.empty(0, np.float32))
 
 
 @dataclass(frozen=True, eq=False)
 class Decoded:
-    """One peer's delta of one fragment. Elements in no run and at no position are zero."""
+    """A delta or an update of one fragment. Elements that it does not mention are zero.
+
+    Attributes:
+        num_elements: N.
+        codec: The name of the packet's codec.
+        segments: The values from dense codecs. Segments do not overlap.
+        sparse: The values from a sparse codec, which lie outside the segments.
+    """
 
     num_elements: int
-    codec: str = "fp32"  # in which the packet came
-    runs: tuple[tuple[int, Tensor | Blocks], ...] = ()  # (start, fp32 [n])
-    positions_K: Ints = field(default_factory=lambda: np.empty(0, np.int64))  # each once
-    values_K: Floats = field(default_factory=lambda: np.empty(0, np.float32))
+    codec: str = "fp32"
+    segments: tuple[Segment, ...] = ()
+    sparse: SparseValues = field(default_factory=no_sparse_values)
 
     def dense(self) -> Tensor:
-        """fp32 [N]; perhaps this delta's own memory."""
-        if (
-            len(self.runs) == 1
-            and isinstance(run_n := self.runs[0][1], Tensor)
-            and run_n.numel() == self.num_elements
-        ):
-            return run_n
-        is_covered = sum(run_n.numel() for _, run_n in self.runs) == self.num_elements
-        values_N = (torch.empty if is_covered else torch.zeros)(
-            self.num_elements, dtype=torch.float32
-        )
-        for start, run_n in self.runs:
-            out_n = values_N[start : start + run_n.numel()]
-            run_n.write_to(out_n) if isinstance(run_n, Blocks) else out_n.copy_(run_n)
-        values_N.numpy()[self.positions_K] = self.values_K
-        return values_N
+        """Returns all values, fp32 [N]. The result may share its memory with this object.
+
+        The arithmetic is elementwise fp32, so every machine gets the same bits.
+        """
+        is_covered = sum(values.numel() for _, values in self.segments) == self.num_elements
+        if is_covered and len(self.segments) == 1:
+            _, only_values = self.segments[0]
+            if isinstance(only_values, Tensor):
+                return only_values
+
+        allocate = torch.empty if is_covered else torch.zeros
+        dense_N = allocate(self.num_elements, dtype=torch.float32)
+        for start, values in self.segments:
+            out_n = dense_N[start : start + values.numel()]
+            if isinstance(values, QuantizedValues):
+                values.write_to(out_n)
+            else:
+                out_n.copy_(values)
+        dense_N.numpy()[self.sparse.positions_K] = self.sparse.values_K
+        return dense_N
 
     def largest(self) -> float:
-        """No absolute value is larger than this."""
-        dense = [
-            run_n.largest() if isinstance(run_n, Blocks) else float(run_n.abs().max())
-            for _, run_n in self.runs
-            if run_n.numel()
-        ]
-        return max(float(np.abs(self.values_K).max(initial=0.0)), *dense, 0.0)
+        """Returns an upper bound on the absolute values."""
+        largest = float(np.abs(self.sparse.values_K).max(initial=0.0))
+        for _, values in self.segments:
+            if not values.numel():
+                continue
+            if isinstance(values, QuantizedValues):
+                largest = max(largest, values.largest())
+            else:
+                largest = max(largest, float(values.abs().max()))
+        return largest
 
     def add_to(self, total_N: Tensor, weight: float) -> None:
-        """``total_N`` += weight * self."""
-        for start, run_n in self.runs:
-            out_n = total_N[start : start + run_n.numel()]
-            run_n.write_to(out_n, weight) if isinstance(run_n, Blocks) else out_n.add_(
-                run_n, alpha=weight
-            )
-        if len(self.positions_K):
-            total_N.numpy()[self.positions_K] += self.values_K * np.float32(weight)
+        """Adds `weight` times the values to `total_N`, fp32 [N]."""
+        for start, values in self.segments:
+            total_n = total_N[start : start + values.numel()]
+            if isinstance(values, QuantizedValues):
+                values.add_to(total_n, weight)
+            else:
+                total_n.add_(values, alpha=weight)
+        positions_K, values_K = self.sparse
+        if len(positions_K):
+            total_N.numpy()[positions_K] += values_K * np.float32(weight)
 
     def cut(self, spans: Sequence[tuple[int, int]]) -> list[Decoded]:
-        """One delta for every (start, length) of ``spans``, each counted from its own start. Runs
-        are views.
-        """
-        order_K = np.argsort(self.positions_K)
-        sorted_K = self.positions_K[order_K]
+        """Returns the part in each span of (start, length), with indices from the span's start."""
+        order_K = np.argsort(self.sparse.positions_K)
+        sorted_K = self.sparse.positions_K[order_K]
         parts = []
         for start, length in spans:
-            first, last = np.searchsorted(sorted_K, (start, start + length))
-            runs = []
-            for at, run_n in self.runs:
-                low, high = max(at, start), min(at + run_n.numel(), start + length)
-                if low < high:
-                    runs.append((low - start, run_n.narrow(0, low - at, high - low)))
-            parts.append(
-                Decoded(
-                    length,
-                    self.codec,
-                    tuple(runs),
-                    sorted_K[first:last] - start,
-                    self.values_K[order_K[first:last]],
-                )
+            first, end = np.searchsorted(sorted_K, (start, start + length))
+            sparse = SparseValues(
+                positions_K=sorted_K[first:end] - start,
+                values_K=self.sparse.values_K[order_K[first:end]],
             )
+            parts.append(Decoded(length, self.codec, self._segments_in(start, length), sparse))
         return parts
+
+    def _segments_in(self, start: int, length: int) -> tuple[Segment, ...]:
+        """Returns views of the segments within a span."""
+        segments = []
+        for segment_start, values in self.segments:
+            overlap_start = max(segment_start, start)
+            overlap_end = min(segment_start + values.numel(), start + length)
+            if overlap_start < overlap_end:
+                view = values.narrow(0, overlap_start - segment_start, overlap_end - overlap_start)
+                segments.append((overlap_start - start, view))
+        return tuple(segments)

@@ -1,1 +1,1 @@
-"""How a model's parameters are cut into fragments, each of which is one flat vector."""
+"""Cuts a model's parameters into fragments, each of which travels as one flat vector."""

@@ -1,5 +1,6 @@
-"""Named parameters to a fragment's flat vector and back. Moves numbers, changes none beyond the
-cast to fp32.
+"""Copies named parameters into a fragment's flat vector, and views that vector as tensors.
+
+Shapes: N elements of a fragment.
 """
 
 from __future__ import annotations
@@ -13,43 +14,51 @@ from decentra.errors import ConfigError
 from decentra.fragments.layout import Fragment, Slot
 from decentra.fragments.raw import assert_fits
 
-# N elements of a fragment
-
 
 def view_of(parameter: Tensor, slot: Slot) -> Tensor:
-    """The part of a parameter that is in this slot."""
-    return parameter if slot.rows is None else parameter.narrow(0, slot.rows[0], slot.shape[0])
+    """Returns the rows of a parameter that are in this slot, as a view."""
+    if slot.rows is None:
+        return parameter
+    return parameter.narrow(0, slot.first_row, slot.shape[0])
 
 
 def gather(params: Mapping[str, Tensor], fragment: Fragment) -> Tensor:
-    """Copy a fragment's parameters into a new contiguous fp32 CPU vector [N].
+    """Copies a fragment's parameters into a new vector.
 
-    Parameters may be of any dtype, device and stride. Raises ConfigError when one is missing or of
-    another shape.
+    Args:
+        params: Tensors of any dtype, device and stride, by name. Others are ignored.
+        fragment: Says which parameters go where.
+
+    Returns:
+        fp32 [N], contiguous and on the CPU.
+
+    Raises:
+        ConfigError: A parameter is missing or has another shape.
     """
-    # joined there, they come over in one piece
-    device = next((p.device for p in params.values()), None)
+    # The vector is assembled on the device, and then copied to the host in one piece.
+    device = next((parameter.device for parameter in params.values()), None)
     flat_N = torch.empty(fragment.num_elements, dtype=torch.float32, device=device)
     for slot, values in scatter(flat_N, fragment):
-        tensor = params.get(slot.name)
-        if tensor is None:
+        parameter = params.get(slot.name)
+        if parameter is None:
             raise ConfigError(
-                f"fragment {fragment.id} expects parameter {slot.name}, which the model does not have"
+                f"fragment {fragment.id} expects parameter {slot.name}, "
+                "which the model does not have"
             )
-        if tuple(tensor.shape) != slot.whole_shape:
+        if tuple(parameter.shape) != slot.whole_shape:
             raise ConfigError(
-                f"{fragment.id} expects {slot.name} of shape {slot.whole_shape}, the model's has {tuple(tensor.shape)}"
+                f"{fragment.id} expects {slot.name} of shape {slot.whole_shape}, "
+                f"the model's has {tuple(parameter.shape)}"
             )
-        values.copy_(view_of(tensor.detach(), slot))
+        values.copy_(view_of(parameter.detach(), slot))
     return flat_N.cpu()
 
 
 def scatter(flat_N: Tensor, fragment: Fragment) -> list[tuple[Slot, Tensor]]:
-    """Views into ``flat_N`` [N], one per slot, with the slots' shapes. Writing to a view writes to
-    ``flat_N``.
-    """
+    """Returns each slot with its values in the slot's shape, as a view of `flat_N`, fp32 [N]."""
     assert_fits(flat_N, fragment)
-    return [
-        (slot, flat_N[slot.offset : slot.offset + slot.size].view(slot.shape))
-        for slot in fragment.slots
-    ]
+    views = []
+    for slot in fragment.slots:
+        values = flat_N[slot.offset : slot.offset + slot.size]
+        views.append((slot, values.view(slot.shape)))
+    return views

@@ -1,4 +1,4 @@
-"""How far an update moves a fragment's weights, as two numbers. No torch."""
+"""Describes how far an update moves a fragment's weights. No torch."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ class Magnitude:
 
     Attributes:
         rms: The root mean square of all its values.
-        peak: That of the tensor which moves most. A limit on `rms` alone would let an update put
-            all its length into one small tensor, such as the gains of a norm.
+        peak: The root mean square of the tensor that moves most. A limit on `rms` alone would let
+            an update put all its length into one small tensor, such as the gains of a norm.
     """
 
     rms: Rms = 0.0
     peak: Rms = 0.0
 
     def over(self, limit: Magnitude | None) -> float:
-        """Returns how many times too long this is; at most 1 if it keeps the limit."""
+        """Returns the ratio to a limit: above 1 if this exceeds it, and 0 without a limit."""
         if limit is None:
             return 0.0
         return max(self.rms / limit.rms, self.peak / limit.peak)
 
     def is_close_to(self, other: Magnitude) -> bool:
-        """Whether both can be measurements of the same update."""
+        """Returns whether both can be measurements of the same update."""
         is_rms_close = math.isclose(self.rms, other.rms, rel_tol=TOLERANCE, abs_tol=1e-12)
         is_peak_close = math.isclose(self.peak, other.peak, rel_tol=TOLERANCE, abs_tol=1e-12)
         return is_rms_close and is_peak_close

@@ -1,5 +1,8 @@
-"""Parts of a vector; fp32 as little-endian bytes and back; a layout's fingerprint for file headers.
-Knows no format: callers check lengths first.
+"""Helpers for flat fp32 vectors: spans of them, their bytes, and checks.
+
+Nothing here knows a file or packet format, so callers check lengths first.
+
+Shapes: N elements of a vector.
 """
 
 from __future__ import annotations
@@ -15,76 +18,81 @@ from torch import Tensor
 from decentra.fragments.layout import Fragment
 from decentra.ids import Buffer, digest_of
 
-# N elements
-
 Ints = npt.NDArray[np.int64]
 Floats = npt.NDArray[np.float32]
-Spans = tuple[tuple[int, int], ...]  # (start, length) of several tensors in a fragment's vector
+Spans = tuple[tuple[int, int], ...]  # the start and the length of several tensors in a vector
 
 FLOAT_BYTES = 4
-# elements at a time: with more the processor's cache is too small, with fewer the calls cost more
-# than the arithmetic
+FINGERPRINT_BYTES = 8
+# Elements that are processed at a time. More do not fit the CPU's cache; with fewer, the calls cost
+# more than the arithmetic.
 PIECE = 1 << 19
 
 
 @lru_cache(maxsize=1024)
 def fingerprint(fragment: Fragment) -> bytes:
-    """First 8 bytes of the digest of a fragment's id, parameter names and shapes."""
-    layout = repr(
-        (fragment.id, [(slot.name, slot.shape, *(slot.rows or ())) for slot in fragment.slots])
-    )
-    return bytes.fromhex(digest_of(layout.encode()))[:8]
+    """Returns a short digest of a fragment's id, parameter names and shapes."""
+    slots = [(slot.name, slot.shape, *(slot.rows or ())) for slot in fragment.slots]
+    description = repr((fragment.id, slots))
+    return bytes.fromhex(digest_of(description.encode()))[:FINGERPRINT_BYTES]
 
 
-def total(spans: Spans) -> int:
-    """Elements of all of them."""
+def total_length(spans: Spans) -> int:
+    """Returns the number of elements in all spans."""
     return sum(length for _, length in spans)
 
 
 @lru_cache(maxsize=1024)
-def joined(spans: Spans) -> Spans:
-    """Neighbouring ones as one."""
-    found: list[tuple[int, int]] = []
+def merge_adjacent(spans: Spans) -> Spans:
+    """Joins each span with the next one if there is no gap between them."""
+    merged: list[tuple[int, int]] = []
     for start, length in spans:
-        if found and sum(found[-1]) == start:
-            start, length = found[-1][0], found.pop()[1] + length
-        found.append((start, length))
-    return tuple(found)
+        if merged:
+            last_start, last_length = merged[-1]
+            if last_start + last_length == start:
+                merged[-1] = (last_start, last_length + length)
+                continue
+        merged.append((start, length))
+    return tuple(merged)
 
 
-def picked(values_N: Tensor, spans: Spans) -> Tensor:
-    """The values of these spans, one behind the other; a view where they are neighbours."""
-    parts = [values_N[start : start + length] for start, length in joined(spans)]
-    return parts[0].contiguous() if len(parts) == 1 else torch.cat([values_N[:0], *parts])
+def concatenate_spans(values_N: Tensor, spans: Spans) -> Tensor:
+    """Returns the values in the spans as one vector. It is a view if the spans are adjacent."""
+    parts = [values_N[start : start + length] for start, length in merge_adjacent(spans)]
+    if not parts:
+        return values_N[:0]
+    if len(parts) == 1:
+        return parts[0].contiguous()
+    return torch.cat(parts)
 
 
-def float_view(x_N: Tensor) -> memoryview:
-    """The same bytes without a copy where the machine is little-endian: valid until the tensor is
-    written to.
+def float_view(values_N: Tensor) -> memoryview:
+    """Returns the little-endian bytes of an fp32 vector.
+
+    On a little-endian machine they are not copied, so they change when the tensor does.
     """
-    return x_N.contiguous().numpy().astype("<f4", copy=False).data.cast("B")
+    array = values_N.contiguous().numpy().astype("<f4", copy=False)
+    return array.data.cast("B")
 
 
 def floats_at(data: Buffer, offset_bytes: int, num_elements: int) -> Tensor:
-    """A new fp32 tensor [N] that owns its memory, from little-endian bytes. The caller has checked
-    that they are there.
-    """
-    return torch.from_numpy(
-        np.frombuffer(data, "<f4", num_elements, offset_bytes).astype(np.float32)
-    )
+    """Copies little-endian fp32 values into a new tensor. The caller has checked the length."""
+    array = np.frombuffer(data, "<f4", count=num_elements, offset=offset_bytes)
+    return torch.from_numpy(array.astype(np.float32))
 
 
-def assert_fits(x_N: Tensor, fragment: Fragment) -> None:
-    """Our own invariant: ``x_N`` is an fp32 vector [N] of this fragment."""
-    found, expected = (x_N.dtype, *x_N.shape), (torch.float32, fragment.num_elements)
-    assert found == expected, f"fragment {fragment.id} is a vector of {expected}, got {found}"
+def assert_fits(values_N: Tensor, fragment: Fragment) -> None:
+    """Asserts that a tensor is an fp32 vector of the fragment's length."""
+    actual = (values_N.dtype, *values_N.shape)
+    expected = (torch.float32, fragment.num_elements)
+    assert actual == expected, f"fragment {fragment.id} is a vector of {expected}, got {actual}"
 
 
-def is_finite(x_N: Tensor) -> bool:
-    """True when no element is infinite or NaN."""
-    x_N = x_N.detach()
-    # a sum is the fastest pass, but finite values may sum to infinity; minimum and maximum say it
-    # for sure
-    return math.isfinite(x_N.sum().item()) or all(
-        math.isfinite(end.item()) for end in torch.aminmax(x_N)
-    )
+def is_finite(values_N: Tensor) -> bool:
+    """Returns whether no element is infinite or NaN."""
+    values_N = values_N.detach()
+    if math.isfinite(values_N.sum().item()):  # the fastest pass over the values
+        return True
+    # The sum of finite values may have overflowed.
+    smallest, largest = torch.aminmax(values_N)
+    return math.isfinite(smallest.item()) and math.isfinite(largest.item())

@@ -1,209 +1,284 @@
-"""The process beside the training loop, ``decentra join``: a socket to it, and memory for vectors
-that both have mapped. Messages: ``ipc/trainer_proxy.py``.
+"""Starts the sidecar process, and gives the trainer a handle to it.
+
+`decentra.Swarm` spawns `decentra join --attach` as its sidecar. `decentra join` forks one instead,
+which shares the memory of torch with the trainer. Either way the sidecar inherits two descriptors:
+a socket and the shared memory.
 """
 
 from __future__ import annotations
 
-import json
-import mmap
 import os
 import select
+import signal
 import socket
 import subprocess
 import sys
-import tempfile
 import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
-from datetime import timedelta
-from typing import Any
+import traceback
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import NoReturn
 
 import torch
-import torch.distributed as dist
 from torch import Tensor
 
 from decentra.auth.invite import is_invite
+from decentra.errors import DecentraError, ExitCode
+from decentra.ipc.messages import (
+    FilesFetched,
+    SidecarEnded,
+    SidecarGone,
+    SidecarMessage,
+    TrainerMessage,
+    decode_sidecar_message,
+    encode_line,
+    send_to_trainer,
+)
+from decentra.ipc.shared_memory import allocate_memory, create_memory
 
-LEAVING_S = 100.0  # a peer hands in its version
-# ranks wait for the first one, which may stay until others are done; one that dies is noticed at
-# once
-MAX_WAIT = timedelta(days=365)
-# beside loops of this process, by invite and name
-processes: dict[tuple[str, str], SidecarProcess] = {}
+DEFAULT_NAME = "peer"  # stands for the name of the user or the machine
+EXIT_TIMEOUT_S = 100.0  # a sidecar uploads its personalised weights before it exits
+ABORT_TIMEOUT_S = 5.0  # for a sidecar whose trainer has failed
+EXIT_POLL_S = 0.02
+RECEIVE_BYTES = 1 << 16
+
+SidecarMain = Callable[[Sequence[int]], object]
+
+# The newest sidecar of each peer of this process, by invite and name.
+_sidecars: dict[tuple[str, str], SidecarProcess] = {}
+
+
+class _ForkedProcess:
+    """The part of `subprocess.Popen` that `SidecarProcess` needs."""
+
+    def __init__(self, pid: int) -> None:
+        self._pid = pid
+        self._has_exited = False
+
+    def wait(self, timeout_s: float) -> None:
+        deadline = time.monotonic() + timeout_s
+        while not self._has_exited:
+            pid, _ = os.waitpid(self._pid, os.WNOHANG)
+            if pid:
+                self._has_exited = True
+            elif time.monotonic() > deadline:
+                raise subprocess.TimeoutExpired("the sidecar", timeout_s)
+            else:
+                time.sleep(EXIT_POLL_S)
+
+    def kill(self) -> None:
+        if not self._has_exited:
+            os.kill(self._pid, signal.SIGKILL)
 
 
 class SidecarProcess:
-    """``memory``: descriptor of the shared memory, which is mapped once the loop begins."""
+    """The trainer's handle to one sidecar.
 
-    def __init__(self, line: socket.socket, memory: int, process: Any = None) -> None:
-        self._line, self._memory, self._process, self._received = line, memory, process, b""
-        self._is_mapped = self._is_closed = False
+    Args:
+        connection: The trainer's end of the socket.
+        memory_fd: The shared memory, which has no size until `map_memory`.
+        process: The process that `close` waits for, if there is one.
+
+    Attributes:
+        is_used: Whether a training loop has mapped the memory. A sidecar serves only one loop.
+    """
+
+    def __init__(
+        self,
+        connection: socket.socket,
+        memory_fd: int,
+        process: subprocess.Popen[str] | _ForkedProcess | None = None,
+    ) -> None:
+        self.is_used = False
+        self._connection = connection
+        self._memory_fd = memory_fd
+        self._process = process
+        self._is_closed = False
+        self._lines: deque[bytes] = deque()
+        self._partial_line = bytearray()
         self._poll = select.poll()
-        self._poll.register(line, select.POLLIN)
-
-    @classmethod
-    def start(
-        cls, invite: str, name: str, num_experts: int | None, options: Sequence[str]
-    ) -> SidecarProcess:
-        """Takes one that waits for a loop. Ends one that had a loop, which ended with an error in a
-        notebook.
-        """
-        if (known := processes.get((invite, name))) is not None:
-            if not known._is_mapped:
-                return known
-            known.close(LEAVING_S)
-        line, theirs = socket.socketpair()
-        fds = theirs.fileno(), shared_memory()
-        # other users of the machine can read the arguments of a process
-        secret = invite if is_invite(invite) else ""
-        command = [
-            sys.executable,
-            "-P",
-            "-m",
-            "decentra.cli.main",
-            "join",
-            "/dev/stdin" if secret else invite,
-        ]
-        command += ["--attach", f"{fds[0]},{fds[1]}"]
-        # else it is called as its user or machine
-        command += ["--name", name] if name != "peer" else []
-        command += [] if num_experts is None else ["--num-experts", str(num_experts)]
-        env = {**os.environ, "OMP_NUM_THREADS": "1"}
-        # a session of its own: Ctrl-C is not for it
-        process = subprocess.Popen(
-            [*command, *options],
-            pass_fds=fds,
-            stdin=subprocess.PIPE,
-            start_new_session=True,
-            env=env,
-            text=True,
-        )
-        assert process.stdin is not None
-        with suppress(BrokenPipeError), process.stdin:
-            process.stdin.write(secret)
-        theirs.close()
-        made = processes[invite, name] = cls(line, fds[1], process)
-        return made
+        self._poll.register(connection, select.POLLIN)
 
     def map_memory(self, num_elements: int) -> Tensor:
-        """The shared memory, fp32 [num_elements]."""
-        self._is_mapped = True
-        os.ftruncate(self._memory, 4 * num_elements)
-        mapped = mmap.mmap(self._memory, 4 * num_elements)
-        os.close(self._memory)
-        return torch.frombuffer(mapped, dtype=torch.float32)
+        """Returns the shared memory, fp32 [num_elements]."""
+        self.is_used = True
+        return allocate_memory(self._memory_fd, num_elements)
 
-    def say(self, **message: object) -> None:
-        """Whether it still hears is found out by ``hear``."""
+    def send(self, message: TrainerMessage) -> None:
+        """Sends a message. If the sidecar is gone, the next `receive` says so."""
         with suppress(OSError):
-            self._line.sendall(json.dumps(message).encode() + b"\n")
+            self._connection.sendall(encode_line(message))
 
-    def hear(self, timeout_s: float = 0.0) -> dict[str, Any] | None:
-        """The next message; None where none comes in that time. ``{"gone": true}`` once the process
-        has ended.
-        """
-        if self._is_closed:  # by ``start``
-            return {"over": "this peer began again in the same process"}
-        while b"\n" not in self._received:
-            if not self._poll.poll(None if timeout_s == float("inf") else 1000 * timeout_s):
+    def receive(self, timeout_s: float | None = 0.0) -> SidecarMessage | SidecarGone | None:
+        """Returns the next message, or None after `timeout_s`. A timeout of None waits forever."""
+        if self._is_closed:  # by `launch_sidecar`, for another `Swarm`
+            return SidecarEnded("this peer began again in the same process")
+        timeout_ms = None if timeout_s is None else 1000 * timeout_s
+        while not self._lines:
+            if not self._poll.poll(timeout_ms):
                 return None
-            data = b""
-            with suppress(ConnectionError):
-                data = self._line.recv(1 << 16)
+            try:
+                data = self._connection.recv(RECEIVE_BYTES)
+            except ConnectionError:
+                return SidecarGone()
             if not data:
-                return {"gone": True}
-            self._received += data
-        line, _, self._received = self._received.partition(b"\n")
-        message: dict[str, Any] = json.loads(line)
-        return message
+                return SidecarGone()
+            self._split_lines(data)
+        return decode_sidecar_message(self._lines.popleft())
 
-    def close(self, patience_s: float = 0.0) -> None:
-        """It leaves the run at once; ``patience_s``: how long to wait for its end."""
+    def _split_lines(self, data: bytes) -> None:
+        *line_ends, rest = data.split(b"\n")
+        for line_end in line_ends:
+            self._lines.append(bytes(self._partial_line) + line_end)
+            self._partial_line.clear()
+        self._partial_line += rest
+
+    def wait_for_files(self) -> None:
+        """Waits until a forked sidecar has fetched the run's files.
+
+        Raises:
+            DecentraError: The sidecar ended instead.
+        """
+        message = self.receive(timeout_s=None)
+        if isinstance(message, SidecarEnded):
+            raise message.as_error()
+        if not isinstance(message, FilesFetched):
+            raise DecentraError("the process that exchanges weights ended; its output says why")
+
+    def close(self, timeout_s: float = 0.0) -> None:
+        """Closes the socket, which makes the sidecar leave the run.
+
+        Args:
+            timeout_s: How long to wait for the process before it is killed. With 0 it is left to
+                exit by itself.
+        """
         if not self._is_closed:
             self._is_closed = True
             with suppress(OSError):
-                self._line.shutdown(socket.SHUT_RDWR)  # forked data workers also hold it open
-            self._line.close()
-        if self._process is not None and patience_s:
-            try:
-                self._process.wait(patience_s)
-            except (subprocess.TimeoutExpired, TimeoutError):
-                self._process.kill()
+                # Closing is not enough: forked data workers also hold the socket open.
+                self._connection.shutdown(socket.SHUT_RDWR)
+            self._connection.close()
+        if self._process is None or not timeout_s:
+            return
+        try:
+            self._process.wait(timeout_s)
+        except subprocess.TimeoutExpired:
+            self._process.kill()
 
 
-class SidecarChannel:
-    """Messages to and from the process beside the loop. In a distributed job the first rank has
-    that process, and all ranks hear the same.
+def launch_sidecar(
+    invite: str, name: str, num_experts: int | None, options: Sequence[str]
+) -> SidecarProcess:
+    """Returns a sidecar for a training loop: the one that `fork_sidecar` made, or else a new one.
+
+    A used sidecar of the same peer is ended first. It is left over when a loop in a notebook has
+    ended with an error.
+
+    Args:
+        invite: The invite, or the path of a file with it.
+        name: The peer's name.
+        num_experts: How many experts the peer trains; None for the run's default.
+        options: Further options of `decentra join`.
     """
+    earlier = _sidecars.get((invite, name))
+    if earlier is not None:
+        if not earlier.is_used:
+            return earlier
+        earlier.close(EXIT_TIMEOUT_S)
 
-    def __init__(self, timeout_s: float) -> None:
-        """``timeout_s``: longest silence of the run's host while the loop waits."""
-        self.timeout_s, self.num_ranks, self.floats_N, self.is_closed = (
-            timeout_s,
-            1,
-            torch.empty(0),
-            False,
-        )
-        self._beside: SidecarProcess | None = None
-        self._group: Any = None
-
-    def open(self, start: Callable[[], SidecarProcess], num_elements: int) -> None:
-        """Start the process. ``floats_N``: memory for vectors."""
-        if (
-            self._group is None
-            and dist.is_available()
-            and dist.is_initialized()
-            and dist.get_world_size() > 1
-        ):
-            self._group, self.num_ranks = (
-                dist.new_group(backend="gloo", timeout=MAX_WAIT),
-                dist.get_world_size(),
-            )
-        if self.num_ranks == 1 or dist.get_rank() == 0:
-            self._beside = start()
-        self.floats_N = (
-            torch.empty(num_elements)
-            if self._beside is None
-            else self._beside.map_memory(num_elements)
-        )
-
-    def say(self, **message: object) -> None:
-        if self._beside is not None:
-            self._beside.say(**message)
-
-    def hear(
-        self, wait_s: float, own: dict[str, Any] | None, heard_s: float = float("inf")
-    ) -> dict[str, Any] | None:
-        """The next message, or the first rank's ``own``; None where none comes in ``wait_s``.
-        ``heard_s``: when the last one came, if it has to answer.
-        """
-        box: list[dict[str, Any] | None] = [None]
-        if self._beside is not None:
-            box = [own or self._beside.hear(wait_s)]
-            if box[0] is None and time.monotonic() > heard_s + self.timeout_s:
-                box = [
-                    {
-                        "over": f"no answer from the run's host for {self.timeout_s:g} s; does 'decentra host' run?"
-                    }
-                ]
-        if self._group is not None:
-            dist.broadcast_object_list(box, 0, self._group)
-        return box[0]
-
-    def share(self, vector_N: Tensor) -> None:
-        """Give all ranks the first one's values."""
-        if self._group is not None:
-            dist.broadcast(vector_N, 0, self._group)
-
-    def close(self, patience_s: float) -> None:
-        if self._beside is not None:
-            self._beside.close(patience_s)
-        self._beside, self.floats_N, self.is_closed = None, torch.empty(0), True
+    arguments = []
+    if name != DEFAULT_NAME:
+        arguments += ["--name", name]
+    if num_experts is not None:
+        arguments += ["--num-experts", str(num_experts)]
+    sidecar = _spawn(invite, [*arguments, *options])
+    _sidecars[invite, name] = sidecar
+    return sidecar
 
 
-def shared_memory() -> int:
-    """A descriptor of memory that another process can map, once it has a size."""
-    if hasattr(os, "memfd_create"):  # not /dev/shm, which containers limit to 64 MB
-        return os.memfd_create("decentra")
-    with tempfile.TemporaryFile() as file:
-        return os.dup(file.fileno())
+def _spawn(invite: str, arguments: Sequence[str]) -> SidecarProcess:
+    trainer_end, sidecar_end = socket.socketpair()
+    memory_fd = create_memory()
+    # Other users of the machine can read a process's arguments, so an invite goes through a pipe.
+    is_secret = is_invite(invite)
+    command = [sys.executable, "-P", "-m", "decentra.cli.main", "join"]
+    command.append("/dev/stdin" if is_secret else invite)
+    command += ["--attach", f"{sidecar_end.fileno()},{memory_fd}", *arguments]
+    process = subprocess.Popen(
+        command,
+        pass_fds=(sidecar_end.fileno(), memory_fd),
+        stdin=subprocess.PIPE,
+        start_new_session=True,  # the terminal's Ctrl-C is for the trainer
+        env={**os.environ, "OMP_NUM_THREADS": "1"},
+        text=True,
+    )
+    assert process.stdin is not None
+    with suppress(BrokenPipeError), process.stdin:
+        process.stdin.write(invite if is_secret else "")
+    sidecar_end.close()
+    return SidecarProcess(trainer_end, memory_fd, process)
+
+
+def fork_sidecar(invite: str, name: str, main: SidecarMain) -> SidecarProcess:
+    """Forks a sidecar, which the next `Swarm` with this invite and name will use.
+
+    Call it before this process starts threads or uses CUDA.
+
+    Args:
+        invite: The invite, exactly as the `Swarm` will get it.
+        name: The peer's name, likewise.
+        main: Runs in the child, with the descriptors of the socket and of the shared memory.
+    """
+    trainer_end, sidecar_end = socket.socketpair()
+    memory_fd = create_memory()
+    pid = os.fork()
+    if pid == 0:
+        trainer_end.close()
+        _run_child(main, (sidecar_end.detach(), memory_fd))
+    sidecar_end.close()
+    sidecar = SidecarProcess(trainer_end, memory_fd, _ForkedProcess(pid))
+    _sidecars[invite, name] = sidecar
+    return sidecar
+
+
+def _run_child(main: SidecarMain, descriptors: Sequence[int]) -> NoReturn:
+    """Runs `main` and exits. The child must never return into its parent's code."""
+    exit_code = int(ExitCode.FAILED)
+    try:
+        os.setsid()  # the terminal's Ctrl-C is for the trainer
+        torch.set_num_threads(1)
+        main(descriptors)
+        exit_code = int(ExitCode.OK)
+    except SystemExit as request:
+        exit_code = int(request.code or 0)
+    except DecentraError as error:
+        # The trainer ended before it could receive this error, and prints its own reason.
+        exit_code = int(error.exit_code)
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        sys.stdout.flush()
+        sys.stderr.flush()
+        os._exit(exit_code)
+
+
+@contextmanager
+def forward_errors(socket_fd: int) -> Iterator[None]:
+    """In the sidecar: sends an error to the trainer, which raises it, and exits.
+
+    The user of a notebook does not see what the sidecar prints. If the trainer is gone, the error
+    is raised here.
+    """
+    own_fd = os.dup(socket_fd)  # `TrainerProxy` closes the original
+    try:
+        yield
+    except (DecentraError, OSError) as error:
+        exit_code = error.exit_code if isinstance(error, DecentraError) else ExitCode.FAILED
+        try:
+            send_to_trainer(own_fd, SidecarEnded(str(error), exit_code))
+        except OSError:
+            raise error from None
+        raise SystemExit(int(exit_code)) from None
+    finally:
+        os.close(own_fd)

@@ -1,42 +1,13 @@
-"""The line to a training loop in another process: lines of JSON over a socket, and vectors in
-memory that both processes have mapped. No network.
+"""The trainer as its sidecar sees it. `ipc.messages` describes their conversation.
 
-The other side is ``decentra.Swarm``. The memory of a fragment is lent to the loop from the request
-that names it until the answer.
-
-| the loop says | |
-|---|---|
-| ``{"parameters": {name: shape}, "frozen": {name: values}, "steps": 0, ...}`` | first; it may have trained with an earlier process |
-| ``{"steps": 120, "tokens": 960, "loss": 1.5, "experts": [[expert, tokens], ...]}`` | so far; now and then |
-| ``{"did": 7, "is_replaced": false, ...}`` | to request 7, and the same |
-| ``{"done": true}`` | did the steps it was to do; trains on until the others are done |
-| ``{"finish": true, "waits": true}`` | no step follows; whether it waits for others |
-| ``{"show": true}`` | wants to evaluate the run's weights |
-
-| this side says | |
-|---|---|
-| ``{"layout": {fragment: [[name, first row, last row + 1], ...]}}`` | how the memory is divided; first. No rows: the whole tensor |
-| ``{"do": {"dense/0": "snapshot"}, "number": 7}`` | ``snapshot``, ``shift`` or ``load`` the weights of fragments between two steps |
-| ``{"do": {"dense/0": "swap", ...}, "number": 8, "show": true}`` | these are the run's; answered when they were evaluated and swapped back |
-| ``{"others": [name, ...], "foreign": [fragment, ...]}`` | not to be trained here; any other tensor is, from its next ``load`` on |
-| ``{"go": seed}`` | the model holds the run's weights: train; a number of this peer's own |
-| ``{"metrics": {name: value}}`` | about every second, while the run's host answers |
-| ``{"limit": 130}`` | wait for the round before step 131 |
-| ``{"hold": true}``, ``{"free": true}`` | make no step in between: vectors of a large model take the memory of its gradients |
-| ``{"wait": [fragment, ...]}`` | the last weights of these follow, and stay in the memory |
-| ``{"over": why, "result": {...}}`` | last; before ``go``: why it cannot take part |
+Shapes: N elements of a fragment.
 """
 
 from __future__ import annotations
 
 import asyncio
-import json
 import math
-import mmap
-import os
 import socket
-import sys
-import threading
 import time
 import zlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
@@ -44,28 +15,35 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
-import torch
 from torch import Tensor
 
-from decentra.errors import ConfigError, ManifestMismatch, TrainingError
-from decentra.fragments.layout import Layout, Slot
+from decentra.errors import TrainingError
+from decentra.fragments.layout import Layout
 from decentra.ids import FragmentId, PeerId, experts_of, module_of_fragment
+from decentra.ipc import messages
+from decentra.ipc.model_check import check_parameters
+from decentra.ipc.shared_memory import SharedMemory
+from decentra.ipc.trainer_channel import TrainerChannel
 
 T = TypeVar("T")
 
-HELLO_S, LOOK_S, RATE_S = 600.0, 0.5, 2.0  # the first: a large model is read from disk meanwhile
-HOLD_S = 60.0  # longest wait for a loop that is to make no step
+HELLO_TIMEOUT_S = 600.0  # the trainer may read a large model from disk first
+HOLD_TIMEOUT_S = 60.0  # for the trainer to reach the end of a step
+RATE_WINDOW_S = 2.0
 MAX_LINE_BYTES = 64 << 20
-MAX_KEYS = 5
-SAME_SHARE = 0.9  # equal values of a base model; a few are lost where it was loaded as fp16
-# squared error of quantized weights over their squares: 4 bits have 0.01 to 0.02, another model's 2
-MAX_ERROR = 0.1
 
 
 @dataclass(frozen=True)
 class Totals:
-    """A loop's sums since it began. ``expert_tokens``: by expert. ``measured``: losses of the run's
-    weights now and at first.
+    """What a trainer has done since it began.
+
+    Attributes:
+        num_steps: Optimizer steps.
+        num_tokens: Tokens, or examples, of these steps.
+        tokens_per_s: Its recent throughput.
+        loss: Its newest training loss, if that is finite.
+        expert_tokens: The tokens of each expert that it trains.
+        measured: The held-out losses of the run's weights: the newest and the first.
     """
 
     num_steps: int = 0
@@ -78,344 +56,171 @@ class Totals:
 
 @dataclass(frozen=True)
 class TrainerProgress:
-    """The steps and tokens behind weights that were read. ``tokens``: in all, or of each expert of
-    the fragment.
+    """The training behind one fragment's live weights.
+
+    Attributes:
+        num_steps: Optimizer steps.
+        tokens: One total for each expert of the fragment, or a single one if it has no experts.
     """
 
     num_steps: int
     tokens: tuple[int, ...]
 
 
-class SharedMemory:
-    """A vector for each fragment, lent to the loop from a request until the answer; what is put
-    meanwhile is kept aside. Threads may use it together.
+class _Throughput:
+    """Measures tokens per second, over windows of at least `RATE_WINDOW_S`."""
+
+    def __init__(self) -> None:
+        self.tokens_per_s = 0.0
+        self.begin_window(0)
+
+    def begin_window(self, num_tokens: int) -> None:
+        self._began_at = time.monotonic()
+        self._first_tokens = num_tokens
+
+    def update(self, num_tokens: int) -> None:
+        elapsed_s = time.monotonic() - self._began_at
+        if elapsed_s > RATE_WINDOW_S:
+            self.tokens_per_s = (num_tokens - self._first_tokens) / elapsed_s
+            self.begin_window(num_tokens)
+
+
+class TrainerProxy:
+    """Lets the peer read and change the weights of a trainer in another process.
+
+    Make one with `connect`, and call `start` once the run's layout is known.
+
+    Attributes:
+        layout: The run's layout, from `start` on.
+        memory: The vectors through which weights travel, from `start` on.
+        totals: The trainer's newest report.
+        trained: The fragments that this peer trains.
+        on_steps: Called when the trainer reports new steps, is done, or has finished.
+        is_asked_for_weights: Set when the trainer waits for `show`. The peer clears it.
+        is_paused: True until `resume`.
+        is_done: The trainer has made its planned steps. It may still train on.
+        is_finished: The trainer makes no further step.
+        waits_for_others: The trainer wants to stay until all peers are done.
     """
 
-    def __init__(self, descriptor: int, layout: Layout) -> None:
-        self._map, self.is_large = mmap.mmap(descriptor, 4 * layout.num_elements), layout.is_large
-        os.close(descriptor)
-        parts = torch.split(
-            torch.frombuffer(self._map, dtype=torch.float32),
-            [fragment.num_elements for fragment in layout.fragments],
-        )
-        self._vectors = {
-            fragment.id: part_N for fragment, part_N in zip(layout.fragments, parts, strict=True)
-        }
-        self._lent: set[FragmentId] = set()
-        # "shift" or "load", for the loop to do with what is in the vector
-        self._owed: dict[FragmentId, str] = {}
-        self._late: dict[FragmentId, tuple[str, Tensor]] = {}  # what came meanwhile
-        self._guard = threading.RLock()
-
-    def put(self, what: str, fragment: FragmentId, values_N: Tensor) -> None:
-        """``shift`` the live weights by ``values_N``, or ``load`` these, once ``lend`` is called
-        and the loop has time.
-        """
-        with self._guard:
-            before, before_N = self._late.get(fragment, ("", None))
-            if fragment in self._lent:
-                self._late[fragment] = (
-                    (what, values_N.clone())
-                    if what == "load" or before_N is None
-                    else (before, before_N + values_N)
-                )
-            elif what == "load" or fragment not in self._owed:
-                self._vectors[fragment].copy_(values_N)
-                self._owed[fragment] = what
-            else:
-                self._vectors[fragment].add_(values_N)
-
-    def lend(self) -> dict[FragmentId, str]:
-        """Requests for the loop: their vectors are lent until ``take_back``."""
-        with self._guard:
-            owed, self._owed = self._owed, {}
-            self._lent |= owed.keys()
-            return owed
-
-    def borrow(self, fragments: Collection[FragmentId]) -> bool:
-        """For a snapshot. False while the loop has yet to take something in."""
-        with self._guard:
-            is_free = not self._owed and not self._lent
-            self._lent |= set(fragments) if is_free else set()
-            return is_free
-
-    def fill(self, fragment: FragmentId, values_N: Tensor) -> None:
-        """What was borrowed."""
-        self._vectors[fragment].copy_(values_N)
-
-    def take_back(self, fragments: Collection[FragmentId]) -> None:
-        with self._guard:
-            self._lent -= set(fragments)
-            for fragment in self._late.keys() & fragments:
-                what, values_N = self._late.pop(fragment)
-                self.put(what, fragment, values_N)
-            if self.is_large and not self._lent and not self._owed and sys.platform == "linux":
-                self._map.madvise(mmap.MADV_REMOVE)
-
-    def live(self, fragment: FragmentId) -> Tensor:
-        """After a snapshot: the live weights, fp32 [N], with what the loop has not taken in yet.
-        Not to be changed.
-        """
-        what, values_N = self._late.get(fragment, ("", None))
-        if values_N is None:
-            return self._vectors[fragment]
-        return values_N if what == "load" else self._vectors[fragment] + values_N
-
-
-class TrainerChannel:
-    """Messages to the other process and its answers. ``hear`` gets all that it says; ``on_gone``
-    the reason, once, when it is gone or wants to leave.
-    """
+    layout: Layout
+    memory: SharedMemory
 
     def __init__(
         self,
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
-        hear: Callable[[dict[str, Any]], None],
+        *,
+        memory_fd: int,
+        hello: messages.TrainerHello,
         on_gone: Callable[[str], None],
     ) -> None:
-        self._reader, self._writer, self._hear, self.on_gone = reader, writer, hear, on_gone
-        self._answers: dict[int, asyncio.Future[dict[str, Any]]] = {}
-        self._number, self._unsaid, self.is_gone = 0, b"", False
-        self._tasks = (
-            asyncio.create_task(self._listen()),
-            asyncio.create_task(self._watch(os.getppid())),
-        )
-
-    def say(self, **message: object) -> None:
-        """Messages of one moment are written together. Metrics are left out while the loop reads
-        nothing: they would pile up.
-        """
-        if "metrics" in message and self._writer.transport.get_write_buffer_size():
-            return
-        if not self._unsaid:
-            asyncio.get_running_loop().call_soon(self._write)
-        self._unsaid += json.dumps(message).encode() + b"\n"
-
-    def _write(self) -> None:
-        if not self.is_gone:
-            self._writer.write(self._unsaid)
-        self._unsaid = b""
-
-    def ask(self, what: Mapping[FragmentId, str], **more: object) -> asyncio.Future[dict[str, Any]]:
-        """Have it done between two steps."""
-        answer = asyncio.get_running_loop().create_future()
-        if self.is_gone:
-            answer.set_exception(TrainingError("the training loop is gone"))
-            return answer
-        self._number += 1
-        self._answers[self._number] = answer
-        self.say(do=what, number=self._number, **more)
-        return answer
-
-    async def close(self) -> None:
-        with suppress(OSError):
-            self._write()
-            await self._writer.drain()
-            self._writer.close()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-
-    async def _watch(self, parent: int) -> None:
-        """Workers that the other process forked hold the socket open after it was killed."""
-        while os.getppid() == parent:  # noqa: ASYNC110
-            await asyncio.sleep(LOOK_S)
-        self._gone("the process with its training loop is gone")
-
-    async def _listen(self) -> None:
-        """Until the other process closes its end."""
-        reason = "its training loop left"
-        try:
-            async for line in self._reader:
-                message = json.loads(line)
-                self._hear(message)
-                if (
-                    answer := self._answers.pop(message.get("did", 0), None)
-                ) is not None and not answer.done():
-                    answer.set_result(message)
-        except (
-            Exception
-        ) as error:  # task boundary: otherwise the end of the loop would go unnoticed
-            reason = f"its training loop cannot be heard any more: {type(error).__name__}: {error}"
-        self._gone(reason)
-
-    def _gone(self, reason: str) -> None:
-        if self.is_gone:
-            return
-        self.is_gone = True
-        for answer in self._answers.values():
-            if not answer.done():
-                answer.set_exception(TrainingError(reason))
-        self.on_gone(reason)
-
-
-class TrainerProxy:
-    """The training loop as the peer's process sees it. It keeps no state on disk: that is its
-    owner's business.
-    """
-
-    memory: SharedMemory
-    layout: Layout  # fragments of the loop's model
-
-    def __init__(
-        self,
-        streams: tuple[asyncio.StreamReader, asyncio.StreamWriter],
-        inherited: int,
-        hello: Mapping[str, Any],
-        on_gone: Callable[[str], None],
-    ) -> None:
-        self._line, self._memory, self._hello = (
-            TrainerChannel(*streams, self._hear, on_gone),
-            inherited,
-            hello,
-        )
-        self._reading, self._holding = asyncio.Lock(), asyncio.Lock()
-        self._handing: set[asyncio.Task[None]] = set()
-        self._seed = 0
-        self._limit: int | None = None
-        self.totals = Totals(hello["steps"], hello["tokens"])
-        # when steps and tokens were last divided by the time, and how many there were
-        self._rated = time.monotonic(), 0, 0
+        self.totals = Totals(hello.report.num_steps, hello.report.num_tokens)
+        self.trained: frozenset[FragmentId] = frozenset()
         self.on_steps: Callable[[], None] = lambda: None
         self.is_asked_for_weights = asyncio.Event()
-        self.trained: frozenset[FragmentId] = frozenset()
-        # Those that the loop's optimizer changes: also other peers' rows of a tensor with own rows.
-        self.changing: list[FragmentId] = []
-        self._routed_tokens: Mapping[int, int] = dict(
-            hello["experts"]
-        )  # by expert, where the loop counts them
-        self.is_paused, self.is_done, self.is_finished, self.waits_for_others = (
-            True,
-            False,
-            False,
-            True,
-        )
+        self.is_paused = True
+        self.is_done = False
+        self.is_finished = False
+        self.waits_for_others = True
+
+        self._channel = TrainerChannel(reader, writer, self._dispatch, on_gone)
+        self._memory_fd = memory_fd
+        self._hello = hello
+        self._seed = 0
+        self._step_limit: int | None = None
+        self._routed_tokens = hello.report.expert_tokens
+        self._throughput = _Throughput()
+        # What the optimizer changes. A tensor with rows of own experts may also have foreign rows.
+        self._changing: list[FragmentId] = []
+        self._reserve_lock = asyncio.Lock()
+        self._hold_lock = asyncio.Lock()
+        self._hand_overs: set[asyncio.Task[None]] = set()
+
+    # Life cycle.
 
     @classmethod
     async def connect(
         cls, inherited: Sequence[int], on_gone: Callable[[str], None]
     ) -> TrainerProxy:
-        """``inherited``: descriptors of a socket to the loop and of memory. ``on_gone``: called
-        once, when the other process is gone or wants to leave.
+        """Waits for the trainer's hello, and returns its proxy.
+
+        Args:
+            inherited: The descriptors of the socket and of the shared memory.
+            on_gone: Gets the reason, once, when the trainer has left or died.
+
+        Raises:
+            TrainingError: The trainer ended first.
         """
-        there, memory = inherited
-        streams = await asyncio.open_unix_connection(
-            sock=socket.socket(fileno=there), limit=MAX_LINE_BYTES
+        socket_fd, memory_fd = inherited
+        reader, writer = await asyncio.open_unix_connection(
+            sock=socket.socket(fileno=socket_fd), limit=MAX_LINE_BYTES
         )
-        async with asyncio.timeout(HELLO_S):
-            if not (line := await streams[0].readline()):
-                raise TrainingError("the training loop ended before it said anything")
-        return cls(streams, memory, json.loads(line), on_gone)
-
-    @property
-    def has_crashed(self) -> bool:
-        """Whether the loop went away without a last exchange: it was killed, or it raised."""
-        return self._line.is_gone and not self.is_finished
-
-    async def close(self) -> None:
-        await self._line.close()
-
-    def _hear(self, message: dict[str, Any]) -> None:
-        if "steps" in message:
-            self._count(
-                message["steps"], message["tokens"], message["loss"], dict(message["experts"])
-            )
-            now, first = (
-                one if one is not None and math.isfinite(one) else None
-                for one in message["measured"]
-            )
-            self.totals = replace(self.totals, measured=(now, first))
-        if "show" in message:
-            self.is_asked_for_weights.set()
-        if "done" in message or "finish" in message:
-            self.is_done, self.is_finished, self.waits_for_others = (
-                True,
-                "finish" in message,
-                message.get("waits", True),
-            )
-            self.on_steps()
-
-    def _count(
-        self, num_steps: int, num_tokens: int, loss: float | None, experts: Mapping[int, int]
-    ) -> None:
-        now, before = time.monotonic(), self.totals
-        if num_steps == before.num_steps:
-            return
-        rate, (at_s, _, tokens) = before.tokens_per_s, self._rated
-        if (passed_s := now - at_s) > RATE_S:
-            self._rated, rate = (now, num_steps, num_tokens), (num_tokens - tokens) / passed_s
-        trained = sorted(
-            e for fragment in self.trained for e in experts_of(module_of_fragment(fragment))
-        )
-        self._routed_tokens = experts
-        per_expert = {
-            expert: experts.get(expert, 0) if experts else num_tokens for expert in trained
-        }
-        self.totals = Totals(
-            num_steps,
-            num_tokens,
-            rate,
-            loss if loss is not None and math.isfinite(loss) else None,
-            per_expert,
-        )
-        self.on_steps()
-
-    # ------------------------------------------------------------ as the peer sees it
+        async with asyncio.timeout(HELLO_TIMEOUT_S):
+            line = await reader.readline()
+        if not line:
+            raise TrainingError("the training loop ended before it described its model")
+        hello = messages.decode_trainer_message(line)
+        assert isinstance(hello, messages.TrainerHello)
+        return cls(reader, writer, memory_fd=memory_fd, hello=hello, on_gone=on_gone)
 
     def start(self, layout: Layout, peer: PeerId) -> None:
-        """Raises ManifestMismatch where the loop's model is not the run's."""
-        parameters = {
-            name: tuple(shape) for name, shape in self._hello.get("parameters", {}).items()
-        }
+        """Maps the shared memory, and sends the trainer its layout.
+
+        Raises:
+            ManifestMismatch: The trainer's model is not the run's.
+        """
+        check_parameters(self._hello.shapes, self._hello.frozen, layout)
         self._seed = zlib.crc32(peer.encode())
-        check_parameters(parameters, self._hello.get("frozen", {}), layout)
-        self.layout, self.memory = layout, SharedMemory(self._memory, layout)
-        self._line.say(
-            layout={
-                fragment.id: [_told(slot) for slot in fragment.slots]
-                for fragment in layout.fragments
-            }
-        )
+        self.layout = layout
+        self.memory = SharedMemory(self._memory_fd, layout)
+        self._channel.send(messages.MemoryLayout(layout.fragments))
+
+    async def resume(self) -> None:
+        """Lets the trainer start, once it has applied all that was put."""
+        await self.settled()
+        self.is_paused = False
+        self._throughput.begin_window(self.totals.num_tokens)
+        self._channel.send(messages.StartTraining(self._seed))
 
     async def stop(
         self, last: Mapping[FragmentId, Tensor] | None, result: Mapping[str, Any]
     ) -> None:
-        """``last``: the run's weights, with which the loop's model is to end. ``result``: for the
-        loop's owner, with a ``reason``.
+        """Ends the conversation.
+
+        Args:
+            last: The run's last weights, fp32 [N] each, if this peer has them.
+            result: For `Swarm.result`. It must have a "reason".
         """
-        self._line.on_gone = lambda _: None  # as it should be
+        self._channel.on_gone = lambda _reason: None  # the trainer is expected to leave now
         if last is not None:
-            if self.memory.is_large:  # the other fragments have followed the log already
-                last = {fragment: last[fragment] for fragment in self.changing}
-            # while it lasts, what is loaded would need as much memory again
-            async with self._reading:
-                self.memory.is_large = False  # the loop may load them again
-                self._line.say(wait=list(last))
-                for fragment, values_N in last.items():
-                    await asyncio.to_thread(self.memory.put, "load", fragment, values_N)
-                await self.settled()
-        self._line.say(over=result["reason"], result=result)
+            await self._send_final_weights(last)
+        self._channel.send(messages.SidecarEnded(result["reason"], result=dict(result)))
 
-    async def resume(self) -> None:
-        """The loop trains once it has all that was loaded."""
-        await self.settled()
-        self.is_paused, self._rated = (
-            False,
-            (time.monotonic(), self.totals.num_steps, self.totals.num_tokens),
-        )
-        self._line.say(go=self._seed)
+    async def _send_final_weights(self, weights: Mapping[FragmentId, Tensor]) -> None:
+        # Of a large model, the fragments that the optimizer leaves alone are up to date already.
+        fragments = tuple(self._changing if self.memory.is_large else weights)
+        # While vectors are reserved, all that is put would need a second copy.
+        async with self._reserve_lock:
+            self.memory.is_large = False  # keeps the pages: the trainer may load them again
+            self._channel.send(messages.FinalWeights(fragments))
+            for fragment in fragments:
+                await asyncio.to_thread(self.memory.put, "load", fragment, weights[fragment])
+            await self.settled()
 
-    def step_to(self, limit: int | None) -> None:
-        if limit != self._limit:
-            self._limit = limit
-            self._line.say(limit=limit)
+    @property
+    def has_crashed(self) -> bool:
+        """Whether the trainer went away without a last exchange: it was killed, or it raised."""
+        return self._channel.is_gone and not self.is_finished
 
-    def tell_metrics(self, metrics: Mapping[str, float]) -> None:
-        self._line.say(metrics=metrics)
+    async def close(self) -> None:
+        """Closes the socket."""
+        await self._channel.close()
+
+    # What the trainer reports.
 
     def taken(self, fragment: FragmentId) -> TrainerProgress:
-        """As after the newest step."""
+        """Returns the training behind a fragment, as of the newest report."""
         experts = experts_of(module_of_fragment(fragment))
         if experts and self._routed_tokens:
             tokens = tuple(self._routed_tokens.get(expert, 0) for expert in experts)
@@ -423,159 +228,196 @@ class TrainerProxy:
             tokens = (self.totals.num_tokens,) * max(1, len(experts))
         return TrainerProgress(self.totals.num_steps, tokens)
 
+    def _dispatch(self, message: messages.TrainerMessage) -> None:
+        match message:
+            case messages.StepReport():
+                self._record(message)
+            case messages.RequestServed():
+                self._record(message.report)
+            case messages.EvaluationWanted():
+                self.is_asked_for_weights.set()
+            case messages.StepsDone():
+                self.is_done = True
+                self.on_steps()
+            case messages.TrainerFinished():
+                self.is_done = True
+                self.is_finished = True
+                self.waits_for_others = message.waits_for_others
+                self.on_steps()
+
+    def _record(self, report: messages.StepReport) -> None:
+        measured = (_if_finite(report.shared_loss), _if_finite(report.first_loss))
+        if report.num_steps == self.totals.num_steps:
+            self.totals = replace(self.totals, measured=measured)
+            return
+        self._throughput.update(report.num_tokens)
+        self._routed_tokens = report.expert_tokens
+        self.totals = Totals(
+            num_steps=report.num_steps,
+            num_tokens=report.num_tokens,
+            tokens_per_s=self._throughput.tokens_per_s,
+            loss=_if_finite(report.loss),
+            expert_tokens=self._tokens_of_trained_experts(report),
+            measured=measured,
+        )
+        self.on_steps()
+
+    def _tokens_of_trained_experts(self, report: messages.StepReport) -> dict[int, int]:
+        experts: list[int] = []
+        for fragment in self.trained:
+            experts += experts_of(module_of_fragment(fragment))
+        experts.sort()
+        if not report.expert_tokens:
+            return dict.fromkeys(experts, report.num_tokens)
+        return {expert: report.expert_tokens.get(expert, 0) for expert in experts}
+
+    # Instructions for the trainer.
+
+    def step_to(self, limit: int | None) -> None:
+        """Makes the trainer wait once it has made `limit` steps in all. None lifts the limit."""
+        if limit != self._step_limit:
+            self._step_limit = limit
+            self._channel.send(messages.StepLimit(limit))
+
+    def tell_metrics(self, metrics: Mapping[str, float]) -> None:
+        """Sends metrics, unless they would pile up behind a trainer that does not read."""
+        if not self._channel.is_congested:
+            self._channel.send(messages.RunMetrics(dict(metrics)))
+
     async def set_trained(self, trained: frozenset[FragmentId]) -> None:
+        """Makes the trainer train these fragments. A new one is trained from its next load on."""
         self.trained = trained
-        own = {
-            slot.name
-            for fragment in self.layout.fragments
-            if fragment.id in trained
-            for slot in fragment.slots
-        }
-        self.changing = [
-            fragment.id
-            for fragment in self.layout.fragments
-            if any(slot.name in own for slot in fragment.slots)
-        ]
-        others = [name for name in self.layout.shapes if name not in own]
-        foreign = [fragment.id for fragment in self.layout.fragments if fragment.id not in trained]
-        self._line.say(others=others, foreign=foreign)
+        own_names: set[str] = set()
+        foreign_fragments = []
+        for fragment in self.layout.fragments:
+            if fragment.id in trained:
+                own_names.update(slot.name for slot in fragment.slots)
+            else:
+                foreign_fragments.append(fragment.id)
+
+        self._changing = []
+        for fragment in self.layout.fragments:
+            if any(slot.name in own_names for slot in fragment.slots):
+                self._changing.append(fragment.id)
+
+        foreign_names = tuple(name for name in self.layout.shapes if name not in own_names)
+        self._channel.send(messages.ForeignTensors(foreign_names, tuple(foreign_fragments)))
+
+    # Weights.
 
     async def read(
         self, fragments: Collection[FragmentId], use: Callable[[bool], Awaitable[T]]
     ) -> T:
-        """Have live weights copied to ``memory``, between two steps. ``use`` gets whether the loop
-        loaded others: they are no progress.
+        """Takes a snapshot of the live weights between two steps.
+
+        Args:
+            fragments: The fragments to copy.
+            use: Runs while `memory.live` has the snapshot. It gets `RequestServed.is_replaced`.
+
+        Returns:
+            The result of `use`.
+
+        Raises:
+            TrainingError: The trainer is gone.
         """
-        asking = asyncio.ensure_future(self._read(frozenset(fragments), use))
-        asking.add_done_callback(lambda task: task.cancelled() or task.exception())
-        # the caller may be gone; the memory stays the loop's until it answers
-        return await asyncio.shield(asking)
+        reading = asyncio.create_task(self._read(frozenset(fragments), use))
+        # The vectors are the trainer's until it answers, so the task outlives a cancelled caller.
+        reading.add_done_callback(_ignore_outcome)
+        return await asyncio.shield(reading)
 
     async def _read(
         self, fragments: frozenset[FragmentId], use: Callable[[bool], Awaitable[T]]
     ) -> T:
-        async with self._reading, self.held():
-            while not self.memory.borrow(fragments):
-                await self.settled()
-            try:
-                return await use(
-                    (await self._line.ask(dict.fromkeys(fragments, "snapshot")))["is_replaced"]
-                )
-            finally:
-                self.memory.take_back(fragments)
-                self.hand_over()
+        async with self._reserve_lock, self.held(), self._reserved(fragments):
+            answer = await self._channel.request_transfers(dict.fromkeys(fragments, "snapshot"))
+            return await use(answer.is_replaced)
 
     async def show(self, fill: Callable[[Collection[FragmentId]], Awaitable[None]]) -> None:
-        """The loop evaluates the run's weights, which ``fill`` puts into ``memory``, and keeps its
-        own there meanwhile.
+        """Lets the trainer evaluate the run's weights, and returns when it has its own again.
+
+        Args:
+            fill: Copies the run's weights of the given fragments with `memory.fill`.
+
+        Raises:
+            TrainingError: The trainer is gone.
         """
-        fragments = self.changing  # the others hold the run's weights all the time
-        async with self._reading:
-            while not self.memory.borrow(fragments):
-                await self.settled()
-            try:
-                await fill(fragments)
-                await self._line.ask(dict.fromkeys(fragments, "swap"), show=True)
-            finally:
-                self.memory.take_back(fragments)
-                self.hand_over()
+        fragments = self._changing  # the others hold the run's weights all the time
+        async with self._reserve_lock, self._reserved(fragments):
+            await fill(fragments)
+            await self._channel.request_evaluation(fragments)
+
+    @asynccontextmanager
+    async def _reserved(self, fragments: Collection[FragmentId]) -> AsyncIterator[None]:
+        while not self.memory.try_reserve(fragments):
+            await self.settled()
+        try:
+            yield
+        finally:
+            self.memory.take_back(fragments)
+            self.hand_over()
 
     @asynccontextmanager
     async def held(self) -> AsyncIterator[None]:
-        """The loop of a large model makes no step meanwhile, unless it evaluates for long."""
+        """Keeps the trainer of a large model between two steps, where it has no gradients.
+
+        If the trainer does not stop within `HOLD_TIMEOUT_S`, as in a long evaluation, the block
+        runs without it.
+        """
         if not self.memory.is_large or self.is_paused:
             yield
             return
-        async with self._holding:  # what comes while the memory is lent would need as much again
-            self._line.say(hold=True)
+        # One at a time: what is put while the vectors are lent would need a second copy.
+        async with self._hold_lock:
+            self._channel.send(messages.HoldSteps())
             try:
-                try:
-                    async with asyncio.timeout(HOLD_S):
-                        await self._line.ask({})
-                except (TimeoutError, TrainingError):
-                    yield
-                    return
+                is_holding = await self._wait_for_end_of_step()
                 yield
-                await self.settled()
+                if is_holding:
+                    await self.settled()
             finally:
-                self._line.say(free=True)
+                self._channel.send(messages.ReleaseSteps())
+
+    async def _wait_for_end_of_step(self) -> bool:
+        try:
+            async with asyncio.timeout(HOLD_TIMEOUT_S):
+                await self._channel.request_transfers({})
+        except (TimeoutError, TrainingError):
+            return False
+        return True
 
     def hand_over(self) -> None:
-        """Ask the loop to take in all that was put into ``memory``. Does not wait: rounds go on
-        while the loop evaluates.
+        """Asks the trainer to apply all that was put into `memory`.
+
+        It does not wait, so rounds go on while the trainer evaluates.
         """
-        if owed := self.memory.lend():
-            self._handing.add(task := asyncio.create_task(self._hand(owed, self._line.ask(owed))))
-            task.add_done_callback(self._handing.discard)
+        transfers = self.memory.lend()
+        if not transfers:
+            return
+        answer = self._channel.request_transfers(transfers)
+        task = asyncio.create_task(self._complete_hand_over(transfers.keys(), answer))
+        self._hand_overs.add(task)
+        task.add_done_callback(self._hand_overs.discard)
 
     async def settled(self) -> None:
-        """Wait until the loop has taken in all that was put."""
+        """Waits until the trainer has applied all that was put, or is gone."""
         self.hand_over()
-        while self._handing:
-            await asyncio.wait(self._handing)
+        while self._hand_overs:
+            await asyncio.wait(self._hand_overs)
 
-    async def _hand(self, owed: Mapping[FragmentId, str], answer: Awaitable[Any]) -> None:
-        with suppress(TrainingError):  # the loop is gone
+    async def _complete_hand_over(
+        self, fragments: Collection[FragmentId], answer: Awaitable[object]
+    ) -> None:
+        with suppress(TrainingError):  # `on_gone` reports it
             await answer
-        self.memory.take_back(owed.keys())
+        self.memory.take_back(fragments)
         self.hand_over()
 
 
-def _told(slot: Slot) -> list[str | int]:
-    return (
-        [slot.name]
-        if slot.rows is None
-        else [slot.name, slot.rows[0], slot.rows[0] + slot.shape[0]]
-    )
+def _if_finite(value: float | None) -> float | None:
+    return value if value is not None and math.isfinite(value) else None
 
 
-def check_parameters(
-    ours: Mapping[str, tuple[int, ...]], frozen: Mapping[str, str], layout: Layout
-) -> None:
-    """Whether a loop shares what the run is about, of the same base model. Raises ManifestMismatch,
-    with the names that differ.
-    """
-    theirs = layout.shapes
-    if ours != theirs:
-        differing = sorted(
-            name for name in ours.keys() | theirs.keys() if ours.get(name) != theirs.get(name)
-        )
-        if any(".lora_A." in name for name in differing):
-            way = "decentra.recipes.fetch_run(INVITE).adapted(model) puts it on yours"
-            raise ConfigError(
-                f"this run has a LoRA adapter of its own, which keeps its A matrices: {way}"
-            )
-        keys = tuple(
-            f"{name} {list(ours.get(name, ())) or '-'} / {list(theirs.get(name, ())) or '-'}"
-            for name in differing[:MAX_KEYS]
-        )
-        raise ManifestMismatch(
-            f"{len(ours)} tensors",
-            f"{len(theirs)} tensors, {len(differing)} of which differ",
-            keys,
-            what="the model",
-        )
-    known = {
-        name: (frozen[name], values)
-        for name, values in layout.frozen
-        if len(frozen.get(name, "").strip("~")) == len(values.strip("~"))
-    }
-    different = tuple(name for name, (mine, values) in known.items() if not is_same(mine, values))
-    if len(different) > (1 - SAME_SHARE) * len(known):
-        raise ManifestMismatch(
-            "another base model's",
-            "the run's",
-            different[:MAX_KEYS],
-            what="what of the weights is frozen",
-        )
-
-
-def is_same(ours: str, theirs: str) -> bool:
-    """Whether these are values of one matrix, see ``swarm.tensors.as_text``."""
-    mine, values = (
-        torch.frombuffer(bytearray.fromhex(text.strip("~")), dtype=torch.bfloat16).float()
-        for text in (ours, theirs)
-    )
-    if "~" in ours + theirs:
-        return bool((mine - values).square().sum() <= MAX_ERROR * values.square().sum())
-    return bool((mine == values).float().mean() >= SAME_SHARE)
+def _ignore_outcome(task: asyncio.Task[Any]) -> None:
+    """Keeps asyncio from logging the exception of a task whose caller was cancelled."""
+    if not task.cancelled():
+        task.exception()

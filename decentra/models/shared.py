@@ -1,13 +1,14 @@
-"""The tensors of a model that peers share: their names, how values get out and in, and whether a
-loop wrote others. No I/O.
+"""The tensors of a trainer's model that peers share, and how values get out of and into them.
+
+No I/O. Shapes: M elements of all shared tensors, N of a fragment.
 """
 
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from math import prod
+from math import ceil, prod
 from types import EllipsisType
 from typing import Any
 
@@ -16,91 +17,108 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
 from decentra.errors import ConfigError
-from decentra.fragments.layout import plain_name
-from decentra.ids import DENSE, STATISTICS, ModuleId
+from decentra.fragments.layout import APPROXIMATE_MARK, Fragment, Slot, Transfer, plain_name
+from decentra.ids import DENSE, STATISTICS, FragmentId, ModuleId
 from decentra.models.experts import Projection
 from decentra.models.frozen import FrozenMatrix
 
-# frozen matrices, and rows of each, by which another base model is noticed
-NUM_FROZEN, NUM_ROWS = 16, 16
-# tensors, and values of each, by which one sees whether others were loaded
-NUM_LOOKED_AT, NUM_VALUES = 8, 64
-# their marks on a parameter
-_SHARDED = {
+# Samples of frozen matrices reveal a trainer with another base model.
+NUM_SAMPLED_MATRICES = 16
+NUM_ROWS = 16  # sampled of each
+
+# Samples of trained tensors reveal a loaded checkpoint.
+NUM_WATCHED_TENSORS = 8
+NUM_WATCHED_VALUES = 64  # of each
+
+_FLOAT_DTYPES = (torch.float32, torch.float16, torch.bfloat16, torch.float64)
+# The attribute that each framework sets on a sharded parameter.
+_SHARDING_ATTRIBUTES = {
     "device_mesh": "a DTensor (FSDP2)",
     "_fsdp_flattened": "FSDP",
     "ds_id": "DeepSpeed ZeRO-3",
 }
-Rows = slice | EllipsisType  # rows of a tensor; ``...``: all
+
+Rows = slice | EllipsisType  # some rows of a tensor, or `...` for all
 
 
 @dataclass
-class Shared:
-    """One tensor. It is looked up each time: ``model.to`` replaces buffers,
-    ``load_state_dict(assign=True)`` parameters.
+class SharedTensor:
+    """A parameter or buffer that peers share.
+
+    The tensor is looked up at each use, because `model.to` replaces buffers and
+    `load_state_dict(assign=True)` replaces parameters.
+
+    Attributes:
+        owner: The `nn.Module` that has the tensor.
+        key: Its attribute name there.
+        module: `DENSE` for a parameter, `STATISTICS` for a running statistic.
+        carry: For a 16-bit tensor, the fp32 remainder that rounding has lost. Without it, the next
+            delta would undo the part of an update that the tensor is too coarse to hold.
     """
 
     owner: nn.Module
     key: str
     module: ModuleId
-    # fp32: what 16 bits are too coarse to hold of a shift
     carry: Tensor | None = field(init=False, default=None)
 
     @property
     def tensor(self) -> Tensor:
-        found: Tensor = getattr(self.owner, self.key)
-        return found
+        tensor: Tensor = getattr(self.owner, self.key)
+        return tensor
 
     @property
     def shape(self) -> tuple[int, ...]:
         return tuple(self.tensor.shape)
 
-    def shape_of(self, rows: Rows) -> tuple[int, ...]:
-        if isinstance(rows, slice):
-            return (rows.stop - rows.start, *self.shape[1:])
-        return self.shape
-
     def prepare_training(self) -> None:
-        """This peer trains the tensor, and its exact values are loaded next."""
+        """Called when this peer trains the tensor and is about to load its exact values."""
 
     def end_training(self) -> None:
-        """Only other peers train the tensor from now on."""
+        """Called when only other peers train the tensor from now on."""
 
     def copy_to(self, values: Tensor, rows: Rows) -> None:
-        """``values``: fp32, of the rows' shape."""
+        """Copies the exact values of the rows into `values`, fp32 of the rows' shape."""
         values.copy_(self.tensor[rows])
         if self.carry is not None:
             values.add_(self.carry[rows].to(values.device))
 
     def shift(self, values: Tensor, rows: Rows) -> None:
-        """tensor += values."""
-        if self.carry is None and self.tensor.dtype == torch.float32 and self.key != "running_var":
-            self.tensor[rows].add_(values.to(self.tensor.device))
+        """Adds fp32 values to the rows. A variance does not go below zero."""
+        tensor = self.tensor
+        is_variance = self.key == "running_var"
+        if self.carry is None and tensor.dtype == torch.float32 and not is_variance:
+            tensor[rows].add_(values.to(tensor.device))
             return
-        exact = values.to(self.tensor.device) + self.tensor[rows]
+        exact = values.to(tensor.device) + tensor[rows]
         if self.carry is not None:
             exact += self.carry[rows].to(exact.device)
-        if self.key == "running_var":
+        if is_variance:
             exact.clamp_(min=0)
         self.load(exact, rows)
 
     def load(self, values: Tensor, rows: Rows) -> None:
-        """tensor := values. Without the carry a peer would take back from the others what its own
-        weights were too coarse to take in.
-        """
-        tensor, exact = self.tensor, values.to(self.tensor.device)
+        """Replaces the rows with fp32 values."""
+        tensor = self.tensor
+        exact = values.to(tensor.device)
         tensor[rows] = exact.to(tensor.dtype)
-        if tensor.dtype in (torch.bfloat16, torch.float16):
-            carry = (
-                torch.zeros_like(tensor, dtype=torch.float32) if self.carry is None else self.carry
-            )
-            self.carry = carry.to(tensor.device)
-            self.carry[rows] = exact - tensor[rows]
+        if tensor.dtype not in (torch.bfloat16, torch.float16):
+            return
+        if self.carry is None:
+            self.carry = torch.zeros_like(tensor, dtype=torch.float32)
+        self.carry = self.carry.to(tensor.device)
+        self.carry[rows] = exact - tensor[rows]
+
+    def swap(self, values: Tensor, rows: Rows) -> None:
+        """Exchanges the rows with `values`."""
+        own_values = torch.empty_like(values)
+        self.copy_to(own_values, rows)
+        self.load(values, rows)
+        values.copy_(own_values)
 
 
 @dataclass
-class SharedExpertMatrix(Shared):
-    """The whole weights of an expert's matrix: a frozen copy, unless this peer trains them."""
+class SharedExpertMatrix(SharedTensor):
+    """An expert's full weight matrix. It is a frozen copy unless this peer trains the expert."""
 
     owner: Projection
 
@@ -134,173 +152,250 @@ class SharedExpertMatrix(Shared):
 
 def shared_tensors(
     model: nn.Module, parameters: Iterable[Tensor] | None = None, *, may_be_empty: bool = False
-) -> dict[str, Shared]:
-    """Trained parameters, and the running statistics of their BatchNorms, by names that do not
-    depend on how the model is wrapped.
+) -> dict[str, SharedTensor]:
+    """Returns the trained parameters and the running statistics of their BatchNorm layers.
 
-    ``parameters``: others than those with ``requires_grad``. ``may_be_empty``: of a model without
-    values. Raises ConfigError for what cannot be shared.
+    Args:
+        model: The model. The names in the result do not depend on wrappers such as DDP.
+        parameters: The parameters to share. Default: all that have `requires_grad`.
+        may_be_empty: Accepts tensors on the meta device.
+
+    Raises:
+        ConfigError: There is nothing to share, or a tensor is sharded, complex or without values.
     """
-    wanted = (
-        [p for p in model.parameters() if p.requires_grad]
-        if parameters is None
-        else list(parameters)
-    )
-    if other := next((one for one in wanted if not isinstance(one, Tensor)), None):
-        raise ConfigError(
-            f"parameters= expects tensors, such as model.parameters(); got a {type(other).__name__}"
-        )
-    chosen = {id(p) for p in wanted}
-    found: dict[str, Shared] = {}
-    seen: set[int] = set()  # tied weights are one
-    for place, owner in model.named_modules():
-        keys = [
-            (key, DENSE)
-            for key, p in owner.named_parameters(recurse=False)
-            if id(p) in chosen - seen
-        ]
-        if (
-            isinstance(owner, _NormBase)
-            and owner.running_mean is not None
-            and (owner.weight is None or id(owner.weight) in chosen)
-        ):
-            keys += [("running_mean", STATISTICS), ("running_var", STATISTICS)]
-        for key, module in keys:
-            name = plain_name(f"{place}.{key}".removeprefix("."))
-            if isinstance(owner, Projection) and key == "weight":
-                found[name] = SharedExpertMatrix(owner, key, module)
-            else:
-                found[name] = Shared(owner, key, module)
-            seen.add(id(found[name].tensor))
-            _check(name, found[name].tensor, may_be_empty=may_be_empty)
-    if not any(shared.module == DENSE for shared in found.values()):
-        raise ConfigError("nothing to share: no parameter of the model has requires_grad")
-    return found
-
-
-def frozen_matrices(
-    model: nn.Module, shared: Mapping[str, Shared]
-) -> dict[str, tuple[Any, Tensor]]:
-    """Some that peers do not share, the same ones whatever precision the model was loaded in:
-    name -> (its module, parameter).
-    """
-    own, found = {id(one.tensor) for one in shared.values()}, {}
-    for place, owner in model.named_modules():
-        if isinstance(owner, FrozenMatrix):  # its tensors depend on the number of bits
-            continue
+    chosen_ids = _ids_of_chosen(model, parameters)
+    remaining_ids = set(chosen_ids)  # tied weights are shared once, under their first name
+    shared: dict[str, SharedTensor] = {}
+    for path, owner in model.named_modules():
+        tensors = []
         for key, parameter in owner.named_parameters(recurse=False):
-            if id(parameter) not in own and parameter.ndim > 1 and parameter.numel():
-                found[plain_name(f"{place}.{key}".removeprefix("."))] = owner, parameter
-    return {
-        name: found[name]
-        for name in sorted(found, key=lambda name: zlib.crc32(name.encode()))[:NUM_FROZEN]
-    }
+            if id(parameter) in remaining_ids:
+                remaining_ids.remove(id(parameter))
+                is_expert = isinstance(owner, Projection) and key == "weight"
+                kind: Any = SharedExpertMatrix if is_expert else SharedTensor
+                tensors.append(kind(owner, key, DENSE))
+        if _has_shared_statistics(owner, chosen_ids):
+            tensors.append(SharedTensor(owner, "running_mean", STATISTICS))
+            tensors.append(SharedTensor(owner, "running_var", STATISTICS))
+        for tensor in tensors:
+            name = _tensor_name(path, tensor.key)
+            _check_shareable(name, tensor.tensor, may_be_empty=may_be_empty)
+            shared[name] = tensor
+    if not any(tensor.module == DENSE for tensor in shared.values()):
+        raise ConfigError("nothing to share: no parameter of the model has requires_grad")
+    return shared
 
 
-@torch.no_grad()
-def frozen_values(model: nn.Module, shared: Mapping[str, Shared]) -> dict[str, str]:
-    """Values of these matrices, see ``as_text``. Those of a quantized layer are what it answers to
-    unit vectors.
-    """
-    found = {}
-    for name, (owner, parameter) in frozen_matrices(model, shared).items():
-        if parameter.dtype in (torch.float32, torch.float16, torch.bfloat16, torch.float64):
-            found[name] = as_text(parameter)
-        elif isinstance(width := getattr(owner, "in_features", None), int):
-            asked = torch.eye(min(NUM_ROWS, width), width, device=parameter.device)
-            found[name] = "~" + as_text(owner(asked) - (0.0 if owner.bias is None else owner.bias))
-    return found
+def _ids_of_chosen(model: nn.Module, parameters: Iterable[object] | None) -> set[int]:
+    if parameters is None:
+        return {id(parameter) for parameter in model.parameters() if parameter.requires_grad}
+    chosen = list(parameters)
+    for parameter in chosen:
+        if not isinstance(parameter, Tensor):
+            raise ConfigError(
+                "parameters= expects tensors, such as model.parameters(); "
+                f"got a {type(parameter).__name__}"
+            )
+    return {id(parameter) for parameter in chosen}
 
 
-def as_text(matrix: Tensor) -> str:
-    """The beginning of its diagonal, which is the same where a layer has it transposed: bf16 in
-    hexadecimal. Behind a ``~`` they come near.
-    """
-    values = matrix.detach().flatten(1)[:NUM_ROWS, :NUM_ROWS].diagonal()
-    return values.to("cpu", torch.bfloat16).contiguous().view(torch.int16).numpy().tobytes().hex()
+def _has_shared_statistics(layer: nn.Module, chosen_ids: Collection[int]) -> bool:
+    if not isinstance(layer, _NormBase) or layer.running_mean is None:
+        return False
+    return layer.weight is None or id(layer.weight) in chosen_ids
 
 
-def _check(name: str, tensor: Tensor, *, may_be_empty: bool) -> None:
-    problems = [f"is a shard of {kind}" for mark, kind in _SHARDED.items() if hasattr(tensor, mark)]
+def _tensor_name(module_path: str, key: str) -> str:
+    return plain_name(f"{module_path}.{key}".removeprefix("."))
+
+
+def _check_shareable(name: str, tensor: Tensor, *, may_be_empty: bool) -> None:
+    problems = []
+    for attribute, framework in _SHARDING_ATTRIBUTES.items():
+        if hasattr(tensor, attribute):
+            problems.append(f"is a shard of {framework}")
     if tensor.is_complex():
         problems.append("is complex")
     if tensor.is_meta and not may_be_empty:
         problems.append("has no values yet")
     if problems:
         raise ConfigError(
-            f"parameter {name} {problems[0]}; peers share whole tensors of real numbers: use DDP, or parameters="
+            f"parameter {name} {problems[0]}; peers share whole tensors of real numbers: "
+            "use DDP, or parameters="
         )
 
 
-class Watch:
-    """Notices weights that were written since the last step, such as a loaded checkpoint: offering
-    them would undo the progress of others.
+def frozen_matrices(
+    model: nn.Module, shared: Mapping[str, SharedTensor]
+) -> dict[str, tuple[Any, Tensor]]:
+    """Picks some matrices that peers do not share, the same ones in every precision.
 
-    A loop that writes after every step, for instance to clamp weights, is left alone.
+    Returns:
+        Each matrix's module and parameter, by the parameter's name.
+    """
+    shared_ids = {id(tensor.tensor) for tensor in shared.values()}
+    matrices = {}
+    for path, owner in model.named_modules():
+        if isinstance(owner, FrozenMatrix):  # its tensors depend on the number of bits
+            continue
+        for key, parameter in owner.named_parameters(recurse=False):
+            if id(parameter) not in shared_ids and parameter.ndim > 1 and parameter.numel():
+                matrices[_tensor_name(path, key)] = (owner, parameter)
+    shuffled_names = sorted(matrices, key=lambda name: zlib.crc32(name.encode()))
+    return {name: matrices[name] for name in shuffled_names[:NUM_SAMPLED_MATRICES]}
+
+
+@torch.no_grad()
+def frozen_values(model: nn.Module, shared: Mapping[str, SharedTensor]) -> dict[str, str]:
+    """Returns a sample of each of the `frozen_matrices`, in the format of `as_text`.
+
+    A quantized layer is sampled through its outputs for unit vectors. Such a sample begins with
+    `APPROXIMATE_MARK`.
+    """
+    samples = {}
+    for name, (layer, parameter) in frozen_matrices(model, shared).items():
+        width = getattr(layer, "in_features", None)
+        if parameter.dtype in _FLOAT_DTYPES:
+            samples[name] = as_text(parameter)
+        elif isinstance(width, int):
+            unit_vectors = torch.eye(min(NUM_ROWS, width), width, device=parameter.device)
+            bias = 0.0 if layer.bias is None else layer.bias
+            samples[name] = APPROXIMATE_MARK + as_text(layer(unit_vectors) - bias)
+    return samples
+
+
+def as_text(matrix: Tensor) -> str:
+    """Returns the start of a matrix's diagonal as bf16 in hexadecimal.
+
+    The diagonal is the same for a layer that stores the matrix transposed.
+    """
+    diagonal = matrix.detach().flatten(1)[:NUM_ROWS, :NUM_ROWS].diagonal()
+    bits = diagonal.to("cpu", torch.bfloat16).contiguous().view(torch.int16)
+    return bits.numpy().tobytes().hex()
+
+
+class OverwriteDetector:
+    """Notices weights that the user wrote between two steps, such as a loaded checkpoint.
+
+    A delta of such weights would undo the progress of the other peers. A loop that writes after
+    every step, for instance to clamp its weights, is left alone.
+
+    Attributes:
+        is_replaced: Set by `check`. The owner clears it once the run's weights are loaded again.
     """
 
-    def __init__(self, shared: Sequence[Shared]) -> None:
-        self._is_written_always = False
+    def __init__(self, trained: Sequence[SharedTensor]) -> None:
         self.is_replaced = False
-        self.follow(shared)
+        self._was_written_before = False
+        self.watch(trained)
 
-    def follow(self, trained: Sequence[Shared]) -> None:
-        """Looks at these tensors from now on. At least one of them is a parameter."""
-        self._first = next(shared for shared in trained if shared.module == DENSE)
-        self._some = trained[:: -(-len(trained) // NUM_LOOKED_AT)]
+    def watch(self, trained: Sequence[SharedTensor]) -> None:
+        """Watches these tensors from now on. At least one of them must be a parameter."""
+        self._first_parameter = next(shared for shared in trained if shared.module == DENSE)
+        self._watched = trained[:: ceil(len(trained) / NUM_WATCHED_TENSORS)]
         self.remember()
 
-    def look(self) -> None:
-        is_written = self._first.tensor._version != self._version
-        # evaluated with other weights, such as an average of them, it has its own again
-        self.is_replaced |= is_written and not self._is_written_always and not self.is_unchanged()
-        self._is_written_always = is_written
-
     def remember(self) -> None:
-        """A few values of the weights after a step."""
-        self._version, self._values = (
-            self._first.tensor._version,
-            [values.clone() for values in self._samples()],
-        )
+        """Records a few values. Call it after each step."""
+        self._version = self._first_parameter.tensor._version
+        self._remembered = [values.clone() for values in self._samples()]
+
+    def check(self) -> None:
+        """Compares the weights with those that were remembered. Call it before each step."""
+        is_written = self._first_parameter.tensor._version != self._version
+        # A loop that has evaluated other weights, such as an average, has its own values again.
+        if is_written and not self._was_written_before and not self.is_unchanged():
+            self.is_replaced = True
+        self._was_written_before = is_written
 
     def is_unchanged(self) -> bool:
-        return all(map(torch.equal, self._samples(), self._values))
+        """Returns whether the sampled values are those that were remembered."""
+        return all(map(torch.equal, self._samples(), self._remembered))
 
-    def _samples(self) -> list[Tensor]:
-        """Spread over all tensors: of an embedding hardly a row changes in a step."""
-        tensors = [one.tensor.detach().reshape(-1) for one in self._some]
-        return [values[:: -(-len(values) // NUM_VALUES)] for values in tensors if len(values)]
+    def _samples(self) -> Iterator[Tensor]:
+        """Samples several tensors, because a step changes hardly any row of an embedding."""
+        for shared in self._watched:
+            values = shared.tensor.detach().reshape(-1)
+            if len(values):
+                yield values[:: ceil(len(values) / NUM_WATCHED_VALUES)]
+
+
+@dataclass(frozen=True, slots=True)
+class _AttachedSlot:
+    """The rows of a shared tensor that one fragment has."""
+
+    name: str
+    rows: Rows
+    shape: tuple[int, ...]
+    offset: int
+
+    @classmethod
+    def of(cls, slot: Slot) -> _AttachedSlot:
+        rows: Rows = ...
+        if slot.rows is not None:
+            rows = slice(slot.first_row, slot.first_row + slot.shape[0])
+        return cls(slot.name, rows, slot.shape, slot.offset)
+
+    def view(self, vector_N: Tensor) -> Tensor:
+        return vector_N[self.offset : self.offset + prod(self.shape)].view(self.shape)
+
+
+@dataclass(frozen=True)
+class _AttachedFragment:
+    """A fragment's vector in the shared memory, and what lies where in it."""
+
+    vector_N: Tensor
+    slots: list[_AttachedSlot]
 
 
 class SharedModel:
-    """``shared``: its tensors that peers share, by name. ``optimizer``: of torch, or None."""
+    """Moves weights between a trainer's model and the flat vectors of its fragments.
 
-    def __init__(self, model: nn.Module, shared: dict[str, Shared], optimizer: Any) -> None:
-        self.model, self.shared, self.optimizer, self.watch = (
-            model,
-            shared,
-            optimizer,
-            Watch(list(shared.values())),
-        )
-        # fragment -> fp32 [N], and its tensors
-        self.vectors: dict[str, tuple[Tensor, list[tuple[Shared, Rows]]]] = {}
-        self._others: frozenset[str] = frozenset()  # that only other peers train
-        self._switched_off = set[str]()  # whose requires_grad was cleared for that
-        self._not_shared = set[str]()
-        self._names: dict[str, list[str]] = {}  # the tensors in each fragment
-        self.new_parameters()  # these are not shared on purpose
+    Attributes:
+        model: The trainer's model.
+        shared: Its shared tensors, from `shared_tensors`.
+        optimizer: Its optimizer, if known. State that would be stale is dropped from it.
+        overwrites: Tells whether the user has replaced the trained weights.
+    """
 
-    def divide(self, layout: Mapping[str, Sequence[Any]], floats_N: Tensor) -> None:
-        """``layout``: name of a tensor, first row, last row + 1, for all that is in a fragment; no
-        rows: the whole tensor.
-        """
-        at = 0
-        for fragment, slots in layout.items():
-            tensors = [(self.shared[name], slice(*rows) if rows else ...) for name, *rows in slots]
-            size = sum(prod(shared.shape_of(rows)) for shared, rows in tensors)
-            self.vectors[fragment] = floats_N[at : at + size], tensors
-            self._names[fragment] = [name for name, *_ in slots]
-            at += size
+    def __init__(
+        self,
+        model: nn.Module,
+        shared: dict[str, SharedTensor],
+        optimizer: torch.optim.Optimizer | None,
+    ) -> None:
+        self.model = model
+        self.shared = shared
+        self.optimizer = optimizer
+        self.overwrites = OverwriteDetector(list(shared.values()))
+        self._fragments: dict[FragmentId, _AttachedFragment] = {}
+        self._foreign_names: frozenset[str] = frozenset()  # only other peers train these
+        self._frozen_names: set[str] = set()  # this class has cleared their `requires_grad`
+        self._unshared_names: set[str] = set()
+        self.find_new_parameters()  # the user has left these out on purpose
+
+    @property
+    def is_attached(self) -> bool:
+        """Whether the fragments have vectors."""
+        return bool(self._fragments)
+
+    def attach(self, fragments: Sequence[Fragment], memory_M: Tensor) -> None:
+        """Gives each fragment its vector: the next part of `memory_M`, fp32 [M]."""
+        vectors = torch.split(memory_M, [fragment.num_elements for fragment in fragments])
+        for fragment, vector_N in zip(fragments, vectors, strict=True):
+            slots = [_AttachedSlot.of(slot) for slot in fragment.slots]
+            self._fragments[fragment.id] = _AttachedFragment(vector_N, slots)
+
+    def detach(self) -> None:
+        """Drops all references to the memory."""
+        self._fragments = {}
+
+    def release(self) -> None:
+        """Detaches, and restores `requires_grad` for the next join. Frozen copies stay frozen."""
+        for name in self._frozen_names:
+            self.shared[name].tensor.requires_grad_(True)
+        self._frozen_names = set()
+        self.detach()
 
     def leave_to_others(self, names: Collection[str]) -> None:
         """Stops training these tensors, and frees their gradients and optimizer state.
@@ -308,92 +403,88 @@ class SharedModel:
         A tensor that is no longer among them is trained from its next load on, which brings its
         exact values.
         """
-        self._others = frozenset(names)
-        for name in self._others - self._switched_off:
+        self._foreign_names = frozenset(names)
+        for name in self._foreign_names - self._frozen_names:
             shared = self.shared[name]
             shared.end_training()
             shared.tensor.requires_grad_(False)
             shared.tensor.grad = None
             if self.optimizer is not None:
                 self.optimizer.state.pop(shared.tensor, None)
-        self._switched_off |= self._others
-        self.watch.follow([one for name, one in self.shared.items() if name not in self._others])
-
-    def release(self) -> None:
-        """Gives `requires_grad` back, so that the model can join again. Frozen copies stay."""
-        for name in self._switched_off:
-            self.shared[name].tensor.requires_grad_(True)
-        self._switched_off = set()
-        self.vectors = {}
-
-    def _begin_training(self, fragment: str) -> None:
-        for name in self._names[fragment]:
-            if name in self._others:
-                continue
-            self.shared[name].prepare_training()
-            if name in self._switched_off:
-                self.shared[name].tensor.requires_grad_(True)
-                self._switched_off.remove(name)
+        self._frozen_names |= self._foreign_names
+        trained_names = [name for name in self.shared if name not in self._foreign_names]
+        self.overwrites.watch([self.shared[name] for name in trained_names])
 
     @torch.no_grad()
-    def move(self, what: str, fragment: str, share: Callable[[Tensor], None]) -> None:
-        """Weights into a fragment's vector (``snapshot``), from it (``shift``, ``load``), or both
-        (``swap``).
+    def transfer(
+        self, transfer: Transfer, fragment: FragmentId, broadcast: Callable[[Tensor], None]
+    ) -> None:
+        """Moves weights between the model and a fragment's vector.
 
-        ``share``: gives all ranks the first one's vector.
+        Args:
+            transfer: What to do.
+            fragment: The fragment to do it with.
+            broadcast: Overwrites a vector with rank 0's on all ranks.
         """
-        vector_N, tensors = self.vectors[fragment]
-        if what != "snapshot":
-            share(vector_N)
-        if what == "load":
-            self._begin_training(fragment)
-        device = tensors[0][0].tensor.device  # a GPU gets or gives it in one piece
-        if what == "snapshot" and device != vector_N.device:
-            there_N = torch.empty_like(vector_N, device=device)
+        vector_N = self._fragments[fragment].vector_N
+        slots = self._fragments[fragment].slots
+        if transfer != "snapshot":
+            broadcast(vector_N)
+        if transfer == "load":
+            self._resume_training(slots)
+
+        # A GPU gets or gives the vector in one piece.
+        device = self.shared[slots[0].name].tensor.device
+        if transfer == "snapshot" and device != vector_N.device:
+            on_device_N = torch.empty_like(vector_N, device=device)
         else:
-            there_N = vector_N.to(device)
-        at = 0
-        for one, rows in tensors:
-            shape = one.shape_of(rows)
-            values = there_N[at : at + prod(shape)].view(shape)
-            at += values.numel()
-            match what:
+            on_device_N = vector_N.to(device)
+
+        for slot in slots:
+            shared = self.shared[slot.name]
+            values = slot.view(on_device_N)
+            match transfer:
                 case "snapshot":
-                    one.copy_to(values, rows)
+                    shared.copy_to(values, slot.rows)
                 case "shift":
-                    one.shift(values, rows)
+                    shared.shift(values, slot.rows)
                 case "load":
-                    one.load(values, rows)
-                    self._forget_bad_moments(one.tensor)
+                    shared.load(values, slot.rows)
+                    self._drop_diverged_state(shared.tensor)
                 case "swap":
-                    one.copy_to(mine := torch.empty_like(values), rows)
-                    one.load(values, rows)
-                    values.copy_(mine)
-        if what in ("snapshot", "swap") and there_N is not vector_N:
-            vector_N.copy_(there_N)
+                    shared.swap(values, slot.rows)
+        if transfer in ("snapshot", "swap") and on_device_N is not vector_N:
+            vector_N.copy_(on_device_N)
 
-    def _forget_bad_moments(self, tensor: Tensor) -> None:
-        """Drops optimizer moments that are not finite: with them the weights would diverge again in
-        the next step.
-        """
-        states = {} if self.optimizer is None else self.optimizer.state
-        if not all(
-            value.isfinite().all()
-            for value in states.get(tensor, {}).values()
-            if isinstance(value, Tensor)
-        ):
-            del states[tensor]
+    def find_new_parameters(self) -> list[str]:
+        """Returns the names of parameters that are trained but not shared, each only once.
 
-    def new_parameters(self) -> list[str]:
-        """Names of those that are trained and not shared, since layers were unfrozen or replaced
-        after the start. Each is named once.
+        They appear when the user unfreezes or replaces layers after the start.
         """
-        shared = {id(one.tensor) for one in self.shared.values()}
-        alone = [
-            name
-            for name, p in self.model.named_parameters()
-            if p.requires_grad and id(p) not in shared
-        ]
-        new = [name for name in alone if name not in self._not_shared]
-        self._not_shared.update(new)
-        return new
+        shared_ids = {id(shared.tensor) for shared in self.shared.values()}
+        new_names = []
+        for name, parameter in self.model.named_parameters():
+            is_unshared = parameter.requires_grad and id(parameter) not in shared_ids
+            if is_unshared and name not in self._unshared_names:
+                new_names.append(name)
+        self._unshared_names.update(new_names)
+        return new_names
+
+    def _resume_training(self, slots: Iterable[_AttachedSlot]) -> None:
+        for slot in slots:
+            if slot.name in self._foreign_names:
+                continue
+            shared = self.shared[slot.name]
+            shared.prepare_training()
+            if slot.name in self._frozen_names:
+                shared.tensor.requires_grad_(True)
+                self._frozen_names.remove(slot.name)
+
+    def _drop_diverged_state(self, tensor: Tensor) -> None:
+        """Drops optimizer state that is not finite, or the next step would diverge again."""
+        if self.optimizer is None:
+            return
+        state = self.optimizer.state.get(tensor, {})
+        moments = [value for value in state.values() if isinstance(value, Tensor)]
+        if not all(moment.isfinite().all() for moment in moments):
+            del self.optimizer.state[tensor]

@@ -1,4 +1,7 @@
-"""A round's deltas to one: what a reducer's outer step goes along."""
+"""Combines the deltas of a round into the direction of the outer step.
+
+Shapes: N elements of a fragment, n of a piece of it, P peers; B matrices of R rows and C columns.
+"""
 
 from __future__ import annotations
 
@@ -14,114 +17,146 @@ from decentra.fragments.flatten import scatter
 from decentra.fragments.layout import Fragment
 from decentra.ids import PeerId
 
-# N elements of a fragment, P peers
+# These two are from trials: tests/bench/LOG.md, 22 December 2026.
+HIDDEN_STEP = 1.5  # one peer's step of a hidden matrix, in mean singular values of its delta
+MAX_EFFECTIVE_PEERS = 4  # a longer step for more peers gained nothing
 
-_AT_ONCE = 1 << 18  # elements
-# both from trials: tests/bench/LOG.md, 22 December 2026
-# with one peer: singular values of a hidden matrix's step, over their mean before
-HIDDEN_STEP = 1.5
-MOST_PEERS = 4  # more do not lengthen the step further
-MOST_ROWS = 256  # made orthogonal together: the time that a parameter takes grows with it
-_TOKEN_TABLE = re.compile(r"embed|lm_head|\bw[tp]e\.")
-_ROUTER = re.compile(r"\b(gate|router)\.(\w+\.)?weight$")
+MAX_ORTHOGONAL_ROWS = 256  # orthogonalised together; the time per parameter grows with it
+NUM_NEWTON_SCHULZ_STEPS = 5
+MUON_COEFFICIENTS = (3.4445, -4.7750, 2.0315)
+
+_GRAM_PIECE_ELEMENTS = 1 << 18
+_TINY = 1e-30
+_TOKEN_TABLE_NAME = re.compile(r"embed|lm_head|\bw[tp]e\.")
+_ROUTER_NAME = re.compile(r"\b(gate|router)\.(\w+\.)?weight$")
 
 
-def merge(
+def add_weighted_mean(
     total_N: Tensor,
     deltas: Mapping[PeerId, Decoded],
     weights: Mapping[PeerId, float],
     *,
-    hostile: float | None = None,
-) -> Tensor:
-    """Adds the mean delta to ``total_N``, fp32 [N], and returns that. ``weights`` sum to 1. What a
+    hostile_fraction: float | None = None,
+) -> None:
+    """Adds the weighted mean of the deltas to `total_N`.
+
+    The mean is the negative of DiLoCo's outer gradient (arXiv 2311.08105, algorithm 1). What a
     sparse delta leaves out counts as zero.
 
-    ``hostile``: share of the peers that may be hostile. Each delta then counts by its direction,
-    and the more the better it agrees with the closest group of all but that share. So what fewer
-    than that send cannot turn or lengthen the merge much, whatever it is.
+    Args:
+        total_N: fp32 [N].
+        deltas: Each peer's delta.
+        weights: Each peer's weight. They sum to 1.
+        hostile_fraction: Makes the mean robust against this fraction of hostile peers, who can
+            then neither turn nor lengthen it much. The weights only say who takes part.
     """
-    if hostile is not None:
-        weights = _agreement(deltas, weights, hostile)
+    if hostile_fraction is not None:
+        weights = _robust_weights(deltas, weights, hostile_fraction)
     for peer in sorted(deltas):
         deltas[peer].add_to(total_N, weights[peer])
-    return total_N
 
 
-def stretch(fragment: Fragment, merged_N: Tensor, num_peers: float) -> None:
-    """Lengthen a mean of deltas in place, and make its hidden matrices orthogonal: U V^T for U S
-    V^T, so that rare directions get as far as common ones.
+def stretch(fragment: Fragment, mean_N: Tensor, num_peers: float) -> None:
+    """Lengthens a mean of deltas in place, and orthogonalises its hidden matrices.
 
-    The noise of small batches cancels in a mean, so a mean of several deltas may go further than
-    one of them. Past ``MOST_PEERS`` no more was gained.
+    The noise of small batches cancels in a mean, so the mean of several deltas is short, and the
+    step can go further. Orthogonalising lets rare directions move as far as common ones.
+
+    Args:
+        fragment: The fragment, or the part of one, that the mean belongs to.
+        mean_N: fp32 [N].
+        num_peers: The effective number of deltas in the mean.
     """
-    longer = min(num_peers, MOST_PEERS)
-    for slot, values in scatter(merged_N, fragment):
-        matrix = values.flatten(0, -2) if values.ndim > 1 else values[None]
-        if is_hidden(slot.name, matrix.shape):
-            parts = [
-                orthogonalised(part_1RN, 5) for part_1RN in torch.split(matrix[None], MOST_ROWS, 1)
-            ]
-            matrix.copy_(torch.cat(parts, 1)[0].mul_(HIDDEN_STEP * sqrt(longer)))
-        else:
-            values.mul_(longer)
+    gain = min(num_peers, MAX_EFFECTIVE_PEERS)
+    for slot, values in scatter(mean_N, fragment):
+        matrix_RC = values.flatten(0, -2) if values.ndim > 1 else values[None]
+        if not is_hidden(slot.name, matrix_RC.shape):
+            values.mul_(gain)
+            continue
+        blocks = []
+        for block_1RC in torch.split(matrix_RC[None], MAX_ORTHOGONAL_ROWS, dim=1):
+            blocks.append(orthogonalised(block_1RC, NUM_NEWTON_SCHULZ_STEPS))
+        orthogonal_RC = torch.cat(blocks, dim=1)[0]
+        matrix_RC.copy_(orthogonal_RC.mul_(HIDDEN_STEP * sqrt(gain)))
 
 
 def is_hidden(name: str, shape: Sequence[int]) -> bool:
-    """Whether a tensor is a matrix inside a layer, whose steps are made orthogonal.
+    """Returns whether a tensor is a matrix inside a layer, whose steps are orthogonalised.
 
-    Rows of embeddings, head and routers belong to one token or expert each, and stay as they are.
+    Embeddings, the output head and routers are not: each of their rows belongs to one token or
+    expert.
     """
     is_matrix = len(shape) == 2 and min(shape) > 1
-    return is_matrix and not _TOKEN_TABLE.search(name) and not is_router(name)
+    return is_matrix and not _TOKEN_TABLE_NAME.search(name) and not is_router(name)
 
 
 def is_router(name: str) -> bool:
-    """Whether a parameter is a router's matrix, by the names that transformers gives those."""
-    return _ROUTER.search(name) is not None
+    """Returns whether a parameter is a router's matrix, by the names that transformers uses."""
+    return _ROUTER_NAME.search(name) is not None
 
 
-def orthogonalised(matrices_BMN: Tensor, num_steps: int) -> Tensor:
-    """U V^T of each matrix U S V^T, times its mean singular value.
+def orthogonalised(matrices_BRC: Tensor, num_steps: int) -> Tensor:
+    """Returns about U V^T for each matrix U S V^T, times its mean singular value.
 
-    Newton-Schulz steps with the coefficients of Muon (kellerjordan.github.io/posts/muon). Each one
-    brings small singular values closer to the large ones.
+    This is the Newton-Schulz iteration of Muon (kellerjordan.github.io/posts/muon):
+
+        G = X X^T,    X <- a X + (b G + c G G) X
+
+    Args:
+        matrices_BRC: A batch of matrices.
+        num_steps: Each step brings the small singular values closer to the large ones.
     """
-    if matrices_BMN.shape[1] > matrices_BMN.shape[2]:
-        return orthogonalised(matrices_BMN.mT, num_steps).transpose(1, 2)
-    x_BMN: Tensor = matrices_BMN / matrices_BMN.norm(dim=(1, 2), keepdim=True).clamp_min(1e-30)
+    num_rows, num_columns = matrices_BRC.shape[1:]
+    if num_rows > num_columns:  # G is smaller for the transpose
+        return orthogonalised(matrices_BRC.mT, num_steps).transpose(1, 2)
+
+    a, b, c = MUON_COEFFICIENTS
+    norms_B11 = matrices_BRC.norm(dim=(1, 2), keepdim=True)
+    x_BRC: Tensor = matrices_BRC / norms_B11.clamp_min(_TINY)
     for _ in range(num_steps):
-        gram_BMM = x_BMN @ x_BMN.mT
-        x_BMN = torch.baddbmm(
-            x_BMN,
-            torch.baddbmm(gram_BMM, gram_BMM, gram_BMM, beta=-4.7750, alpha=2.0315),
-            x_BMN,
-            beta=3.4445,
-        )
-    return x_BMN.mul_(
-        (x_BMN * matrices_BMN).sum((1, 2), keepdim=True)
-        / x_BMN.square().sum((1, 2), keepdim=True).clamp_min(1e-30)
-    )
+        gram_BRR = x_BRC @ x_BRC.mT
+        polynomial_BRR = torch.baddbmm(gram_BRR, gram_BRR, gram_BRR, beta=b, alpha=c)
+        x_BRC = torch.baddbmm(x_BRC, polynomial_BRR, x_BRC, beta=a)
+
+    # For X = U V^T, the projection <X, M> / <X, X> is the mean singular value of M.
+    products_B11 = (x_BRC * matrices_BRC).sum((1, 2), keepdim=True)
+    squares_B11 = x_BRC.square().sum((1, 2), keepdim=True)
+    return x_BRC.mul_(products_B11 / squares_B11.clamp_min(_TINY))
 
 
-def _agreement(
-    deltas: Mapping[PeerId, Decoded], weights: Mapping[PeerId, float], hostile: float
+def _robust_weights(
+    deltas: Mapping[PeerId, Decoded], weights: Mapping[PeerId, float], hostile_fraction: float
 ) -> dict[PeerId, float]:
-    """Weights by which deltas of very different lengths make a sum as long as honest ones would."""
-    peers, size = (
-        sorted(peer for peer in deltas if weights[peer]),
-        next(iter(deltas.values())).num_elements,
-    )
-    spans = [(start, min(_AT_ONCE, size - start)) for start in range(0, size, _AT_ONCE)]
-    products_PP = torch.zeros(len(peers), len(peers), dtype=torch.float64)
-    for pieces in zip(*(deltas[peer].cut(spans) for peer in peers), strict=True):
-        # no lie is too long for it
+    """Weighs each delta by its agreement with the tightest group of all but the hostile peers.
+
+    Every delta is rescaled to the median length, so only its direction counts.
+    """
+    peers = sorted(peer for peer in deltas if weights[peer])
+    num_elements = next(iter(deltas.values())).num_elements
+    gram_PP = _gram_matrix([deltas[peer] for peer in peers], num_elements)
+    norms_P = gram_PP.diagonal().sqrt()
+    cosines_PP = gram_PP / torch.outer(norms_P, norms_P).clamp_min(_TINY)
+
+    num_hostile = min(int(hostile_fraction * len(peers)), (len(peers) - 1) // 2)
+    neighbours = cosines_PP.topk(len(peers) - num_hostile)
+    # The centre of the tightest group is the peer whose farthest neighbour is closest.
+    centre = neighbours.values[:, -1].argmax()
+    group = neighbours.indices[centre]
+
+    weights_P = cosines_PP[:, group].mean(1).clamp_min(0.0)
+    weights_P *= norms_P.median() / (weights_P.sum() * norms_P).clamp_min(_TINY)
+    return dict.fromkeys(deltas, 0.0) | dict(zip(peers, weights_P.tolist(), strict=True))
+
+
+def _gram_matrix(deltas: Sequence[Decoded], num_elements: int) -> Tensor:
+    """Returns all dot products, [P, P], in float64, which no fp32 delta can overflow."""
+    spans = []
+    for start in range(0, num_elements, _GRAM_PIECE_ELEMENTS):
+        spans.append((start, min(_GRAM_PIECE_ELEMENTS, num_elements - start)))
+    pieces_by_peer = [delta.cut(spans) for delta in deltas]
+
+    gram_PP = torch.zeros(len(deltas), len(deltas), dtype=torch.float64)
+    for pieces in zip(*pieces_by_peer, strict=True):
         values_Pn = torch.stack([piece.dense() for piece in pieces]).double()
-        products_PP += values_Pn @ values_Pn.T
-    norms_P = products_PP.diagonal().sqrt()
-    cosines_PP = products_PP / torch.outer(norms_P, norms_P).clamp_min(1e-30)
-    num_close = len(peers) - min(int(hostile * len(peers)), (len(peers) - 1) // 2)
-    nearest = cosines_PP.topk(num_close)  # the ball around each peer
-    group = nearest.indices[nearest.values[:, -1].argmax()]
-    shares_P = cosines_PP[:, group].mean(1).clamp_min(0.0)
-    shares_P *= norms_P.median() / (shares_P.sum() * norms_P).clamp_min(1e-30)
-    return dict.fromkeys(deltas, 0.0) | dict(zip(peers, shares_P.tolist(), strict=True))
+        gram_PP += values_Pn @ values_Pn.T
+    return gram_PP

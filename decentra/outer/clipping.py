@@ -8,9 +8,12 @@ outweigh three honest peers. So the weight is lowered until the product is at mo
     1      if it is unrelated to theirs, or the reminder of a peer that has finished,
     1 / 2  if it opposes them.
 
-No delta is dropped, so an honest peer with other data is still heard. A median needs three
+No delta is dropped, so an honest peer with unusual data still counts. A median needs three
 trainers; with fewer, only `protocol.limits` bounds the update. Trials: tests/bench/LOG.md,
 26 December 2026.
+
+A *reminder* is the delta of a peer that has finished: its last weights minus the run's. It keeps
+the run from forgetting that peer's data while the others train on.
 
 Shapes: N elements of a fragment, n of a part of it, T tensors of that part, P peers.
 """
@@ -48,11 +51,11 @@ class Weighted:
     """One peer's delta in an outer step.
 
     Attributes:
-        delta: What it trained.
-        tokens: That count for it, for each part of the fragment.
-        is_reminder: See `Progress.encode`.
-        weights: Of each part in the mean; default: `tokens`.
-        is_clipped: It weighs notably less than its claim of tokens would give it.
+        delta: The peer's live weights minus the run's.
+        tokens: The tokens behind the delta, for each of the fragment's parts.
+        is_reminder: Whether the peer has finished and only pulls towards its last weights.
+        weights: The weight of each part in the mean, in tokens. Default: `tokens`.
+        is_clipped: Whether it weighs notably less than the tokens that the peer claims.
     """
 
     delta: Decoded
@@ -62,17 +65,18 @@ class Weighted:
     is_clipped: bool = False
 
     def weight(self, part: int) -> float:
+        """Returns the weight of the part with this index, in tokens."""
         return (self.weights or self.tokens)[part]
 
 
 @dataclass(frozen=True)
 class Clipped:
-    """The deltas with their weights.
+    """The deltas of a round with their bounded weights.
 
     Attributes:
-        deltas: By sender.
-        step_share: Below 1 where all deltas that came are too long. Weights are relative, so only
-            a shorter step can bound those.
+        deltas: The deltas, by sender.
+        step_share: A factor for the outer step, below 1 if all deltas of the round are too long.
+            Weights are relative, so only a shorter step can bound those.
     """
 
     deltas: dict[PeerId, Weighted]
@@ -91,6 +95,21 @@ class _Measured:
         return float(self.norms_T.norm())
 
 
+@dataclass(frozen=True)
+class _PartWeights:
+    """The outcome of clipping one part of a fragment.
+
+    Attributes:
+        tokens: The tokens that count for each peer.
+        weights: Each peer's weight in the mean, in tokens.
+        step_share: See `Clipped`.
+    """
+
+    tokens: dict[PeerId, int]
+    weights: dict[PeerId, float]
+    step_share: float = 1.0
+
+
 def tensor_norms(values_N: Tensor, fragment: Fragment) -> Tensor:
     """Returns the L2 norm of each tensor of a fragment, float64 [T]."""
     tensors = torch.split(values_N, [slot.size for slot in fragment.slots])
@@ -98,7 +117,7 @@ def tensor_norms(values_N: Tensor, fragment: Fragment) -> Tensor:
 
 
 def magnitude_of(values_N: Tensor, fragment: Fragment) -> Magnitude:
-    """Measures an update, fp32 [N]."""
+    """Returns the magnitude of an update or a delta, fp32 [N]."""
     norms_T = tensor_norms(values_N, fragment)
     rms = float(norms_T.norm()) / math.sqrt(max(1, fragment.num_elements))
     peak = float((norms_T / _sizes(fragment).sqrt()).max())
@@ -118,51 +137,58 @@ class Clipper:
     """
 
     fragment: Fragment
-    # for each trainer its last deltas, newest last; of each delta every part
+    # The parts of each trainer's last deltas, newest last.
     _history: dict[PeerId, deque[list[_Measured]]] = field(default_factory=dict)
 
     def clip(self, deltas: Mapping[PeerId, Weighted], trainers: Collection[PeerId] = ()) -> Clipped:
         """Returns the deltas with bounded weights and tokens.
 
         Args:
-            deltas: Those of this round, with the tokens that their senders claim.
+            deltas: The deltas of this round, with the tokens that their senders claim.
             trainers: The present trainers of the fragment. Others no longer vote on the median.
         """
         measured, directions_N = self._measure(deltas)
         self._remember(deltas, measured, trainers)
         cosine_sums = self._cosine_sums(deltas, measured, directions_N)
 
-        tokens: dict[PeerId, list[int]] = {peer: [] for peer in deltas}
-        weights: dict[PeerId, list[float]] = {peer: [] for peer in deltas}
-        step_share = 1.0
-        for index, part in enumerate(self.fragment.parts):
-            parts = {peer: measured[peer][index] for peer in deltas}
-            votes = [history[-1][index] for history in self._history.values()]
-            votes = [vote for vote in votes if vote.num_tokens]
-            if len(votes) >= MIN_VOTERS:
-                caps = _influence_caps(deltas, cosine_sums[index])
-                counted, part_weights, part_share = _clip_part(part, parts, votes, caps)
-            else:
-                counted = {peer: delta.num_tokens for peer, delta in parts.items()}
-                part_weights = self._without_majority(index, counted)
-                bounds, part_share = _bound_reminders(part, deltas, parts, votes)
-                for peer, bound in bounds.items():
-                    part_weights[peer] = min(part_weights[peer], bound)
-            step_share = min(step_share, part_share)
-            for peer in deltas:
-                tokens[peer].append(counted[peer])
-                weights[peer].append(part_weights[peer])
+        parts = []
+        for index in range(len(self.fragment.parts)):
+            in_part = {peer: measured[peer][index] for peer in deltas}
+            parts.append(self._weigh_part(index, deltas, in_part, cosine_sums[index]))
 
-        clipped = {
-            peer: replace(
+        clipped = {}
+        for peer, delta in deltas.items():
+            weights = tuple(part.weights[peer] for part in parts)
+            clipped[peer] = replace(
                 delta,
-                tokens=tuple(tokens[peer]),
-                weights=tuple(weights[peer]),
-                is_clipped=sum(weights[peer]) < NOTABLE_SHARE * sum(delta.tokens),
+                tokens=tuple(part.tokens[peer] for part in parts),
+                weights=weights,
+                is_clipped=sum(weights) < NOTABLE_SHARE * sum(delta.tokens),
             )
-            for peer, delta in deltas.items()
-        }
-        return Clipped(clipped, step_share)
+        return Clipped(clipped, step_share=min(part.step_share for part in parts))
+
+    def _weigh_part(
+        self,
+        index: int,
+        deltas: Mapping[PeerId, Weighted],
+        measured: Mapping[PeerId, _Measured],
+        cosine_sums: Mapping[PeerId, float],
+    ) -> _PartWeights:
+        part = self.fragment.parts[index]
+        newest = [history[-1][index] for history in self._history.values()]
+        votes = [vote for vote in newest if vote.num_tokens]
+        if len(votes) >= MIN_VOTERS:
+            return _clip_part(part, measured, votes, _influence_caps(deltas, cosine_sums))
+
+        # Without a median, tokens are the weights. But a peer that has trained alone for a long
+        # time must not take over.
+        tokens = {peer: delta.num_tokens for peer, delta in measured.items()}
+        max_tokens = MAX_INFLUENCE * self._usual_tokens(index)
+        weights = {peer: min(num_tokens, max_tokens) for peer, num_tokens in tokens.items()}
+        reminders = _clip_reminders(part, deltas, measured, votes)
+        for peer, max_weight in reminders.weights.items():
+            weights[peer] = min(weights[peer], max_weight)
+        return _PartWeights(tokens, weights, reminders.step_share)
 
     def _measure(
         self, deltas: Mapping[PeerId, Weighted]
@@ -221,11 +247,12 @@ class Clipper:
             else:
                 self._history.setdefault(peer, deque(maxlen=NUM_REMEMBERED)).append(measured[peer])
 
-    def _without_majority(self, index: int, tokens: Mapping[PeerId, int]) -> dict[PeerId, float]:
-        """Weighs by tokens, but a peer that once trained alone for long does not take over."""
-        usual = [parts[index].num_tokens for history in self._history.values() for parts in history]
-        max_tokens = MAX_INFLUENCE * median_high([num for num in usual if num] or [math.inf])
-        return {peer: min(num_tokens, max_tokens) for peer, num_tokens in tokens.items()}
+    def _usual_tokens(self, index: int) -> float:
+        """Returns the median tokens of a part in all remembered deltas; infinity without any."""
+        counts = []
+        for history in self._history.values():
+            counts += [parts[index].num_tokens for parts in history if parts[index].num_tokens]
+        return median_high(counts) if counts else math.inf
 
 
 def _has_direction(delta: Weighted, part: _Measured) -> bool:
@@ -236,7 +263,7 @@ def _has_direction(delta: Weighted, part: _Measured) -> bool:
 def _influence_caps(
     deltas: Mapping[PeerId, Weighted], cosine_sums: Mapping[PeerId, float]
 ) -> dict[PeerId, float]:
-    """Returns the most influence that each delta may have, by its agreement with the others."""
+    """Returns the largest influence that each delta may have, by its agreement with the others."""
     caps = {peer: 1.0 if delta.is_reminder else MAX_INFLUENCE for peer, delta in deltas.items()}
     num_others = len(cosine_sums) - 1
     if num_others < 1:
@@ -252,25 +279,25 @@ def _influence_caps(
     return caps
 
 
-def _bound_reminders(
+def _clip_reminders(
     part: Fragment,
     deltas: Mapping[PeerId, Weighted],
     measured: Mapping[PeerId, _Measured],
     votes: Collection[_Measured],
-) -> tuple[dict[PeerId, float], float]:
-    """Returns the most weight of each reminder beside two voters, and the share of the step.
+) -> _PartWeights:
+    """Bounds the weights of reminders when only two trainers vote.
 
-    Any peer can call its delta a reminder. The third trainer would then not vote, and so end the
-    clipping. It is measured against the longer of the two other deltas instead.
+    Any peer can call its delta a reminder. A third trainer could thus leave the vote, and so end
+    the clipping. Its delta is measured against the longer of the two others instead.
     """
     reminders = {peer: measured[peer] for peer, delta in deltas.items() if delta.is_reminder}
     if not reminders or len(votes) < MIN_VOTERS - 1:
-        return {}, 1.0
+        return _PartWeights(tokens={}, weights={})
     longest = max(votes, key=lambda vote: vote.norm)
     caps = dict.fromkeys(reminders, MAX_INFLUENCE)
-    _, weights, step_share = _clip_part(part, reminders, [longest], caps)
+    clipped = _clip_part(part, reminders, [longest], caps)
     has_others = any(measured[peer].num_tokens for peer in deltas.keys() - reminders.keys())
-    return weights, 1.0 if has_others else step_share
+    return replace(clipped, step_share=1.0) if has_others else clipped
 
 
 def _clip_part(
@@ -278,8 +305,8 @@ def _clip_part(
     deltas: Mapping[PeerId, _Measured],
     votes: Collection[_Measured],
     caps: Mapping[PeerId, float],
-) -> tuple[dict[PeerId, int], dict[PeerId, float], float]:
-    """Returns the tokens that count, the weights in tokens, and the share of the step."""
+) -> _PartWeights:
+    """Lowers each weight until the delta's influence is within its cap."""
     usual_tokens = median_low(vote.num_tokens for vote in votes)
     usual_norm = median_low(vote.norm for vote in votes)
     # A sparse codec leaves some tensors out, so each may have at least its share of the length.
@@ -298,8 +325,8 @@ def _clip_part(
         total_influence += weights[peer] * length
 
     # A mean divides by the sum of its weights, which would undo the clipping of a lone delta.
-    least_weight: float = min(usual_tokens, sum(counted.values()))
+    min_weight: float = min(usual_tokens, sum(counted.values()))
     # A claim of very few tokens must not make room for a very long delta.
-    least_weight = max(least_weight, total_influence / (MAX_INFLUENCE * len(deltas)))
-    step_share = min(1.0, sum(weights.values()) / least_weight) if least_weight else 1.0
-    return counted, weights, step_share
+    min_weight = max(min_weight, total_influence / (MAX_INFLUENCE * len(deltas)))
+    step_share = min(1.0, sum(weights.values()) / min_weight) if min_weight else 1.0
+    return _PartWeights(counted, weights, step_share)

@@ -1,10 +1,23 @@
-"""Many deltas to one update: what a reducer does in a round. Other peers add the update to their
-weights and need not repeat its arithmetic.
+"""The outer step of DiLoCo (arXiv 2311.08105, algorithm 1): a round's deltas become one update.
+
+Each trainer makes some inner steps, and sends its delta: its live weights minus the run's. With
+weights w_p that follow the peers' tokens and sum to 1, the fragment's reducer computes
+
+    mean   = sum over p of w_p * delta_p
+    update = min(lr, 1 / max w_p) * mean
+
+So an outer learning rate of 1 gives the mean, a higher one approaches the sum, and no delta is
+applied more than once. In pretraining, `aggregation.stretch` goes between the two lines. DiLoCo has
+Nesterov momentum in its place, which did worse in our trials (tests/bench/LOG.md).
+
+Only the reducer does this arithmetic. All other peers decode the update and add it.
+
+Shapes: N elements of a fragment, n of a part of it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 import torch
@@ -12,34 +25,36 @@ from torch import Tensor
 
 from decentra.compression.codec import COARSE, CODECS
 from decentra.compression.codec.block import BLOCK_ELEMENTS
+from decentra.compression.decoded import Decoded
 from decentra.compression.packet import decode_packet, encode_packet
 from decentra.config import Manifest, RunKind
 from decentra.fragments.layout import Fragment
 from decentra.fragments.magnitude import TOLERANCE, Magnitude
 from decentra.ids import DENSE, STATISTICS, PeerId
-from decentra.outer.aggregation import merge, stretch
+from decentra.outer.aggregation import add_weighted_mean, stretch
 from decentra.outer.clipping import Weighted, magnitude_of
 
-# N elements of a fragment, n of a part of it
+# For running statistics: a variance that rounding makes negative would ruin the model.
+EXACT = "fp32"
+# Replaces a coarse codec where little may be lost, as in the last packets of a run.
+DENSE_CODEC = "int4"
 
-EXACT = "fp32"  # for running statistics: a variance that rounding makes negative spoils the model
-DENSE_CODEC = "int4"  # for the last updates of a run with coarse ones: they leave little out
 # An update of P deltas has a cosine of about 1 / sqrt(P) with each, less what codecs lose.
 MIN_COSINE = 0.01
-ORTHOGONAL_GAIN = 3.0  # by which `stretch` lengthens a mean at most, apart from small tensors
+ORTHOGONAL_GAIN = 3.0  # `stretch` lengthens a mean by at most this, apart from small tensors
 LENGTH_SLACK = 2.0
 
 
 @dataclass(frozen=True)
 class EncodedUpdate:
-    """An outer step, encoded.
+    """The outcome of an outer step.
 
     Attributes:
         packet: What all peers add to their weights.
-        tokens: That it has, for each part of the fragment.
-        magnitude: Of the decoded packet.
-        step_share: Below 1 where it was shortened; it has this share of each delta.
-        left: What a coarse codec left out, as a packet. The next update starts with it.
+        tokens: The tokens of all its deltas, for each of the fragment's parts.
+        magnitude: The magnitude of the decoded packet.
+        step_share: The fraction of each delta that it applies; below 1 if it was shortened.
+        left: The residual for error feedback: what a coarse codec has lost, as a packet.
     """
 
     packet: bytes
@@ -59,27 +74,27 @@ def make_update(
     step_share: float = 1.0,
     limit: Magnitude | None = None,
 ) -> EncodedUpdate:
-    """Returns the outer step along the mean of the deltas.
+    """Makes the outer step along the mean of the deltas, and encodes it.
 
     Args:
-        fragment: What the deltas are of.
-        manifest: The run.
-        sent: What each peer trained: its live minus the committed weights.
-        share: Where trainers take turns, the share whose turn it is.
-        left: Of the update before this one.
-        step_share: By which `Clipper` shortens the step.
-        limit: The step is shortened further until the decoded update keeps this.
+        fragment: The fragment that the deltas belong to.
+        manifest: The run, with its outer learning rate and codecs.
+        sent: Each peer's delta and weight.
+        share: If trainers take turns, the fraction of them whose turn it is.
+        left: The residual of the previous update, which is added to this one.
+        step_share: The factor by which `Clipper` shortens the step.
+        limit: The step is shortened further until the decoded update is within this.
 
     Raises:
         TrainingError: The step is not finite.
     """
-    tokens = tuple(map(sum, zip(*(delta.tokens for delta in sent.values()), strict=True)))
     update_N = _outer_step(fragment, manifest, sent, share)
     if step_share != 1:
         update_N.mul_(step_share)
     if left:
         decode_packet(left, fragment).add_to(update_N, 1.0)
-    codec = _codec(fragment, manifest, [sent[peer].delta.codec for peer in sorted(sent)])
+    delta_codecs = [sent[peer].delta.codec for peer in sorted(sent)]
+    codec = _codec_of_update(fragment, manifest, delta_codecs)
 
     # A codec changes the length, so it is the decoded update that is measured.
     while True:
@@ -93,45 +108,46 @@ def make_update(
         update_N.mul_(shortening)
         step_share *= shortening
 
-    if codec not in COARSE:
-        return EncodedUpdate(packet, tokens, magnitude, step_share)
-    left = encode_packet(fragment, update_N.sub_(decoded_N), DENSE_CODEC)
-    return EncodedUpdate(packet, tokens, magnitude, step_share, left)
+    residual = b""
+    if codec in COARSE:
+        residual = encode_packet(fragment, update_N.sub_(decoded_N), DENSE_CODEC)
+    tokens_by_part = zip(*(delta.tokens for delta in sent.values()), strict=True)
+    tokens = tuple(sum(part_tokens) for part_tokens in tokens_by_part)
+    return EncodedUpdate(packet, tokens, magnitude, step_share, left=residual)
 
 
 def _outer_step(
     fragment: Fragment, manifest: Manifest, sent: Mapping[PeerId, Weighted], share: float
 ) -> Tensor:
-    """Returns the step, fp32 [N].
-
-    An outer learning rate of 1 gives the mean of the deltas, a higher one approaches their sum,
-    and no delta is applied more than once.
-    """
+    """Returns the step, fp32 [N]. Each expert of the fragment has weights of its own."""
     outer = manifest.outer_of(fragment.id)
-    hostile = outer.hostile if outer.merge == "robust" else None
+    hostile_fraction = outer.hostile if outer.merge == "robust" else None
     has_reminder = any(delta.is_reminder for delta in sent.values())
-    is_stretched = (
-        outer.rule == "orthogonal" and manifest.kind is RunKind.PRETRAIN and not has_reminder
-    )
-    parts = {
-        peer: delta.delta.cut(fragment.spans) if len(fragment.parts) > 1 else [delta.delta]
-        for peer, delta in sent.items()
-    }
+    is_pretraining = manifest.kind is RunKind.PRETRAIN
+    is_stretched = outer.rule == "orthogonal" and is_pretraining and not has_reminder
+    parts_by_peer = {peer: _parts_of(sent[peer].delta, fragment) for peer in sent}
+
     step_N = torch.zeros(fragment.num_elements)
     for index, (start, length) in enumerate(fragment.spans):
-        total = sum(sent[peer].weight(index) for peer in sorted(sent))
-        if not total:
+        total_weight = sum(sent[peer].weight(index) for peer in sorted(sent))
+        if not total_weight:
             continue
-        weights = {peer: sent[peer].weight(index) / total for peer in sorted(sent)}
+        weights = {peer: sent[peer].weight(index) / total_weight for peer in sorted(sent)}
+        deltas = {peer: parts[index] for peer, parts in parts_by_peer.items()}
         step_n = step_N[start : start + length]
-        merge(step_n, {peer: parts[peer][index] for peer in sent}, weights, hostile=hostile)
+        add_weighted_mean(step_n, deltas, weights, hostile_fraction=hostile_fraction)
         if is_stretched:
-            num_effective = 1 / sum(weight**2 for weight in weights.values())
-            stretch(fragment.parts[index], step_n, num_effective)
+            # Kish's effective sample size: P for equal weights, 1 if one peer has all the weight.
+            num_effective_peers = 1 / sum(weight**2 for weight in weights.values())
+            stretch(fragment.parts[index], step_n, num_effective_peers)
         factor = share * outer.lr / max(1.0, outer.lr * max(weights.values()))
         if factor != 1:
             step_n.mul_(factor)
     return step_N
+
+
+def _parts_of(delta: Decoded, fragment: Fragment) -> list[Decoded]:
+    return delta.cut(fragment.spans) if len(fragment.parts) > 1 else [delta]
 
 
 def is_plausible(
@@ -141,11 +157,17 @@ def is_plausible(
     delta_N: Tensor,
     step_share: float = 1.0,
 ) -> bool:
-    """Whether an update can be the outer step along this delta and others like it.
+    """Returns whether an update can be the outer step along this delta and others like it.
 
-    An honest update may fail this for some of its deltas, but not for most of them. `step_share`
-    is the share of the delta that the log says it has. Trainers send the rest again, so a reducer
-    that understates it would have the same training applied many times.
+    An honest update may fail this for some of its deltas, but not for most of them.
+
+    Args:
+        fragment: The fragment that both belong to.
+        manifest: The run.
+        update_N: The decoded update, fp32 [N].
+        delta_N: A decoded delta that the update claims to contain, fp32 [N].
+        step_share: The fraction of the delta that the log says was applied. Trainers send the rest
+            again, so a reducer that understates it would get the same training applied many times.
     """
     update = magnitude_of(update_N, fragment)
     delta = magnitude_of(delta_N, fragment)
@@ -155,39 +177,51 @@ def is_plausible(
     gain = ORTHOGONAL_GAIN if outer.rule == "orthogonal" else max(1.0, outer.lr)
     if update.over(delta) > LENGTH_SLACK * gain * step_share:
         return False
-    product = float(update_N @ delta_N) / fragment.num_elements
-    return product > MIN_COSINE * update.rms * delta.rms
-
-
-def _codec(fragment: Fragment, manifest: Manifest, sent: list[str]) -> str:
-    """The codec of an update: the manifest's, or else the smallest among the deltas'. Once half of
-    the deltas are last ones, it is dense.
-    """
-    if fragment.module == STATISTICS:
-        return EXACT
-    # one trainer must not make the updates of all coarser than the run's deltas are
-    smallest = max(min(sent, key=_size_of), manifest.codec_name, key=_size_of)
-    codec: str = manifest.codec.merged or smallest
-    is_last = manifest.codec_name in COARSE and 2 * sum(name not in COARSE for name in sent) >= len(
-        sent
-    )
-    return DENSE_CODEC if codec in COARSE and is_last else codec
-
-
-def _size_of(codec: str) -> int:
-    return CODECS[codec].max_size(((0, 1 << 20),))
+    mean_product = float(update_N @ delta_N) / fragment.num_elements
+    return mean_product > MIN_COSINE * update.rms * delta.rms
 
 
 def codec_of_deltas(fragment: Fragment, manifest: Manifest, *, is_last: bool = False) -> str:
-    """For a peer's deltas. ``is_last``: none follows, so it leaves nothing out."""
+    """Returns the name of the codec in which a trainer sends a delta.
+
+    Args:
+        fragment: The fragment that the delta belongs to.
+        manifest: The run.
+        is_last: No delta follows that could bring what a coarse codec loses.
+    """
     if fragment.module == STATISTICS:
         return EXACT
-    name = manifest.codec_name
-    # int2 has no zero: in blocks that begin inside a row it would move embeddings of tokens that no
-    # text had
-    is_odd = (
-        name == "int2"
-        and fragment.module == DENSE
-        and any(len(s.shape) > 1 and s.shape[-1] % BLOCK_ELEMENTS for s in fragment.slots)
-    )
-    return DENSE_CODEC if is_odd or (is_last and name in COARSE) else name
+    codec = manifest.codec_name
+    if is_last and codec in COARSE:
+        return DENSE_CODEC
+    # int2 has no zero. In a block that spans two rows, it would move embeddings of unseen tokens.
+    if codec == "int2" and fragment.module == DENSE and _has_blocks_across_rows(fragment):
+        return DENSE_CODEC
+    return codec
+
+
+def _has_blocks_across_rows(fragment: Fragment) -> bool:
+    widths = [slot.shape[-1] for slot in fragment.slots if len(slot.shape) > 1]
+    return any(width % BLOCK_ELEMENTS for width in widths)
+
+
+def _codec_of_update(fragment: Fragment, manifest: Manifest, delta_codecs: Sequence[str]) -> str:
+    """Returns the manifest's codec for updates, or else the smallest codec among the deltas."""
+    if fragment.module == STATISTICS:
+        return EXACT
+    smallest = min(delta_codecs, key=_relative_size)
+    # One trainer must not make everybody's updates coarser than the run's deltas are.
+    smallest = max(smallest, manifest.codec_name, key=_relative_size)
+    codec: str = manifest.codec.merged or smallest
+
+    # In a run with a coarse codec, a finer delta is its trainer's last one.
+    num_fine = sum(name not in COARSE for name in delta_codecs)
+    is_run_ending = manifest.codec_name in COARSE and 2 * num_fine >= len(delta_codecs)
+    if codec in COARSE and is_run_ending:
+        return DENSE_CODEC
+    return codec
+
+
+def _relative_size(codec: str) -> int:
+    one_large_tensor = ((0, 1 << 20),)
+    return CODECS[codec].max_size(one_large_tensor)

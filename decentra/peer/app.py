@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import json
-import os
 import shutil
-import socket
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack, closing, contextmanager, suppress
+from collections.abc import Mapping, Sequence
+from contextlib import AsyncExitStack, closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -52,22 +49,6 @@ RUN_FILE = "run"
 RUN_KEY_FILE = "run-public-key"
 HAND_IN_S = 90.0  # less than ``swarm.beside.LEAVING_S``
 HERE_ALREADY = "a peer of this name takes part from this machine already; give this one another --name or --dir"
-
-
-@contextmanager
-def telling(inherited: Sequence[int]) -> Iterator[None]:
-    """Tell the loop of an error whenever it comes: in a notebook its user does not see what this
-    process prints.
-    """
-    with socket.socket(fileno=os.dup(inherited[0])) as line:
-        try:
-            yield
-        except (DecentraError, OSError) as error:
-            code = int(getattr(error, "exit_code", ExitCode.FAILED))
-            with suppress(OSError):
-                line.sendall(json.dumps({"over": str(error), "exit_code": code}).encode() + b"\n")
-                raise SystemExit(code) from None  # the loop says why
-            raise
 
 
 async def run_peer(

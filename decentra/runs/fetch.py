@@ -6,9 +6,6 @@ This module uses the network, so the trainer's process never imports it.
 from __future__ import annotations
 
 import asyncio
-import json
-import os
-import socket
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -24,6 +21,7 @@ from decentra.doctor.machine import check_room
 from decentra.errors import ConfigError
 from decentra.hf import gate
 from decentra.hf.files import INDEX
+from decentra.ipc.messages import FilesFetched, send_to_trainer
 from decentra.monitoring.logs import LogEvents
 from decentra.runs.access import retry
 from decentra.runs.cache import MODEL_MANIFEST, fetched_model, missing_files, model_folder
@@ -69,8 +67,7 @@ async def bring_files(invite: Invite, line: int, patience_s: float) -> None:
     if manifest is not None and manifest.kind is RunKind.PRETRAIN:
         # The frozen weights of such a run are a few buffers at most.
         await fetch_model(invite, patience_s, with_weights=True)
-    with socket.socket(fileno=os.dup(line)) as loop:
-        loop.sendall(json.dumps({"files": True}).encode() + b"\n")
+    send_to_trainer(line, FilesFetched())
 
 
 async def _fill_cache(invite: Invite, *, with_weights: bool) -> Path:

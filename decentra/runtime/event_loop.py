@@ -1,6 +1,4 @@
-"""Runs one asyncio main under uvloop: Ctrl-C asks it to stop, a second one ends the process at
-once.
-"""
+"""Runs a process's asyncio main under uvloop, with its signals and background tasks."""
 
 from __future__ import annotations
 
@@ -13,7 +11,6 @@ import signal
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import AsyncExitStack, contextmanager
-from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -25,106 +22,105 @@ from decentra.runtime import interrupts
 from decentra.runtime.system import Events
 
 T = TypeVar("T")
-LEAVING_S = 1.0  # an end that takes longer is explained
+
+SLOW_EXIT_S = 1.0  # after this time, the user is told how to exit at once
+_PR_SET_PDEATHSIG = 1  # from linux/prctl.h
 
 
 class StopRequest:
-    """Set by the first Ctrl-C or SIGTERM, or by ``set``."""
+    """Asks a long-running main to leave. The first Ctrl-C or SIGTERM sets it.
+
+    Attributes:
+        event: Set once the request is made.
+        reason: Why it was made.
+    """
 
     def __init__(self) -> None:
-        self.event, self.reason = asyncio.Event(), ""
-        self._leave: Callable[[str], object] = lambda _why: None
+        self.event = asyncio.Event()
+        self.reason = ""
+        self._callback: Callable[[str], object] = lambda _reason: None
 
     def on_stop(self, leave: Callable[[str], object]) -> None:
-        """Call ``leave`` with the reason, in the event loop, instead of what was to be called
-        before.
-        """
-        self._leave = leave
+        """Replaces the callback that gets the reason. It runs at once if the request is made."""
+        self._callback = leave
         if self.event.is_set():
             leave(self.reason)
 
     def set(self, reason: str) -> None:
-        """The first reason counts."""
-        if not self.event.is_set():
-            self.reason = reason
-            self.event.set()
-            self._leave(reason)
+        """Makes the request. Later calls do nothing."""
+        if self.event.is_set():
+            return
+        self.reason = reason
+        self.event.set()
+        self._callback(reason)
 
 
 def run_main(main: Callable[[StopRequest], Awaitable[T]]) -> T:
-    """Run ``main``, which leaves by itself when it is asked to stop, to its end."""
+    """Runs `main` like `run_once`, but a signal only asks it to stop. A second one exits."""
 
-    async def whole() -> T:
-        stop, loop = StopRequest(), asyncio.get_running_loop()
-
-        def interrupted(word: str) -> None:
-            if stop.event.is_set():
-                # the second time is at once; the p2p daemon ends by itself
-                os._exit(interrupts.EXIT_CODE)
-            stop.set(word)
-            loop.call_later(
-                LEAVING_S,
-                partial(
-                    print, "still leaving; Ctrl-C ends it at once", file=sys.stderr, flush=True
-                ),
-            )
-
-        for number, word in interrupts.heard().items():
-            loop.add_signal_handler(number, interrupted, word)
+    async def main_with_signals() -> T:
+        stop = StopRequest()
+        loop = asyncio.get_running_loop()
+        for number, signal_name in interrupts.handled_signals().items():
+            loop.add_signal_handler(number, _on_signal, stop, signal_name)
         return await main(stop)
 
     try:
-        return run_once(whole)
+        return run_once(main_with_signals)
     finally:
         interrupts.listen()
 
 
+def _on_signal(stop: StopRequest, signal_name: str) -> None:
+    if stop.event.is_set():
+        os._exit(interrupts.EXIT_CODE)  # the p2p daemon ends by itself
+    stop.set(signal_name)
+    asyncio.get_running_loop().call_later(SLOW_EXIT_S, _explain_slow_exit)
+
+
+def _explain_slow_exit() -> None:
+    print("still leaving; Ctrl-C ends it at once", file=sys.stderr, flush=True)
+
+
 def run_once(job: Callable[[], Coroutine[Any, Any, T]]) -> T:
-    """Run ``job`` to its end; Ctrl-C interrupts it. Errors inside a TaskGroup come out as the first
-    DecentraError among them.
+    """Runs a coroutine in a new event loop, and returns its result. Ctrl-C interrupts it.
+
+    Of a `TaskGroup`'s errors, it raises the first `DecentraError` or `OSError`, or else the first.
     """
-    gc.freeze()  # what was imported stays; to look through it again and again takes long
+    gc.freeze()  # the imported modules stay, and scanning them again and again is slow
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            runner.get_loop().set_exception_handler(_report)
+            runner.get_loop().set_exception_handler(_handle_loop_exception)
             return runner.run(job())
     except BaseExceptionGroup as group:
-        raise _first_of_ours(group) from None
+        raise _error_for_user(group) from None
 
 
-def die_with_parent() -> None:
-    """Run in a child, also between fork and exec: the kernel sends SIGTERM when the parent ends,
-    however it ends. Linux alone can.
-    """
-    if sys.platform == "linux":
-        pr_set_pdeathsig = 1  # linux/prctl.h
-        ctypes.CDLL(None).prctl(pr_set_pdeathsig, int(signal.SIGTERM))
+def _handle_loop_exception(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    if not _is_abandoned_event_wait(context):
+        loop.default_exception_handler(context)
 
 
-def _report(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """The loop's last resort. hivemind's DHT drops waiting ``Event.wait()`` tasks when a store is
-    cancelled; that is no news to a user.
-    """
+def _is_abandoned_event_wait(context: dict[str, Any]) -> bool:
+    """hivemind's DHT drops tasks that wait for an event when a store is cancelled. No harm done."""
     task = context.get("task")
-    if isinstance(task, asyncio.Task) and "destroyed but it is pending" in str(
-        context.get("message")
-    ):
-        code = getattr(task.get_coro(), "cr_code", None)
-        if code is not None and code.co_qualname == "Event.wait":
-            return
-    loop.default_exception_handler(context)
+    if not isinstance(task, asyncio.Task):
+        return False
+    if "destroyed but it is pending" not in str(context.get("message")):
+        return False
+    code = getattr(task.get_coro(), "cr_code", None)
+    return code is not None and code.co_qualname == "Event.wait"
 
 
-def _first_of_ours(group: BaseExceptionGroup[BaseException]) -> BaseException:
-    ours = group.subgroup((DecentraError, OSError))
-    error: BaseException = ours if ours is not None else group
+def _error_for_user(group: BaseExceptionGroup[BaseException]) -> BaseException:
+    error: BaseException = group.subgroup((DecentraError, OSError)) or group
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error
 
 
 def run_beside(stack: AsyncExitStack, job: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-    """Runs a job until the stack is closed. The caller has to look at the task's result."""
+    """Runs a job in the background until the stack is closed. The caller must check its result."""
     task = asyncio.create_task(job)
     stack.push_async_callback(lambda: asyncio.gather(task, return_exceptions=True))
     stack.callback(task.cancel)
@@ -134,26 +130,41 @@ def run_beside(stack: AsyncExitStack, job: Coroutine[Any, Any, None]) -> asyncio
 def run_chore(
     stack: AsyncExitStack, job: Coroutine[Any, Any, None], events: Events
 ) -> asyncio.Task[None]:
-    """Runs a job that the process can go on without. If it fails, `events` gets the reason."""
+    """Runs a background job that the process can do without. `events` gets its failure."""
 
     async def run_and_report() -> None:
         try:
             await job
         except Exception as error:  # task boundary
             reason = f"{type(error).__name__}: {error}; it does not run again in this process"
-            name = getattr(job, "__name__", "a chore").strip("_")
+            name = getattr(job, "__name__", "a background job").strip("_")
             events.emit("operation-failed", what=name, reason=reason)
 
-    stack.callback(job.close)  # if the task is cancelled before it has begun
+    stack.callback(job.close)  # in case the task is cancelled before it has begun
     return run_beside(stack, run_and_report())
+
+
+def die_with_parent() -> None:
+    """Makes Linux send this process SIGTERM when its parent ends in any way.
+
+    It may be called between fork and exec. On other systems it does nothing.
+    """
+    if sys.platform == "linux":
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, int(signal.SIGTERM))
 
 
 @contextmanager
 def locked_dir(
     path: Path, taken: str = "another process works here; give this one another --dir"
 ) -> Iterator[None]:
-    """Hold a state directory for this process alone. Raises ConfigError; ``taken``: what that
-    means.
+    """Creates a state directory, and locks it for this process.
+
+    Args:
+        path: The directory.
+        taken: The message for the user if another process holds the lock.
+
+    Raises:
+        ConfigError: The directory is in use or cannot be written.
     """
     lock = FileLock(path / "lock")
     try:
@@ -164,14 +175,12 @@ def locked_dir(
             f"{taken} (state directory {path} is in use by another process)"
         ) from None
     except OSError as error:
-        # some network disks have no locks; the service refuses a second peer
-        if error.errno in (errno.ENOLCK, errno.EOPNOTSUPP):
-            yield
-            return
-        raise ConfigError(
-            f"state directory {path}: {error.strerror}; choose another with --dir"
-        ) from None
+        # Some network disks have no locks. The service still refuses a second peer of this key.
+        if error.errno not in (errno.ENOLCK, errno.EOPNOTSUPP):
+            raise ConfigError(
+                f"state directory {path}: {error.strerror}; choose another with --dir"
+            ) from None
     try:
         yield
     finally:
-        lock.release()
+        lock.release()  # does nothing if the lock was not acquired

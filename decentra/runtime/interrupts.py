@@ -1,8 +1,7 @@
-"""Ctrl-C, SIGTERM and a closed terminal end a command: it cleans up, says one line, and its exit
-code is 130.
+"""Ends a command at Ctrl-C, SIGTERM or a closed terminal: it cleans up and exits with code 130.
 
-Imports next to nothing, so that it listens before the libraries are loaded. What a peer or a host
-does at Ctrl-C instead is in ``running.py``.
+This module imports almost nothing, so its handlers are in place before large libraries load. Peers
+and hosts replace them, to leave a run in order: see `event_loop.run_main`.
 """
 
 from __future__ import annotations
@@ -12,56 +11,59 @@ import os
 import signal
 import sys
 import time
-from typing import Any, NoReturn
+from typing import NoReturn
 
-SIGNALS = {signal.SIGINT: "Ctrl-C", signal.SIGTERM: "SIGTERM", signal.SIGHUP: "the terminal closed"}
+SIGNAL_NAMES = {
+    signal.SIGINT: "Ctrl-C",
+    signal.SIGTERM: "SIGTERM",
+    signal.SIGHUP: "the terminal closed",
+}
 EXIT_CODE = 130
-# then the process ends whatever it does: a library may have swallowed the interrupt, or a thread
-# may still compute
+# After this time the process exits in any case: a library may have swallowed the interrupt, or a
+# thread may still be computing.
 CLEAN_UP_S = 1.5
 
-came = False  # whether one of the signals came
+came = False  # whether one of the signals has arrived
 
 
 def listen() -> None:
-    """From now on each of the signals raises KeyboardInterrupt in the main thread."""
-    for number in heard():
-        signal.signal(number, _interrupt)
-
-
-def heard() -> dict[signal.Signals, str]:
-    """The signals that end this process, in words; under nohup a closed terminal does not."""
-    always = (signal.SIGINT, signal.SIGTERM)
-    return {
-        number: word
-        for number, word in SIGNALS.items()
-        if number in always or signal.getsignal(number) is not signal.SIG_IGN
-    }
+    """Makes each of the signals raise `KeyboardInterrupt` in the main thread."""
+    for number in handled_signals():
+        signal.signal(number, _on_signal)
 
 
 def listen_no_more() -> None:
-    """The command is done: what follows is Python's own end, which a signal may cut short."""
-    for number in heard():
+    """Restores the default actions, so that a signal can cut Python's own shutdown short."""
+    for number in handled_signals():
         signal.signal(number, signal.SIG_DFL)
 
 
+def handled_signals() -> dict[signal.Signals, str]:
+    """Returns the signals that end this process, with their names for the user."""
+    signals = dict(SIGNAL_NAMES)
+    is_under_nohup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+    if is_under_nohup:
+        del signals[signal.SIGHUP]
+    return signals
+
+
 def end() -> NoReturn:
-    """The last word of an interrupted command. Waits for no thread."""
+    """Prints that the command was interrupted, and exits without waiting for any thread."""
     os.write(2, b"decentra: interrupted\n")
     os._exit(EXIT_CODE)
 
 
-def _interrupt(_number: int, _frame: Any) -> None:
+def _on_signal(_number: int, _frame: object) -> None:
     global came
     if came:
         end()
     came = True
-    # raised inside a destructor the interrupt would be shown with its traceback
+    # If the interrupt is raised inside a destructor, Python would print its traceback.
     sys.unraisablehook = lambda _: None
-    _thread.start_new_thread(_insist, ())
+    _thread.start_new_thread(_end_after_clean_up, ())
     raise KeyboardInterrupt
 
 
-def _insist() -> None:
+def _end_after_clean_up() -> None:
     time.sleep(CLEAN_UP_S)
     end()

@@ -1,4 +1,4 @@
-"""Files, processes, threads and memory, and what Linux and macOS do differently with them."""
+"""Small services of the operating system, and what Linux and macOS do differently in them."""
 
 from __future__ import annotations
 
@@ -19,25 +19,41 @@ from typing import Any, Protocol
 
 NUM_OPEN_FILES = 1 << 15  # every connection and every stream between peers is a socket
 
+MMAP_THRESHOLD_BYTES = 16 << 20
+TRIM_THRESHOLD_BYTES = 128 << 20
+# Trimming after every job cost about 6 % of a round's CPU time, for getting the pages back.
+TRIM_INTERVAL_S = 60.0
+LARGE_MODEL_TRIM_INTERVAL_S = 5.0
+
+# From glibc's malloc.h.
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
+_M_ARENA_MAX = -8
+
+
+class Events(Protocol):
+    """Receives the events that a process reports to people, as logs or progress."""
+
+    def emit(self, event: str, **fields: Any) -> None:
+        """Reports one event."""
+
 
 def sync(file: int) -> None:
-    """Make what was written to this descriptor survive a power cut; on macOS fsync leaves it in the
-    disk's own memory.
-    """
-    if sys.platform == "darwin":
-        with suppress(OSError):  # network disks do not know it
+    """Makes what was written to this descriptor survive a power cut."""
+    if sys.platform == "darwin":  # there, fsync leaves the data in the disk's cache
+        with suppress(OSError):  # network disks do not support it
             fcntl.fcntl(file, fcntl.F_FULLFSYNC)
             return
     os.fsync(file)
 
 
 def sync_dir(path: Path) -> None:
-    """Names of files in this folder survive a power cut from now on."""
-    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    """Makes the names of the files in this folder survive a power cut."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        sync(fd)
+        sync(descriptor)
     finally:
-        os.close(fd)
+        os.close(descriptor)
 
 
 def raise_file_limit() -> int:
@@ -54,7 +70,7 @@ def raise_file_limit() -> int:
 
 
 def shell(*words: object) -> str:
-    """A command for people to copy, with quotes where a shell needs them."""
+    """Returns a command line for people to copy, with quotes where a shell needs them."""
     return shlex.join(map(str, words))
 
 
@@ -72,67 +88,58 @@ def backoff(first_s: float, max_s: float, jitter: random.Random | None = None) -
         pause_s = min(max_s, 2 * pause_s)
 
 
-class Events(Protocol):
-    """Where events go for people: logs and progress."""
-
-    def emit(self, event: str, **fields: Any) -> None: ...
-
-
-LARGE_BLOCK_BYTES = 16 << 20
-# getting freed pages back cost about 6 % of a merge's CPU time
-TRIM_EVERY_S, LARGE_TRIM_EVERY_S = 60.0, 5.0
-
-
 class Worker:
-    """One thread for blocking work: encoding, decoding, hashing, writing. Never in the event loop,
-    and never twice at once.
+    """Runs blocking jobs, such as encoding, hashing and writing, one at a time in its own thread.
+
+    Args:
+        name: The name of the thread.
+        is_large: The jobs work on a large model, so freed memory is given back more often.
     """
 
     def __init__(self, name: str = "tensors", *, is_large: bool = False) -> None:
-        set_allocator()
+        _tune_allocator()
         self._pool = ThreadPoolExecutor(max_workers=1, thread_name_prefix=name)
-        self._trimmed_at, self._trim_every_s = (
-            time.monotonic(),
-            LARGE_TRIM_EVERY_S if is_large else TRIM_EVERY_S,
-        )
+        self._trim_interval_s = LARGE_MODEL_TRIM_INTERVAL_S if is_large else TRIM_INTERVAL_S
+        self._trimmed_at = time.monotonic()
 
     async def __call__(self, job: Callable[..., Any], *args: Any) -> Any:
+        """Returns `job(*args)`, which runs after all earlier jobs."""
         return await asyncio.get_running_loop().run_in_executor(self._pool, self._run, job, *args)
+
+    def close(self) -> None:
+        """Waits for the running job, and cancels the others."""
+        self._pool.shutdown(wait=True, cancel_futures=True)
 
     def _run(self, job: Callable[..., Any], *args: Any) -> Any:
         try:
             return job(*args)
         finally:
-            if time.monotonic() > self._trimmed_at + self._trim_every_s:
+            if time.monotonic() > self._trimmed_at + self._trim_interval_s:
                 give_back_memory()
                 self._trimmed_at = time.monotonic()
 
-    def close(self) -> None:
-        self._pool.shutdown(wait=True, cancel_futures=True)
-
-
-def set_allocator() -> None:
-    """Ask glibc for one arena that all threads share, and for large blocks outside of it; elsewhere
-    does nothing.
-
-    With an arena for each thread, none of which ever shrinks, a peer of 44 M parameters grew to 7
-    GB.
-    """
-    if (mallopt := _glibc("mallopt")) is None:
-        return
-    m_trim_threshold, m_mmap_threshold, m_arena_max = -1, -3, -8  # glibc's malloc.h
-    mallopt(m_arena_max, 1)
-    mallopt(m_mmap_threshold, LARGE_BLOCK_BYTES)
-    mallopt(m_trim_threshold, 128 << 20)
-
 
 def give_back_memory() -> None:
-    """Free pages between blocks that are in use go back to the system; glibc by itself gives back
-    only those at the arena's end.
-    """
-    if (malloc_trim := _glibc("malloc_trim")) is not None:
+    """Returns all free pages to the system. By itself, glibc returns only the end of its heap."""
+    malloc_trim = _glibc_function("malloc_trim")
+    if malloc_trim is not None:
         malloc_trim(0)
 
 
-def _glibc(name: str) -> Callable[..., int] | None:
-    return getattr(ctypes.CDLL(None), name, None) if sys.platform == "linux" else None
+def _tune_allocator() -> None:
+    """Asks glibc for one arena that all threads share, and for large blocks outside of it.
+
+    With an arena for each thread, none of which shrinks, a peer of 44 M parameters grew to 7 GB.
+    """
+    mallopt = _glibc_function("mallopt")
+    if mallopt is None:
+        return
+    mallopt(_M_ARENA_MAX, 1)
+    mallopt(_M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
+    mallopt(_M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES)
+
+
+def _glibc_function(name: str) -> Callable[..., int] | None:
+    if sys.platform != "linux":
+        return None
+    return getattr(ctypes.CDLL(None), name, None)

@@ -1,3 +1,1 @@
-"""Your own training loop takes part in a run: what lives in your process. Needs torch alone, runs
-no thread, and starts ``decentra join`` beside it.
-"""
+"""The public API, which lives in the trainer's process. It has no thread and no network code."""

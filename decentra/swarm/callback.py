@@ -1,110 +1,133 @@
-"""``decentra.SwarmCallback``: the ``Trainer`` of transformers, or TRL's, takes part in a run."""
+"""`decentra.SwarmCallback`: lets a `Trainer` of transformers or TRL take part in a run."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from dataclasses import fields
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from transformers import TrainerCallback
 
-from decentra.swarm.swarm import Swarm
+from decentra.swarm.swarm import DEFAULT_STOP_REASON, Swarm
 
 
 class SwarmCallback(TrainerCallback):
-    """``Trainer(..., callbacks=[decentra.SwarmCallback(INVITE)])``; more options are those of
-    ``Swarm``.
+    """Trains a `Trainer`'s model together with the other peers of a run.
 
-    With ``do_eval`` and no ``eval_strategy`` the trainer now and then evaluates the run's weights,
-    and ``decentra status`` shows whether they get better.
+    ```python
+    Trainer(..., callbacks=[decentra.SwarmCallback(INVITE)]).train()
+    ```
 
-    Training stops when the run is over. The last evaluation and the last checkpoint hold the run's
-    weights. With ``load_best_model_at_end`` the trainer ends with its own best checkpoint. Peers
-    draw their data in different orders, unless the script chose a seed.
+    Training stops when the run is over. The last evaluation and the last checkpoint have the run's
+    weights. With `load_best_model_at_end`, the trainer ends with its own best checkpoint instead.
+
+    With `do_eval` and no `eval_strategy`, the trainer evaluates the run's weights now and then, and
+    `decentra status` shows their progress. Peers draw their data in different orders, unless the
+    script sets a seed.
+
+    Args:
+        invite: The invite that `decentra host` printed, or a file with it.
+        **options: Keyword arguments of `Swarm`.
+
+    Attributes:
+        swarm: Set when the training begins. `swarm.reason` says why it ended.
     """
 
     def __init__(self, invite: str | Path, **options: Any) -> None:
-        self._invite, self._options = invite, options
-        self._stop_why = ""
-        self._measuring = ExitStack()  # the model has the run's weights meanwhile
-        self._measured = ""  # as which attribute of the swarm this counts
-        # from the beginning of the training; ``swarm.why`` says why it ended
         self.swarm: Swarm | None = None
+        self._invite = invite
+        self._options = options
+        self._stop_reason = ""
+        self._evaluation = ExitStack()  # while it is open, the model holds the run's weights
+        self._evaluated_weights: Literal["first", "newest"] | None = None
 
-    def stop(self, reason: str = "it was asked to stop") -> None:
-        """End the training after the current step, with a last exchange and without waiting for
-        others. For signal handlers and other threads.
-        """
-        self._stop_why = reason
+    def stop(self, reason: str = DEFAULT_STOP_REASON) -> None:
+        """Ends the training as `Swarm.stop` does. It may be called before the training begins."""
+        self._stop_reason = reason
         if self.swarm is not None:
             self.swarm.stop(reason)
 
-    def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
+    def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         if self.swarm is not None:
-            self.swarm.leave()  # Ctrl-C ended the training before
-        self.swarm = Swarm(self._invite, given["model"], given["optimizer"], **self._options)
-        if self._stop_why:
-            self.swarm.stop(self._stop_why)
+            self.swarm.leave()  # Ctrl-C interrupted an earlier `train()`
+        self.swarm = Swarm(self._invite, kwargs["model"], kwargs["optimizer"], **self._options)
+        if self._stop_reason:
+            self.swarm.stop(self._stop_reason)
         self.swarm.join()
-        sampler: Any = getattr(
-            getattr(given["train_dataloader"], "batch_sampler", None), "sampler", None
-        )
-        default = next(field.default for field in fields(args) if field.name == "seed")
-        if hasattr(sampler, "initial_seed") and args.data_seed is None and args.seed == default:
-            sampler.initial_seed += self.swarm.seed
+        _vary_data_order(args, kwargs["train_dataloader"], self.swarm.seed)
 
-    def on_step_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
-        assert self.swarm is not None
-        control.should_training_stop |= self.swarm.is_over
-        is_last = control.should_training_stop and not self.swarm.is_over
-        if args.do_eval and args.eval_strategy == "no" and (is_last or self.swarm.is_to_measure):
-            is_first = self.swarm.first_loss is None and hasattr(given["model"], "disable_adapter")
-            if self._measuring.enter_context(self.swarm.shared_weights()):
-                self._measuring.enter_context(
-                    _without_adapter(given["model"]) if is_first else nullcontext()
-                )
-                self._measured, control.should_evaluate = (
-                    "first_loss" if is_first else "shared_loss",
-                    True,
-                )
-                return
-            self._measuring.close()  # the run is over
-        if control.should_training_stop:
+    def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        swarm = self.swarm
+        assert swarm is not None
+        control.should_training_stop |= swarm.is_over
+        is_last_step = control.should_training_stop and not swarm.is_over
+        schedules_evaluations = args.do_eval and args.eval_strategy == "no"
+        if schedules_evaluations and (is_last_step or swarm.is_to_measure):
+            self._prepare_evaluation(swarm, kwargs["model"])
+        if self._evaluated_weights is not None:
+            control.should_evaluate = True  # `on_evaluate` finishes, if this step is the last
+        elif control.should_training_stop:
+            swarm.finish()
+
+    def on_evaluate(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        self._evaluation.close()
+        if self.swarm is None:
+            return
+        if self._evaluated_weights is not None:
+            loss = kwargs["metrics"].get("eval_loss")
+            if self._evaluated_weights == "newest":
+                self.swarm.shared_loss = loss
+            self.swarm.first_loss = self.swarm.first_loss or loss
+            self._evaluated_weights = None
+        if control.should_training_stop:  # after the last step, or by early stopping
             self.swarm.finish()
 
-    def on_evaluate(self, args: Any, state: Any, control: Any, **given: Any) -> None:
-        self._measuring.close()
-        if self._measured and self.swarm is not None:
-            setattr(self.swarm, self._measured, loss := given["metrics"].get("eval_loss"))
-            self.swarm.first_loss, self._measured = self.swarm.first_loss or loss, ""
-        if self.swarm is not None and control.should_training_stop:  # or early stopping
-            self.swarm.finish()
-
-    def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        # where early stopping is the later callback
+    def on_save(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        # An `EarlyStoppingCallback` behind this callback sets the flag after `on_evaluate`.
         if self.swarm is not None and control.should_training_stop:
             self.swarm.finish()
 
-    def on_log(self, args: Any, state: Any, control: Any, **given: Any) -> None:
+    def on_log(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         if self.swarm is not None:
-            self.swarm.loss = given.get("logs", {}).get("loss", self.swarm.loss)
+            self.swarm.loss = kwargs.get("logs", {}).get("loss", self.swarm.loss)
 
-    def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+    def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         assert self.swarm is not None
-        if args.load_best_model_at_end:  # it is loaded already, and stays
+        if args.load_best_model_at_end:  # the trainer has loaded it already
             self.swarm.leave()
         else:
             self.swarm.finish()
 
+    def _prepare_evaluation(self, swarm: Swarm, model: Any) -> None:
+        """Gives the model the run's weights until `on_evaluate`, unless the run is over."""
+        has_run_weights = self._evaluation.enter_context(swarm.shared_weights())
+        if not has_run_weights:
+            self._evaluation.close()
+        elif swarm.first_loss is None and hasattr(model, "disable_adapter"):
+            self._evaluation.enter_context(_without_adapter(model))
+            self._evaluated_weights = "first"
+        else:
+            self._evaluated_weights = "newest"
+
+
+def _vary_data_order(args: Any, loader: Any, peer_seed: int) -> None:
+    """Gives this peer its own order of the data, unless the script has chosen a seed."""
+    default_seed = next(field.default for field in fields(args) if field.name == "seed")
+    batch_sampler = getattr(loader, "batch_sampler", None)
+    sampler: Any = getattr(batch_sampler, "sampler", None)
+    if hasattr(sampler, "initial_seed") and args.data_seed is None and args.seed == default_seed:
+        sampler.initial_seed += peer_seed
+
 
 @contextmanager
 def _without_adapter(model: Any) -> Iterator[None]:
-    """A run's first weights. PEFT afterwards trains all that an adapter has."""
+    """Disables the PEFT adapter, which leaves the weights that the run began with."""
     trained = {id(parameter) for parameter in model.parameters() if parameter.requires_grad}
     with model.disable_adapter():
         yield
+    # PEFT has now unfrozen the whole adapter, including the parts that the run keeps frozen.
     for parameter in model.parameters():
         if parameter.is_floating_point():
             parameter.requires_grad_(id(parameter) in trained)

@@ -19,12 +19,12 @@ import pytest
 from huggingface_hub import constants
 
 from decentra.auth.invite import Invite
-from decentra.cli.train import _ask_about_tokenizer
 from decentra.errors import ConfigError, IntegrityError
 from decentra.hf import gate
 from decentra.hf.pretrained import load_model
 from decentra.hf.tokenizer import PLAIN_TEMPLATE
 from decentra.recipes import Run, create_run
+from decentra.recipes.runner import ask_about_tokenizer
 from decentra.runs.cache import MODEL_MANIFEST, model_folder
 from decentra.runs.export import _write_merged
 from decentra.runs.export_experts import Trained
@@ -181,7 +181,7 @@ def test_another_tokenizer_needs_consent(name: str, hub: Hub) -> None:
 def test_join_asks_only_at_a_terminal(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
     run = run_of(hub, chat_template=SPELLING)
     invite = Invite(run.manifest.run_id(), bytes(32), (), ("127.0.0.1:1",), b"token").encode()
-    assert not _ask_about_tokenizer(invite)
+    assert not ask_about_tokenizer(invite)
     keyboard, terminal = pty.openpty()
     with (
         open(terminal) as stdin,
@@ -192,6 +192,6 @@ def test_join_asks_only_at_a_terminal(hub: Hub, monkeypatch: pytest.MonkeyPatch)
         patch.setattr(sys, "stderr", stderr)
         for answer, is_accepted in ((b"\n", False), (b"y\n", True)):
             os.write(keyboard, answer)
-            assert _ask_about_tokenizer(invite) == is_accepted
+            assert ask_about_tokenizer(invite) == is_accepted
         assert b"chat_template.jinja" in os.read(keyboard, 4096)
     os.close(keyboard)

@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from decentra.errors import ConfigError
 from decentra.swarm.swarm import Swarm
 from peers.differential_privacy import make_model, private_step, randomize_generator
-from tests.integration.swarm.test_between_steps import (
+from tests.integration.swarm.harness import (
     DENSE,
     Loop,
     between,
@@ -60,7 +60,7 @@ def test_token_counts_do_not_reveal_how_many_rows_were_sampled(
     async def scenario() -> None:
         loop = Loop("", model, optimizer)
         async with joined(loop, layout) as trainer:
-            snapshot = await between(loop, step, snapshot_of(trainer, DENSE))
+            snapshot = await between(step, snapshot_of(trainer, DENSE))
             assert snapshot.taken.num_steps > 0
             assert snapshot.num_tokens == snapshot.taken.num_steps * EXPECTED_BATCH_SIZE
 

@@ -32,7 +32,7 @@ TITLE_BYTES = 8192  # room for the command line of a process
 START_S = 60.0
 LOADED = (
     "cli.commands",
-    "cli.train",
+    "ipc.sidecar",
     "gossip.node",
     "host.app",
     "peer.app",

@@ -1,72 +1,92 @@
-"""The codecs of packet sections, by name (manifest) and by code (wire, 0 .. 65535, never reused).
-No framing, no provenance.
+"""The codecs that compress deltas and updates.
 
-``encode`` gets a fragment's values, finite fp32, and the ``spans`` of a section's tensors in it.
-``decode`` gives their values one behind the other, finite fp32 [N], perhaps decoded when they are
-read; or the few that are not zero, by position in the fragment: the same bits on every machine. Its
-caller checked the number of bytes, which is ``max_size``, or less of a sparse codec. It raises
-RejectedPayload without a peer's name.
+A codec encodes one section of a packet. It is stateless: the caller carries what a codec loses into
+its next packet (error feedback). Every codec has:
+
+- `name`, which the manifest uses.
+- `code`, a number below 65536 that packets use. A code is never reused.
+- `max_size(spans)`: the bytes of a section. Only a sparse codec may write fewer.
+- `encode(values_N, spans)`: encodes the finite fp32 values that lie in the spans of a fragment.
+- `decode(data, spans)`: returns finite values, with the same bits on every machine, or raises
+  `RejectedPayload`. The caller has checked the length of `data`. A dense codec returns the values
+  of all spans in a row. A sparse codec returns `SparseValues`.
+
+To add a codec, write such a class, and add it to `Codec` and `_ALL_CODECS` here and its name to the
+manifest's choices in `decentra.config`.
+
+Shapes: N elements of a fragment, n of a section.
 """
 
 from __future__ import annotations
 
 from torch import Tensor
 
-from decentra.compression.codec.block import Block as Block
-from decentra.compression.codec.block import Blocks as Blocks
+from decentra.compression.codec.block import BlockCodec
 from decentra.compression.codec.topk import TopK
 from decentra.errors import RejectedPayload
 from decentra.fragments.raw import (
     FLOAT_BYTES,
     Spans,
+    concatenate_spans,
     float_view,
     floats_at,
     is_finite,
-    picked,
-    total,
+    total_length,
 )
 from decentra.ids import Buffer
 
-# N elements of all tensors of a section together
-
 
 class Fp32:
-    """4 bytes per value, exact."""
+    """The lossless codec: little-endian fp32."""
 
     name = "fp32"
     code = 1
 
     def max_size(self, spans: Spans) -> int:
-        return FLOAT_BYTES * total(spans)
+        """Returns the bytes of a section."""
+        return FLOAT_BYTES * total_length(spans)
 
     def encode(self, values_N: Tensor, spans: Spans) -> Buffer:
-        return float_view(picked(values_N, spans))
+        """Returns the section. It may share its memory with `values_N`."""
+        return float_view(concatenate_spans(values_N, spans))
 
     def decode(self, data: Buffer, spans: Spans) -> Tensor:
-        values_N = floats_at(data, 0, total(spans))
-        if not is_finite(values_N):
+        """Returns the values, fp32 [n]."""
+        values_n = floats_at(data, 0, total_length(spans))
+        if not is_finite(values_n):
             raise RejectedPayload("not-finite", "the packet holds infinite or NaN values")
-        return values_N
+        return values_n
 
 
-Codec = Fp32 | Block | TopK
-_SPARSE = [TopK(1 << n, 12 + n) for n in range(4, 10)]
-_ALL: tuple[Codec, ...] = (
+Codec = Fp32 | BlockCodec | TopK
+
+_ALL_CODECS: tuple[Codec, ...] = (
     Fp32(),
-    Block("int8", 3, 8, 127),
-    Block("int4", 4, 4, 7),
-    Block("int2", 22, 2, 3),
-    *_SPARSE,
+    BlockCodec("int8", code=3, bits=8, levels=127),
+    BlockCodec("int4", code=4, bits=4, levels=7),
+    BlockCodec("int2", code=22, bits=2, levels=3),
+    TopK(kept_per_chunk=16, code=16),
+    TopK(kept_per_chunk=32, code=17),
+    TopK(kept_per_chunk=64, code=18),
+    TopK(kept_per_chunk=128, code=19),
+    TopK(kept_per_chunk=256, code=20),
+    TopK(kept_per_chunk=512, code=21),
 )
-CODECS, _BY_CODE = {c.name: c for c in _ALL}, {c.code: c for c in _ALL}
-SPARSE = frozenset(c.name for c in _SPARSE)
-COARSE = SPARSE | {"int2"}  # the next packet brings what they lost
+_CODECS_BY_CODE = {codec.code: codec for codec in _ALL_CODECS}
+
+CODECS = {codec.name: codec for codec in _ALL_CODECS}
+SPARSE = frozenset(codec.name for codec in _ALL_CODECS if isinstance(codec, TopK))
+# These lose so much that a delta is complete only with the packets that follow it.
+COARSE = SPARSE | {"int2"}
 
 
 def codec_by_code(code: int) -> Codec:
-    """The codec a packet names. Raises RejectedPayload (``codec``)."""
-    if code not in _BY_CODE:
-        raise RejectedPayload(
-            "codec", f"expected a codec code of {', '.join(map(str, _BY_CODE))}, got {code}"
-        )
-    return _BY_CODE[code]
+    """Returns the codec that a packet names.
+
+    Raises:
+        RejectedPayload: No codec has this code.
+    """
+    if code not in _CODECS_BY_CODE:
+        known_codes = ", ".join(map(str, _CODECS_BY_CODE))
+        raise RejectedPayload("codec", f"expected a codec code of {known_codes}, got {code}")
+    return _CODECS_BY_CODE[code]

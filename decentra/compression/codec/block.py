@@ -1,9 +1,20 @@
-"""The block codecs int8, int4 and int2: 128 values share one fp32 scale. Stateless; what rounding
-loses is the caller's.
+"""The codecs int8, int4 and int2: block-wise absmax quantization (arXiv 2110.02861, section 2.1).
 
-Section, little-endian: ceil(N / 128) scales fp32, then N numbers; value = number * scale. int8: one
-byte each. int4: two in a byte, each as its number plus 8. int2: four in a byte; 0 to 3 stand for
--1.5, -0.5, 0.5 and 1.5. The earliest is lowest, and what is left of the last byte is 0.
+Each block of 128 values shares one scale, and a value is its level times that scale. Streaming
+DiLoCo (arXiv 2501.18512, section 2.4) found that deltas need no more than 4 bits.
+
+A section has ceil(n / 128) little-endian fp32 scales, and then the n levels:
+
+    int8    one signed byte each
+    int4    two in a byte, each stored as its level plus 8
+    int2    four in a byte; 0 to 3 stand for the levels -1.5, -0.5, 0.5 and 1.5
+
+The first level is in the lowest bits of a byte. Unused bits of the last byte are 0.
+
+The code mixes numpy and torch on the same memory. A call of numpy costs a fraction of one of torch,
+but torch is faster where a scale is broadcast over its block.
+
+Shapes: N elements of a fragment, n of a section or of a piece of it, M blocks, B = 128.
 """
 
 from __future__ import annotations
@@ -16,162 +27,216 @@ import torch
 from torch import Tensor, from_numpy
 
 from decentra.errors import RejectedPayload
-from decentra.fragments.raw import FLOAT_BYTES, PIECE, Floats, Spans, picked, total
+from decentra.fragments.raw import (
+    FLOAT_BYTES,
+    PIECE,
+    Floats,
+    Spans,
+    concatenate_spans,
+    total_length,
+)
 from decentra.ids import Buffer
 
-# N elements of all tensors of a section, M blocks, B elements of a block
-# A call of numpy costs a fraction of one of torch; torch is faster where a block's values meet its
-# scale
-
 BLOCK_ELEMENTS = 128
-_ZERO = {4: 8.0, 2: 1.5}  # by bits: what stands for zero
-_SHIFTS = {4: (4,), 2: (6, 12)}  # by bits: these move the numbers of a byte to a byte each, or back
-# its inverse is finite, and it is no subnormal number, which would be coarse
+
+# The inverse of this scale is finite, and it is not subnormal, which would be imprecise.
 _MIN_SCALE = 2.0**-125
+# By bits: what is added to a level to make it an unsigned number.
+_ZERO_POINT = {4: 8.0, 2: 1.5}
+# By bits: no level, however hostile, has a larger absolute value.
+_MAX_LEVEL = {8: 128.0, 4: 8.0, 2: 1.5}
+# By bits: the shifts that move the levels of one byte to a byte each, or back.
+_SHIFTS = {4: (4,), 2: (6, 12)}
 
 
 @dataclass(frozen=True)
-class Block:
-    """Symmetric numbers of ``bits`` (8, 4 or 2) bits, scale = absmax / ``levels`` per block, and
-    never less than 2**-125.
+class BlockCodec:
+    """Quantizes each block symmetrically, with scale = absmax / `levels`.
+
+    Attributes:
+        name: Its name in the manifest.
+        code: Its number in packets.
+        bits: 8, 4 or 2 for each value.
+        levels: The level of a block's largest value. With 2 bits it is 3, although the highest
+            level is 1.5: that halves the largest value, but minimises the squared error of
+            normally distributed values.
     """
 
     name: str
     code: int
     bits: int
-    # with 2 bits it is 3: the largest value comes back halved, but the squared error of normal
-    # values is least
     levels: int
 
     @property
     def max_scale(self) -> float:
-        """An fp32 scale whose product with every number is finite."""
-        return float((2**24 - 1) // (self.levels + 1) * 2**104)
+        """An fp32 scale whose product with every level is still finite."""
+        max_mantissa = 2**24 - 1  # the largest fp32 number is this times 2**104
+        return float(max_mantissa // (self.levels + 1) * 2**104)
 
     def max_size(self, spans: Spans) -> int:
-        n = total(spans)
-        return FLOAT_BYTES * _num_blocks(n) + (n * self.bits + 7) // 8
+        """Returns the bytes of a section."""
+        num_elements = total_length(spans)
+        return FLOAT_BYTES * _num_blocks(num_elements) + (num_elements * self.bits + 7) // 8
 
     def encode(self, values_N: Tensor, spans: Spans) -> Buffer:
-        values, encoded = picked(values_N, spans).numpy(), np.empty(self.max_size(spans), np.uint8)
-        body = FLOAT_BYTES * _num_blocks(len(values))
-        scales_M1 = encoded[:body].view("<f4")[:, None]
-        # one buffer for all pieces: new memory costs more than the arithmetic
-        work_MB = np.empty(
-            (min(PIECE // BLOCK_ELEMENTS, len(scales_M1)), BLOCK_ELEMENTS), np.float32
-        )
-        for start in range(0, len(values), PIECE):
-            x_MB = _in_blocks(values[start : start + PIECE])
-            q_MB, scale_M1 = (
-                np.abs(x_MB, out=work_MB[: len(x_MB)]),
-                scales_M1[start // BLOCK_ELEMENTS :][: len(x_MB)],
-            )
-            # integers: same order, faster
-            most_M1 = from_numpy(q_MB.view(np.int32)).amax(1, keepdim=True).numpy().view(np.float32)
-            np.minimum(
-                np.maximum(most_M1 * (1 / self.levels), _MIN_SCALE), self.max_scale, out=scale_M1
-            )
-            torch.mul(from_numpy(x_MB), from_numpy(1 / scale_M1), out=from_numpy(q_MB))
-            q_n = q_MB.reshape(-1)
-            if self.bits == 2 or scale_M1.max() >= self.max_scale:
-                from_numpy(q_n).clamp_(-(most := 1.5 if self.bits == 2 else self.levels), most)
-            numbers = encoded[body + start * self.bits // 8 :][: len(q_n) * self.bits // 8]
-            if self.bits == 8:
-                numbers.view(np.int8)[:] = np.rint(q_n, out=q_n)[: len(numbers)]
-            else:
-                # cuts off, which rounds there
-                whole_n = np.add(q_n, _ZERO[self.bits] + 0.5, out=q_n).astype(np.uint8)
-                whole_n[len(values) - start :] = 0
-                words = whole_n.view(f"<u{8 // self.bits}")  # the numbers of one byte
-                for shift in _SHIFTS[self.bits]:
-                    words |= words >> shift
-                numbers[:] = words[: len(numbers)]  # their lowest bytes
-        return encoded.data
+        """Returns the section for the values in these spans."""
+        values_n = concatenate_spans(values_N, spans).numpy()
+        num_blocks = _num_blocks(len(values_n))
+        section = np.empty(self.max_size(spans), np.uint8)
+        scales_M1 = section[: FLOAT_BYTES * num_blocks].view("<f4")[:, None]
+        packed = section[FLOAT_BYTES * num_blocks :]
+        # All pieces share one buffer, because new memory costs more than the arithmetic.
+        buffer_MB = np.empty((min(PIECE // BLOCK_ELEMENTS, num_blocks), BLOCK_ELEMENTS), np.float32)
 
-    def decode(self, data: Buffer, spans: Spans) -> Blocks:
-        num_elements = total(spans)
-        scale_M = np.frombuffer(data, "<f4", _num_blocks(num_elements)).astype(np.float32)
-        if not scale_M.max(initial=0.0) <= self.max_scale:
+        for start in range(0, len(values_n), PIECE):
+            piece_n = values_n[start : start + PIECE]
+            piece_MB = _as_blocks(piece_n)
+            first_block = start // BLOCK_ELEMENTS
+            piece_scales_M1 = scales_M1[first_block : first_block + len(piece_MB)]
+            levels_MB = buffer_MB[: len(piece_MB)]
+            self._normalise(piece_MB, piece_scales_M1, levels_MB)
+            first_byte = start * self.bits // 8
+            piece_bytes = packed[first_byte : first_byte + levels_MB.size * self.bits // 8]
+            self._round_and_pack(levels_MB.reshape(-1), len(piece_n), piece_bytes)
+        return section.data
+
+    def decode(self, data: Buffer, spans: Spans) -> QuantizedValues:
+        """Checks the scales, and returns the values without dequantizing them yet."""
+        num_elements = total_length(spans)
+        scales_M = np.frombuffer(data, "<f4", _num_blocks(num_elements)).astype(np.float32)
+        if not scales_M.max(initial=0.0) <= self.max_scale:  # NaN fails this, too
             raise RejectedPayload(
                 "not-finite", f"an {self.name} block holds infinite or NaN values"
             )
-        if scale_M.min(initial=0.0) < 0:
+        if scales_M.min(initial=0.0) < 0:
             raise RejectedPayload("malformed", f"an {self.name} block's scale is negative")
-        numbers = memoryview(data).cast("B")[FLOAT_BYTES * len(scale_M) :]
-        return Blocks(scale_M, numbers, self.bits, num_elements)
+        packed = memoryview(data).cast("B")[FLOAT_BYTES * len(scales_M) :]
+        return QuantizedValues(scales_M, packed, self.bits, num_elements)
+
+    def _normalise(self, values_MB: Floats, scales_M1: Floats, levels_MB: Floats) -> None:
+        """Writes the scales into `scales_M1`, and the unrounded levels into `levels_MB`."""
+        magnitudes_MB = np.abs(values_MB, out=levels_MB)
+        # Non-negative floats have the same order as their bits, and integers compare faster.
+        absmax_bits_M1 = from_numpy(magnitudes_MB.view(np.int32)).amax(1, keepdim=True)
+        absmax_M1 = absmax_bits_M1.numpy().view(np.float32)
+        unbounded_M1 = absmax_M1 * (1 / self.levels)
+        np.minimum(np.maximum(unbounded_M1, _MIN_SCALE), self.max_scale, out=scales_M1)
+
+        torch.mul(from_numpy(values_MB), from_numpy(1 / scales_M1), out=from_numpy(levels_MB))
+        if self.bits == 2:
+            from_numpy(levels_MB).clamp_(-_MAX_LEVEL[2], _MAX_LEVEL[2])
+        elif scales_M1.max() >= self.max_scale:
+            from_numpy(levels_MB).clamp_(-self.levels, self.levels)
+
+    def _round_and_pack(
+        self, levels_n: Floats, num_values: int, out: npt.NDArray[np.uint8]
+    ) -> None:
+        """Overwrites `levels_n`, of which all after the first `num_values` are padding."""
+        if self.bits == 8:
+            np.rint(levels_n, out=levels_n)
+            out.view(np.int8)[:] = levels_n[: len(out)]
+            return
+        # The conversion truncates, so adding a half rounds.
+        np.add(levels_n, _ZERO_POINT[self.bits] + 0.5, out=levels_n)
+        unsigned_n = levels_n.astype(np.uint8)
+        unsigned_n[num_values:] = 0
+        words = unsigned_n.view(_word_dtype(self.bits))
+        for shift in _SHIFTS[self.bits]:
+            words |= words >> shift
+        out[:] = words[: len(out)]  # keeps the lowest byte of each word
 
 
 @dataclass(frozen=True, eq=False)
-class Blocks:
-    """fp32 [N] as it travels. What is read of it is decoded then, so a packet takes no more memory
-    than its bytes.
+class QuantizedValues:
+    """A range of a section's values. They stay packed until `write_to`, which saves memory.
+
+    Attributes:
+        scales_M: The scales of the whole section.
+        packed: The levels of the whole section.
+        bits: The bits of each level.
+        num_elements: The length of the range.
+        first: The element of the section at which the range begins.
     """
 
-    scale_M: Floats
-    numbers: memoryview  # ``bits`` bits each, from the section's first element on
+    scales_M: Floats
+    packed: memoryview
     bits: int
     num_elements: int
-    first: int = 0  # element of the section with which this begins
+    first: int = 0
 
     def numel(self) -> int:
+        """Returns the number of values, like `Tensor.numel`."""
         return self.num_elements
 
-    def largest(self) -> float:
-        """No value is larger than this."""
-        return float(self.scale_M.max()) * (_ZERO[self.bits] if self.bits < 8 else 128)
-
-    def narrow(self, _: int, start: int, length: int) -> Blocks:
-        """``length`` elements from ``start`` on, as of a tensor."""
+    def narrow(self, _dim: int, start: int, length: int) -> QuantizedValues:
+        """Returns a part of the range, like `Tensor.narrow`."""
         return replace(self, first=self.first + start, num_elements=length)
 
-    def write_to(self, out_N: Tensor, weight: float | None = None) -> None:
-        """``out_N`` = the values, with the same bits on every machine; with a ``weight``, ``out_N``
-        += weight * values.
-        """
-        values = out_N.numpy()
-        # one buffer for all pieces
-        work_n = None if weight is None else np.empty(min(PIECE, len(values)), np.float32)
-        for start in range(0, len(values), PIECE):
-            out, (block, skipped) = (
-                values[start : start + PIECE],
-                divmod(self.first + start, BLOCK_ELEMENTS),
-            )
-            end = block + _num_blocks(skipped + len(out))
-            numbers, scale = out if work_n is None else work_n[: len(out)], self.scale_M[block:end]
-            numbers[:] = self._numbers(block, end)[skipped : skipped + len(out)]
-            if self.bits == 2:
-                numbers += 0.5
-            if skipped or len(out) % BLOCK_ELEMENTS:
-                scale = scale.repeat(BLOCK_ELEMENTS)[skipped : skipped + len(out)]
-            out_MB, numbers_MB, scale_M1 = (
-                from_numpy(one.reshape(len(scale), -1)) for one in (out, numbers, scale)
-            )
-            out_MB.mul_(scale_M1) if weight is None else out_MB.addcmul_(
-                numbers_MB, scale_M1, value=weight
-            )
+    def largest(self) -> float:
+        """Returns an upper bound on the absolute values."""
+        return float(self.scales_M.max()) * _MAX_LEVEL[self.bits]
 
-    def _numbers(self, first: int, end: int) -> npt.NDArray[np.int8]:
-        """Those of these blocks, int8 [n], rounded down."""
-        size = BLOCK_ELEMENTS * self.bits // 8
-        words = np.frombuffer(self.numbers[first * size : end * size], np.uint8).astype(
-            f"<u{8 // self.bits}"
-        )
-        whole_n = words.view(np.int8)
+    def write_to(self, out_n: Tensor) -> None:
+        """Sets `out_n`, fp32 [n], to the values. The bits are the same on every machine."""
+        for start in range(0, self.num_elements, PIECE):
+            piece_n = out_n.numpy()[start : start + PIECE]
+            scales_M1 = self._unpack(start, piece_n)
+            from_numpy(piece_n.reshape(len(scales_M1), -1)).mul_(scales_M1)
+
+    def add_to(self, total_n: Tensor, weight: float) -> None:
+        """Adds `weight` times the values to `total_n`, fp32 [n]."""
+        buffer_n = np.empty(min(PIECE, self.num_elements), np.float32)  # shared by all pieces
+        for start in range(0, self.num_elements, PIECE):
+            piece_n = total_n.numpy()[start : start + PIECE]
+            levels_n = buffer_n[: len(piece_n)]
+            scales_M1 = self._unpack(start, levels_n)
+            piece_MB = from_numpy(piece_n.reshape(len(scales_M1), -1))
+            levels_MB = from_numpy(levels_n.reshape(len(scales_M1), -1))
+            piece_MB.addcmul_(levels_MB, scales_M1, value=weight)
+
+    def _unpack(self, start: int, levels_n: Floats) -> Tensor:
+        """Fills `levels_n` with the levels from `start` on, and returns their scales, [M, 1].
+
+        If the levels are not whole blocks, each of them gets a scale of its own: M = n.
+        """
+        length = len(levels_n)
+        first_block, num_skipped = divmod(self.first + start, BLOCK_ELEMENTS)
+        end_block = first_block + _num_blocks(num_skipped + length)
+        wanted = slice(num_skipped, num_skipped + length)
+
+        levels_n[:] = self._floored_levels(first_block, end_block)[wanted]
+        if self.bits == 2:
+            levels_n += 0.5
+        scales_M = self.scales_M[first_block:end_block]
+        if num_skipped or length % BLOCK_ELEMENTS:
+            scales_M = scales_M.repeat(BLOCK_ELEMENTS)[wanted]
+        return from_numpy(scales_M[:, None])
+
+    def _floored_levels(self, first_block: int, end_block: int) -> npt.NDArray[np.int8]:
+        block_bytes = BLOCK_ELEMENTS * self.bits // 8
+        packed = self.packed[first_block * block_bytes : end_block * block_bytes]
+        words = np.frombuffer(packed, np.uint8).astype(_word_dtype(self.bits))
+        levels_n = words.view(np.int8)
         if self.bits < 8:
             for shift in _SHIFTS[self.bits]:
                 words |= words * (1 << shift)  # faster than a shift
-            whole_n &= (1 << self.bits) - 1
-            whole_n -= 1 << self.bits - 1
-        return whole_n
+            levels_n &= (1 << self.bits) - 1
+            levels_n -= 1 << (self.bits - 1)
+        return levels_n
+
+
+def _word_dtype(bits: int) -> str:
+    """Returns the unsigned type that has one byte for each level of a packed byte."""
+    return f"<u{8 // bits}"
 
 
 def _num_blocks(num_elements: int) -> int:
-    return -(-num_elements // BLOCK_ELEMENTS)
+    return (num_elements + BLOCK_ELEMENTS - 1) // BLOCK_ELEMENTS
 
 
-def _in_blocks(x_n: Floats) -> Floats:
-    """[n] as [M, B]: a copy with zeros behind it where the last block is not full."""
-    missing = -len(x_n) % BLOCK_ELEMENTS
-    return (np.concatenate((x_n, np.zeros(missing, np.float32))) if missing else x_n).reshape(
-        -1, BLOCK_ELEMENTS
-    )
+def _as_blocks(values_n: Floats) -> Floats:
+    """Returns [M, B]: a view, or a copy with zeros at the end if the last block is not full."""
+    num_missing = -len(values_n) % BLOCK_ELEMENTS
+    if num_missing:
+        values_n = np.concatenate((values_n, np.zeros(num_missing, np.float32)))
+    return values_n.reshape(-1, BLOCK_ELEMENTS)

@@ -1,16 +1,25 @@
-"""The sparse codec: of every 4096 values the k largest by magnitude, as sign times one scale per
-chunk. Stateless; the rest is the caller's (error feedback; top-k per chunk as in SparseLoCo, arXiv
-2508.15706, one bit per value instead of two).
+"""The sparse codecs: the k largest of every 4096 values, each as a sign times the chunk's scale.
 
-Section: two bytes per chunk (the upper half of its scale in fp32), one bit per kept value (1:
-negative), the kept positions (``support``). A last, shorter chunk keeps its share of k, at least
-one.
+This is the chunk-wise top-k of SparseLoCo (arXiv 2508.15706), with one bit for a value instead of
+two. The scale is the mean magnitude of the kept values. Error feedback is the caller's job.
+
+A section has, in this order:
+
+    2 bytes for each chunk      the upper half of its fp32 scale, little-endian
+    1 bit for each kept value   1 if it is negative
+    the kept positions          see `support`
+
+No chunk crosses the edge of a tensor. A tensor's last, shorter chunk keeps its share of k, and at
+least one value.
+
+Shapes: N elements of a fragment, M chunks, C elements of a chunk, K kept values of all chunks.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import lru_cache
+from typing import NamedTuple
 
 import numpy as np
 from torch import Tensor
@@ -22,116 +31,155 @@ from decentra.compression.codec.support import (
     max_support_bytes,
 )
 from decentra.errors import RejectedPayload
-from decentra.fragments.raw import Floats, Ints, Spans, joined
+from decentra.fragments.raw import Floats, Ints, Spans, merge_adjacent
 from decentra.ids import Buffer
 
-# M chunks, C elements of a chunk, k kept of a full chunk, K kept in all
-
 _SCALE_BYTES = 2
-_BLOCK_ROWS = 256
+_ROWS_AT_ONCE = 256  # sorting all rows at once would need more memory than the values have
+
+
+class SparseValues(NamedTuple):
+    """The values of a fragment that are not zero.
+
+    Attributes:
+        positions_K: Indices into the fragment's vector, each at most once, in any order.
+        values_K: The values at these indices.
+    """
+
+    positions_K: Ints
+    values_K: Floats
+
+
+@dataclass(frozen=True, eq=False)
+class _Chunks:
+    """The chunks of a section: first all full ones, then the shorter ends of the tensors."""
+
+    starts_M: Ints
+    lengths_M: Ints
+    kept_M: Ints
+
+    @property
+    def scale_bytes(self) -> int:
+        return _SCALE_BYTES * len(self.kept_M)
+
+    @property
+    def num_kept(self) -> int:
+        return int(self.kept_M.sum())
+
+    @property
+    def sign_bytes(self) -> int:
+        return (self.num_kept + 7) // 8
+
+    def for_each_kept(self, values_M: np.ndarray) -> np.ndarray:
+        """Repeats each chunk's value for all its kept positions, [K]."""
+        return np.repeat(values_M, self.kept_M)
 
 
 @dataclass(frozen=True)
 class TopK:
-    """k of 4096: about k / 4096 * (log2(4096 e / k) + 1) bits per value."""
+    """Keeps k of 4096 values, at about k / 4096 * (log2(4096 e / k) + 1) bits per element.
+
+    Attributes:
+        kept_per_chunk: k.
+        code: Its number in packets.
+    """
 
     kept_per_chunk: int
     code: int
 
     @property
     def name(self) -> str:
+        """Its name in the manifest."""
         return f"topk{self.kept_per_chunk}"
 
     def max_size(self, spans: Spans) -> int:
-        kept_M = _chunks(spans, self.kept_per_chunk)[:, 2]
-        return _SCALE_BYTES * len(kept_M) + _sign_bytes(kept_M) + max_support_bytes(kept_M)
+        """Returns an upper bound on the bytes of a section."""
+        chunks = _chunks_of(spans, self.kept_per_chunk)
+        return chunks.scale_bytes + chunks.sign_bytes + max_support_bytes(chunks.kept_M)
 
     def encode(self, values_N: Tensor, spans: Spans) -> bytes:
-        chunks_M3, values = _chunks(spans, self.kept_per_chunk), values_N.numpy()
-        start_M, length_M, kept_M = chunks_M3.T
-        full = joined(
-            tuple(
-                (start, length - length % CHUNK_ELEMENTS)
-                for start, length in spans
-                if length >= CHUNK_ELEMENTS
+        """Returns the section for the values in these spans."""
+        chunks = _chunks_of(spans, self.kept_per_chunk)
+        values = values_N.numpy()
+        positions_K = self._select(values, spans, chunks)
+        kept_K = values[chunks.for_each_kept(chunks.starts_M) + positions_K]
+
+        first_M = np.cumsum(chunks.kept_M) - chunks.kept_M
+        means_M = np.add.reduceat(np.abs(kept_K, dtype=np.float64), first_M) / chunks.kept_M
+        scales_M = (means_M.astype("<f4").view("<u4") >> 16).astype("<u2")
+        signs = np.packbits(kept_K < 0)
+        support = encode_support(positions_K, chunks.kept_M)
+        return b"".join((scales_M.tobytes(), signs.tobytes(), support))
+
+    def decode(self, data: Buffer, spans: Spans) -> SparseValues:
+        """Returns the kept values and their positions in the fragment."""
+        chunks = _chunks_of(spans, self.kept_per_chunk)
+        num_chunks = len(chunks.kept_M)
+        signs_at = chunks.scale_bytes
+        support_at = signs_at + chunks.sign_bytes
+        if len(data) < support_at:
+            raise RejectedPayload(
+                "malformed", f"{len(data)} bytes are too few for {num_chunks} {self.name} chunks"
             )
-        )
-        found = [
-            top_rows(
-                values[start : start + length].reshape(-1, CHUNK_ELEMENTS), self.kept_per_chunk
-            )
-            for start, length in full
-        ]
-        for start, length, kept in chunks_M3[length_M < CHUNK_ELEMENTS].tolist():
-            found.append(top_rows(values[None, start : start + length], kept))
-        positions_K = np.concatenate(found)
-        kept_K = values[np.repeat(start_M, kept_M) + positions_K]
-        mean_M = (
-            np.add.reduceat(np.abs(kept_K, dtype=np.float64), np.cumsum(kept_M) - kept_M) / kept_M
-        )
-        scale_M = (mean_M.astype("<f4").view("<u4") >> 16).astype("<u2")
-        return b"".join(
-            (
-                scale_M.tobytes(),
-                np.packbits(kept_K < 0).tobytes(),
-                encode_support(positions_K, kept_M),
-            )
+
+        upper_halves_M = np.frombuffer(data, "<u2", num_chunks)
+        scales_M = (upper_halves_M.astype("<u4") << 16).view("<f4")
+        if not np.isfinite(scales_M).all():
+            raise RejectedPayload("not-finite", f"a {self.name} chunk holds infinite or NaN values")
+
+        positions_K = decode_support(memoryview(data)[support_at:], chunks.kept_M)
+        has_short_chunk = chunks.lengths_M.min() < CHUNK_ELEMENTS
+        if has_short_chunk and (positions_K >= chunks.for_each_kept(chunks.lengths_M)).any():
+            raise RejectedPayload("malformed", "a kept position lies beyond the end of its tensor")
+
+        signs = np.frombuffer(data, np.uint8, count=support_at - signs_at, offset=signs_at)
+        is_negative_K = np.unpackbits(signs, count=chunks.num_kept).view(bool)
+        scales_K = chunks.for_each_kept(scales_M)
+        return SparseValues(
+            positions_K + chunks.for_each_kept(chunks.starts_M),
+            np.where(is_negative_K, -scales_K, scales_K),
         )
 
-    def decode(self, data: Buffer, spans: Spans) -> tuple[Ints, Floats]:
-        """Positions in the fragment [K], each once and in no promised order, and the values there
-        [K].
-        """
-        start_M, length_M, kept_M = _chunks(spans, self.kept_per_chunk).T
-        signs_at, sign_bytes = _SCALE_BYTES * len(kept_M), _sign_bytes(kept_M)
-        if len(data) < signs_at + sign_bytes:
-            raise RejectedPayload(
-                "malformed", f"{len(data)} bytes are no section of {len(kept_M)} {self.name} chunks"
-            )
-        scale_M = (np.frombuffer(data, "<u2", len(kept_M)).astype("<u4") << 16).view("<f4")
-        if not np.isfinite(scale_M).all():
-            raise RejectedPayload("not-finite", f"a {self.name} chunk holds infinite or NaN values")
-        is_negative_K = np.unpackbits(
-            np.frombuffer(data, np.uint8, sign_bytes, signs_at), count=int(kept_M.sum())
-        ).view(bool)
-        positions_K = decode_support(memoryview(data)[signs_at + sign_bytes :], kept_M)
-        if length_M.min() < CHUNK_ELEMENTS and (positions_K >= np.repeat(length_M, kept_M)).any():
-            raise RejectedPayload("malformed", "a kept position lies beyond the end of its tensor")
-        scale_K = np.repeat(scale_M, kept_M)
-        return positions_K + np.repeat(start_M, kept_M), np.where(is_negative_K, -scale_K, scale_K)
+    def _select(self, values_N: Floats, spans: Spans, chunks: _Chunks) -> Ints:
+        """Returns the positions of the kept values within their chunks, [K]."""
+        full_spans = []
+        for start, length in spans:
+            if length >= CHUNK_ELEMENTS:
+                full_spans.append((start, length - length % CHUNK_ELEMENTS))
+
+        positions = []
+        for start, length in merge_adjacent(tuple(full_spans)):
+            values_MC = values_N[start : start + length].reshape(-1, CHUNK_ELEMENTS)
+            positions.append(top_rows(values_MC, self.kept_per_chunk))
+        for index in np.flatnonzero(chunks.lengths_M < CHUNK_ELEMENTS):
+            start = chunks.starts_M[index]
+            values_1C = values_N[None, start : start + chunks.lengths_M[index]]
+            positions.append(top_rows(values_1C, int(chunks.kept_M[index])))
+        return np.concatenate(positions)
+
+
+def top_rows(values_MC: Floats, k: int) -> Ints:
+    """Returns the columns of each row's k largest magnitudes, [M * k], ascending within a row."""
+    num_dropped = values_MC.shape[1] - k
+    columns = []
+    for start in range(0, len(values_MC), _ROWS_AT_ONCE):
+        magnitudes_MC = np.abs(values_MC[start : start + _ROWS_AT_ONCE])
+        largest_Mk = np.argpartition(magnitudes_MC, num_dropped, axis=1)[:, num_dropped:]
+        columns.append(np.sort(largest_Mk, axis=1).reshape(-1))
+    return np.concatenate(columns)
 
 
 @lru_cache(maxsize=64)
-def _chunks(spans: Spans, kept_per_chunk: int) -> Ints:
-    """(start, length, number of kept values) of each chunk [M 3]: full ones first, then the
-    tensors' shorter ends. None crosses a tensor's edge.
-    """
-    full, ends = list[tuple[int, int, int]](), list[tuple[int, int, int]]()
+def _chunks_of(spans: Spans, kept_per_chunk: int) -> _Chunks:
+    full_chunks = []
+    short_chunks = []
     for start, length in spans:
-        rest = length % CHUNK_ELEMENTS
-        full += [
-            (at, CHUNK_ELEMENTS, kept_per_chunk)
-            for at in range(start, start + length - rest, CHUNK_ELEMENTS)
-        ]
-        if rest:
-            ends.append(
-                (start + length - rest, rest, max(1, kept_per_chunk * rest // CHUNK_ELEMENTS))
-            )
-    return np.array(full + ends, np.int64)
-
-
-def top_rows(x_MC: Floats, k: int) -> Ints:
-    """Columns of the k largest magnitudes of every row [M k], ascending, row after row."""
-    kept = []
-    # indices of all elements would take more memory than these
-    for start in range(0, len(x_MC), _BLOCK_ROWS):
-        magnitude_MC = np.abs(x_MC[start : start + _BLOCK_ROWS])
-        first = magnitude_MC.shape[1] - k
-        kept.append(
-            np.sort(np.argpartition(magnitude_MC, first, axis=1)[:, first:], axis=1).reshape(-1)
-        )
-    return np.concatenate(kept)
-
-
-def _sign_bytes(kept_M: Ints) -> int:
-    return (int(kept_M.sum()) + 7) // 8
+        short_length = length % CHUNK_ELEMENTS
+        short_start = start + length - short_length
+        for chunk_start in range(start, short_start, CHUNK_ELEMENTS):
+            full_chunks.append((chunk_start, CHUNK_ELEMENTS, kept_per_chunk))
+        if short_length:
+            num_kept = max(1, kept_per_chunk * short_length // CHUNK_ELEMENTS)
+            short_chunks.append((short_start, short_length, num_kept))
+    starts_M, lengths_M, kept_M = np.array(full_chunks + short_chunks, np.int64).T
+    return _Chunks(starts_M, lengths_M, kept_M)

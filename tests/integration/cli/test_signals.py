@@ -1,6 +1,4 @@
-"""Ctrl-C: a command that only reads or computes ends with 130 and one line; a peer or a host is
-asked to leave, and a second Ctrl-C ends it at once.
-"""
+"""Signals end a simple command with code 130. A peer or a host is first asked to leave."""
 
 from __future__ import annotations
 
@@ -12,54 +10,53 @@ from pathlib import Path
 import pytest
 from interrupted import interrupted
 
-HEAD = """
-import asyncio, signal, sys
+LEAVES_WHEN_ASKED = """
 from decentra.runtime.event_loop import run_main
+
+async def main(stop):
+    print("ready", flush=True)
+    await stop.event.wait()
+    return stop.reason
+
+print("left:", run_main(main), flush=True)
 """
-STUBBORN = (
-    HEAD
-    + """
-async def stubborn(stop):
+
+LEAVES_SLOWLY = """
+import asyncio
+from decentra.runtime.event_loop import run_main
+
+async def main(stop):
     print("ready", flush=True)
     await stop.event.wait()
     print("asked:", stop.reason, flush=True)
     await asyncio.sleep(60)
-run_main(stubborn)
+
+run_main(main)
 """
-)
-OBEDIENT = (
-    HEAD
-    + """
-async def obedient(stop):
-    print("ready", flush=True)
-    await stop.event.wait()
-    return stop.reason
-print("left:", run_main(obedient), flush=True)
-"""
-)
-# Two tasks fail at once: the user sees the failure that is ours, not the group.
-FAILING = (
-    HEAD
-    + """
+
+FAILS_IN_TWO_TASKS = """
+import asyncio
 from decentra.errors import Unreachable
+from decentra.runtime.event_loop import run_main
+
 async def fail(error):
     raise error
+
 async def main(stop):
     async with asyncio.TaskGroup() as group:
         group.create_task(fail(ValueError("a bug")))
         group.create_task(fail(Unreachable("nobody answers")))
+
 try:
     run_main(main)
 except Unreachable as error:
     print("caught:", error)
 """
-)
 
+SWALLOWS_INTERRUPTS = """
+from decentra.runtime import interrupts
 
-# A library that swallows the interrupt and goes on.
-DEAF = """
-from decentra.runtime import interrupts as interrupt
-interrupt.listen()
+interrupts.listen()
 while True:
     try:
         print("ready", flush=True)
@@ -70,10 +67,11 @@ while True:
 """
 
 
-def start(code: str) -> subprocess.Popen[str]:
-    return subprocess.Popen(
-        [sys.executable, "-c", code], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
-    )
+def start(code: str, *, under_nohup: bool = False) -> subprocess.Popen[str]:
+    command = [sys.executable, "-c", code]
+    if under_nohup:
+        command.insert(0, "nohup")
+    return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
 def next_line(process: subprocess.Popen[str]) -> str:
@@ -82,23 +80,18 @@ def next_line(process: subprocess.Popen[str]) -> str:
 
 
 @pytest.mark.parametrize(
-    ("number", "word"), [(signal.SIGINT, "Ctrl-C"), (signal.SIGTERM, "SIGTERM")]
+    ("number", "signal_name"), [(signal.SIGINT, "Ctrl-C"), (signal.SIGTERM, "SIGTERM")]
 )
-def test_the_first_signal_asks(number: signal.Signals, word: str) -> None:
-    with start(OBEDIENT) as process:
+def test_the_first_signal_asks_the_main_to_leave(number: signal.Signals, signal_name: str) -> None:
+    with start(LEAVES_WHEN_ASKED) as process:
         assert next_line(process) == "ready"
         process.send_signal(number)
-        assert next_line(process) == f"left: {word}"
+        assert next_line(process) == f"left: {signal_name}"
         assert process.wait(30) == 0
 
 
 def test_under_nohup_a_closed_terminal_ends_nothing() -> None:
-    with subprocess.Popen(
-        ["nohup", sys.executable, "-c", OBEDIENT],
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-    ) as process:
+    with start(LEAVES_WHEN_ASKED, under_nohup=True) as process:
         assert next_line(process) == "ready"
         process.send_signal(signal.SIGHUP)
         process.send_signal(signal.SIGINT)
@@ -106,7 +99,7 @@ def test_under_nohup_a_closed_terminal_ends_nothing() -> None:
 
 
 def test_the_second_ctrl_c_ends_at_once() -> None:
-    with start(STUBBORN) as process:
+    with start(LEAVES_SLOWLY) as process:
         assert next_line(process) == "ready"
         process.send_signal(signal.SIGINT)
         assert next_line(process) == "asked: Ctrl-C"
@@ -117,25 +110,27 @@ def test_the_second_ctrl_c_ends_at_once() -> None:
         assert "Traceback" not in process.stderr.read()
 
 
-def test_of_several_failures_the_users_one_is_told() -> None:
-    with start(FAILING) as process:
+def test_of_several_failures_the_decentra_error_is_raised() -> None:
+    with start(FAILS_IN_TWO_TASKS) as process:
         out, err = process.communicate(timeout=30)
         assert (process.returncode, out.strip()) == (0, "caught: nobody answers"), err
 
 
-# among the first that are loaded, and the slowest
+# One of the first imports, and the slowest.
 @pytest.mark.parametrize("module", ["typer", "torch"])
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_command_is_interrupted_while_it_loads(
     module: str, number: signal.Signals, tmp_path: Path
 ) -> None:
-    done = interrupted("import", module, number, "init", str(tmp_path / "run"))
-    assert (done.returncode, done.stdout, done.stderr) == (130, "", "decentra: interrupted\n")
+    result = interrupted("import", module, number, "init", str(tmp_path / "run"))
+    assert result.returncode == 130
+    assert result.stdout == ""
+    assert result.stderr == "decentra: interrupted\n"
     assert not (tmp_path / "run").exists()
 
 
 def test_a_command_ends_though_a_library_swallowed_the_interrupt() -> None:
-    with start(DEAF) as process:
+    with start(SWALLOWS_INTERRUPTS) as process:
         assert next_line(process) == "ready"
         process.send_signal(signal.SIGINT)
         assert next_line(process) == "ready"

@@ -1,19 +1,21 @@
+"""Packets: what comes back from them, and which ones the parser refuses."""
+
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable
 
 import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
+from torch import Tensor
 
+from decentra.compression.codec.support import CHUNK_ELEMENTS
 from decentra.compression.packet import decode_packet, encode_packet, max_packet_bytes
 from decentra.errors import RejectedPayload, TrainingError
+from decentra.fragments.flatten import scatter
 from decentra.fragments.layout import Fragment, build_layout
-from decentra.ids import FragmentId
-
-from .helpers import (
+from tests.unit.compression.helpers import (
     CODEC_NAMES,
     DENSE_NAMES,
     SPARSE_NAMES,
@@ -23,151 +25,163 @@ from .helpers import (
     vector,
 )
 
-FRAGMENT, LARGE = small_fragment(), large_fragment()
-N = FRAGMENT.num_elements
+SMALL = small_fragment()
+LARGE = large_fragment()
+MAX_ERROR = {"fp32": 0.0, "int8": 0.02, "int4": 0.3, "int2": 2.0}
+
+MAGIC_OFFSET = 0
+VERSION_OFFSET = 4
+CODE_OFFSET = 6
+FINGERPRINT_OFFSET = 8
+LENGTHS_OFFSET = 16
 HEADER_BYTES = 32
-CODE_AT, LENGTHS_AT = 6, 16
 
 
-def packet(codec_name: str = "int8", seed: int = 1, fragment: Fragment = FRAGMENT) -> bytes:
-    return encode_packet(fragment, vector(fragment.num_elements, seed), codec_name)
+def values_of(fragment: Fragment) -> Tensor:
+    return vector(fragment.num_elements, seed=1)
 
 
-def forged(change: Callable[[bytearray], None], codec_name: str = "int8") -> bytes:
-    body = bytearray(packet(codec_name))
-    change(body)
-    return bytes(body)
+def make_packet(codec_name: str = "int8", fragment: Fragment = SMALL) -> bytes:
+    return encode_packet(fragment, values_of(fragment), codec_name)
 
 
-def reason(data: bytes) -> str:
+def forge(offset: int, layout: str, *values: object, codec_name: str = "int8") -> bytes:
+    """Returns a valid packet in which `values` overwrite the bytes at `offset`."""
+    packet = bytearray(make_packet(codec_name))
+    struct.pack_into(layout, packet, offset, *values)
+    return bytes(packet)
+
+
+def refusal_of(packet: bytes) -> str:
     with pytest.raises(RejectedPayload) as caught:
-        decode_packet(data, FRAGMENT, peer="mallory")
+        decode_packet(packet, SMALL, peer="mallory")
     assert caught.value.peer == "mallory"
     return caught.value.reason
 
 
+def assert_decodes_or_is_refused(packet: bytes, fragment: Fragment = SMALL) -> None:
+    try:
+        decoded_N = decode_packet(packet, fragment).dense()
+    except RejectedPayload:
+        return
+    assert decoded_N.shape == (fragment.num_elements,)
+    assert decoded_N.isfinite().all()
+
+
+def assert_keeps_largest(sent_C: Tensor, decoded_C: Tensor, kept_per_chunk: int) -> None:
+    num_kept = max(1, kept_per_chunk * len(sent_C) // CHUNK_ELEMENTS)
+    largest = sent_C.abs().topk(num_kept)
+    kept_positions = decoded_C.nonzero()[:, 0]
+    assert torch.equal(kept_positions, largest.indices.sort().values)
+    assert torch.equal(decoded_C[kept_positions].sign(), sent_C[kept_positions].sign())
+    scale = decoded_C.abs().max().item()
+    assert scale == pytest.approx(largest.values.mean().item(), rel=2**-7)  # it has 8 bits
+
+
 @pytest.mark.parametrize("codec_name", DENSE_NAMES)
-def test_round_trip(codec_name: str) -> None:
-    x_N, data = vector(N, 1), packet(codec_name)
-    assert len(data) == max_packet_bytes(FRAGMENT, codec_name)
-    y_N = decode_packet(data, FRAGMENT).dense()
-    assert torch.allclose(
-        x_N, y_N, atol={"fp32": 0.0, "int4": 0.3, "int2": 2.0}.get(codec_name, 0.02)
-    )
-    assert same_bits(decode_packet(bytearray(data), FRAGMENT).dense(), y_N)
-    assert same_bits(decode_packet(memoryview(data), FRAGMENT).dense(), y_N)
+def test_a_dense_packet_has_its_size_and_decodes_from_any_buffer(codec_name: str) -> None:
+    packet = make_packet(codec_name)
+    assert len(packet) == max_packet_bytes(SMALL, codec_name)
+    decoded_N = decode_packet(packet, SMALL).dense()
+    assert torch.allclose(values_of(SMALL), decoded_N, atol=MAX_ERROR[codec_name])
+    assert same_bits(decode_packet(bytearray(packet), SMALL).dense(), decoded_N)
+    assert same_bits(decode_packet(memoryview(packet), SMALL).dense(), decoded_N)
 
 
-def test_norms_and_scalars_travel_as_they_are_in_an_int8_packet() -> None:
-    x_N, y_N = vector(N, 1), decode_packet(packet("int8"), FRAGMENT).dense()
-    for part in (slice(0, 3), slice(133, 134)):
-        assert same_bits(y_N[part], x_N[part])
-    assert max_packet_bytes(FRAGMENT, "int8") == HEADER_BYTES + (2 * 4 + 130) + (3 + 1) * 4
-
-
-def test_encoding_refuses_what_is_not_finite() -> None:
-    with pytest.raises(TrainingError, match="not finite"):
-        encode_packet(FRAGMENT, torch.full((N,), float("nan")), "int8")
-
-
-def test_lengths_are_judged() -> None:
-    good = packet()
-    assert reason(b"") == "size"
-    assert reason(good[:23]) == "size"
-    assert reason(good + bytes(10_000)) == "size"
-    assert reason(good[:-1]) == reason(good + b"\0") == reason(good[:-20]) == "size"
-    # a length field that promises 2**64 - 1 bytes, and lengths that are right in sum only
-    for lengths in ((2**64 - 1, 8), (2**63, 8), (5, 8), (137, 17)):
-        assert (
-            reason(forged(lambda b, n=lengths: struct.pack_into("<QQ", b, LENGTHS_AT, *n)))
-            == "size"
-        )  # type: ignore[misc]
-
-
-def test_the_frame_is_judged() -> None:
-    assert reason(forged(lambda b: struct.pack_into("<4s", b, 0, b"XXXX"))) == "malformed"
-    assert reason(forged(lambda b: struct.pack_into("<H", b, 4, 1))) == "malformed"
-    assert reason(forged(lambda b: struct.pack_into("<Q", b, 8, 0))) == "shape"
-    assert reason(forged(lambda b: struct.pack_into("<H", b, CODE_AT, 77))) == "codec"
-    assert reason(forged(lambda b: struct.pack_into("<H", b, CODE_AT, 1))) == "size"
-
-
-def test_values_are_judged() -> None:
-    assert (
-        reason(forged(lambda b: struct.pack_into("<f", b, HEADER_BYTES, float("nan")), "fp32"))
-        == "not-finite"
-    )
-    assert reason(forged(lambda b: struct.pack_into("<f", b, HEADER_BYTES, -1.0))) == "malformed"
-    # finite itself, its products are not
-    assert reason(forged(lambda b: struct.pack_into("<f", b, HEADER_BYTES, 3.4e38))) == "not-finite"
+def test_norms_and_scalars_are_exact_in_an_int8_packet() -> None:
+    decoded_N = decode_packet(make_packet("int8"), SMALL).dense()
+    for exact in (slice(0, 3), slice(133, 134)):
+        assert same_bits(decoded_N[exact], values_of(SMALL)[exact])
+    matrix_bytes = 2 * 4 + 130
+    assert max_packet_bytes(SMALL, "int8") == HEADER_BYTES + matrix_bytes + (3 + 1) * 4
 
 
 @pytest.mark.parametrize("codec_name", SPARSE_NAMES)
-def test_a_sparse_packet_keeps_the_largest_of_each_chunk_and_everything_small(
-    codec_name: str,
-) -> None:
-    """Chunks start anew with every matrix; norms and router rows travel dense."""
-    x_N = vector(LARGE.num_elements, 1)
-    data = encode_packet(LARGE, x_N, codec_name)
-    assert len(data) <= max_packet_bytes(LARGE, codec_name)
-    y_N = decode_packet(data, LARGE).dense()
-    k = int(codec_name.removeprefix("topk"))
-    for slot in LARGE.slots:
-        x, y = (
-            x_N[slot.offset : slot.offset + slot.size],
-            y_N[slot.offset : slot.offset + slot.size],
-        )
-        if slot.size < 4096:
-            assert torch.allclose(x, y, atol=0.02)
+def test_a_sparse_packet_keeps_small_tensors_and_the_largest_of_each_chunk(codec_name: str) -> None:
+    packet = make_packet(codec_name, LARGE)
+    assert len(packet) <= max_packet_bytes(LARGE, codec_name)
+    kept_per_chunk = int(codec_name.removeprefix("topk"))
+    decoded_tensors = dict(scatter(decode_packet(packet, LARGE).dense(), LARGE))
+    for slot, sent in scatter(values_of(LARGE), LARGE):
+        decoded = decoded_tensors[slot]
+        if slot.size < CHUNK_ELEMENTS:
+            assert torch.allclose(sent, decoded, atol=MAX_ERROR["int8"])
             continue
-        for start in range(0, slot.size, 4096):
-            chunk, kept = x[start : start + 4096], y[start : start + 4096]
-            num_kept = max(1, k * len(chunk) // 4096)
-            assert kept.count_nonzero() == num_kept
-            assert torch.equal(
-                (kept != 0).nonzero()[:, 0], chunk.abs().topk(num_kept).indices.sort().values
-            )
-            assert torch.equal(kept.sign(), torch.where(kept != 0, chunk.sign(), 0.0))
-            mean = float(chunk.abs().topk(num_kept).values.mean())
-            assert float(kept.abs().max()) == pytest.approx(mean, rel=2**-7)  # scales have 8 bits
+        for start in range(0, slot.size, CHUNK_ELEMENTS):
+            chunk = slice(start, start + CHUNK_ELEMENTS)
+            assert_keeps_largest(sent.flatten()[chunk], decoded.flatten()[chunk], kept_per_chunk)
+
+
+@pytest.mark.parametrize("codec_name", CODEC_NAMES)
+def test_cutting_and_adding_a_decoded_packet_agree_with_its_dense_form(codec_name: str) -> None:
+    decoded = decode_packet(make_packet(codec_name, LARGE), LARGE)
+    parts = decoded.cut([(slot.offset, slot.size) for slot in LARGE.slots])
+    assert same_bits(torch.cat([part.dense() for part in parts]), decoded.dense())
+    total_N = torch.zeros(LARGE.num_elements)
+    decoded.add_to(total_N, 0.5)
+    torch.testing.assert_close(total_N, 0.5 * decoded.dense())
+
+
+def test_values_that_are_not_finite_cannot_be_encoded() -> None:
+    with pytest.raises(TrainingError, match="not finite"):
+        encode_packet(SMALL, torch.full((SMALL.num_elements,), float("nan")), "int8")
+
+
+def test_a_packet_of_the_wrong_length_is_refused() -> None:
+    packet = make_packet()
+    for length in (0, 23, len(packet) - 20, len(packet) - 1):
+        assert refusal_of(packet[:length]) == "size"
+    for num_extra_bytes in (1, 10_000):
+        assert refusal_of(packet + bytes(num_extra_bytes)) == "size"
+
+
+# The last pair has the right sum.
+@pytest.mark.parametrize("lengths", [(2**64 - 1, 8), (2**63, 8), (5, 8), (137, 17)])
+def test_wrong_lengths_of_sections_are_refused(lengths: tuple[int, int]) -> None:
+    assert refusal_of(forge(LENGTHS_OFFSET, "<QQ", *lengths)) == "size"
+
+
+def test_a_wrong_header_is_refused() -> None:
+    assert refusal_of(forge(MAGIC_OFFSET, "<4s", b"XXXX")) == "malformed"
+    assert refusal_of(forge(VERSION_OFFSET, "<H", 1)) == "malformed"
+    assert refusal_of(forge(FINGERPRINT_OFFSET, "<Q", 0)) == "shape"
+    assert refusal_of(forge(CODE_OFFSET, "<H", 77)) == "codec"
+    assert refusal_of(forge(CODE_OFFSET, "<H", 1)) == "size"
+
+
+def test_bad_values_and_scales_are_refused() -> None:
+    assert refusal_of(forge(HEADER_BYTES, "<f", float("nan"), codec_name="fp32")) == "not-finite"
+    assert refusal_of(forge(HEADER_BYTES, "<f", -1.0)) == "malformed"
+    # This scale is finite, but its products with the levels are not.
+    assert refusal_of(forge(HEADER_BYTES, "<f", 3.4e38)) == "not-finite"
 
 
 def test_a_packet_of_another_fragment_is_refused() -> None:
-    shapes = [(f"m.mlp.experts.{e}.up_proj.weight", (4, 4)) for e in (0, 1)]
-    layout = build_layout(shapes)
-    one, two = layout[FragmentId("expert.0/0")], layout[FragmentId("expert.1/0")]
-    data = encode_packet(one, vector(16, 1), "fp32")
+    shapes = [(f"m.mlp.experts.{expert}.up_proj.weight", (4, 4)) for expert in (0, 1)]
+    first_expert, second_expert = build_layout(shapes).fragments
     with pytest.raises(RejectedPayload) as caught:
-        decode_packet(data, two)
+        decode_packet(make_packet("fp32", first_expert), second_expert)
     assert caught.value.reason == "shape"
 
 
-def decodes_or_is_refused(data: bytes, fragment: Fragment = FRAGMENT) -> None:
-    try:
-        y_N = decode_packet(data, fragment).dense()
-    except RejectedPayload:
-        return
-    assert y_N.shape == (fragment.num_elements,)
-    assert bool(torch.isfinite(y_N).all())
-
-
 @given(st.binary(max_size=800))
-def test_random_bytes_never_crash(data: bytes) -> None:
-    decodes_or_is_refused(data)
-    decodes_or_is_refused(packet()[:HEADER_BYTES] + data)
-    sparse = packet("topk64", fragment=LARGE)
-    body = data.ljust(len(sparse) - HEADER_BYTES, data[:1] or b"\0")
-    decodes_or_is_refused(sparse[:HEADER_BYTES] + body, LARGE)
+def test_random_bytes_never_crash_the_parser(noise: bytes) -> None:
+    assert_decodes_or_is_refused(noise)
+    assert_decodes_or_is_refused(make_packet()[:HEADER_BYTES] + noise)
+    sparse_packet = make_packet("topk64", LARGE)
+    sections = noise.ljust(len(sparse_packet) - HEADER_BYTES, noise[:1] or b"\0")
+    assert_decodes_or_is_refused(sparse_packet[:HEADER_BYTES] + sections, LARGE)
 
 
 @given(st.sampled_from(CODEC_NAMES), st.data())
-def test_mutated_and_cut_packets_never_crash(codec_name: str, data: st.DataObject) -> None:
-    fragment = data.draw(st.sampled_from([FRAGMENT, LARGE]))
-    body = bytearray(packet(codec_name, fragment=fragment))
+def test_mutated_and_truncated_packets_never_crash_the_parser(
+    codec_name: str, data: st.DataObject
+) -> None:
+    fragment = data.draw(st.sampled_from([SMALL, LARGE]))
+    packet = bytearray(make_packet(codec_name, fragment))
     for _ in range(data.draw(st.integers(1, 4))):
-        at = data.draw(st.integers(0, len(body) - 1) | st.integers(0, 60))
-        body[at : at + 1] = data.draw(st.binary(max_size=3))
-        if not body:
-            break
-    decodes_or_is_refused(bytes(body), fragment)
-    decodes_or_is_refused(bytes(body[: data.draw(st.integers(0, len(body)))]), fragment)
+        offset = data.draw(st.integers(0, len(packet) - 1) | st.integers(0, 60))
+        packet[offset : offset + 1] = data.draw(st.binary(max_size=3))
+    assert_decodes_or_is_refused(bytes(packet), fragment)
+    length = data.draw(st.integers(0, len(packet)))
+    assert_decodes_or_is_refused(bytes(packet[:length]), fragment)

@@ -17,7 +17,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from decentra.errors import ConfigError, ManifestMismatch
 from decentra.fragments.layout import Layout
 from decentra.hf.pretrained import load_model, precision
-from decentra.ipc.trainer_proxy import check_parameters
+from decentra.ipc.model_check import check_parameters
 from decentra.models.building import load_tensors
 from decentra.models.shared import frozen_values, shared_tensors
 from decentra.recipes import Run, Sharing, create_run, hold_out, warn_of_long_rows

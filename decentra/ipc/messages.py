@@ -1,0 +1,336 @@
+"""The messages between a trainer and its sidecar, and their framing.
+
+The trainer is the process with the training loop, and its end is `swarm.session.SidecarSession`.
+The sidecar does all networking, and its end is `ipc.trainer_proxy.TrainerProxy`. Messages travel
+over a Unix socket, one line of JSON each. Weights travel through shared memory, which has one fp32
+vector for each fragment. The trainer reads its messages only between two optimizer steps.
+
+    trainer                              sidecar
+
+    Start
+                        <- FilesFetched      only a forked sidecar; the trainer builds its model
+    TrainerHello     ->                      the sidecar checks the model against the run
+                        <- MemoryLayout
+                        <- ForeignTensors    again whenever the peer's experts change
+                        <- TransferRequest   "load" the run's weights
+    RequestServed    ->
+                        <- StartTraining
+
+    Training, in any order
+    StepReport       ->                      after a step, at most 50 times a second
+                        <- RunMetrics        about every second, while the host answers
+                        <- StepLimit
+                        <- TransferRequest   "snapshot" for a delta, "shift" by an update
+    RequestServed    ->
+                        <- HoldSteps         only for a large model, around its transfers
+                        <- ReleaseSteps
+
+    Evaluation
+    EvaluationWanted ->
+                        <- EvaluationRequest the trainer swaps, evaluates, and swaps back
+    RequestServed    ->
+
+    End
+    StepsDone        ->                      optional; the trainer trains on
+    TrainerFinished  ->                      not if the run ends first
+                        <- FinalWeights      only if the sidecar has the run's last weights
+                        <- TransferRequest   "load" them
+    RequestServed    ->
+                        <- SidecarEnded      also at any earlier time, after an error
+
+A fragment's vector belongs to the trainer from the request that names it until the answer. At all
+other times it belongs to the sidecar. If the sidecar is killed, the trainer starts a new one and
+begins again with `TrainerHello`.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+from dataclasses import dataclass, field, fields
+from functools import cache
+from typing import Any, ClassVar, get_args
+
+from pydantic import TypeAdapter
+
+from decentra.errors import DecentraError, ExitCode
+from decentra.fragments.layout import Fragment, Transfer
+from decentra.ids import FragmentId
+from decentra.protocol.serialization import classes_by_tag
+
+# From the trainer to the sidecar.
+
+
+@dataclass(frozen=True)
+class StepReport:
+    """The trainer's totals since it began, which may be before this sidecar started.
+
+    Attributes:
+        num_steps: Optimizer steps.
+        num_tokens: Tokens, or examples, that these steps trained on.
+        expert_tokens: Tokens routed to each expert. Empty if the trainer does not count them.
+        loss: The newest training loss.
+        shared_loss: The held-out loss of the run's weights when they were last evaluated.
+        first_loss: The held-out loss of the weights that the run began with.
+    """
+
+    TAG: ClassVar[str] = "steps"
+    num_steps: int
+    num_tokens: int
+    expert_tokens: dict[int, int]
+    loss: float | None
+    shared_loss: float | None
+    first_loss: float | None
+
+
+@dataclass(frozen=True)
+class TrainerHello:
+    """Describes the trainer's model.
+
+    Attributes:
+        shapes: The shape of each shared tensor, by name.
+        frozen: Samples of some frozen matrices, from `models.shared.frozen_values`.
+        report: What the trainer has trained beside earlier sidecars.
+    """
+
+    TAG: ClassVar[str] = "hello"
+    shapes: dict[str, tuple[int, ...]]
+    frozen: dict[str, str]
+    report: StepReport
+
+
+@dataclass(frozen=True)
+class RequestServed:
+    """Answers a `TransferRequest` or an `EvaluationRequest`, and gives its vectors back.
+
+    Attributes:
+        number: The number of the request.
+        report: The totals at the moment of the transfer.
+        is_replaced: The user overwrote the weights, for instance with a checkpoint. A snapshot
+            of them is not training progress.
+    """
+
+    TAG: ClassVar[str] = "served"
+    number: int
+    report: StepReport
+    is_replaced: bool = False
+
+
+@dataclass(frozen=True)
+class EvaluationWanted:
+    """The trainer waits for an `EvaluationRequest`."""
+
+    TAG: ClassVar[str] = "evaluation-wanted"
+
+
+@dataclass(frozen=True)
+class StepsDone:
+    """The trainer has made its planned steps, and trains on until all peers are done."""
+
+    TAG: ClassVar[str] = "done"
+
+
+@dataclass(frozen=True)
+class TrainerFinished:
+    """No further step follows. The trainer serves requests until `SidecarEnded`."""
+
+    TAG: ClassVar[str] = "finished"
+    waits_for_others: bool
+
+
+# From the sidecar to the trainer.
+
+
+@dataclass(frozen=True)
+class FilesFetched:
+    """The run's manifest and model files are in the local cache."""
+
+    TAG: ClassVar[str] = "files"
+
+
+@dataclass(frozen=True)
+class MemoryLayout:
+    """The shared memory holds the vectors of these fragments, in this order."""
+
+    TAG: ClassVar[str] = "layout"
+    fragments: tuple[Fragment, ...]
+
+
+@dataclass(frozen=True)
+class ForeignTensors:
+    """Names what only other peers train. Any other tensor is trained from its next load on."""
+
+    TAG: ClassVar[str] = "foreign"
+    names: tuple[str, ...]
+    fragments: tuple[FragmentId, ...]
+
+
+@dataclass(frozen=True)
+class StartTraining:
+    """The model holds the run's weights. `seed` differs from peer to peer."""
+
+    TAG: ClassVar[str] = "start"
+    seed: int
+
+
+@dataclass(frozen=True)
+class TransferRequest:
+    """Asks the trainer to move weights between its model and the vectors of these fragments."""
+
+    TAG: ClassVar[str] = "transfer"
+    number: int
+    transfers: dict[FragmentId, Transfer]
+
+
+@dataclass(frozen=True)
+class EvaluationRequest:
+    """These vectors hold the run's weights. The trainer answers after it has evaluated them."""
+
+    TAG: ClassVar[str] = "evaluate"
+    number: int
+    fragments: tuple[FragmentId, ...]
+
+
+@dataclass(frozen=True)
+class RunMetrics:
+    """The values for `Swarm.metrics`. They also tell a waiting trainer that the host is alive."""
+
+    TAG: ClassVar[str] = "metrics"
+    values: dict[str, int | float]
+
+
+@dataclass(frozen=True)
+class StepLimit:
+    """After `max_steps` steps the trainer waits for a higher limit. None lifts the limit."""
+
+    TAG: ClassVar[str] = "limit"
+    max_steps: int | None
+
+
+@dataclass(frozen=True)
+class HoldSteps:
+    """No step until `ReleaseSteps`: a large model's vectors need the memory of its gradients."""
+
+    TAG: ClassVar[str] = "hold"
+
+
+@dataclass(frozen=True)
+class ReleaseSteps:
+    """Ends `HoldSteps`."""
+
+    TAG: ClassVar[str] = "release"
+
+
+@dataclass(frozen=True)
+class FinalWeights:
+    """The run's last weights of these fragments follow, and then stay in the shared memory."""
+
+    TAG: ClassVar[str] = "final"
+    fragments: tuple[FragmentId, ...]
+
+
+@dataclass(frozen=True)
+class SidecarEnded:
+    """The sidecar's last message.
+
+    Attributes:
+        reason: Why the peer left the run, or why it could not take part.
+        exit_code: The exit code of the error. It has no meaning if there is a `result`.
+        result: What the peer contributed. Empty after an error.
+    """
+
+    TAG: ClassVar[str] = "ended"
+    reason: str
+    exit_code: ExitCode = ExitCode.FAILED
+    result: dict[str, Any] = field(default_factory=dict)
+
+    def as_error(self) -> DecentraError:
+        """Returns an error with this reason and exit code, for the trainer to raise."""
+        error = DecentraError(self.reason)
+        error.exit_code = self.exit_code
+        return error
+
+
+# Events in the trainer's process. They never cross the socket, but the ranks of a distributed job
+# receive them in order with the messages.
+
+
+@dataclass(frozen=True)
+class SidecarGone:
+    """The sidecar closed its socket without a last message."""
+
+
+@dataclass(frozen=True)
+class StopCalled:
+    """The user called `Swarm.stop`."""
+
+    reason: str
+
+
+TrainerMessage = (
+    TrainerHello | StepReport | RequestServed | EvaluationWanted | StepsDone | TrainerFinished
+)
+SidecarMessage = (
+    FilesFetched
+    | MemoryLayout
+    | ForeignTensors
+    | StartTraining
+    | TransferRequest
+    | EvaluationRequest
+    | RunMetrics
+    | StepLimit
+    | HoldSteps
+    | ReleaseSteps
+    | FinalWeights
+    | SidecarEnded
+)
+TrainerEvent = SidecarMessage | SidecarGone | StopCalled
+
+_TRAINER_MESSAGES = classes_by_tag(*get_args(TrainerMessage))
+_SIDECAR_MESSAGES = classes_by_tag(*get_args(SidecarMessage))
+
+
+def encode_line(message: TrainerMessage | SidecarMessage) -> bytes:
+    """Returns the message's tag, a space, its fields as JSON, and a line feed.
+
+    This differs from `serialization.pack`, whose parser is made for strangers: it refuses NaN and
+    replaces unprintable characters. Here a diverged loss and a path must arrive as they are.
+    """
+    body = json.dumps(message, default=_fields_of, separators=(",", ":"))
+    return f"{message.TAG} {body}\n".encode()
+
+
+def decode_trainer_message(line: bytes) -> TrainerMessage:
+    """Parses a line from the trainer. Raises ValueError if it is no such message."""
+    message: TrainerMessage = _decode(line, _TRAINER_MESSAGES)
+    return message
+
+
+def decode_sidecar_message(line: bytes) -> SidecarMessage:
+    """Parses a line from the sidecar. Raises ValueError if it is no such message."""
+    message: SidecarMessage = _decode(line, _SIDECAR_MESSAGES)
+    return message
+
+
+def send_to_trainer(socket_fd: int, message: SidecarMessage) -> None:
+    """Sends one message before or after the life of the `TrainerProxy`. The socket stays open."""
+    with socket.socket(fileno=os.dup(socket_fd)) as connection:
+        connection.sendall(encode_line(message))
+
+
+def _decode(line: bytes, classes: dict[str, type[Any]]) -> Any:
+    tag, _, body = line.decode().partition(" ")
+    if tag not in classes:
+        raise ValueError(f"expected one of {', '.join(classes)}, got {tag[:40]!r}")
+    cls: Any = classes[tag]
+    return _validator(cls).validate_python(json.loads(body))
+
+
+@cache
+def _validator(cls: Any) -> TypeAdapter[Any]:
+    return TypeAdapter(cls)
+
+
+def _fields_of(value: Any) -> dict[str, Any]:
+    return {member.name: getattr(value, member.name) for member in fields(value)}

@@ -1,0 +1,96 @@
+"""Checks that the model in a trainer's hello is the model of the run. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import torch
+from torch import Tensor
+
+from decentra.errors import ConfigError, ManifestMismatch
+from decentra.fragments.layout import APPROXIMATE_MARK, Layout
+
+MAX_NAMED_TENSORS = 5  # in an error message
+# Not all values of one base model are equal: loading it as fp16 changes a few.
+MIN_EQUAL_FRACTION = 0.9
+# Squared error over squared values. It is 0.01 to 0.02 in 4 bits, and 2 for another model.
+MAX_QUANTIZATION_ERROR = 0.1
+
+
+def check_parameters(
+    shapes: Mapping[str, tuple[int, ...]], frozen: Mapping[str, str], layout: Layout
+) -> None:
+    """Checks that a trainer shares the run's tensors, on top of the same base model.
+
+    Args:
+        shapes: The trainer's shared tensors.
+        frozen: Samples of its frozen matrices, from `models.shared.frozen_values`.
+        layout: The run's layout.
+
+    Raises:
+        ManifestMismatch: The models differ. The message names some of the tensors.
+        ConfigError: The trainer has its own LoRA adapter instead of the run's.
+    """
+    _check_shapes(shapes, layout.shapes)
+    _check_base_model(frozen, dict(layout.frozen))
+
+
+def _check_shapes(
+    ours: Mapping[str, tuple[int, ...]], theirs: Mapping[str, tuple[int, ...]]
+) -> None:
+    names = sorted(ours.keys() | theirs.keys())
+    differing = [name for name in names if ours.get(name) != theirs.get(name)]
+    if not differing:
+        return
+    if any(".lora_A." in name for name in differing):
+        raise ConfigError(
+            "this run has a LoRA adapter of its own, which keeps its A matrices: "
+            "decentra.recipes.fetch_run(INVITE).adapted(model) puts it on yours"
+        )
+    examples = []
+    for name in differing[:MAX_NAMED_TENSORS]:
+        our_shape = list(ours.get(name, ())) or "-"
+        their_shape = list(theirs.get(name, ())) or "-"
+        examples.append(f"{name} {our_shape} / {their_shape}")
+    raise ManifestMismatch(
+        f"{len(ours)} tensors",
+        f"{len(theirs)} tensors, {len(differing)} of which differ",
+        tuple(examples),
+        what="the model",
+    )
+
+
+def _check_base_model(ours: Mapping[str, str], theirs: Mapping[str, str]) -> None:
+    num_compared = 0
+    differing = []
+    for name, their_sample in theirs.items():
+        our_sample = ours.get(name, "")
+        if len(_digits(our_sample)) != len(_digits(their_sample)):
+            continue
+        num_compared += 1
+        if not _is_same_matrix(our_sample, their_sample):
+            differing.append(name)
+    if len(differing) > (1 - MIN_EQUAL_FRACTION) * num_compared:
+        raise ManifestMismatch(
+            "another base model's",
+            "the run's",
+            tuple(differing[:MAX_NAMED_TENSORS]),
+            what="the part of the model that is frozen",
+        )
+
+
+def _is_same_matrix(our_sample: str, their_sample: str) -> bool:
+    ours = _values(our_sample)
+    theirs = _values(their_sample)
+    if APPROXIMATE_MARK in our_sample + their_sample:
+        squared_error = (ours - theirs).square().sum()
+        return bool(squared_error <= MAX_QUANTIZATION_ERROR * theirs.square().sum())
+    return bool((ours == theirs).float().mean() >= MIN_EQUAL_FRACTION)
+
+
+def _digits(sample: str) -> str:
+    return sample.strip(APPROXIMATE_MARK)
+
+
+def _values(sample: str) -> Tensor:
+    return torch.frombuffer(bytearray.fromhex(_digits(sample)), dtype=torch.bfloat16).float()

@@ -1,0 +1,145 @@
+"""The memory that a trainer and its sidecar share: one fp32 vector for each fragment.
+
+Shapes: M elements of the model, N of a fragment.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import sys
+import tempfile
+import threading
+from collections.abc import Collection
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from decentra.fragments.layout import Layout, Transfer
+from decentra.fragments.raw import FLOAT_BYTES
+from decentra.ids import FragmentId
+
+
+def create_memory() -> int:
+    """Returns the descriptor of new, empty memory that a child process can inherit and map."""
+    if hasattr(os, "memfd_create"):  # not /dev/shm, which containers limit to 64 MB
+        return os.memfd_create("decentra")
+    with tempfile.TemporaryFile() as file:
+        return os.dup(file.fileno())
+
+
+def allocate_memory(memory_fd: int, num_elements: int) -> Tensor:
+    """Gives the memory its size, closes the descriptor, and returns the memory as fp32 [M].
+
+    The trainer calls this before it sends its hello, so the sidecar finds the right size.
+    """
+    os.ftruncate(memory_fd, FLOAT_BYTES * num_elements)
+    return torch.frombuffer(_map_and_close(memory_fd, num_elements), dtype=torch.float32)
+
+
+def _map_and_close(memory_fd: int, num_elements: int) -> mmap.mmap:
+    mapping = mmap.mmap(memory_fd, FLOAT_BYTES * num_elements)
+    os.close(memory_fd)
+    return mapping
+
+
+@dataclass(frozen=True)
+class _DeferredPut:
+    """Values that arrived for a fragment while the trainer had its vector."""
+
+    transfer: Transfer
+    values_N: Tensor
+
+
+class SharedMemory:
+    """The sidecar's view of the shared memory. It is thread-safe.
+
+    A vector is *lent* to the trainer from a request until the answer. Values that are put
+    meanwhile wait in private memory.
+
+    Attributes:
+        is_large: Whether the pages go back to the system whenever no vector is in use.
+    """
+
+    def __init__(self, memory_fd: int, layout: Layout) -> None:
+        self.is_large = layout.is_large
+        self._mapping = _map_and_close(memory_fd, layout.num_elements)
+        memory_M = torch.frombuffer(self._mapping, dtype=torch.float32)
+        vectors = torch.split(memory_M, [fragment.num_elements for fragment in layout.fragments])
+        ids = [fragment.id for fragment in layout.fragments]
+        self._vectors = dict(zip(ids, vectors, strict=True))
+        self._lent: set[FragmentId] = set()
+        # Vectors with values that the trainer has not been asked to apply yet.
+        self._pending: dict[FragmentId, Transfer] = {}
+        self._deferred: dict[FragmentId, _DeferredPut] = {}
+        self._lock = threading.RLock()
+
+    def put(self, transfer: Transfer, fragment: FragmentId, values_N: Tensor) -> None:
+        """Stores values that the trainer applies after the next `lend`.
+
+        Args:
+            transfer: "load" replaces the live weights, and all that was put before. "shift" adds
+                to them.
+            fragment: The fragment whose weights change.
+            values_N: fp32 [N]. They are copied.
+        """
+        with self._lock:
+            if fragment in self._lent:
+                self._defer(transfer, fragment, values_N)
+            elif transfer == "load" or fragment not in self._pending:
+                self._vectors[fragment].copy_(values_N)
+                self._pending[fragment] = transfer
+            else:
+                self._vectors[fragment].add_(values_N)
+
+    def _defer(self, transfer: Transfer, fragment: FragmentId, values_N: Tensor) -> None:
+        earlier = self._deferred.get(fragment)
+        if transfer == "load" or earlier is None:
+            self._deferred[fragment] = _DeferredPut(transfer, values_N.clone())
+        else:
+            self._deferred[fragment] = _DeferredPut(earlier.transfer, earlier.values_N + values_N)
+
+    def lend(self) -> dict[FragmentId, Transfer]:
+        """Lends all vectors with pending values, and returns what the trainer must do with them."""
+        with self._lock:
+            transfers = self._pending
+            self._pending = {}
+            self._lent.update(transfers)
+            return transfers
+
+    def try_reserve(self, fragments: Collection[FragmentId]) -> bool:
+        """Lends these vectors for a snapshot or an evaluation.
+
+        Returns:
+            False, and lends nothing, while the trainer has yet to apply anything that was put.
+        """
+        with self._lock:
+            if self._pending or self._lent:
+                return False
+            self._lent.update(fragments)
+            return True
+
+    def fill(self, fragment: FragmentId, values_N: Tensor) -> None:
+        """Copies values into a vector that the caller has reserved."""
+        self._vectors[fragment].copy_(values_N)
+
+    def take_back(self, fragments: Collection[FragmentId]) -> None:
+        """Ends the loan of these vectors, and puts the values that were deferred."""
+        with self._lock:
+            self._lent.difference_update(fragments)
+            for fragment in self._deferred.keys() & fragments:
+                deferred = self._deferred.pop(fragment)
+                self.put(deferred.transfer, fragment, deferred.values_N)
+            is_idle = not self._lent and not self._pending
+            if self.is_large and is_idle and sys.platform == "linux":
+                self._mapping.madvise(mmap.MADV_REMOVE)
+
+    def live(self, fragment: FragmentId) -> Tensor:
+        """Returns a snapshot with all that was put since it was requested, fp32 [N], read-only."""
+        deferred = self._deferred.get(fragment)
+        if deferred is None:
+            return self._vectors[fragment]
+        if deferred.transfer == "load":
+            return deferred.values_N
+        return self._vectors[fragment] + deferred.values_N

@@ -1,0 +1,136 @@
+"""The sidecar's channel to its trainer: it matches answers to requests and notices the end."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+
+from decentra.errors import TrainingError
+from decentra.fragments.layout import Transfer
+from decentra.ids import FragmentId
+from decentra.ipc.messages import (
+    EvaluationRequest,
+    RequestServed,
+    SidecarMessage,
+    TrainerMessage,
+    TransferRequest,
+    decode_trainer_message,
+    encode_line,
+)
+
+PARENT_POLL_S = 0.5
+
+
+class TrainerChannel:
+    """Sends and receives the sidecar's messages.
+
+    Args:
+        reader: The socket's incoming half, after the trainer's hello.
+        writer: The socket's outgoing half.
+        on_message: Gets every message. For an answer it is called before the request completes.
+        on_gone: Gets the reason, once, when the trainer has left or died.
+    """
+
+    def __init__(
+        self,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        on_message: Callable[[TrainerMessage], None],
+        on_gone: Callable[[str], None],
+    ) -> None:
+        self.on_gone = on_gone
+        self.is_gone = False
+        self._writer = writer
+        self._unsent = b""
+        self._num_requests = 0
+        self._answers: dict[int, asyncio.Future[RequestServed]] = {}
+        self._tasks = (
+            asyncio.create_task(self._receive_all(reader, on_message)),
+            asyncio.create_task(self._watch_parent(os.getppid())),
+        )
+
+    @property
+    def is_congested(self) -> bool:
+        """Whether the socket is full, because the trainer has not read for a long time."""
+        return self._writer.transport.get_write_buffer_size() > 0
+
+    def send(self, message: SidecarMessage) -> None:
+        """Queues a message. All messages of one turn of the event loop are written together."""
+        if not self._unsent:
+            asyncio.get_running_loop().call_soon(self._flush)
+        self._unsent += encode_line(message)
+
+    def request_transfers(
+        self, transfers: Mapping[FragmentId, Transfer]
+    ) -> asyncio.Future[RequestServed]:
+        """Sends a `TransferRequest`. The answer is a `TrainingError` if the trainer is gone."""
+        return self._request(TransferRequest(self._num_requests + 1, dict(transfers)))
+
+    def request_evaluation(
+        self, fragments: Collection[FragmentId]
+    ) -> asyncio.Future[RequestServed]:
+        """Sends an `EvaluationRequest`. The answer is a `TrainingError` if the trainer is gone."""
+        return self._request(EvaluationRequest(self._num_requests + 1, tuple(fragments)))
+
+    async def close(self) -> None:
+        """Writes what is queued, and closes the socket."""
+        with suppress(OSError):
+            self._flush()
+            await self._writer.drain()
+            self._writer.close()
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def _request(
+        self, request: TransferRequest | EvaluationRequest
+    ) -> asyncio.Future[RequestServed]:
+        answer: asyncio.Future[RequestServed] = asyncio.get_running_loop().create_future()
+        if self.is_gone:
+            answer.set_exception(TrainingError("the training loop is gone"))
+            return answer
+        self._num_requests += 1
+        self._answers[request.number] = answer
+        self.send(request)
+        return answer
+
+    def _flush(self) -> None:
+        if not self.is_gone:
+            self._writer.write(self._unsent)
+        self._unsent = b""
+
+    async def _receive_all(
+        self, reader: asyncio.StreamReader, on_message: Callable[[TrainerMessage], None]
+    ) -> None:
+        reason = "its training loop left"
+        try:
+            async for line in reader:
+                message = decode_trainer_message(line)
+                on_message(message)
+                if isinstance(message, RequestServed):
+                    self._complete(message)
+        except Exception as error:  # task boundary: otherwise nobody would notice the end
+            reason = f"it lost contact with its training loop: {type(error).__name__}: {error}"
+        self._mark_gone(reason)
+
+    def _complete(self, message: RequestServed) -> None:
+        answer = self._answers.pop(message.number, None)
+        if answer is not None and not answer.done():
+            answer.set_result(message)
+
+    async def _watch_parent(self, parent_pid: int) -> None:
+        """Notices a killed trainer whose forked data workers still hold the socket open."""
+        while os.getppid() == parent_pid:  # noqa: ASYNC110
+            await asyncio.sleep(PARENT_POLL_S)
+        self._mark_gone("the process with its training loop is gone")
+
+    def _mark_gone(self, reason: str) -> None:
+        if self.is_gone:
+            return
+        self.is_gone = True
+        for answer in self._answers.values():
+            if not answer.done():
+                answer.set_exception(TrainingError(reason))
+        self.on_gone(reason)

@@ -1,0 +1,73 @@
+"""Counts a trainer's steps and tokens. The tokens are the weight of its deltas in a round."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+
+class TokenCounter:
+    """A forward pre-hook that counts what a model is given to learn from.
+
+    An integer input counts by its tokens, without the padding that an `attention_mask` marks. A
+    floating-point input counts by its rows. A forward pass without gradients counts nothing.
+
+    The hook refers to nothing else, because a copy or a pickle of the model includes it.
+    """
+
+    def __init__(self) -> None:
+        self.num_tokens = 0
+
+    def __call__(self, _model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        if not torch.is_grad_enabled():
+            return
+        positional_batch = next((arg for arg in args if isinstance(arg, Mapping)), {})
+        batch = {**positional_batch, **kwargs}
+        for value in (batch.get("input_ids"), *args, *batch.values()):
+            if isinstance(value, Tensor) and value.ndim:
+                self.num_tokens += _count_tokens(value, batch.get("attention_mask"))
+                return
+
+
+def _count_tokens(inputs: Tensor, mask: object) -> int:
+    if inputs.is_floating_point():
+        return len(inputs)
+    if isinstance(mask, Tensor) and mask.shape == inputs.shape:
+        return int(mask.count_nonzero())
+    return inputs.numel()
+
+
+class StepCounter:
+    """The totals of a trainer, over all its ranks.
+
+    Attributes:
+        num_steps: Optimizer steps so far.
+        num_tokens: The tokens of these steps.
+        hook: Counts the tokens of the current step.
+        expected_batch_size: Set with Opacus, where the size of a sampled batch is private. Every
+            step then counts this size.
+    """
+
+    def __init__(self, expected_batch_size: float | None) -> None:
+        self.num_steps = 0
+        self.num_tokens = 0
+        self.hook = TokenCounter()
+        self.expected_batch_size = expected_batch_size
+
+    @property
+    def has_uncounted_tokens(self) -> bool:
+        """Whether the model got training inputs after the last step."""
+        return self.hook.num_tokens > 0
+
+    def count_step(self, num_ranks: int, num_tokens: int | None = None) -> None:
+        """Adds a step. Without `num_tokens`, each rank is taken to have seen as many as this."""
+        if self.expected_batch_size is not None:
+            num_tokens = max(1, round(self.expected_batch_size * num_ranks))
+        elif num_tokens is None:
+            num_tokens = max(1, self.hook.num_tokens * num_ranks)
+        self.num_steps += 1
+        self.num_tokens += int(num_tokens)
+        self.hook.num_tokens = 0

@@ -1,0 +1,324 @@
+"""The trainer's end of the conversation with its sidecar, which `ipc.messages` describes.
+
+All of it runs in the thread of the training loop, between two optimizer steps. Handlers of events
+never wait: they change the state, and `_wait` receives for as long as the state forbids a step.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+from decentra.ids import FragmentId
+from decentra.ipc import messages
+from decentra.ipc.sidecar_channel import SidecarChannel
+from decentra.models.shared import SharedModel, frozen_values
+from decentra.runtime.system import give_back_memory
+
+REPORT_INTERVAL_S = 0.02
+POLL_S = 1.0  # how often a waiting trainer checks whether `Swarm.stop` was called
+RANK_SYNC_STEPS = 8  # the ranks of a distributed job agree on their next events this often
+MAX_NAMED_PARAMETERS = 3  # in a warning
+
+
+@dataclass
+class _Conversation:
+    """The state of the conversation with one sidecar. A restart begins a new one.
+
+    Attributes:
+        has_weights: `StartTraining` has arrived.
+        is_training: Enough peers have joined as well.
+        is_on_hold: Between `HoldSteps` and `ReleaseSteps`.
+        step_limit: From `StepLimit`.
+        foreign_fragments: From `ForeignTensors`.
+        evaluation: The request whose weights are in the model now.
+        final_fragments: From `FinalWeights`.
+        reported_steps: The steps in the last report.
+        reported_at: The `time.monotonic` of the last periodic report.
+    """
+
+    has_weights: bool = False
+    is_training: bool = False
+    is_on_hold: bool = False
+    step_limit: int | None = None
+    foreign_fragments: frozenset[FragmentId] = frozenset()
+    evaluation: messages.EvaluationRequest | None = None
+    final_fragments: tuple[FragmentId, ...] | None = None
+    reported_steps: int = 0
+    reported_at: float = 0.0
+
+    @property
+    def forbids_steps(self) -> bool:
+        return not self.is_training or self.is_on_hold or self.final_fragments is not None
+
+
+class SidecarSession:
+    """Serves a sidecar's requests on a model, and restarts the sidecar if it is killed.
+
+    Args:
+        model: The tensors that peers share.
+        channel: The way to the sidecar, not yet open.
+        make_report: Returns the trainer's current totals.
+        min_peers: Training starts when the run has this many peers.
+
+    Attributes:
+        seed: From `StartTraining`.
+        metrics: From the newest `RunMetrics`.
+        stop_request: Set from any thread or signal handler to end the training.
+        stop: The request to stop, once all ranks know it.
+        ending: Why the session has ended; None until then.
+    """
+
+    def __init__(
+        self,
+        model: SharedModel,
+        channel: SidecarChannel,
+        make_report: Callable[[], messages.StepReport],
+        min_peers: int,
+    ) -> None:
+        self.channel = channel
+        self.seed = 0
+        self.metrics: dict[str, float] = {}
+        self.stop_request: messages.StopCalled | None = None
+        self.stop: messages.StopCalled | None = None
+        self.ending: messages.SidecarEnded | None = None
+
+        self._model = model
+        self._make_report = make_report
+        self._min_peers = min_peers
+        self._conversation = _Conversation()
+        # What the trainer has announced. A restarted sidecar gets it again.
+        self._completion: messages.StepsDone | messages.TrainerFinished | None = None
+        self._wants_evaluation = False
+
+    @property
+    def final_fragments(self) -> tuple[FragmentId, ...]:
+        """The fragments whose vectors hold the run's last weights. Empty without a regular end."""
+        if self.ending is None or not self.ending.result:
+            return ()
+        return self._conversation.final_fragments or ()
+
+    def begin(self) -> None:
+        """Starts the sidecar, and waits until the training can start, is stopped, or has ended."""
+        self._start_sidecar()
+        self._wait()
+
+    def after_step(self, num_steps: int) -> None:
+        """Reports the step, and serves all requests. It waits if the sidecar asks for that."""
+        now = time.monotonic()
+        if now > self._conversation.reported_at + REPORT_INTERVAL_S:
+            self._conversation.reported_at = now
+            self._send_report()
+        if self.channel.num_ranks > 1 and num_steps % RANK_SYNC_STEPS:
+            return
+        while self.ending is None:
+            must_wait = self._must_wait_for_round(num_steps)
+            if must_wait and self._conversation.reported_steps != num_steps:
+                self._send_report()
+            event = self._receive(POLL_S if must_wait else 0.0)
+            if event is not None:
+                self._dispatch(event)
+                self._wait()
+            elif not must_wait:
+                break
+
+    @contextmanager
+    def run_weights(self) -> Iterator[bool]:
+        """Swaps the run's weights into the model for the block. Yields whether that succeeded."""
+        self._wants_evaluation = True
+        self.channel.send(messages.EvaluationWanted())
+        self._wait(until=lambda: self._conversation.evaluation is not None)
+        self._wants_evaluation = False
+        request = self._conversation.evaluation
+        self._conversation.evaluation = None
+        if request is None:
+            yield False
+            return
+        try:
+            yield bool(request.fragments)
+        finally:
+            self._swap(request)
+            self._answer(request.number)
+
+    def announce_done(self) -> None:
+        """Tells the sidecar, once, that the planned steps are made."""
+        if self._completion is None:
+            self._send_report()
+            self._announce(messages.StepsDone())
+
+    def finish(self, wait_for_others: bool) -> None:
+        """Tells the sidecar that no step follows, and serves its requests until it has ended."""
+        self._send_report()
+        self._announce(messages.TrainerFinished(wait_for_others and self.stop is None))
+        self._wait(until=lambda: self.ending is not None)
+
+    def load_final_weights(self) -> None:
+        """Loads the run's last weights again. The loop may have trained on since they arrived."""
+        for fragment in self.final_fragments:
+            self._model.transfer("load", fragment, self.channel.broadcast)
+
+    def close(self, timeout_s: float) -> None:
+        """Ends the session, and waits up to `timeout_s` for the sidecar to exit."""
+        if self.ending is None:
+            self.ending = messages.SidecarEnded(reason="")
+        self._model.release()
+        self.channel.close(timeout_s)
+
+    # Receiving.
+
+    def _wait(self, until: Callable[[], bool] = lambda: True) -> None:
+        """Handles events until the condition holds and steps are allowed.
+
+        It returns early when the session ends, which includes a silent host, and when the loop
+        has to stop and has not called `finish` yet.
+        """
+        silent_since = time.monotonic()
+        while self.ending is None:
+            if self.stop is not None and not self._is_finishing:
+                return
+            if until() and not self._conversation.forbids_steps:
+                return
+            event = self._receive(POLL_S, silent_since)
+            if event is not None:
+                self._dispatch(event)
+                silent_since = time.monotonic()
+
+    def _receive(
+        self, wait_s: float, silent_since: float = math.inf
+    ) -> messages.TrainerEvent | None:
+        unhandled_stop = self.stop_request if self.stop is None else None
+        return self.channel.receive(wait_s, unhandled_stop, silent_since)
+
+    def _must_wait_for_round(self, num_steps: int) -> bool:
+        limit = self._conversation.step_limit
+        return limit is not None and num_steps >= limit and self.stop is None
+
+    @property
+    def _is_finishing(self) -> bool:
+        return isinstance(self._completion, messages.TrainerFinished)
+
+    def _dispatch(self, event: messages.TrainerEvent) -> None:
+        conversation = self._conversation
+        match event:
+            case messages.MemoryLayout():
+                self._model.attach(event.fragments, self.channel.memory_M)
+            case messages.ForeignTensors():
+                self._model.leave_to_others(event.names)
+                conversation.foreign_fragments = frozenset(event.fragments)
+            case messages.StartTraining():
+                self.seed = event.seed
+                conversation.has_weights = True
+                self._start_training_if_ready()
+            case messages.TransferRequest():
+                self._serve_transfers(event)
+            case messages.EvaluationRequest():
+                self._serve_evaluation(event)
+            case messages.RunMetrics():
+                self.metrics = event.values
+                self._warn_of_unshared_parameters()
+                self._start_training_if_ready()
+            case messages.StepLimit():
+                conversation.step_limit = event.max_steps
+            case messages.HoldSteps():
+                give_back_memory()  # that of the freed gradients
+                conversation.is_on_hold = True
+            case messages.ReleaseSteps():
+                conversation.is_on_hold = False
+            case messages.FinalWeights():
+                conversation.final_fragments = event.fragments
+            case messages.SidecarEnded():
+                self.ending = event
+            case messages.SidecarGone():
+                self._restart_sidecar()
+            case messages.StopCalled():
+                self.stop = event
+                if self._is_finishing:
+                    self._announce(messages.TrainerFinished(waits_for_others=False))
+
+    # Handlers.
+
+    def _start_sidecar(self) -> None:
+        model = self._model
+        shapes = {name: shared.shape for name, shared in model.shared.items()}
+        self._conversation = _Conversation()
+        self.channel.open(sum(math.prod(shape) for shape in shapes.values()))
+        frozen = frozen_values(model.model, model.shared)
+        self.channel.send(messages.TrainerHello(shapes, frozen, self._make_report()))
+
+    def _restart_sidecar(self) -> None:
+        if not self._model.is_attached:  # it never got far, so another one would fail, too
+            self.ending = messages.SidecarEnded(
+                "the process that exchanges weights ended before it had any; its output says why"
+            )
+            return
+        warnings.warn(
+            "the process that exchanges weights was killed; it is started again", stacklevel=5
+        )
+        self._model.detach()
+        self._start_sidecar()
+
+    def _start_training_if_ready(self) -> None:
+        conversation = self._conversation
+        if conversation.is_training or not conversation.has_weights:
+            return
+        if self.metrics.get("peers", 1) < self._min_peers and self.stop is None:
+            return
+        conversation.is_training = True
+        self._model.overwrites.remember()
+        if self._completion is not None:
+            self.channel.send(self._completion)
+        if self._wants_evaluation:
+            self.channel.send(messages.EvaluationWanted())
+
+    def _serve_transfers(self, request: messages.TransferRequest) -> None:
+        for fragment, transfer in request.transfers.items():
+            self._model.transfer(transfer, fragment, self.channel.broadcast)
+        overwrites = self._model.overwrites
+        self._answer(request.number, is_replaced=overwrites.is_replaced)
+        for fragment, transfer in request.transfers.items():
+            if transfer == "load" and fragment not in self._conversation.foreign_fragments:
+                overwrites.is_replaced = False  # the model trains on the run's weights again
+
+    def _serve_evaluation(self, request: messages.EvaluationRequest) -> None:
+        if self._wants_evaluation:
+            self._swap(request)
+            self._conversation.evaluation = request
+        else:  # the trainer has stopped waiting for it
+            self._answer(request.number)
+
+    def _swap(self, request: messages.EvaluationRequest) -> None:
+        for fragment in request.fragments:
+            self._model.transfer("swap", fragment, self.channel.broadcast)
+
+    def _warn_of_unshared_parameters(self) -> None:
+        names = self._model.find_new_parameters()
+        if not names:
+            return
+        listed = ", ".join(names[:MAX_NAMED_PARAMETERS])
+        if len(names) > MAX_NAMED_PARAMETERS:
+            listed += " and others"
+        warnings.warn(
+            f"trained but not shared: {listed}. "
+            "Unfreeze or replace layers before you make the Swarm",
+            stacklevel=6,
+        )
+
+    # Sending.
+
+    def _announce(self, completion: messages.StepsDone | messages.TrainerFinished) -> None:
+        self._completion = completion
+        self.channel.send(completion)
+
+    def _answer(self, number: int, *, is_replaced: bool = False) -> None:
+        report = self._make_report()
+        self._conversation.reported_steps = report.num_steps
+        self.channel.send(messages.RequestServed(number, report, is_replaced))
+
+    def _send_report(self) -> None:
+        report = self._make_report()
+        self._conversation.reported_steps = report.num_steps
+        self.channel.send(report)

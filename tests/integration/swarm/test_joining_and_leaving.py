@@ -1,0 +1,283 @@
+"""How a `Swarm` begins and ends, which models it accepts, and how it survives its sidecar."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+
+from decentra.errors import ConfigError, DecentraError, ManifestMismatch
+from decentra.ipc import messages
+from decentra.models.shared import shared_tensors
+from decentra.runs.run_dir import RunDir
+from decentra.swarm.swarm import Swarm
+from tests.integration.swarm.harness import (
+    DEADLINE_S,
+    DENSE,
+    Loop,
+    connect,
+    in_event_loop,
+    in_thread,
+    joined,
+    layout_of,
+    one_weight,
+    paired,
+    snapshot_of,
+    start_training,
+    wait_until,
+)
+
+# Joining.
+
+
+@in_event_loop
+async def test_join_waits_for_min_peers(tmp_path: Path) -> None:
+    model = one_weight()
+    loop = Loop("", model, min_peers=3)
+    async with joined(loop, layout_of(model, tmp_path), num_peers=3):
+        assert loop.metrics() == {"swarm/peers": 3}
+        assert loop.join() is loop, "a second call does nothing"
+
+
+def test_join_gives_up_on_a_silent_host() -> None:
+    with pytest.raises(DecentraError, match="no answer from the run's host for 0 s"):
+        Loop("", one_weight(), timeout_s=0.0).join()
+
+
+@in_event_loop
+async def test_a_model_of_another_shape_is_refused(tmp_path: Path) -> None:
+    layout = layout_of(nn.Linear(2, 2), tmp_path)
+    with pytest.raises(ManifestMismatch, match=r"weight \[2, 3\] / \[2, 2\]"):
+        async with paired(nn.Linear(3, 2), layout):
+            pytest.fail("it took part")
+
+
+@in_event_loop
+async def test_another_base_model_is_refused_but_another_precision_is_not(tmp_path: Path) -> None:
+    def with_frozen_base(seed: int) -> nn.Module:
+        torch.manual_seed(seed)
+        return nn.Sequential(nn.Linear(50, 50).requires_grad_(False), nn.Linear(50, 1))
+
+    layout = layout_of(with_frozen_base(seed=0), tmp_path)
+    for dtype in (torch.float32, torch.bfloat16, torch.float16):
+        async with paired(with_frozen_base(seed=0).to(dtype), layout):
+            pass
+    with pytest.raises(ManifestMismatch, match=r"frozen differs.*0\.weight"):
+        async with paired(with_frozen_base(seed=1), layout):
+            pytest.fail("it took part")
+
+
+def test_a_model_that_cannot_be_shared_is_refused() -> None:
+    with pytest.raises(ConfigError, match="no parameter of the model has requires_grad"):
+        Swarm("", nn.Linear(2, 2).requires_grad_(False))
+    with pytest.raises(ConfigError, match="weight has no values yet"):
+        Swarm("", nn.Linear(2, 2, device="meta"))
+    model = one_weight()
+    with pytest.raises(ConfigError, match="got a tuple"):
+        Swarm("", model, parameters=model.named_parameters())
+
+
+def test_an_unsupported_optimizer_is_refused() -> None:
+    class ScheduleFree(torch.optim.SGD):
+        def train(self) -> None: ...
+        def eval(self) -> None: ...
+
+    model = one_weight()
+    with pytest.raises(ConfigError, match="leave it out"):
+        Swarm("", model, object())
+    with pytest.raises(ConfigError, match="a second copy of the weights"):
+        Swarm("", model, ScheduleFree(model.parameters(), lr=0.1))
+
+
+def test_a_step_cannot_be_counted_twice() -> None:
+    model = one_weight()
+    swarm = Swarm("", model, torch.optim.SGD(model.parameters(), lr=0.1))
+    with pytest.raises(ConfigError, match=r"leave out swarm\.step"):
+        swarm.step()
+
+
+def test_names_of_tensors_do_not_depend_on_wrappers() -> None:
+    model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
+    model[0].bias.requires_grad_(False)
+    like_ddp = nn.ModuleDict({"module": torch.compile(model)})
+    names = {"0.weight", "1.weight", "1.bias", "1.running_mean", "1.running_var"}
+    assert shared_tensors(model).keys() == names
+    assert shared_tensors(like_ddp).keys() == names
+    assert shared_tensors(model, parameters=[model[0].bias]).keys() == {"0.bias"}
+
+
+def test_two_runs_of_the_same_model_have_different_ids(tmp_path: Path) -> None:
+    model = one_weight()
+    run_ids = set()
+    for parent in ("a", "b"):
+        folder = tmp_path / parent / "run"
+        Swarm.create(folder, model)
+        run_ids.add(RunDir(folder).manifest().run_id())
+    assert len(run_ids) == 2
+
+
+def test_the_trainers_process_imports_no_network_library() -> None:
+    """A fork of a process with gRPC may hang, and training loops fork their data workers."""
+    code = """
+import sys, decentra
+assert "torch" not in sys.modules
+decentra.Swarm
+assert not {"grpc", "hivemind", "uvloop"} & sys.modules.keys()
+"""
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
+
+
+# Leaving.
+
+
+@in_event_loop
+async def test_batches_are_repeated_until_all_peers_are_done(tmp_path: Path) -> None:
+    model = one_weight()
+    batches = []
+    async with paired(model, layout_of(model, tmp_path)) as pair:
+
+        def train() -> None:
+            for batch in pair.loop.batches([1, 2, 3], num_steps=2):
+                batches.append(batch)
+                pair.step()
+
+        training = in_thread(train)
+        await wait_until(lambda: pair.proxy.is_done and pair.proxy.totals.num_steps >= 10)
+        assert not pair.proxy.is_finished
+        await pair.end_run(last_weight=7.0, reason="all peers are done")
+        await training
+        assert batches[:7] == [1, 2, 3, 1, 2, 3, 1]
+        assert pair.loop.is_over
+        assert pair.loop.reason == "all peers are done"
+        assert model.weight.item() == 7.0
+
+
+@in_event_loop
+async def test_a_loop_that_trains_past_the_end_still_gets_the_last_weights(tmp_path: Path) -> None:
+    model = one_weight()
+    async with paired(model, layout_of(model, tmp_path)) as pair:
+        await pair.step_until(pair.end_run(last_weight=7.0, reason="it was long enough"))
+        assert pair.loop.is_over
+        assert pair.loop.reason == "it was long enough"
+        assert model.weight.item() == 7.0
+        nn.init.zeros_(model.weight)
+        pair.loop.finish()
+        assert model.weight.item() == 7.0
+
+
+@in_event_loop
+async def test_stop_ends_with_a_last_exchange_and_waits_for_nobody(tmp_path: Path) -> None:
+    model = one_weight()
+    async with paired(model, layout_of(model, tmp_path)) as pair:
+        pair.loop.stop("the machine is needed")
+        await in_thread(pair.step)
+        assert pair.loop.is_over
+
+        finishing = in_thread(pair.loop.finish)
+        await wait_until(lambda: pair.proxy.is_finished)
+        assert not pair.proxy.waits_for_others
+        await pair.end_run(last_weight=7.0)
+        await finishing
+        assert pair.loop.reason == "the machine is needed"
+        assert model.weight.item() == 7.0
+
+
+@in_event_loop
+async def test_finish_warns_and_gives_up_on_a_silent_host(tmp_path: Path) -> None:
+    model = one_weight()
+    async with paired(model, layout_of(model, tmp_path)) as pair:
+        pair.loop._session.channel.timeout_s = 0.0
+        with pytest.warns(UserWarning, match="does not hold the run's last weights: no answer"):
+            await in_thread(pair.loop.finish)
+
+
+def test_finish_without_join_returns() -> None:
+    Swarm("", one_weight()).finish()
+
+
+@in_event_loop
+async def test_training_without_counted_steps_is_exchanged_at_the_end(tmp_path: Path) -> None:
+    model = one_weight()
+    loop = Loop("", model)
+    async with joined(loop, layout_of(model, tmp_path)) as proxy:
+        (-model(torch.ones(3, 1)).sum()).backward()
+        torch.optim.SGD(model.parameters(), lr=1.0).step()
+        trained_weight = model.weight.item()
+
+        async def finish() -> None:
+            finishing = in_thread(loop.finish)
+            snapshot = await snapshot_of(proxy, DENSE)
+            assert snapshot.num_tokens == 3
+            assert not snapshot.is_replaced
+            assert snapshot.live_N.item() == trained_weight
+            await proxy.stop({DENSE: torch.tensor([7.0])}, {"reason": "it was long enough"})
+            await finishing
+
+        with pytest.warns(UserWarning, match=r"call swarm\.step"):
+            await finish()
+        assert model.weight.item() == 7.0
+
+
+@in_event_loop
+async def test_finish_unfreezes_the_model_and_says_why_it_lacks_the_last_weights(
+    tmp_path: Path,
+) -> None:
+    model = nn.Linear(4, 4)
+    async with paired(model, layout_of(model, tmp_path)) as pair:
+        pair.proxy._channel.send(messages.ForeignTensors(names=("bias",), fragments=()))
+        pair.proxy._channel.send(messages.SidecarEnded("the host is away"))
+        await pair.step_until(wait_until(lambda: pair.loop.is_over))
+        assert not model.bias.requires_grad
+
+        with pytest.warns(UserWarning, match="the host is away"):
+            pair.loop.finish()
+        assert model.bias.requires_grad
+        pair.loop.finish()
+        with pytest.raises(ConfigError, match="make another one"):
+            pair.loop.join()
+
+
+# A sidecar that is killed.
+
+
+@pytest.mark.filterwarnings("ignore:.*started again")
+@pytest.mark.parametrize("instruction", [messages.HoldSteps(), messages.StepLimit(0)])
+@in_event_loop
+async def test_the_instructions_of_a_killed_sidecar_end_with_it(
+    instruction: messages.SidecarMessage, tmp_path: Path
+) -> None:
+    model = one_weight()
+    async with paired(model, layout_of(model, tmp_path)) as pair:
+        pair.proxy._channel.send(instruction)
+        await pair.proxy.close()
+        stepping = in_thread(pair.step)
+
+        pair.proxy = await connect(pair.loop)
+        await start_training(pair.proxy, pair.layout)
+        await asyncio.wait_for(stepping, DEADLINE_S)
+        assert not pair.loop.is_over
+        await pair.proxy.close()
+
+
+@pytest.mark.filterwarnings("ignore:.*started again")
+@in_event_loop
+async def test_a_new_sidecar_is_asked_for_the_weights_that_the_old_one_owed(tmp_path: Path) -> None:
+    model = one_weight()
+    async with paired(model, layout_of(model, tmp_path)) as pair:
+        pair.loop.make_evaluation_due()
+        measuring = in_thread(pair.loop.measure, model.weight.item)
+        await pair.proxy.is_asked_for_weights.wait()
+        await pair.proxy.close()
+
+        pair.proxy = await connect(pair.loop)
+        await start_training(pair.proxy, pair.layout)
+        await asyncio.wait_for(pair.proxy.is_asked_for_weights.wait(), DEADLINE_S)
+        await pair.show(7.0)
+        await measuring
+        assert pair.loop.shared_loss == 7.0
+        await pair.proxy.close()

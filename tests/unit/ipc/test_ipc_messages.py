@@ -1,0 +1,74 @@
+"""Messages between a trainer and its sidecar arrive as they were sent."""
+
+from __future__ import annotations
+
+import math
+import os
+import socket
+
+import pytest
+
+from decentra.errors import ExitCode
+from decentra.fragments.layout import build_layout
+from decentra.ids import FragmentId
+from decentra.ipc import messages
+from decentra.ipc.shared_memory import create_memory
+from decentra.ipc.sidecar import SidecarProcess
+
+REPORT = messages.StepReport(
+    num_steps=3, num_tokens=96, expert_tokens={0: 40}, loss=1.5, shared_loss=None, first_loss=2.0
+)
+LAYOUT = build_layout([("table", (300_000, 4)), ("scale", ())])
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        messages.TrainerHello({"weight": (2, 3)}, {"base": "~3f80"}, REPORT),
+        messages.RequestServed(7, REPORT, is_replaced=True),
+        messages.TrainerFinished(waits_for_others=False),
+    ],
+)
+def test_a_trainers_message_survives_the_round_trip(message: messages.TrainerMessage) -> None:
+    assert messages.decode_trainer_message(messages.encode_line(message)) == message
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        messages.MemoryLayout(LAYOUT.fragments),
+        messages.TransferRequest(7, {FragmentId("dense/0"): "shift"}),
+        messages.HoldSteps(),
+        messages.SidecarEnded("two\nlines", ExitCode.REFUSED, {"state_dir": "/caf\udce9"}),
+    ],
+)
+def test_a_sidecars_message_survives_the_round_trip(message: messages.SidecarMessage) -> None:
+    assert messages.decode_sidecar_message(messages.encode_line(message)) == message
+
+
+def test_a_diverged_loss_does_not_break_the_conversation() -> None:
+    report = messages.StepReport(1, 1, {}, loss=math.inf, shared_loss=None, first_loss=None)
+    assert messages.decode_trainer_message(messages.encode_line(report)) == report
+
+
+def test_a_message_of_the_other_direction_is_refused() -> None:
+    with pytest.raises(ValueError, match="got 'hold'"):
+        messages.decode_trainer_message(messages.encode_line(messages.HoldSteps()))
+
+
+def test_the_trainer_reassembles_messages_from_any_pieces() -> None:
+    trainer_end, sidecar_end = socket.socketpair()
+    memory_fd = create_memory()
+    sidecar = SidecarProcess(trainer_end, memory_fd)
+    sent = [messages.StepLimit(5), messages.StartTraining(seed=1), messages.ReleaseSteps()]
+    data = b"".join(map(messages.encode_line, sent))
+    with sidecar_end:
+        sidecar_end.sendall(data[:4])
+        assert sidecar.receive() is None
+        sidecar_end.sendall(data[4:])
+        assert [sidecar.receive() for _ in sent] == sent
+    assert sidecar.receive() == messages.SidecarGone()
+
+    sidecar.close()
+    os.close(memory_fd)
+    assert "began again" in str(sidecar.receive()), "a new Swarm has closed the old one's sidecar"

@@ -1,0 +1,171 @@
+"""The outer step: the mean of the deltas, its length, and the codec of the update."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+from torch import Tensor
+
+from decentra.compression.decoded import Decoded
+from decentra.compression.packet import decode_packet
+from decentra.config import Manifest, parse_config
+from decentra.fragments.flatten import scatter
+from decentra.ids import PeerId
+from decentra.outer.aggregation import HIDDEN_STEP, add_weighted_mean
+from decentra.outer.clipping import Weighted
+from decentra.outer.step import codec_of_deltas, make_update
+from tests.unit.compression.helpers import fragment_of, large_fragment, through_packet, vector
+
+ANNA = PeerId("anna")
+BEN = PeerId("ben")
+CLEO = PeerId("cleo")
+
+FRAGMENT = fragment_of({"embed.weight": (6, 4), "norm": (4,), "up.weight": (5, 4)})
+NUM_ELEMENTS = FRAGMENT.num_elements
+ANNA_N = vector(NUM_ELEMENTS, seed=1)
+BEN_N = vector(NUM_ELEMENTS, seed=2)
+
+
+def make_manifest(codec_name: str = "fp32", **outer: object) -> Manifest:
+    settings = {"name": "test", "outer": outer, "codec": {"name": codec_name}}
+    return parse_config(Manifest, settings, "test")
+
+
+def as_decoded(values_N: Tensor) -> Decoded:
+    return Decoded(len(values_N), segments=((0, values_N),))
+
+
+def delta(values_N: Tensor, num_tokens: int = 1) -> Weighted:
+    return Weighted(as_decoded(values_N), tokens=(num_tokens,))
+
+
+def outer_step(deltas: dict[PeerId, Weighted], **outer: object) -> Tensor:
+    update = make_update(FRAGMENT, make_manifest(**outer), deltas)
+    return decode_packet(update.packet, FRAGMENT).dense()
+
+
+def tensor_in(values_N: Tensor, name: str) -> Tensor:
+    return next(values for slot, values in scatter(values_N, FRAGMENT) if slot.name == name)
+
+
+def robust_mean(
+    deltas: dict[PeerId, Tensor], weights: dict[PeerId, float], hostile_fraction: float
+) -> Tensor:
+    mean_N = torch.zeros(NUM_ELEMENTS)
+    decoded = {peer: as_decoded(values_N) for peer, values_N in deltas.items()}
+    add_weighted_mean(mean_N, decoded, weights, hostile_fraction=hostile_fraction)
+    return mean_N
+
+
+@given(
+    num_peers=st.integers(3, 9),
+    seed=st.integers(0, 5),
+    hostile_fraction=st.floats(0.0, 0.49),
+    factor=st.sampled_from((-1e15, -100.0, -1.0, -0.1, 0.0)),
+)
+def test_a_hostile_minority_neither_turns_nor_lengthens_the_robust_mean(
+    num_peers: int, seed: int, hostile_fraction: float, factor: float
+) -> None:
+    num_hostile = min(int(hostile_fraction * num_peers), (num_peers - 1) // 2)
+    signal_N = vector(NUM_ELEMENTS, 50 + seed)
+    hostile = [factor * signal_N] * num_hostile  # all together, and in the worst direction
+    honest = [signal_N + vector(NUM_ELEMENTS, index) for index in range(num_hostile, num_peers)]
+    deltas = {PeerId(f"p{index}"): values_N for index, values_N in enumerate(hostile + honest)}
+
+    mean_N = robust_mean(deltas, dict.fromkeys(deltas, 1.0), hostile_fraction)
+    honest_PN = torch.stack(honest)
+    assert mean_N.norm() <= 1.001 * honest_PN.norm(dim=1).max()
+    assert torch.cosine_similarity(mean_N, honest_PN.mean(0), dim=0) > 0.7
+
+
+def test_the_robust_mean_ignores_peers_without_weight() -> None:
+    deltas = {ANNA: ANNA_N, BEN: BEN_N, CLEO: vector(NUM_ELEMENTS, seed=0)}
+    mean_N = robust_mean(deltas, {ANNA: 1.0, BEN: 0.0, CLEO: 0.0}, hostile_fraction=0.375)
+    torch.testing.assert_close(mean_N, ANNA_N)
+
+
+def test_deltas_are_weighted_by_their_tokens() -> None:
+    deltas = {ANNA: delta(ANNA_N, num_tokens=3), BEN: delta(BEN_N, num_tokens=1)}
+    torch.testing.assert_close(outer_step(deltas, rule="average"), 0.75 * ANNA_N + 0.25 * BEN_N)
+
+
+def test_a_learning_rate_of_two_gives_the_sum_of_two_deltas() -> None:
+    deltas = {ANNA: delta(ANNA_N), BEN: delta(BEN_N)}
+    torch.testing.assert_close(outer_step(deltas, rule="average", lr=2), ANNA_N + BEN_N)
+
+
+def test_no_delta_is_applied_more_than_once() -> None:
+    torch.testing.assert_close(outer_step({ANNA: delta(ANNA_N)}, rule="average", lr=2), ANNA_N)
+
+
+def test_a_hidden_matrix_moves_equally_far_in_all_directions() -> None:
+    sent = tensor_in(ANNA_N, "up.weight")
+    step = tensor_in(outer_step({ANNA: delta(ANNA_N)}, rule="orthogonal"), "up.weight")
+    sent_spectrum = torch.linalg.svdvals(sent)
+    step_spectrum = torch.linalg.svdvals(step)
+    assert sent_spectrum.max() > 2 * sent_spectrum.min()
+    assert step_spectrum.max() < 2 * step_spectrum.min()
+    assert 0.8 < step_spectrum.mean() / (HIDDEN_STEP * sent_spectrum.mean()) < 1.2
+    assert (step * sent).sum() > 0
+
+
+def test_embeddings_move_by_the_sum_of_the_deltas() -> None:
+    for deltas, sum_N in (
+        ({ANNA: delta(ANNA_N)}, ANNA_N),
+        ({ANNA: delta(ANNA_N), BEN: delta(BEN_N)}, ANNA_N + BEN_N),
+    ):
+        step = tensor_in(outer_step(deltas, rule="orthogonal"), "embed.weight")
+        torch.testing.assert_close(step, tensor_in(sum_N, "embed.weight"))
+
+
+def test_opposite_deltas_cancel() -> None:
+    assert not outer_step({ANNA: delta(ANNA_N), BEN: delta(-ANNA_N)}, rule="orthogonal").any()
+
+
+def test_a_round_with_a_reminder_is_not_stretched() -> None:
+    deltas = {ANNA: delta(ANNA_N), BEN: replace(delta(BEN_N), is_reminder=True)}
+    torch.testing.assert_close(outer_step(deltas, rule="orthogonal"), (ANNA_N + BEN_N) / 2)
+
+
+def test_the_residual_holds_what_a_sparse_update_leaves_out() -> None:
+    fragment = large_fragment()
+    sent = through_packet(fragment, vector(fragment.num_elements, seed=1), "topk64")
+    manifest = make_manifest("topk64", rule="average")
+    update = make_update(fragment, manifest, {ANNA: Weighted(sent, tokens=(1,))})
+    update_N = decode_packet(update.packet, fragment).dense()
+    residual_N = decode_packet(update.left, fragment).dense()
+    torch.testing.assert_close(update_N + residual_N, sent.dense(), atol=0.2, rtol=0.0)
+
+
+@pytest.mark.parametrize(("width", "codec_name"), [(128, "int2"), (96, "int4")])
+def test_a_run_with_int2_does_not_move_embeddings_of_unseen_tokens(
+    width: int, codec_name: str
+) -> None:
+    fragment = fragment_of({"embed.weight": (6, width)})
+    assert codec_of_deltas(fragment, make_manifest("int2")) == codec_name
+    delta_N = torch.zeros(6 * width)
+    delta_N[:width] = 1.0
+    unseen_rows = through_packet(fragment, delta_N, codec_name).dense()[width:]
+    assert unseen_rows.abs().max() <= 1e-37
+
+
+@pytest.mark.parametrize("coarse", ["int2", "topk64"])
+def test_an_update_is_dense_once_half_of_its_deltas_are(coarse: str) -> None:
+    fragment = large_fragment()
+    values_N = vector(fragment.num_elements, seed=1)
+
+    def codec_of_update(annas_codec: str, bens_codec: str) -> str:
+        deltas = {
+            ANNA: Weighted(through_packet(fragment, values_N, annas_codec), tokens=(1,)),
+            BEN: Weighted(through_packet(fragment, values_N, bens_codec), tokens=(1,)),
+        }
+        update = make_update(fragment, make_manifest(coarse), deltas)
+        return decode_packet(update.packet, fragment).codec
+
+    assert codec_of_update(coarse, coarse) == coarse
+    assert codec_of_update(coarse, "int4") == "int4"
+    assert codec_of_update("int4", "int4") == "int4"
