@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from decentra.config import Manifest
 
 # Batch sizes from scratch, in windows of text. tests/bench/LOG.md has the measurements.
-GLOBAL_BATCH_SIZE = 16  # of all peers together
+GLOBAL_BATCH_SIZE = 16  # the sum over all peers
 MIN_BATCH_SIZE = 4
 MAX_BATCH_SIZE = 8
 

@@ -1,4 +1,4 @@
-"""What `show` and `join` say about the privacy of a peer's data. See docs/private-text.md."""
+"""The privacy notices of `show` and `join`. docs/private-text.md has the details."""
 
 from __future__ import annotations
 

@@ -72,7 +72,7 @@ _RESOLVES = {
 }
 # Every one of these events is news, even with the same reason as the last.
 _NEVER_REPEATS = ("returned", "share")
-# What the user of a training loop sees of each event.
+# The user of a training loop sees only these events.
 _TRAINER_MESSAGES = {
     "training": TRAINING_MESSAGE,
     "service-away": (

@@ -39,7 +39,7 @@ from decentra.transport.listener import Listener, bind
 SECRETS_FILE = "page"
 PORT = 7412  # if it is in use, any free port is taken
 REFRESH_INTERVAL_S = 2.0
-MAX_TIME_FRACTION = 0.01  # of the host's time that building snapshots for browsers may take
+MAX_TIME_FRACTION = 0.01  # snapshots for browsers take at most this part of the host's time
 MAX_CURVES = 20
 MAX_POINTS_PER_CURVE = 300
 MAX_PEERS = 200

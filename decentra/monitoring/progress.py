@@ -31,7 +31,7 @@ RECENT_FRACTION = 0.2  # an evaluation counts if it is in this last part of the 
 CLOCK_JUMP_S = 3600.0  # see `ProgressLog._repair_clock_jump`
 MAX_PEERS = 256
 MAX_POINTS_PER_PEER = 1024
-MAX_POINTS = 1 << 15  # of all peers together
+MAX_POINTS = 1 << 15  # the sum over all peers
 
 
 @dataclass(frozen=True)

@@ -31,7 +31,7 @@ from decentra.protocol.messages import PeerView, Role, SwarmView
 SCHEMA_VERSION = 5
 NUM_RECENT_ROUNDS = 2  # a peer participates if one of these rounds has a delta of it
 MAX_NAMED_PEERS = 16  # in one sentence
-OFTEN_CLIPPED_FRACTION = 0.5  # of a peer's recent deltas; honest ones are clipped now and then
+OFTEN_CLIPPED_FRACTION = 0.5  # honest peers are clipped now and then, but less often
 
 
 class PeerSnapshot(TypedDict):
@@ -85,7 +85,7 @@ class ShareSnapshot(TypedDict):
 class RoundSnapshot(TypedDict):
     """The round in progress."""
 
-    number: int  # of commits so far
+    number: int  # the commits so far
     reason: str  # what the run waits for
 
 
@@ -113,8 +113,8 @@ class RunSnapshot(TypedDict):
     num_rounds: int
     rounds_least_expert: int  # the rounds of the expert that has the fewest
     loss: float | None  # the median training loss of the connected trainers
-    held_out_loss: float | None  # of the shared model
-    held_out_first_loss: float | None  # of the initial weights
+    held_out_loss: float | None  # the shared model's loss
+    held_out_first_loss: float | None  # the loss of the initial weights
     held_out_at: float | None  # the Unix time of the last evaluation
     num_tokens: int
     sent_bytes: int
