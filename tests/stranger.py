@@ -17,6 +17,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import cycle, islice
 from typing import TypeVar
 
 import uvloop
@@ -52,7 +53,7 @@ _TLS.set_alpn_protocols(["h2"])
 
 
 def http2_frame(kind: int, flags: int, stream: int, body: bytes = b"") -> bytes:
-    return struct.pack(">I", len(body))[1:] + struct.pack(">BBI", kind, flags, stream) + body
+    return len(body).to_bytes(3, "big") + struct.pack(">BBI", kind, flags, stream) + body
 
 
 def grpc_call(stream: int, method: str = "Describe") -> bytes:
@@ -66,6 +67,7 @@ def grpc_call(stream: int, method: str = "Describe") -> bytes:
         "te": "trailers",
     }
     if stream > 1:
+        # HPACK's dynamic table starts at index 62, with the newest header.
         table_indices = reversed(range(62, 62 + len(headers)))
         block = bytes(0x80 | index for index in table_indices)
         return http2_frame(HTTP2_HEADERS, END_HEADERS, stream, block)
@@ -83,26 +85,37 @@ def _client_hello() -> bytes:
 
 
 def _service_scripts() -> dict[str, bytes]:
-    preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + http2_frame(HTTP2_SETTINGS, 0, 0)
+    preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+    preface += http2_frame(HTTP2_SETTINGS, 0, 0)
     preface += http2_frame(HTTP2_SETTINGS, ACK, 0)
-    streams = range(1, 128, 2)
-    large = grpc_call(1, "Restore") + http2_frame(
-        HTTP2_DATA, 0, 1, struct.pack(">BI", 0, LARGE_BYTES)
-    )
-    large += http2_frame(HTTP2_DATA, 0, 1, bytes(16_000)) * (LARGE_BYTES // 16_000)
-    whole_calls = [grpc_call(n) + http2_frame(HTTP2_DATA, END_STREAM, n, bytes(5)) for n in streams]
-    reset = partial(http2_frame, HTTP2_RESET, 0, body=bytes(4))
-    cancelled_calls = [grpc_call(n) + reset(n) for n in range(1, 20_000, 2)]
+
+    large_call = grpc_call(1, "Restore")
+    large_call += http2_frame(HTTP2_DATA, 0, 1, struct.pack(">BI", 0, LARGE_BYTES))
+    large_call += http2_frame(HTTP2_DATA, 0, 1, bytes(16_000)) * (LARGE_BYTES // 16_000)
+
+    # A client's streams have odd numbers.
+    unfinished_calls = []
+    complete_calls = []
+    for stream in range(1, 128, 2):
+        empty_request = http2_frame(HTTP2_DATA, END_STREAM, stream, bytes(5))
+        unfinished_calls.append(grpc_call(stream))
+        complete_calls.append(grpc_call(stream) + empty_request)
+    cancelled_calls = []
+    for stream in range(1, 20_000, 2):
+        cancelled_calls.append(grpc_call(stream) + http2_frame(HTTP2_RESET, 0, stream, bytes(4)))
+
     return {
         "cancel": preface + b"".join(cancelled_calls),
         "hello": _client_hello(),
         "idle": preface,
-        "unfinished": preface + b"".join(grpc_call(stream) for stream in streams),
-        "trickle": preface + large[:1000],
-        "large": preface + large,
-        "deaf": preface + b"".join(whole_calls),
+        "unfinished": preface + b"".join(unfinished_calls),
+        "trickle": preface + large_call[:1000],
+        "large": preface + large_call,
+        "deaf": preface + b"".join(complete_calls),
     }
 
+
+LARGE_POST_HEADER = b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % LARGE_BYTES
 
 # What each habit sends, by the kind of port.
 SCRIPTS = {
@@ -113,8 +126,7 @@ SCRIPTS = {
         "idle": b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
         "unfinished": b"GET /guess/ HTTP/1.1\r\nHost: x\r\n",
         "trickle": b"GET /" + b"a" * 1000,
-        "large": b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 4000000\r\n\r\n"
-        + bytes(LARGE_BYTES),
+        "large": LARGE_POST_HEADER + bytes(LARGE_BYTES),
         "deaf": b"GET / HTTP/1.1\r\nHost: x\r\n\r\n" * 10_000,
     },
     "p2p": {
@@ -131,7 +143,7 @@ SCRIPTS = {
 
 @dataclass
 class Counts:
-    """Connections as the stranger sees them: also those that wait for the host to accept them."""
+    """The stranger's connections, including those that the host has not accepted yet."""
 
     num_open: int = 0
     max_open: int = 0
@@ -188,18 +200,18 @@ async def _send(connection: socket.socket, script: bytes, *, is_slow: bool) -> N
 
 
 async def _write(connection: socket.socket, data: bytes) -> None:
-    left = memoryview(data)
+    unsent = memoryview(data)
     while True:
-        num_sent = await _when_ready(connection, partial(connection.send, left[:16_384]))
-        left = left[num_sent:]
-        if not left:
+        num_sent = await _when_ready(connection, partial(connection.send, unsent[:16_384]))
+        unsent = unsent[num_sent:]
+        if not unsent:
             return
 
 
 async def _when_ready(
     connection: socket.socket, operation: Callable[[], T], *, is_write: bool = True
 ) -> T:
-    """Returns the result of an operation on a socket that does not block."""
+    """Returns the result of an operation on a non-blocking socket, once it is ready."""
     loop = asyncio.get_running_loop()
     while True:
         try:
@@ -220,7 +232,7 @@ async def _when_ready(
 async def flood(
     kind: str, port: int, num_connections: int, habits: Sequence[str] = HABITS
 ) -> AsyncIterator[Counts]:
-    """Holds connections to a port of loopback meanwhile; they take turns in `habits`."""
+    """Holds connections to a loopback port during the block. They cycle through `habits`."""
     raise_file_limit()
     counts = Counts()
 
@@ -232,7 +244,7 @@ async def flood(
             except ConnectionRefusedError:
                 await asyncio.sleep(0.5)
 
-    tasks = [asyncio.create_task(hold(habits[n % len(habits)])) for n in range(num_connections)]
+    tasks = [asyncio.create_task(hold(habit)) for habit in islice(cycle(habits), num_connections)]
     try:
         yield counts
     finally:

@@ -1,1 +1,1 @@
-"""Keys, invites and signed credentials: who may take part in a run, and in which role."""
+"""Keys, invites and signed credentials, which admit peers to a run and fix their roles."""

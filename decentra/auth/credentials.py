@@ -1,9 +1,11 @@
-"""The credentials of a run and their chain to the run key: certificate, admission, token, order,
-manifest. No network, no clock.
+"""Signed statements, and the chain of trust that leads from them to the run key. No I/O, no clock.
 
-The run key (offline) signs the manifest, the service's certificate, tokens and orders; the service
-key named by the certificate signs admissions. A peer's credentials are certificate and admission
-together, so that any peer can check any other without asking a third one.
+    run key (may stay offline)  signs  manifest, `Certificate`, `Token`, `Command`, `NextRun`
+    service key                 signs  `Admission`; the certificate names this key
+    a peer's key                signs  `Join`, its hello, `Reach`, `Ownership`
+
+A peer's credentials are the certificate and its admission. With them, any peer can verify any
+other without asking the service.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ import msgpack
 from pydantic import Field
 
 from decentra.auth.invite import MAX_INVITE_CHARS, Invite
-from decentra.auth.keys import Keypair, is_signed, peer_id_of
+from decentra.auth.keys import KEY_BYTES, SIGNATURE_BYTES, Keypair, is_signed, peer_id_of
 from decentra.config import Manifest, manifest_from_bytes
 from decentra.errors import ConfigError, Expired, Refused, RejectedPayload, Revoked
 from decentra.ids import PeerId, RunId, digest_of, short
@@ -29,82 +31,43 @@ from decentra.transport import limits
 from decentra.transport.protobuf import dump, parse
 
 T = TypeVar("T", bound=serialization.Tagged)
-Signer = bytes | PeerId | None  # a public key or peer id; None: any
-Key = Annotated[bytes, Field(min_length=32, max_length=32)]
+Signer = bytes | PeerId | None  # the expected signer's public key or peer id; None accepts any
+Bytes32 = Annotated[bytes, Field(min_length=32, max_length=32)]
 
 MAX_CREDENTIALS_BYTES = 4096
 NUM_CACHED_ADMISSIONS = 1024  # credentials are checked with every request
-MANIFEST, TOKEN = "manifest", "token"
+MANIFEST_KIND = "manifest"
+TOKEN_KIND = "token"
 
 
-# ---------------------------------------------------------------- signed statements
-
-
-def purpose_of(kind: str, run: RunId) -> str:
-    """A signature for one purpose counts for no other kind of paper, and in no other run."""
-    return f"{kind}/{run}"
-
-
-def _signed_bytes(not_after_s: int, body: bytes) -> bytes:
-    return not_after_s.to_bytes(8, "big", signed=True) + body
-
-
-def seal(key: Keypair, kind: str, run: RunId, body: bytes, *, not_after_s: float = 0) -> bytes:
-    """A SignedStatement as bytes, valid until ``not_after_s`` (Unix time, 0: for ever)."""
-    purpose, expiry_s = purpose_of(kind, run), int(not_after_s)
-    signature = key.sign(purpose, _signed_bytes(expiry_s, body))
-    return dump(
-        pb.SignedStatement(
-            purpose=purpose, body=body, signer=key.public, signature=signature, not_after_s=expiry_s
-        )
-    )
-
-
-def verify_signed(data: bytes, kind: str, run: RunId, signer: Signer) -> Any:
-    """A SignedStatement whose signature holds, expired or not. Raises Refused."""
-    try:
-        one = parse(pb.SignedStatement, data)
-    except RejectedPayload as error:
-        raise Refused(f"{kind}: {error.detail}") from None
-    # before the signer is written in base58, which takes quadratic time
-    if len(one.signer) > 32:
-        raise Refused(f"{kind}: expected a signer's key of 32 bytes, got {len(one.signer)}")
-    sender, expected = (
-        peer_id_of(one.signer),
-        peer_id_of(signer) if isinstance(signer, bytes) else signer,
-    )
-    if one.purpose != purpose_of(kind, run):
-        raise Refused(
-            f"expected a {kind} of run {run}, got a statement for another purpose: {one.purpose[:200]!r}"
-        )
-    if expected is not None and expected != sender:
-        # A whole id contains its public key, and that of the run is not for strangers.
-        raise Refused(f"expected a {kind} signed by {short(expected)}, it is signed by {sender}")
-    if not is_signed(
-        one.signer, one.purpose, _signed_bytes(one.not_after_s, one.body), one.signature
-    ):
-        raise Refused(f"the signature under this {kind} is not {sender}'s")
-    return one
-
-
-# ---------------------------------------------------------------- credentials
+# ---------------------------------------------------------------- statements
 
 
 @dataclass(frozen=True, slots=True)
 class Certificate:
-    """The run key's word for a service: its signing key, and the sha256 of its TLS certificate."""
+    """The run key's statement that a service is the run's own. It is valid as long as the run.
+
+    Attributes:
+        service_public: The key with which the service signs admissions and the log.
+        tls_fingerprint: The SHA-256 of the service's TLS certificate.
+        expires_at_s: Ignored. Older versions wrote it.
+    """
 
     TAG: ClassVar[str] = "certificate"
 
-    service_public: Key
-    tls_fingerprint: Key
-    expires_at_s: Count = 0  # written by older versions; it holds as long as the run
+    service_public: Bytes32
+    tls_fingerprint: Bytes32
+    expires_at_s: Count = 0
 
 
 @dataclass(frozen=True, slots=True)
 class Admission:
-    """The service's word for a peer or an observer. ``token``: the id of the invite that it came
-    with, empty without one. The admission ends when either is revoked.
+    """The service's statement that a peer may take part, until it or its invite is revoked.
+
+    Attributes:
+        peer: The admitted peer.
+        role: What the peer may do.
+        token: The id of the invite that the peer joined with. Empty if it had none.
     """
 
     TAG: ClassVar[str] = "admission"
@@ -116,8 +79,15 @@ class Admission:
 
 @dataclass(frozen=True, slots=True)
 class Join:
-    """A peer asks to be admitted. ``process`` differs each time it starts; ``token`` is the
-    invite's, none where admission is open.
+    """A peer's request to be admitted.
+
+    Attributes:
+        role: The role that it asks for.
+        process: An id that differs each time the peer starts.
+        name: The display name that it asks for.
+        token: The token of its invite. Empty if admission is open.
+        is_returning: Whether it was in the run before. A restored service that does not know the
+            peer then waits for its hello, because the peer may have the missing log entries.
     """
 
     TAG: ClassVar[str] = "join"
@@ -126,22 +96,22 @@ class Join:
     process: Label
     name: Label
     token: Signed = b""
-    # if a restored service does not know it, its hello comes first: it may have the entries that
-    # are missing
     is_returning: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Reach:
-    """A peer wants a byte stream to the host."""
+    """A peer's request for a tunnel to the host."""
 
     TAG: ClassVar[str] = "reach"
 
 
 @dataclass(frozen=True, slots=True)
 class Ownership:
-    """A peer has the key that its credentials name. It shows this to the service only, while it
-    shows its credentials to all peers.
+    """A peer's proof that it has the key that its credentials name.
+
+    Credentials alone do not prove that, because every peer sees them. This statement is only shown
+    to the service.
     """
 
     TAG: ClassVar[str] = "ownership"
@@ -149,7 +119,7 @@ class Ownership:
 
 @dataclass(frozen=True, slots=True)
 class NextRun:
-    """The organiser's order to go on in the run of this invite."""
+    """The organiser's instruction to continue in the run of this invite."""
 
     TAG: ClassVar[str] = "next-run"
 
@@ -158,7 +128,7 @@ class NextRun:
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """An order of the organiser."""
+    """The organiser's command to the service, such as "stop" or "revoke"."""
 
     TAG: ClassVar[str] = "command"
 
@@ -168,8 +138,13 @@ class Command:
 
 @dataclass(frozen=True, slots=True)
 class Token:
-    """The run key's permission to join, ``uses`` times, until ``expires_at_s`` (Unix seconds; 0:
-    for ever); ``role`` None: as anything.
+    """The run key's permission to join, which an invite carries.
+
+    Attributes:
+        uses: How many peers may join with it.
+        expires_at_s: The Unix time at which it expires, or 0 for never.
+        role: The only role that it admits, or None for any.
+        id: Identifies the invite in admissions and revocations.
     """
 
     uses: int
@@ -178,35 +153,111 @@ class Token:
     id: str = field(default_factory=lambda: os.urandom(8).hex())
 
 
-def sign_statement(key: Keypair, run: RunId, paper: Any, expires_at_s: float = 0) -> bytes:
-    """A signed paper, valid until ``expires_at_s`` (Unix time, 0: for ever)."""
-    return seal(
-        key,
-        paper.TAG,
-        run,
-        serialization.to_bytes(paper),
+# ---------------------------------------------------------------- signing and verifying
+
+
+def purpose_of(kind: str, run: RunId) -> str:
+    """Returns the purpose that ties a signature to one kind of statement in one run."""
+    return f"{kind}/{run}"
+
+
+def _signed_content(expires_at_s: int, body: bytes) -> bytes:
+    return expires_at_s.to_bytes(8, "big", signed=True) + body
+
+
+def sign_bytes(
+    key: Keypair, kind: str, run: RunId, body: bytes, *, not_after_s: float = 0
+) -> bytes:
+    """Returns a serialised `SignedStatement` over arbitrary bytes.
+
+    Args:
+        key: The signer.
+        kind: The kind of statement, which the verifier has to expect.
+        run: The only run in which it is valid.
+        body: The content.
+        not_after_s: The Unix time at which it expires, or 0 for never.
+    """
+    purpose = purpose_of(kind, run)
+    expires_at_s = int(not_after_s)
+    statement = pb.SignedStatement(
+        purpose=purpose,
+        body=body,
+        signer=key.public,
+        signature=key.sign(purpose, _signed_content(expires_at_s, body)),
         not_after_s=expires_at_s,
     )
+    return dump(statement)
+
+
+def verify_signed(data: bytes, kind: str, run: RunId, signer: Signer) -> pb.SignedStatement:
+    """Verifies the result of `sign_bytes`, without checking its expiry.
+
+    Args:
+        data: The serialised statement.
+        kind: The kind of statement that is expected.
+        run: The run for which it has to be signed.
+        signer: The expected signer.
+
+    Raises:
+        Refused: It is malformed or forged, or has another purpose or signer.
+    """
+    try:
+        statement = parse(pb.SignedStatement, data)
+    except RejectedPayload as error:
+        raise Refused(f"{kind}: {error.detail}") from None
+    # This check comes first, because encoding the signer in base58 takes quadratic time.
+    if len(statement.signer) > KEY_BYTES:
+        raise Refused(
+            f"{kind}: expected a signer's key of {KEY_BYTES} bytes, got {len(statement.signer)}"
+        )
+    if statement.purpose != purpose_of(kind, run):
+        raise Refused(
+            f"expected a {kind} of run {run}, "
+            f"got a statement for another purpose: {statement.purpose[:200]!r}"
+        )
+
+    actual = peer_id_of(statement.signer)
+    expected = peer_id_of(signer) if isinstance(signer, bytes) else signer
+    if expected is not None and expected != actual:
+        # A full id contains the public key, and strangers must not learn that of the run.
+        raise Refused(f"expected a {kind} signed by {short(expected)}, it is signed by {actual}")
+    content = _signed_content(statement.not_after_s, statement.body)
+    if not is_signed(statement.signer, statement.purpose, content, statement.signature):
+        raise Refused(f"the signature of this {kind} is not {actual}'s")
+    return statement
+
+
+def sign_statement(key: Keypair, run: RunId, statement: Any, expires_at_s: float = 0) -> bytes:
+    """Signs a tagged dataclass.
+
+    Args:
+        key: The signer.
+        run: The only run in which the statement is valid.
+        statement: A dataclass with a `TAG`.
+        expires_at_s: The Unix time at which it expires, or 0 for never.
+    """
+    body = serialization.to_bytes(statement)
+    return sign_bytes(key, statement.TAG, run, body, not_after_s=expires_at_s)
 
 
 def verify_statement(
     cls: type[T], signed: bytes, run: RunId, signer: Signer, now_s: float | None = None
 ) -> tuple[T, PeerId]:
-    """Inverse of ``sign_statement``.
+    """Verifies and parses the result of `sign_statement`.
 
     Args:
         cls: The kind of statement that is expected.
         signed: The signed statement.
         run: The run for which it has to be signed.
-        signer: Who has to have signed it.
-        now_s: Unix time, for a statement that has to expire soon, since it proves that its signer
-            is there.
+        signer: The expected signer.
+        now_s: The Unix time. Pass it for a statement that proves its signer's presence, and
+            therefore has to expire soon.
 
     Returns:
         The statement, and the peer that signed it.
 
     Raises:
-        Refused: It is malformed, forged, of another signer or expired.
+        Refused: It is malformed, forged, from another signer or expired.
     """
     kind = cls.TAG
     statement = verify_signed(signed, kind, run, signer)
@@ -222,100 +273,119 @@ def verify_statement(
 
 
 def sign_manifest(run_key: Keypair, manifest: Manifest) -> bytes:
-    return seal(run_key, MANIFEST, manifest.run_id(), manifest.canonical_bytes())
-
-
-def pack_credentials(certificate: bytes, admission: bytes) -> bytes:
-    """A peer's credentials: the signed certificate and its signed admission."""
-    return dump(pb.Credentials(certificate=certificate, admission=admission))
+    """Returns the manifest as a statement that the run key has signed."""
+    return sign_bytes(run_key, MANIFEST_KIND, manifest.run_id(), manifest.canonical_bytes())
 
 
 def sign_token(run_key: Keypair, run: RunId, token: Token) -> bytes:
-    """Signature and msgpack, since an invite is to be short."""
+    """Returns a signature followed by the token in msgpack, which keeps an invite short."""
     body: bytes = msgpack.packb((token.id, token.uses, token.expires_at_s, token.role))
-    return run_key.sign(purpose_of(TOKEN, run), body) + body
+    return run_key.sign(purpose_of(TOKEN_KIND, run), body) + body
+
+
+def pack_credentials(certificate: bytes, admission: bytes) -> bytes:
+    """Combines the service's signed certificate and a peer's signed admission into credentials."""
+    return dump(pb.Credentials(certificate=certificate, admission=admission))
 
 
 def token_of(invite: Invite) -> Token:
-    """The token in an invite, expired or not. Raises Refused for a forged one."""
-    return TrustChain(invite.run_id, invite.run_public).check_token(invite.token, 0.0)
+    """Returns the token of an invite, even if it has expired.
+
+    Raises:
+        Refused: The token is forged.
+    """
+    return TrustChain(invite.run_id, invite.run_public).check_token(invite.token, now_s=0.0)
 
 
 class TrustChain:
-    """The trust anchors of one run: everything follows from the run id and the run key of its
-    invite.
+    """Verifies the statements of one run against the run id and the run key from its invite.
 
-    All checks raise Refused with the reason in words. ``now_s`` is Unix time in seconds.
+    Every check raises `Refused`, or one of its subclasses, with the reason.
+
+    Attributes:
+        run_id: The digest of the run's manifest.
+        run_public: The public run key.
+        revoked: The ids of revoked peers and invites. The chain's owner keeps it up to date.
     """
 
     def __init__(self, run_id: RunId, run_public: bytes) -> None:
-        self.run_id, self.run_public = run_id, run_public
-        self.revoked: set[str] = set()  # ids of peers and of tokens
-        self._admission_in = lru_cache(NUM_CACHED_ADMISSIONS)(self._open_admission)
+        self.run_id = run_id
+        self.run_public = run_public
+        self.revoked: set[str] = set()
+        self._cached_admission = lru_cache(NUM_CACHED_ADMISSIONS)(self._verify_admission)
 
     def open(
         self, cls: type[T], signed: bytes, signer: Signer, now_s: float | None = None
     ) -> tuple[T, PeerId]:
-        """See ``verify_statement``."""
+        """Calls `verify_statement` for this run."""
         return verify_statement(cls, signed, self.run_id, signer, now_s)
 
     def check_certificate(self, signed: bytes) -> Certificate:
-        return self.open(Certificate, signed, self.run_public)[0]
+        """Returns a service's certificate if the run key has signed it."""
+        certificate, _ = self.open(Certificate, signed, self.run_public)
+        return certificate
 
     def check_credentials(self, credentials: bytes, peer: PeerId | None = None) -> Admission:
-        """The admission inside. ``peer``: its owner, known already from a stream or signature;
-        without it the caller has yet to check who showed them.
+        """Returns the admission in valid credentials that are not revoked.
+
+        Args:
+            credentials: The result of `pack_credentials`.
+            peer: The authenticated peer that showed them. Without it, the caller still has to
+                check that they came from their owner.
         """
-        admission = self._admission_in(credentials)
+        admission = self._cached_admission(credentials)
         if admission.peer in self.revoked:
             raise Revoked(f"the organiser revoked {admission.peer}")
         if admission.token in self.revoked:
             raise Revoked("the organiser revoked the invite that this peer came with")
         if peer not in (None, admission.peer):
-            raise Refused(
-                f"these credentials belong to {admission.peer}, {peer} showed them; a peer shows its own"
-            )
+            raise Refused(f"these credentials belong to {admission.peer}, but {peer} showed them")
         return admission
 
-    def _open_admission(self, credentials: bytes) -> Admission:
-        if not credentials:
-            raise Refused("no credentials were shown; join the run first")
-        try:
-            papers = parse(pb.Credentials, credentials, max_bytes=MAX_CREDENTIALS_BYTES)
-        except RejectedPayload as error:
-            raise Refused(f"credentials: {error.detail}") from None
-        return self.open(
-            Admission, papers.admission, self.check_certificate(papers.certificate).service_public
-        )[0]
-
     def earlier_admission(self, credentials: bytes, peer: PeerId) -> Admission | None:
-        """Returns the admission of ``peer`` in these credentials, revoked or not; None without one."""
+        """Returns the admission of `peer` in the credentials, even if it is revoked, or None."""
         try:
-            admission = self._admission_in(credentials)
+            admission = self._cached_admission(credentials)
         except Refused:
             return None
         return admission if admission.peer == peer else None
 
+    def _verify_admission(self, credentials: bytes) -> Admission:
+        if not credentials:
+            raise Refused("no credentials were shown; join the run first")
+        try:
+            parts = parse(pb.Credentials, credentials, max_bytes=MAX_CREDENTIALS_BYTES)
+        except RejectedPayload as error:
+            raise Refused(f"credentials: {error.detail}") from None
+        certificate = self.check_certificate(parts.certificate)
+        admission, _ = self.open(Admission, parts.admission, certificate.service_public)
+        return admission
+
     def check_token(self, signed: bytes, now_s: float) -> Token:
-        signature, body = signed[:64], signed[64:]
-        if not is_signed(self.run_public, purpose_of(TOKEN, self.run_id), body, signature):
+        """Returns an invite's token if it is genuine, not revoked, and valid at this Unix time."""
+        signature = signed[:SIGNATURE_BYTES]
+        body = signed[SIGNATURE_BYTES:]
+        if not is_signed(self.run_public, purpose_of(TOKEN_KIND, self.run_id), body, signature):
             raise Refused(
-                "this token is forged or belongs to another run; ask the organiser for an invite of this run"
+                "this token is forged or belongs to another run; "
+                "ask the organiser for an invite to this run"
             )
-        name, uses, expires_at_s, role = msgpack.unpackb(body)
+        token_id, uses, expires_at_s, role = msgpack.unpackb(body)
         if 0 < expires_at_s < now_s:
             raise Expired(
                 "the token of this invite has expired; ask the organiser for a new invite"
             )
-        if name in self.revoked:
+        if token_id in self.revoked:
             raise Revoked("the organiser revoked this invite; ask for a new one")
-        return Token(uses, expires_at_s, None if role is None else Role(role), name)
+        return Token(uses, expires_at_s, role=None if role is None else Role(role), id=token_id)
 
     def check_manifest(self, signed: bytes) -> Manifest:
-        body = verify_signed(signed, MANIFEST, self.run_id, self.run_public).body
-        if RunId(digest_of(body)) != self.run_id:
+        """Returns the manifest if the run key has signed it and its digest is the run id."""
+        body = verify_signed(signed, MANIFEST_KIND, self.run_id, self.run_public).body
+        digest = digest_of(body)
+        if RunId(digest) != self.run_id:
             raise Refused(
-                f"expected the manifest of run {self.run_id}, got one with digest {digest_of(body)}"
+                f"expected the manifest of run {self.run_id}, got one with digest {digest}"
             )
         try:
             return manifest_from_bytes(body, f"manifest of run {self.run_id[:8]}")

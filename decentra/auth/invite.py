@@ -1,9 +1,10 @@
-"""The invite: one line of text that lets a peer find a run and be let in. No network, no
-signatures: the token inside is opaque here.
+"""The invite: a line of text with which a peer finds a run and is admitted. No network.
 
-Layout of the text: ``decentra2_`` + base64url(payload + checksum). Payload: msgpack of run id (32
-bytes), run public key (32), bootstrap addresses, service addresses and token. The checksum is the
-first 6 bytes of sha256 over prefix and payload.
+    invite    "decentra2_" + base64url(payload + checksum), without padding
+    payload   msgpack of run id, run public key, bootstrap addresses, service addresses and token
+    checksum  the first 6 bytes of SHA-256 over prefix and payload
+
+The token is opaque here; `credentials` signs and verifies it.
 """
 
 from __future__ import annotations
@@ -23,140 +24,191 @@ from decentra.transport.hostnames import LOOPBACK, split_address
 
 PREFIX = "decentra2_"
 MAX_INVITE_CHARS = 4096
-MAX_TEXT_CHARS = 1 << 14  # an invite with its line breaks and quotation marks
-MAX_BOOTSTRAP, MAX_SERVICES = 8, 4
+MAX_TEXT_CHARS = 1 << 14  # an invite with the line breaks and quoting of a mail
+MAX_BOOTSTRAP_ADDRESSES = 8
+MAX_SERVICE_ADDRESSES = 4
+MAX_ADDRESS_CHARS = 255
+
+_RUN_KEY_BYTES = 32
 _CHECKSUM_BYTES = 6
-_BETWEEN = re.compile(r"[^A-Za-z0-9_-]+")  # line breaks and quotation marks of programs for mail
-_PREFIX = re.compile(r"\s*".join(PREFIX))  # a mail program may wrap it
-_ANY_PREFIX = re.compile(r"decentra([0-9]{1,4})_")
-_IN_TEXT = re.compile(r"decentra[0-9]{1,4}_[A-Za-z0-9_-]{40,}")
+_NOT_BASE64 = re.compile(r"[^A-Za-z0-9_-]+")  # line breaks and quoting that mail programs add
+_WRAPPED_PREFIX = re.compile(r"\s*".join(PREFIX))
+_PREFIX_OF_ANY_FORMAT = re.compile(r"decentra([0-9]{1,4})_")
+_INVITE_OF_ANY_FORMAT = re.compile(r"decentra[0-9]{1,4}_[A-Za-z0-9_-]{40,}")
 
 
 @dataclass(frozen=True)
 class Invite:
-    """All that a peer needs to join: the run, the key to trust, and addresses. ``token`` is secret;
-    it is empty where admission is open.
+    """Everything that a peer needs to join a run.
+
+    Attributes:
+        run_id: The digest of the run's manifest.
+        run_public: The public run key, from which all trust follows.
+        bootstrap: The libp2p multiaddresses of the bootstrap nodes.
+        services: The `host:port` addresses of the averaging service.
+        token: The secret permission to join. Empty if admission is open.
     """
 
     run_id: RunId
     run_public: bytes
-    bootstrap: tuple[str, ...] = ()  # libp2p multiaddrs
-    services: tuple[str, ...] = ()  # host:port of the averaging service
+    bootstrap: tuple[str, ...] = ()
+    services: tuple[str, ...] = ()
     token: bytes = field(default=b"", repr=False)
 
     def encode(self) -> str:
-        """The invite line, without addresses that hold on this machine only where it has others.
-        Raises InviteError when a part cannot be written.
+        """Returns the invite as text. Loopback addresses are left out if there are others.
+
+        Raises:
+            InviteError: A field is malformed.
         """
-        _check(self)
-        bootstrap, services = _for_others(self.bootstrap), _for_others(self.services)
-        payload = msgpack.packb(
-            (bytes.fromhex(self.run_id), self.run_public, bootstrap, services, self.token)
+        _validate(self)
+        fields = (
+            bytes.fromhex(self.run_id),
+            self.run_public,
+            _prefer_public(self.bootstrap),
+            _prefer_public(self.services),
+            self.token,
         )
-        return PREFIX + base64.urlsafe_b64encode(payload + _checksum(payload)).rstrip(b"=").decode()
+        payload = msgpack.packb(fields)
+        return PREFIX + _to_base64(payload + _checksum(payload))
 
 
-def _for_others(addresses: tuple[str, ...]) -> tuple[str, ...]:
-    return tuple(one for one in addresses if LOOPBACK not in one) or addresses
+def parse_invite(text: str) -> Invite:
+    """Returns the first complete invite in a text, such as a mail. It may be wrapped or quoted.
+
+    Raises:
+        InviteError: The text has no valid invite. The message says what is wrong.
+    """
+    # Chat and mail programs insert invisible formatting characters.
+    text = "".join(char for char in text if unicodedata.category(char) != "Cf")
+    for prefix in _WRAPPED_PREFIX.finditer(text):
+        payload = _decode_payload(text[prefix.end() : prefix.end() + MAX_TEXT_CHARS])
+        if payload is not None:
+            return _unpack(payload)
+    raise InviteError(_explain_missing_invite(text))
 
 
 def is_invite(text: str) -> bool:
-    """Whether an invite, of whatever format, is in this text, and the text does not name a file."""
-    return _ANY_PREFIX.search(text) is not None and not os.path.exists(
-        os.path.expanduser(text.strip())
-    )
+    """Returns whether the text contains an invite of any format, and is not an existing path."""
+    if _PREFIX_OF_ANY_FORMAT.search(text) is None:
+        return False
+    return not os.path.exists(os.path.expanduser(text.strip()))
 
 
 def without_invites(text: str) -> str:
     """Returns the text with three stars in place of each invite, for logs and error messages."""
-    return _IN_TEXT.sub("***", text)
+    return _INVITE_OF_ANY_FORMAT.sub("***", text)
 
 
-def parse_invite(text: str) -> Invite:
-    """The first whole invite in a text, such as a mail. White space inside it (a wrapped line) does
-    not matter. Raises InviteError.
-    """
-    # invisible ones, which programs for chats and mails put in
-    text = "".join(char for char in text if unicodedata.category(char) != "Cf")
-    for start in _PREFIX.finditer(text):
-        if (payload := _payload(text[start.end() : start.end() + MAX_TEXT_CHARS])) is not None:
-            return _unpack(payload)
-    raise InviteError(_why_none(text))
+def _prefer_public(addresses: tuple[str, ...]) -> tuple[str, ...]:
+    public = tuple(address for address in addresses if LOOPBACK not in address)
+    return public or addresses
 
 
-def _payload(text: str) -> bytes | None:
-    """Decode the invite at the beginning of ``text``; other words may follow. None where its
-    checksum does not hold.
-    """
-    body, reading = _BETWEEN.sub("", text)[:MAX_INVITE_CHARS], msgpack.Unpacker()
-    raw = base64.urlsafe_b64decode((body + "AAA")[: (len(body) + 3) // 4 * 4])
-    reading.feed(raw)
-    try:
-        reading.skip()
-    except (ValueError, msgpack.UnpackException):
-        return None
-    whole = raw[: reading.tell() + _CHECKSUM_BYTES]
-    payload, checksum = whole[:-_CHECKSUM_BYTES], whole[-_CHECKSUM_BYTES:]
-    # the last character may carry unused bits: only one of its spellings is right, or a slip there
-    # would go unseen
-    is_spelt = body.startswith(base64.urlsafe_b64encode(whole).rstrip(b"=").decode())
-    return payload if is_spelt and checksum == _checksum(payload) else None
-
-
-def _why_none(text: str) -> str:
-    if (longest := max(map(len, text.split()), default=0)) > MAX_INVITE_CHARS:
-        return f"an invite has at most {MAX_INVITE_CHARS} characters, got {longest}; paste the invite line alone"
-    if PREFIX in text:
-        return "the invite is truncated or mistyped (its checksum does not fit); copy the whole line again"
-    if found := _ANY_PREFIX.search(text):
-        return f"the invite has format {found.group(1)}, this version reads format 2; update decentra (pip install -U decentra)"
-    return f"an invite starts with {PREFIX!r}, got {text.strip()[:12]!r}; paste the whole line the organiser sent"
+def _to_base64(data: bytes) -> str:
+    return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
 
 
 def _checksum(payload: bytes) -> bytes:
     return hashlib.sha256(PREFIX.encode() + payload).digest()[:_CHECKSUM_BYTES]
 
 
+def _decode_payload(text: str) -> bytes | None:
+    """Returns the payload at the start of `text`, or None if it is incomplete or damaged."""
+    encoded = _NOT_BASE64.sub("", text)[:MAX_INVITE_CHARS]
+    padding = "A" * (-len(encoded) % 4)
+    decoded = base64.urlsafe_b64decode(encoded + padding)
+
+    # Other words may follow the invite, so msgpack has to find where the payload ends.
+    unpacker = msgpack.Unpacker()
+    unpacker.feed(decoded)
+    try:
+        unpacker.skip()
+    except (ValueError, msgpack.UnpackException):
+        return None
+    content = decoded[: unpacker.tell() + _CHECKSUM_BYTES]
+    payload = content[:-_CHECKSUM_BYTES]
+    checksum = content[-_CHECKSUM_BYTES:]
+
+    # The last character may have unused bits. A typo in those would pass the checksum.
+    is_canonical = encoded.startswith(_to_base64(content))
+    if not is_canonical or checksum != _checksum(payload):
+        return None
+    return payload
+
+
+def _explain_missing_invite(text: str) -> str:
+    longest_word_chars = max(map(len, text.split()), default=0)
+    if longest_word_chars > MAX_INVITE_CHARS:
+        return (
+            f"an invite has at most {MAX_INVITE_CHARS} characters, got {longest_word_chars}; "
+            "paste only the invite"
+        )
+    if PREFIX in text:
+        return (
+            "the invite is truncated or mistyped (its checksum does not match); "
+            "copy the whole invite again"
+        )
+    other_prefix = _PREFIX_OF_ANY_FORMAT.search(text)
+    if other_prefix is not None:
+        return (
+            f"the invite has format {other_prefix.group(1)}, this version reads format 2; "
+            "update decentra (pip install -U decentra)"
+        )
+    return (
+        f"an invite starts with {PREFIX!r}, got {text.strip()[:12]!r}; "
+        "paste the whole invite that the organiser sent"
+    )
+
+
 def _unpack(payload: bytes) -> Invite:
-    # The checksum held, so what is wrong from here on was written wrongly, not copied wrongly.
+    # The checksum matched, so an error from here on is the writer's, and not a copying mistake.
     try:
         run_id, run_public, bootstrap, services, token = msgpack.unpackb(payload)
-        made = Invite(RunId(run_id.hex()), run_public, tuple(bootstrap), tuple(services), token)
-        _check(made)
+        invite = Invite(
+            run_id=RunId(run_id.hex()),
+            run_public=run_public,
+            bootstrap=tuple(bootstrap),
+            services=tuple(services),
+            token=token,
+        )
+        _validate(invite)
     except (ValueError, TypeError, AttributeError, InviteError) as error:
         raise InviteError(
-            f"the invite was written wrongly ({error}); ask the organiser for a new one"
+            f"the invite is malformed ({error}); ask the organiser for a new one"
         ) from None
-    return made
+    return invite
 
 
-def _check(one: Invite) -> None:
-    """Raises InviteError."""
+def _validate(invite: Invite) -> None:
+    has_run_key = isinstance(invite.run_public, bytes) and len(invite.run_public) == _RUN_KEY_BYTES
+    if not (is_digest(invite.run_id) and has_run_key and isinstance(invite.token, bytes)):
+        raise InviteError(
+            f"an invite needs a run id of 64 hex characters, a run key of {_RUN_KEY_BYTES} bytes "
+            "and a token, which may be empty"
+        )
     if (
-        not is_digest(one.run_id)
-        or not isinstance(one.run_public, bytes)
-        or len(one.run_public) != 32
-        or not isinstance(one.token, bytes)
+        len(invite.bootstrap) > MAX_BOOTSTRAP_ADDRESSES
+        or len(invite.services) > MAX_SERVICE_ADDRESSES
     ):
         raise InviteError(
-            "an invite needs a run id of 64 hex characters, a run key of 32 bytes and a token, which may be empty"
+            f"an invite has at most {MAX_BOOTSTRAP_ADDRESSES} bootstrap nodes "
+            f"and {MAX_SERVICE_ADDRESSES} services"
         )
-    if len(one.bootstrap) > MAX_BOOTSTRAP or len(one.services) > MAX_SERVICES:
-        raise InviteError(
-            f"an invite has at most {MAX_BOOTSTRAP} bootstrap nodes and {MAX_SERVICES} services"
-        )
-    for text in (*one.bootstrap, *one.services):
-        if (
-            not isinstance(text, str)
-            or not 1 <= len(text) <= 255
-            or not text.isascii()
-            or not text.isprintable()
-        ):
+    for address in (*invite.bootstrap, *invite.services):
+        if not _is_plain_address(address):
             raise InviteError(
-                f"an address in an invite is plain ASCII, at most 255 characters, got {text[:60]!r}"
+                f"an address in an invite is plain ASCII of at most {MAX_ADDRESS_CHARS} "
+                f"characters, got {address[:60]!r}"
             )
-    try:
-        for text in one.services:
-            split_address(text)
-    except ConfigError as error:
-        raise InviteError(f"service address: {error}") from None
+    for address in invite.services:
+        try:
+            split_address(address)
+        except ConfigError as error:
+            raise InviteError(f"service address: {error}") from None
+
+
+def _is_plain_address(address: object) -> bool:
+    if not isinstance(address, str):
+        return False
+    return 1 <= len(address) <= MAX_ADDRESS_CHARS and address.isascii() and address.isprintable()

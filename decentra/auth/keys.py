@@ -1,5 +1,7 @@
-"""Ed25519 keys: a peer's identity (its libp2p peer id IS its public key), the run key and the
-service key; signing with a stated purpose.
+"""Ed25519 keys: peer identities, the run key and the service key.
+
+A peer's libp2p id contains its public key. Every signature covers a purpose, so that it cannot be
+reused for another one.
 """
 
 from __future__ import annotations
@@ -15,80 +17,100 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from decentra.errors import ConfigError
 from decentra.ids import PEER_ID_PREFIX, PeerId
 
-# libp2p: an identity file is the protobuf PrivateKey{type: Ed25519, data: 32 bytes seed + 32 bytes
-# public key}
+KEY_BYTES = 32  # a seed and a public key have the same length
+SIGNATURE_BYTES = 64
+
+# A libp2p identity file is the protobuf `PrivateKey{type: Ed25519, data: seed + public key}`.
 _KEY_FILE_PREFIX = bytes([0x08, 0x01, 0x12, 0x40])
+_KEY_FILE_BYTES = len(_KEY_FILE_PREFIX) + 2 * KEY_BYTES
 
 
 @dataclass(frozen=True)
 class Keypair:
-    """One Ed25519 key pair."""
+    """An Ed25519 key pair.
+
+    Attributes:
+        seed: The private key, 32 bytes.
+        public: The public key, 32 bytes.
+    """
 
     seed: bytes = field(repr=False)
     public: bytes
 
     @staticmethod
     def generate() -> Keypair:
-        return Keypair.from_seed(os.urandom(32))
+        """Returns a new random key pair."""
+        return Keypair.from_seed(os.urandom(KEY_BYTES))
 
     @staticmethod
     def from_seed(seed: bytes) -> Keypair:
-        return Keypair(
-            seed, Ed25519PrivateKey.from_private_bytes(seed).public_key().public_bytes_raw()
-        )
+        """Returns the key pair that a private key of 32 bytes determines."""
+        private_key = Ed25519PrivateKey.from_private_bytes(seed)
+        return Keypair(seed, private_key.public_key().public_bytes_raw())
 
     @property
     def peer_id(self) -> PeerId:
         return peer_id_of(self.public)
 
     def sign(self, purpose: str, body: bytes) -> bytes:
-        """64-byte signature over ``purpose`` and ``body``; the purpose keeps a signature from being
-        used elsewhere.
-        """
-        return Ed25519PrivateKey.from_private_bytes(self.seed).sign(_framed(purpose, body))
-
-
-def _framed(purpose: str, body: bytes) -> bytes:
-    head = purpose.encode()
-    return b"decentra.v1\0" + len(head).to_bytes(2, "big") + head + body
+        """Returns a signature of 64 bytes over `body` that is valid for this purpose only."""
+        private_key = Ed25519PrivateKey.from_private_bytes(self.seed)
+        return private_key.sign(_with_purpose(purpose, body))
 
 
 def is_signed(public: bytes, purpose: str, body: bytes, signature: bytes) -> bool:
-    """True when ``signature`` is ``public``'s over this purpose and body."""
+    """Returns whether the owner of `public` made `signature` over this purpose and body."""
     try:
-        Ed25519PublicKey.from_public_bytes(public).verify(signature, _framed(purpose, body))
+        Ed25519PublicKey.from_public_bytes(public).verify(signature, _with_purpose(purpose, body))
     except (InvalidSignature, ValueError):
         return False
     return True
 
 
+def _with_purpose(purpose: str, body: bytes) -> bytes:
+    encoded = purpose.encode()
+    return b"decentra.v1\0" + len(encoded).to_bytes(2, "big") + encoded + body
+
+
 def peer_id_of(public: bytes) -> PeerId:
+    """Returns the libp2p peer id of a public key."""
     return PeerId(base58.b58encode(PEER_ID_PREFIX + public).decode())
 
 
 def load_key(path: Path) -> Keypair:
-    """Read a key file in libp2p's identity format. Raises ConfigError."""
+    """Reads a key file in libp2p's identity format.
+
+    Raises:
+        ConfigError: The file is missing, unreadable or damaged.
+    """
     try:
-        raw = path.read_bytes()
+        content = path.read_bytes()
     except OSError as error:
         raise ConfigError(f"key file {path}: {error.strerror}") from None
-    if len(raw) != 68 or not raw.startswith(_KEY_FILE_PREFIX):
+    if len(content) != _KEY_FILE_BYTES or not content.startswith(_KEY_FILE_PREFIX):
         raise ConfigError(
-            f"key file {path}: expected a 68-byte libp2p Ed25519 identity, got {len(raw)} bytes; restore it from your backup"
+            f"key file {path}: expected a {_KEY_FILE_BYTES}-byte libp2p Ed25519 identity, "
+            f"got {len(content)} bytes; restore it from your backup"
         )
-    pair = Keypair.from_seed(raw[4:36])
-    if pair.public != raw[36:]:
+    keys = content.removeprefix(_KEY_FILE_PREFIX)
+    pair = Keypair.from_seed(keys[:KEY_BYTES])
+    if pair.public != keys[KEY_BYTES:]:
         raise ConfigError(
-            f"key file {path}: its two halves do not belong together; restore it from your backup"
+            f"key file {path}: its public key does not match its private key; "
+            "restore it from your backup"
         )
     return pair
 
 
 def save_key(path: Path, pair: Keypair) -> None:
-    """Write a key file, readable by its owner only; never overwrites."""
+    """Writes a key file that only its owner can read.
+
+    Raises:
+        ConfigError: The file exists already.
+    """
     path.parent.mkdir(parents=True, exist_ok=True)
     try:
-        with open(path, "xb", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
+        with open(path, "xb", opener=_open_private) as file:
             file.write(_KEY_FILE_PREFIX + pair.seed + pair.public)
             file.flush()
             os.fsync(file.fileno())
@@ -96,7 +118,12 @@ def save_key(path: Path, pair: Keypair) -> None:
         raise ConfigError(f"key file {path} exists already; a key is never overwritten") from None
 
 
+def _open_private(path: str, flags: int) -> int:
+    return os.open(path, flags, 0o600)
+
+
 def load_or_create_key(path: Path) -> Keypair:
+    """Reads a key file, after creating it with a new key if it is missing."""
     if not path.exists():
         save_key(path, Keypair.generate())
     return load_key(path)

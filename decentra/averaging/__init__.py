@@ -1,3 +1,1 @@
-"""The averaging service over gRPC: server, client, TLS, and the log in SQLite. ``protocol`` decides
-about rounds.
-"""
+"""The averaging service over gRPC: server, client and TLS. `protocol` makes the decisions."""

@@ -1,5 +1,7 @@
-"""A checked connection to an averaging service: its TLS certificate is pinned through the run key
-before anything of ours is sent.
+"""Opens a gRPC channel to the averaging service, pinned to the TLS certificate of the run.
+
+The client sends no credentials, no token and no run id until it has verified that the run key
+signed for the certificate of the server that it reached.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ import grpc
 from decentra.auth.credentials import Certificate, TrustChain, sign_statement
 from decentra.auth.keys import Keypair
 from decentra.averaging import rpc
-from decentra.averaging.error_mapping import calling
+from decentra.averaging.error_mapping import client_errors
 from decentra.averaging.frames import parse_service_frame
 from decentra.averaging.ticket import new_ticket
 from decentra.averaging.tls import TLS_NAME, fetch_certificate, fingerprint_of, takes_tickets
@@ -34,11 +36,25 @@ from decentra.protocol.bounds import MAX_TIME_S
 from decentra.transport import limits
 from decentra.transport.protobuf import dump, parse
 
+# Longer than the service's own deadline, whose error can name the reason for the delay.
+UNARY_CALL_S = rpc.WRITE_S + rpc.CALL_S
+STREAMING_CALL_S = 6 * rpc.CALL_S
+
 
 @dataclass(frozen=True)
 class PinnedChannel:
-    """One channel to the service whose certificate the run key has signed. ``clock_offset_s``: add
-    it to our Unix time to get the service's.
+    """A channel to a service whose certificate the run key has signed.
+
+    Its calls raise the service's own errors, or `Unreachable` (see `error_mapping`).
+
+    Attributes:
+        address: The service's `host:port`.
+        channel: The gRPC channel.
+        run: The run that the service serves.
+        certificate: The service's verified certificate.
+        signed_certificate: The same with its signature, as a peer's credentials need it.
+        clock_offset_s: The service's Unix time minus this machine's.
+        wall: Returns this machine's Unix time.
     """
 
     address: str
@@ -47,52 +63,55 @@ class PinnedChannel:
     certificate: Certificate
     signed_certificate: bytes
     clock_offset_s: float
-    wall: Callable[[], float]  # our Unix time
+    wall: Callable[[], float]
 
-    def seal(self, key: Keypair | None, paper: Any) -> bytes:
-        """A paper that proves that its signer is there: it expires soon by the service's clock."""
+    def sign_fresh(self, key: Keypair | None, statement: Any) -> bytes:
+        """Signs a statement that expires soon by the service's clock, as a proof of presence."""
         assert key is not None, "a client without a key can only read"
-        return sign_statement(
-            key, self.run, paper, self.wall() + self.clock_offset_s + limits.FRESH_S
-        )
+        expires_at_s = self.wall() + self.clock_offset_s + limits.FRESH_S
+        return sign_statement(key, self.run, statement, expires_at_s)
 
-    def open(self, frame: bytes) -> list[Any]:
-        """The messages of a frame. Raises RejectedPayload, and IntegrityError for lines that the
-        run's service did not sign.
-        """
+    def parse_frame(self, frame: bytes) -> list[Any]:
+        """Returns the messages in a frame from this service; see `parse_service_frame`."""
         return parse_service_frame(frame, self.run, self.certificate.service_public)
 
     async def call(
-        self, name: str, data: bytes, metadata: rpc.Metadata = rpc.metadata_of()
+        self, method: str, request: bytes, metadata: rpc.Metadata = rpc.metadata_of()
     ) -> bytes:
-        """One request, one reply. The service's deadline comes first, since it knows the reason.
-        Raises the errors of ``mapping``.
-        """
-        with calling(self.address):
-            return bytes(
-                await rpc.multicallable(self.channel, name)(
-                    data, timeout=rpc.WRITE_S + rpc.CALL_S, metadata=metadata
-                )
-            )
+        """Calls a method of the proto file that has one reply, and returns that reply."""
+        invoke = rpc.multicallable(self.channel, method)
+        with client_errors(self.address):
+            return bytes(await invoke(request, timeout=UNARY_CALL_S, metadata=metadata))
 
-    async def read(self, name: str, data: bytes, metadata: rpc.Metadata) -> list[Any]:
-        """One request, the messages of a stream of frames. Raises the errors of ``mapping``, and
-        those of ``open``.
-        """
-        call = rpc.multicallable(self.channel, name)(
-            data, timeout=6 * rpc.CALL_S, metadata=metadata
-        )
-        with calling(self.address, call):
-            return [message async for frame in call for message in self.open(frame)]
+    async def read(self, method: str, request: bytes, metadata: rpc.Metadata) -> list[Any]:
+        """Calls a method that replies with a stream of frames, and returns all their messages."""
+        invoke = rpc.multicallable(self.channel, method)
+        call = invoke(request, timeout=STREAMING_CALL_S, metadata=metadata)
+        messages = []
+        with client_errors(self.address, call):
+            async for frame in call:
+                messages.extend(self.parse_frame(frame))
+        return messages
 
 
-async def open_link(
+async def open_channel(
     addresses: Sequence[str], trust: TrustChain, wall: Callable[[], float]
 ) -> PinnedChannel:
-    """Connect to the first address behind which the right service answers.
+    """Connects to the first address at which the run's service answers.
 
-    Raises Unreachable (no answer), IntegrityError (another service answers), VersionMismatch,
-    ManifestMismatch (another run's service): of several failures the one that says most.
+    If all addresses fail, it raises the first error that says more than `Unreachable`.
+
+    Args:
+        addresses: Candidates, as `host:port`.
+        trust: The run that the service has to prove it belongs to.
+        wall: Returns this machine's Unix time.
+
+    Raises:
+        ConfigError: There is no address.
+        Unreachable: No service answers.
+        IntegrityError: A service answers without a valid certificate.
+        VersionMismatch: The service speaks another protocol version.
+        ManifestMismatch: The service belongs to another run.
     """
     if not addresses:
         raise ConfigError(
@@ -101,39 +120,39 @@ async def open_link(
     errors: list[DecentraError] = []
     for address in addresses:
         try:
-            return await _open_one(address, trust, wall)
+            return await _connect(address, trust, wall)
         except DecentraError as error:
             errors.append(error)
-    raise next((error for error in errors if not isinstance(error, Unreachable)), errors[0])
+    specific_errors = [error for error in errors if not isinstance(error, Unreachable)]
+    raise (specific_errors or errors)[0]
 
 
-async def _open_one(address: str, trust: TrustChain, wall: Callable[[], float]) -> PinnedChannel:
+async def _connect(address: str, trust: TrustChain, wall: Callable[[], float]) -> PinnedChannel:
     pem = await fetch_certificate(address, new_ticket(trust.run_public), rpc.CALL_S)
     # A client must also reach an older host, to learn its version.
     server_name = new_ticket(trust.run_public) if takes_tickets(pem) else TLS_NAME
     options = [*rpc.CLIENT_OPTIONS, ("grpc.ssl_target_name_override", server_name)]
     channel = grpc.aio.secure_channel(address, grpc.ssl_channel_credentials(pem), options=options)
     try:
-        return await _check_service(address, channel, fingerprint_of(pem), trust, wall)
+        return await _pin(address, channel, fingerprint_of(pem), trust, wall)
     except BaseException:
         await asyncio.shield(channel.close())
         raise
 
 
-async def _check_service(
+async def _pin(
     address: str, channel: Any, fingerprint: bytes, trust: TrustChain, wall: Callable[[], float]
 ) -> PinnedChannel:
-    asked_s = wall()
-    with calling(address):
-        # Nothing of ours goes out before the answer is checked: no credentials, no token, not even
-        # which run we mean.
+    """Asks the server to describe itself, with an empty request, and verifies its reply."""
+    sent_at_s = wall()
+    with client_errors(address):
         data = await rpc.multicallable(channel, "Describe")(dump(pb.Empty()), timeout=rpc.CALL_S)
-    now_s = wall()
+    received_at_s = wall()
     reply = parse(pb.DescribeReply, data)
+
     if reply.protocol_version != limits.PROTOCOL_VERSION:
-        raise VersionMismatch(
-            f"the host at {address} has {limits.other_version(reply.protocol_version, 'the organiser')}"
-        )
+        mismatch = limits.describe_version_mismatch(reply.protocol_version, "the organiser")
+        raise VersionMismatch(f"the host at {address} has {mismatch}")
     if reply.run != trust.run_id:
         raise ManifestMismatch(trust.run_id, reply.run[:64], what=f"the run served at {address}")
     try:
@@ -145,14 +164,21 @@ async def _check_service(
         ) from None
     if certificate.tls_fingerprint != fingerprint:
         raise IntegrityError(
-            f"the TLS certificate at {address} is not that of the run's service: the connection is intercepted"
+            f"the TLS certificate at {address} is not that of the run's service: "
+            "the connection is intercepted"
         )
     if not 0 <= reply.server_time_s <= MAX_TIME_S:
         raise IntegrityError(
             f"expected a Unix time from the averaging service at {address}, "
             f"got {reply.server_time_s}; check its clock"
         )
-    offset_s = reply.server_time_s - (asked_s + now_s) / 2
+
     return PinnedChannel(
-        address, channel, trust.run_id, certificate, signed_certificate, offset_s, wall
+        address=address,
+        channel=channel,
+        run=trust.run_id,
+        certificate=certificate,
+        signed_certificate=signed_certificate,
+        clock_offset_s=reply.server_time_s - (sent_at_s + received_at_s) / 2,
+        wall=wall,
     )

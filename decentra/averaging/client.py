@@ -1,6 +1,4 @@
-"""The peer's side of the averaging service over gRPC. It checks the service's certificate and
-signatures; it decides nothing about rounds.
-"""
+"""A peer's gRPC client of the averaging service. It verifies signatures and makes no decisions."""
 
 from __future__ import annotations
 
@@ -24,8 +22,8 @@ from decentra.auth.credentials import (
 )
 from decentra.auth.keys import Keypair
 from decentra.averaging import rpc
-from decentra.averaging.channel import PinnedChannel, open_link
-from decentra.averaging.error_mapping import calling, ending_of
+from decentra.averaging.channel import UNARY_CALL_S, PinnedChannel, open_channel
+from decentra.averaging.error_mapping import client_errors, error_of_finished_call
 from decentra.averaging.frames import frames
 from decentra.averaging.tunnel import Tunnel
 from decentra.config import Manifest
@@ -38,105 +36,138 @@ from decentra.errors import (
     Unreachable,
 )
 from decentra.pb import averaging_pb2 as pb
-from decentra.protocol import log
-from decentra.protocol.log import RunSummary
+from decentra.protocol.log import RunSummary, SignedEntries
 from decentra.protocol.messages import Hello, PeerMessage, PeerProgress, Role, SwarmView
 from decentra.protocol.views import merge_views
 from decentra.transport import limits
 from decentra.transport.protobuf import dump, parse
 
 CLOSE_S = 1.0
+HELLO_REPLY_S = 2 * rpc.CALL_S
 
 
 class GrpcSession:
-    """One open stream; a ``Session`` of peer/session.py."""
+    """A peer's long-lived stream to the service. `AveragingClient.attend` opens it.
 
-    def __init__(self, link: PinnedChannel, call: Any) -> None:
-        self._link, self._call = link, call
-        self._reading: asyncio.Task[bytes | None] | None = None
+    Its methods raise `Unreachable` if the stream breaks or stalls, and `Refused` if the service
+    ends it on purpose.
+    """
+
+    def __init__(self, pinned: PinnedChannel, call: Any) -> None:
+        self._pinned = pinned
+        self._address = pinned.address
+        self._call = call
+        self._pending_read: asyncio.Task[bytes | None] | None = None
+
+    @property
+    def is_open(self) -> bool:
+        return not self._call.done()
+
+    async def send_hello(self, signed_hello: bytes) -> None:
+        """Sends the first frame, and waits until the service accepts or refuses it."""
+        try:
+            async with asyncio.timeout(rpc.CALL_S):
+                with client_errors(self._address, self._call):
+                    metadata = dict(await self._call.initial_metadata())
+                    if rpc.OPEN_KEY not in metadata:
+                        raise await error_of_finished_call(self._call, self._address)
+                await self._write(dump(pb.Frame(hello=signed_hello)))
+        except TimeoutError:
+            raise Unreachable(
+                f"the averaging service at {self._address} did not accept the hello in time"
+            ) from None
+
+        # The answer is a refusal, or the first frame that `messages` will yield.
+        first_read = self._start_read()
+        await asyncio.wait([first_read], timeout=HELLO_REPLY_S)
+        if not first_read.done():
+            raise Unreachable(
+                f"the averaging service at {self._address} received the hello but did not answer"
+            )
+        error = first_read.exception()
+        if error is not None:
+            raise error
 
     async def send(self, *messages: PeerMessage) -> None:
-        """Raises Unreachable when the stream broke or is stuck, Refused when the service ended it
-        on purpose.
-        """
-        for frame in frames(messages, limits.MAX_FRAME_BYTES // 2):
+        """Sends messages to the service, in as few frames as possible."""
+        for frame in frames(messages, max_bytes=limits.MAX_FRAME_BYTES // 2):
             await self._write(frame)
 
     async def messages(self) -> AsyncIterator[Any]:
-        """For one reader; ends when the service closes in peace. Raises Unreachable, Refused and
-        IntegrityError.
+        """Yields the service's messages until it closes the stream. Only one task may read.
+
+        Raises:
+            IntegrityError: A frame is malformed, or has log entries that the service did not sign.
         """
-        while (data := await self._read()) is not None:
-            for message in self._link.open(data):
+        while (frame := await self._read()) is not None:
+            for message in self._pinned.parse_frame(frame):
                 yield message
 
     async def close(self) -> None:
-        """End the stream; what was sent before is given a moment to arrive."""
+        """Ends the stream, after giving the messages that were sent a moment to arrive."""
         with suppress(DecentraError, TimeoutError):
             async with asyncio.timeout(CLOSE_S):
-                with calling(self._link.address, self._call):
+                with client_errors(self._address, self._call):
                     await self._call.done_writing()
                 while await self._read() is not None:
                     pass
         self._call.cancel()
-        if self._reading is not None:
-            await asyncio.gather(self._reading, return_exceptions=True)
-        await self._link.channel.close()
-
-    async def _greet(self, hello: bytes) -> None:
-        try:
-            async with asyncio.timeout(rpc.CALL_S):
-                with calling(self._link.address, self._call):
-                    if rpc.OPEN_KEY not in dict(await self._call.initial_metadata()):
-                        raise await ending_of(self._call, self._link.address)
-                await self._write(dump(pb.Frame(hello=hello)))
-        except TimeoutError:
-            raise Unreachable(
-                f"the averaging service at {self._link.address} did not answer the hello in time"
-            ) from None
-        # its answer: a refusal, or the first frame of ``messages``
-        self._reading = asyncio.create_task(self._read_one())
-        if not (await asyncio.wait([self._reading], timeout=2 * rpc.CALL_S))[0]:
-            raise Unreachable(
-                f"the averaging service at {self._link.address} took the hello and says nothing"
-            )
-        if (error := self._reading.exception()) is not None:
-            raise error
+        if self._pending_read is not None:
+            await asyncio.gather(self._pending_read, return_exceptions=True)
+        await self._pinned.channel.close()
 
     async def _write(self, frame: bytes) -> None:
         try:
             async with asyncio.timeout(rpc.CALL_S):
-                with calling(self._link.address, self._call):
+                with client_errors(self._address, self._call):
                     await self._call.write(frame)
-        except Unreachable as error:  # gRPC may know no more here than that it could not write; the call's own status says why
+        except Unreachable as error:
+            # gRPC may only report that the write failed. The call's status has the reason.
             with suppress(TimeoutError):
                 async with asyncio.timeout(CLOSE_S):
-                    raise await ending_of(self._call, self._link.address) from None
+                    raise await error_of_finished_call(self._call, self._address) from None
             raise error from None
         except TimeoutError:
             self._call.cancel()
             raise Unreachable(
-                f"the service at {self._link.address} took no message for {rpc.CALL_S:.0f} s"
+                f"the service at {self._address} accepted no message for {rpc.CALL_S:.0f} s"
             ) from None
 
     async def _read(self) -> bytes | None:
-        """The next frame, None at the end. The caller may be cancelled, and gRPC would end the
-        stream with it: so a task reads.
-        """
-        reading = self._reading = self._reading or asyncio.create_task(self._read_one())
-        await asyncio.wait([reading])
-        self._reading = None
-        return reading.result()
+        """Returns the next frame, or None at the end of the stream."""
+        read = self._start_read()
+        await asyncio.wait([read])
+        self._pending_read = None
+        return read.result()
 
-    async def _read_one(self) -> bytes | None:
-        with calling(self._link.address, self._call):
+    def _start_read(self) -> asyncio.Task[bytes | None]:
+        # gRPC ends the stream if a read is cancelled, so reads have a task of their own.
+        if self._pending_read is None:
+            self._pending_read = asyncio.create_task(self._read_from_call())
+        return self._pending_read
+
+    async def _read_from_call(self) -> bytes | None:
+        with client_errors(self._address, self._call):
             data = await self._call.read()
-            return None if data is grpc.aio.EOF else bytes(data)
+        return None if data is grpc.aio.EOF else bytes(data)
 
 
 class AveragingClient:
-    """An ``AveragingService`` of peer/session.py. Without ``key`` it can only read.
-    ``credentials`` of an earlier join may be handed in.
+    """Calls the averaging service of one run, and connects when needed.
+
+    Every call may raise the errors of `open_channel`, and `Refused` if the service declines.
+
+    Args:
+        addresses: Where the service may be, as `host:port`. It has to show the run's certificate.
+        trust: Verifies the service and its statements.
+        key: This peer's identity. Without it the client cannot join.
+        token: The token of the peer's invite.
+        credentials: The credentials from an earlier `join`.
+        wall: Returns this machine's Unix time.
+
+    Attributes:
+        addresses: The candidates, with the one that answered last in front.
+        credentials: What this peer shows to the service and to other peers. Empty before `join`.
     """
 
     def __init__(
@@ -149,166 +180,179 @@ class AveragingClient:
         credentials: bytes = b"",
         wall: Callable[[], float] = time.time,
     ) -> None:
-        self.addresses = tuple(addresses)  # a service there has to show the run's certificate
-        # what this peer shows at every door; empty before ``join``
+        self.addresses = tuple(addresses)
         self.credentials = credentials
-        self._trust, self._key, self._token, self._wall = trust, key, token, wall
+        self._trust = trust
+        self._key = key
+        self._token = token
+        self._wall = wall
         self._ownership = b"" if key is None else sign_statement(key, trust.run_id, Ownership())
-        self._link: PinnedChannel | None = None
+        self._pinned: PinnedChannel | None = None  # shared by all calls but `attend`
+        self._connect_lock = asyncio.Lock()
         self._session: GrpcSession | None = None
-        self._lock = asyncio.Lock()
 
     @property
     def is_attached(self) -> bool:
-        """Whether the last stream that was opened is still open."""
-        return self._session is not None and not self._session._call.done()
+        """Whether the stream that `attend` opened last is still open."""
+        return self._session is not None and self._session.is_open
 
     async def describe(self) -> tuple[Manifest, PinnedChannel]:
-        """The run's manifest, and the way to its service, both checked against the run key. Raises
-        what ``open_link`` raises, and Refused.
-        """
-        async with self._using() as link:
-            reply = parse(
-                pb.DescribeReply, await link.call("Describe", dump(pb.Empty()), self._credentials)
-            )
+        """Returns the run's manifest and the channel to its service, both verified."""
+        async with self._shared_channel() as pinned:
+            data = await pinned.call("Describe", dump(pb.Empty()), self._metadata)
+            reply = parse(pb.DescribeReply, data)
             if not reply.manifest:
                 raise Refused(
-                    f"{link.address} shows the manifest to invited peers only; use an invite with a token"
+                    f"{pinned.address} shows the manifest to invited peers only; "
+                    "use an invite with a token"
                 )
-            return self._trust.check_manifest(reply.manifest), link
+            return self._trust.check_manifest(reply.manifest), pinned
 
     async def join(
         self, role: Role, process: str, name: str, *, is_returning: bool = False
     ) -> None:
-        """Ask to be admitted; keeps the credentials. ``process`` differs each time the peer
-        starts. Raises Refused, Unreachable.
+        """Asks to be admitted, and stores the result in `credentials`.
+
+        Args:
+            role: The role to ask for.
+            process: An id that differs each time the peer starts.
+            name: The display name to ask for.
+            is_returning: Whether the peer was in the run before; see `Join`.
         """
-        async with self._using() as link:
-            signed = link.seal(self._key, Join(role, process, name, self._token, is_returning))
-            reply = parse(pb.JoinReply, await link.call("Join", signed, self._credentials))
-            credentials = pack_credentials(link.signed_certificate, reply.admission)
+        request = Join(role, process, name, token=self._token, is_returning=is_returning)
+        async with self._shared_channel() as pinned:
+            signed_request = pinned.sign_fresh(self._key, request)
+            data = await pinned.call("Join", signed_request, self._metadata)
+            admission = parse(pb.JoinReply, data).admission
+            credentials = pack_credentials(pinned.signed_certificate, admission)
             self._trust.check_credentials(credentials)
         self.credentials = credentials
 
     async def attend(self, hello: Hello) -> GrpcSession:
-        """Open the stream; on return the service has taken the hello. Raises Refused, Unreachable,
-        IntegrityError.
+        """Opens the peer's stream, and returns once the service has accepted the hello.
 
-        Joins first where that is needed: a service that took over from a copy may not know this
-        peer.
+        It joins again if necessary: a service that was restored from a copy may not know the peer.
         """
         try:
-            return await self._attend(hello)
+            return await self._open_session(hello)
         except NotAdmitted:
             await self.join(hello.role, hello.process, hello.name)
-        return await self._attend(hello)
+        return await self._open_session(hello)
 
-    async def _attend(self, hello: Hello) -> GrpcSession:
-        # A link of its own: a stream must not die because some other call found the service slow.
-        link = await self._open()
-        call = rpc.multicallable(link.channel, "Attend")(metadata=self._credentials)
-        session = GrpcSession(link, call)
+    async def _open_session(self, hello: Hello) -> GrpcSession:
+        # The stream has its own channel, because a slow call closes the shared one.
+        pinned = await self._open_channel()
+        call = rpc.multicallable(pinned.channel, "Attend")(metadata=self._metadata)
+        session = GrpcSession(pinned, call)
         try:
-            await session._greet(link.seal(self._key, hello))
+            await session.send_hello(pinned.sign_fresh(self._key, hello))
         except BaseException:
             call.cancel()
-            await asyncio.shield(link.channel.close())
+            await asyncio.shield(pinned.channel.close())
             raise
         self._session = session
         return session
 
     async def restore(self, lines: Sequence[bytes]) -> int:
-        """Give lines of the log to a service that has an older copy. Returns the number of its
-        newest entry. Raises Refused, Unreachable, IntegrityError.
+        """Sends signed log entries to a service that was restored from an older copy.
+
+        Returns:
+            The number of the service's newest entry afterwards.
         """
-        async with self._using() as link:
-            return parse(
-                pb.LogPosition,
-                await link.call("Restore", dump(pb.Frame(lines=lines)), self._credentials),
-            ).number
+        async with self._shared_channel() as pinned:
+            data = await pinned.call("Restore", dump(pb.Frame(lines=lines)), self._metadata)
+        return parse(pb.LogPosition, data).number
 
     async def status(self, *, with_figures: bool = True) -> tuple[SwarmView, RunSummary]:
-        """The peers, and counts, as the service sees them; see ``Service.status``. Raises Refused,
-        Unreachable, IntegrityError.
+        """Returns the peers and a summary of the run, as the service sees them.
+
+        Args:
+            with_figures: Whether to include what peers report: losses, steps and addresses.
         """
-        messages = await self._read(
-            "ReadStatus", pb.StatusRequest(without_figures=not with_figures)
-        )
+        request = pb.StatusRequest(without_figures=not with_figures)
+        messages = await self._read("ReadStatus", request)
         views = [message for message in messages if isinstance(message, SwarmView)]
         if not views or not isinstance(messages[-1], RunSummary):
-            raise RejectedPayload(
-                "malformed", "expected peers and counts", peer="the averaging service"
-            )
+            detail = "expected the peers and a summary of the run"
+            raise RejectedPayload("malformed", detail, peer="the averaging service")
         return merge_views(views), messages[-1]
 
     async def progress(self) -> list[PeerProgress]:
-        """Each peer's steps and losses over time. Raises Refused, Unreachable, RejectedPayload."""
+        """Returns each peer's steps and losses over time."""
         messages = await self._read("ReadProgress", pb.Empty())
         return [message for message in messages if isinstance(message, PeerProgress)]
 
     async def log(self, after: int = 0, limit: int = 1000) -> list[bytes]:
-        """At most ``limit`` lines of the log after number ``after`` (0: from the first). Raises
-        Refused, Unreachable, IntegrityError.
-        """
-        found = await self._read("ReadLog", pb.LogRequest(after=after, limit=limit))
-        return [line for one in found if isinstance(one, log.SignedEntries) for line in one.lines]
-
-    async def _read(self, name: str, request: Message) -> list[Any]:
-        async with self._using() as link:
-            return await link.read(name, dump(request), self._credentials)
+        """Returns at most `limit` signed log entries, starting with number `after + 1`."""
+        messages = await self._read("ReadLog", pb.LogRequest(after=after, limit=limit))
+        entries: list[bytes] = []
+        for message in messages:
+            if isinstance(message, SignedEntries):
+                entries.extend(message.lines)
+        return entries
 
     async def command(self, run_key: Keypair, kind: str, argument: str = "") -> str:
-        """Give an order of the organiser, see ``Service.command``, and return what was done. Raises
-        Refused.
+        """Sends a command of the organiser, and returns the service's account of what it did.
+
+        Args:
+            run_key: Signs the command.
+            kind: The name of the command; see `Service.command`.
+            argument: Its argument, such as the peer to revoke.
         """
-        async with self._using() as link:
-            return parse(
-                pb.CommandReply,
-                await link.call("Command", link.seal(run_key, Command(kind, argument))),
-            ).answer
+        async with self._shared_channel() as pinned:
+            data = await pinned.call("Command", pinned.sign_fresh(run_key, Command(kind, argument)))
+        return parse(pb.CommandReply, data).answer
 
     async def open_tunnel(self) -> Tunnel:
-        """A byte stream to the host's storage peer. Raises Refused, Unreachable."""
-        async with self._using() as link:
-            call = rpc.multicallable(link.channel, "Tunnel")(metadata=self._credentials)
+        """Opens a byte stream to the host's storage peer, through the service's port."""
+        async with self._shared_channel() as pinned:
+            call = rpc.multicallable(pinned.channel, "Tunnel")(metadata=self._metadata)
+            first_frame = pb.Frame(hello=pinned.sign_fresh(self._key, Reach()))
             try:
-                # it waits while the link has too many streams; a new link has none
-                async with asyncio.timeout(rpc.WRITE_S + rpc.CALL_S):
-                    with calling(link.address, call):
-                        await call.write(dump(pb.Frame(hello=link.seal(self._key, Reach()))))
+                # The write waits while the channel has too many streams. `Unreachable` then
+                # closes the channel, and the next one has none.
+                async with asyncio.timeout(UNARY_CALL_S):
+                    with client_errors(pinned.address, call):
+                        await call.write(dump(first_frame))
             except TimeoutError:
-                raise Unreachable(f"the host at {link.address} opened no tunnel in time") from None
+                raise Unreachable(
+                    f"the host at {pinned.address} opened no tunnel in time"
+                ) from None
             return Tunnel(call.read, call.write, call.cancel)
 
     async def close(self) -> None:
-        """Close the connection used for single calls; sessions are closed by their owners."""
-        link, self._link = self._link, None
-        if link is not None:
-            await link.channel.close()
+        """Closes the shared channel. Sessions stay open until their owners close them."""
+        pinned = self._pinned
+        self._pinned = None
+        if pinned is not None:
+            await pinned.channel.close()
+
+    async def _read(self, method: str, request: Message) -> list[Any]:
+        async with self._shared_channel() as pinned:
+            return await pinned.read(method, dump(request), self._metadata)
 
     @asynccontextmanager
-    async def _using(self) -> AsyncIterator[PinnedChannel]:
-        """The link for single calls, opened when needed and dropped once it turned out dead."""
-        async with self._lock:
-            link = self._link = self._link or await self._open()
+    async def _shared_channel(self) -> AsyncIterator[PinnedChannel]:
+        """Lends the shared channel. It is opened on demand, and closed if it proves outdated."""
+        async with self._connect_lock:
+            if self._pinned is None:
+                self._pinned = await self._open_channel()
+            pinned = self._pinned
         try:
-            yield link
-        except (
-            Unreachable,
-            Expired,
-        ):  # a restarted service may have another certificate, and a clock may have been set
-            if self._link is link:
+            yield pinned
+        except (Unreachable, Expired):
+            # A restarted service may have another certificate, and a clock may have been set.
+            if self._pinned is pinned:
                 await self.close()
             raise
 
-    async def _open(self) -> PinnedChannel:
-        """A new link. The address that answered last is tried first from then on: a machine that is
-        gone costs its whole deadline.
-        """
-        link = await open_link(self.addresses, self._trust, self._wall)
-        self.addresses = (link.address, *(one for one in self.addresses if one != link.address))
-        return link
+    async def _open_channel(self) -> PinnedChannel:
+        pinned = await open_channel(self.addresses, self._trust, self._wall)
+        # This address is tried first next time, because a dead one costs its whole deadline.
+        others = [address for address in self.addresses if address != pinned.address]
+        self.addresses = (pinned.address, *others)
+        return pinned
 
     @property
-    def _credentials(self) -> rpc.Metadata:
+    def _metadata(self) -> rpc.Metadata:
         return rpc.metadata_of(self.credentials, self._token, self._ownership)

@@ -1,5 +1,7 @@
-"""decentra's errors over gRPC and back: one context manager for each side. No other module looks at
-a status code.
+"""Carries decentra's exceptions across gRPC. No other module looks at a status code.
+
+The server ends a failed call with the exception's message, and puts the name of its class into the
+trailing metadata. The client raises an exception of the same class.
 """
 
 from __future__ import annotations
@@ -15,39 +17,40 @@ from decentra import errors
 from decentra.errors import DecentraError, LogBehind, RejectedPayload, Unreachable, without_escapes
 
 MAX_DETAIL_CHARS = 1000
-ERROR_KEY, REASON_KEY = "decentra-error", "decentra-reason"
+ERROR_KEY = "decentra-error"  # the name of the exception's class
+REASON_KEY = "decentra-reason"  # `RejectedPayload.reason` or `LogBehind.number`
 
 
 @asynccontextmanager
-async def answering(context: Any, on_bug: Callable[[Exception], None]) -> AsyncIterator[None]:
-    """Server side: what the block raises ends the call. A bug is handed to ``on_bug`` and tells the
-    caller nothing.
+async def server_errors(context: Any, on_bug: Callable[[Exception], None]) -> AsyncIterator[None]:
+    """Ends a call with the exception that the block raises.
+
+    Args:
+        context: gRPC's context of the call.
+        on_bug: Receives any exception that is not decentra's. The caller learns nothing about it.
     """
     try:
         yield
     except DecentraError as error:
         detail = error.detail if isinstance(error, RejectedPayload) else str(error)
         reason = str(error.number) if isinstance(error, LogBehind) else getattr(error, "reason", "")
-        await context.abort(
-            grpc.StatusCode.ABORTED,
-            detail[:MAX_DETAIL_CHARS],
-            ((ERROR_KEY, type(error).__name__), (REASON_KEY, reason)),
-        )
-    except (
-        grpc.aio.InternalError
-    ):  # what was written did not leave: the caller is gone and needs no answer
-        return
+        metadata = ((ERROR_KEY, type(error).__name__), (REASON_KEY, reason))
+        await context.abort(grpc.StatusCode.ABORTED, detail[:MAX_DETAIL_CHARS], metadata)
+    except grpc.aio.InternalError:
+        return  # a write failed, so the caller is gone and needs no answer
     except Exception as error:
         on_bug(error)
-        await context.abort(
-            grpc.StatusCode.INTERNAL, "the averaging service failed on this call; its log says why"
-        )
+        detail = "the averaging service failed on this call; its log says why"
+        await context.abort(grpc.StatusCode.INTERNAL, detail)
 
 
 @contextmanager
-def calling(address: str, call: Any = None) -> Iterator[None]:
-    """Client side: whatever gRPC raises in the block becomes an error of ours that names
-    ``address``.
+def client_errors(address: str, call: Any = None) -> Iterator[None]:
+    """Turns what gRPC raises in the block into a `DecentraError`.
+
+    Args:
+        address: The service's address, for the message.
+        call: The streaming call that the block uses, if any.
     """
     try:
         yield
@@ -55,51 +58,56 @@ def calling(address: str, call: Any = None) -> Iterator[None]:
         raise error_of(error.code(), error.details(), error.trailing_metadata(), address) from None
     except (grpc.aio.UsageError, asyncio.InvalidStateError):
         raise Unreachable(
-            f"the stream to the averaging service at {address} has ended; attend again"
+            f"the stream to the averaging service at {address} has ended; connect again"
         ) from None
     except asyncio.CancelledError:
-        # A call that the other side cancelled raises the same exception as a cancelled task; only
-        # the latter may go on.
+        # A cancelled call raises the same exception as a cancelled task. Only the task's
+        # cancellation may propagate.
         task = asyncio.current_task()
-        if call is not None and call.cancelled() and task is not None and not task.cancelling():
+        is_call_cancelled = call is not None and call.cancelled()
+        if is_call_cancelled and task is not None and not task.cancelling():
             raise Unreachable(
-                f"the averaging service at {address} ended the stream; it may be restarting, attend again"
+                f"the averaging service at {address} ended the stream; it may be restarting"
             ) from None
         raise
 
 
-async def ending_of(call: Any, address: str) -> DecentraError:
-    """Why a stream that is done has ended."""
-    if await call.code() == grpc.StatusCode.OK:
+async def error_of_finished_call(call: Any, address: str) -> DecentraError:
+    """Waits for the status of a streaming call, and returns why the call ended."""
+    code = await call.code()
+    if code == grpc.StatusCode.OK:
         return Unreachable(
-            f"the averaging service at {address} has closed the stream; attend again"
+            f"the averaging service at {address} has closed the stream; connect again"
         )
-    return error_of(
-        await call.code(), await call.details(), await call.trailing_metadata(), address
-    )
+    return error_of(code, await call.details(), await call.trailing_metadata(), address)
 
 
 def error_of(code: Any, details: str | None, metadata: Any, address: str) -> DecentraError:
-    """The error behind a failed call's status: the service's own, or what gRPC says of the
-    connection.
+    """Returns the exception for a failed call: the service's own, or one about the connection.
+
+    Args:
+        code: gRPC's status code.
+        details: The status message, which is untrusted.
+        metadata: The trailing metadata, which is untrusted.
+        address: The service's address, for the message.
     """
-    told = {str(key): without_escapes(str(value)) for key, value in metadata or ()}
+    fields = {str(key): without_escapes(str(value)) for key, value in metadata or ()}
     detail = without_escapes(details or "no details")
-    kind = getattr(errors, told.get(ERROR_KEY, ""), None)
-    if kind is RejectedPayload:
-        return RejectedPayload(
-            told.get(REASON_KEY, "malformed"), detail, peer=f"this machine, judged by {address}"
-        )
-    if kind is LogBehind and told.get(REASON_KEY, "").isdecimal():
-        return LogBehind(detail, int(told[REASON_KEY]))
-    if isinstance(kind, type) and issubclass(kind, DecentraError):
-        error = kind.__new__(kind)  # some are made from more than a sentence
+    error_class = getattr(errors, fields.get(ERROR_KEY, ""), None)
+
+    if error_class is RejectedPayload:
+        reason = fields.get(REASON_KEY, "malformed")
+        return RejectedPayload(reason, detail, peer=f"this machine, judged by {address}")
+    if error_class is LogBehind and fields.get(REASON_KEY, "").isdecimal():
+        return LogBehind(detail, int(fields[REASON_KEY]))
+    if isinstance(error_class, type) and issubclass(error_class, DecentraError):
+        error = error_class.__new__(error_class)  # some constructors need more than a message
         error.args = (f"the averaging service at {address}: {detail}",)
         return error
     if code == grpc.StatusCode.RESOURCE_EXHAUSTED and "larger than max" in detail:
-        return RejectedPayload(
-            "size", f"a message between us and {address} is too large: {detail}", peer=address
-        )
+        detail = f"a message to or from {address} is too large: {detail}"
+        return RejectedPayload("size", detail, peer=address)
     return Unreachable(
-        f"the averaging service at {address} does not answer ({code.name}: {detail[:300]}); it may be down or restarting"
+        f"the averaging service at {address} does not answer ({code.name}: {detail[:300]}); "
+        "it may be down or restarting"
     )

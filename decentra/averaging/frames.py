@@ -1,5 +1,6 @@
-"""Frames between peers and the averaging service: messages as canonical JSON, signed lines of the
-log. No network, no clock.
+"""Packs and parses the frames between peers and the averaging service. No I/O, no clock.
+
+A frame carries messages as canonical JSON, and log entries that each follow their signature.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from decentra.protocol.messages import (
 from decentra.transport import limits
 from decentra.transport.protobuf import dump, parse
 
-LOG = "log"
+LOG_KIND = "log"
 _FROM_PEERS = serialization.classes_by_tag(
     UpdateReport, WitnessReport, Dispute, ReducerComplaint, Heartbeat, Goodbye
 )
@@ -39,60 +40,89 @@ _FROM_SERVICE = serialization.classes_by_tag(
 
 
 def frames(
-    messages: Iterable[Any], most_bytes: int = limits.MAX_MESSAGE_BYTES // 2
+    messages: Iterable[Any], max_bytes: int = limits.MAX_MESSAGE_BYTES // 2
 ) -> Iterator[bytes]:
-    """The messages in as few frames as fit. ``log.SignedEntries`` hold signed lines."""
-    frame, num_bytes = pb.Frame(), 0
+    """Packs messages into as few serialised frames as possible, and at least one.
+
+    Args:
+        messages: Tagged messages. The entries of a `SignedEntries` may span several frames.
+        max_bytes: The limit on a frame's content. A larger message gets a frame of its own.
+    """
+    frame = pb.Frame()
+    num_bytes = 0
     for message in messages:
-        lines = message.lines if isinstance(message, log.SignedEntries) else ()
-        for part in lines or (serialization.pack(message),):
-            if num_bytes and num_bytes + len(part) > most_bytes:
+        entries = message.lines if isinstance(message, log.SignedEntries) else ()
+        parts = entries or (serialization.pack(message),)
+        for part in parts:
+            if num_bytes and num_bytes + len(part) > max_bytes:
                 yield dump(frame)
-                frame, num_bytes = pb.Frame(), 0
-            (frame.lines if lines else frame.messages).append(part)
+                frame = pb.Frame()
+                num_bytes = 0
+            if entries:
+                frame.lines.append(part)
+            else:
+                frame.messages.append(part)
             num_bytes += len(part)
     yield dump(frame)
 
 
 def parse_peer_frame(data: bytes, peer: PeerId) -> list[Any]:
-    """Raises RejectedPayload."""
+    """Returns the messages in a frame that `peer` sent to the service.
+
+    Raises:
+        RejectedPayload: The frame is too large, empty or malformed.
+    """
     frame = parse(pb.Frame, data, max_bytes=limits.MAX_FRAME_BYTES)
     if not frame.messages:
         raise RejectedPayload("malformed", "expected a message, got an empty frame", peer=peer)
-    return [serialization.unpack(one, _FROM_PEERS) for one in frame.messages]
-
-
-def sign_entry(key: Keypair, run: RunId, line: bytes) -> bytes:
-    """A line of the log after the service's signature."""
-    return key.sign(purpose_of(LOG, run), digest_of(line).encode()) + line
-
-
-def verify_entry(service_public: bytes, run: RunId, signed: bytes) -> bytes:
-    """Raises IntegrityError for a line that the run's service did not sign."""
-    line = log.line_of(signed)
-    if not is_signed(
-        service_public,
-        purpose_of(LOG, run),
-        digest_of(line).encode(),
-        signed[: log.SIGNATURE_BYTES],
-    ):
-        raise IntegrityError(
-            "a log line is not signed by the run's averaging service; a host needs log.db and service.key from one backup"
-        )
-    return line
+    return [serialization.unpack(packed, _FROM_PEERS) for packed in frame.messages]
 
 
 def parse_service_frame(data: bytes, run: RunId, service_public: bytes) -> list[Any]:
-    """Raises RejectedPayload, and IntegrityError for lines that the run's service did not sign."""
+    """Returns the messages in a frame from the service.
+
+    Args:
+        data: The serialised frame.
+        run: The run that its log entries have to belong to.
+        service_public: The key that has to have signed them.
+
+    Returns:
+        The messages. Log entries come as one `SignedEntries`, first or directly after the `Head`.
+
+    Raises:
+        RejectedPayload: The frame is too large or malformed.
+        IntegrityError: The service did not sign the entries.
+    """
     frame = parse(pb.Frame, data)
-    found: list[Any] = [
-        serialization.unpack(one, _FROM_SERVICE, max_bytes=limits.MAX_MESSAGE_BYTES)
-        for one in frame.messages
-    ]
+    messages: list[Any] = []
+    for packed in frame.messages:
+        message = serialization.unpack(packed, _FROM_SERVICE, max_bytes=limits.MAX_MESSAGE_BYTES)
+        messages.append(message)
     if frame.lines:
-        # it counts for all, since each line names the one before it
+        # The last signature covers all entries, because each has the hash of the one before it.
         verify_entry(service_public, run, frame.lines[-1])
-        found.insert(
-            sum(isinstance(one, log.Head) for one in found), log.SignedEntries(tuple(frame.lines))
+        num_heads = sum(isinstance(message, log.Head) for message in messages)
+        messages.insert(num_heads, log.SignedEntries(tuple(frame.lines)))
+    return messages
+
+
+def sign_entry(key: Keypair, run: RunId, entry: bytes) -> bytes:
+    """Returns the service's signature over a serialised log entry, followed by the entry."""
+    return key.sign(purpose_of(LOG_KIND, run), digest_of(entry).encode()) + entry
+
+
+def verify_entry(service_public: bytes, run: RunId, signed: bytes) -> bytes:
+    """Verifies the result of `sign_entry`, and returns the entry without its signature.
+
+    Raises:
+        IntegrityError: The run's service did not sign it.
+    """
+    signature = signed[: log.SIGNATURE_BYTES]
+    entry = log.line_of(signed)
+    digest = digest_of(entry).encode()
+    if not is_signed(service_public, purpose_of(LOG_KIND, run), digest, signature):
+        raise IntegrityError(
+            "a log entry is not signed by the run's averaging service; "
+            "a host needs log.db and service.key from the same backup"
         )
-    return found
+    return entry

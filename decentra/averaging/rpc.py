@@ -1,8 +1,7 @@
-"""Shared by both sides of the gRPC adapter: method paths from the proto file, channel options,
-metadata. No state.
+"""The methods, options and metadata that the gRPC client and server share. No state.
 
-Calls carry raw bytes and wire/ parses them, so that foreign bytes are judged in one place and
-signatures cover what travelled.
+Calls carry raw bytes, which `transport.protobuf` parses. So untrusted bytes are checked in one
+place, and signatures cover exactly what was sent.
 """
 
 from __future__ import annotations
@@ -17,48 +16,49 @@ from decentra.transport import limits
 from decentra.transport.protobuf import dump, parse
 
 Metadata = tuple[tuple[str, str | bytes], ...]
+
 SERVICE = averaging_pb2.DESCRIPTOR.services_by_name["Averaging"]
 _ARITY = {False: "unary", True: "stream"}
-# as gRPC names them
+# The kind of each method in gRPC's terms, such as "unary_stream".
 KINDS = {
-    one.name: f"{_ARITY[one.client_streaming]}_{_ARITY[one.server_streaming]}"
-    for one in SERVICE.methods
+    method.name: f"{_ARITY[method.client_streaming]}_{_ARITY[method.server_streaming]}"
+    for method in SERVICE.methods
 }
 
-PROTOCOL_KEY, CREDENTIALS_KEY, TOKEN_KEY = (
-    "decentra-protocol",
-    "decentra-credentials-bin",
-    "decentra-token-bin",
-)
+PROTOCOL_KEY = "decentra-protocol"
+CREDENTIALS_KEY = "decentra-credentials-bin"
+TOKEN_KEY = "decentra-token-bin"
 OWNERSHIP_KEY = "decentra-ownership-bin"
-# the answer to a peer that may greet: one refused while it writes would only see a broken stream
+# The server sends this key once a peer may write its hello. A peer that was refused during a
+# write would only see a broken stream, and not the reason.
 OPEN_KEY = "decentra-open"
 
 CALL_S = 10.0
-# for a call that writes the log: longer than a restarted service waits for its peers,
-# `restart_gate.MAX_WAIT_S`
+# The deadline of a call that writes the log. It is longer than a restarted service waits for its
+# peers to return (`restart_gate.MAX_WAIT_S`).
 WRITE_S = 20.0
 KEEPALIVE_MS = 30_000
 KEEPALIVE_TIMEOUT_MS = 20_000  # a saturated home uplink can hold a ping back for seconds
 MAX_STREAMS_PER_CONNECTION = 64
 
-_COMMON_OPTIONS = [  # bounded messages and metadata, dead connections noticed
+# Both sides limit the size of messages and metadata, and detect dead connections.
+_COMMON_OPTIONS = [
     ("grpc.max_receive_message_length", limits.MAX_MESSAGE_BYTES),
-    # the receiver decides, and says so
+    # The sender's limit is higher, so that the receiver refuses a message and names the reason.
     ("grpc.max_send_message_length", 2 * limits.MAX_MESSAGE_BYTES),
     ("grpc.max_metadata_size", limits.MAX_METADATA_BYTES),
     ("grpc.absolute_max_metadata_size", limits.MAX_METADATA_BYTES),
     ("grpc.keepalive_time_ms", KEEPALIVE_MS),
     ("grpc.keepalive_timeout_ms", KEEPALIVE_TIMEOUT_MS),
-    # gRPC also pings to measure bandwidth, and sends no keepalive while such a ping is unanswered:
-    # it needs the same patience.
+    # gRPC also pings to measure bandwidth, and sends no keepalive while such a ping is unanswered.
+    # So those pings need the same timeout.
     ("grpc.http2.ping_timeout_ms", KEEPALIVE_TIMEOUT_MS),
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),
 ]
 SERVER_OPTIONS = [
     *_COMMON_OPTIONS,
-    # otherwise another process could share the port
+    # Otherwise another process could share the port.
     ("grpc.so_reuseport", 0),
     ("grpc.max_concurrent_streams", MAX_STREAMS_PER_CONNECTION),
     ("grpc.http2.min_recv_ping_interval_without_data_ms", KEEPALIVE_MS // 2),
@@ -77,13 +77,13 @@ CLIENT_OPTIONS = [
     ("grpc.default_authority", TLS_NAME),
     ("grpc.enable_http_proxy", 0),
     ("grpc.enable_retries", 0),
-    # a new channel starts without the back-off of an old one
+    # A new channel starts without the backoff of an old one.
     ("grpc.use_local_subchannel_pool", 1),
 ]
 
 
 def multicallable(channel: grpc.aio.Channel, name: str) -> Any:
-    """The channel's callable for a method of the proto file, over raw bytes."""
+    """Returns the channel's callable for a method of the proto file, over raw bytes."""
     return getattr(channel, KINDS[name])(f"/{SERVICE.full_name}/{name}")
 
 
@@ -103,12 +103,13 @@ class Handlers(grpc.GenericRpcHandler):  # type: ignore[misc]
             f"the proto file has {sorted(KINDS)}, there are handlers for {sorted(handlers)}"
         )
         self._unknown = grpc.stream_stream_rpc_method_handler(unknown)
-        self._by_path = {}
+        self._by_path: dict[str, Any] = {}
         for method in SERVICE.methods:
             wrap = getattr(grpc, f"stream_{_ARITY[method.server_streaming]}_rpc_method_handler")
             self._by_path[f"/{SERVICE.full_name}/{method.name}"] = wrap(handlers[method.name])
 
     def service(self, details: Any) -> Any:
+        """Returns the handler of a call. gRPC calls this method."""
         return self._by_path.get(details.method, self._unknown)
 
 
@@ -119,7 +120,7 @@ def with_signer(statement: bytes, signer: bytes) -> bytes:
     it. The client puts it back from its invite.
 
     Raises:
-        RejectedPayload: The bytes are no signed statement.
+        RejectedPayload: The bytes are not a signed statement.
     """
     parsed = parse(averaging_pb2.SignedStatement, statement)
     parsed.signer = signer
@@ -127,9 +128,18 @@ def with_signer(statement: bytes, signer: bytes) -> bytes:
 
 
 def metadata_of(credentials: bytes = b"", token: bytes = b"", ownership: bytes = b"") -> Metadata:
-    """Metadata of a call; empty credentials are left out."""
-    papers = ((CREDENTIALS_KEY, credentials), (TOKEN_KEY, token), (OWNERSHIP_KEY, ownership))
-    return (
-        (PROTOCOL_KEY, str(limits.PROTOCOL_VERSION)),
-        *((key, value) for key, value in papers if value),
-    )
+    """Returns a call's metadata: the protocol version, and each argument that is not empty.
+
+    Args:
+        credentials: The caller's credentials.
+        token: The token of the caller's invite.
+        ownership: The caller's signed `Ownership` statement.
+    """
+    metadata: list[tuple[str, str | bytes]] = [(PROTOCOL_KEY, str(limits.PROTOCOL_VERSION))]
+    if credentials:
+        metadata.append((CREDENTIALS_KEY, credentials))
+    if token:
+        metadata.append((TOKEN_KEY, token))
+    if ownership:
+        metadata.append((OWNERSHIP_KEY, ownership))
+    return tuple(metadata)

@@ -1,6 +1,4 @@
-"""The averaging service's gRPC server: checks who speaks and whether it is well-formed, then asks
-the service. It decides nothing.
-"""
+"""The averaging service's gRPC server. It authenticates and parses calls for `Service`."""
 
 from __future__ import annotations
 
@@ -8,7 +6,6 @@ import asyncio
 import traceback
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 from weakref import WeakSet
@@ -16,33 +13,18 @@ from weakref import WeakSet
 import grpc
 from google.protobuf.message import Message
 
-from decentra.auth.credentials import (
-    Admission,
-    Command,
-    Join,
-    Ownership,
-    Reach,
-    TrustChain,
-    sign_statement,
-)
+from decentra.auth.credentials import Admission, Command, Join, Reach, TrustChain, sign_statement
 from decentra.auth.keys import Keypair
 from decentra.averaging import rpc
-from decentra.averaging.error_mapping import answering
+from decentra.averaging.access_control import AccessControl, CallMetadata
+from decentra.averaging.error_mapping import server_errors
 from decentra.averaging.frames import frames, parse_peer_frame
 from decentra.averaging.mailbox import Mailbox
 from decentra.averaging.service import Service
 from decentra.averaging.ticket import TicketChecker
 from decentra.averaging.tls import ServerTls
 from decentra.averaging.tunnel import Tunnel
-from decentra.errors import (
-    ConfigError,
-    PortTaken,
-    Refused,
-    RejectedPayload,
-    Revoked,
-    Unreachable,
-    VersionMismatch,
-)
+from decentra.errors import ConfigError, PortTaken, Refused, RejectedPayload, Revoked, Unreachable
 from decentra.ids import PeerId
 from decentra.pb import averaging_pb2 as pb
 from decentra.protocol import log
@@ -50,24 +32,36 @@ from decentra.protocol.messages import Hello, PeerProgress, Rejected, Role
 from decentra.protocol.views import split_view
 from decentra.transport import limits
 from decentra.transport.hostnames import LOOPBACK, join_address, split_address
-from decentra.transport.listener import Connection, Listener, bind
+from decentra.transport.listener import Listener, bind
 from decentra.transport.protobuf import dump, parse
 
-Metadata = dict[str, Any]
-
-PAUSE_S, USUAL_BYTES = 0.002, 2048  # after a frame of a peer; a longer one counts as several
-MAX_MALFORMED = 20  # in one stream, before it is ended
-GRACE_S = 0.2  # for calls that are under way when the server closes
-ANY_USES = 1 << 30
-PAGE = 256  # lines of the log in a frame
+# The server pauses after each frame of a peer, and once more for each `USUAL_FRAME_BYTES` in it.
+# gRPC's flow control then slows down a peer that floods.
+FRAME_PAUSE_S = 0.002
+USUAL_FRAME_BYTES = 2048
+MAX_MALFORMED_FRAMES = 20  # in one stream, before it is ended
+STOP_GRACE_S = 0.2  # for calls that are in progress when the server closes
+STOP_HANDLERS_S = 1.0
+UNLIMITED_USES = 1 << 30
+ENTRIES_PER_PAGE = 256
 # Connections without a ticket. Honest ones only come to learn that this is another run or version.
 MAX_STRANGERS = 16
-MAX_UNADMITTED_CALLS = 16  # on one connection, finished or not
+
+UnaryHandler = Callable[[bytes, CallMetadata, Any], Awaitable[Message]]
+StreamingHandler = Callable[[CallMetadata, Any], Awaitable[None]]
 
 
 @dataclass(frozen=True)
 class ServiceIdentity:
-    """A service's run, the documents signed by the run key, and the service's own two keys."""
+    """What a service needs to prove that it belongs to a run.
+
+    Attributes:
+        chain: Verifies the run's statements.
+        signed_manifest: The manifest, signed by the run key.
+        signed_certificate: The run key's statement that names the two keys below.
+        service_key: Signs admissions and the log.
+        tls: The key and the certificate for TLS.
+    """
 
     chain: TrustChain
     signed_manifest: bytes
@@ -76,23 +70,31 @@ class ServiceIdentity:
     tls: ServerTls
 
     def check(self) -> None:
-        """Raises ConfigError when keys and certificate do not belong together."""
+        """Raises `ConfigError` unless the certificate is valid and names these keys."""
         try:
             certificate = self.chain.check_certificate(self.signed_certificate)
         except Refused as error:
-            raise ConfigError(f"{error}") from None
-        if (certificate.service_public, certificate.tls_fingerprint) != (
-            self.service_key.public,
-            self.tls.fingerprint,
-        ):
+            raise ConfigError(str(error)) from None
+        names_service_key = certificate.service_public == self.service_key.public
+        names_tls_key = certificate.tls_fingerprint == self.tls.fingerprint
+        if not (names_service_key and names_tls_key):
             raise ConfigError(
-                "the service's certificate is for other keys; start the host where run.key is, which makes a new one"
+                "the service's certificate is for other keys; "
+                "start the host on the machine that has run.key, which makes a new one"
             )
 
 
 class AveragingServer:
-    """Serves one run. ``tunnel``: serves a byte stream of a peer that reaches no other, once the
-    host has started its storage peer.
+    """Serves the calls of `averaging.proto` for one run.
+
+    Args:
+        identity: The service's keys and certificate.
+        service: Makes the decisions and writes the log.
+        progress: Returns each peer's steps and losses over time.
+
+    Attributes:
+        tunnel: Serves a peer's byte stream to the host. The host sets it once its storage peer has
+            started.
     """
 
     def __init__(
@@ -101,20 +103,27 @@ class AveragingServer:
         service: Service,
         progress: Callable[[], Iterable[PeerProgress]] = tuple,
     ) -> None:
-        self.identity, self.service, self.progress = identity, service, progress
-        # the same set: revocations count as soon as the log has them
-        identity.chain.revoked = service.coordinator.revoked
+        self.identity = identity
+        self.service = service
+        self.progress = progress
         self.tunnel: Callable[[PeerId, Tunnel], Awaitable[None]] | None = None
-        self._newest: tuple[list[Any], list[bytes]] = ([], [])  # frames
-        self._tunnels = Counter[str]()
-        self._servers: list[Any] = []
-        self._listener: Listener | None = None
-        self._streams: WeakSet[Any] = WeakSet()  # their tasks
-        self._is_open = service.manifest.admission.mode == "open"
+
+        self._trust = identity.chain
+        # Both share one set, so a revocation takes effect as soon as the log has it.
+        self._trust.revoked = service.coordinator.revoked
+        is_open = service.manifest.admission.mode == "open"
+        self._access = AccessControl(self._trust, lambda: service.wall(), is_open=is_open)
+        self._frame_cache = _FrameCache()
+        self._num_tunnels = Counter[str]()
+        self._grpc_servers: list[Any] = []
+        self._handler_tasks: WeakSet[Any] = WeakSet()
 
     async def start(self, listen: str) -> int:
-        """Listen on ``host:port`` (port 0: any) and return the port. Raises PortTaken and
-        ConfigError.
+        """Starts to listen on `host:port`, and returns the port. Port 0 takes any free one.
+
+        Raises:
+            PortTaken: The port is in use, or the address is not this machine's.
+            ConfigError: The address is malformed, or the identity is inconsistent.
         """
         self.identity.check()
         try:
@@ -122,225 +131,71 @@ class AveragingServer:
         except OSError:
             reason = "the port is in use, or it is not this machine's address"
             raise PortTaken(f"cannot listen on {listen}: {reason}; see --service-port") from None
-        port = listening.getsockname()[1]
+        port: int = listening.getsockname()[1]
         server_port = await self._start_grpc(rpc.SERVER_OPTIONS)
         # A gRPC server has one queue for new calls, so strangers get a server of their own.
         strangers_port = await self._start_grpc(rpc.STRANGERS_SERVER_OPTIONS)
-        self._listener = Listener(
+        self._access.listener = Listener(
             [listening],
             server_port,
             max_strangers=MAX_STRANGERS,
             strangers_port=strangers_port,
-            has_ticket=TicketChecker(self.identity.chain.run_public).has_ticket,
+            has_ticket=TicketChecker(self._trust.run_public).has_ticket,
         )
         self.service.events.emit(
-            "service-listening", address=listen, port=port, run=self.identity.chain.run_id
+            "service-listening", address=listen, port=port, run=self._trust.run_id
         )
-        return int(port)
+        return port
 
     async def _start_grpc(self, options: Sequence[tuple[str, int]]) -> int:
         """Starts a gRPC server on loopback, and returns its port."""
         # No limit on all calls together: a stranger that reached it would lock the organiser out.
         server = grpc.aio.server(options=options)
-        handlers = rpc.Handlers(self._handlers(), self._stream(self._unknown_method))
-        server.add_generic_rpc_handlers((handlers,))
+        server.add_generic_rpc_handlers((self._handlers(),))
         tls = self.identity.tls
         credentials = grpc.ssl_server_credentials([(tls.key_pem, tls.certificate_pem)])
         port: int = server.add_secure_port(join_address(LOOPBACK, 0), credentials)
         await server.start()
-        self._servers.append(server)
+        self._grpc_servers.append(server)
         return port
 
     async def close(self) -> None:
-        """Stop listening and end every stream; peers come back when a service listens again."""
-        if self._listener is not None:
-            self._listener.stop_accepting()
-            await asyncio.gather(*(server.stop(GRACE_S) for server in self._servers))
-            await self._listener.close()
-        # gRPC prints a traceback for each one that has not ended when the event loop does
-        if self._streams:
-            await asyncio.wait(self._streams, timeout=1.0)
+        """Stops listening and ends every stream. Peers reconnect when a service listens again."""
+        listener = self._access.listener
+        if listener is not None:
+            listener.stop_accepting()
+            await asyncio.gather(*(server.stop(STOP_GRACE_S) for server in self._grpc_servers))
+            await listener.close()
+        # gRPC prints a traceback for each handler that outlives the event loop.
+        if self._handler_tasks:
+            await asyncio.wait(self._handler_tasks, timeout=STOP_HANDLERS_S)
 
-    # ---------------------------------------------------------------- calls
+    # ---------------------------------------------------------------- dispatch
 
-    async def _describe(self, _data: bytes, metadata: Metadata, _context: Any) -> Message:
-        version, run, now_s = (
-            limits.PROTOCOL_VERSION,
-            self.identity.chain.run_id,
-            self.service.wall(),
-        )
-        reply = pb.DescribeReply(
-            protocol_version=version,
-            run=run,
-            certificate=rpc.with_signer(self.identity.signed_certificate, b""),
-            server_time_s=now_s,
-        )
-        if self._is_open or rpc.CREDENTIALS_KEY in metadata or rpc.TOKEN_KEY in metadata:
-            self._check_reader(metadata)
-            reply.manifest = self.identity.signed_manifest
-        return reply
-
-    async def _join(self, data: bytes, metadata: Metadata, context: Any) -> Message:
-        chain = self.identity.chain
-        join, peer = chain.open(Join, data, None, self.service.wall())
-        earlier = chain.earlier_admission(metadata.get(rpc.CREDENTIALS_KEY, b""), peer)
-        is_known = self.service.coordinator.known(peer) is not None
-        if earlier is not None and earlier.role is join.role:
-            # it needs no valid invite any more, and stays bound to the one that it came with
-            chain.check_credentials(metadata[rpc.CREDENTIALS_KEY], peer)
-            token: str | None = earlier.token
-            if is_known or not join.is_returning:
-                await self.service.join(peer, join.role, join.process, join.name, token, ANY_USES)
-        else:
-            token, most_uses = self._check_invite(join)
-            await self.service.join(peer, join.role, join.process, join.name, token, most_uses)
-        member = self.service.coordinator.known(peer)
-        admission = Admission(peer, join.role, (token or "") if member is None else member.token)
-        self._admit(context, _owner_of(admission, "peer"))
-        return pb.JoinReply(
-            admission=sign_statement(self.identity.service_key, chain.run_id, admission)
-        )
-
-    async def _command(self, data: bytes, _metadata: Metadata, context: Any) -> Message:
-        chain = self.identity.chain
-        command, _ = chain.open(Command, data, chain.run_public, self.service.wall())
-        self._admit(context, "organiser")
-        answer = await self.service.command(command.kind, command.argument)
-        # its argument may let in who reads it
-        self.service.events.emit("command", kind=command.kind, answer=answer)
-        return pb.CommandReply(answer=answer[: limits.MAX_WHY_CHARS])
-
-    async def _read_log(self, metadata: Metadata, context: Any) -> None:
-        self._check_reader(metadata)
-        request = parse(pb.LogRequest, await _read_request(context))
-        if request.after < 0 or not 0 < request.limit <= limits.MAX_LINES:
-            raise RejectedPayload(
-                "malformed",
-                f"expected at most {limits.MAX_LINES} lines, got {request.after}, {request.limit}",
-            )
-        at, end = request.after, request.after + request.limit
-        while at < end and (page := await self.service.lines(at, min(PAGE, end - at))):
-            await self._write(context, [log.SignedEntries(tuple(page))])
-            at += len(page)
-
-    async def _read_status(self, metadata: Metadata, context: Any) -> None:
-        self._check_reader(metadata)
-        request = parse(pb.StatusRequest, await _read_request(context))
-        swarm, counts = await self.service.status(with_figures=not request.without_figures)
-        await self._write(context, [*split_view(swarm), counts])
-
-    async def _restore(self, data: bytes, metadata: Metadata, _context: Any) -> Message:
-        if not self._check_reader(metadata):
-            raise Refused("peers alone have a copy of the log")
-        return pb.LogPosition(number=await self.service.restore(tuple(parse(pb.Frame, data).lines)))
-
-    async def _read_progress(self, metadata: Metadata, context: Any) -> None:
-        self._check_reader(metadata)
-        await _read_request(context)
-        await self._write(context, list(self.progress()))
-
-    async def _unknown_method(self, _metadata: Metadata, _context: Any) -> None:
-        raise Refused("the averaging service has no such method")
-
-    async def _write(self, context: Any, messages: list[Any]) -> None:
-        if messages != self._newest[0]:  # most peers get the same ones
-            self._newest = messages, list(frames(messages))
-        for frame in self._newest[1]:
-            await context.write(frame)
-
-    async def _attend(self, metadata: Metadata, context: Any) -> None:
-        chain = self.identity.chain
-        admission = chain.check_credentials(metadata.get(rpc.CREDENTIALS_KEY, b""))
-        await context.send_initial_metadata(((rpc.OPEN_KEY, "1"),))
-        hello, _ = chain.open(
-            Hello, await self._first(context), admission.peer, self.service.wall()
-        )
-        if (hello.peer, hello.role) != (admission.peer, admission.role):
-            raise Refused(
-                f"{admission.peer} was admitted as {admission.role.noun}, and its hello names {hello.peer[:64]}, {hello.role.noun}"
-            )
-        self._admit(context, _owner_of(admission, "peer"))
-        mailbox = await self.service.attend(hello)
-        try:
-            async with asyncio.TaskGroup() as group:
-                listening = group.create_task(self._listen(mailbox, context))
-                while messages := await mailbox.get():
-                    await self._write(context, messages)
-                listening.cancel()
-        except BaseExceptionGroup as errors:
-            raise errors.exceptions[0] from None
-        finally:
-            self.service.detach(mailbox)
-        if mailbox.reason:
-            raise Revoked(mailbox.reason)
-
-    async def _first(self, context: Any) -> bytes:
-        """The statement in the first frame of a stream. Raises Refused, RejectedPayload."""
-        return parse(pb.Frame, await _read_request(context)).hello
-
-    async def _listen(self, mailbox: Mailbox, context: Any) -> None:
-        num_malformed = 0
-        while (data := await context.read()) is not grpc.aio.EOF:
-            try:
-                for message in parse_peer_frame(data, mailbox.peer):
-                    self.service.deliver(mailbox.peer, message)
-            except RejectedPayload as error:
-                num_malformed += 1
-                mailbox.put(Rejected(error.reason, error.detail))
-                if num_malformed >= MAX_MALFORMED:
-                    raise Refused(
-                        f"{num_malformed} messages of this stream were refused, the last one: {error}"
-                    ) from None
-            # gRPC's flow control then slows down who floods
-            await asyncio.sleep(PAUSE_S * (1 + len(data) // USUAL_BYTES))
-        mailbox.close("")
-
-    async def _tunnel(self, metadata: Metadata, context: Any) -> None:
-        """Credentials alone are not enough: peers show theirs to each other."""
-        chain = self.identity.chain
-        _, peer = chain.open(Reach, await self._first(context), None, self.service.wall())
-        admission = chain.check_credentials(metadata.get(rpc.CREDENTIALS_KEY, b""), peer)
-        self._admit(context, _owner_of(admission, "peer"))
-        if self.tunnel is None:
-            raise Unreachable(
-                "this averaging service has no storage peer beside it: 'decentra host' has, some seconds after its start"
-            )
-        # an invite admits any number of observers, so they share its tunnels
-        holder = admission.token if admission.role is Role.OBSERVER else peer
-        if self._tunnels[holder] >= rpc.MAX_STREAMS_PER_CONNECTION:
-            raise Refused("this peer has too many tunnels already")
-        self._tunnels[holder] += 1
-        try:
-            await self.tunnel(peer, Tunnel(context.read, context.write, lambda: None))
-        finally:
-            self._tunnels -= Counter([holder])  # which also forgets who has none
-
-    # ---------------------------------------------------------------- from gRPC to the methods
-    # above
-
-    def _handlers(self) -> dict[str, Any]:
-        return {
+    def _handlers(self) -> rpc.Handlers:
+        by_method = {
             "Describe": self._unary(self._describe),
             "Join": self._unary(self._join),
             "Command": self._unary(self._command),
             "Restore": self._unary(self._restore),
-            "Attend": self._stream(self._attend),
-            "Tunnel": self._stream(self._tunnel),
-            "ReadLog": self._stream(self._read_log),
-            "ReadStatus": self._stream(self._read_status),
-            "ReadProgress": self._stream(self._read_progress),
+            "Attend": self._streaming(self._attend),
+            "Tunnel": self._streaming(self._tunnel),
+            "ReadLog": self._streaming(self._read_log),
+            "ReadStatus": self._streaming(self._read_status),
+            "ReadProgress": self._streaming(self._read_progress),
         }
+        return rpc.Handlers(by_method, unknown=self._streaming(self._unknown_method))
 
-    def _unary(self, method: Callable[[bytes, Metadata, Any], Awaitable[Message]]) -> Any:
+    def _unary(self, handler: UnaryHandler) -> Any:
         async def serve(_requests: Any, context: Any) -> bytes:
-            self._streams.add(asyncio.current_task())
-            async with answering(context, self._on_bug):
-                metadata = self._begin_call(context)
+            self._handler_tasks.add(asyncio.current_task())
+            async with server_errors(context, self._report_bug):
+                metadata = self._access.begin_call(context)
                 # A peer that restores the log sends megabytes, perhaps on a slow link.
-                data = await _read_request(context, rpc.WRITE_S)
+                request = await _read_request(context, rpc.WRITE_S)
                 try:
                     async with asyncio.timeout(rpc.WRITE_S):
-                        return dump(await method(data, metadata, context))
+                        return dump(await handler(request, metadata, context))
                 except TimeoutError:
                     reason = self.service.why_blocked or "it is busy"
                     raise Unreachable(
@@ -350,125 +205,225 @@ class AveragingServer:
 
         return serve
 
-    def _stream(self, method: Callable[[Metadata, Any], Awaitable[None]]) -> Any:
+    def _streaming(self, handler: StreamingHandler) -> Any:
         async def serve(_requests: Any, context: Any) -> None:
-            self._streams.add(asyncio.current_task())
-            async with answering(context, self._on_bug):
-                await method(self._begin_call(context), context)
+            self._handler_tasks.add(asyncio.current_task())
+            async with server_errors(context, self._report_bug):
+                metadata = self._access.begin_call(context)
+                await handler(metadata, context)
 
         return serve
 
-    def _on_bug(self, error: Exception) -> None:
-        trace = "".join(traceback.format_exception(error))[-4000:]
+    async def _unknown_method(self, _metadata: CallMetadata, _context: Any) -> None:
+        raise Refused("the averaging service has no such method")
+
+    def _report_bug(self, error: Exception) -> None:
+        trace = "".join(traceback.format_exception(error))
         self.service.events.emit(
-            "service-fault", error=repr(error)[:500], trace=trace, run=self.identity.chain.run_id
+            "service-fault", error=repr(error)[:500], trace=trace[-4000:], run=self._trust.run_id
         )
 
-    # ---------------------------------------------------------------- strangers
+    async def _send(self, context: Any, messages: list[Any]) -> None:
+        for frame in self._frame_cache.frames_of(messages):
+            await context.write(frame)
 
-    def _begin_call(self, context: Any) -> Metadata:
-        """Admits the call's connection if the metadata allows that, or else counts the call.
+    # ---------------------------------------------------------------- calls with one reply
 
-        Returns:
-            The call's metadata.
+    async def _describe(self, _request: bytes, metadata: CallMetadata, _context: Any) -> Message:
+        reply = pb.DescribeReply(
+            protocol_version=limits.PROTOCOL_VERSION,
+            run=self._trust.run_id,
+            certificate=rpc.with_signer(self.identity.signed_certificate, b""),
+            server_time_s=self.service.wall(),
+        )
+        claims_access = rpc.CREDENTIALS_KEY in metadata or rpc.TOKEN_KEY in metadata
+        if self._access.is_open or claims_access:
+            self._access.check_reader(metadata)
+            reply.manifest = self.identity.signed_manifest
+        return reply
 
-        Raises:
-            Unreachable: The connection has ended, or has made too many calls without credentials.
-            VersionMismatch: The caller speaks another protocol.
-        """
-        connection = self._connection_of(context)
-        if connection is None:
-            raise Unreachable("this connection has ended; connect to the service's port again")
-        if connection.is_admitted:
-            return _metadata_in(context)
-        connection.num_calls += 1
-        if connection.num_calls > MAX_UNADMITTED_CALLS:
-            connection.abort()
-            raise Unreachable("too many calls without credentials; connect again")
-        metadata = _metadata_in(context)
-        owner = self._owner_in(metadata)
-        if owner is None and self._is_open and connection.is_invited:
-            owner = f"readers at {connection.address}"
-        if owner is not None:
-            self._admit(context, owner)
-        return metadata
+    async def _join(self, request: bytes, metadata: CallMetadata, context: Any) -> Message:
+        join, peer = self._trust.open(Join, request, signer=None, now_s=self.service.wall())
+        credentials = metadata.get(rpc.CREDENTIALS_KEY, b"")
+        earlier = self._trust.earlier_admission(credentials, peer)
+        if earlier is not None and earlier.role is join.role:
+            invite_id = await self._join_with_credentials(peer, join, credentials)
+        else:
+            invite_id = await self._join_with_invite(peer, join)
 
-    def _owner_in(self, metadata: Metadata) -> str | None:
-        """Returns whose valid credentials or token a call shows, if any.
+        record = self.service.coordinator.known(peer)
+        if record is not None:
+            invite_id = record.token
+        admission = Admission(peer, join.role, invite_id)
+        self._access.admit_peer(context, admission)
+        signed = sign_statement(self.identity.service_key, self._trust.run_id, admission)
+        return pb.JoinReply(admission=signed)
 
-        Peers see each other's credentials. So a connection only counts for the peer itself once it
-        has carried a signature of that peer.
-        """
-        chain = self.identity.chain
-        with suppress(Refused):
-            admission = chain.check_credentials(metadata.get(rpc.CREDENTIALS_KEY, b""))
-            return _owner_of(admission, "credentials of")
-        if rpc.TOKEN_KEY in metadata:
-            with suppress(Refused):
-                token = chain.check_token(metadata[rpc.TOKEN_KEY], self.service.wall())
-                return f"invite {token.id}"
-        return None
+    async def _join_with_credentials(self, peer: PeerId, join: Join, credentials: bytes) -> str:
+        """Readmits a peer without a valid invite, and returns the id of its original invite."""
+        invite_id = self._trust.check_credentials(credentials, peer).token
+        is_known = self.service.coordinator.known(peer) is not None
+        if is_known or not join.is_returning:
+            await self._register(peer, join, invite_id, UNLIMITED_USES)
+        return invite_id
 
-    def _admit(self, context: Any, owner: str) -> None:
-        connection = self._connection_of(context)
-        if self._listener is not None and connection is not None:
-            self._listener.admit(connection, owner)
-
-    def _connection_of(self, context: Any) -> Connection | None:
-        port = context.peer().rpartition(":")[2]
-        if self._listener is None or not port.isdecimal():
-            return None
-        return self._listener.connection_from(int(port))
-
-    # ---------------------------------------------------------------- checks
-
-    def _check_reader(self, metadata: Metadata) -> bool:
-        """Reading takes a peer's credentials or an invite's token; a run with open admission asks
-        for neither. True for a trainer's or storage peer's.
-        """
-        chain = self.identity.chain
-        try:
-            if credentials := metadata.get(rpc.CREDENTIALS_KEY, b""):
-                admission = chain.check_credentials(credentials)
-                # a revoked peer has seen the credentials of all others
-                chain.open(Ownership, metadata.get(rpc.OWNERSHIP_KEY, b""), admission.peer)
-                return admission.role is not Role.OBSERVER
-        except Refused:
-            if not self._is_open:
-                raise
-        if not self._is_open:
-            if not (token := metadata.get(rpc.TOKEN_KEY, b"")):
-                raise Refused("this run is by invitation: show an admission or an invite's token")
-            chain.check_token(token, self.service.wall())
-        return False
-
-    def _check_invite(self, join: Join) -> tuple[str | None, int]:
-        """The token's id, None without one, and how many may come with it."""
+    async def _join_with_invite(self, peer: PeerId, join: Join) -> str:
+        """Admits a peer by its token, and returns the token's id, or "" if it has none."""
         if not join.token:
-            return None, ANY_USES
-        token = self.identity.chain.check_token(join.token, self.service.wall())
+            await self._register(peer, join, None, UNLIMITED_USES)
+            return ""
+        token = self._trust.check_token(join.token, self.service.wall())
         if token.role not in (None, join.role):
             raise Refused(
                 f"this invite is for {token.role.noun}; "
                 f"join as {token.role.noun} or ask for another invite"
             )
-        return token.id, token.uses
+        await self._register(peer, join, token.id, token.uses)
+        return token.id
+
+    async def _register(
+        self, peer: PeerId, join: Join, invite_id: str | None, max_uses: int
+    ) -> None:
+        await self.service.join(peer, join.role, join.process, join.name, invite_id, max_uses)
+
+    async def _command(self, request: bytes, _metadata: CallMetadata, context: Any) -> Message:
+        command, _ = self._trust.open(Command, request, self._trust.run_public, self.service.wall())
+        self._access.admit(context, "organiser")
+        answer = await self.service.command(command.kind, command.argument)
+        # The argument is not logged, because it may contain an invite.
+        self.service.events.emit("command", kind=command.kind, answer=answer)
+        return pb.CommandReply(answer=answer[: limits.MAX_COMMAND_REPLY_CHARS])
+
+    async def _restore(self, request: bytes, metadata: CallMetadata, _context: Any) -> Message:
+        role = self._access.check_reader(metadata)
+        if role in (None, Role.OBSERVER):
+            raise Refused("only trainers and storage peers have a copy of the log")
+        entries = tuple(parse(pb.Frame, request).lines)
+        return pb.LogPosition(number=await self.service.restore(entries))
+
+    # ---------------------------------------------------------------- calls that read the run
+
+    async def _read_log(self, metadata: CallMetadata, context: Any) -> None:
+        self._access.check_reader(metadata)
+        request = parse(pb.LogRequest, await _read_request(context))
+        if request.after < 0 or not 0 < request.limit <= limits.MAX_ENTRIES_PER_CALL:
+            raise RejectedPayload(
+                "malformed",
+                f"expected a request for 1 to {limits.MAX_ENTRIES_PER_CALL} entries, "
+                f"got one for {request.limit} after number {request.after}",
+            )
+        position = request.after
+        end = request.after + request.limit
+        while position < end:
+            page = await self.service.lines(position, min(ENTRIES_PER_PAGE, end - position))
+            if not page:
+                break
+            await self._send(context, [log.SignedEntries(tuple(page))])
+            position += len(page)
+
+    async def _read_status(self, metadata: CallMetadata, context: Any) -> None:
+        self._access.check_reader(metadata)
+        request = parse(pb.StatusRequest, await _read_request(context))
+        swarm, summary = await self.service.status(with_figures=not request.without_figures)
+        await self._send(context, [*split_view(swarm), summary])
+
+    async def _read_progress(self, metadata: CallMetadata, context: Any) -> None:
+        self._access.check_reader(metadata)
+        await _read_request(context)
+        await self._send(context, list(self.progress()))
+
+    # ---------------------------------------------------------------- a peer's streams
+
+    async def _attend(self, metadata: CallMetadata, context: Any) -> None:
+        hello = await self._receive_hello(metadata, context)
+        mailbox = await self.service.attend(hello)
+        try:
+            async with asyncio.TaskGroup() as group:
+                receiving = group.create_task(self._receive_frames(mailbox, context))
+                while messages := await mailbox.get():
+                    await self._send(context, messages)
+                receiving.cancel()
+        except BaseExceptionGroup as errors:
+            raise errors.exceptions[0] from None
+        finally:
+            self.service.detach(mailbox)
+        if mailbox.reason:
+            raise Revoked(mailbox.reason)
+
+    async def _receive_hello(self, metadata: CallMetadata, context: Any) -> Hello:
+        admission = self._trust.check_credentials(metadata.get(rpc.CREDENTIALS_KEY, b""))
+        await context.send_initial_metadata(((rpc.OPEN_KEY, "1"),))
+        signed_hello = await _read_first_statement(context)
+        hello, _ = self._trust.open(Hello, signed_hello, admission.peer, self.service.wall())
+        if hello.peer != admission.peer or hello.role != admission.role:
+            raise Refused(
+                f"{admission.peer} was admitted as {admission.role.noun}, "
+                f"but its hello names {hello.peer[:64]} as {hello.role.noun}"
+            )
+        self._access.admit_peer(context, admission)
+        return hello
+
+    async def _receive_frames(self, mailbox: Mailbox, context: Any) -> None:
+        num_malformed = 0
+        while (frame := await context.read()) is not grpc.aio.EOF:
+            try:
+                for message in parse_peer_frame(frame, mailbox.peer):
+                    self.service.deliver(mailbox.peer, message)
+            except RejectedPayload as error:
+                num_malformed += 1
+                mailbox.put(Rejected(error.reason, error.detail))
+                if num_malformed >= MAX_MALFORMED_FRAMES:
+                    raise Refused(
+                        f"{num_malformed} messages of this stream were refused, "
+                        f"the last one: {error}"
+                    ) from None
+            await asyncio.sleep(FRAME_PAUSE_S * (1 + len(frame) // USUAL_FRAME_BYTES))
+        mailbox.close("")
+
+    async def _tunnel(self, metadata: CallMetadata, context: Any) -> None:
+        # The caller also has to sign a request, because peers see each other's credentials.
+        signed_request = await _read_first_statement(context)
+        _, peer = self._trust.open(Reach, signed_request, signer=None, now_s=self.service.wall())
+        admission = self._trust.check_credentials(metadata.get(rpc.CREDENTIALS_KEY, b""), peer)
+        self._access.admit_peer(context, admission)
+        if self.tunnel is None:
+            raise Unreachable(
+                "this averaging service has no storage peer yet; "
+                "'decentra host' starts one within a few seconds"
+            )
+
+        # An invite admits any number of observers, so they share its tunnels.
+        holder = admission.token if admission.role is Role.OBSERVER else peer
+        if self._num_tunnels[holder] >= rpc.MAX_STREAMS_PER_CONNECTION:
+            raise Refused("this peer has too many tunnels already")
+        self._num_tunnels[holder] += 1
+        try:
+            await self.tunnel(peer, Tunnel(context.read, context.write, close=lambda: None))
+        finally:
+            self._num_tunnels[holder] -= 1
+            if self._num_tunnels[holder] == 0:
+                del self._num_tunnels[holder]
 
 
-def _owner_of(admission: Admission, kind: str) -> str:
-    """Returns whom a connection counts for. An invite admits any number of observers, so they share
-    one budget.
-    """
-    if admission.role is Role.OBSERVER:
-        return f"observers of invite {admission.token}"
-    return f"{kind} {admission.peer}"
+class _FrameCache:
+    """Keeps the frames that were packed last, because most peers get the same messages."""
+
+    def __init__(self) -> None:
+        self._messages: list[Any] = []
+        self._frames: list[bytes] = []
+
+    def frames_of(self, messages: list[Any]) -> list[bytes]:
+        if messages != self._messages:
+            self._frames = list(frames(messages))
+            self._messages = messages
+        return self._frames
 
 
 async def _read_request(context: Any, timeout_s: float = rpc.CALL_S) -> bytes:
     """Returns the first message of a call.
 
     Raises:
-        Unreachable: It did not come in time, or the call ended without one.
+        Unreachable: It did not arrive in time, or the call ended without one.
     """
     try:
         async with asyncio.timeout(timeout_s):
@@ -480,12 +435,6 @@ async def _read_request(context: Any, timeout_s: float = rpc.CALL_S) -> bytes:
     return bytes(data)
 
 
-def _metadata_in(context: Any) -> Metadata:
-    """Only a client's first question names no version: the answer tells ours."""
-    metadata = dict(context.invocation_metadata() or ())
-    theirs = metadata.get(rpc.PROTOCOL_KEY, str(limits.PROTOCOL_VERSION))
-    if theirs != str(limits.PROTOCOL_VERSION):
-        raise VersionMismatch(
-            f"the service speaks protocol {limits.PROTOCOL_VERSION}, the caller {theirs[:20]}; update one"
-        )
-    return metadata
+async def _read_first_statement(context: Any) -> bytes:
+    """Returns the signed statement in the first frame of a stream."""
+    return parse(pb.Frame, await _read_request(context)).hello

@@ -1,5 +1,7 @@
-"""TLS of the averaging service: its self-signed certificate, and how a client looks at one. Trust
-comes from the run key, not from here.
+"""Creates the averaging service's self-signed TLS certificate, and fetches it for a client.
+
+No certificate authority is involved. Clients trust the certificate because the run key has signed
+its fingerprint (see `channel`).
 """
 
 from __future__ import annotations
@@ -18,11 +20,16 @@ from decentra.errors import ConfigError, Unreachable
 from decentra.storage.files import Folder
 from decentra.transport.hostnames import split_address
 
-# Not a host name: clients pin the certificate itself, so the name only has to be the same on both
-# sides. The certificate also covers all names below it, which are tickets (ticket.py).
+# This is not a real host name. Clients pin the certificate itself, so the name only has to be the
+# same on both sides. The certificate also covers the names below it, which are tickets.
 TLS_NAME = "averaging.decentra"
+TLS_FILE = "tls.pem"
+
 _TICKET_NAMES = f"*.{TLS_NAME}"
-FILE, _CERTIFICATE_MARK = "tls.pem", b"-----BEGIN CERTIFICATE-----"
+_CERTIFICATE_START = b"-----BEGIN CERTIFICATE-----"
+# The certificate is valid practically for ever, so that a wrong clock locks no peer out.
+_VALID_FROM = datetime(2000, 1, 1, tzinfo=UTC)
+_VALID_UNTIL = datetime(2199, 1, 1, tzinfo=UTC)
 
 
 @dataclass(frozen=True)
@@ -38,7 +45,7 @@ class ServerTls:
 
 
 def fingerprint_of(certificate_pem: bytes) -> bytes:
-    """32 bytes: sha256 of the certificate in DER. Raises ValueError."""
+    """Returns the SHA-256 of a certificate in DER. Raises `ValueError` for malformed PEM."""
     return hashlib.sha256(ssl.PEM_cert_to_DER_cert(certificate_pem.decode())).digest()
 
 
@@ -48,19 +55,22 @@ def takes_tickets(certificate_pem: bytes) -> bool:
 
 
 def create_tls() -> ServerTls:
-    """A new P-256 key (gRPC's TLS library speaks no Ed25519) and its self-signed certificate."""
-    key = ec.generate_private_key(ec.SECP256R1())
+    """Returns a new key and its self-signed certificate."""
+    key = ec.generate_private_key(ec.SECP256R1())  # gRPC's TLS library does not support Ed25519
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, TLS_NAME)])
-    builder = x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number())
-    # Valid for ever: a home clock that is off must not lock anyone out.
-    builder = builder.not_valid_before(datetime(2000, 1, 1, tzinfo=UTC)).not_valid_after(
-        datetime(2199, 1, 1, tzinfo=UTC)
+    dns_names = x509.SubjectAlternativeName([x509.DNSName(TLS_NAME), x509.DNSName(_TICKET_NAMES)])
+    certificate = (
+        x509.CertificateBuilder()
+        .issuer_name(name)
+        .subject_name(name)
+        .public_key(key.public_key())
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(_VALID_FROM)
+        .not_valid_after(_VALID_UNTIL)
+        .add_extension(dns_names, critical=False)
+        .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+        .sign(key, hashes.SHA256())
     )
-    names = x509.SubjectAlternativeName([x509.DNSName(TLS_NAME), x509.DNSName(_TICKET_NAMES)])
-    builder = builder.add_extension(names, critical=False)
-    certificate = builder.add_extension(
-        x509.BasicConstraints(ca=False, path_length=None), critical=True
-    ).sign(key, hashes.SHA256())
     key_pem = key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
@@ -68,36 +78,50 @@ def create_tls() -> ServerTls:
 
 
 def load_or_create_tls(folder: Folder) -> ServerTls:
-    """Key and certificate from one file, which is made at the first start. Raises ConfigError."""
-    if (stored := folder.read(FILE)) is None:
+    """Reads the key and the certificate from `TLS_FILE`, which it creates at the first start.
+
+    Raises:
+        ConfigError: The file is damaged.
+    """
+    content = folder.read(TLS_FILE)
+    if content is None:
         return _create_in(folder)
-    key_pem, mark, rest = stored.partition(_CERTIFICATE_MARK)
+    key_pem, start, rest = content.partition(_CERTIFICATE_START)
+    certificate_pem = start + rest
     try:
         serialization.load_pem_private_key(key_pem, password=None)
-        fingerprint_of(mark + rest)
+        fingerprint_of(certificate_pem)
     except (ValueError, TypeError):
         raise ConfigError(
-            f"{folder.root / FILE} is damaged; restore it from your backup, or delete it where run.key is"
+            f"{folder.root / TLS_FILE} is damaged; restore it from your backup, "
+            "or delete it on the machine that has run.key"
         ) from None
-    if not takes_tickets(mark + rest):
+    if not takes_tickets(certificate_pem):
         return _create_in(folder)
-    return ServerTls(key_pem, mark + rest)
+    return ServerTls(key_pem, certificate_pem)
 
 
 def _create_in(folder: Folder) -> ServerTls:
     tls = create_tls()
-    folder.replace(FILE, tls.key_pem, tls.certificate_pem)
+    folder.replace(TLS_FILE, tls.key_pem, tls.certificate_pem)
     return tls
 
 
 async def fetch_certificate(address: str, ticket: str, timeout_s: float) -> bytes:
-    """The certificate (PEM) of the server at ``host:port``; nothing is sent but the handshake.
-    Raises Unreachable.
+    """Returns a server's unverified certificate in PEM. It sends nothing but the TLS handshake.
+
+    Args:
+        address: The server's `host:port`.
+        ticket: The server name to send; see `ticket.new_ticket`.
+        timeout_s: The deadline for connection and handshake.
+
+    Raises:
+        Unreachable: No averaging service answers there.
     """
     host, port = split_address(address)
-    # not the default context: that reads every authority this machine trusts
+    # The default context would load every certificate authority of this machine.
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    # the certificate is judged by its fingerprint, after the run key's word for it is known
+    # The caller verifies the fingerprint later, once it has the run key's signature over it.
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
@@ -109,12 +133,15 @@ async def fetch_certificate(address: str, ticket: str, timeout_s: float) -> byte
     except (OSError, UnicodeError) as error:
         reason = f"no answer within {timeout_s:g} s" if isinstance(error, TimeoutError) else error
         raise Unreachable(
-            f"no averaging service answers at {address} ({reason}); is it running, is the port open and forwarded?"
+            f"no averaging service answers at {address} ({reason}); "
+            "is it running, is the port open and forwarded?"
         ) from None
-    der = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
+
+    certificate_der = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
     writer.transport.abort()
-    if TLS_NAME.encode() not in der:  # a router's own page, say, on a port that it does not pass on
+    if TLS_NAME.encode() not in certificate_der:  # such as a router's own web page
         raise Unreachable(
-            f"something else than an averaging service answers at {address}; is the port forwarded to the host?"
+            f"something other than an averaging service answers at {address}; "
+            "is the port forwarded to the host?"
         )
-    return ssl.DER_cert_to_PEM_cert(der).encode()
+    return ssl.DER_cert_to_PEM_cert(certificate_der).encode()

@@ -1,4 +1,4 @@
-"""A byte stream through a gRPC call, for peers that can reach the host's service port alone."""
+"""A byte stream inside a gRPC call, for peers that can only reach the host's service port."""
 
 from __future__ import annotations
 
@@ -13,10 +13,18 @@ from decentra.transport.protobuf import dump, parse
 
 CHUNK_BYTES = 256 << 10
 
+_CALL_ERRORS = (grpc.aio.AioRpcError, grpc.aio.UsageError, asyncio.InvalidStateError)
+
 
 class Tunnel:
-    """Both ends of the call have ``read`` and ``write``. It is used as asyncio's reader and writer,
-    and reads no more than it is asked for.
+    """Makes either end of a streaming call look like the reader and writer of an asyncio stream.
+
+    It takes a frame from the call only when its buffer is empty, so gRPC's flow control applies.
+
+    Args:
+        read: Returns the call's next message.
+        write: Sends a message on the call.
+        close: Ends the call.
     """
 
     def __init__(
@@ -25,55 +33,67 @@ class Tunnel:
         write: Callable[[bytes], Awaitable[Any]],
         close: Callable[[], object],
     ) -> None:
-        self.reader = self.writer = self
-        self._read, self._write, self._close = read, write, close
-        self._received, self._waiting, self._is_over = b"", bytearray(), False
+        self.reader = self
+        self.writer = self
+        self._read_message = read
+        self._write_message = write
+        self._close = close
+        self._received = b""
+        self._unsent = bytearray()
+        self._has_ended = False
 
     async def read(self, num_bytes: int) -> bytes:
-        """At most ``num_bytes``; none at the end."""
-        while not self._received and not self._is_over:
-            try:
-                data = await self._read()
-            except (
-                grpc.aio.AioRpcError,
-                grpc.aio.UsageError,
-                grpc.aio.InternalError,
-                asyncio.InvalidStateError,
-            ):
-                data = grpc.aio.EOF  # the other side is gone
-            except (
-                asyncio.CancelledError
-            ):  # a closed connection cancels the call, and not this task
-                if (task := asyncio.current_task()) is None or task.cancelling():
-                    raise
-                data = grpc.aio.EOF
-            self._is_over = data is grpc.aio.EOF
-            self._received = b"" if self._is_over else parse(pb.Frame, data).data
-        found, self._received = self._received[:num_bytes], self._received[num_bytes:]
-        return found
+        """Returns at most `num_bytes`, or no bytes at the end of the stream."""
+        while not self._received and not self._has_ended:
+            message = await self._next_message()
+            self._has_ended = message is grpc.aio.EOF
+            if not self._has_ended:
+                self._received = parse(pb.Frame, message).data
+        data = self._received[:num_bytes]
+        self._received = self._received[num_bytes:]
+        return data
+
+    async def _next_message(self) -> Any:
+        try:
+            return await self._read_message()
+        except (*_CALL_ERRORS, grpc.aio.InternalError):
+            return grpc.aio.EOF  # the other side is gone
+        except asyncio.CancelledError:
+            task = asyncio.current_task()
+            if task is None or task.cancelling():
+                raise
+            return grpc.aio.EOF  # a closed connection cancelled the call, and not this task
 
     async def readexactly(self, num_bytes: int) -> bytes:
-        found = b""
-        while len(found) < num_bytes:
-            if not (part := await self.read(num_bytes - len(found))):
-                raise asyncio.IncompleteReadError(found, num_bytes)
-            found += part
-        return found
+        """Returns exactly `num_bytes`, or raises `asyncio.IncompleteReadError`."""
+        data = b""
+        while len(data) < num_bytes:
+            chunk = await self.read(num_bytes - len(data))
+            if not chunk:
+                raise asyncio.IncompleteReadError(data, num_bytes)
+            data += chunk
+        return data
 
     def at_eof(self) -> bool:
-        return self._is_over and not self._received
+        """Returns whether the stream has ended and all its bytes were read."""
+        return self._has_ended and not self._received
 
     def write(self, data: Any) -> None:
-        self._waiting += data
+        """Buffers bytes until the next `drain`."""
+        self._unsent += data
 
     async def drain(self) -> None:
-        waiting, self._waiting = self._waiting, bytearray()
-        for start in range(0, len(waiting), CHUNK_BYTES):
+        """Sends the buffered bytes, or raises `ConnectionResetError`."""
+        unsent = self._unsent
+        self._unsent = bytearray()
+        for start in range(0, len(unsent), CHUNK_BYTES):
+            frame = pb.Frame(data=bytes(unsent[start : start + CHUNK_BYTES]))
             try:
-                await self._write(dump(pb.Frame(data=bytes(waiting[start : start + CHUNK_BYTES]))))
-            except (grpc.aio.AioRpcError, grpc.aio.UsageError, asyncio.InvalidStateError) as error:
+                await self._write_message(dump(frame))
+            except _CALL_ERRORS as error:
                 raise ConnectionResetError(str(error)[:200]) from None
 
     def abort(self) -> None:
-        self._is_over = True
+        """Ends the stream at once."""
+        self._has_ended = True
         self._close()

@@ -1,12 +1,24 @@
-"""The hivemind adapter: p2p node, signed DHT records, streams between peers. The only place that
-imports hivemind.
+"""Peer-to-peer networking: requests between peers, on top of hivemind's libp2p daemon and DHT.
 
-Its package is entered without running its ``__init__``, which loads an averager, an optimizer and
-scipy. None of them is used here, and every process would wait for them at its start.
+    exchange, responder    the client side and the server side of requests between peers
+    messages, framing      their wire format
+    network, node, daemon  libp2p streams, and the p2pd process that carries them
+    records, dht, guard    the service's address in the DHT, and the limits that protect the DHT
+
+No other package imports hivemind. `hivemind_internals` lists every use of its private parts,
+including the one below.
 """
 
 import importlib.util
 import sys
 
-if "hivemind" not in sys.modules and (_spec := importlib.util.find_spec("hivemind")) is not None:
-    sys.modules["hivemind"] = importlib.util.module_from_spec(_spec)
+
+def _register_hivemind_without_running_it() -> None:
+    if "hivemind" in sys.modules:
+        return
+    spec = importlib.util.find_spec("hivemind")
+    if spec is not None:
+        sys.modules["hivemind"] = importlib.util.module_from_spec(spec)
+
+
+_register_hivemind_without_running_it()

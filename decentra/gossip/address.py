@@ -1,6 +1,4 @@
-"""Multiaddresses as text: which ones decentra accepts, dials and listens on. Opens a socket only to
-see whether a port is free.
-"""
+"""Parses the libp2p multiaddresses that decentra dials and listens on. All of them are TCP."""
 
 from __future__ import annotations
 
@@ -9,28 +7,33 @@ import ipaddress
 import re
 import socket
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 
 from decentra.errors import ConfigError, PortTaken
 from decentra.ids import PeerId, is_peer_id
-from decentra.transport.hostnames import host_name, multiaddress
+from decentra.transport.hostnames import MAX_PORT, host_name, multiaddress
 
 MAX_ADDRESS_CHARS = 300
-MAX_ADDRESSES = 16  # for one peer; more is an attempt to make us dial around
+MAX_ADDRESSES = 16  # per peer, so that a hostile one cannot make others dial many machines
 
-# in the order they are dialled: IPv6 alone is often broken at home
-_HOST_KINDS = ("ip4", "dns4", "dns", "ip6", "dns6")
+_DIAL_ORDER = ("ip4", "dns4", "dns", "ip6", "dns6")  # IPv6 is often broken in home networks
 _EXAMPLE = "/ip4/203.0.113.7/tcp/7410/p2p/12D3KooW..."
-_TCP = re.compile(
-    r"/(?P<kind>ip4|ip6|dns|dns4|dns6)/(?P<host>[^/]+)/tcp/(?P<port>[0-9]{1,5})(?:/p2p/(?P<peer>[^/]+))?"
+_TCP_ADDRESS = re.compile(
+    r"/(?P<kind>ip4|ip6|dns|dns4|dns6)/(?P<host>[^/]+)"
+    r"/tcp/(?P<port>[0-9]{1,5})"
+    r"(?:/p2p/(?P<peer>[^/]+))?"
 )
 
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """One TCP multiaddress, for example /ip4/203.0.113.7/tcp/7410, with the peer id it ends in, if
-    any.
+    """A TCP multiaddress, such as `/ip4/203.0.113.7/tcp/7410`.
+
+    Attributes:
+        kind: "ip4", "ip6", "dns", "dns4" or "dns6".
+        host: An IP address or a DNS name.
+        port: The TCP port. In a listen address, 0 stands for any free port.
+        peer: The peer id after `/p2p/`, if the address has one.
     """
 
     kind: str
@@ -43,56 +46,80 @@ class Address:
         """The address without the peer id."""
         return f"/{self.kind}/{self.host}/tcp/{self.port}"
 
-    def __str__(self) -> str:
-        return self.dial if self.peer is None else f"{self.dial}/p2p/{self.peer}"
-
     @property
     def is_loopback(self) -> bool:
         return self.kind.startswith("ip") and ipaddress.ip_address(self.host).is_loopback
 
+    def __str__(self) -> str:
+        if self.peer is None:
+            return self.dial
+        return f"{self.dial}/p2p/{self.peer}"
+
 
 def parse_multiaddr(text: str) -> Address:
-    """Parse one address. Raises ConfigError, which says what is wrong with it."""
-    found = _TCP.fullmatch(text.strip()[: MAX_ADDRESS_CHARS + 1])
-    if found is None or int(found["port"]) > 65535:
+    """Parses a TCP multiaddress and normalises its host.
+
+    Raises:
+        ConfigError: The address is malformed. The message says which part.
+    """
+    match = _TCP_ADDRESS.fullmatch(text.strip()[: MAX_ADDRESS_CHARS + 1])
+    if match is None or int(match["port"]) > MAX_PORT:
         raise ConfigError(
             f"address {text[:MAX_ADDRESS_CHARS]!r}: expected a TCP address like {_EXAMPLE}"
         )
-    kind, host, peer = found["kind"], found["host"], found["peer"]
     try:
-        host = host_name(host)
-        if kind.startswith("ip") and not multiaddress(host, 0).startswith(f"/{kind}/"):
-            raise ConfigError(f"expected an address of {kind}, got {host}")
-        if peer is not None and not is_peer_id(peer):
-            raise ConfigError(f"expected an Ed25519 peer id (12D3KooW...), got {peer[:60]!r}")
+        return _address_of(match)
     except ConfigError as error:
         raise ConfigError(f"address {text!r}: {error}") from None
-    return Address(kind, host, int(found["port"]), None if peer is None else PeerId(peer))
+
+
+def _address_of(match: re.Match[str]) -> Address:
+    kind = match["kind"]
+    host = host_name(match["host"])
+    port = int(match["port"])
+    peer = match["peer"]
+    if kind.startswith("ip") and not multiaddress(host, 0).startswith(f"/{kind}/"):
+        raise ConfigError(f"expected an address of {kind}, got {host}")
+    if peer is None:
+        return Address(kind, host, port)
+    if not is_peer_id(peer):
+        raise ConfigError(f"expected an Ed25519 peer id (12D3KooW...), got {peer[:60]!r}")
+    return Address(kind, host, port, PeerId(peer))
 
 
 def dialable(peer: PeerId, texts: Iterable[str]) -> tuple[str, ...]:
-    """The addresses among ``texts`` at which ``peer`` may be dialled, without the peer id, IPv4
-    first.
+    """Selects the addresses at which `peer` may be dialled.
 
-    Foreign text: what is malformed, not TCP, port 0 or of another peer is left out; at most
-    ``MAX_ADDRESSES`` are returned.
+    Args:
+        peer: The peer to dial.
+        texts: Untrusted addresses. One is skipped if it is malformed, is not TCP, has port 0 or
+            names another peer.
+
+    Returns:
+        At most `MAX_ADDRESSES` distinct addresses without the peer id, IPv4 first.
     """
-    found: list[Address] = []
+    addresses = []
     for text in texts:
-        with suppress(ConfigError):
-            found.append(parse_multiaddr(text))
-    own = [one for one in found if one.port and one.peer in (None, peer)]
-    own.sort(key=lambda one: _HOST_KINDS.index(one.kind))
-    return tuple(dict.fromkeys(one.dial for one in own))[:MAX_ADDRESSES]
+        try:
+            address = parse_multiaddr(text)
+        except ConfigError:
+            continue
+        if address.port != 0 and address.peer in (None, peer):
+            addresses.append(address)
+    addresses.sort(key=lambda address: _DIAL_ORDER.index(address.kind))
+    distinct = dict.fromkeys(address.dial for address in addresses)
+    return tuple(distinct)[:MAX_ADDRESSES]
 
 
 def claim_ports(texts: Sequence[str]) -> tuple[str, ...]:
-    """Listen addresses with every port 0 replaced by a free port, so that a restarted daemon comes
-    back on the same one.
+    """Checks that listen addresses are free, and replaces each port 0 by a free port.
 
-    The daemon shares ports with other daemons of this user (SO_REUSEPORT) and would not notice a
-    taken one, so it is looked at here. Raises PortTaken, or ConfigError for an address that is not
-    of this machine.
+    With a fixed port, a restarted p2pd comes back at the same address. p2pd itself would not notice
+    a taken port, because it shares ports with the user's other daemons (SO_REUSEPORT).
+
+    Raises:
+        PortTaken: Another process listens on one of the ports.
+        ConfigError: An address is malformed, or does not belong to this machine.
     """
     return tuple(_claim_port(parse_multiaddr(text)) for text in texts)
 
@@ -100,7 +127,8 @@ def claim_ports(texts: Sequence[str]) -> tuple[str, ...]:
 def _claim_port(address: Address) -> str:
     if not address.kind.startswith("ip"):
         raise ConfigError(
-            f"listen address {address}: give an IP address of this machine, for example /ip4/0.0.0.0/tcp/{address.port}"
+            f"listen address {address}: give an IP address of this machine, "
+            f"for example /ip4/0.0.0.0/tcp/{address.port}"
         )
     family = socket.AF_INET if address.kind == "ip4" else socket.AF_INET6
     with socket.socket(family, socket.SOCK_STREAM) as probe:
@@ -110,10 +138,11 @@ def _claim_port(address: Address) -> str:
         try:
             probe.bind((address.host, address.port))
         except OSError as error:
-            if error.errno == errno.EADDRINUSE:
-                free = f"/{address.kind}/{address.host}/tcp/0"
-                raise PortTaken(
-                    f"port {address.port} is in use by another process; stop it, or listen on {free}: any free port"
-                ) from None
-            raise ConfigError(f"cannot listen on {address}: {error.strerror}") from None
-        return Address(address.kind, address.host, int(probe.getsockname()[1])).dial
+            if error.errno != errno.EADDRINUSE:
+                raise ConfigError(f"cannot listen on {address}: {error.strerror}") from None
+            raise PortTaken(
+                f"port {address.port} is in use by another process; stop it, or listen on "
+                f"/{address.kind}/{address.host}/tcp/0 to take any free port"
+            ) from None
+        port = probe.getsockname()[1]
+    return Address(address.kind, address.host, port).dial

@@ -1,9 +1,9 @@
-"""One p2pd process and the talk with it: start, connect, open and serve streams, end. Restarts
-nothing and knows no DHT.
+"""Controls one p2pd process, libp2p's daemon. `node` restarts it and runs the DHT on it.
 
 p2pd has no limit on connections that have not finished their handshake, and dies when it runs out
 of descriptors. A `Listener` in front of it bounds them, but costs CPU time for every byte. So p2pd
-listens by itself until `overload` finds it crowded, and the next one is started `is_shielded`.
+listens by itself until `Daemon.overload` finds it crowded, and its successor starts shielded by a
+listener.
 """
 
 from __future__ import annotations
@@ -15,13 +15,10 @@ import sys
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
-from dataclasses import dataclass
-from functools import partial
+from dataclasses import dataclass, replace
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
-import hivemind.p2p.p2p_daemon as hivemind_daemon
 import psutil
 from google.protobuf.message import DecodeError
 from hivemind.p2p import P2P, PeerID
@@ -32,6 +29,7 @@ from hivemind.utils.multiaddr import Multiaddr
 
 from decentra.auth.keys import load_key
 from decentra.errors import ConfigError, IntegrityError, PortTaken, Unreachable
+from decentra.gossip import hivemind_internals
 from decentra.gossip.address import Address, claim_ports, dialable, parse_multiaddr
 from decentra.gossip.guard import install_guard
 from decentra.ids import PeerId
@@ -41,41 +39,42 @@ from decentra.transport.hostnames import LOOPBACK, multiaddress
 from decentra.transport.listener import Connection, Listener, bind
 
 STARTUP_S = 60.0
-CONTROL_S = 10.0
-CLOSE_S = 3.0
+CONTROL_S = 10.0  # for a request that p2pd answers without the network
 READ_BUFFER_BYTES = 128 << 10
+MAX_DHT_MESSAGE_BYTES = 256 << 10
+
 CROWDED_FILES = 512  # connections and streams; about a hundred honest peers also reach it
-CROWDED_MEMORY_BYTES = 128 << 20  # it takes 62 MB when idle, 73 MB with a large model
-# Streams and libp2p's own DHT records inside p2pd have no other bound than its restart.
+CROWDED_MEMORY_BYTES = 128 << 20  # p2pd takes 62 MB when idle, and 73 MB with a large model
+# Only a restart bounds the streams and libp2p's own DHT records inside a shielded p2pd.
 MAX_SHIELDED_MEMORY_BYTES = 512 << 20
-MAX_UNSHIELDED_FILES = 1024  # bounds a burst between two looks
+MAX_UNSHIELDED_FILES = 1024  # bounds a burst of connections between two calls of `overload`
+
 MAX_STRANGERS = 64  # connections to a shielded p2pd whose peer has shown no credentials
 MAX_UNADMITTED_STREAMS = 128
 MAX_UNADMITTED_STREAMS_PER_PEER = 16
 UNADMITTED_STREAM_S = 20.0
-MAX_DHT_MESSAGE_BYTES = 256 << 10
-_OPTIONS = {
-    "nat_port_map": False,
-    "auto_nat": False,
-    "use_relay": False,
-    "startup_timeout": STARTUP_S,
-    "persistent_conn_max_msg_size": MAX_DHT_MESSAGE_BYTES,
-}
+
+_NO_ANSWER = "p2pd does not answer"
 
 
 @dataclass(slots=True, eq=False)
 class Stream:
-    """To another peer, both ways."""
+    """A bidirectional byte stream to another peer.
+
+    Attributes:
+        connection: The listener's connection that carries the stream, if p2pd is shielded.
+    """
 
     reader: asyncio.StreamReader
     writer: asyncio.StreamWriter
-    connection: Connection | None = None  # that carries it, if that came through the listener
+    connection: Connection | None = None
 
     @property
     def is_open(self) -> bool:
         return not self.writer.is_closing() and not self.reader.at_eof()
 
     def abort(self) -> None:
+        """Closes the stream at once and drops the bytes that were not sent yet."""
         self.writer.transport.abort()
 
 
@@ -83,16 +82,24 @@ StreamHandler = Callable[[PeerId, Stream], Awaitable[None]]
 
 
 class Daemon:
-    """A running p2pd. Every call has a deadline and raises Unreachable when p2pd or the other peer
-    does not answer.
+    """A running p2pd. Create it with `start`.
+
+    Every call has a deadline, and raises `Unreachable` if p2pd or the other peer does not answer.
+
+    Attributes:
+        p2p: hivemind's handle of the process.
+        listen: The public listen addresses, with the ports that were chosen for port 0.
+        peer_id: This peer.
     """
 
-    def __init__(self, p2p: P2P, listen: tuple[str, ...], sockets: Path) -> None:
-        self.p2p, self.listen, self._sockets = p2p, listen, sockets
+    def __init__(self, p2p: P2P, listen: tuple[str, ...], socket_folder: Path) -> None:
+        self.p2p = p2p
+        self.listen = listen
         self.peer_id = PeerId(p2p.peer_id.to_base58())
+        self._socket_folder = socket_folder
         self._control_path: str = p2p.daemon_listen_maddr["unix"]
         self._listener: Listener | None = None
-        self._max_files = min(CROWDED_FILES, raise_file_limit() // 2)
+        self._crowded_files = min(CROWDED_FILES, raise_file_limit() // 2)
         self._unadmitted_streams = Budget[Stream](
             Stream.abort,
             max_items=MAX_UNADMITTED_STREAMS,
@@ -109,51 +116,83 @@ class Daemon:
         announce: Sequence[str] = (),
         is_shielded: bool = False,
     ) -> Daemon:
-        """Start p2pd with the identity in ``key_file``; with no ``listen`` address it only dials
-        out. With ``is_shielded`` a listener takes those addresses and p2pd listens on loopback, so
-        ``announce`` has to name them.
+        """Starts p2pd. It connects to no bootstrap node yet, because that may be down.
 
-        Raises ConfigError (key, address), PortTaken, Unreachable (it did not start).
+        Args:
+            key_file: This peer's identity.
+            listen: Multiaddresses to listen on. Without any, p2pd only dials out.
+            announce: Multiaddresses that p2pd advertises instead of those it listens on.
+            is_shielded: Whether a `Listener` takes the `listen` addresses. p2pd then listens on
+                loopback, so `announce` has to name the public addresses.
+
+        Raises:
+            ConfigError: The key or an address cannot be used.
+            PortTaken: Another process listens on one of the ports.
+            Unreachable: p2pd did not start.
         """
         install_guard()
-        _isolate_children()
         max_files = raise_file_limit()
-        load_key(key_file)  # p2pd would answer a missing file with a fresh RSA identity
+        load_key(key_file)  # if the file were missing, p2pd would silently make an RSA identity
         announced = [parse_multiaddr(text) for text in announce]
         if any(address.port == 0 for address in announced):
-            raise ConfigError(
-                f"announced addresses need their port, got {', '.join(map(str, announce))}"
-            )
-        claimed = claim_ports(listen)
-        # TMPDIR may be too long for a socket's path
-        sockets = Path(tempfile.mkdtemp(prefix="decentra-p2p-", dir="/tmp"))
-        own_listen = claim_ports([multiaddress(LOOPBACK, 0)]) if is_shielded else claimed
-        p2p = await _create(key_file, own_listen, [a.dial for a in announced], sockets)
-        daemon = cls(p2p, claimed, sockets)
+            raise ConfigError(f"announced addresses need their port, got {', '.join(announce)}")
+
+        public_listen = claim_ports(listen)
+        p2pd_listen = public_listen
         if is_shielded:
-            await daemon._shield(parse_multiaddr(own_listen[0]).port)
+            p2pd_listen = claim_ports([multiaddress(LOOPBACK, 0)])
+        # TMPDIR may be too long for the path of a Unix socket.
+        socket_folder = Path(tempfile.mkdtemp(prefix="decentra-p2p-", dir="/tmp"))
+        p2p = await _start_p2pd(key_file, p2pd_listen, announced, socket_folder)
+
+        daemon = cls(p2p, public_listen, socket_folder)
+        if is_shielded:
+            await daemon._shield(parse_multiaddr(p2pd_listen[0]).port)
         elif listen and sys.platform == "linux":
             limit = min(MAX_UNSHIELDED_FILES, max_files)
             with suppress(OSError):
                 resource.prlimit(daemon.pid, resource.RLIMIT_NOFILE, (limit, limit))
         return daemon
 
-    async def _shield(self, own_port: int) -> None:
-        """Listens in p2pd's place. Raises PortTaken, and has ended p2pd then."""
+    async def _shield(self, p2pd_port: int) -> None:
+        """Listens in p2pd's place. If a port is taken, it ends p2pd and raises `PortTaken`."""
+        sockets = []
         try:
             with ExitStack() as stack:
-                listening = [
-                    stack.enter_context(bind(address.host, address.port, is_dual_stack=False))
-                    for address in map(parse_multiaddr, self.listen)
-                ]
+                for text in self.listen:
+                    address = parse_multiaddr(text)
+                    listening = bind(address.host, address.port, is_dual_stack=False)
+                    sockets.append(stack.enter_context(listening))
                 stack.pop_all()
         except OSError as error:
             await self.close()
             raise PortTaken(f"cannot listen on {', '.join(self.listen)}: {error}") from None
-        self._listener = Listener(listening, own_port, max_strangers=MAX_STRANGERS)
+        self._listener = Listener(sockets, p2pd_port, max_strangers=MAX_STRANGERS)
+
+    async def close(self) -> None:
+        """Ends p2pd and removes its sockets. The process is gone when this returns."""
+        try:
+            await hivemind_internals.stop_p2pd(self.p2p)
+        finally:
+            shutil.rmtree(self._socket_folder, ignore_errors=True)
+            if self._listener is not None:
+                await self._listener.close()
+
+    # ---------------------------------------------------------------- the process
+
+    @property
+    def pid(self) -> int:
+        return hivemind_internals.process_of(self.p2p).pid
+
+    async def wait_for_exit(self) -> str:
+        """Waits until the process ends, and returns a sentence that says how."""
+        code = await hivemind_internals.process_of(self.p2p).wait()
+        if code < 0:
+            return f"p2pd was ended by signal {-code}"
+        return f"p2pd ended with status {code}"
 
     def overload(self) -> str:
-        """Returns in words why p2pd has to be replaced by a shielded one, or "" if all is well."""
+        """Returns why p2pd has to be replaced by a shielded one, or "" if it is not overloaded."""
         if not self.listen:
             return ""
         try:
@@ -161,27 +200,54 @@ class Daemon:
             num_files = process.num_fds()
             memory_bytes = process.memory_info().rss
         except psutil.Error:
-            return ""  # it has ended, which `died` reports
+            return ""  # it has ended, which `wait_for_exit` reports
         is_shielded = self._listener is not None
-        if not is_shielded and num_files > self._max_files:
+        if not is_shielded and num_files > self._crowded_files:
             return f"p2pd has {num_files} connections and streams"
-        if memory_bytes > (MAX_SHIELDED_MEMORY_BYTES if is_shielded else CROWDED_MEMORY_BYTES):
+        max_memory_bytes = MAX_SHIELDED_MEMORY_BYTES if is_shielded else CROWDED_MEMORY_BYTES
+        if memory_bytes > max_memory_bytes:
             return f"p2pd takes {memory_bytes / 1e6:.0f} MB"
         return ""
 
-    def forget_cancelled_calls(self) -> None:
-        """Frees the DHT calls that their callers gave up, which hivemind would keep for ever."""
-        tasks = self.p2p._client.control._handler_tasks
-        for call_id in [call_id for call_id, task in tasks.items() if task.done()]:
-            del tasks[call_id]
+    async def addresses(self, timeout_s: float = CONTROL_S) -> tuple[str, ...]:
+        """Returns the addresses at which others can reach this peer. It doubles as a health check.
 
-    def admit(self, peer: PeerId) -> None:
-        """Frees the streams that `peer` has opened, and their connections, from the limits for
-        strangers. Call it whenever the peer has shown valid credentials.
+        Each ends in `/p2p/PEER`, and loopback comes last. A peer that only dials out has none.
         """
-        for stream in self._unadmitted_streams.held_by(peer):
-            self._unadmitted_streams.discard(stream)
-            self._admit_connection(stream.connection, peer)
+        request = p2pd_pb2.Request(type=p2pd_pb2.Request.IDENTIFY)
+        response = await self._request(request, timeout_s, _NO_ANSWER)
+        if not self.listen:
+            return ()
+        addresses = []
+        for encoded in response.identify.addrs:
+            with suppress(ConfigError, ValueError, LookupError):
+                address = parse_multiaddr(str(Multiaddr(encoded)))
+                addresses.append(replace(address, peer=self.peer_id))
+        ordered = sorted(dict.fromkeys(addresses), key=lambda address: address.is_loopback)
+        return tuple(str(address) for address in ordered)
+
+    # ---------------------------------------------------------------- other peers
+
+    async def connect(self, peer: PeerId, addresses: Sequence[str], timeout_s: float) -> None:
+        """Connects to `peer`, or returns at once if it is connected.
+
+        Without `addresses`, p2pd asks its other peers for them.
+        """
+        connect = p2pd_pb2.ConnectRequest(
+            peer=_peer_id_bytes(peer),
+            addrs=[Multiaddr(text).to_bytes() for text in dialable(peer, addresses)],
+            timeout=max(1, int(timeout_s)),
+        )
+        request = p2pd_pb2.Request(type=p2pd_pb2.Request.CONNECT, connect=connect)
+        failure = f"peer {peer} does not answer"
+        if addresses:
+            failure += f" at {', '.join(addresses)}"
+        await self._request(request, timeout_s, failure)
+
+    async def peers(self) -> frozenset[PeerId]:
+        """Returns the peers that are connected now."""
+        infos = await self._list_peers()
+        return frozenset(PeerId(PeerID(info.id).to_base58()) for info in infos)
 
     async def address_of(self, peer: PeerId) -> str:
         """Returns the address of a connected peer as budgets count it.
@@ -189,11 +255,9 @@ class Daemon:
         Raises:
             Unreachable: The peer is not connected.
         """
-        answer = await self._ask(
-            p2pd_pb2.Request(type=p2pd_pb2.Request.LIST_PEERS), CONTROL_S, "p2pd does not answer"
-        )
-        wanted_id = _to_hivemind(peer).to_bytes()
-        for info in answer.peers:
+        infos = await self._list_peers()
+        wanted_id = _peer_id_bytes(peer)
+        for info in infos:
             if info.id == wanted_id and info.addrs:
                 remote = Multiaddr(info.addrs[0])
                 connection = self._connection_from(remote)
@@ -202,85 +266,35 @@ class Daemon:
                 return holder_of_address(str(remote).split("/")[2])
         raise Unreachable(f"peer {peer} is not connected")
 
-    def _connection_from(self, remote: Multiaddr) -> Connection | None:
-        """Returns the listener's connection that p2pd sees coming from `remote`, if any."""
-        if self._listener is None:
-            return None
-        host, _, port = str(remote).partition("/tcp/")
-        if host != f"/ip4/{LOOPBACK}" or not port.isdecimal():
-            return None
-        return self._listener.connection_from(int(port))
+    async def _list_peers(self) -> Any:
+        request = p2pd_pb2.Request(type=p2pd_pb2.Request.LIST_PEERS)
+        response = await self._request(request, CONTROL_S, _NO_ANSWER)
+        return response.peers
 
-    def _admit_connection(self, connection: Connection | None, peer: PeerId) -> None:
-        if self._listener is not None and connection is not None:
-            self._listener.admit(connection, peer)
-
-    @property
-    def pid(self) -> int:
-        return int(self.p2p._child.pid)
-
-    async def died(self) -> str:
-        """Wait until the process ends; how it ended, in words."""
-        code = await self.p2p._child.wait()
-        return f"p2pd was ended by signal {-code}" if code < 0 else f"p2pd ended with status {code}"
-
-    async def addresses(self, timeout_s: float = CONTROL_S) -> tuple[str, ...]:
-        """Where others can reach this peer, with /p2p/PEER, loopback last; also the ping. Empty for
-        a peer that only dials out.
-        """
-        answer = await self._ask(
-            p2pd_pb2.Request(type=p2pd_pb2.Request.IDENTIFY), timeout_s, "p2pd does not answer"
-        )
-        if not self.listen:
-            return ()
-        found: list[Address] = []
-        for raw in answer.identify.addrs:
-            with suppress(ConfigError, ValueError, LookupError):
-                address = parse_multiaddr(str(Multiaddr(raw)))
-                found.append(Address(address.kind, address.host, address.port, self.peer_id))
-        return tuple(
-            map(str, sorted(dict.fromkeys(found), key=lambda address: address.is_loopback))
-        )
-
-    async def connect(self, peer: PeerId, addresses: Sequence[str], timeout_s: float) -> None:
-        """Connect to ``peer``; without addresses p2pd asks its other peers for them. At once when
-        connected already.
-        """
-        dials = [Multiaddr(text).to_bytes() for text in dialable(peer, addresses)]
-        connect = p2pd_pb2.ConnectRequest(
-            peer=_to_hivemind(peer).to_bytes(), addrs=dials, timeout=max(1, int(timeout_s))
-        )
-        request = p2pd_pb2.Request(type=p2pd_pb2.Request.CONNECT, connect=connect)
-        where = f" at {', '.join(addresses)}" if addresses else ""
-        await self._ask(request, timeout_s, f"peer {peer} does not answer{where}")
-
-    async def peers(self) -> frozenset[PeerId]:
-        """The peers that are connected now."""
-        answer = await self._ask(
-            p2pd_pb2.Request(type=p2pd_pb2.Request.LIST_PEERS), CONTROL_S, "p2pd does not answer"
-        )
-        return frozenset(PeerId(PeerID(info.id).to_base58()) for info in answer.peers)
+    # ---------------------------------------------------------------- streams
 
     async def open_stream(self, peer: PeerId, protocol: str, timeout_s: float) -> Stream:
-        """Open a stream to ``peer``'s handler of ``protocol``. The caller ends it."""
-        wanted = p2pd_pb2.StreamOpenRequest(
-            peer=_to_hivemind(peer).to_bytes(), proto=[protocol], timeout=max(1, int(timeout_s))
+        """Opens a stream to the handler that `peer` has for `protocol`. The caller closes it."""
+        stream_open = p2pd_pb2.StreamOpenRequest(
+            peer=_peer_id_bytes(peer), proto=[protocol], timeout=max(1, int(timeout_s))
         )
-        request = p2pd_pb2.Request(type=p2pd_pb2.Request.STREAM_OPEN, streamOpen=wanted)
-        answer, stream = await self._connected(
-            request, timeout_s, f"peer {peer} opened no stream for {protocol}"
-        )
+        request = p2pd_pb2.Request(type=p2pd_pb2.Request.STREAM_OPEN, streamOpen=stream_open)
+        failure = f"peer {peer} opened no stream for {protocol}"
+        response, stream = await self._request_with_stream(request, timeout_s, failure)
         if self._listener is not None:
-            # We only open streams to peers of the run, and this one may use the peer's connection.
-            self._admit_connection(self._connection_from(Multiaddr(answer.streamInfo.addr)), peer)
+            # Streams are only opened to peers of the run, and may reuse an inbound connection.
+            connection = self._connection_from(Multiaddr(response.streamInfo.addr))
+            self._admit_connection(connection, peer)
         return stream
 
     async def serve(self, protocol: str, handler: StreamHandler) -> None:
-        """Answer ``protocol`` with ``handler`` until the daemon ends. The remote id is
-        authenticated by libp2p. A stream counts as a stranger's until ``admit``.
+        """Passes each inbound stream of `protocol` to `handler`, until the daemon ends.
+
+        libp2p authenticates the peer id that `handler` gets. The stream counts as a stranger's
+        until `admit` is called for that peer.
         """
 
-        async def adapted(
+        async def handle(
             info: Any, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
         ) -> None:
             peer = PeerId(info.peer_id.to_base58())
@@ -291,122 +305,101 @@ class Daemon:
             finally:
                 self._unadmitted_streams.discard(stream)
 
-        async with _talk(f"p2pd did not take the handler {protocol}", CONTROL_S):
-            await self.p2p.add_binary_stream_handler(protocol, adapted)
+        async with _p2pd_call(f"p2pd did not register the handler {protocol}", CONTROL_S):
+            await self.p2p.add_binary_stream_handler(protocol, handle)
 
-    async def close(self) -> None:
-        """End p2pd and remove its sockets; when this returns the process is gone."""
-        try:
-            await _end(self.p2p)
-        finally:
-            shutil.rmtree(self._sockets, ignore_errors=True)
-            if self._listener is not None:
-                await self._listener.close()
+    def admit(self, peer: PeerId) -> None:
+        """Exempts the inbound streams of `peer` and their connections from strangers' limits.
 
-    async def _ask(self, request: Any, timeout_s: float, failing: str) -> Any:
-        answer, stream = await self._connected(request, timeout_s, failing)
+        Call it whenever the peer has shown valid credentials.
+        """
+        for stream in self._unadmitted_streams.held_by(peer):
+            self._unadmitted_streams.discard(stream)
+            self._admit_connection(stream.connection, peer)
+
+    def _admit_connection(self, connection: Connection | None, peer: PeerId) -> None:
+        if self._listener is not None and connection is not None:
+            self._listener.admit(connection, peer)
+
+    def _connection_from(self, remote: Multiaddr) -> Connection | None:
+        """Returns the listener's connection that p2pd sees coming from `remote`, if any."""
+        if self._listener is None:
+            return None
+        host, _, port = str(remote).partition("/tcp/")
+        if host != f"/ip4/{LOOPBACK}" or not port.isdecimal():
+            return None
+        return self._listener.connection_from(int(port))
+
+    # ---------------------------------------------------------------- the control socket
+
+    async def _request(self, request: Any, timeout_s: float, failure: str) -> Any:
+        response, stream = await self._request_with_stream(request, timeout_s, failure)
         stream.abort()
-        return answer
+        return response
 
-    async def _connected(self, request: Any, timeout_s: float, failing: str) -> tuple[Any, Stream]:
-        """p2pd's answer to a request, and the connection on which it came."""
-        async with _talk(failing, timeout_s):
+    async def _request_with_stream(
+        self, request: Any, timeout_s: float, failure: str
+    ) -> tuple[Any, Stream]:
+        """Returns p2pd's response, and the open control connection on which it arrived."""
+        async with _p2pd_call(failure, timeout_s):
             reader, writer = await asyncio.open_unix_connection(
                 self._control_path, limit=READ_BUFFER_BYTES
             )
+            response = p2pd_pb2.Response()
             try:
                 await write_pbmsg(writer, request)
-                await read_pbmsg_safe(reader, answer := p2pd_pb2.Response())
-                if answer.type == p2pd_pb2.Response.ERROR:
-                    raise P2PDaemonError(answer.error.msg)
+                await read_pbmsg_safe(reader, response)
+                if response.type == p2pd_pb2.Response.ERROR:
+                    raise P2PDaemonError(response.error.msg)
             except BaseException:
-                # also when cancelled: an abandoned control connection would stay open
+                # This includes cancellation: an abandoned control connection would stay open.
                 writer.transport.abort()
                 raise
-            return answer, Stream(reader, writer)
+            return response, Stream(reader, writer)
 
 
-async def _create(
-    key_file: Path, listen: Sequence[str], announce: Sequence[str], sockets: Path
+async def _start_p2pd(
+    key_file: Path, listen: Sequence[str], announce: Sequence[Address], socket_folder: Path
 ) -> P2P:
-    """Bootstrap nodes may be down, so they are connected later, see node.py."""
-    made: list[P2P] = []
-
-    class Placed(P2P):  # type: ignore[misc]
-        _UNIX_SOCKET_PREFIX = f"/unix{sockets}/"
-
-        def __init__(self) -> None:
-            super().__init__()
-            made.append(self)
-
     try:
-        mode = "server" if listen else "client"
-        return await Placed.create(
+        return await hivemind_internals.start_p2pd(
+            socket_folder,
             identity_path=str(key_file),
             host_maddrs=listen,
-            announce_maddrs=announce,
+            announce_maddrs=[address.dial for address in announce],
             no_listen=not listen,
-            dht_mode=mode,
-            **_OPTIONS,
+            dht_mode="server" if listen else "client",
+            nat_port_map=False,
+            auto_nat=False,
+            use_relay=False,
+            startup_timeout=STARTUP_S,
+            persistent_conn_max_msg_size=MAX_DHT_MESSAGE_BYTES,
         )
     except BaseException as error:
-        for p2p in made:  # hivemind leaves a process that was half started to the garbage collector
-            await _end(p2p)
-        shutil.rmtree(sockets, ignore_errors=True)
+        shutil.rmtree(socket_folder, ignore_errors=True)
         if isinstance(error, P2PDaemonError | OSError):
             raise Unreachable(
-                f"p2pd did not start: {error}; look for a firewall or a full disk, or install hivemind again"
+                f"p2pd did not start: {error}; "
+                "check for a firewall or a full disk, or reinstall hivemind"
             ) from None
         raise
 
 
-async def _end(p2p: P2P) -> None:
-    """End the process and wait for it, by force if it does not go."""
-    child, listening = p2p._child, p2p._listen_task
-    p2p._terminate()
-    if child is None:
-        return
-    try:
-        async with asyncio.timeout(CLOSE_S):
-            await child.wait()
-    except TimeoutError:
-        with suppress(ProcessLookupError):
-            child.kill()
-        await child.wait()
-    finally:
-        # its output pipe; left to the garbage collector it complains after the loop has ended
-        child._transport.close()
-        if listening is not None:
-            await asyncio.wait({listening}, timeout=CLOSE_S)
-
-
 @asynccontextmanager
-async def _talk(failing: str, timeout_s: float) -> AsyncIterator[None]:
-    """With p2pd: it has a deadline, and foreign exceptions become Unreachable."""
+async def _p2pd_call(failure: str, timeout_s: float) -> AsyncIterator[None]:
+    """Sets a deadline, and turns errors into an `Unreachable` that starts with `failure`."""
     try:
         async with asyncio.timeout(timeout_s):
             yield
     except TimeoutError:
-        raise Unreachable(f"{failing} (no answer within {timeout_s:g} s)") from None
+        raise Unreachable(f"{failure} (no answer within {timeout_s:g} s)") from None
     except (P2PDaemonError, OSError, EOFError, ValueError, DecodeError, RuntimeError) as error:
-        raise Unreachable(f"{failing} ({str(error)[:300] or type(error).__name__})") from None
+        reason = str(error)[:300] or type(error).__name__
+        raise Unreachable(f"{failure} ({reason})") from None
 
 
-def _to_hivemind(peer: PeerId) -> PeerID:
+def _peer_id_bytes(peer: PeerId) -> bytes:
     try:
-        return PeerID.from_base58(peer)
+        return bytes(PeerID.from_base58(peer).to_bytes())
     except ValueError:
         raise IntegrityError(f"expected a base58 peer id, got {peer[:60]!r}") from None
-
-
-def _isolate_children() -> None:
-    """p2pd gets a session of its own: Ctrl-C in a terminal would end it before we could say
-    goodbye. It ends with us all the same.
-    """
-    own = {
-        **vars(asyncio.subprocess),
-        "create_subprocess_exec": partial(asyncio.create_subprocess_exec, start_new_session=True),
-    }
-    hivemind_daemon.asyncio = SimpleNamespace(
-        **{**vars(asyncio), "subprocess": SimpleNamespace(**own)}
-    )

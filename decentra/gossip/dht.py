@@ -20,7 +20,9 @@ from hivemind.p2p import P2PContext, PeerID
 from hivemind.proto import dht_pb2
 
 from decentra.errors import Refused
-from decentra.gossip.guard import CLOCK_SLACK_S, MAX_TTL_S
+from decentra.gossip import hivemind_internals
+from decentra.gossip.daemon import Daemon
+from decentra.gossip.guard import CLOCK_SLACK_S, MAX_TTL_S, RecordValidator
 from decentra.ids import PeerId
 from decentra.transport.budget import Budget
 
@@ -28,7 +30,7 @@ MAX_RECORDS = 2048  # with `guard.MAX_RECORD_BYTES` each, 4 MB in all
 MAX_RECORDS_PER_ADDRESS = 32  # too few to fill a key
 MAX_UNFINISHED_STORES = 16
 MAX_ROUTES = 1024
-# An ordinary answer is smaller, and is always given. Larger ones share a budget per window.
+# An answer up to this size is always sent. Larger ones share a budget for each time window.
 SMALL_ANSWER_BYTES = 8 << 10
 ANSWER_WINDOW_S = 10.0
 MAX_ANSWER_BYTES = 2 << 20
@@ -40,8 +42,36 @@ def node_id_of(peer: PeerId) -> DHTID:
     return DHTID.generate(source=peer)
 
 
+async def start_dht(daemon: Daemon, validator: RecordValidator, *, is_client: bool) -> Any:
+    """Returns a hivemind `DHTNode` that runs on `daemon`.
+
+    Args:
+        daemon: Carries the DHT's calls.
+        validator: Signs and checks records.
+        is_client: Whether the node only queries the DHT, and stores nothing for others.
+    """
+    dht = await hivemind_internals.create_dht_node(
+        DHTProtocol,
+        p2p=daemon.p2p,
+        node_id=node_id_of(daemon.peer_id),  # stable across restarts, so others keep their routes
+        client_mode=is_client,
+        record_validator=validator,
+        # A cached list of records would hide new ones until it expires.
+        cache_locally=False,
+        cache_nearest=0,
+        cache_on_store=False,
+        cache_size=1,
+        # A search that fails must not fail concurrent searches for the same key.
+        reuse_get_requests=False,
+    )
+    dht.protocol.address_of = daemon.address_of
+    return dht
+
+
 class DHTProtocol(protocol.DHTProtocol):  # type: ignore[misc]
-    """It has the name of its base class because hivemind makes the names on the wire from that.
+    """Answers the DHT calls of other nodes within this module's limits.
+
+    It keeps the name of its base class, from which hivemind derives the method names on the wire.
 
     Attributes:
         address_of: Returns a connected peer's address. Nothing is stored until it is set.
@@ -64,7 +94,7 @@ class DHTProtocol(protocol.DHTProtocol):  # type: ignore[misc]
     async def rpc_ping(
         self, request: dht_pb2.PingRequest, context: P2PContext
     ) -> dht_pb2.PingResponse:
-        request.validate = False  # it would make this node call back and wait
+        request.validate = False  # validation would make this node call back and wait
         return await super().rpc_ping(request, context)
 
     async def rpc_store(
@@ -84,7 +114,7 @@ class DHTProtocol(protocol.DHTProtocol):  # type: ignore[misc]
         fields = (request.keys, request.subkeys, request.values, request.expiration_time)
         for key, subkey, value, expires_at_s in zip(*fields, strict=True):
             records = self._split(DHTRecord(key, subkey, value, expires_at_s))
-            response.store_ok.append(all(self._store(record, address) for record in records))
+            response.store_ok.append(self._store_all(records, address))
         await self.rpc_ping(dht_pb2.PingRequest(peer=request.peer), context)
         return response
 
@@ -107,17 +137,25 @@ class DHTProtocol(protocol.DHTProtocol):  # type: ignore[misc]
         table = self.routing_table
         if len(table.uid_to_peer_id) > MAX_ROUTES:
             # Buckets are bounded, but their lists of replacements are not.
-            spare_ids = [spare for bucket in table.buckets for spare in bucket.replacement_nodes]
-            for spare_id in spare_ids:
-                del table[spare_id]
+            for bucket in table.buckets:
+                for replacement_id in list(bucket.replacement_nodes):
+                    del table[replacement_id]
 
     def _split(self, record: DHTRecord) -> Iterator[DHTRecord]:
-        """Yields the record, or the records in it if a node hands over all that it has of a key."""
+        """Yields the record itself, or one record per subkey if it holds a whole dictionary."""
         if record.subkey != self.IS_DICTIONARY:
             yield record
             return
         for subkey, (value, expires_at_s) in self.serializer.loads(record.value).items():
             yield DHTRecord(record.key, self.serializer.dumps(subkey), value, expires_at_s)
+
+    def _store_all(self, records: Iterator[DHTRecord], address: str) -> bool:
+        """Stores records until one is refused, and returns whether all were stored."""
+        for record in records:
+            is_stored = self._store(record, address)
+            if not is_stored:
+                return False
+        return True
 
     def _store(self, record: DHTRecord, address: str) -> bool:
         if not self.record_validator.validate(record):
@@ -129,7 +167,10 @@ class DHTProtocol(protocol.DHTProtocol):  # type: ignore[misc]
             return False
         # A record stays in the budget of its first sender, so no other node can get it evicted.
         place = (key, subkey)
-        if not self._records.renew(place) and not self._records.add(place, address):
+        has_room = self._records.renew(place)
+        if not has_room:
+            has_room = self._records.add(place, address)
+        if not has_room:
             return False
         is_stored = self.storage.store_subkey(key, subkey, record.value, record.expiration_time)
         _compact(self._subkeys_of(key))

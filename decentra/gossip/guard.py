@@ -1,9 +1,8 @@
-"""Keeps hostile DHT bytes from killing the process: bounds on size, nesting and lifetime, set
-before hivemind unpacks anything.
+"""Limits the size, nesting and lifetime of DHT values, so that they cannot crash the process.
 
-hivemind unpacks a tuple (msgpack extension type 0x40) by calling the unpacker again from inside the
-unpacker, with no limit; every level costs a large piece of C stack, so about 200 levels (less than
-1 kB on the wire) end the process with SIGSEGV.
+hivemind unpacks a tuple (msgpack extension type 0x40) by calling the unpacker recursively, without
+a limit. Every level takes a large piece of the C stack, so about 200 levels, less than 1 kB on the
+wire, end the process with SIGSEGV.
 """
 
 from __future__ import annotations
@@ -30,25 +29,23 @@ MAX_RECORD_BYTES = 2 << 10  # key, subkey and value; a signed address takes abou
 MAX_TTL_S = 600.0
 CLOCK_SLACK_S = 60.0  # a storing node's clock may be behind the publisher's
 
-_state = threading.local()
+_unpacking = threading.local()  # `depth` counts the extensions that this thread is inside of
 
 
 @cache
 def install_guard() -> None:
-    """Bound what hivemind unpacks and stores in this process. Call it before the first DHT node
-    starts; only the first call does something.
+    """Patches hivemind for this process. Call it before a DHT node starts; repeats do nothing.
 
-    After it, hivemind's unpacker raises RejectedPayload for extensions nested deeper than
-    ``MAX_EXT_DEPTH``; a key that is full takes no new subkeys.
+    Afterwards hivemind's unpacker raises `RejectedPayload` for extensions that nest deeper than
+    `MAX_EXT_DEPTH`, and a full DHT key accepts no new subkeys.
     """
     _guard_unpacker()
     _guard_storage()
-    # hivemind refuses names with underscores, which resolvers know; ours were checked by
-    # address.py, and so are those that it reads
+    # hivemind rejects DNS names with underscores, although resolvers accept them. `address` checks
+    # every name instead, both outbound and inbound.
     domain.to_bytes = lambda _kind, name: name.encode("ascii")
     domain.to_string = lambda _kind, name: name.decode("ascii")
-    # hivemind prints to the terminal by itself; its messages go to the root logger instead, where
-    # the program decides
+    # hivemind would print to the terminal. This leaves its messages to the root logger.
     use_hivemind_log_handler("nowhere")
 
 
@@ -56,17 +53,17 @@ def _guard_unpacker() -> None:
     decode = MSGPackSerializer._decode_ext_types.__func__
 
     def bounded_decode(cls: Any, type_code: int, data: bytes) -> Any:
-        depth = getattr(_state, "depth", 0)
+        depth = getattr(_unpacking, "depth", 0)
         if depth >= MAX_EXT_DEPTH:
             raise RejectedPayload(
                 "malformed",
                 f"a DHT value nests extensions deeper than {MAX_EXT_DEPTH}; it is ignored",
             )
-        _state.depth = depth + 1
+        _unpacking.depth = depth + 1
         try:
             return decode(cls, type_code, data)
         finally:
-            _state.depth = depth
+            _unpacking.depth = depth
 
     MSGPackSerializer._decode_ext_types = classmethod(bounded_decode)
 
@@ -77,29 +74,33 @@ def _guard_storage() -> None:
     def bounded_store_subkey(
         self: Any, key: Any, subkey: Any, value: bytes, expiration_time: float
     ) -> bool:
-        present = self.get(key)
-        if present is not None and isinstance(present.value, DictionaryDHTValue):
-            others = [
-                len(name) + len(item.value)
-                for name, item in present.value.items()
-                if name != subkey
-            ]
-            num_bytes = sum(others) + len(subkey) + len(value)
-            if len(others) >= MAX_SUBKEYS or num_bytes > MAX_STORED_BYTES:
-                # those who are in stay in: a flood of strangers must not push peers out
-                return False
+        stored = self.get(key)
+        has_subkeys = stored is not None and isinstance(stored.value, DictionaryDHTValue)
+        if has_subkeys and not _has_room(stored.value, subkey, value):
+            return False  # nothing is evicted, so a flood of strangers cannot push out a peer
         return bool(store_subkey(self, key, subkey, value, expiration_time))
 
     DHTLocalStorage.store_subkey = bounded_store_subkey
 
 
+def _has_room(subkeys: DictionaryDHTValue, subkey: Any, value: bytes) -> bool:
+    num_subkeys = 1
+    num_bytes = len(subkey) + len(value)
+    for other_subkey, other in subkeys.items():
+        if other_subkey != subkey:
+            num_subkeys += 1
+            num_bytes += len(other_subkey) + len(other.value)
+    return num_subkeys <= MAX_SUBKEYS and num_bytes <= MAX_STORED_BYTES
+
+
 class RecordValidator(RSASignatureValidator):  # type: ignore[misc]
-    """hivemind's, with bounds on size and lifetime. Its key is made for the first record that this
-    process publishes.
+    """hivemind's signature validator, with limits on the size and the lifetime of a record.
+
+    Its RSA key is generated only when this process publishes its first record.
     """
 
     def __init__(self) -> None:
-        pass
+        pass  # the base class would generate the key here
 
     @cached_property
     def _private_key(self) -> RSAPrivateKey:
@@ -107,22 +108,22 @@ class RecordValidator(RSASignatureValidator):  # type: ignore[misc]
 
     @cached_property
     def _local_public_key(self) -> bytes:
-        return bytes(
-            self.PUBLIC_KEY_FORMAT.replace(b"_key_", self._private_key.get_public_key().to_bytes())
-        )
+        public_key = self._private_key.get_public_key().to_bytes()
+        return bytes(self.PUBLIC_KEY_FORMAT.replace(b"_key_", public_key))
 
     def validate(self, record: DHTRecord) -> bool:
+        """Returns whether the record is within the limits, and signed if its subkey has a key."""
         if len(record.key) + len(record.subkey) + len(record.value) > MAX_RECORD_BYTES:
             return False
-        # written so that NaN also fails
-        if not record.expiration_time <= time.time() + MAX_TTL_S + CLOCK_SLACK_S:
+        latest_expiry_s = time.time() + MAX_TTL_S + CLOCK_SLACK_S
+        if not record.expiration_time <= latest_expiry_s:  # this form also rejects NaN
             return False
         try:
             # A value without a subkey would replace the records of all publishers.
             subkey = MSGPackSerializer.loads(record.subkey)
-            # hivemind would answer no question about a key that has a value which cannot be read.
+            # One unreadable value would make hivemind fail every lookup of its key.
             value = MSGPackSerializer.loads(self.strip_value(record))
             is_plain = isinstance(subkey, bytes) and isinstance(value, bytes)
             return is_plain and bool(super().validate(record))
-        except Exception:
+        except Exception:  # hostile bytes can make the parsers raise anything
             return False

@@ -1,58 +1,74 @@
-"""Byte streams to other peers over libp2p. A stream that was used is used again: opening one
-costs two daemons and a handshake. Sends nothing itself.
+"""A pool of libp2p streams to other peers. It implements `ports.Network`.
+
+Streams are reused, because opening one takes a round trip through two daemons and a handshake.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 from decentra.gossip.daemon import Stream, StreamHandler
 from decentra.gossip.node import GossipNode
 from decentra.ids import PeerId, RunId
 
 CONNECT_S = 5.0
-KEPT_S, NUM_KEPT = 60.0, 4  # streams to a peer that wait for their next use
+MAX_IDLE_S = 60.0
+MAX_IDLE_STREAMS_PER_PEER = 4
+
+
+@dataclass(frozen=True, slots=True)
+class _IdleStream:
+    stream: Stream
+    expires_at_s: float
 
 
 class GossipNetwork:
-    """Streams of one run. ``serve`` answers those that others open."""
+    """Opens and serves the streams of one run."""
 
     def __init__(self, node: GossipNode, run: RunId) -> None:
-        self.node, self._protocol = node, f"/decentra/{run[:32]}"
-        self._kept: dict[PeerId, list[tuple[float, Stream]]] = {}
+        self.node = node
+        self._protocol = f"/decentra/{run[:32]}"
+        self._idle: dict[PeerId, list[_IdleStream]] = {}
 
     async def open(self, peer: PeerId, addresses: Sequence[str]) -> tuple[Stream, bool]:
-        """A stream, and whether it is new. Raises Unreachable."""
-        self._sweep()
-        if kept := self._kept.get(peer):
-            return kept.pop()[1], False
+        """Returns a stream to `peer`, and whether it is new rather than reused.
+
+        Raises:
+            Unreachable: No stream could be opened.
+        """
+        self._drop_stale_streams()
+        idle_streams = self._idle.get(peer)
+        if idle_streams:
+            return idle_streams.pop().stream, False
         await self.node.connect(peer, addresses, CONNECT_S)
-        return await self.node.daemon.open_stream(peer, self._protocol, CONNECT_S), True
+        stream = await self.node.daemon.open_stream(peer, self._protocol, CONNECT_S)
+        return stream, True
 
     def give_back(self, peer: PeerId, stream: Stream) -> None:
-        """It is free for the next request."""
-        kept = self._kept.setdefault(peer, [])
-        if len(kept) >= NUM_KEPT or not stream.is_open:
+        """Takes back a stream whose request is answered, so that `open` can reuse it."""
+        idle_streams = self._idle.setdefault(peer, [])
+        if len(idle_streams) >= MAX_IDLE_STREAMS_PER_PEER or not stream.is_open:
             stream.abort()
-        else:
-            kept.append((time.monotonic() + KEPT_S, stream))
+            return
+        idle_streams.append(_IdleStream(stream, time.monotonic() + MAX_IDLE_S))
 
-    async def serve(self, answer: StreamHandler) -> None:
-        """``answer`` gets each stream with the identity of the other side, which libp2p has
-        checked.
-        """
-        await self.node.serve(self._protocol, answer)
+    async def serve(self, handler: StreamHandler) -> None:
+        """Passes each inbound stream to `handler`, with the peer id that libp2p authenticated."""
+        await self.node.serve(self._protocol, handler)
 
     def close(self) -> None:
-        for kept in self._kept.values():
-            for _, stream in kept:
-                stream.abort()
-        self._kept.clear()
+        """Closes the idle streams."""
+        for idle_streams in self._idle.values():
+            for idle in idle_streams:
+                idle.stream.abort()
+        self._idle.clear()
 
-    def _sweep(self) -> None:
-        now = time.monotonic()
-        for kept in self._kept.values():
-            for one in [one for one in kept if one[0] < now or not one[1].is_open]:
-                kept.remove(one)
-                one[1].abort()
+    def _drop_stale_streams(self) -> None:
+        now_s = time.monotonic()
+        for idle_streams in self._idle.values():
+            for idle in list(idle_streams):
+                if idle.expires_at_s < now_s or not idle.stream.is_open:
+                    idle_streams.remove(idle)
+                    idle.stream.abort()

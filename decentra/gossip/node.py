@@ -1,5 +1,7 @@
-"""This peer in the p2p network: one daemon and one DHT node, kept alive and kept attached. Moves no
-tensors and decides no rounds.
+"""This peer's node in the p2p network: one p2pd and one DHT node, supervised.
+
+Two background tasks run while the node is open. One restarts p2pd when it dies, freezes, is
+crowded or reaches no peer. The other pings known peers to keep the node attached to the network.
 """
 
 from __future__ import annotations
@@ -8,92 +10,103 @@ import asyncio
 import random
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-import hivemind.dht.node as hivemind_node
 from hivemind.dht.routing import DHTID
 from hivemind.p2p import PeerID
 from hivemind.p2p.p2p_daemon_bindings.control import P2PDaemonError
 from hivemind.proto import dht_pb2
 
 from decentra.auth.keys import load_or_create_key
-from decentra.errors import ConfigError, DecentraError, Unreachable
-from decentra.gossip.address import dialable, parse_multiaddr
+from decentra.errors import DecentraError, Unreachable
+from decentra.gossip import hivemind_internals
+from decentra.gossip.address_book import AddressBook
 from decentra.gossip.daemon import Daemon, Stream, StreamHandler
-from decentra.gossip.dht import DHTProtocol, node_id_of
+from decentra.gossip.dht import start_dht
 from decentra.gossip.guard import RecordValidator
 from decentra.ids import PeerId
 from decentra.runtime.system import Events, backoff
 
-MAX_CLOCK_SKEW_S = 3.0  # more, and other DHT nodes refuse us
-FEW_PEERS = 2
-MAX_KNOWN, NUM_GREETED = 256, 8  # other peers that are remembered, and of these tried at once
-# A cached list hides newcomers until it expires, and one search that fails must not take others
-# along.
-_DHT_OPTIONS = {
-    "cache_locally": False,
-    "cache_nearest": 0,
-    "cache_on_store": False,
-    "cache_size": 1,
-    "reuse_get_requests": False,
-}
+MAX_CLOCK_SKEW_S = 3.0  # DHT nodes refuse a peer whose clock differs more
+MIN_WELL_CONNECTED_PEERS = 2
+CANCEL_HANDLERS_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """How often the node looks after itself."""
+    """The intervals and deadlines of a node's supervision.
+
+    Attributes:
+        ping_s: The interval and the deadline of health checks of p2pd.
+        max_missed_pings: p2pd is restarted after this many failed checks in a row.
+        load_check_s: The interval of checks for whether p2pd is crowded.
+        connect_s: The deadline for connecting to a peer.
+        sparse_refresh_s: The interval of pings to known peers while few peers are connected.
+        refresh_s: The same interval once enough peers are connected.
+        renew_s: A p2pd that reaches no peer for this long is replaced. p2pd backs off for up to
+            5 minutes between two dials of an address, and a new process forgets that.
+        retry_s: The first pause after a failure. It doubles with each further failure.
+        retry_max_s: The longest such pause. It is short because others cannot dial a peer behind
+            a router, so its own retries decide how soon it is back after an outage.
+    """
 
     ping_s: float = 5.0
-    load_s: float = 0.5  # between two looks at whether p2pd is crowded
-    num_missed_pings: int = 3
+    max_missed_pings: int = 3
+    load_check_s: float = 0.5
     connect_s: float = 5.0
-    few_s: float = 5.0  # between two looks at the network while few peers are connected
-    calm_s: float = 30.0
-    renew_s: float = 30.0  # a p2pd that reaches no peer for this long is replaced
-    retry_s: float = 1.0  # first wait when none answers; doubles
-    # others cannot dial a peer behind a router: how soon it is back after an outage is up to itself
+    sparse_refresh_s: float = 5.0
+    refresh_s: float = 30.0
+    renew_s: float = 30.0
+    retry_s: float = 1.0
     retry_max_s: float = 10.0
 
 
 class GossipNode:
-    """Start with ``await GossipNode.start(...)``, end with ``await node.close()``. Outlives its
-    daemon and its bootstrap nodes.
+    """A p2p node that survives the loss of its p2pd and of its bootstrap nodes.
+
+    Create it with `await GossipNode.start(...)`, and end it with `await node.close()`.
+
+    Attributes:
+        peer_id: This peer.
+        addresses: Where others reach this peer, with `/p2p/PEER`. Empty if it only dials out.
+        is_client: Whether it only dials out. It then queries the DHT but stores nothing for others.
+        is_attached: Whether a bootstrap node or a known peer answers, or there is none to ask.
+        validator: Signs and checks DHT records.
     """
 
     def __init__(
         self,
         key_file: Path,
+        *,
         listen: Sequence[str],
         announce: Sequence[str],
+        initial_peers: Sequence[str],
+        known_peers: Sequence[str],
         events: Events,
         timing: Timing,
     ) -> None:
         self.peer_id = load_or_create_key(key_file).peer_id
-        self.events, self.validator = events, RecordValidator()
-        self.is_client = not listen  # it asks the DHT but stores nothing for others
-        self.is_attached = False  # a bootstrap node or known peer answers, or there is none
-        self._key_file, self._listen, self._announce, self._timing = (
-            key_file,
-            tuple(listen),
-            tuple(announce),
-            timing,
-        )
-        self._bootstraps: dict[PeerId, tuple[str, ...]] = {}
-        self._known: dict[PeerId, tuple[str, ...]] = {}  # others that answered, oldest first
+        self.addresses: tuple[str, ...] = ()
+        self.is_client = not listen
+        self.is_attached = False
+        self.validator = RecordValidator()
+
+        self._key_file = key_file
+        self._listen = tuple(listen)
+        self._announce = tuple(announce)
+        self._events = events
+        self._timing = timing
+        self._address_book = AddressBook(self.peer_id, initial_peers, known_peers)
+        self._handlers = _StreamHandlers(events)
+
         self._daemon: Daemon | None = None
         self._dht: Any = None
-        # with /p2p/PEER, at which others reach this peer; none when it only dials out
-        self.addresses: tuple[str, ...] = ()
-        self._handlers: dict[str, StreamHandler] = {}
-        self._handling: set[asyncio.Task[None]] = set()
-        # p2pd waits longer and longer between two dials of an address, up to 5 min; a new one
-        # forgets that
-        self._is_stale = False
-        self._is_shielded = False  # for good, once p2pd was crowded; see daemon.py
-        self._life: asyncio.Task[None] | None = None
+        self._needs_renewal = False  # see `Timing.renew_s`
+        self._is_shielded = False  # stays True once a p2pd was crowded; see `daemon`
+        self._supervisor: asyncio.Task[None] | None = None
 
     @classmethod
     async def start(
@@ -107,40 +120,51 @@ class GossipNode:
         events: Events,
         timing: Timing = Timing(),
     ) -> GossipNode:
-        """Start the p2p daemon and the DHT node; with no ``listen`` address the peer only dials
-        out.
+        """Starts p2pd and the DHT node. If no peer answers, it starts anyway and keeps trying.
 
-        ``initial_peers`` are the bootstrap nodes, ``known_peers`` what an earlier ``known_peers()``
-        returned. When none of them answers the node starts all the same and goes on trying. Raises
-        ConfigError (key, address), PortTaken, Unreachable (the daemon did not start).
+        Args:
+            key_file: This peer's identity. The file is created if it is missing.
+            listen: Multiaddresses to listen on. Without any, the peer only dials out.
+            announce: Multiaddresses to advertise instead of those it listens on.
+            initial_peers: The bootstrap nodes.
+            known_peers: What `known_peers` returned in an earlier process.
+            events: Receives reports of restarts and outages.
+            timing: The intervals of the supervision.
+
+        Raises:
+            ConfigError: The key or an address cannot be used.
+            PortTaken: Another process listens on one of the ports.
+            Unreachable: p2pd or the DHT node did not start.
         """
-        node = cls(key_file, listen, announce, events, timing)
-        for text in initial_peers:
-            address = parse_multiaddr(text)
-            if address.peer is None or address.port == 0:
-                raise ConfigError(
-                    f"bootstrap address {text}: expected a port and /p2p/PEER; copy the line the bootstrap node prints"
-                )
-            if address.peer != node.peer_id:
-                node._bootstraps[address.peer] = (
-                    *node._bootstraps.get(address.peer, ()),
-                    address.dial,
-                )
-        for text in known_peers:
-            with suppress(ConfigError):
-                if (peer := parse_multiaddr(text).peer) is not None:
-                    node._remember(peer, (text,))
+        node = cls(
+            key_file,
+            listen=listen,
+            announce=announce,
+            initial_peers=initial_peers,
+            known_peers=known_peers,
+            events=events,
+            timing=timing,
+        )
         try:
-            await node._build()
-            await node._greet_others()
+            await node._start_daemon()
+            await node._ping_known_peers()
         except BaseException:
-            await node._tear_down()
+            await node._stop_daemon()
             raise
-        node._life = asyncio.create_task(node._live(), name="gossip-node")
+        node._supervisor = asyncio.create_task(node._supervise(), name="gossip-node")
         return node
+
+    async def close(self) -> None:
+        """Leaves the network, ends p2pd and removes its sockets. It may be called twice."""
+        if self._supervisor is not None:
+            self._supervisor.cancel()
+            await asyncio.wait({self._supervisor})
+            self._supervisor = None
+        await self._stop_daemon()
 
     @property
     def daemon(self) -> Daemon:
+        """The current p2pd. Raises `Unreachable` during a restart."""
         if self._daemon is None:
             raise Unreachable(
                 "the p2p daemon of this peer is being restarted; try again in a few seconds"
@@ -149,7 +173,7 @@ class GossipNode:
 
     @property
     def dht(self) -> Any:
-        """hivemind's DHTNode, for records.py."""
+        """hivemind's `DHTNode`, for `records`. Raises `Unreachable` during a restart."""
         if self._dht is None:
             raise Unreachable(
                 "the DHT node of this peer is being restarted; try again in a few seconds"
@@ -157,322 +181,303 @@ class GossipNode:
         return self._dht
 
     def known_peers(self) -> tuple[str, ...]:
-        """Addresses of peers that answered, for the next start: through them it comes back when the
-        bootstrap nodes are gone.
-        """
-        return tuple(f"{dial}/p2p/{peer}" for peer, dials in self._known.items() for dial in dials)
-
-    def _remember(self, peer: PeerId, addresses: Sequence[str]) -> None:
-        if peer != self.peer_id and (dials := dialable(peer, addresses)):
-            self._known[peer] = tuple(dict.fromkeys((*dials, *self._known.pop(peer, ()))))[:4]
-            if len(self._known) > MAX_KNOWN:
-                del self._known[next(iter(self._known))]
+        """Returns addresses through which the next start can attach without a bootstrap node."""
+        return self._address_book.known_addresses()
 
     async def connect(self, peer: PeerId, addresses: Sequence[str], timeout_s: float) -> None:
-        """Connect to ``peer``, at once when connected already. Raises Unreachable."""
+        """Connects to `peer`, or returns at once if it is connected.
+
+        Raises:
+            Unreachable: The peer did not answer in time.
+        """
         await self.daemon.connect(peer, addresses, timeout_s)
-        self._remember(peer, addresses)
+        self._address_book.remember(peer, addresses)
 
     async def serve(self, protocol: str, handler: StreamHandler) -> None:
-        """Answer streams of ``protocol``, also after a restart of the daemon. They are closed when
-        ``handler`` returns.
+        """Passes each inbound stream of `protocol` to `handler`, also after a restart of p2pd.
+
+        A stream is closed when `handler` returns.
         """
-        self._handlers[protocol] = self._tracked(protocol, handler)
+        supervised_handler = self._handlers.add(protocol, handler)
         if self._daemon is not None:
-            await self._daemon.serve(protocol, self._handlers[protocol])
+            await self._daemon.serve(protocol, supervised_handler)
 
     def admit(self, peer: PeerId) -> None:
-        """Call it when ``peer`` has shown valid credentials: its streams are no stranger's."""
+        """Exempts the streams of a peer that has shown valid credentials from strangers' limits."""
         if self._daemon is not None:
             self._daemon.admit(peer)
 
-    async def close(self) -> None:
-        """Leave: when this returns, the daemon has ended and its sockets are gone. Safe to call
-        twice.
-        """
-        if self._life is not None:
-            self._life.cancel()
-            await asyncio.wait({self._life})
-            self._life = None
-        await self._tear_down()
+    # ---------------------------------------------------------------- starting and stopping p2pd
 
-    # ------------------------------------------------------------ building and rebuilding
-
-    async def _build(self) -> None:
+    async def _start_daemon(self) -> None:
         announce = self._announce
         if self._is_shielded and not announce:
             announce = self.addresses  # p2pd would announce its port on loopback
-        daemon = self._daemon = await Daemon.start(
+        daemon = await Daemon.start(
             self._key_file, listen=self._listen, announce=announce, is_shielded=self._is_shielded
         )
+        self._daemon = daemon
         self._listen = daemon.listen
-        for protocol, handler in self._handlers.items():
+        for protocol, handler in self._handlers.by_protocol.items():
             await daemon.serve(protocol, handler)
-        self._dht = await self._create_dht(daemon)
-        self._dht.protocol.address_of = daemon.address_of
-        self.addresses = await daemon.addresses()
-
-    async def _create_dht(self, daemon: Daemon) -> Any:
-        hivemind_node.DHTProtocol = DHTProtocol  # its node takes no argument for that
         try:
             async with asyncio.timeout(4 * self._timing.connect_s):
-                # the same after a restart: others keep their routes
-                node_id = node_id_of(self.peer_id)
-                return await hivemind_node.DHTNode.create(
-                    p2p=daemon.p2p,
-                    node_id=node_id,
-                    client_mode=self.is_client,
-                    record_validator=self.validator,
-                    **_DHT_OPTIONS,
-                )
+                self._dht = await start_dht(daemon, self.validator, is_client=self.is_client)
         except (P2PDaemonError, OSError) as error:
-            raise Unreachable(
-                f"the DHT node did not start ({str(error) or type(error).__name__}); try again"
-            ) from None
+            reason = str(error) or type(error).__name__
+            raise Unreachable(f"the DHT node did not start ({reason}); try again") from None
+        self.addresses = await daemon.addresses()
 
-    async def _tear_down(self) -> None:
-        for task in self._handling:
-            task.cancel()
-        if self._handling:
-            await asyncio.wait(self._handling, timeout=5)
+    async def _stop_daemon(self) -> None:
+        await self._handlers.cancel_running()
         if self._dht is not None:
-            # its own shutdown talks to the daemon, which may be dead, and takes back what ends with
-            # it anyway
-            self._dht.is_alive = False
-            if self._dht.cache_refresh_task is not None:
-                self._dht.cache_refresh_task.cancel()
-        daemon, self._daemon, self._dht = self._daemon, None, None
+            hivemind_internals.abandon_dht_node(self._dht)
+            self._dht = None
+        daemon = self._daemon
+        self._daemon = None
         if daemon is not None:
             await daemon.close()
 
-    def _tracked(self, protocol: str, handler: StreamHandler) -> StreamHandler:
-        async def tracked(remote: PeerId, stream: Stream) -> None:
-            task = asyncio.current_task()
-            assert task is not None
-            self._handling.add(task)
-            try:
-                await handler(remote, stream)
-            except asyncio.CancelledError:
-                pass  # this node ends; asyncio would log every stream with its traceback
-            except Exception as error:  # task boundary: one stream's failure ends that stream only
-                if stream.is_open or not isinstance(
-                    error, OSError | asyncio.IncompleteReadError | RuntimeError
-                ):  # else the other side left
-                    self.events.emit(
-                        "stream-failed",
-                        protocol=protocol,
-                        peer=remote,
-                        reason=f"{type(error).__name__}: {error}",
-                    )
-            finally:
-                self._handling.discard(task)
-                stream.writer.close()
+    # ---------------------------------------------------------------- keeping p2pd alive
 
-        return tracked
-
-    # ------------------------------------------------------------ staying alive
-
-    async def _live(self) -> None:
+    async def _supervise(self) -> None:
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._forever(self._watch_daemon))
-            group.create_task(self._forever(self._stay_attached))
-            group.create_task(self._look_up_self())
+            group.create_task(self._repeat(self._restart_after_failure))
+            group.create_task(self._repeat(self._stay_attached))
+            group.create_task(self._refresh_routes())
 
-    async def _forever(self, step: Callable[[], Awaitable[None]]) -> None:
+    async def _repeat(self, step: Callable[[], Awaitable[None]]) -> None:
+        retry_s = self._timing.retry_s
         while True:
             try:
                 await step()
-            except (
-                Exception
-            ) as error:  # task boundary: a node that no longer looks after itself is lost silently
-                self.events.emit(
-                    "p2p-waiting",
-                    reason=f"{type(error).__name__}: {error}; trying again in {self._timing.retry_s:.0f} s",
-                )
-                await asyncio.sleep(_jittered(self._timing.retry_s))
+            except Exception as error:  # task boundary: without supervision the node would be lost
+                reason = f"{_describe(error)}; trying again in {retry_s:.0f} s"
+                self._events.emit("p2p-waiting", reason=reason)
+                await asyncio.sleep(_jittered(retry_s))
 
-    async def _watch_daemon(self) -> None:
+    async def _restart_after_failure(self) -> None:
         was_shielded = self._is_shielded
-        reason = (
-            "p2pd is not running" if self._daemon is None else await self._failure(self._daemon)
-        )
+        failure = "p2pd is not running"
+        if self._daemon is not None:
+            failure = await self._wait_for_failure(self._daemon)
+
         if self._is_shielded and not was_shielded:
-            self.events.emit(
-                "p2p-crowded", reason=f"{reason}; it restarts with a limit for strangers"
-            )
+            reason = f"{failure}; it restarts with a limit for strangers"
+            self._events.emit("p2p-crowded", reason=reason)
         else:
-            event = "p2p-renewed" if self._is_stale else "p2p-died"
-            self.events.emit(event, reason=f"{reason}; it is started again")
-        started, pauses, self.is_attached = (
-            time.monotonic(),
-            backoff(self._timing.retry_s, self._timing.retry_max_s),
-            False,
-        )
-        while True:
-            await self._tear_down()
-            try:
-                await self._build()
-                await self._attach()
-                break
-            except (DecentraError, OSError) as error:
-                wait_s = next(pauses)
-                self.events.emit(
-                    "p2p-waiting",
-                    reason=f"p2pd did not come back: {error}; trying again in {wait_s:.0f} s",
-                )
-                await asyncio.sleep(wait_s)
-        self._is_stale = False
-        self.events.emit(
+            event = "p2p-renewed" if self._needs_renewal else "p2p-died"
+            self._events.emit(event, reason=f"{failure}; it is started again")
+
+        failed_at_s = time.monotonic()
+        self.is_attached = False
+        await self._restart_daemon()
+        self._needs_renewal = False
+        self._events.emit(
             "p2p-restarted",
             reason="same identity, same addresses",
-            restart_s=round(time.monotonic() - started, 2),
+            restart_s=round(time.monotonic() - failed_at_s, 2),
         )
 
-    async def _failure(self, daemon: Daemon) -> str:
-        """Wait until the daemon has ended or stopped answering; why, in words."""
-        died, num_missed = asyncio.create_task(daemon.died()), 0
-        crowded = asyncio.create_task(self._until_crowded(daemon))
+    async def _restart_daemon(self) -> None:
+        for pause_s in backoff(self._timing.retry_s, self._timing.retry_max_s):
+            await self._stop_daemon()
+            try:
+                await self._start_daemon()
+                await self._attach()
+                return
+            except (DecentraError, OSError) as error:
+                reason = f"p2pd did not come back: {error}; trying again in {pause_s:.0f} s"
+                self._events.emit("p2p-waiting", reason=reason)
+                await asyncio.sleep(pause_s)
+
+    async def _wait_for_failure(self, daemon: Daemon) -> str:
+        """Waits until p2pd has to be restarted, and returns the reason."""
+        timing = self._timing
+        exited = asyncio.create_task(daemon.wait_for_exit())
+        crowded = asyncio.create_task(self._wait_for_overload(daemon))
+        num_missed_pings = 0
         try:
-            while num_missed < self._timing.num_missed_pings:
+            while num_missed_pings < timing.max_missed_pings:
                 await asyncio.wait(
-                    {died, crowded},
-                    timeout=self._timing.ping_s,
-                    return_when=asyncio.FIRST_COMPLETED,
+                    {exited, crowded}, timeout=timing.ping_s, return_when=asyncio.FIRST_COMPLETED
                 )
                 if crowded.done():
                     self._is_shielded = True
                     return crowded.result()
-                if died.done():
-                    return died.result()
-                if self._is_stale:
-                    return f"p2pd reaches no peer for {self._timing.renew_s:.0f} s and dials less and less often"
+                if exited.done():
+                    return exited.result()
+                if self._needs_renewal:
+                    return f"p2pd has reached no peer for {timing.renew_s:.0f} s and is backing off"
                 try:
-                    self.addresses, num_missed = await daemon.addresses(self._timing.ping_s), 0
+                    self.addresses = await daemon.addresses(timing.ping_s)
+                    num_missed_pings = 0
                 except Unreachable:
-                    num_missed += 1
-            return f"p2pd did not answer {num_missed} times"
+                    num_missed_pings += 1
+            return f"p2pd did not answer {num_missed_pings} times"
         finally:
-            died.cancel()
+            exited.cancel()
             crowded.cancel()
 
-    async def _until_crowded(self, daemon: Daemon) -> str:
-        """Wait until the daemon is overloaded; why, in words."""
+    async def _wait_for_overload(self, daemon: Daemon) -> str:
         while True:
-            await asyncio.sleep(self._timing.load_s)
-            daemon.forget_cancelled_calls()
+            await asyncio.sleep(self._timing.load_check_s)
+            hivemind_internals.forget_cancelled_calls(daemon.p2p)
             reason = daemon.overload()
             if reason:
                 return reason
 
-    # ------------------------------------------------------------ staying attached
+    # ---------------------------------------------------------------- staying attached
 
     async def _stay_attached(self) -> None:
-        """Greet the others again and again: soon while few are connected, with growing pauses while
-        none answers.
+        """Pings known peers regularly, with backoff while none answers.
+
+        It returns during a restart of p2pd, which attaches the new process itself.
         """
         timing = self._timing
-        pauses, reached_at = backoff(timing.retry_s, timing.retry_max_s), time.monotonic()
-        while self._daemon is not None:  # else its observer attaches the next one
+        pauses_s = backoff(timing.retry_s, timing.retry_max_s)
+        reached_at_s = time.monotonic()
+        while self._daemon is not None:
             if self.is_attached:
-                pauses, reached_at = backoff(timing.retry_s, timing.retry_max_s), time.monotonic()
-                pause_s = (
-                    timing.calm_s if len(await self.daemon.peers()) >= FEW_PEERS else timing.few_s
-                )
+                pauses_s = backoff(timing.retry_s, timing.retry_max_s)
+                reached_at_s = time.monotonic()
+                is_well_connected = len(await self.daemon.peers()) >= MIN_WELL_CONNECTED_PEERS
+                pause_s = timing.refresh_s if is_well_connected else timing.sparse_refresh_s
             else:
-                pause_s = next(pauses)
-                if self._bootstraps:
-                    names = ", ".join(
-                        f"{dial}/p2p/{peer}"
-                        for peer, dials in self._bootstraps.items()
-                        for dial in dials
-                    )
-                    self.events.emit(
-                        "bootstrap-waiting",
-                        reason=f"bootstrap {names} does not answer, trying again in {pause_s:.0f} s",
-                    )
-                if time.monotonic() > reached_at + timing.renew_s and not await self.daemon.peers():
-                    self._is_stale, reached_at = True, time.monotonic()
+                pause_s = next(pauses_s)
+                self._report_detached(pause_s)
+                is_overdue = time.monotonic() > reached_at_s + timing.renew_s
+                if is_overdue and not await self.daemon.peers():
+                    self._needs_renewal = True
+                    reached_at_s = time.monotonic()
             await asyncio.sleep(_jittered(pause_s))
             if self._daemon is not None:
                 await self._attach()
         await asyncio.sleep(timing.retry_s)
 
+    def _report_detached(self, pause_s: float) -> None:
+        addresses = ", ".join(self._address_book.bootstrap_addresses())
+        if addresses:
+            reason = f"bootstrap {addresses} does not answer, trying again in {pause_s:.0f} s"
+            self._events.emit("bootstrap-waiting", reason=reason)
+
     async def _attach(self) -> None:
-        """Greet the bootstrap nodes and some known peers, and look up our own id, so that our
-        routes and theirs are fresh.
-        """
-        if await self._greet_others():
-            await self._look_up_self()
+        num_answers = await self._ping_known_peers()
+        if num_answers:
+            await self._refresh_routes()
 
-    async def _greet_others(self) -> bool:
-        """Whether one answers."""
-        others = [peer for peer in self._known if peer not in self._bootstraps]
-        targets = self._bootstraps | {
-            peer: self._known[peer] for peer in random.sample(others, min(NUM_GREETED, len(others)))
-        }
-        if not targets:  # the first node of a network
+    async def _ping_known_peers(self) -> int:
+        """Pings the bootstrap nodes and some other peers, and returns how many answered."""
+        targets = self._address_book.sample()
+        if not targets:  # this is the first node of a network
             self.is_attached = True
-            return False
-        dht, daemon, was_attached = self.dht, self.daemon, self.is_attached
-        dht.blacklist.clear()
-        are_here = await asyncio.gather(
-            *(self._greet(daemon, dht, peer, addresses) for peer, addresses in targets.items())
-        )
-        self.is_attached = any(are_here)
-        for peer, is_here in zip(targets, are_here, strict=True):
-            if self.is_attached and not is_here:  # while none answers the network may be away
-                self._known.pop(peer, None)
-        if self.is_attached and not was_attached:
-            self.events.emit(
-                "bootstrap-attached",
-                reason=f"{sum(are_here)} of {len(targets)} known peers answer",
-                num_peers=sum(are_here),
-            )
-        return self.is_attached
+            return 0
 
-    async def _look_up_self(self) -> None:
-        """Takes seconds where others are behind routers that admit no connection, so nothing waits
-        for it.
+        dht = self.dht
+        daemon = self.daemon
+        was_attached = self.is_attached
+        dht.blacklist.clear()
+        pings = [self._ping(daemon, dht, peer, addresses) for peer, addresses in targets.items()]
+        answers = await asyncio.gather(*pings)
+        num_answers = sum(answers)
+        self.is_attached = num_answers > 0
+        if not self.is_attached:
+            return 0  # this machine may be offline, so no peer is forgotten
+
+        for peer, has_answered in zip(targets, answers, strict=True):
+            if not has_answered:
+                self._address_book.forget(peer)
+        if not was_attached:
+            reason = f"{num_answers} of {len(targets)} known peers answer"
+            self._events.emit("bootstrap-attached", reason=reason, num_peers=num_answers)
+        return num_answers
+
+    async def _ping(self, daemon: Daemon, dht: Any, peer: PeerId, addresses: Sequence[str]) -> bool:
+        """Connects to `peer` and sends a DHT ping. Returns whether it answered."""
+        timeout_s = self._timing.connect_s
+        remote = PeerID.from_base58(peer)
+        request = dht_pb2.PingRequest(peer=dht.protocol.node_info, validate=False)
+        sent_at_s = time.time()
+        try:
+            await daemon.connect(peer, addresses, timeout_s)
+            response = await dht.protocol.get_stub(remote).rpc_ping(request, timeout=timeout_s)
+        except Exception:  # hivemind raises whatever the remote handler raised
+            return False
+
+        if response.dht_time:
+            self._check_clock(peer, sent_at_s, response.dht_time)
+        if response.peer.node_id:  # a peer that only dials out has none, and routes for no others
+            node_id = DHTID.from_bytes(response.peer.node_id)
+            await dht.protocol.update_routing_table(node_id, remote, responded=True)
+        self._address_book.remember(peer, addresses)
+        return True
+
+    def _check_clock(self, peer: PeerId, sent_at_s: float, remote_time_s: float) -> None:
+        """Warns if the peer's time lies well outside of the interval that the ping took."""
+        skew_s = max(sent_at_s - remote_time_s, remote_time_s - time.time(), 0.0)
+        if skew_s > MAX_CLOCK_SKEW_S:
+            reason = (
+                f"this machine's clock and that of {peer} differ by {skew_s:.0f} s, "
+                f"and at most {MAX_CLOCK_SKEW_S:.0f} s are tolerated; set the clock"
+            )
+            self._events.emit("clock-skew", peer=peer, skew_s=skew_s, reason=reason)
+
+    async def _refresh_routes(self) -> None:
+        """Looks up this node's own id, which refreshes its routes and those of its neighbours.
+
+        That takes seconds if some peers are behind routers, so `start` does not wait for it.
         """
         try:
             async with asyncio.timeout(2 * self._timing.connect_s):
                 await self.dht.find_nearest_nodes([self.dht.node_id])
-        except Exception as error:  # hivemind's calls raise whatever the other side's handler raised; the next look is in some seconds
-            self.events.emit(
-                "lookup-failed", key="own id", reason=f"{type(error).__name__}: {error}"
-            )
+        except Exception as error:  # hivemind raises whatever the remote handler raised
+            self._events.emit("lookup-failed", key="own id", reason=_describe(error))
 
-    async def _greet(
-        self, daemon: Daemon, dht: Any, peer: PeerId, addresses: Sequence[str]
-    ) -> bool:
-        """Connect, and one DHT ping, which also compares clocks."""
-        remote, asked = PeerID.from_base58(peer), time.time()
-        request = dht_pb2.PingRequest(peer=dht.protocol.node_info, validate=False)
+
+class _StreamHandlers:
+    """A node's handlers of inbound streams, and the tasks in which they run."""
+
+    def __init__(self, events: Events) -> None:
+        self.by_protocol: dict[str, StreamHandler] = {}
+        self._events = events
+        self._running: set[asyncio.Task[None]] = set()
+
+    def add(self, protocol: str, handler: StreamHandler) -> StreamHandler:
+        """Registers `handler`, and returns the wrapper that p2pd is to call."""
+        self.by_protocol[protocol] = partial(self._run, protocol, handler)
+        return self.by_protocol[protocol]
+
+    async def cancel_running(self) -> None:
+        for task in self._running:
+            task.cancel()
+        if self._running:
+            await asyncio.wait(self._running, timeout=CANCEL_HANDLERS_S)
+
+    async def _run(
+        self, protocol: str, handler: StreamHandler, peer: PeerId, stream: Stream
+    ) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        self._running.add(task)
         try:
-            await daemon.connect(peer, addresses, self._timing.connect_s)
-            answer = await dht.protocol.get_stub(remote).rpc_ping(
-                request, timeout=self._timing.connect_s
-            )
-        except (
-            Exception
-        ):  # hivemind's calls raise whatever the other side's handler raised; each means no answer
-            return False
-        skew_s = (
-            max(asked - answer.dht_time, answer.dht_time - time.time(), 0.0)
-            if answer.dht_time
-            else 0.0
-        )
-        if skew_s > MAX_CLOCK_SKEW_S:
-            reason = f"this machine's clock and that of {peer} differ by {skew_s:.0f} s, at most {MAX_CLOCK_SKEW_S:.0f} s work; set the clock"
-            self.events.emit("clock-skew", peer=peer, skew_s=skew_s, reason=reason)
-        if answer.peer.node_id:  # a peer that only dials out keeps no routes for others
-            await dht.protocol.update_routing_table(
-                DHTID.from_bytes(answer.peer.node_id), remote, responded=True
-            )
-        self._remember(peer, addresses)
-        return True
+            await handler(peer, stream)
+        except asyncio.CancelledError:
+            pass  # p2pd is being stopped, and asyncio would log a traceback for every stream
+        except Exception as error:  # task boundary: a failure ends this stream only
+            is_io_error = isinstance(error, OSError | asyncio.IncompleteReadError | RuntimeError)
+            has_peer_left = is_io_error and not stream.is_open
+            if not has_peer_left:
+                reason = _describe(error)
+                self._events.emit("stream-failed", protocol=protocol, peer=peer, reason=reason)
+        finally:
+            self._running.discard(task)
+            stream.writer.close()
 
 
-def _jittered(seconds: float) -> float:
-    # so that a swarm cut off together does not come back in one blow
-    return seconds * random.uniform(0.8, 1.2)
+def _describe(error: Exception) -> str:
+    return f"{type(error).__name__}: {error}"
+
+
+def _jittered(pause_s: float) -> float:
+    """Varies a pause, so that peers that were cut off together do not all retry at once."""
+    return pause_s * random.uniform(0.8, 1.2)

@@ -1,8 +1,7 @@
-"""Short texts in the DHT, by which peers find an averaging service that has moved. Each publisher
-has one for a run, and only it can replace that.
+"""DHT records through which peers find an averaging service that has moved.
 
-They are hints and prove nothing: a service has to show the run's certificate, wherever its address
-came from.
+Each publisher has one record per run, and no other node can replace it. A record is only a hint:
+the service still has to show the run's certificate.
 """
 
 from __future__ import annotations
@@ -18,38 +17,53 @@ from decentra.gossip.node import GossipNode
 from decentra.ids import RunId
 
 DHT_TIMEOUT_S = 10.0
-KEY = "svc/"  # and the run's id
+KEY_PREFIX = "svc/"  # the run id follows
 
 
-async def publish(node: GossipNode, run: RunId, text: bytes, ttl_s: float) -> None:
-    """Store a run's text for ``ttl_s`` seconds, at most ``MAX_TTL_S``, in place of the one before.
-    Raises Unreachable.
+async def publish(node: GossipNode, run: RunId, value: bytes, ttl_s: float) -> None:
+    """Stores this node's record for a run, in place of its previous one.
+
+    Args:
+        node: The publisher.
+        run: The run that the record is about.
+        value: The content of the record.
+        ttl_s: How long the record lasts. It is capped at `MAX_TTL_S`.
+
+    Raises:
+        Unreachable: The DHT did not answer.
     """
-    async with _answered():
-        owner = await asyncio.to_thread(lambda: node.validator.local_public_key)
-        # a peer that only dials out cannot be asked, so a copy on itself alone would be lost to the
-        # others
+    async with _dht_call():
+        # The first access generates an RSA key, which would block the event loop.
+        publisher_key = await asyncio.to_thread(lambda: node.validator.local_public_key)
+        expires_at_s = time.time() + min(ttl_s, MAX_TTL_S)
         await node.dht.store(
-            KEY + run,
-            text,
-            time.time() + min(ttl_s, MAX_TTL_S),
-            subkey=owner,
+            KEY_PREFIX + run,
+            value,
+            expires_at_s,
+            subkey=publisher_key,
+            # Others cannot query a node that only dials out, so a copy there would be useless.
             exclude_self=node.is_client,
         )
 
 
 async def lookup(node: GossipNode, run: RunId) -> list[bytes]:
-    """A run's texts, of any publisher. Raises Unreachable when the DHT gives no answer."""
-    async with _answered():
-        found = await node.dht.get(KEY + run, latest=True)
-    items = found.value.values() if found is not None and isinstance(found.value, dict) else ()
-    return sorted(item.value for item in items if isinstance(item.value, bytes))
+    """Returns the records of all publishers for a run, sorted.
+
+    Raises:
+        Unreachable: The DHT did not answer.
+    """
+    async with _dht_call():
+        stored = await node.dht.get(KEY_PREFIX + run, latest=True)
+    if stored is None or not isinstance(stored.value, dict):
+        return []
+    values = [record.value for record in stored.value.values()]
+    return sorted(value for value in values if isinstance(value, bytes))
 
 
 @asynccontextmanager
-async def _answered() -> AsyncIterator[None]:
+async def _dht_call() -> AsyncIterator[None]:
     try:
         async with asyncio.timeout(DHT_TIMEOUT_S):
             yield
-    except Exception as error:  # hivemind's calls raise whatever the other side's handler raised
+    except Exception as error:  # hivemind raises whatever the remote handler raised
         raise Unreachable(f"the DHT gave no answer ({error!r:.200})") from None

@@ -32,8 +32,8 @@ MAX_REASON_CHARS = 500
 Subscriptions = dict[tuple[PeerId, frozenset[FragmentId]], PeerStream]
 
 
-class Responding(Protocol):
-    """What all responders of one peer share. `Exchange` provides and documents it."""
+class ResponderContext(Protocol):
+    """The state that all responders of one peer share. `Exchange` provides and documents it."""
 
     me: PeerId
     local: Local
@@ -60,7 +60,7 @@ class Responder:
         stream: The stream. `run` closes it.
     """
 
-    def __init__(self, exchange: Responding, caller: PeerId, stream: PeerStream) -> None:
+    def __init__(self, exchange: ResponderContext, caller: PeerId, stream: PeerStream) -> None:
         self._exchange = exchange
         self._framer = exchange.framer
         self._caller = caller
@@ -111,10 +111,10 @@ class Responder:
     async def _answer_push(self, push: Push) -> None:
         me = self._exchange.me
         if push.sender != self._caller and self._caller != self._exchange.host():
-            raise Refused("a peer brings its own deltas")
+            raise Refused("a peer may only push its own deltas")
         is_for_me = push.to in (NO_PEER, me)
         if not is_for_me and me != self._exchange.host():
-            raise Refused("only the host passes deltas on")
+            raise Refused("only the host relays deltas")
 
         # Each delta is used as soon as it has arrived. After a refusal the others are still read,
         # so that the stream can be reused.

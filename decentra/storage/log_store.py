@@ -1,7 +1,6 @@
-"""The run's log in one SQLite file, and a row for each peer: durable when ``append`` returns, one
-process.
+"""Stores a run's log, and one row of state per peer, in a SQLite file that one process locks.
 
-Lines are deflated: they are hexadecimal text, and take less than half of their length so.
+Entries are compressed with zlib. They are mostly hexadecimal text, and shrink to less than half.
 """
 
 from __future__ import annotations
@@ -14,35 +13,55 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from types import MappingProxyType
+from typing import Any
 
 from decentra.errors import ConfigError, IntegrityError, VersionMismatch
 from decentra.protocol.log import is_beginning
 from decentra.runtime.system import sync_dir
 
+# A larger file is only checked as it is read, so that a host starts within seconds.
+MAX_CHECKED_BYTES = 32 << 20
+MAX_COPIED_ENTRIES = 100_000  # in a peer's copy
+
 _APPLICATION_ID = 0x44454354  # "DECT"
 _FORMAT = 8
-# larger files are checked as they are read: a host is to start within seconds
-CHECKED_BYTES = 32 << 20
-_MOST_COPIED = 100_000  # lines in a peer's copy
+# A row of `line` is a log entry. `is_beginning` marks those from which a service can start.
+_SCHEMA = (
+    "CREATE TABLE IF NOT EXISTS line("
+    "number INTEGER PRIMARY KEY, body BLOB NOT NULL, is_beginning INTEGER NOT NULL) STRICT",
+    "CREATE INDEX IF NOT EXISTS beginnings ON line(number) WHERE is_beginning",
+    "CREATE TABLE IF NOT EXISTS peer(peer TEXT PRIMARY KEY, body BLOB NOT NULL) STRICT",
+)
 
 
 class LogStore:
-    """Calls block, and may come from any thread. ``is_copy``: a peer's, which need not survive a
-    power cut.
+    """The signed entries of a log, numbered from 1. Calls block, and may come from any thread.
 
-    Raises ConfigError (no permission, another program's file, or in use), OSError (disk full),
-    IntegrityError (damaged) and VersionMismatch.
+    Args:
+        path: The SQLite file. It is created if it is missing.
+        is_copy: Whether this is a peer's copy of the host's log. A copy drops its oldest entries
+            and is not synced to disk, so it may not survive a power cut.
+
+    Raises:
+        ConfigError: The file is not accessible, is in use, or belongs to another program.
+        VersionMismatch: The file has another format.
+        IntegrityError: The file is damaged. Any method may raise this.
+        OSError: The disk is full. Any method may raise this.
     """
 
     def __init__(self, path: Path, *, is_copy: bool = False) -> None:
-        self._path, self._lock, self._is_copy = path, threading.RLock(), is_copy
-        with self._explained():
+        self._path = path
+        self._is_copy = is_copy
+        self._lock = threading.RLock()
+        with self._translated_errors():
             self._db = sqlite3.connect(
                 path, timeout=0, isolation_level="IMMEDIATE", check_same_thread=False
             )
         try:
-            with self._explained():
-                self._open()
+            with self._translated_errors():
+                self._configure()
+                self._create_tables()
+                self._check_integrity()
         except BaseException:
             self._db.close()
             raise
@@ -55,129 +74,139 @@ class LogStore:
         *,
         first: int | None = None,
     ) -> None:
-        """Store all or nothing. ``first``: number of the first line, where it does not follow the
-        newest one here.
+        """Stores entries and rows atomically. Except in a copy, they are durable on return.
+
+        Args:
+            lines: Consecutive signed entries.
+            rows: The new state of some peers, by peer id.
+            first: The number of the first entry. By default it follows the newest stored one.
+                Stored entries from this number on are deleted.
         """
-        with self._lock, self._explained(), self._db:
-            (newest,) = self._db.execute("SELECT coalesce(max(number), 0) FROM line").fetchone()
-            start = newest + 1 if first is None else first
-            if start <= newest:  # another log, or a later part of this one
-                self._db.execute("DELETE FROM line WHERE number >= ?", (start,))
-            values = [
-                (start + index, zlib.compress(line), is_beginning(line))
-                for index, line in enumerate(lines)
+        with self._lock, self._translated_errors(), self._db:
+            newest = self._newest_number()
+            if first is None:
+                first = newest + 1
+            if first <= newest:
+                self._db.execute("DELETE FROM line WHERE number >= ?", (first,))
+            entry_rows = [
+                (number, zlib.compress(entry), is_beginning(entry))
+                for number, entry in enumerate(lines, start=first)
             ]
             self._db.executemany(
-                "INSERT INTO line(number, body, is_beginning) VALUES (?, ?, ?)", values
+                "INSERT INTO line(number, body, is_beginning) VALUES (?, ?, ?)", entry_rows
             )
             self._db.executemany(
                 "INSERT OR REPLACE INTO peer(peer, body) VALUES (?, ?)", rows.items()
             )
             if self._is_copy:
-                self._db.execute("DELETE FROM line WHERE number < ?", (start - _MOST_COPIED,))
+                oldest_kept = first - MAX_COPIED_ENTRIES
+                self._db.execute("DELETE FROM line WHERE number < ?", (oldest_kept,))
 
     def newest(self) -> tuple[int, list[bytes]]:
-        """The lines from the newest checkpoint on, and the number of the first one."""
-        with self._lock, self._explained():
-            (first,) = self._db.execute(
-                "SELECT coalesce(max(number), 1) FROM line WHERE is_beginning"
-            ).fetchone()
-            (last,) = self._db.execute("SELECT coalesce(max(number), 0) FROM line").fetchone()
-            lines = self.read(first - 1, last)
-            if len(lines) != last - first + 1:
-                raise zlib.error("a line is missing")
-        return first, lines
+        """Returns the number of the newest checkpoint, and all entries from that one on.
+
+        Without a checkpoint it returns 1 and the whole log.
+        """
+        with self._lock, self._translated_errors():
+            first = self._scalar("SELECT coalesce(max(number), 1) FROM line WHERE is_beginning")
+            last = self._newest_number()
+            entries = self.read(after=first - 1, limit=last)
+        if len(entries) != last - first + 1:
+            raise self._damaged("an entry is missing")
+        return first, entries
 
     def read(self, after: int, limit: int) -> list[bytes]:
-        """At most ``limit`` lines after number ``after``, up to the first one that is missing."""
-        with self._lock, self._explained():
-            rows = self._db.execute(
-                "SELECT number, body FROM line WHERE number > ? ORDER BY number LIMIT ?",
-                (after, limit),
-            )
-            return [
-                zlib.decompress(body)
-                for index, (number, body) in enumerate(rows, after + 1)
-                if number == index
-            ]
+        """Returns at most `limit` entries, starting with number `after + 1`. It stops at a gap."""
+        query = "SELECT number, body FROM line WHERE number > ? ORDER BY number LIMIT ?"
+        entries: list[bytes] = []
+        with self._lock, self._translated_errors():
+            for number, body in self._db.execute(query, (after, limit)):
+                if number == after + 1 + len(entries):
+                    entries.append(zlib.decompress(body))
+        return entries
 
     def row(self, peer: str) -> bytes | None:
-        """The newest row of a peer."""
-        with self._lock, self._explained():
-            found = self._db.execute("SELECT body FROM peer WHERE peer = ?", (peer,)).fetchone()
-        return None if found is None else bytes(found[0])
+        """Returns the state that was last stored for a peer, or None."""
+        with self._lock, self._translated_errors():
+            row = self._db.execute("SELECT body FROM peer WHERE peer = ?", (peer,)).fetchone()
+        return None if row is None else bytes(row[0])
 
     def close(self) -> None:
+        """Closes the file and releases its lock."""
         with self._lock:
             self._db.close()
 
-    def _open(self) -> None:
-        # exclusive before WAL: then SQLite keeps the lock until close, and needs no shared memory
-        # file
-        lasting = "synchronous = OFF" if self._is_copy else "synchronous = FULL"
-        for setting in (
-            "locking_mode = EXCLUSIVE",
-            "journal_mode = WAL",
-            lasting,
-            "fullfsync = ON",
-        ):
-            self._db.execute(f"PRAGMA {setting}")
+    def _scalar(self, query: str) -> Any:
+        return self._db.execute(query).fetchone()[0]
+
+    def _newest_number(self) -> int:
+        return int(self._scalar("SELECT coalesce(max(number), 0) FROM line"))
+
+    def _configure(self) -> None:
+        synchronous = "OFF" if self._is_copy else "FULL"
+        # In this order, SQLite holds its lock until `close` and needs no shared-memory file.
+        self._db.execute("PRAGMA locking_mode = EXCLUSIVE")
+        self._db.execute("PRAGMA journal_mode = WAL")
+        self._db.execute(f"PRAGMA synchronous = {synchronous}")
+        self._db.execute("PRAGMA fullfsync = ON")
+
+    def _create_tables(self) -> None:
         with self._db:
             self._db.execute("BEGIN EXCLUSIVE")
-            application, version = (
-                int(self._db.execute(f"PRAGMA {name}").fetchone()[0])
-                for name in ("application_id", "user_version")
-            )
-            if (application, version) != (0, 0) and application != _APPLICATION_ID:
-                raise ConfigError(
-                    f"{self._path} is a SQLite file of another program; give another path"
-                )
-            if version > _FORMAT:
-                raise VersionMismatch(
-                    f"log {self._path} has format {version}, this version reads {_FORMAT}: pip install -U decentra"
-                )
-            if 0 < version < _FORMAT:
-                raise VersionMismatch(
-                    f"log {self._path} has format {version}, this version reads {_FORMAT}: use the "
-                    "one that began the run, or pull its model there and begin a run here with "
-                    "'decentra init NEW --model FOLDER'"
-                )
-            columns = (
-                "number INTEGER PRIMARY KEY, body BLOB NOT NULL, is_beginning INTEGER NOT NULL"
-            )
-            self._db.execute(f"CREATE TABLE IF NOT EXISTS line({columns}) STRICT")
-            self._db.execute(
-                "CREATE INDEX IF NOT EXISTS beginnings ON line(number) WHERE is_beginning"
-            )
-            self._db.execute(
-                "CREATE TABLE IF NOT EXISTS peer(peer TEXT PRIMARY KEY, body BLOB NOT NULL) STRICT"
-            )
+            self._check_format()
+            for statement in _SCHEMA:
+                self._db.execute(statement)
             self._db.execute(f"PRAGMA application_id = {_APPLICATION_ID}")
             self._db.execute(f"PRAGMA user_version = {_FORMAT}")
-        if (
-            self._path.stat().st_size < CHECKED_BYTES
-            and (verdict := self._db.execute("PRAGMA quick_check(1)").fetchone()[0]) != "ok"
-        ):
-            raise sqlite3.DatabaseError(str(verdict))
+
+    def _check_format(self) -> None:
+        application_id = self._scalar("PRAGMA application_id")
+        file_format = self._scalar("PRAGMA user_version")
+        is_new = application_id == 0 and file_format == 0
+        if not is_new and application_id != _APPLICATION_ID:
+            raise ConfigError(
+                f"{self._path} is a SQLite file of another program; give another path"
+            )
+        mismatch = f"log {self._path} has format {file_format}, this version reads {_FORMAT}"
+        if file_format > _FORMAT:
+            raise VersionMismatch(f"{mismatch}: pip install -U decentra")
+        if 0 < file_format < _FORMAT:
+            raise VersionMismatch(
+                f"{mismatch}: use the version that began the run, or pull the model with that "
+                "version and begin a run here with 'decentra init NEW --model FOLDER'"
+            )
+
+    def _check_integrity(self) -> None:
+        if self._path.stat().st_size >= MAX_CHECKED_BYTES:
+            return
+        verdict = self._scalar("PRAGMA quick_check(1)")
+        if verdict != "ok":
+            raise self._damaged(verdict)
+
+    def _damaged(self, reason: object) -> IntegrityError:
+        return IntegrityError(
+            f"log {self._path} is damaged ({reason}); "
+            "check the disk, and restore the file from your backup"
+        )
 
     @contextmanager
-    def _explained(self) -> Iterator[None]:
+    def _translated_errors(self) -> Iterator[None]:
+        """Turns the errors of SQLite and zlib into ones that tell the user what to do."""
         try:
             yield
         except (sqlite3.Error, zlib.error) as error:
-            code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+            code = getattr(error, "sqlite_errorcode", 0) & 0xFF  # the low byte is the primary code
             if code in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
                 raise ConfigError(
-                    f"log {self._path} is in use by another process; stop that first, a run has one service"
+                    f"log {self._path} is in use by another process; "
+                    "stop that first, because a run has only one service"
                 ) from None
             if code in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR):
-                raise OSError(
-                    errno.ENOSPC, f"log {self._path} cannot be written: {error}"
-                ) from None
+                message = f"log {self._path} cannot be written: {error}"
+                raise OSError(errno.ENOSPC, message) from None
             if code in (sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_PERM, sqlite3.SQLITE_READONLY):
                 raise ConfigError(
-                    f"log {self._path} cannot be opened or written ({error}); look for a full disk and permissions"
+                    f"log {self._path} cannot be opened or written ({error}); "
+                    "check the permissions and the free disk space"
                 ) from None
-            raise IntegrityError(
-                f"log {self._path} is damaged ({error}); check the disk, and restore the file from your backup"
-            ) from None
+            raise self._damaged(error) from None

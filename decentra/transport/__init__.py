@@ -1,1 +1,1 @@
-"""What all network code shares: host names, size limits and public ports."""
+"""The base of all network code: host names, size limits and public ports."""

@@ -14,7 +14,7 @@ IPV6_PREFIX_BITS = 64  # one subscriber gets a whole network of this size
 
 
 @dataclass(frozen=True, slots=True)
-class _Entry:
+class _Slot:
     holder: str
     added_at_s: float
     timer: asyncio.TimerHandle | None
@@ -23,7 +23,7 @@ class _Entry:
 class Budget(Generic[Item]):
     """Limits the number of items, in total and per holder, and gives each a deadline.
 
-    A full budget makes room by evicting the oldest item of the holder that has most. So a holder
+    A full budget makes room by evicting the oldest item of the largest holder. So a holder
     that fills it loses its own items first, and cannot keep a newcomer out by holding on to them.
 
     Args:
@@ -49,14 +49,14 @@ class Budget(Generic[Item]):
         self._max_per_holder = max_per_holder
         self._deadline_s = deadline_s
         self._grace_s = grace_s
-        self._entries: dict[Item, _Entry] = {}
+        self._slots: dict[Item, _Slot] = {}
         self._held: dict[str, dict[Item, None]] = {}  # by holder, oldest first
 
     def __len__(self) -> int:
-        return len(self._entries)
+        return len(self._slots)
 
     def __contains__(self, item: Item) -> bool:
-        return item in self._entries
+        return item in self._slots
 
     def held_by(self, holder: str) -> list[Item]:
         """Returns the items of `holder`, oldest first."""
@@ -69,49 +69,53 @@ class Budget(Generic[Item]):
             False if there is no room, because the items that would have to go are too young.
         """
         loop = asyncio.get_running_loop()
-        entry = self._entries.get(item)
-        keeps_its_place = entry is not None and entry.holder == holder
-        if not keeps_its_place and not self._make_room(item, holder, loop.time()):
-            return False
+        slot = self._slots.get(item)
+        if slot is None or slot.holder != holder:
+            has_room = self._make_room(item, holder, loop.time())
+            if not has_room:
+                return False
         self.discard(item)
         timer = None
         if self._deadline_s is not None:
             timer = loop.call_later(self._deadline_s, self._evict, item)
-        self._entries[item] = _Entry(holder, loop.time(), timer)
+        self._slots[item] = _Slot(holder, loop.time(), timer)
         self._held.setdefault(holder, {})[item] = None
         return True
 
     def renew(self, item: Item) -> bool:
-        """Starts the deadline of `item` anew. Returns False if it has no place."""
-        entry = self._entries.get(item)
-        return entry is not None and self.add(item, entry.holder)
+        """Restarts the deadline of `item`. Returns False if it has no place."""
+        slot = self._slots.get(item)
+        if slot is None:
+            return False
+        return self.add(item, slot.holder)
 
     def discard(self, item: Item) -> None:
         """Frees the place of `item`, if it has one, without ending the item."""
-        entry = self._entries.pop(item, None)
-        if entry is None:
+        slot = self._slots.pop(item, None)
+        if slot is None:
             return
-        if entry.timer is not None:
-            entry.timer.cancel()
-        del self._held[entry.holder][item]
-        if not self._held[entry.holder]:
-            del self._held[entry.holder]
+        if slot.timer is not None:
+            slot.timer.cancel()
+        del self._held[slot.holder][item]
+        if not self._held[slot.holder]:
+            del self._held[slot.holder]
 
     def evict_all(self) -> None:
         """Ends every item."""
-        for item in list(self._entries):
+        for item in list(self._slots):
             self._evict(item)
 
     def _make_room(self, item: Item, holder: str, now_s: float) -> bool:
+        """Evicts an item if a limit requires it, and returns whether `holder` now has room."""
         own = self._held.get(holder, {})
         if len(own) >= self._max_per_holder:
             largest = own
-        elif len(self._entries) >= self._max_items and item not in self._entries:
+        elif len(self._slots) >= self._max_items and item not in self._slots:
             largest = max(self._held.values(), key=len)
         else:
             return True
         oldest = next(iter(largest))
-        is_young = now_s < self._entries[oldest].added_at_s + self._grace_s
+        is_young = now_s < self._slots[oldest].added_at_s + self._grace_s
         if is_young and len(largest) <= len(own) + 1:
             return False
         self._evict(oldest)

@@ -1,4 +1,4 @@
-"""How large anything on the wire may be, and which protocol version this code speaks."""
+"""The protocol version of this code, and the size limits of messages on the wire."""
 
 from __future__ import annotations
 
@@ -6,20 +6,28 @@ PROTOCOL_VERSION = 30
 
 MAX_MESSAGE_BYTES = 4 << 20
 MAX_METADATA_BYTES = 8 << 10
-# a peer's message after the hello; a report of a fragment with many senders
+# A peer's frame after its hello. The largest is the report of an update with many deltas.
 MAX_FRAME_BYTES = 256 << 10
-MAX_WHY_CHARS = 1000
-MAX_ARGUMENT_CHARS = 16 << 10  # an order; the one to go on in another run is the longest
-MAX_LINES = 100_000  # in one call
+MAX_COMMAND_REPLY_CHARS = 1000
+MAX_ARGUMENT_CHARS = 16 << 10  # the longest argument of a command names the next run
+MAX_ENTRIES_PER_CALL = 100_000
 
-# Statements that prove presence (hello, join, command) live this long: enough for a slow link,
-# short enough to remember.
+# The lifetime of statements that prove their signer's presence (hello, join, command). It allows
+# for a slow link, and limits how long a copy can be replayed.
 FRESH_S = 120.0
 MAX_FRESH_S = 900.0
 
 
-def other_version(theirs: int, owner: str) -> str:
-    """For people: how the other side's protocol differs, and the command that helps."""
+def describe_version_mismatch(theirs: int, owner: str) -> str:
+    """Describes a protocol mismatch to the user, with the command that resolves it.
+
+    Args:
+        theirs: The protocol version of the other side.
+        owner: The operator of the other side, such as "the organiser".
+    """
+    versions = f"protocol {theirs}, this one speaks {PROTOCOL_VERSION}"
     if theirs > PROTOCOL_VERSION:
-        return f"a newer decentra (protocol {theirs}, this one speaks {PROTOCOL_VERSION}): run 'pip install' with the organiser's decentra-*.whl"
-    return f"an older decentra (protocol {theirs}, this one speaks {PROTOCOL_VERSION}): {owner} has to run 'pip install' with a newer decentra-*.whl"
+        remedy = "run 'pip install' with the organiser's decentra-*.whl"
+        return f"a newer decentra ({versions}): {remedy}"
+    remedy = f"{owner} has to run 'pip install' with a newer decentra-*.whl"
+    return f"an older decentra ({versions}): {remedy}"

@@ -1,7 +1,7 @@
 """A public TCP port in front of a server on loopback, which gives strangers a budget.
 
-gRPC, uvicorn and p2pd either accept without a limit or refuse everybody once they are full. So a
-`Listener` accepts for them and forwards the bytes, which it neither decrypts nor changes.
+gRPC, uvicorn and p2pd either accept without a limit or refuse all callers once they are full. So
+a `Listener` accepts for them and forwards the bytes, which it neither decrypts nor changes.
 
 A connection is in one of four budgets:
 
@@ -27,7 +27,8 @@ from decentra.transport.hostnames import LOOPBACK
 SILENT_S = 10.0
 UNADMITTED_S = 30.0
 GRACE_S = 2.0  # for a handshake and the first call on a slow link
-FLUSH_S = 10.0  # for the last bytes to a side whose other side has closed
+FLUSH_S = 10.0  # to deliver the last bytes to one side after the other has closed
+CLOSE_S = 0.2  # the same when the listener closes
 # p2pd has to read a whole frame of 32 KiB before it hands on the credentials at its start.
 MAX_UNADMITTED_BYTES = 64 << 10
 MAX_SILENT = 512
@@ -38,7 +39,7 @@ TICKET_BYTES = 4096  # the number of first bytes that are searched for a ticket
 # any other caller, and cannot take all of the event loop's time.
 ACCEPTS_PER_BATCH = 64
 ACCEPT_PAUSE_S = 0.025
-BACKLOG = 1 << 16  # the kernel cuts it to its own limit
+BACKLOG = 1 << 16  # the kernel caps it at its own limit
 
 _RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 
@@ -68,7 +69,7 @@ class Connection:
     Attributes:
         address: The caller's address, as budgets count it.
         is_invited: Whether its first bytes had a ticket.
-        num_calls: For the server to count what the caller does before it is admitted.
+        num_calls: The calls made before admission. The server counts them.
     """
 
     def __init__(self, caller: socket.socket, address: str) -> None:
@@ -93,7 +94,7 @@ class Connection:
         self._server.abort()
 
     async def _forward(self, server_port: int, by_port: dict[int, Connection]) -> None:
-        """Forwards until both sides have closed, and is in `by_port` meanwhile."""
+        """Forwards until both sides have closed, and lists itself in `by_port` meanwhile."""
         loop = asyncio.get_running_loop()
         port = 0
         try:
@@ -136,7 +137,7 @@ class _Side(asyncio.Protocol):
         self.closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._held_back = b""
         self._is_started = False
-        self._is_full = False  # its socket takes no more for now
+        self._is_full = False  # whether its write buffer is full
 
     def start(self) -> None:
         """Begins to forward, once both sides are connected."""
@@ -199,7 +200,7 @@ class _Side(asyncio.Protocol):
 
 
 class Listener:
-    """Accepts on `sockets` from now on, and forwards to a server on loopback.
+    """Accepts connections as soon as it is created, and forwards them to a server on loopback.
 
     Args:
         sockets: Listening sockets, which `close` closes.
@@ -226,7 +227,12 @@ class Listener:
         self._has_ticket = has_ticket
         self._by_port: dict[int, Connection] = {}
         self._tasks: set[asyncio.Task[None]] = set()
+        self._create_budgets(max_strangers)
+        for listening in sockets:
+            listening.setblocking(False)
+            self._resume_accepting(listening)
 
+    def _create_budgets(self, max_strangers: int) -> None:
         # A host has three listeners, and a forwarded connection takes up to three descriptors.
         max_files = raise_file_limit()
         max_silent = min(MAX_SILENT, max_files // 8)
@@ -257,22 +263,22 @@ class Listener:
             max_per_holder=MAX_PER_OWNER,
             grace_s=GRACE_S,
         )
-        for listening in sockets:
-            listening.setblocking(False)
-            self._resume_accepting(listening)
 
     def connection_from(self, port: int) -> Connection | None:
         """Returns the connection that the server sees coming from this port of loopback."""
         return self._by_port.get(port)
 
     def admit(self, connection: Connection, owner: str) -> None:
-        """Frees a connection from the limits for strangers.
+        """Exempts a connection from the limits for strangers.
 
         Args:
             connection: Its caller has shown credentials to the server.
             owner: Whose credentials they are.
         """
-        if connection._is_aborted or not self._admitted.add(connection, owner):
+        if connection._is_aborted:
+            return
+        has_room = self._admitted.add(connection, owner)
+        if not has_room:
             return
         self._strangers.discard(connection)
         self._invited.discard(connection)
@@ -290,7 +296,7 @@ class Listener:
         """Ends all connections, after a moment for the last bytes of a server that has closed."""
         self.stop_accepting()
         if self._tasks:
-            await asyncio.wait(self._tasks, timeout=0.2)
+            await asyncio.wait(self._tasks, timeout=CLOSE_S)
         for budget in (self._strangers, self._invited, self._admitted):
             budget.evict_all()
         if self._tasks:
@@ -305,22 +311,22 @@ class Listener:
             try:
                 caller, source = listening.accept()
             except ConnectionError:
-                continue  # it left while it waited
+                continue  # the caller left while it was queued
             except OSError:
                 break  # no other caller waits, or there is no descriptor for now
             caller.setblocking(False)
-            self._look_at(caller, holder_of_address(source[0]))
+            self._classify(caller, holder_of_address(source[0]))
         self._loop.remove_reader(listening.fileno())
         self._loop.call_later(ACCEPT_PAUSE_S, self._resume_accepting, listening)
 
-    def _look_at(self, caller: socket.socket, address: str) -> None:
+    def _classify(self, caller: socket.socket, address: str) -> None:
         """Puts a connection into the budget that its first bytes call for."""
         try:
             first_bytes = caller.recv(TICKET_BYTES, socket.MSG_PEEK)
         except BlockingIOError:
             if caller not in self._silent:
                 self._silent.add(caller, address)
-                self._loop.add_reader(caller.fileno(), self._look_at, caller, address)
+                self._loop.add_reader(caller.fileno(), self._classify, caller, address)
             return
         except OSError:
             first_bytes = b""
@@ -334,7 +340,8 @@ class Listener:
         connection = Connection(caller, address)
         connection.is_invited = self._has_ticket(first_bytes)
         budget = self._invited if connection.is_invited else self._strangers
-        if not budget.add(connection, address):
+        has_room = budget.add(connection, address)
+        if not has_room:
             _reset(caller)
             return
         task = self._loop.create_task(self._forward(connection))

@@ -1,4 +1,4 @@
-"""Foreign bytes to protobuf messages, with a bound, and back. No network, no signatures."""
+"""Parses untrusted bytes into protobuf messages, and serialises messages deterministically."""
 
 from __future__ import annotations
 
@@ -15,20 +15,22 @@ PbMessage = TypeVar("PbMessage", bound=Message)
 def parse(
     cls: type[PbMessage], data: bytes, *, max_bytes: int = limits.MAX_MESSAGE_BYTES
 ) -> PbMessage:
-    """Raises RejectedPayload('malformed' or 'size')."""
+    """Parses `data` as a message of class `cls`.
+
+    Raises:
+        RejectedPayload: The bytes are malformed, or more than `max_bytes`.
+    """
     name = cls.DESCRIPTOR.name
     if len(data) > max_bytes:
-        raise RejectedPayload(
-            "size", f"expected a {name} of at most {max_bytes} bytes, got {len(data)}"
-        )
+        detail = f"expected a {name} of at most {max_bytes} bytes, got {len(data)}"
+        raise RejectedPayload("size", detail)
     try:
         return cls.FromString(data)
     except DecodeError:
-        raise RejectedPayload(
-            "malformed", f"expected a {name}, got {len(data)} bytes that are none"
-        ) from None
+        detail = f"expected a {name}, got {len(data)} bytes that cannot be parsed"
+        raise RejectedPayload("malformed", detail) from None
 
 
 def dump(message: Message) -> bytes:
-    """Equal messages give equal bytes."""
+    """Serialises a message so that equal messages give equal bytes."""
     return message.SerializeToString(deterministic=True)

@@ -1,4 +1,4 @@
-"""A real service or host of a tiny run in the test's process, and peers that say what they like."""
+"""A real host of a tiny run in the test's process, and guests that can send it anything."""
 
 from __future__ import annotations
 
@@ -29,7 +29,8 @@ from decentra.runtime.event_loop import run_beside
 from tests.recorder import Recorder
 
 DEADLINE_S = 60.0
-SHAPE = {
+SCENARIO_S = 100.0
+MODEL_CONFIG = {
     "hidden_size": 16,
     "num_hidden_layers": 1,
     "num_attention_heads": 1,
@@ -40,11 +41,13 @@ SHAPE = {
 }
 
 
-def run_story(story: Coroutine[Any, Any, None]) -> None:
-    asyncio.run(asyncio.wait_for(story, 100))
+def run_story(scenario: Coroutine[Any, Any, None]) -> None:
+    """Runs a test's coroutine, and fails the test if it hangs."""
+    asyncio.run(asyncio.wait_for(scenario, SCENARIO_S))
 
 
 async def until(condition: Callable[[], object]) -> None:
+    """Waits until `condition()` holds, for at most `DEADLINE_S`."""
     async with asyncio.timeout(DEADLINE_S):
         while not condition():  # noqa: ASYNC110 - the state of other tasks has no event
             await asyncio.sleep(0.005)
@@ -53,7 +56,7 @@ async def until(condition: Callable[[], object]) -> None:
 @cache
 def _template() -> TemporaryDirectory[str]:
     folder = TemporaryDirectory()
-    settings = [f"model.config.{key}={value}" for key, value in SHAPE.items()]
+    settings = [f"model.config.{key}={value}" for key, value in MODEL_CONFIG.items()]
     settings.append("rounds.reducers=peers")  # so that a hostile guest gets tasks
     create(Path(folder.name) / "run", None, settings)
     return folder
@@ -66,7 +69,12 @@ def new_run(folder: Path) -> RunDir:
 
 @dataclass
 class Guest:
-    """A peer or an observer without an agent. `views` has what its stream has brought."""
+    """A peer without an agent, whose messages the test writes.
+
+    Attributes:
+        session: Its stream to the service, once it has sent a hello.
+        views: The views of the swarm that it has received on that stream.
+    """
 
     key: Keypair
     client: AveragingClient
@@ -75,11 +83,12 @@ class Guest:
 
     @property
     def to_host(self) -> Exchange:
+        """A new exchange that reaches the host's storage peer through a tunnel."""
         exchange = files_of_host(self.client)
         exchange.me = self.key.peer_id
         return exchange
 
-    async def listen(self) -> None:
+    async def record_views(self) -> None:
         assert self.session is not None
         with suppress(DecentraError):
             async for message in self.session.messages():
@@ -89,7 +98,14 @@ class Guest:
 
 @dataclass
 class Hosted:
-    """`storage` is the host's, where one was asked for."""
+    """A run that is being host.
+
+    Attributes:
+        run: The run's folder.
+        running: The averaging service and its server.
+        stack: Closes the guests' clients and sessions at the end.
+        storage_peer: The host's storage peer, if the test asked for one.
+    """
 
     run: RunDir
     running: Running
@@ -113,26 +129,29 @@ class Hosted:
     async def admit(
         self, invite: Invite, name: str, role: Role = Role.TRAINER, key: Keypair | None = None
     ) -> Guest:
+        """Returns a guest that has joined, but has not sent a hello."""
         key = key or Keypair.generate()
         client = self.client(key, token=invite.token)
         await client.join(role, "p", name)
         return Guest(key, client)
 
     async def greet(self, guest: Guest, hello: Hello) -> None:
+        """Opens the guest's stream, and waits until the storage peer sees it as live."""
         guest.session = await guest.client.attend(hello)
         self.stack.push_async_callback(guest.session.close)
-        run_beside(self.stack, guest.listen())
+        run_beside(self.stack, guest.record_views())
         if self.storage_peer is not None:
             connection = self.storage_peer.connection
             await until(lambda: connection.peer(hello.peer).is_live)
 
     async def enter(self, invite: Invite, name: str, role: Role = Role.TRAINER) -> Guest:
-        """Returns a present peer that has no weights."""
+        """Returns a guest that has joined and is live, but has no weights."""
         guest = await self.admit(invite, name, role)
         await self.greet(guest, Hello(guest.key.peer_id, "p", role, name, may_reduce=False))
         return guest
 
     async def order(self, kind: str, argument: str) -> str:
+        """Sends a command of the organiser, and returns the answer."""
         return await self.client().command(self.run.run_key(), kind, argument)
 
     async def revoke(self, invite: Invite) -> str:
@@ -144,33 +163,31 @@ class Hosted:
         return peer.name
 
     async def forget_peers(self) -> None:
-        """Writes a checkpoint. After a restart only the rows on disk know the peers."""
+        """Writes a checkpoint, so that after a restart only the rows on disk know the peers."""
         coordinator = self.running.service.coordinator
         coordinator.state.checkpoint_at = coordinator.number
         await self.revoke(self.invite())
 
     def skip_wait(self) -> None:
-        """A restarted service waits for its peers for some seconds before it writes."""
+        """Skips the seconds for which a restarted service waits for its peers before it writes."""
         self.running.service.gate.open()
 
 
 @asynccontextmanager
 async def hosted(run: RunDir, *, with_storage_peer: bool = False) -> AsyncIterator[Hosted]:
-    """Serves a run. No call may make the service fail."""
+    """Serves a run during the block. No call may hit a bug in the service."""
     events = Recorder()
     async with AsyncExitStack() as stack:
         service = averaging_service(run, run.manifest(), "127.0.0.1:0", events)
-        served = Hosted(run, await stack.enter_async_context(service), stack)
-        served.skip_wait()
-        tasks = [served.running.pump]
+        host = Hosted(run, await stack.enter_async_context(service), stack)
+        host.skip_wait()
+        tasks = [host.running.pump]
         if with_storage_peer:
-            storage_peer = await app._storage_peer(
-                stack, served.running, run, "127.0.0.1", 0, events
-            )
-            served.storage_peer = storage_peer
+            storage_peer = await app._storage_peer(stack, host.running, run, "127.0.0.1", 0, events)
+            host.storage_peer = storage_peer
             tasks.append(run_beside(stack, storage_peer.run()))
             await until(lambda: storage_peer.replica.has_weights)
-        yield served
+        yield host
         for task in tasks:
             if task.done():
                 task.result()

@@ -237,12 +237,14 @@ async def send_calls(host: Hosted, guest: Guest, script: Script) -> None:
     for method, cls, fields in script.statements:
         key = host.run.run_key() if cls is credentials.Command else guest.key
         body = json.dumps(fields).encode()
-        signed = credentials.seal(key, cls.TAG, channel.run, body, not_after_s=time.time() + 60)
+        signed = credentials.sign_bytes(
+            key, cls.TAG, channel.run, body, not_after_s=time.time() + 60
+        )
         requests.append((method, signed))
     for method, request in requests:
         call = channel.read if rpc.KINDS[method] == "unary_stream" else channel.call
         with suppress(DecentraError):
-            await call(method, request, guest.client._credentials)
+            await call(method, request, guest.client._metadata)
 
 
 def download(address: str) -> str:

@@ -1,4 +1,4 @@
-"""What each role may do, and that a revoked invite ends all that came with it."""
+"""Each role may only do its part, and revoking an invite excludes all peers that used it."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from decentra.auth.keys import load_key
+from decentra.averaging.client import AveragingClient
 from decentra.config import PeerConfig
 from decentra.errors import Refused, RejectedPayload, Revoked, Unreachable
 from decentra.gossip.exchange import Exchange
@@ -24,30 +25,32 @@ from tests.recorder import Recorder
 from tests.unit.protocol import coordinating
 
 DENSE = FragmentId("dense/0")
+MAX_WEIGHTS_BYTES = 1 << 20
 LOOPBACK = ("/ip4/127.0.0.1/tcp/0",)
 
 
 async def push(guest: Guest, sender: PeerId | None = None) -> None:
+    """Pushes a delta to the host, in the guest's own name or in that of `sender`."""
     exchange = guest.to_host
     exchange.me = sender or exchange.me
     await exchange.push(HOST, [(DeltaHeader(DENSE, Stamp("p", 1), (1,), 4), b"junk")])
 
 
-def test_only_present_trainers_send_deltas(tmp_path: Path) -> None:
-    async def story() -> None:
+def test_only_live_trainers_send_deltas(tmp_path: Path) -> None:
+    async def scenario() -> None:
         async with hosted(new_run(tmp_path), with_storage_peer=True) as host:
             invite = host.invite()
             trainer = await host.enter(invite, "anna")
-            others = [
+            non_trainers = [
                 await host.admit(invite, "observer", Role.OBSERVER),
                 await host.enter(invite, "storage", Role.STORAGE),
-                await host.admit(invite, "never greeted"),
+                await host.admit(invite, "never attended"),
             ]
-            for guest in others:
+            for guest in non_trainers:
                 with pytest.raises(Refused, match="only trainers"):
                     await push(guest)
             with pytest.raises((Refused, Unreachable)):
-                await push(others[0], trainer.key.peer_id)
+                await push(non_trainers[0], trainer.key.peer_id)
             reducer = host.storage_peer.merging.reducer
             assert not reducer.inbox
 
@@ -60,55 +63,61 @@ def test_only_present_trainers_send_deltas(tmp_path: Path) -> None:
             await host.revoke(invite)
             await until(lambda: not reducer.inbox[DENSE])
 
-    run_story(story())
+    run_story(scenario())
 
 
-def test_a_revoked_invite_ends_peers_and_observers_after_a_checkpoint_and_restarts(
+async def assert_every_call_is_revoked(client: AveragingClient, peer: PeerId, role: Role) -> None:
+    calls = [
+        client.status(),
+        client.log(),
+        client.progress(),
+        client.describe(),
+        client.join(role, "p", "again", is_returning=True),
+        client.attend(Hello(peer, "p", role, "again")),
+    ]
+    for call in calls:
+        with pytest.raises(Revoked):
+            await call
+
+
+def test_a_revocation_holds_for_trainers_and_observers_across_checkpoints_and_restarts(
     tmp_path: Path,
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         run = new_run(tmp_path)
         async with hosted(run) as host:
-            bad = host.invite()
-            good = host.invite()
+            leaked_invite = host.invite()
+            valid_invite = host.invite()
             guests = {
-                Role.TRAINER: await host.admit(bad, "mallory"),
-                Role.OBSERVER: await host.admit(bad, "observer", Role.OBSERVER),
+                Role.TRAINER: await host.admit(leaked_invite, "mallory"),
+                Role.OBSERVER: await host.admit(leaked_invite, "observer", Role.OBSERVER),
             }
-            honest = await host.admit(good, "anna")
-            for role, guest in guests.items():  # new credentials stay bound to the first invite
-                guest.client._token = good.token
+            honest = await host.admit(valid_invite, "anna")
+            # New credentials stay bound to the first invite.
+            for role, guest in guests.items():
+                guest.client._token = valid_invite.token
                 await guest.client.join(role, "p", "other", is_returning=True)
             await host.forget_peers()
         async with hosted(run) as host:
             assert not host.running.service.coordinator.peers
-            await host.revoke(bad)
+            await host.revoke(leaked_invite)
             await host.forget_peers()
         async with hosted(run) as host:
             await host.client(honest.key, credentials=honest.client.credentials).status()
             for role, guest in guests.items():
                 client = host.client(guest.key, credentials=guest.client.credentials)
-                for attempt in (
-                    client.status(),
-                    client.log(),
-                    client.progress(),
-                    client.describe(),
-                    client.join(role, "p", "again", is_returning=True),
-                    client.attend(Hello(guest.key.peer_id, "p", role, "again")),
-                ):
-                    with pytest.raises(Revoked):
-                        await attempt
-                # peers show their credentials to each other
+                await assert_every_call_is_revoked(client, guest.key.peer_id, role)
+                # The guest has seen the honest peer's credentials, but they are of no use to it.
                 with pytest.raises(Refused, match="signed by"):
                     await host.client(guest.key, credentials=honest.client.credentials).status()
 
-    run_story(story())
+    run_story(scenario())
 
 
-def test_a_revoked_observer_gets_nothing_from_other_peers_not_even_on_an_open_stream(
+def test_peers_refuse_a_revoked_observer_even_on_an_open_stream(
     tmp_path: Path,
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with hosted(new_run(tmp_path), with_storage_peer=True) as host:
             events = Recorder()
             config = PeerConfig(name="second", role="storage", listen=LOOPBACK)
@@ -123,23 +132,23 @@ def test_a_revoked_observer_gets_nothing_from_other_peers_not_even_on_an_open_st
             key = load_key(tmp_path / "observer/identity.key")
             observer = await host.admit(invite, "observer", Role.OBSERVER, key)
             exchange = Exchange(
-                key.peer_id,
-                PeerNetwork(gossip, observer.client, lambda: HOST),
-                lambda: observer.client.credentials,
-                lambda *_: "",
-                lambda _: peer.hello.addresses,
+                me=key.peer_id,
+                network=PeerNetwork(gossip, observer.client, lambda: HOST),
+                credentials=lambda: observer.client.credentials,
+                check=lambda *_: "",
+                addresses=lambda _: peer.hello.addresses,
             )
             weights = Get(access.manifest.genesis[DENSE], DENSE)
 
             async def fetch() -> None:
-                await exchange.fetch(weights, 1 << 20, [peer.hello.peer])
+                await exchange.fetch(weights, MAX_WEIGHTS_BYTES, [peer.hello.peer])
 
             with pytest.raises(Unreachable, match="does not know yet who is revoked"):
                 await fetch()
             run_beside(host.stack, peer.run())
             await until(lambda: peer.replica.has_weights)
             await fetch()
-            await observer.to_host.fetch(weights, 1 << 20)
+            await observer.to_host.fetch(weights, MAX_WEIGHTS_BYTES)
 
             await host.revoke(invite)
             await until(lambda: peer.connection.swarm.revoked)
@@ -147,52 +156,52 @@ def test_a_revoked_observer_gets_nothing_from_other_peers_not_even_on_an_open_st
                 with pytest.raises(Unreachable, match="revoked"):
                     await fetch()
             with pytest.raises(Unreachable):
-                await observer.to_host.fetch(weights, 1 << 20)
+                await observer.to_host.fetch(weights, MAX_WEIGHTS_BYTES)
 
-    run_story(story())
+    run_story(scenario())
 
 
 def test_a_revocation_ends_a_subscription_to_updates(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with hosted(new_run(tmp_path), with_storage_peer=True) as host:
             invite = host.invite()
             observer = await host.admit(invite, "observer", Role.OBSERVER)
             start = host.run.manifest().genesis[DENSE]
-            following = asyncio.create_task(
-                observer.to_host.follow(HOST, Subscribe(((DENSE, start),)))
-            )
+            subscription = Subscribe(((DENSE, start),))
+            following = asyncio.create_task(observer.to_host.follow(HOST, subscription))
             await until(lambda: host.storage_peer.exchange.subscriptions)
             await host.revoke(invite)
             host.storage_peer.merging.keep([UpdateHeader(DENSE, start, digest_of(b"new"), b"new")])
             with pytest.raises(Refused, match="revoked"):
                 await following
 
-    run_story(story())
+    run_story(scenario())
 
 
-def test_a_reducer_cannot_fill_the_memory_of_its_listeners(tmp_path: Path) -> None:
-    async def story() -> None:
+def test_a_reducer_cannot_fill_the_memory_of_its_subscribers(tmp_path: Path) -> None:
+    async def scenario() -> None:
         async with hosted(new_run(tmp_path), with_storage_peer=True) as host:
             start = host.run.manifest().genesis[DENSE]
 
             async def flood(_want: Subscribe, after: int) -> tuple[int, list[UpdateHeader]]:
                 if after:
-                    raise Refused("the listener took them all")
+                    raise Refused("the subscriber accepted them all")
                 return 1, 1000 * [UpdateHeader(DENSE, start, digest_of(b"new"), b"new")]
 
             host.storage_peer.merging.updates = flood
-            listener = (await host.admit(host.invite(), "anna")).to_host
-            listener.local = host.storage_peer.merging
+            anna = await host.admit(host.invite(), "anna")
+            subscriber = anna.to_host
+            subscriber.local = host.storage_peer.merging
             with pytest.raises(RejectedPayload, match="updates at a time"):
-                await listener.follow(HOST, Subscribe(((DENSE, start),)))
+                await subscriber.follow(HOST, Subscribe(((DENSE, start),)))
 
-    run_story(story())
+    run_story(scenario())
 
 
-def test_the_observers_of_one_invite_do_not_push_out_the_peers(tmp_path: Path) -> None:
-    async def story() -> None:
+def test_the_observers_of_one_invite_do_not_evict_the_connections_of_peers(tmp_path: Path) -> None:
+    async def scenario() -> None:
         async with hosted(new_run(tmp_path)) as host:
-            admitted = host.running.server._listener._admitted
+            admitted = host.running.server._access.listener._admitted
             admitted._max_items = 8
             admitted._grace_s = 0.0
             anna = await host.enter(host.invite(), "anna")
@@ -205,7 +214,7 @@ def test_the_observers_of_one_invite_do_not_push_out_the_peers(tmp_path: Path) -
                 await host.admit(invite, "observer", Role.OBSERVER)
             assert admitted.held_by(owner) == connections
 
-    run_story(story())
+    run_story(scenario())
 
 
 def test_a_reducer_cannot_use_up_the_serials_of_a_trainer() -> None:

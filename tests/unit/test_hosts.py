@@ -1,6 +1,4 @@
-"""Names and addresses of machines: what people write arrives at resolvers, gRPC and libp2p as each
-of them takes it.
-"""
+"""Host names as people write them reach resolvers, gRPC and libp2p in the form that each needs."""
 
 from __future__ import annotations
 
@@ -24,25 +22,27 @@ from decentra.transport.hostnames import host_name, join_address, multiaddress, 
         ("[2001:DB8:0::1]", "2001:db8::1", "ip6"),
     ],
 )
-def test_a_host_is_reached_by_what_its_organiser_writes(written: str, host: str, kind: str) -> None:
+def test_a_host_name_is_normalised_and_survives_an_invite(
+    written: str, host: str, kind: str
+) -> None:
     assert host_name(written) == host
     invite = Invite(
-        RunId("5" * 64),
-        Keypair.generate().public,
-        (multiaddress(host, 7410),),
-        (join_address(host, 7411),),
+        run_id=RunId("5" * 64),
+        run_public=Keypair.generate().public,
+        bootstrap=(multiaddress(host, 7410),),
+        services=(join_address(host, 7411),),
     )
-    read = parse_invite(invite.encode())
-    assert read == invite
-    assert split_address(read.services[0]) == (host, 7411)
-    assert (parse_multiaddr(read.bootstrap[0]).kind, parse_multiaddr(read.bootstrap[0]).host) == (
-        kind,
-        host,
-    )
+    parsed = parse_invite(invite.encode())
+    assert parsed == invite
+    assert split_address(parsed.services[0]) == (host, 7411)
+    bootstrap = parse_multiaddr(parsed.bootstrap[0])
+    assert bootstrap.kind == kind
+    assert bootstrap.host == host
 
 
-def test_addresses_that_were_typed_are_brought_into_their_form() -> None:
-    assert split_address("home.example.org.:7411")[1] == 7411
+def test_addresses_may_have_a_trailing_dot() -> None:
+    _, port = split_address("home.example.org.:7411")
+    assert port == 7411
     assert parse_multiaddr("/dns4/home.example.org./tcp/1").host == "home.example.org"
 
 
@@ -61,6 +61,21 @@ def test_addresses_that_were_typed_are_brought_into_their_form() -> None:
         "\u2028",
     ],
 )
-def test_what_is_no_host_is_refused(text: str) -> None:
-    with pytest.raises(ConfigError, match="is no"):
+def test_an_invalid_host_name_is_refused(text: str) -> None:
+    with pytest.raises(ConfigError, match=r"is not (a host name|an IP address)"):
         host_name(text)
+
+
+def test_an_address_splits_into_host_and_port() -> None:
+    assert split_address("averager.example.org:7411") == ("averager.example.org", 7411)
+    assert split_address("127.0.0.1:0") == ("127.0.0.1", 0)
+    assert split_address("[2001:db8::1]:7411") == ("2001:db8::1", 7411)
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["", "host", "host:", ":7411", "host:70000", "2001:db8::1:7411", "ho st:1", "host:7411/x"],
+)
+def test_a_malformed_address_is_refused(text: str) -> None:
+    with pytest.raises(ConfigError, match="expected an address"):
+        split_address(text)

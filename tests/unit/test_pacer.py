@@ -1,6 +1,4 @@
-"""Uploads share what the owner allows, on virtual time: never faster than the rate beyond one
-burst, in the order they asked.
-"""
+"""All uploads together keep to the pacer's rate, apart from one burst. Time is virtual."""
 
 from __future__ import annotations
 
@@ -12,39 +10,45 @@ from hypothesis import strategies as st
 from decentra.gossip.pacer import BURST_S, Pacer
 from tests.sim.clock import run
 
-RATE = 10_000.0
+BYTES_PER_S = 10_000.0
+TOLERANCE = 1e-6
+
+chunk_sizes = st.lists(st.integers(1, 5000), min_size=1, max_size=8)
 
 
 @settings(deadline=None, max_examples=50)
-@given(st.lists(st.lists(st.integers(1, 5000), min_size=1, max_size=8), min_size=1, max_size=4))
+@given(st.lists(chunk_sizes, min_size=1, max_size=4))
 def test_all_uploads_together_keep_to_the_rate(uploads: list[list[int]]) -> None:
-    sent: list[tuple[float, int]] = []
+    async def scenario() -> None:
+        loop = asyncio.get_running_loop()
+        pacer = Pacer(BYTES_PER_S)
+        started_at_s = loop.time()
+        sent_bytes = 0
 
-    async def upload(pacer: Pacer, chunks: list[int]) -> None:
-        for chunk in chunks:
-            await pacer.take(chunk)
-            sent.append((asyncio.get_running_loop().time(), chunk))
+        async def upload(sizes: list[int]) -> None:
+            nonlocal sent_bytes
+            for num_bytes in sizes:
+                await pacer.take(num_bytes)
+                sent_bytes += num_bytes
+                allowed_bytes = BYTES_PER_S * (loop.time() - started_at_s + BURST_S)
+                assert sent_bytes <= allowed_bytes + TOLERANCE * sent_bytes
 
-    async def story() -> float:
-        pacer, begin_s = Pacer(RATE), asyncio.get_running_loop().time()
-        await asyncio.gather(*(upload(pacer, chunks) for chunks in uploads))
-        return begin_s
+        await asyncio.gather(*(upload(sizes) for sizes in uploads))
+        elapsed_s = loop.time() - started_at_s
+        assert elapsed_s <= sent_bytes / BYTES_PER_S + TOLERANCE, "slower than the rate"
 
-    begin_s = run(story())
-    total = 0
-    for at_s, chunk in sent:
-        total += chunk
-        assert total <= RATE * (at_s - begin_s + BURST_S) + 1e-6 * total
-    assert sent[-1][0] - begin_s <= total / RATE + 1e-6, "and not slower"
+    run(scenario())
 
 
-def test_an_idle_uplink_saves_up_one_burst_and_no_more() -> None:
-    async def story() -> float:
-        pacer, loop = Pacer(RATE), asyncio.get_running_loop()
+def test_an_idle_uplink_saves_up_exactly_one_burst() -> None:
+    async def time_upload_after_pause() -> float:
+        loop = asyncio.get_running_loop()
+        pacer = Pacer(BYTES_PER_S)
         await asyncio.sleep(100)
-        begin_s = loop.time()
+        started_at_s = loop.time()
         for _ in range(10):
             await pacer.take(1000)
-        return loop.time() - begin_s
+        return loop.time() - started_at_s
 
-    assert abs(run(story()) - (10_000 / RATE - BURST_S)) < 1e-6
+    expected_s = 10_000 / BYTES_PER_S - BURST_S
+    assert abs(run(time_upload_after_pause()) - expected_s) < TOLERANCE

@@ -1,4 +1,4 @@
-"""A run with a real averaging service, its log in SQLite, behind a real gRPC server on loopback."""
+"""Helpers for tests with a real averaging service: SQLite, TLS and gRPC on loopback."""
 
 from __future__ import annotations
 
@@ -6,19 +6,25 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
+from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
-from decentra.auth import credentials
-from decentra.auth.credentials import Certificate, Token, TrustChain
+from decentra.auth.credentials import (
+    Certificate,
+    Token,
+    TrustChain,
+    sign_manifest,
+    sign_statement,
+    sign_token,
+)
 from decentra.auth.keys import Keypair
 from decentra.averaging.client import AveragingClient, GrpcSession
 from decentra.averaging.server import AveragingServer, ServiceIdentity
 from decentra.averaging.service import Service
-from decentra.averaging.tls import ServerTls, create_tls
+from decentra.averaging.tls import create_tls
 from decentra.config import AdmissionSpec, Manifest, ModelSpec
 from decentra.ids import Digest, FragmentId, PeerId
 from decentra.protocol.messages import Hello, Plan, Rejected, Role
@@ -26,98 +32,51 @@ from decentra.storage.log_store import LogStore
 from tests.recorder import Recorder
 
 T = TypeVar("T")
+
 FRAGMENT = FragmentId("dense/0")
-HASH = Digest("a" * 64)
+INITIAL_WEIGHTS = Digest("a" * 64)
 DEADLINE_S = 20.0
-RUN_KEY, SERVICE_KEY, ALICE, BOB, MALLORY = (
-    Keypair.from_seed(bytes([i]) * 32) for i in range(1, 6)
-)
+
+RUN_KEY = Keypair.from_seed(b"\x01" * 32)
+SERVICE_KEY = Keypair.from_seed(b"\x02" * 32)
+ALICE = Keypair.from_seed(b"\x03" * 32)
+BOB = Keypair.from_seed(b"\x04" * 32)
+MALLORY = Keypair.from_seed(b"\x05" * 32)
 
 
 def run(coroutine: Coroutine[Any, Any, T]) -> T:
-    """Run a test's coroutine; hanging is a failure."""
-
-    async def bounded() -> T:
-        async with asyncio.timeout(2 * DEADLINE_S):
-            return await coroutine
-
-    return asyncio.run(bounded())
+    """Runs a test's coroutine, and fails the test if it hangs."""
+    return asyncio.run(asyncio.wait_for(coroutine, 2 * DEADLINE_S))
 
 
 async def until(condition: Callable[[], object]) -> None:
-    """Wait for a condition, at most DEADLINE_S."""
+    """Waits until `condition()` holds, for at most `DEADLINE_S`."""
     async with asyncio.timeout(DEADLINE_S):
-        while not condition():  # noqa: ASYNC110 - conditions are about other tasks' state, there is no event to wait for
+        while not condition():  # noqa: ASYNC110 - the state of other tasks has no event
             await asyncio.sleep(0.005)
 
 
-@dataclass
-class World:
-    """One run in a folder: its credentials, its service, and clients for whoever asks."""
+async def run_inline(job: Callable[..., Any], *args: Any) -> Any:
+    return job(*args)
 
-    manifest: Manifest
-    folder: Path
-    tls: ServerTls = field(default_factory=create_tls)
-    events: Recorder = field(default_factory=Recorder)
-    address: str = ""
-    clients: list[AveragingClient] = field(default_factory=list)
-    server: AveragingServer | None = None
-    _journal: LogStore | None = None
-    _pump: asyncio.Task[None] | None = None
+
+class LocalService:
+    """The service of one run, which a test can stop and restart, and its clients."""
+
+    def __init__(self, manifest: Manifest, folder: Path) -> None:
+        self.manifest = manifest
+        self.events = Recorder()
+        self.address = ""
+        self.server: AveragingServer | None = None
+        self._folder = folder
+        self._tls = create_tls()
+        self._clients: list[AveragingClient] = []
+        self._store: LogStore | None = None
+        self._task: asyncio.Task[None] | None = None
 
     @property
-    def chain(self) -> TrustChain:
+    def trust(self) -> TrustChain:
         return TrustChain(self.manifest.run_id(), RUN_KEY.public)
-
-    def certificate(self, tls: ServerTls | None = None, key: Keypair = RUN_KEY) -> bytes:
-        body = Certificate(SERVICE_KEY.public, (tls or self.tls).fingerprint)
-        return credentials.sign_statement(key, self.manifest.run_id(), body)
-
-    def identity(self, tls: ServerTls | None = None, **certificate: Any) -> ServiceIdentity:
-        signed = credentials.sign_manifest(RUN_KEY, self.manifest)
-        return ServiceIdentity(
-            self.chain, signed, self.certificate(tls, **certificate), SERVICE_KEY, tls or self.tls
-        )
-
-    def token(
-        self,
-        uses: int = 5,
-        role: Role | None = None,
-        key: Keypair = RUN_KEY,
-        expires_in_s: float = 3600,
-    ) -> bytes:
-        return credentials.sign_token(
-            key, self.manifest.run_id(), Token(uses, int(time.time() + expires_in_s), role)
-        )
-
-    async def start(
-        self, listen: str = "127.0.0.1:0", identity: ServiceIdentity | None = None
-    ) -> None:
-        async def compute(job: Callable[..., Any], *args: Any) -> Any:
-            return job(*args)
-
-        self._journal = LogStore(self.folder / "log.db")
-        service = Service(
-            self.manifest, self._journal, self.events, compute, SERVICE_KEY, time.time, process="s"
-        )
-        service.recover(asyncio.get_running_loop().time())
-        self._pump = asyncio.create_task(service.run())
-        self.server = AveragingServer(identity or self.identity(), service)
-        self.address = f"127.0.0.1:{await self.server.start(listen)}"
-
-    async def stop(self, *, num_kept: int | None = None) -> None:
-        """``num_kept``: lines of the log that are left, as in an older copy."""
-        if self.server is not None:
-            await self.server.close()
-        if self._pump is not None:
-            self._pump.cancel()
-            (ended,) = await asyncio.gather(self._pump, return_exceptions=True)
-            assert isinstance(ended, asyncio.CancelledError), ended
-        if self._journal is not None:
-            if num_kept is not None:
-                self._journal.append((), first=num_kept + 1)
-            self._journal.close()
-        self.server = self._pump = self._journal = None
 
     @property
     def service(self) -> Service:
@@ -125,53 +84,128 @@ class World:
         return self.server.service
 
     @property
-    def peers(self) -> list[PeerId]:
+    def peer_ids(self) -> list[PeerId]:
         return sorted(self.service.coordinator.peers)
 
     @property
-    def lines(self) -> list[bytes]:
-        """The log on disk."""
-        assert self._journal is not None
-        return self._journal.read(0, 1 << 30)
+    def entries(self) -> list[bytes]:
+        """The signed entries on disk."""
+        assert self._store is not None
+        return self._store.read(0, 1 << 30)
+
+    def record_of(self, key: Keypair) -> Any:
+        """Returns what the coordinator knows about a peer."""
+        return self.service.coordinator.peers[key.peer_id]
+
+    def certificate(self, signer: Keypair = RUN_KEY) -> bytes:
+        certificate = Certificate(SERVICE_KEY.public, self._tls.fingerprint)
+        return sign_statement(signer, self.manifest.run_id(), certificate)
+
+    def identity(self, signer: Keypair = RUN_KEY) -> ServiceIdentity:
+        return ServiceIdentity(
+            chain=self.trust,
+            signed_manifest=sign_manifest(RUN_KEY, self.manifest),
+            signed_certificate=self.certificate(signer),
+            service_key=SERVICE_KEY,
+            tls=self._tls,
+        )
+
+    def token(
+        self,
+        *,
+        uses: int = 5,
+        role: Role | None = None,
+        signer: Keypair = RUN_KEY,
+        expires_in_s: float = 3600,
+    ) -> bytes:
+        token = Token(uses, int(time.time() + expires_in_s), role)
+        return sign_token(signer, self.manifest.run_id(), token)
+
+    async def start(
+        self, listen: str = "127.0.0.1:0", identity: ServiceIdentity | None = None
+    ) -> None:
+        self._store = LogStore(self._folder / "log.db")
+        service = Service(
+            self.manifest, self._store, self.events, run_inline, SERVICE_KEY, time.time, process="s"
+        )
+        service.recover(asyncio.get_running_loop().time())
+        self._task = asyncio.create_task(service.run())
+        self.server = AveragingServer(identity or self.identity(), service)
+        port = await self.server.start(listen)
+        self.address = f"127.0.0.1:{port}"
+
+    async def stop(self, *, num_kept_entries: int | None = None) -> None:
+        """Stops the service. `num_kept_entries` truncates its log, like an older backup."""
+        if self.server is not None:
+            await self.server.close()
+            self.server = None
+        if self._task is not None:
+            self._task.cancel()
+            (result,) = await asyncio.gather(self._task, return_exceptions=True)
+            assert isinstance(result, asyncio.CancelledError), result
+            self._task = None
+        if self._store is not None:
+            if num_kept_entries is not None:
+                self._store.append((), first=num_kept_entries + 1)
+            self._store.close()
+            self._store = None
 
     def client(
-        self, key: Keypair | None = ALICE, *, token: bytes | None = None, **options: Any
+        self, key: Keypair = ALICE, *, token: bytes | None = None, credentials: bytes = b""
     ) -> AveragingClient:
+        """Returns a client that has not joined. By default it has a token of its own."""
+        if token is None:
+            token = self.token()
         client = AveragingClient(
-            [self.address],
-            self.chain,
-            key=key,
-            token=self.token() if token is None else token,
-            **options,
+            [self.address], self.trust, key=key, token=token, credentials=credentials
         )
-        self.clients.append(client)
+        self._clients.append(client)
         return client
 
-    async def peer(self, key: Keypair = ALICE, **options: Any) -> AveragingClient:
-        """A client that has joined as a trainer."""
-        client = self.client(key, **options)
+    async def trainer(self, key: Keypair = ALICE, *, token: bytes | None = None) -> AveragingClient:
+        """Returns a client that has joined as a trainer."""
+        client = self.client(key, token=token)
         await client.join(Role.TRAINER, "p", "somebody")
         return client
 
+    async def close(self) -> None:
+        for client in self._clients:
+            await client.close()
+        await self.stop()
+
+
+@asynccontextmanager
+async def local_service(*, is_started: bool = True) -> AsyncIterator[LocalService]:
+    """Provides the service of an invite-only run. No call may hit a bug in the service."""
+    manifest = Manifest(
+        name="test",
+        admission=AdmissionSpec(mode="invited"),
+        model=ModelSpec(num_experts=1),
+        genesis={FRAGMENT: INITIAL_WEIGHTS},
+    )
+    with TemporaryDirectory() as folder:
+        host = LocalService(manifest, Path(folder))
+        if is_started:
+            await host.start()
+        try:
+            yield host
+        finally:
+            await host.close()
+    faults = host.events.named("service-fault")
+    assert not faults, faults[0]
+
 
 def hello(key: Keypair = ALICE, **changes: Any) -> Hello:
-    return Hello(
-        **{"peer": key.peer_id, "process": "p", "role": Role.TRAINER, "name": "somebody", **changes}
-    )
+    return replace(Hello(key.peer_id, "p", Role.TRAINER, "somebody"), **changes)
 
 
-_streams: WeakKeyDictionary[GrpcSession, AsyncIterator[Any]] = WeakKeyDictionary()
+# One iterator per session, because a new one would lose the rest of the current frame.
+_iterators: WeakKeyDictionary[GrpcSession, AsyncIterator[Any]] = WeakKeyDictionary()
 
 
-async def refused(session: GrpcSession) -> None:
-    """Read until the service ends the stream. Raises its reason."""
-    while True:
-        await heard(session, Rejected)
-
-
-async def heard(session: GrpcSession, kind: type[T]) -> T:
-    """The next message of this kind."""
-    messages = _streams.setdefault(session, session.messages())  # one frame has several messages
+async def receive(session: GrpcSession, kind: type[T]) -> T:
+    """Returns the next message of this kind, and skips all others."""
+    messages = _iterators.setdefault(session, session.messages())
     async with asyncio.timeout(DEADLINE_S):
         async for message in messages:
             if isinstance(message, kind):
@@ -179,35 +213,18 @@ async def heard(session: GrpcSession, kind: type[T]) -> T:
     raise AssertionError(f"the stream ended without a {kind.__name__}")
 
 
-async def meet(client: AveragingClient, one: Hello) -> GrpcSession:
-    """A stream on which the service has answered. Raises what it refuses it with."""
-    session = await client.attend(one)
+async def receive_until_error(session: GrpcSession) -> None:
+    """Reads until the service ends the stream, and raises the reason."""
+    while True:
+        await receive(session, Rejected)
+
+
+async def attend_and_await_plan(client: AveragingClient, first_message: Hello) -> GrpcSession:
+    """Returns a session on which the service has sent its first plan."""
+    session = await client.attend(first_message)
     try:
-        await heard(session, Plan)
+        await receive(session, Plan)
     except BaseException:
         await session.close()
         raise
     return session
-
-
-@asynccontextmanager
-async def world(
-    *, mode: str = "invited", is_started: bool = True, **options: Any
-) -> AsyncIterator[World]:
-    manifest = Manifest(
-        name="test",
-        admission=AdmissionSpec(mode=mode),
-        model=ModelSpec(num_experts=1),
-        genesis={FRAGMENT: HASH},
-    )
-    with TemporaryDirectory() as folder:
-        one = World(manifest, Path(folder), **options)
-        if is_started:
-            await one.start()
-        try:
-            yield one
-        finally:
-            for client in one.clients:
-                await client.close()
-            await one.stop()
-    assert not one.events.named("service-fault"), one.events.named("service-fault")[0]

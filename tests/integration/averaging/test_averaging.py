@@ -1,12 +1,10 @@
-"""The way of a peer over real gRPC, and every forgery at the service's door: each is refused with
-its own reason, and the service goes on.
-"""
+"""The averaging service over real gRPC: it serves honest peers, and refuses every forgery."""
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -15,28 +13,27 @@ from averaging_world import (
     ALICE,
     BOB,
     FRAGMENT,
-    HASH,
+    INITIAL_WEIGHTS,
     MALLORY,
     RUN_KEY,
     SERVICE_KEY,
-    World,
-    heard,
+    LocalService,
+    attend_and_await_plan,
     hello,
-    meet,
-    refused,
+    local_service,
+    receive,
+    receive_until_error,
     run,
     until,
-    world,
 )
 
-from decentra.auth import credentials as trust
-from decentra.auth.credentials import Admission, seal
+from decentra.auth.credentials import Admission, Join, pack_credentials, sign_bytes, sign_statement
 from decentra.auth.keys import Keypair
 from decentra.averaging import rpc
 from decentra.averaging.client import AveragingClient, GrpcSession
-from decentra.averaging.error_mapping import calling
+from decentra.averaging.error_mapping import client_errors
 from decentra.averaging.frames import frames
-from decentra.averaging.server import MAX_MALFORMED, AveragingServer
+from decentra.averaging.server import MAX_MALFORMED_FRAMES, AveragingServer
 from decentra.averaging.tls import create_tls
 from decentra.errors import (
     AlreadyHere,
@@ -77,425 +74,443 @@ from tests.recorder import Recorder
 OTHER_RUN = RunId("f" * 64)
 
 
-def hello_frame(key: Keypair, run_id: RunId, one: Hello, expires_at_s: float) -> bytes:
-    return dump(pb.Frame(hello=trust.sign_statement(key, run_id, one, expires_at_s)))
+def weights_after(num_rounds: int) -> Digest:
+    return Digest(f"{num_rounds:064}") if num_rounds else INITIAL_WEIGHTS
 
 
-def report(number: int, serial: int, *senders: Keypair) -> UpdateReport:
-    """Moves the fragment from the weights after ``number`` merges to the next ones."""
-    included = tuple(
-        IncludedDelta(key.peer_id, Stamp("p", serial, service="s"), 64) for key in senders
-    )
-    return UpdateReport(
-        FRAGMENT,
-        weights_after(number),
-        Digest("b" * 64),
-        10,
-        weights_after(number + 1),
-        included,
-        (64,),
-    )
+def report(num_rounds: int, serial: int, *senders: Keypair) -> UpdateReport:
+    """Returns the report of an update that applies to the weights after `num_rounds`."""
+    stamp = Stamp("p", serial, service="s")
+    included = tuple(IncludedDelta(key.peer_id, stamp, 64) for key in senders)
+    start = weights_after(num_rounds)
+    result = weights_after(num_rounds + 1)
+    return UpdateReport(FRAGMENT, start, Digest("b" * 64), 10, result, included, (64,))
 
 
-def weights_after(number: int) -> Digest:
-    return Digest(f"{number:064}") if number else HASH
+def digest_of_entry(signed: bytes) -> Digest:
+    return digest_of(log.line_of(signed))
 
 
-def test_the_way_of_a_peer() -> None:
-    async def story() -> None:
-        async with world() as w:
-            client = await w.peer()
-            assert (await client.describe())[0] == w.manifest
+async def receive_assignments(session: GrpcSession) -> Sequence[Assignment]:
+    while True:
+        plan = await receive(session, Plan)
+        if plan.tasks:
+            return plan.tasks
+
+
+async def receive_commit(session: GrpcSession) -> None:
+    while True:
+        entries = await receive(session, log.SignedEntries)
+        if b" commit " in b"".join(entries.lines):
+            return
+
+
+async def assert_can_attend(client: AveragingClient) -> None:
+    session = await client.attend(hello())
+    await session.close()
+
+
+# ---------------------------------------------------------------- honest peers
+
+
+def test_a_peer_joins_commits_an_update_and_reads_the_run() -> None:
+    async def scenario() -> None:
+        async with local_service() as host:
+            client = await host.trainer()
+            manifest, _ = await client.describe()
+            assert manifest == host.manifest
+
             session = await client.attend(hello())
-            head = await heard(session, log.Head)
-            await session.send(
-                Heartbeat(head.number, Counters())
-            )  # it has the weights, so it can merge
-            while not (plan := await heard(session, Plan)).tasks:
-                pass
-            assert plan.tasks == (Assignment(FRAGMENT, ALICE.peer_id),)
+            head = await receive(session, log.Head)
+            await session.send(Heartbeat(head.number, Counters()))  # it has the weights
+            assert await receive_assignments(session) == (Assignment(FRAGMENT, ALICE.peer_id),)
+
             await session.send(report(0, 3, ALICE))
-            entry = log.parse(log.line_of((await heard(session, log.SignedEntries)).lines[-1]))[2]
-            assert isinstance(entry, log.Commit)
-            assert entry.moves[0].weights == weights_after(1)
+            entries = await receive(session, log.SignedEntries)
+            _, _, commit = log.parse(log.line_of(entries.lines[-1]))
+            assert isinstance(commit, log.Commit)
+            assert commit.moves[0].weights == weights_after(1)
+
             await session.send(report(1, 4, ALICE, BOB))
-            assert [one.peer for one in (await heard(session, UpdateRejected)).stale] == [
-                BOB.peer_id
-            ], "it is no peer"
-            swarm, counts = await client.status()
-            assert (
-                [m.name for m in swarm.peers],
-                counts.num_commits,
-                counts.fragment_states[0].weights,
-            ) == (["somebody"], 1, weights_after(1))
-            assert await client.log() == w.lines
+            rejection = await receive(session, UpdateRejected)
+            assert [delta.peer for delta in rejection.stale] == [BOB.peer_id], "Bob never joined"
+
+            swarm, summary = await client.status()
+            assert [peer.name for peer in swarm.peers] == ["somebody"]
+            assert summary.num_commits == 1
+            assert summary.fragment_states[0].weights == weights_after(1)
+
+            downloaded = await client.log()
+            assert downloaded == host.entries
             chain = log.HashChain()
-            assert [chain.accept(log.line_of(line)).number for line in await client.log()] == list(
-                range(1, counts.position + 1)
-            )
+            numbers = [chain.accept(log.line_of(signed)).number for signed in downloaded]
+            assert numbers == list(range(1, summary.position + 1))
             await session.close()
 
-    run(story())
+    run(scenario())
 
 
-def test_no_stream_outlasts_its_server() -> None:
-    """gRPC printed a traceback for each one when Ctrl-C ended the host."""
+def test_no_stream_outlives_its_server() -> None:
+    """Otherwise gRPC prints a traceback for each stream when Ctrl-C ends the host."""
 
-    async def story() -> None:
-        async with world() as w:
-            session = await meet(await w.peer(), hello())
-            assert w.server is not None
-            await w.server.close()
-            assert not w.service._mailboxes
+    async def scenario() -> None:
+        async with local_service() as host:
+            session = await attend_and_await_plan(await host.trainer(), hello())
+            assert host.server is not None
+            await host.server.close()
+            assert not host.service._mailboxes
             await session.close()
 
-    run(story())
+    run(scenario())
 
 
-def test_a_restart_of_the_service_is_a_pause() -> None:
-    async def story() -> None:
-        async with world() as w:
-            client = await w.peer()
+def test_a_peer_attends_again_after_a_restart_of_the_service() -> None:
+    async def scenario() -> None:
+        async with local_service() as host:
+            client = await host.trainer()
             session = await client.attend(hello())
-            await w.stop()
+            await host.stop()
             with pytest.raises(Unreachable):
-                await heard(session, Rejected)
+                await receive(session, Rejected)
             await session.close()
             with pytest.raises(Unreachable):
                 await client.attend(hello())
-            await w.start(w.address)
+
+            await host.start(host.address)
             session = await client.attend(hello())
-            assert (await heard(session, SwarmView)).peers[0].name == "somebody", (
-                "its log says who was in"
-            )
+            swarm = await receive(session, SwarmView)
+            assert swarm.peers[0].name == "somebody", "the service knows the peer from its log"
             await session.close()
 
-    run(story())
+    run(scenario())
 
 
 def test_a_second_process_with_the_same_identity_is_refused() -> None:
-    async def story() -> None:
-        async with world() as w:
-            first, second = await w.peer(), w.client()
+    async def scenario() -> None:
+        async with local_service() as host:
+            first = await host.trainer()
+            second = host.client()
             session = await first.attend(hello())
             with pytest.raises(AlreadyHere, match="in use by a running process"):
                 await second.join(Role.TRAINER, "another", "somebody")
             second.credentials = first.credentials
             with pytest.raises(AlreadyHere):
-                await meet(second, hello(process="another"))
+                await attend_and_await_plan(second, hello(process="another"))
             await session.send(Heartbeat(1, Counters()))
             await session.close()
 
-    run(story())
+    run(scenario())
 
 
-def test_a_peer_gets_the_entries_that_it_lacks_or_where_the_log_is() -> None:
-    async def story() -> None:
-        async with world() as w:
-            client = await w.peer()
+def test_a_peer_gets_its_missing_entries_or_else_the_head_of_the_log() -> None:
+    async def first_of_log(client: AveragingClient, position: int, digest: str) -> Any:
+        session = await client.attend(hello(position=position, line=digest))
+        message = await receive(session, log.Head | log.SignedEntries)  # type: ignore[arg-type]
+        await session.close()
+        return message
+
+    async def scenario() -> None:
+        async with local_service() as host:
+            client = await host.trainer()
             chain = log.HashChain()
-            first, second = [chain.accept(log.line_of(line)).digest for line in w.lines]
-            for position, line, kind in (
-                (1, first, log.SignedEntries),
-                (1, second, log.Head),
-                (0, "", log.Head),
-                (9, first, log.Head),
-            ):
-                session = await client.attend(hello(position=position, line=line))
-                message = await heard(session, log.Head | log.SignedEntries)  # type: ignore[arg-type]
-                if kind is log.SignedEntries:
-                    assert message == log.SignedEntries(tuple(w.lines[1:]))
-                else:
-                    assert (message.number, message.digest) == (
-                        len(w.lines),
-                        digest_of(log.line_of(w.lines[-1])),
-                    ), (position, line)
-                await session.close()
+            first, second = [chain.accept(log.line_of(signed)).digest for signed in host.entries]
 
-    run(story())
+            missing = await first_of_log(client, 1, first)
+            assert missing == log.SignedEntries(tuple(host.entries[1:]))
+
+            # The peer has a different log, has none, or is ahead of the service.
+            for position, digest in ((1, second), (0, ""), (9, first)):
+                head = await first_of_log(client, position, digest)
+                assert head.number == len(host.entries), position
+                assert head.digest == digest_of_entry(host.entries[-1]), position
+
+    run(scenario())
 
 
-# ---------------------------------------------------------------- join
+# ---------------------------------------------------------------- forged joins
 
 
 def signed_join(
-    w: World,
+    host: LocalService,
     key: Keypair = ALICE,
+    *,
     kind: str = "join",
     run_id: RunId | None = None,
-    in_s: float = 60,
+    expires_in_s: float = 60,
     **changes: Any,
 ) -> bytes:
-    join = replace(trust.Join(Role.TRAINER, "p", "alice", w.token()), **changes)
-    return seal(
-        key,
-        kind,
-        run_id or w.manifest.run_id(),
-        serialization.to_bytes(join),
-        not_after_s=time.time() + in_s,
-    )
+    join = replace(Join(Role.TRAINER, "p", "alice", host.token()), **changes)
+    body = serialization.to_bytes(join)
+    run_id = run_id or host.manifest.run_id()
+    return sign_bytes(key, kind, run_id, body, not_after_s=time.time() + expires_in_s)
 
 
-def anothers_join(w: World) -> bytes:
-    statement = pb.SignedStatement.FromString(signed_join(w, MALLORY))
-    statement.signer = ALICE.public
-    return dump(statement)
+def forged_joins(host: LocalService) -> list[tuple[bytes, str]]:
+    """Returns requests to join, each with words of the reason for which it is refused."""
+    impersonation = pb.SignedStatement.FromString(signed_join(host, MALLORY))
+    impersonation.signer = ALICE.public
+    return [
+        (dump(impersonation), "signature"),
+        (signed_join(host, run_id=OTHER_RUN), "run"),
+        (signed_join(host, kind="hello"), "purpose"),
+        (signed_join(host, expires_in_s=-5), "expired"),
+        (signed_join(host, expires_in_s=3e7), "has to expire"),
+        (b"\xff\xff\xff", "expected a SignedStatement"),
+        (signed_join(host, name="x" * 65), "64"),
+        (signed_join(host, token=b""), "invit"),
+        (signed_join(host, token=host.token(signer=MALLORY)), "forged"),
+        (signed_join(host, token=host.token(expires_in_s=-5)), "expired"),
+        (signed_join(host, token=host.token(role=Role.STORAGE)), "storage"),
+    ]
 
 
-JOINS: list[tuple[str, Callable[[World], bytes], type[DecentraError], str]] = [
-    ("another's name", anothers_join, Refused, "signature"),
-    ("other run", lambda w: signed_join(w, run_id=OTHER_RUN), Refused, "run"),
-    ("other purpose", lambda w: signed_join(w, kind="hello"), Refused, "purpose"),
-    ("expired", lambda w: signed_join(w, in_s=-5), Refused, "expired"),
-    ("valid for a year", lambda w: signed_join(w, in_s=3e7), Refused, "has to expire"),
-    ("rubbish", lambda w: b"\xff\xff\xff", Refused, "expected a SignedStatement"),
-    ("endless name", lambda w: signed_join(w, name="x" * 65), Refused, "64"),
-    ("no token", lambda w: signed_join(w, token=b""), Refused, "invit"),
-    ("own token", lambda w: signed_join(w, token=w.token(key=MALLORY)), Refused, "forged"),
-    ("expired token", lambda w: signed_join(w, token=w.token(expires_in_s=-5)), Refused, "expired"),
-    (
-        "token for another role",
-        lambda w: signed_join(w, token=w.token(role=Role.STORAGE)),
-        Refused,
-        "storage",
-    ),
-]
+def test_forged_joins_and_used_up_tokens_are_refused() -> None:
+    async def scenario() -> None:
+        async with local_service() as host:
+            async with host.client()._shared_channel() as pinned:
+                for request, reason in forged_joins(host):
+                    with pytest.raises(Refused, match=reason):
+                        await pinned.call("Join", request)
+                    assert host.peer_ids == [], reason
+            await host.trainer()
+            assert host.peer_ids == [ALICE.peer_id]
 
-
-def test_forged_joins() -> None:
-    async def story() -> None:
-        async with world() as w:
-            async with w.client()._using() as link:
-                for name, make, error, says in JOINS:
-                    with pytest.raises(error, match=says):
-                        await link.call("Join", make(w))
-                    assert w.peers == [], name
-            await w.peer()
-            assert w.peers == [ALICE.peer_id]
-            used = w.token(uses=1)
-            await w.peer(BOB, token=used)
+            single_use = host.token(uses=1)
+            await host.trainer(BOB, token=single_use)
             with pytest.raises(Refused, match="used up"):
-                await w.peer(MALLORY, token=used)
+                await host.trainer(MALLORY, token=single_use)
 
-    run(story())
-
-
-# ---------------------------------------------------------------- streams
+    run(scenario())
 
 
-async def attend_with(w: World, frame: bytes, credentials: bytes) -> None:
-    """Open a stream with a first frame of our own making and wait for the service's answer."""
-    async with w.client()._using() as link:
-        call = rpc.multicallable(link.channel, "Attend")(metadata=rpc.metadata_of(credentials))
-        session = GrpcSession(link, call)
-        await session._write(frame)
-        await session._read()
+# ---------------------------------------------------------------- hostile streams
 
 
-def test_forged_hellos_and_credentials() -> None:
-    async def story() -> None:
-        async with world() as w:
-            client = await w.peer()
-            papers, run_id, soon_s = client.credentials, w.manifest.run_id(), time.time() + 60
-            own = Admission(MALLORY.peer_id, Role.TRAINER)
-            mallorys = hello_frame(MALLORY, run_id, hello(MALLORY), soon_s)
-            table: list[tuple[bytes, bytes, str]] = [
-                (hello_frame(MALLORY, run_id, hello(), soon_s), papers, "signed by"),
-                (hello_frame(ALICE, run_id, hello(BOB), soon_s), papers, "names"),
-                (hello_frame(ALICE, OTHER_RUN, hello(), soon_s), papers, "run"),
-                (hello_frame(ALICE, run_id, hello(), soon_s - 90), papers, "expired"),
-                (next(frames([Goodbye("")])), papers, "."),
-                (b"\xff" * 50, papers, "."),
-                (
-                    hello_frame(ALICE, run_id, hello(role=Role.STORAGE), soon_s),
-                    papers,
-                    "admitted as a trainer",
-                ),
-                (
-                    mallorys,
-                    trust.pack_credentials(
-                        w.certificate(), trust.sign_statement(MALLORY, run_id, own)
-                    ),
-                    "signed by",
-                ),
-                (
-                    mallorys,
-                    trust.pack_credentials(
-                        w.certificate(), trust.sign_statement(SERVICE_KEY, run_id, own)
-                    ),
-                    "not a peer",
-                ),
+def hello_frame(signer: Keypair, run_id: RunId, message: Hello, expires_in_s: float = 60) -> bytes:
+    signed = sign_statement(signer, run_id, message, time.time() + expires_in_s)
+    return dump(pb.Frame(hello=signed))
+
+
+async def assert_attend_refused(
+    host: LocalService, first_frame: bytes, credentials: bytes, reason: str
+) -> None:
+    async with host.client()._shared_channel() as pinned:
+        call = rpc.multicallable(pinned.channel, "Attend")(metadata=rpc.metadata_of(credentials))
+        session = GrpcSession(pinned, call)
+
+        async def write_and_read() -> None:
+            await session._write(first_frame)
+            await session._read()
+
+        with pytest.raises((Refused, RejectedPayload), match=reason):
+            await write_and_read()
+
+
+def test_forged_hellos_and_credentials_are_refused() -> None:
+    async def scenario() -> None:
+        async with local_service() as host:
+            client = await host.trainer()
+            run_id = host.manifest.run_id()
+            forged_hellos = [
+                (hello_frame(MALLORY, run_id, hello()), "signed by"),
+                (hello_frame(ALICE, run_id, hello(BOB)), "names"),
+                (hello_frame(ALICE, OTHER_RUN, hello()), "run"),
+                (hello_frame(ALICE, run_id, hello(), expires_in_s=-30), "expired"),
+                (next(frames([Goodbye("")])), "."),
+                (b"\xff" * 50, "."),
+                (hello_frame(ALICE, run_id, hello(role=Role.STORAGE)), "admitted as a trainer"),
             ]
-            for frame, credentials, says in table:
-                with pytest.raises((Refused, RejectedPayload), match=says):
-                    await attend_with(w, frame, credentials)
-            await (await client.attend(hello())).close()
+            for frame, reason in forged_hellos:
+                await assert_attend_refused(host, frame, client.credentials, reason)
 
-    run(story())
+            # Mallory signs her own admission, or has one that is not in the service's log.
+            frame = hello_frame(MALLORY, run_id, hello(MALLORY))
+            for signer, reason in ((MALLORY, "signed by"), (SERVICE_KEY, "not a peer")):
+                admission = sign_statement(signer, run_id, Admission(MALLORY.peer_id, Role.TRAINER))
+                credentials = pack_credentials(host.certificate(), admission)
+                await assert_attend_refused(host, frame, credentials, reason)
+
+            await assert_can_attend(client)
+
+    run(scenario())
 
 
-def test_rubbish_in_a_stream_is_rejected_one_by_one_and_then_ends_it() -> None:
-    async def story() -> None:
-        async with world() as w:
-            client = await w.peer()
+def test_malformed_frames_are_rejected_and_finally_end_the_stream() -> None:
+    async def scenario() -> None:
+        async with local_service() as host:
+            client = await host.trainer()
             session = await client.attend(hello())
             await session._write(b"\xff")
-            assert (await heard(session, Rejected)).reason == "malformed"
+            rejection = await receive(session, Rejected)
+            assert rejection.reason == "malformed"
+
             await session.send(Heartbeat(1, Counters()))
-            for _ in range(MAX_MALFORMED - 1):
+            for _ in range(MAX_MALFORMED_FRAMES - 1):
                 await session._write(b"\xff")
             with pytest.raises(Refused, match="messages of this stream were refused"):
-                await refused(session)
-            await (await client.attend(hello())).close()
+                await receive_until_error(session)
+            await assert_can_attend(client)
 
-    run(story())
+    run(scenario())
 
 
-def test_too_much_is_a_clean_error_and_a_flood_loses_nothing() -> None:
-    async def story() -> None:
-        async with world() as w:
-            client = await w.peer()
-            async with client._using() as link:
+def test_an_oversized_request_fails_cleanly_and_a_flood_is_slowed_down() -> None:
+    async def scenario() -> None:
+        async with local_service() as host:
+            client = await host.trainer()
+            async with client._shared_channel() as pinned:
                 with pytest.raises(DecentraError):
-                    await link.call("Join", bytes(limits.MAX_MESSAGE_BYTES + 100))
+                    await pinned.call("Join", bytes(limits.MAX_MESSAGE_BYTES + 100))
+
             session = await client.attend(hello())
-            began = time.monotonic()
-            for number in range(400):
-                await session.send(Heartbeat(number, Counters(num_steps=number)))
-            peers = w.service.coordinator.peers
-            await until(lambda: peers[ALICE.peer_id].counters.num_steps == 399)
-            assert time.monotonic() > began + 0.5, "it was slowed down"
+            started_at_s = time.monotonic()
+            for step in range(400):
+                await session.send(Heartbeat(step, Counters(num_steps=step)))
+            await until(lambda: host.record_of(ALICE).counters.num_steps == 399)
+            assert time.monotonic() > started_at_s + 0.5
             await session.close()
 
-    run(story())
+    run(scenario())
 
 
-# ---------------------------------------------------------------- orders
+# ---------------------------------------------------------------- the organiser's commands
 
 
-def test_orders_are_the_run_keys() -> None:
-    async def story() -> None:
-        async with world() as w:
-            client, bob = await w.peer(), await w.peer(BOB)
+def test_only_the_run_key_can_revoke_peers_and_stop_the_run() -> None:
+    async def scenario() -> None:
+        async with local_service() as host:
+            alice = await host.trainer()
+            bob = await host.trainer(BOB)
             session = await bob.attend(hello(BOB))
             with pytest.raises(Refused, match="signed by"):
-                await client.command(MALLORY, "stop", "mine")
+                await alice.command(MALLORY, "stop", "mine")
             with pytest.raises(Refused, match="no order"):
-                await client.command(RUN_KEY, "dance")
-            assert BOB.peer_id in await client.command(RUN_KEY, "revoke", BOB.peer_id)
+                await alice.command(RUN_KEY, "dance")
+
+            assert BOB.peer_id in await alice.command(RUN_KEY, "revoke", BOB.peer_id)
             with pytest.raises(Refused, match="revoked"):
-                await refused(session)
+                await receive_until_error(session)
             with pytest.raises(Refused, match="revoked"):
                 await bob.join(Role.TRAINER, "p", "bob")
-            assert "enough" in await client.command(RUN_KEY, "stop", "enough")
-            await until(lambda: b" ended " in w.lines[-1])
+
+            assert "enough" in await alice.command(RUN_KEY, "stop", "enough")
+            await until(lambda: b" ended " in host.entries[-1])
             with pytest.raises(RunOver, match="enough"):
-                await w.peer(MALLORY)
-            assert "over already" in await client.command(RUN_KEY, "stop", "again")
+                await host.trainer(MALLORY)
+            assert "over already" in await alice.command(RUN_KEY, "stop", "again")
             with pytest.raises(Refused, match="over already"):
-                await client.command(RUN_KEY, "return", "1")
+                await alice.command(RUN_KEY, "return", "1")
 
-    run(story())
+    run(scenario())
 
 
-def test_a_revoked_invite_ends_the_admission_of_its_peers_at_once() -> None:
-    async def story() -> None:
-        async with world() as w:
-            alice, bob = await w.peer(), await w.peer(BOB)
-            session = await meet(bob, hello(BOB))
-            assert "somebody-2" in await alice.command(
-                RUN_KEY, "revoke", w.service.coordinator.peers[BOB.peer_id].token
-            )
+def test_revoking_an_invite_excludes_its_peers_at_once_and_after_a_restart() -> None:
+    async def scenario() -> None:
+        async with local_service() as host:
+            alice = await host.trainer()
+            bob = await host.trainer(BOB)
+            session = await attend_and_await_plan(bob, hello(BOB))
+            bobs_invite_id = host.record_of(BOB).token
+            assert "somebody-2" in await alice.command(RUN_KEY, "revoke", bobs_invite_id)
             with pytest.raises(Refused, match="revoked"):
-                await refused(session)
-            await w.stop()
-            await w.start()
+                await receive_until_error(session)
+
+            await host.stop()
+            await host.start()
             with pytest.raises(Refused, match="revoked"):
-                await w.client(BOB, credentials=bob.credentials).status()
-            await w.client(ALICE, credentials=alice.credentials).status()
+                await host.client(BOB, credentials=bob.credentials).status()
+            await host.client(ALICE, credentials=alice.credentials).status()
 
-    run(story())
-
-
-# ---------------------------------------------------------------- whose service
+    run(scenario())
 
 
-def test_services_that_are_not_the_runs_own() -> None:
-    async def story() -> None:
-        async with world(is_started=False) as w:
-            for identity, says in (
-                (w.identity(key=MALLORY), "signed by"),
-                (replace(w.identity(), tls=create_tls()), "for other keys"),
-            ):
-                with pytest.raises(ConfigError, match=says):
-                    await w.start(identity=identity)
-                await w.stop()
-            await w.start()
-            assert w.server is not None
-            ours = w.server.identity
-            w.server.identity = replace(ours, signed_certificate=w.certificate(key=MALLORY))
+# ---------------------------------------------------------------- false services
+
+
+def test_a_service_without_the_certificate_of_the_run_is_refused() -> None:
+    async def scenario() -> None:
+        async with local_service(is_started=False) as host:
+            invalid_identities = [
+                (host.identity(signer=MALLORY), "signed by"),
+                (replace(host.identity(), tls=create_tls()), "for other keys"),
+            ]
+            for identity, reason in invalid_identities:
+                with pytest.raises(ConfigError, match=reason):
+                    await host.start(identity=identity)
+                await host.stop()
+
+            await host.start()
+            assert host.server is not None
+            genuine = host.server.identity
+            forged_certificate = host.certificate(signer=MALLORY)
+            host.server.identity = replace(genuine, signed_certificate=forged_certificate)
             with pytest.raises(IntegrityError, match="no valid certificate"):
-                await w.client().describe()
-            w.server.identity = ours
-            w.manifest = w.manifest.model_copy(update={"name": "another"})
+                await host.client().describe()
+
+            host.server.identity = genuine
+            host.manifest = host.manifest.model_copy(update={"name": "another"})
             with pytest.raises(ManifestMismatch, match="the run served at"):
-                await w.client().describe()
+                await host.client().describe()
 
-    run(story())
+    run(scenario())
 
 
-def test_an_entry_that_the_service_does_not_sign_is_not_believed() -> None:
-    async def story() -> None:
-        async with world() as w:
-            client = await w.peer()
+def test_a_client_refuses_entries_that_another_key_signed() -> None:
+    async def scenario() -> None:
+        async with local_service() as host:
+            client = await host.trainer()
             session = await client.attend(hello())
-            w.service.signed_log.key = MALLORY
-            await w.peer(BOB)
+            host.service.signed_log.key = MALLORY
+            await host.trainer(BOB)
             with pytest.raises(IntegrityError, match="not signed by the run's averaging service"):
                 await client.log()
             with pytest.raises(IntegrityError, match="not signed by the run's averaging service"):
-                await heard(session, log.SignedEntries)
+                await receive(session, log.SignedEntries)
             await session.close()
 
-    run(story())
+    run(scenario())
 
 
-def test_versions_ports_and_no_credentials() -> None:
-    async def story() -> None:
-        async with world() as w:
+def test_a_taken_port_missing_credentials_and_another_version_are_reported() -> None:
+    async def scenario() -> None:
+        async with local_service() as host:
             with pytest.raises(PortTaken):
-                await AveragingServer(w.identity(), w.service).start(w.address)
+                await AveragingServer(host.identity(), host.service).start(host.address)
             with pytest.raises(Refused, match="join the run first"):
-                await w.client(token=b"").attend(hello())
-            client = await w.peer()
+                await host.client(token=b"").attend(hello())
+
+            client = await host.trainer()
             assert client.is_attached is False
-            async with client._using() as link:
-                call = rpc.multicallable(link.channel, "Join")(
-                    b"", metadata=((rpc.PROTOCOL_KEY, "1"),)
-                )
-                with pytest.raises(VersionMismatch, match="the caller 1"), calling(w.address, call):
-                    await call
+            async with client._shared_channel() as pinned:
+                old_version = ((rpc.PROTOCOL_KEY, "1"),)
+                call = rpc.multicallable(pinned.channel, "Join")(b"", metadata=old_version)
+                with pytest.raises(VersionMismatch, match="the caller 1"):
+                    with client_errors(host.address, call):
+                        await call
 
-    run(story())
-
-
-# ---------------------------------------------------------------- a service that was restored from
-# an older copy
+    run(scenario())
 
 
-async def come_back(client: AveragingClient, one: Hello, lines: Sequence[bytes] = ()) -> None:
-    """As a peer whose stream broke, and that has these lines of the log. Raises what keeps it
-    out.
-    """
+# ---------------------------------------------------------------- a service restored from a backup
 
-    async def lines_after(number: int) -> Sequence[bytes]:
-        return lines[number:]
 
-    connection = ServiceSession(
-        one.peer, client, Recorder(), lambda: one, lambda _: None, lines_after, was_welcome=True
+async def reconnect(client: AveragingClient, message: Hello, entries: Sequence[bytes] = ()) -> None:
+    """Reconnects like a peer whose stream broke, and that has these entries of the log."""
+
+    async def entries_after(number: int) -> Sequence[bytes]:
+        return entries[number:]
+
+    session = ServiceSession(
+        message.peer,
+        client,
+        Recorder(),
+        lambda: message,
+        lambda _: None,
+        entries_after,
+        was_welcome=True,
     )
-    running = asyncio.create_task(connection.run())
-    await until(lambda: connection.peers or running.done())
+    running = asyncio.create_task(session.run())
+    await until(lambda: session.peers or running.done())
     if running.done():
         await running
     running.cancel()
@@ -504,41 +519,36 @@ async def come_back(client: AveragingClient, one: Hello, lines: Sequence[bytes] 
 
 @pytest.mark.parametrize("has_token", [True, False])
 def test_a_peer_that_the_service_does_not_know_joins_again(has_token: bool) -> None:
-    async def story() -> None:
-        async with world() as w:
-            client = await w.peer()
-            await w.stop(num_kept=1)
-            await w.start(w.address)
-            await come_back(
-                client if has_token else w.client(token=b"", credentials=client.credentials),
-                hello(),
-            )
-            assert w.peers == [ALICE.peer_id]
+    async def scenario() -> None:
+        async with local_service() as host:
+            client = await host.trainer()
+            await host.stop(num_kept_entries=1)
+            await host.start(host.address)
+            if not has_token:
+                client = host.client(token=b"", credentials=client.credentials)
+            await reconnect(client, hello())
+            assert host.peer_ids == [ALICE.peer_id]
 
-    run(story())
+    run(scenario())
 
 
-def test_a_service_gets_the_entries_that_it_lacks_from_a_peer() -> None:
-    async def story() -> None:
-        async with world() as w:
-            client = await w.peer()
+def test_a_service_gets_its_missing_entries_from_a_peer() -> None:
+    async def scenario() -> None:
+        async with local_service() as host:
+            client = await host.trainer()
             session = await client.attend(hello(position=1, has_weights=True))
-            for number in range(3):
-                await session.send(report(number, number + 1, ALICE))
-                while b" commit " not in b"".join((await heard(session, log.SignedEntries)).lines):
-                    pass
+            for num_rounds in range(3):
+                await session.send(report(num_rounds, num_rounds + 1, ALICE))
+                await receive_commit(session)
             await session.close()
-            lines = w.lines
-            await w.stop(num_kept=len(lines) - 2)
-            await w.start(w.address)
-            await come_back(
-                client,
-                hello(
-                    position=len(lines), line=digest_of(log.line_of(lines[-1])), has_weights=True
-                ),
-                lines,
-            )
-            assert w.lines == lines
-            assert w.service.coordinator.fragment_states[FRAGMENT].weights == weights_after(3)
+            entries = host.entries
 
-    run(story())
+            await host.stop(num_kept_entries=len(entries) - 2)
+            await host.start(host.address)
+            newest = digest_of_entry(entries[-1])
+            message = hello(position=len(entries), line=newest, has_weights=True)
+            await reconnect(client, message, entries)
+            assert host.entries == entries
+            assert host.service.coordinator.fragment_states[FRAGMENT].weights == weights_after(3)
+
+    run(scenario())

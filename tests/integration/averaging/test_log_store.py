@@ -1,4 +1,4 @@
-"""The SQLite journal: order, atomicity, exclusivity, a full disk, damage, and survival of kill -9."""
+"""`LogStore` keeps order, is atomic and exclusive, and survives a full disk and SIGKILL."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ import subprocess
 import sys
 import threading
 import zlib
+from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 from hypothesis import given, settings
@@ -23,222 +26,231 @@ from decentra.storage.log_store import LogStore
 
 ROOT = Path(__file__).parents[3]
 ALL = 1 << 30
+CHECKPOINT = log.Checkpoint(RunId("r"), (), 0)
+STOP = log.Stopping("")
+SYNCHRONOUS_FULL = 2
 
 
-def signed(*entries: log.Entry, number: int = 1) -> list[bytes]:
-    """Lines as a service writes them, from this number on."""
-    book = log.HashChain(number - 1)
-    return [bytes(log.SIGNATURE_BYTES) + book.append(entry) for entry in entries]
+def signed(*entries: log.Entry, first: int = 1) -> list[bytes]:
+    """Returns entries as a service stores them, numbered from `first`, with blank signatures."""
+    chain = log.HashChain(first - 1)
+    return [bytes(log.SIGNATURE_BYTES) + chain.append(entry) for entry in entries]
+
+
+def execute(path: Path, *statements: str) -> None:
+    """Changes a file behind the back of `LogStore`."""
+    with closing(sqlite3.connect(path)) as db, db:
+        for statement in statements:
+            db.execute(statement)
+
+
+@pytest.fixture
+def path(tmp_path: Path) -> Path:
+    return tmp_path / "log.db"
+
+
+@pytest.fixture
+def store(path: Path) -> Iterator[LogStore]:
+    with closing(LogStore(path)) as opened:
+        yield opened
 
 
 @given(st.lists(st.lists(st.binary(max_size=50), max_size=4), max_size=8))
 @settings(max_examples=20)
-def test_what_is_appended_is_loaded_in_order(batches: list[list[bytes]]) -> None:
-    import tempfile
-
-    with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder) / "log.db"
-        expected: list[bytes] = []
+def test_entries_are_read_in_the_order_of_their_appends(batches: list[list[bytes]]) -> None:
+    expected: list[bytes] = []
+    with TemporaryDirectory() as folder:
         for batch in batches:
-            journal = LogStore(path)
-            journal.append(batch)
-            expected += batch
-            assert journal.read(0, ALL) == expected
-            assert journal.read(1, 2) == expected[1:3]
-            journal.close()
+            with closing(LogStore(Path(folder) / "log.db")) as store:
+                store.append(batch)
+                expected += batch
+                assert store.read(0, ALL) == expected
+                assert store.read(1, 2) == expected[1:3]
 
 
-def test_a_start_reads_from_the_newest_checkpoint_on(tmp_path: Path) -> None:
-    journal = LogStore(tmp_path / "log.db")
-    assert journal.newest() == (1, [])
-    checkpoint, stop = log.Checkpoint(RunId("r"), (), 0), log.Stopping("")
-    lines = signed(log.Started(RunId("r"), ()), stop, checkpoint, stop, checkpoint, stop)
-    for number, first in enumerate((1, 1, 3, 3, 5, 5)):
-        journal.append(lines[number : number + 1], {"anna": bytes([number])})
-        assert journal.newest() == (first, lines[first - 1 : number + 1])
-        assert journal.row("anna") == bytes([number])
-    assert journal.row("ben") is None
-    journal.close()
+def test_newest_starts_at_the_newest_checkpoint(store: LogStore) -> None:
+    assert store.newest() == (1, [])
+    entries = signed(log.Started(RunId("r"), ()), STOP, CHECKPOINT, STOP, CHECKPOINT, STOP)
+    for index, first in enumerate((1, 1, 3, 3, 5, 5)):
+        store.append([entries[index]], {"anna": bytes([index])})
+        assert store.newest() == (first, entries[first - 1 : index + 1])
+        assert store.row("anna") == bytes([index])
+    assert store.row("ben") is None
 
 
-def test_a_peers_copy_may_skip_lines_and_follows_another_log(tmp_path: Path) -> None:
-    journal = LogStore(tmp_path / "copy.db", is_copy=True)
-    checkpoint, stop = log.Checkpoint(RunId("r"), (), 0), log.Stopping("")
-    journal.append([b"a", b"b", b"c"], first=1)
-    journal.append(later := signed(checkpoint, stop, number=9), first=9)
-    assert journal.read(0, ALL) == [b"a", b"b", b"c"], "up to the first one that is missing"
-    assert journal.newest() == (9, later)
-    journal.append([b"d"], first=3)
-    assert journal.read(0, ALL) == [b"a", b"b", b"d"], "what followed is of the other log"
-    journal.append(newest := signed(checkpoint, number=100_003), first=100_003)
-    assert journal.read(0, ALL) == [], "it has an end"
-    assert journal.read(2, ALL) == [b"d"]
-    assert journal.newest() == (100_003, newest)
-    journal.close()
+def test_a_copy_may_have_gaps_and_follows_a_different_log(path: Path) -> None:
+    with closing(LogStore(path, is_copy=True)) as copy:
+        copy.append([b"a", b"b", b"c"], first=1)
+        after_gap = signed(CHECKPOINT, STOP, first=9)
+        copy.append(after_gap, first=9)
+        assert copy.read(0, ALL) == [b"a", b"b", b"c"], "reading stops at the gap"
+        assert copy.newest() == (9, after_gap)
+
+        copy.append([b"d"], first=3)
+        assert copy.read(0, ALL) == [b"a", b"b", b"d"], "later entries belonged to the old log"
+
+        much_later = signed(CHECKPOINT, first=100_003)
+        copy.append(much_later, first=100_003)
+        assert copy.read(0, ALL) == [], "the oldest entries are dropped"
+        assert copy.read(2, ALL) == [b"d"]
+        assert copy.newest() == (100_003, much_later)
 
 
-def test_a_full_disk_stores_nothing_and_loses_nothing(tmp_path: Path) -> None:
-    journal = LogStore(tmp_path / "log.db")
-    journal.append([b"a"], {"anna": b"1"})
-    journal._db.execute("PRAGMA max_page_count = 1")  # no less than there are
+def test_a_full_disk_stores_nothing_and_loses_nothing(store: LogStore) -> None:
+    store.append([b"a"], {"anna": b"1"})
+    store._db.execute("PRAGMA max_page_count = 1")  # SQLite raises this to the current size
     with pytest.raises(OSError, match="cannot be written") as caught:
-        journal.append([b"b", os.urandom(100_000)], {"anna": b"2"})
+        store.append([b"b", os.urandom(100_000)], {"anna": b"2"})
     assert caught.value.errno == errno.ENOSPC
-    assert (journal.read(0, ALL), journal.row("anna")) == ([b"a"], b"1")
-    journal._db.execute("PRAGMA max_page_count = 1000000")
-    journal.append([b"b"], {"anna": b"2"})
-    assert (journal.read(0, ALL), journal.row("anna")) == ([b"a", b"b"], b"2")
-    journal.close()
+    assert store.read(0, ALL) == [b"a"]
+    assert store.row("anna") == b"1"
+
+    store._db.execute("PRAGMA max_page_count = 1000000")
+    store.append([b"b"], {"anna": b"2"})
+    assert store.read(0, ALL) == [b"a", b"b"]
+    assert store.row("anna") == b"2"
 
 
-def test_it_is_durable_by_settings(tmp_path: Path) -> None:
-    journal = LogStore(tmp_path / "log.db")
-    assert journal._db.execute("PRAGMA journal_mode").fetchone()[0] == "wal"
-    assert journal._db.execute("PRAGMA synchronous").fetchone()[0] == 2  # FULL
-    journal.close()
+def test_every_commit_is_synced(store: LogStore) -> None:
+    assert store._scalar("PRAGMA journal_mode") == "wal"
+    assert store._scalar("PRAGMA synchronous") == SYNCHRONOUS_FULL
 
 
-def test_calls_from_other_threads(tmp_path: Path) -> None:
-    journal = LogStore(tmp_path / "log.db")
-    threads = [threading.Thread(target=journal.append, args=([bytes([i])] * 10,)) for i in range(8)]
+def test_batches_from_several_threads_are_not_interleaved(store: LogStore) -> None:
+    batches = [[bytes([index])] * 10 for index in range(8)]
+    threads = [threading.Thread(target=store.append, args=(batch,)) for batch in batches]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    loaded = journal.read(0, ALL)
-    assert len(loaded) == 80
-    assert all(len(set(loaded[i : i + 10])) == 1 for i in range(0, 80, 10))  # batches are not mixed
-    journal.close()
+    entries = store.read(0, ALL)
+    assert len(entries) == 80
+    for start in range(0, 80, 10):
+        assert entries[start : start + 10] in batches
 
 
-def test_a_second_opener_is_told_that_it_is_in_use(tmp_path: Path) -> None:
-    path = tmp_path / "log.db"
-    journal = LogStore(path)
-    journal.append([b"a"])
-    with pytest.raises(ConfigError, match="in use by another process"):
-        LogStore(path)
-    code = f"from pathlib import Path; from decentra.storage.log_store import LogStore; LogStore(Path({str(path)!r}))"
-    other = subprocess.run(
-        [sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, timeout=60
-    )
-    assert other.returncode != 0
-    assert "in use by another process" in other.stderr
-    journal.append([b"b"])
-    journal.close()
-    again = LogStore(path)
-    assert again.read(0, ALL) == [b"a", b"b"]
-    again.close()
-
-
-WRITER = """
+OPEN_SCRIPT = """
 import sys
 from pathlib import Path
 from decentra.storage.log_store import LogStore
-journal = LogStore(Path(sys.argv[1]))
-seq = len(journal.read(0, 1 << 30))
-while True:
-    journal.append([b"%d" % seq, b"%d" % (seq + 1)])
-    seq += 2
-    print(seq, flush=True)
+LogStore(Path(sys.argv[1]))
 """
 
 
-def test_it_survives_kill_9(tmp_path: Path) -> None:
-    path, told = tmp_path / "log.db", 0
-    for num_lines in (1, 7, 30):
-        writer = subprocess.Popen(
-            [sys.executable, "-c", WRITER, str(path)], cwd=ROOT, stdout=subprocess.PIPE, text=True
-        )
+def test_an_open_file_cannot_be_opened_again(path: Path) -> None:
+    with closing(LogStore(path)) as store:
+        store.append([b"a"])
+        with pytest.raises(ConfigError, match="in use by another process"):
+            LogStore(path)
+        command = [sys.executable, "-c", OPEN_SCRIPT, str(path)]
+        other = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60)
+        assert other.returncode != 0
+        assert "in use by another process" in other.stderr
+        store.append([b"b"])
+    with closing(LogStore(path)) as store:
+        assert store.read(0, ALL) == [b"a", b"b"]
+
+
+WRITE_SCRIPT = """
+import sys
+from pathlib import Path
+from decentra.storage.log_store import LogStore
+store = LogStore(Path(sys.argv[1]))
+num_entries = len(store.read(0, 1 << 30))
+while True:
+    store.append([b"%d" % num_entries, b"%d" % (num_entries + 1)])
+    num_entries += 2
+    print(num_entries, flush=True)
+"""
+
+
+def kill_writer_after(path: Path, num_batches: int) -> int:
+    """Kills a process while it appends, and returns the log's length as it last acknowledged it."""
+    command = [sys.executable, "-c", WRITE_SCRIPT, str(path)]
+    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as writer:
         assert writer.stdout is not None
-        for _ in range(num_lines):
-            told = int(writer.stdout.readline())
+        lengths = [int(writer.stdout.readline()) for _ in range(num_batches)]
         os.kill(writer.pid, signal.SIGKILL)
-        told = max([told, *(int(line) for line in writer.stdout if line.endswith("\n"))])
-        writer.wait()
-        journal = LogStore(path)
-        loaded = journal.read(0, ALL)
-        assert len(loaded) >= told  # everything that was acknowledged, maybe one batch more
-        assert len(loaded) % 2 == 0  # never half a batch
-        assert loaded == [b"%d" % i for i in range(len(loaded))]
-        journal.close()
+        lengths += [int(line) for line in writer.stdout if line.endswith("\n")]
+    return max(lengths)
 
 
-@pytest.mark.parametrize("damage", ["no database", "a page overwritten", "cut off"])
-def test_damage_is_an_integrity_error(damage: str, tmp_path: Path) -> None:
-    path = tmp_path / "log.db"
-    journal = LogStore(path)
-    journal.append([os.urandom(500) for _ in range(200)])
-    journal.close()
-    whole = path.read_bytes()
+def test_acknowledged_batches_survive_sigkill(path: Path) -> None:
+    for num_batches in (1, 7, 30):
+        num_acknowledged = kill_writer_after(path, num_batches)
+        with closing(LogStore(path)) as store:
+            entries = store.read(0, ALL)
+        assert len(entries) >= num_acknowledged  # there may be one batch more
+        assert len(entries) % 2 == 0, "half a batch was stored"
+        assert entries == [b"%d" % index for index in range(len(entries))]
+
+
+@pytest.mark.parametrize("damage", ["no database", "a page overwritten", "truncated"])
+def test_a_damaged_file_is_an_integrity_error(damage: str, path: Path) -> None:
+    with closing(LogStore(path)) as store:
+        store.append([os.urandom(500) for _ in range(200)])
+    intact = path.read_bytes()
     damaged = {
         "no database": b"rubbish" * 1000,
-        "a page overwritten": whole[:8192] + b"\xa5" * 4096 + whole[12288:],
-        "cut off": whole[: len(whole) // 2],
+        "a page overwritten": intact[:8192] + b"\xa5" * 4096 + intact[12288:],
+        "truncated": intact[: len(intact) // 2],
     }
     path.write_bytes(damaged[damage])
     with pytest.raises(IntegrityError, match="restore the file from your backup"):
         LogStore(path)
-    path.write_bytes(whole)
-    healthy = LogStore(path)
-    assert len(healthy.read(0, ALL)) == 200
-    healthy.close()
+
+    path.write_bytes(intact)
+    with closing(LogStore(path)) as store:
+        assert len(store.read(0, ALL)) == 200
 
 
-def test_a_missing_record_is_an_integrity_error(tmp_path: Path) -> None:
-    path = tmp_path / "log.db"
-    journal = LogStore(path)
-    journal.append((b"a", b"b", b"c"))
-    journal.close()
-    with sqlite3.connect(path) as db:
-        db.execute("DELETE FROM line WHERE number = 2")
-    db.close()
-    journal = LogStore(path)
-    with pytest.raises(IntegrityError, match="a line is missing"):
-        journal.newest()
-    journal.close()
+def test_a_missing_entry_is_an_integrity_error(path: Path) -> None:
+    with closing(LogStore(path)) as store:
+        store.append((b"a", b"b", b"c"))
+    execute(path, "DELETE FROM line WHERE number = 2")
+    with closing(LogStore(path)) as store:
+        with pytest.raises(IntegrityError, match="an entry is missing"):
+            store.newest()
 
 
-def test_other_files_are_told_apart(tmp_path: Path) -> None:
-    path = tmp_path / "other.db"
-    with sqlite3.connect(path) as db:
-        db.execute("CREATE TABLE bookmarks(url)")
-        db.execute("PRAGMA application_id = 7")
-    db.close()
+@pytest.mark.parametrize("body", [b"\x00" * 20, b"", zlib.compress(b"a" * 1000)[:-6], b"rubbish"])
+def test_an_entry_that_does_not_decompress_is_an_integrity_error(
+    store: LogStore, body: bytes
+) -> None:
+    store.append([b"a" * 1000])
+    store._db.execute("UPDATE line SET body = ? WHERE number = 1", (body,))
+    with pytest.raises(IntegrityError, match="restore the file from your backup"):
+        store.newest()
+
+
+def test_the_database_of_another_program_is_refused(path: Path) -> None:
+    execute(path, "CREATE TABLE bookmarks(url)", "PRAGMA application_id = 7")
     with pytest.raises(ConfigError, match="another program"):
         LogStore(path)
-    newer = tmp_path / "newer.db"
-    LogStore(newer).close()
-    with sqlite3.connect(newer) as db:
-        db.execute("PRAGMA user_version = 9")
-    db.close()
+
+
+def test_a_newer_format_is_refused(path: Path) -> None:
+    LogStore(path).close()
+    execute(path, "PRAGMA user_version = 9")
     with pytest.raises(VersionMismatch, match="format 9"):
-        LogStore(newer)
+        LogStore(path)
+
+
+def test_an_older_format_is_refused_with_advice(path: Path) -> None:
+    execute(
+        path,
+        "CREATE TABLE record(seq INTEGER PRIMARY KEY, body BLOB NOT NULL) STRICT",
+        f"PRAGMA application_id = {0x44454354}",
+        "PRAGMA user_version = 2",
+    )
+    advice = "begin a run here with 'decentra init NEW --model FOLDER'"
+    with pytest.raises(VersionMismatch, match=advice):
+        LogStore(path)
+
+
+def test_a_path_that_cannot_be_a_file_is_a_config_error(tmp_path: Path) -> None:
     with pytest.raises(ConfigError):
-        LogStore(tmp_path)  # a folder
+        LogStore(tmp_path)
     (tmp_path / "file").touch()
     with pytest.raises(ConfigError):
         LogStore(tmp_path / "file" / "log.db")
-
-
-def test_a_run_of_an_older_version_is_refused_with_the_way_on(tmp_path: Path) -> None:
-    path = tmp_path / "log.db"
-    with sqlite3.connect(path) as db:
-        db.execute("CREATE TABLE record(seq INTEGER PRIMARY KEY, body BLOB NOT NULL) STRICT")
-        db.execute(f"PRAGMA application_id = {0x44454354}")
-        db.execute("PRAGMA user_version = 2")
-    db.close()
-    with pytest.raises(
-        VersionMismatch, match="begin a run here with 'decentra init NEW --model FOLDER'"
-    ):
-        LogStore(path)
-
-
-def test_a_record_that_does_not_inflate_is_an_integrity_error(tmp_path: Path) -> None:
-    path = tmp_path / "log.db"
-    for spoil in (b"\x00" * 20, b"", zlib.compress(b"a" * 1000)[:-6], b"rubbish"):
-        journal = LogStore(path)
-        journal.append([b"a" * 1000])
-        journal._db.execute("UPDATE line SET body = ? WHERE number = 1", (spoil,))
-        with pytest.raises(IntegrityError, match="restore the file from your backup"):
-            journal.newest()
-        journal.close()

@@ -35,7 +35,7 @@ MALFORMED = {
     "truncated": (VALID[:-9], "truncated or mistyped"),
     "mistyped": (VALID[:40] + TYPO + VALID[41:], "truncated or mistyped"),
     "newer format": ("decentra7_" + VALID[10:], "update decentra"),
-    "foreign character": (VALID[:30] + "!" + VALID[31:], "copy the whole line"),
+    "foreign character": (VALID[:30] + "!" + VALID[31:], "copy the whole invite"),
     "missing file": ("no/such/invite.txt", "no such file"),
     "half an invite": (VALID[60:], "a text of "),
     "far too long": ("decentra2_" + "A" * 5000, "at most 4096 characters"),

@@ -1,6 +1,4 @@
-"""What the gossip tests share: real nodes on 127.0.0.1, recorded events, and conditions with
-deadlines. Tests nothing itself.
-"""
+"""Helpers for tests with real p2p nodes on loopback."""
 
 from __future__ import annotations
 
@@ -13,71 +11,79 @@ from typing import Any
 
 from decentra.auth.keys import load_or_create_key
 from decentra.gossip.node import GossipNode, Timing
-from decentra.ids import RunId
-from tests import recorder
+from decentra.ids import PeerId, RunId
+from tests.recorder import Recorder
 
-LOOPBACK = ("/ip4/127.0.0.1/tcp/0",)
-QUICK = Timing(ping_s=0.5, connect_s=3.0, few_s=0.5, calm_s=2.0, retry_s=0.2, retry_max_s=1.0)
+ANY_LOOPBACK_PORT = ("/ip4/127.0.0.1/tcp/0",)
+FAST_TIMING = Timing(
+    ping_s=0.5, connect_s=3.0, sparse_refresh_s=0.5, refresh_s=2.0, retry_s=0.2, retry_max_s=1.0
+)
 RUN = RunId("5e" * 32)
 
 
-class Recorder(recorder.Recorder):
-    """Can also be waited for."""
+class EventWaiter(Recorder):
+    """Records events, and lets a test wait for one."""
 
-    async def seen(self, event: str, timeout_s: float = 20.0) -> dict[str, Any]:
-        await eventually(
-            lambda: bool(self.named(event)), timeout_s, f"event {event}; so far {self.events}"
-        )
+    async def wait_for(self, event: str, timeout_s: float = 20.0) -> dict[str, Any]:
+        """Returns the fields of the newest event with this name, once there is one."""
+        description = f"event {event}; so far {self.events}"
+        await eventually(lambda: bool(self.named(event)), timeout_s, description)
         return self.named(event)[-1]
 
 
 async def eventually(
-    condition: Callable[[], bool] | Callable[[], Awaitable[bool]], timeout_s: float, what: str
+    condition: Callable[[], bool] | Callable[[], Awaitable[bool]],
+    timeout_s: float,
+    description: str,
 ) -> None:
-    """Wait until ``condition()`` holds; fails after ``timeout_s``."""
-    deadline = time.monotonic() + timeout_s
+    """Waits until `condition()` holds, and fails the test after `timeout_s`."""
+    deadline_s = time.monotonic() + timeout_s
     while True:
         holds = condition()
         if not isinstance(holds, bool):
             holds = await holds
         if holds:
             return
-        assert time.monotonic() < deadline, f"not within {timeout_s} s: {what}"
+        assert time.monotonic() < deadline_s, f"not within {timeout_s} s: {description}"
         await asyncio.sleep(0.02)
 
 
-class World:
-    """Starts nodes under one directory; all are closed in reverse order."""
+class LocalNodes:
+    """Starts nodes whose keys are in one folder. A name always gets the same identity."""
 
-    def __init__(self, root: Path, stack: AsyncExitStack) -> None:
-        self.root, self._stack = root, stack
+    def __init__(self, folder: Path, stack: AsyncExitStack) -> None:
+        self._folder = folder
+        self._stack = stack
 
-    def key_file(self, name: str) -> Path:
-        load_or_create_key(self.root / f"{name}.key")
-        return self.root / f"{name}.key"
+    def peer_id(self, name: str) -> PeerId:
+        return load_or_create_key(self._key_file(name)).peer_id
 
-    async def node(
+    async def start(
         self,
         name: str,
         *,
-        listen: Sequence[str] = LOOPBACK,
-        initial_peers: Sequence[str] = (),
-        known_peers: Sequence[str] = (),
+        listen: Sequence[str] = ANY_LOOPBACK_PORT,
         events: Recorder | None = None,
+        timing: Timing = FAST_TIMING,
+        **options: Sequence[str],
     ) -> GossipNode:
+        """Starts a node. `options` are the other arguments of `GossipNode.start`."""
         node = await GossipNode.start(
-            self.key_file(name),
+            self._key_file(name),
             listen=listen,
-            initial_peers=initial_peers,
-            known_peers=known_peers,
             events=events or Recorder(),
-            timing=QUICK,
+            timing=timing,
+            **options,
         )
         self._stack.push_async_callback(node.close)
         return node
 
+    def _key_file(self, name: str) -> Path:
+        return self._folder / f"{name}.key"
+
 
 @asynccontextmanager
-async def world(root: Path) -> AsyncIterator[World]:
+async def local_nodes(folder: Path) -> AsyncIterator[LocalNodes]:
+    """Closes the nodes that the block has started, in reverse order."""
     async with AsyncExitStack() as stack:
-        yield World(root, stack)
+        yield LocalNodes(folder, stack)

@@ -1,8 +1,6 @@
-"""Addresses: TCP only, checked before they reach anything that dials."""
+"""Only well-formed TCP multiaddresses are accepted and dialled."""
 
 from __future__ import annotations
-
-import contextlib
 
 import pytest
 from hypothesis import given
@@ -12,7 +10,8 @@ from decentra.auth.keys import Keypair
 from decentra.errors import ConfigError
 from decentra.gossip.address import MAX_ADDRESSES, dialable, parse_multiaddr
 
-PEER, OTHER = (Keypair.from_seed(bytes([n]) * 32).peer_id for n in (1, 2))
+PEER = Keypair.from_seed(b"\x01" * 32).peer_id
+OTHER = Keypair.from_seed(b"\x02" * 32).peer_id
 
 
 @pytest.mark.parametrize(
@@ -24,7 +23,7 @@ PEER, OTHER = (Keypair.from_seed(bytes([n]) * 32).peer_id for n in (1, 2))
         "/dns/x/tcp/0",
     ],
 )
-def test_good_addresses_are_kept(text: str) -> None:
+def test_valid_addresses_round_trip(text: str) -> None:
     assert str(parse_multiaddr(text)) == text
 
 
@@ -47,18 +46,21 @@ def test_good_addresses_are_kept(text: str) -> None:
         "/ip4/1.2.3.4/tcp/1/" + "x" * 400,
     ],
 )
-def test_bad_addresses_say_what_was_expected(text: str) -> None:
+def test_the_error_for_an_invalid_address_says_what_was_expected(text: str) -> None:
     with pytest.raises(ConfigError, match="expected"):
         parse_multiaddr(text)
 
 
 @given(st.text(max_size=200))
-def test_any_text_is_an_address_or_a_config_error(text: str) -> None:
-    with contextlib.suppress(ConfigError):
-        assert str(parse_multiaddr(str(parse_multiaddr(text)))) == str(parse_multiaddr(text))
+def test_any_text_parses_to_a_normal_form_or_is_a_config_error(text: str) -> None:
+    try:
+        normal_form = str(parse_multiaddr(text))
+    except ConfigError:
+        return
+    assert str(parse_multiaddr(normal_form)) == normal_form
 
 
-def test_dialable_leaves_out_what_is_not_this_peers() -> None:
+def test_dialable_keeps_the_valid_addresses_of_the_peer_with_ipv4_first() -> None:
     texts = [
         f"/ip6/2001:db8::1/tcp/1/p2p/{PEER}",
         f"/ip4/1.2.3.4/tcp/1/p2p/{PEER}",
@@ -69,6 +71,8 @@ def test_dialable_leaves_out_what_is_not_this_peers() -> None:
         "nonsense",
     ]
     assert dialable(PEER, texts) == ("/ip4/1.2.3.4/tcp/1", "/ip6/2001:db8::1/tcp/1")
-    assert (
-        len(dialable(PEER, [f"/ip4/1.2.3.4/tcp/{port}" for port in range(1, 100)])) == MAX_ADDRESSES
-    )
+
+
+def test_dialable_limits_the_number_of_addresses() -> None:
+    texts = [f"/ip4/1.2.3.4/tcp/{port}" for port in range(1, 100)]
+    assert len(dialable(PEER, texts)) == MAX_ADDRESSES

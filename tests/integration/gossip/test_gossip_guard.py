@@ -1,4 +1,4 @@
-"""A hostile DHT record costs its sender an error and nobody the process."""
+"""A hostile DHT record gets its sender an error, and crashes no process."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 
 import pytest
-from gossip_world import RUN, eventually, world
+from gossip_world import RUN, eventually, local_nodes
 from hivemind.dht.routing import DHTID
 from hivemind.dht.storage import DHTLocalStorage
 from hivemind.p2p import PeerID
@@ -20,26 +20,16 @@ from decentra.errors import RejectedPayload
 from decentra.gossip import records
 from decentra.gossip.guard import MAX_EXT_DEPTH, MAX_STORED_BYTES, MAX_SUBKEYS, install_guard
 
+# Type bytes of msgpack, and hivemind's extension type for tuples.
+EMPTY_ARRAY = b"\x90"
+ARRAY_OF_ONE = b"\x91"
+EXT_8 = b"\xc7"
+EXT_16 = b"\xc8"
+TUPLE_TYPE = b"\x40"
 
-def nested_ext(depth: int, code: int = 0x40) -> bytes:
-    """``depth`` tuples inside each other, as msgpack bytes."""
-    data = b"\x90"  # the empty array
-    for level in range(depth):
-        if level:
-            data = b"\x91" + data  # an array of one
-        data = (
-            (
-                b"\xc7" + bytes([len(data)])
-                if len(data) < 256
-                else b"\xc8" + len(data).to_bytes(2, "big")
-            )
-            + bytes([code])
-            + data
-        )
-    return data
+FATAL_DEPTH = 900
 
-
-SCRIPT = """
+UNPACK_SCRIPT = """
 import sys
 from hivemind.utils.serializer import MSGPackSerializer
 if sys.argv[1] == "guarded":
@@ -52,84 +42,100 @@ except Exception as error:
 """
 
 
-def test_nested_record_kills_without_the_guard_and_raises_with_it() -> None:
-    hostile = nested_ext(900).hex()
-    plain, guarded = (
-        subprocess.Popen(
-            [sys.executable, "-c", SCRIPT, mode, hostile],
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            text=True,
-        )
-        for mode in ("plain", "guarded")
-    )
-    plain.communicate(timeout=60)
-    out, err = guarded.communicate(timeout=60)
-    assert plain.returncode < 0, "hivemind survives now: the guard may be needed no more"
-    assert guarded.returncode == 0, err
-    assert out.startswith("RejectedPayload")
-    assert f"deeper than {MAX_EXT_DEPTH}" in out
+def as_tuple(array: bytes) -> bytes:
+    if len(array) < 256:
+        return EXT_8 + bytes([len(array)]) + TUPLE_TYPE + array
+    return EXT_16 + len(array).to_bytes(2, "big") + TUPLE_TYPE + array
 
 
-def test_the_guard_keeps_plain_values() -> None:
+def nested_tuples(depth: int) -> bytes:
+    """Returns the msgpack bytes of `depth` tuples inside each other."""
+    packed = as_tuple(EMPTY_ARRAY)
+    for _ in range(depth - 1):
+        packed = as_tuple(ARRAY_OF_ONE + packed)
+    return packed
+
+
+def start_unpacking(mode: str, packed: bytes) -> subprocess.Popen[str]:
+    command = [sys.executable, "-c", UNPACK_SCRIPT, mode, packed.hex()]
+    return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+
+
+def test_a_nested_record_crashes_without_the_guard_and_raises_with_it() -> None:
+    hostile = nested_tuples(FATAL_DEPTH)
+    unguarded = start_unpacking("unguarded", hostile)
+    guarded = start_unpacking("guarded", hostile)
+    unguarded.communicate(timeout=60)
+    stdout, stderr = guarded.communicate(timeout=60)
+
+    assert unguarded.returncode < 0, "hivemind survives now, so the guard may be obsolete"
+    assert guarded.returncode == 0, stderr
+    assert stdout.startswith("RejectedPayload")
+    assert f"deeper than {MAX_EXT_DEPTH}" in stdout
+
+
+def test_the_guard_accepts_values_up_to_its_depth() -> None:
     install_guard()
-    install_guard()
-    assert MSGPackSerializer.loads(nested_ext(MAX_EXT_DEPTH))
+    install_guard()  # a second call must not count each level twice
+    assert MSGPackSerializer.loads(nested_tuples(MAX_EXT_DEPTH))
     with pytest.raises(RejectedPayload, match="deeper"):
-        MSGPackSerializer.loads(nested_ext(MAX_EXT_DEPTH + 1))
-    assert MSGPackSerializer.loads(MSGPackSerializer.dumps((1, "two", b"three"))) == (
-        1,
-        "two",
-        b"three",
-    )
+        MSGPackSerializer.loads(nested_tuples(MAX_EXT_DEPTH + 1))
+    plain = (1, "two", b"three")
+    assert MSGPackSerializer.loads(MSGPackSerializer.dumps(plain)) == plain
 
 
-def test_a_full_key_takes_no_strangers_and_still_refreshes_peers() -> None:
+def test_a_full_key_refuses_new_subkeys_and_refreshes_old_ones() -> None:
     install_guard()
-    storage, key, now = DHTLocalStorage(), DHTID.generate("k"), time.time()
-    assert all(
-        storage.store_subkey(key, f"peer{i}", b"x", now + 60 + i) for i in range(MAX_SUBKEYS)
-    )
-    assert not storage.store_subkey(key, "stranger", b"x", now + 900)
-    assert storage.store_subkey(key, "peer0", b"y", now + 900)
-    big = DHTID.generate("big")
-    assert storage.store_subkey(big, "a", b"x" * (MAX_STORED_BYTES - 10), now + 60)
-    assert not storage.store_subkey(big, "b", b"x" * 11, now + 60)
+    storage = DHTLocalStorage()
+    key = DHTID.generate("k")
+    now_s = time.time()
+    for index in range(MAX_SUBKEYS):
+        assert storage.store_subkey(key, f"peer{index}", b"x", now_s + 60 + index)
+    assert not storage.store_subkey(key, "stranger", b"x", now_s + 900)
+    assert storage.store_subkey(key, "peer0", b"y", now_s + 900)
 
 
-def test_hostile_records_do_not_kill_live_nodes(tmp_path: Path) -> None:
-    async def main() -> None:
-        async with world(tmp_path) as w:
-            reader = await w.node("reader")
-            hostile = await w.node("hostile", initial_peers=reader.addresses)
-            await records.publish(reader, RUN, b"true", 60)
-            evil, expires, target = (
-                nested_ext(900),
-                time.time() + 60,
-                DHTID.generate(records.KEY + RUN),
+def test_the_bytes_under_one_key_are_limited() -> None:
+    install_guard()
+    storage = DHTLocalStorage()
+    key = DHTID.generate("big")
+    expires_at_s = time.time() + 60
+    assert storage.store_subkey(key, "a", b"x" * (MAX_STORED_BYTES - 10), expires_at_s)
+    assert not storage.store_subkey(key, "b", b"x" * 11, expires_at_s)
+
+
+def test_hostile_records_do_not_crash_running_nodes(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with local_nodes(tmp_path) as nodes:
+            reader = await nodes.start("reader")
+            hostile = await nodes.start("hostile", initial_peers=reader.addresses)
+            await records.publish(reader, RUN, b"true", ttl_s=60)
+            protocol = hostile.dht.protocol
+            reader_id = PeerID.from_base58(reader.peer_id)
+            key = DHTID.generate(records.KEY_PREFIX + RUN)
+            value = nested_tuples(FATAL_DEPTH)
+            expires_at_s = time.time() + 60
+
+            # The value is sent to the reader as one subkey.
+            are_stored = await protocol.call_store(
+                reader_id, [key], [value], [expires_at_s], subkeys=[hostile.peer_id]
             )
-            # 1: pushed to the reader's storage, as one subkey and as a whole key
-            assert await hostile.dht.protocol.call_store(
-                PeerID.from_base58(reader.peer_id),
-                [target],
-                [evil],
-                [expires],
-                subkeys=[hostile.peer_id],
-            ) == [False]
-            whole = dht_pb2.StoreRequest(
-                keys=[target.to_bytes()],
+            assert are_stored == [False]
+
+            # The value is sent as a whole dictionary.
+            request = dht_pb2.StoreRequest(
+                keys=[key.to_bytes()],
                 subkeys=[b""],
-                values=[evil],
-                expiration_time=[expires],
+                values=[value],
+                expiration_time=[expires_at_s],
                 in_cache=[False],
             )
             with pytest.raises(Exception, match="deeper"):
-                await hostile.dht.protocol.get_stub(PeerID.from_base58(reader.peer_id)).rpc_store(
-                    whole, timeout=5
-                )
-            # 2: waiting in the hostile node for a reader to ask
-            hostile.dht.protocol.storage.store_subkey(target, hostile.peer_id, evil, expires)
-            assert await records.lookup(reader, RUN) == [b"true"]
-            await eventually(lambda: reader.is_attached, 5, "the reader lives")
+                await protocol.get_stub(reader_id).rpc_store(request, timeout=5)
 
-    asyncio.run(main())
+            # The value waits in the hostile node until the reader looks the key up.
+            protocol.storage.store_subkey(key, hostile.peer_id, value, expires_at_s)
+            assert await records.lookup(reader, RUN) == [b"true"]
+            await eventually(lambda: reader.is_attached, 5, "the reader is attached")
+
+    asyncio.run(scenario())

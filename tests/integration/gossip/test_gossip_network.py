@@ -1,37 +1,42 @@
-"""Streams between peers over real p2p daemons: used again, refused without credentials, and the host's
-also through its averaging service's port.
-"""
+"""Requests between peers over real p2p daemons."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
 import pytest
-from gossip_world import RUN, World, eventually, world
+from gossip_world import RUN, LocalNodes, eventually, local_nodes
 
 from decentra.errors import Refused, RejectedPayload, Unreachable
+from decentra.gossip.daemon import Stream
 from decentra.gossip.exchange import Exchange
 from decentra.gossip.messages import DeltaHeader, Get, Push, Subscribe, UpdateHeader
 from decentra.gossip.network import GossipNetwork
 from decentra.ids import Digest, FragmentId, PeerId, digest_of
-from decentra.peer.session import Signal
 from decentra.protocol.messages import Stamp
 
-UPDATE = bytes(range(256)) * 5000
+DENSE = FragmentId("dense/0")
+ROUTER = FragmentId("router/0")
+WEIGHTS = Digest("w")
+LARGE = bytes(range(256)) * 5000
+VALID_CREDENTIALS = b"admitted"
 
 
-class Local:
-    """A peer that takes any delta of at most two megabytes, and has one file."""
+class FakeLocal:
+    """Accepts any delta of at most 2 MiB, has the file `LARGE`, and publishes updates."""
 
     def __init__(self) -> None:
-        self.deltas: list[tuple[PeerId, int, bytes]] = []
-        self.kept: list[UpdateHeader] = []
-        self.made: list[UpdateHeader] = []  # sent to all that want updates
-        self.signal = Signal()
+        self.received_deltas: list[bytes] = []
+        self.received_updates: list[UpdateHeader] = []
+        self._published: list[UpdateHeader] = []
+        self._has_published = asyncio.Event()
+
+    def publish(self, update: UpdateHeader) -> None:
+        self._published.append(update)
+        self._has_published.set()
 
     def max_bytes(self, _fragment: FragmentId) -> int:
         return 2 << 20
@@ -39,119 +44,150 @@ class Local:
     def check_sender(self, _sender: PeerId, _fragment: FragmentId) -> None:
         pass
 
-    def take_delta(self, sender: PeerId, one: DeltaHeader, packet: bytes) -> None:
+    def take_delta(self, _sender: PeerId, _header: DeltaHeader, packet: bytes) -> None:
         if packet:
-            self.deltas.append((sender, one.stamp.serial, packet))
+            self.received_deltas.append(packet)
 
     async def updates(self, want: Subscribe, after: int) -> tuple[int, Sequence[UpdateHeader]]:
-        while len(self.made) <= after:
-            await self.signal.next().wait()
-        return len(self.made), [
-            one for one in self.made[after:] if one.fragment in dict(want.fragments)
-        ]
+        while len(self._published) <= after:
+            self._has_published.clear()
+            await self._has_published.wait()
+        fragments = dict(want.fragments)
+        updates = [update for update in self._published[after:] if update.fragment in fragments]
+        return len(self._published), updates
 
     def keep(self, updates: Sequence[UpdateHeader]) -> None:
-        self.kept += updates
+        self.received_updates += updates
 
-    async def file(self, get: Get) -> bytes | None:
-        return UPDATE if get.digest == digest_of(UPDATE) else None
+    async def file(self, request: Get) -> bytes | None:
+        return LARGE if request.digest == digest_of(LARGE) else None
 
 
-def check(_peer: PeerId, credentials: bytes) -> str:
-    if credentials != b"admitted":
+@dataclass
+class Peer:
+    id: PeerId
+    exchange: Exchange
+    local: FakeLocal
+    network: GossipNetwork
+
+
+class Peers:
+    """Starts peers that know each other's addresses. The first one is the host."""
+
+    def __init__(self, nodes: LocalNodes) -> None:
+        self._nodes = nodes
+        self._addresses: dict[PeerId, tuple[str, ...]] = {}
+
+    async def start(self, name: str, credentials: bytes = VALID_CREDENTIALS) -> Peer:
+        node = await self._nodes.start(name)
+        self._addresses[node.peer_id] = node.addresses
+        network = GossipNetwork(node, RUN)
+        exchange = Exchange(
+            me=node.peer_id,
+            network=network,
+            credentials=lambda: credentials,
+            check=check_credentials,
+            addresses=lambda peer: self._addresses.get(peer, ()),
+            host=lambda: next(iter(self._addresses)),
+        )
+        local = FakeLocal()
+        exchange.local = local
+        await network.serve(exchange.serve)
+        return Peer(node.peer_id, exchange, local, network)
+
+
+def check_credentials(_peer: PeerId, credentials: bytes) -> str:
+    if credentials != VALID_CREDENTIALS:
         raise Refused("join the run first")
     return ""
 
 
-async def peer_client(
-    one: World,
-    name: str,
-    credentials: bytes = b"admitted",
-    host: PeerId | None = None,
-    **options: Any,
-) -> tuple[Exchange, Local, GossipNetwork]:
-    node, local = await one.node(name, **options), Local()
-    network = GossipNetwork(node, RUN)
-    exchange = Exchange(
-        node.peer_id, network, lambda: credentials, check, lambda peer: ADDRESSES.get(peer, ())
-    )
-    exchange.local, exchange.host = local, lambda: node.peer_id if host is None else host
-    await network.serve(exchange.serve)
-    ADDRESSES[node.peer_id] = node.addresses
-    return exchange, local, network
+def delta(
+    packet: bytes, serial: int = 1, fragment: FragmentId = DENSE
+) -> tuple[DeltaHeader, bytes]:
+    return DeltaHeader(fragment, Stamp("p", serial), tokens=(5,), num_bytes=len(packet)), packet
 
 
-ADDRESSES: dict[PeerId, tuple[str, ...]] = {}
-DENSE, ROUTER, WEIGHTS = FragmentId("dense/0"), FragmentId("router/0"), Digest("w")
-
-
-def deltas(serial: int, *packets: bytes) -> list[tuple[DeltaHeader, bytes]]:
-    return [
-        (DeltaHeader(fragment, Stamp("p", serial), (5,), len(packet)), packet)
-        for fragment, packet in zip((DENSE, ROUTER), packets, strict=False)
-    ]
-
-
-def made(packet: bytes) -> UpdateHeader:
+def update_of(packet: bytes) -> UpdateHeader:
     return UpdateHeader(DENSE, WEIGHTS, digest_of(packet), packet)
 
 
-def test_deltas_updates_and_files_travel(tmp_path: Path) -> None:
-    async def story() -> None:
-        async with world(tmp_path) as one:
-            anna, hers, network = await peer_client(one, "anna")
-            ben, local, _ = await peer_client(one, "ben")
-            for serial in (1, 2):
-                assert await anna.push(ben.me, deltas(serial, UPDATE[:70_000], b"small"))
-            assert [packet for *_, packet in local.deltas] == [UPDATE[:70_000], b"small"] * 2
-            assert len(network._kept[ben.me]) == 1, "one stream for both"
-            with pytest.raises((Refused, Unreachable)):
-                await anna.push(ben.me, deltas(4, UPDATE + UPDATE))
-            assert await anna.fetch(Get(digest_of(UPDATE)), len(UPDATE), [ben.me]) == UPDATE
-            with pytest.raises(Unreachable, match="does not have it"):
-                await anna.fetch(Get(Digest("a" * 64)), 10, [ben.me])
-            local.made = [made(UPDATE)]
-            following = asyncio.create_task(anna.follow(ben.me, Subscribe(((DENSE, WEIGHTS),))))
-            await eventually(lambda: hers.kept == [made(UPDATE)], 5, "anna has the update")
-            local.made.append(made(b"little"))
-            local.signal.set()
-            await eventually(
-                lambda: hers.kept == [made(UPDATE), made(b"little")],
-                5,
-                "anna has the next one, too",
-            )
-            local.made.append(replace(made(b"other"), digest=digest_of(b"named")))
-            local.signal.set()
-            with pytest.raises(RejectedPayload, match="another update than it named"):
-                await following
-            assert len(hers.kept) == 2
-
-    asyncio.run(story())
+async def check_deltas(anna: Peer, ben: Peer) -> None:
+    for serial in (1, 2):
+        deltas = [delta(LARGE[:70_000], serial), delta(b"small", serial, ROUTER)]
+        assert await anna.exchange.push(ben.id, deltas)
+    assert ben.local.received_deltas == [LARGE[:70_000], b"small"] * 2
+    assert len(anna.network._idle[ben.id]) == 1, "both pushes used one stream"
+    with pytest.raises((Refused, Unreachable)):
+        await anna.exchange.push(ben.id, [delta(LARGE + LARGE, serial=4)])
 
 
-def test_strangers_are_refused_and_a_delta_is_relayed_by_the_host(tmp_path: Path) -> None:
-    async def story() -> None:
-        async with world(tmp_path) as one:
-            host, _, _ = await peer_client(one, "host")
-            ben, local, _ = await peer_client(one, "ben", host=host.me)
-            mallory, _, _ = await peer_client(one, "mallory", b"forged")
+async def check_files(anna: Peer, ben: Peer) -> None:
+    assert await anna.exchange.fetch(Get(digest_of(LARGE)), len(LARGE), [ben.id]) == LARGE
+    with pytest.raises(Unreachable, match="does not have it"):
+        await anna.exchange.fetch(Get(Digest("a" * 64)), 10, [ben.id])
+
+
+async def check_updates(anna: Peer, ben: Peer) -> None:
+    received = anna.local.received_updates
+    first = update_of(LARGE)
+    second = update_of(b"little")
+
+    ben.local.publish(first)
+    following = asyncio.create_task(anna.exchange.follow(ben.id, Subscribe(((DENSE, WEIGHTS),))))
+    await eventually(lambda: received == [first], 5, "anna has the first update")
+    ben.local.publish(second)
+    await eventually(lambda: received == [first, second], 5, "anna has the second update")
+
+    ben.local.publish(replace(update_of(b"other"), digest=digest_of(b"announced")))
+    with pytest.raises(RejectedPayload, match="different update than it announced"):
+        await following
+    assert len(received) == 2
+
+
+def test_peers_exchange_deltas_files_and_updates(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with local_nodes(tmp_path) as nodes:
+            peers = Peers(nodes)
+            anna = await peers.start("anna")
+            ben = await peers.start("ben")
+            await check_deltas(anna, ben)
+            await check_files(anna, ben)
+            await check_updates(anna, ben)
+
+    asyncio.run(scenario())
+
+
+def restrict_to(network: GossipNetwork, reachable: PeerId) -> None:
+    open_stream = network.open
+
+    async def restricted_open(peer: PeerId, addresses: Sequence[str]) -> tuple[Stream, bool]:
+        if peer != reachable:
+            raise Unreachable("behind a router")
+        return await open_stream(peer, addresses)
+
+    network.open = restricted_open  # type: ignore[method-assign]
+
+
+def test_strangers_are_refused_and_the_host_relays_a_delta(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with local_nodes(tmp_path) as nodes:
+            peers = Peers(nodes)
+            host = await peers.start("host")
+            ben = await peers.start("ben")
+            mallory = await peers.start("mallory", credentials=b"forged")
             with pytest.raises(Refused, match="join the run first"):
-                await mallory.push(ben.me, deltas(1, b"x"))
-            anna, _, network = await peer_client(one, "anna", host=host.me)
+                await mallory.exchange.push(ben.id, [delta(b"x")])
 
-            async def only_host(peer: PeerId, addresses: Any, plain: Any = network.open) -> Any:
-                if peer != host.me:
-                    raise Unreachable("behind a router")
-                return await plain(peer, addresses)
+            anna = await peers.start("anna")
+            restrict_to(anna.network, host.id)
+            header, packet = delta(b"delta")
+            is_direct = await anna.exchange.push(ben.id, [(header, packet)])
+            assert not is_direct
+            await eventually(lambda: ben.local.received_deltas == [packet], 5, "ben has the delta")
 
-            network.open = only_host  # type: ignore[method-assign]
-            assert not await anna.push(ben.me, deltas(1, b"delta")), "it went through the host"
-            await eventually(
-                lambda: [packet for *_, packet in local.deltas] == [b"delta"], 5, "ben has it"
-            )
+            in_bens_name = Push(sender=ben.id, deltas=(header,))
             with pytest.raises(Refused, match="its own deltas"):
-                await anna.send_push(
-                    host.me, Push(ben.me, (deltas(1, b"delta")[0][0],)), [b"delta"]
-                )
+                await anna.exchange.send_push(host.id, in_bens_name, [packet])
 
-    asyncio.run(story())
+    asyncio.run(scenario())

@@ -1,6 +1,4 @@
-"""The node starts and ends clean, and comes back from a dead daemon, a dead bootstrap node and a
-taken port.
-"""
+"""A node leaves nothing behind, and survives the loss of its p2pd and of its bootstrap node."""
 
 from __future__ import annotations
 
@@ -10,23 +8,23 @@ import signal
 import socket
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import psutil
 import pytest
 import uvloop
-from gossip_world import LOOPBACK, RUN, Recorder, World, eventually, world
+from gossip_world import ANY_LOOPBACK_PORT, RUN, EventWaiter, eventually, local_nodes
 
-from decentra.auth.keys import load_key, load_or_create_key
 from decentra.errors import ConfigError, PortTaken, Unreachable
 from decentra.gossip import records
-from decentra.gossip.address import claim_ports
+from decentra.gossip.address import claim_ports, parse_multiaddr
 from decentra.gossip.daemon import Stream
 from decentra.gossip.node import GossipNode
 
 
-def stray_sockets() -> set[Path]:
-    """Where hivemind would put them by itself."""
+def sockets_in_default_folder() -> set[Path]:
     return set(Path("/tmp").glob("hivemind-*"))
 
 
@@ -38,239 +36,231 @@ def is_running(pid: int) -> bool:
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
-def test_start_and_close_leave_nothing(tmp_path: Path, run: object) -> None:
-    before = stray_sockets()
+def test_close_leaves_no_process_and_no_socket(tmp_path: Path, run: Callable[..., Any]) -> None:
+    sockets_before = sockets_in_default_folder()
+    pids: list[int] = []
+    folders: list[Path] = []
 
-    async def main() -> tuple[tuple[int, int], list[Path]]:
-        async with world(tmp_path) as w:
-            first = await w.node("first")
-            second = await w.node("second", initial_peers=first.addresses)
-            pids = first.daemon.pid, second.daemon.pid
-            assert all(map(is_running, pids))
-            assert first.peer_id == load_key(w.key_file("first")).peer_id
-            assert [a.rsplit("/", 1)[1] for a in first.addresses] == [first.peer_id]
-            assert "/tcp/0" not in first.addresses[0]
+    async def scenario() -> None:
+        async with local_nodes(tmp_path) as nodes:
+            first = await nodes.start("first")
+            second = await nodes.start("second", initial_peers=first.addresses)
+            for daemon in (first.daemon, second.daemon):
+                assert is_running(daemon.pid)
+                assert list(daemon._socket_folder.glob("*.sock"))
+                pids.append(daemon.pid)
+                folders.append(daemon._socket_folder)
+
+            assert first.peer_id == nodes.peer_id("first")
+            (address,) = first.addresses
+            assert address.endswith(f"/{first.peer_id}")
+            assert "/tcp/0" not in address
             assert second.peer_id in await first.daemon.peers()
-            # Ctrl-C in a terminal goes to our session; p2pd has its own
-            assert os.getsid(pids[0]) == pids[0] != os.getsid(0)
-            folders = [first.daemon._sockets, second.daemon._sockets]
-            assert all(len(list(folder.glob("*.sock"))) >= 1 for folder in folders)
+            # Ctrl-C in a terminal goes to this process's session, and p2pd has its own.
+            assert os.getsid(first.daemon.pid) == first.daemon.pid != os.getsid(0)
             await second.close()
             await second.close()
-        return pids, folders
 
-    pids, folders = run(main())  # type: ignore[operator]
-    assert not any(map(is_running, pids))
+    run(scenario())
+    assert not any(is_running(pid) for pid in pids)
     assert not any(folder.exists() for folder in folders)
-    assert stray_sockets() == before
+    assert sockets_in_default_folder() == sockets_before
 
 
-def test_a_peer_that_listens_nowhere_is_a_dht_client(tmp_path: Path) -> None:
-    async def main() -> None:
-        async with world(tmp_path) as w:
-            first = await w.node("first")
-            quiet = await w.node("quiet", listen=(), initial_peers=first.addresses)
-            assert quiet.addresses == ()
-            assert quiet.is_client
-            assert quiet.is_attached
-            listening = [
-                c
-                for c in psutil.Process(quiet.daemon.pid).net_connections("inet")
-                if c.status == psutil.CONN_LISTEN
-            ]
-            assert listening == []
-            await records.publish(quiet, RUN, b"from behind a router", 60)
+def test_a_peer_without_listen_addresses_is_a_dht_client(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with local_nodes(tmp_path) as nodes:
+            first = await nodes.start("first")
+            client = await nodes.start("client", listen=(), initial_peers=first.addresses)
+            assert client.addresses == ()
+            assert client.is_client
+            assert client.is_attached
+            connections = psutil.Process(client.daemon.pid).net_connections("inet")
+            assert all(connection.status != psutil.CONN_LISTEN for connection in connections)
+
+            await records.publish(client, RUN, b"from behind a router", ttl_s=60)
             assert await records.lookup(first, RUN) == [b"from behind a router"]
 
-    asyncio.run(main())
+    asyncio.run(scenario())
+
+
+async def echo(_peer: object, stream: Stream) -> None:
+    stream.writer.write(await stream.reader.readexactly(5))
+
+
+async def gets_echo(caller: GossipNode, target: GossipNode) -> bool:
+    try:
+        await caller.connect(target.peer_id, target.addresses, timeout_s=2)
+        stream = await caller.daemon.open_stream(target.peer_id, "echo", timeout_s=2)
+    except Unreachable:
+        return False
+    stream.writer.write(b"again")
+    answer = await stream.reader.read(5)
+    stream.writer.close()
+    return answer == b"again"
 
 
 def test_a_killed_daemon_comes_back_with_its_port_handlers_and_records(tmp_path: Path) -> None:
-    async def main() -> None:
-        async with world(tmp_path) as w:
-            events = Recorder()
-            first = await w.node("first", events=events)
-            second = await w.node("second", initial_peers=first.addresses)
-
-            async def echo(_peer: object, stream: Stream) -> None:
-                stream.writer.write(await stream.reader.readexactly(5))
-
+    async def scenario() -> None:
+        async with local_nodes(tmp_path) as nodes:
+            events = EventWaiter()
+            first = await nodes.start("first", events=events)
+            second = await nodes.start("second", initial_peers=first.addresses)
             await first.serve("echo", echo)
-            await records.publish(first, RUN, b"here", 60)
-            addresses, pid = first.addresses, first.daemon.pid
-            os.kill(pid, signal.SIGKILL)
-            died = await events.seen("p2p-died")
+            await records.publish(first, RUN, b"here", ttl_s=60)
+            old_addresses = first.addresses
+            old_pid = first.daemon.pid
+
+            os.kill(old_pid, signal.SIGKILL)
+            died = await events.wait_for("p2p-died")
             assert "signal 9" in died["reason"]
-            await events.seen("p2p-restarted")
-            assert first.daemon.pid != pid
-            assert first.addresses == addresses
+            await events.wait_for("p2p-restarted")
 
-            async def is_served() -> bool:
-                try:
-                    await second.connect(first.peer_id, addresses, 2)
-                    stream = await second.daemon.open_stream(first.peer_id, "echo", 2)
-                    stream.writer.write(b"again")
-                    answer = await stream.reader.read(5)
-                    stream.writer.close()
-                except Unreachable:
-                    return False
-                return answer == b"again"
-
-            await eventually(is_served, 20, "streams are answered again")
+            assert first.daemon.pid != old_pid
+            assert first.addresses == old_addresses
+            await eventually(lambda: gets_echo(second, first), 20, "streams are served again")
             assert await records.lookup(second, RUN) == [b"here"]
 
-    asyncio.run(main())
+    asyncio.run(scenario())
 
 
 def test_a_frozen_daemon_is_replaced(tmp_path: Path) -> None:
-    async def main() -> None:
-        async with world(tmp_path) as w:
-            events = Recorder()
-            node = await w.node("first", events=events)
-            pid = node.daemon.pid
-            os.kill(pid, signal.SIGSTOP)
-            died = await events.seen("p2p-died")
+    async def scenario() -> None:
+        async with local_nodes(tmp_path) as nodes:
+            events = EventWaiter()
+            node = await nodes.start("first", events=events)
+            old_pid = node.daemon.pid
+
+            os.kill(old_pid, signal.SIGSTOP)
+            died = await events.wait_for("p2p-died")
             assert "did not answer" in died["reason"]
-            await events.seen("p2p-restarted")
-            assert node.daemon.pid != pid
-            assert not is_running(pid)
+            await events.wait_for("p2p-restarted")
 
-    asyncio.run(main())
+            assert node.daemon.pid != old_pid
+            assert not is_running(old_pid)
+
+    asyncio.run(scenario())
 
 
-def test_bootstrap_down_at_start_is_said_and_attached_when_it_comes_up(tmp_path: Path) -> None:
-    async def main() -> None:
-        async with world(tmp_path) as w:
-            (listen,) = claim_ports(LOOPBACK)
-            address = f"{listen}/p2p/{load_key(w.key_file('late')).peer_id}"
-            events = Recorder()
-            node = await w.node("early", initial_peers=[address], events=events)
-            waiting = await events.seen("bootstrap-waiting")
+def test_a_node_reports_a_missing_bootstrap_node_and_attaches_later(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with local_nodes(tmp_path) as nodes:
+            (listen,) = claim_ports(ANY_LOOPBACK_PORT)
+            address = f"{listen}/p2p/{nodes.peer_id('bootstrap')}"
+            events = EventWaiter()
+            node = await nodes.start("early", initial_peers=[address], events=events)
+            waiting = await events.wait_for("bootstrap-waiting")
             assert f"bootstrap {address} does not answer, trying again in " in waiting["reason"]
             assert not node.is_attached
-            late = await w.node("late", listen=[listen])
-            await eventually(lambda: node.is_attached, 20, "it is attached")
-            await events.seen("bootstrap-attached")
-            await records.publish(late, RUN, b"up", 60)
+
+            bootstrap = await nodes.start("bootstrap", listen=[listen])
+            await eventually(lambda: node.is_attached, 20, "the node is attached")
+            await events.wait_for("bootstrap-attached")
+            await records.publish(bootstrap, RUN, b"up", ttl_s=60)
             assert await records.lookup(node, RUN) == [b"up"]
-            await late.close()
-            num_said = len(events.named("bootstrap-waiting"))
-            await eventually(
-                lambda: len(events.named("bootstrap-waiting")) > num_said, 20, "the loss is said"
-            )
 
-    asyncio.run(main())
+            await bootstrap.close()
+            num_reports = len(events.named("bootstrap-waiting"))
+
+            def is_loss_reported() -> bool:
+                return len(events.named("bootstrap-waiting")) > num_reports
+
+            await eventually(is_loss_reported, 20, "the loss is reported")
+
+    asyncio.run(scenario())
 
 
-def test_known_peers_replace_a_dead_bootstrap(tmp_path: Path) -> None:
-    async def main() -> None:
-        async with world(tmp_path) as w:
-            first = await w.node("first")
-            second = await w.node("second", initial_peers=first.addresses)
-            third = await w.node("third", initial_peers=first.addresses)
-            await third.connect(second.peer_id, second.addresses, 5)
-            known = third.known_peers()
-            assert set(known) == {*first.addresses, *second.addresses}
+def test_known_peers_replace_a_dead_bootstrap_node(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with local_nodes(tmp_path) as nodes:
+            first = await nodes.start("first")
             bootstrap = first.addresses
+            second = await nodes.start("second", initial_peers=bootstrap)
+            third = await nodes.start("third", initial_peers=bootstrap)
+            await third.connect(second.peer_id, second.addresses, timeout_s=5)
+            known_peers = third.known_peers()
+            assert set(known_peers) == {*first.addresses, *second.addresses}
+
             await third.close()
             await first.close()
-            again = await w.node("third", initial_peers=bootstrap, known_peers=known)
-            assert again.is_attached
-            assert second.peer_id in await again.daemon.peers()
+            restarted = await nodes.start("third", initial_peers=bootstrap, known_peers=known_peers)
+            assert restarted.is_attached
+            assert second.peer_id in await restarted.daemon.peers()
 
-    asyncio.run(main())
+    asyncio.run(scenario())
 
 
-def test_a_third_peer_is_found_by_id_alone(tmp_path: Path) -> None:
-    async def main() -> None:
-        async with world(tmp_path) as w:
-            first = await w.node("first")
-            second = await w.node("second", initial_peers=first.addresses)
-            third = await w.node("third", initial_peers=first.addresses)
-            await third.connect(second.peer_id, (), 5)
+def test_a_peer_is_found_by_its_id_alone(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with local_nodes(tmp_path) as nodes:
+            first = await nodes.start("first")
+            second = await nodes.start("second", initial_peers=first.addresses)
+            third = await nodes.start("third", initial_peers=first.addresses)
+            await third.connect(second.peer_id, addresses=(), timeout_s=5)
             assert second.peer_id in await third.daemon.peers()
 
-    asyncio.run(main())
+    asyncio.run(scenario())
 
 
-def test_a_taken_port_is_named(tmp_path: Path) -> None:
-    async def main(w: World, listen: str, port: int) -> None:
-        with pytest.raises(PortTaken, match=f"port {port} .*in use.*/tcp/0"):
-            await w.node("late", listen=[listen])
-        node = await w.node("other")
-        with pytest.raises(PortTaken, match="in use"):
-            await w.node("late", listen=[node.addresses[0].split("/p2p/")[0]])
+def test_a_port_that_a_server_or_another_node_has_taken_is_reported(tmp_path: Path) -> None:
+    async def scenario(taken_port: int) -> None:
+        async with local_nodes(tmp_path) as nodes:
+            with pytest.raises(PortTaken, match=f"port {taken_port} .*in use.*/tcp/0"):
+                await nodes.start("late", listen=[f"/ip4/127.0.0.1/tcp/{taken_port}"])
+            other = await nodes.start("other")
+            with pytest.raises(PortTaken, match="in use"):
+                await nodes.start("late", listen=[parse_multiaddr(other.addresses[0]).dial])
 
-    async def run_all() -> None:
-        with socket.create_server(("127.0.0.1", 0)) as server:
-            port = server.getsockname()[1]
-            async with world(tmp_path) as w:
-                await main(w, f"/ip4/127.0.0.1/tcp/{port}", port)
-
-    asyncio.run(run_all())
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        asyncio.run(scenario(server.getsockname()[1]))
 
 
-def test_wrong_input_is_a_config_error(tmp_path: Path) -> None:
-    async def main() -> None:
-        async with world(tmp_path) as w:
-            for bad in (
-                {"listen": ["/ip4/127.0.0.1/udp/0/quic-v1"]},
-                {"initial_peers": ["/ip4/127.0.0.1/tcp/7410"]},
-            ):
-                with pytest.raises(ConfigError):
-                    await w.node("first", **bad)
+def test_unusable_addresses_are_config_errors(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with local_nodes(tmp_path) as nodes:
+            with pytest.raises(ConfigError):
+                await nodes.start("first", listen=["/ip4/127.0.0.1/udp/0/quic-v1"])
+            with pytest.raises(ConfigError):
+                await nodes.start("first", initial_peers=["/ip4/127.0.0.1/tcp/7410"])
             with pytest.raises(ConfigError, match="their port"):
-                await GossipNode.start(
-                    w.key_file("first"),
-                    listen=LOOPBACK,
-                    announce=["/ip4/1.2.3.4/tcp/0"],
-                    events=Recorder(),
-                )
+                await nodes.start("first", announce=["/ip4/1.2.3.4/tcp/0"])
 
-    asyncio.run(main())
+    asyncio.run(scenario())
 
 
-def test_announced_addresses_replace_the_visible_ones(tmp_path: Path) -> None:
-    async def main() -> None:
+def test_announced_addresses_replace_the_listen_addresses(tmp_path: Path) -> None:
+    async def scenario() -> None:
         announce = ["/ip4/203.0.113.7/tcp/7410", "/dns4/swarm.example.org/tcp/7410"]
-        events = Recorder()
-        node = await GossipNode.start(
-            tmp_path / "boot.key", listen=LOOPBACK, announce=announce, events=events
-        )
-        try:
-            assert node.addresses == tuple(f"{a}/p2p/{node.peer_id}" for a in announce)
-        finally:
-            await node.close()
+        async with local_nodes(tmp_path) as nodes:
+            node = await nodes.start("bootstrap", announce=announce)
+            assert node.addresses == tuple(f"{text}/p2p/{node.peer_id}" for text in announce)
 
-    asyncio.run(main())
+    asyncio.run(scenario())
 
 
-SCRIPT = """
+PARENT_SCRIPT = """
 import asyncio, sys
 from pathlib import Path
 from decentra.gossip.node import GossipNode
-class Silent:
+class NoEvents:
     def emit(self, event, **fields): pass
 async def main():
-    node = await GossipNode.start(Path(sys.argv[1]), listen=["/ip4/127.0.0.1/tcp/0"], events=Silent())
+    listen = ["/ip4/127.0.0.1/tcp/0"]
+    node = await GossipNode.start(Path(sys.argv[1]), listen=listen, events=NoEvents())
     print(node.daemon.pid, flush=True)
     await asyncio.Event().wait()
 asyncio.run(main())
 """
 
 
-def test_p2pd_ends_by_itself_after_kill_9(tmp_path: Path) -> None:
-    load_or_create_key(tmp_path / "victim.key")
-    victim = subprocess.Popen(
-        [sys.executable, "-c", SCRIPT, str(tmp_path / "victim.key")],
-        stdout=subprocess.PIPE,
-        text=True,
-    )
+def test_p2pd_ends_when_its_parent_is_killed(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", PARENT_SCRIPT, str(tmp_path / "parent.key")]
+    parent = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
     try:
-        assert victim.stdout is not None
-        pid = int(victim.stdout.readline())
-        assert is_running(pid)
+        assert parent.stdout is not None
+        p2pd_pid = int(parent.stdout.readline())
+        assert is_running(p2pd_pid)
     finally:
-        victim.kill()
-        victim.communicate()
-    asyncio.run(eventually(lambda: not is_running(pid), 15, "p2pd ends when its owner is killed"))
+        parent.kill()
+        parent.communicate()
+    asyncio.run(eventually(lambda: not is_running(p2pd_pid), 15, "p2pd has ended"))

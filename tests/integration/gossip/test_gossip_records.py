@@ -1,12 +1,13 @@
-"""DHT records: only its publisher can replace one, and none is large or lasts for long."""
+"""Only its publisher can replace a DHT record, and its size and lifetime are limited."""
 
 from __future__ import annotations
 
 import asyncio
 import time
+from dataclasses import replace
 from pathlib import Path
 
-from gossip_world import RUN, world
+from gossip_world import RUN, local_nodes
 from hivemind.dht.validation import DHTRecord
 from hivemind.utils.serializer import MSGPackSerializer
 
@@ -14,41 +15,56 @@ from decentra.gossip import records
 from decentra.gossip.guard import MAX_RECORD_BYTES, MAX_TTL_S, RecordValidator
 from decentra.ids import RunId
 
-TEXT = MSGPackSerializer.dumps(b"text")
-NOBODY = MSGPackSerializer.dumps(b"nobody")
+pack = MSGPackSerializer.dumps
+
+
+def record_under(subkey: bytes) -> DHTRecord:
+    return DHTRecord(b"key", pack(subkey), pack(b"text"), expiration_time=time.time() + 60)
 
 
 def test_only_the_publisher_can_replace_a_record() -> None:
-    validator, soon = RecordValidator(), time.time() + 60
-    plain = DHTRecord(b"key", MSGPackSerializer.dumps(validator.local_public_key), TEXT, soon)
-    signed = DHTRecord(plain.key, plain.subkey, validator.sign_value(plain), soon)
+    validator = RecordValidator()
+    unsigned = record_under(validator.local_public_key)
+    signed = replace(unsigned, value=validator.sign_value(unsigned))
     assert validator.validate(signed)
-    assert validator.validate(DHTRecord(b"key", NOBODY, TEXT, soon))
-    lies = [
-        plain,
-        DHTRecord(plain.key, plain.subkey, signed.value.replace(b"text", b"lie!"), soon),
-        DHTRecord(plain.key, plain.subkey, signed.value, soon + 1),
-        DHTRecord(b"other", plain.subkey, signed.value, soon),
-        DHTRecord(b"key", NOBODY, MSGPackSerializer.dumps(bytes(MAX_RECORD_BYTES)), soon),
-        DHTRecord(b"key", MSGPackSerializer.dumps(bytes(MAX_RECORD_BYTES)), TEXT, soon),
-        DHTRecord(bytes(MAX_RECORD_BYTES), NOBODY, TEXT, soon),
-        DHTRecord(b"key", MSGPackSerializer.dumps(None), TEXT, soon),
-        DHTRecord(b"key", NOBODY, b"\xc1", soon),
-        DHTRecord(b"key", NOBODY, TEXT, soon + 2 * MAX_TTL_S),
-        DHTRecord(b"key", NOBODY, TEXT, float("nan")),
+
+    forgeries = [
+        unsigned,
+        replace(signed, value=signed.value.replace(b"text", b"lie!")),
+        replace(signed, expiration_time=signed.expiration_time + 1),
+        replace(signed, key=b"other"),
     ]
-    assert not any(map(validator.validate, lies))
+    for forgery in forgeries:
+        assert not validator.validate(forgery), forgery
 
 
-def test_nodes_exchange_records(tmp_path: Path) -> None:
-    async def main() -> None:
-        async with world(tmp_path) as w:
-            first = await w.node("first")
-            second = await w.node("second", initial_peers=first.addresses)
-            await records.publish(first, RUN, b"old", 30)
-            await records.publish(first, RUN, b"new", 60)
+def test_large_malformed_and_long_lived_records_are_refused() -> None:
+    validator = RecordValidator()
+    valid = record_under(b"no publisher")
+    assert validator.validate(valid)
+
+    invalid_records = [
+        replace(valid, value=pack(bytes(MAX_RECORD_BYTES))),
+        replace(valid, subkey=pack(bytes(MAX_RECORD_BYTES))),
+        replace(valid, key=bytes(MAX_RECORD_BYTES)),
+        replace(valid, subkey=pack(None)),
+        replace(valid, value=b"\xc1"),  # msgpack never uses this byte
+        replace(valid, expiration_time=valid.expiration_time + 2 * MAX_TTL_S),
+        replace(valid, expiration_time=float("nan")),
+    ]
+    for record in invalid_records:
+        assert not validator.validate(record), record
+
+
+def test_all_nodes_see_the_newest_record(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with local_nodes(tmp_path) as nodes:
+            first = await nodes.start("first")
+            second = await nodes.start("second", initial_peers=first.addresses)
+            await records.publish(first, RUN, b"old", ttl_s=30)
+            await records.publish(first, RUN, b"new", ttl_s=60)
             for node in (first, second):
                 assert await records.lookup(node, RUN) == [b"new"]
                 assert await records.lookup(node, RunId("0" * 64)) == []
 
-    asyncio.run(main())
+    asyncio.run(scenario())

@@ -178,7 +178,7 @@ def test_a_host_needs_the_run_key_only_to_sign_a_new_certificate(
     assert identity.service_key == first_identity.service_key
 
     (run.host / "tls.pem").unlink()
-    with pytest.raises(ConfigError, match=r"start the host where run\.key is"):
+    with pytest.raises(ConfigError, match=r"on the machine that has run\.key"):
         service_identity(run, manifest).check()
     run.run_key_file.write_bytes(run_key)
     service_identity(run, manifest).check()
