@@ -1,4 +1,4 @@
-"""A small pretrained model for tests: SmolLM2-135M-Instruct (Apache-2.0) from the Hugging Face Hub."""
+"""A small pretrained model for tests: SmolLM2-135M-Instruct (Apache-2.0) from the Hub."""
 
 from __future__ import annotations
 
@@ -8,21 +8,22 @@ NAME = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
 
 class Unavailable(Exception):
-    """The Hub cannot be reached and the model is not in its cache; the message says why."""
+    """The model is not in the Hub's cache, and the Hub cannot be reached."""
 
 
 def smollm2(folder: Path) -> Path:
-    """The model in a folder of its own: bf16, tied embeddings, tokenizer, chat template. Raises
-    Unavailable.
+    """Saves the model in a folder. It has bf16 weights, tied embeddings and a chat template.
+
+    Raises:
+        Unavailable: The model cannot be downloaded.
     """
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
     try:
-        for part in (
-            AutoModelForCausalLM.from_pretrained(NAME, dtype="auto", use_safetensors=True),
-            AutoTokenizer.from_pretrained(NAME),
-        ):
-            part.save_pretrained(folder)
+        model = AutoModelForCausalLM.from_pretrained(NAME, dtype="auto", use_safetensors=True)
+        tokenizer = AutoTokenizer.from_pretrained(NAME)
     except OSError as error:
         raise Unavailable(f"{NAME} cannot be downloaded: {str(error).strip()[:300]}") from None
+    model.save_pretrained(folder)
+    tokenizer.save_pretrained(folder)
     return folder

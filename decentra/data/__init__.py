@@ -1,3 +1,1 @@
-"""Text to token windows: embedded domains, the user's files, and a resumable order. Tokens are
-bytes; no model and no network.
-"""
+"""Training data: embedded domains, the user's files, tokenizers and windows. It needs no model."""

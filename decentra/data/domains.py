@@ -1,5 +1,6 @@
-"""Four domains of text read from what is installed on any machine that runs decentra. Copies
-nothing, downloads nothing.
+"""Four domains of text, read from what is installed on every machine that runs decentra.
+
+Nothing is copied or downloaded. The same versions of Python, torch and sympy give the same bytes.
 """
 
 from __future__ import annotations
@@ -7,7 +8,7 @@ from __future__ import annotations
 import hashlib
 import importlib.util
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
@@ -16,13 +17,19 @@ from decentra.config import DataSpec
 from decentra.errors import DataError
 from decentra.ids import Digest, digest_of
 
-# one huge generated file must not become a domain of its own
+# Only the start of each file is read, so that one huge generated file cannot fill a domain.
 MAX_FILE_BYTES = 24_000
 
 
 @dataclass(frozen=True, slots=True)
 class DomainText:
-    """One domain: text to train on, and its tail, which is only for evaluation."""
+    """The text of one domain.
+
+    Attributes:
+        name: The domain's name, such as "code".
+        train: The text to train on.
+        held_out: The text that follows `train`. It is only for evaluation.
+    """
 
     name: str
     train: bytes = field(repr=False)
@@ -30,123 +37,144 @@ class DomainText:
 
 
 def embedded_domains() -> tuple[str, ...]:
-    """Names of the domains that can be read on this machine."""
-    return tuple(_PIECES)
+    """Returns the names of the embedded domains."""
+    return tuple(_DOCUMENT_READERS)
 
 
 def embedded_domain(name: str, spec: DataSpec) -> DomainText:
-    """The first ``bytes_per_domain`` bytes of a domain, cut into training text and a held-out tail.
+    """Returns the text of an embedded domain.
 
-    The same installed versions give the same bytes. Raises DataError for an unknown name, a domain
-    that is not installed or has fewer bytes, or a held-out part that leaves no room to train.
+    Args:
+        name: One of `embedded_domains`.
+        spec: Gives the domain's size, `bytes_per_domain`, of which `held_out_bytes` are held out.
+
+    Raises:
+        DataError: The domain is unknown, not installed or too small, or all of it is held out.
     """
     return _read_domain(name, spec.bytes_per_domain, spec.held_out_bytes)
 
 
 def held_out_digests(spec: DataSpec) -> dict[str, Digest]:
-    """Digest of the held-out text of every embedded domain that ``spec`` names; free names are left
-    out. Raises DataError.
+    """Returns the digest of the held-out text of each embedded domain in `spec`.
+
+    Raises:
+        DataError: A domain cannot be read, see `embedded_domain`.
     """
-    return {
-        name: digest_of(embedded_domain(name, spec).held_out)
-        for name in spec.domains
-        if name in _PIECES
-    }
+    names = [name for name in spec.domains if name in _DOCUMENT_READERS]
+    return {name: digest_of(embedded_domain(name, spec).held_out) for name in names}
 
 
 def differing_held_out(spec: DataSpec) -> tuple[str, ...]:
-    """Domains whose held-out text on this machine is not the run's (another version of Python,
-    torch or sympy). Raises DataError.
+    """Returns the domains whose held-out text on this machine differs from the run's.
+
+    That happens with another version of Python, torch or sympy.
+
+    Raises:
+        DataError: A domain cannot be read, see `embedded_domain`.
     """
-    return tuple(
-        name
-        for name, digest in held_out_digests(spec).items()
-        if spec.held_out.get(name, digest) != digest
-    )
+    digests = held_out_digests(spec)
+    comparable = [name for name in digests if name in spec.held_out]
+    return tuple(name for name in comparable if digests[name] != spec.held_out[name])
 
 
 @lru_cache(maxsize=16)
 def _read_domain(name: str, num_bytes: int, held_out_bytes: int) -> DomainText:
-    if name not in _PIECES:
+    if name not in _DOCUMENT_READERS:
         raise DataError(
-            f"unknown embedded domain '{name}'; known: {', '.join(_PIECES)}; other text is given as files (data = [...])"
+            f"unknown embedded domain '{name}'; known: {', '.join(_DOCUMENT_READERS)}; "
+            "other text is given as files (data = [...])"
         )
     if held_out_bytes >= num_bytes:
         raise DataError(
-            f"data.held_out_bytes {held_out_bytes} leaves nothing of data.bytes_per_domain {num_bytes} to train on"
+            f"data.held_out_bytes {held_out_bytes} leaves nothing of "
+            f"data.bytes_per_domain {num_bytes} to train on"
         )
+
     text = bytearray()
-    for piece in _PIECES[name]():
-        text += piece + b"\n"
+    for document in _DOCUMENT_READERS[name]():
+        text += document + b"\n"
         if len(text) >= num_bytes:
             break
     if len(text) < num_bytes:
         raise DataError(
-            f"embedded domain '{name}' has {len(text)} bytes here, data.bytes_per_domain asks for {num_bytes}; lower it"
+            f"embedded domain '{name}' has {len(text)} bytes here, "
+            f"data.bytes_per_domain asks for {num_bytes}; lower it"
         )
+
+    train_bytes = num_bytes - held_out_bytes
     return DomainText(
-        name,
-        bytes(text[: num_bytes - held_out_bytes]),
-        bytes(text[num_bytes - held_out_bytes : num_bytes]),
+        name=name,
+        train=bytes(text[:train_bytes]),
+        held_out=bytes(text[train_bytes:num_bytes]),
     )
 
 
-def _prose() -> Iterator[bytes]:
-    from pydoc_data.topics import topics  # 700 kB, loaded only when asked for
+def _read_code() -> Iterator[bytes]:
+    """Yields the top-level modules of Python's standard library."""
+    standard_library = Path(os.__file__).parent
+    return _read_files(standard_library, (".py",), is_recursive=False)
 
-    for topic in _shuffled(topics):
+
+def _read_prose() -> Iterator[bytes]:
+    """Yields the topics of Python's language reference."""
+    from pydoc_data.topics import topics  # 700 kB, so it is imported only when needed
+
+    for topic in _shuffle(topics):
         yield topics[topic].encode()
 
 
-def _headers() -> Iterator[bytes]:
-    include = _package("torch", "headers") / "include"
-    # torch's own; the other folders are generated or belong to libraries that come and go with the
-    # build
+def _read_headers() -> Iterator[bytes]:
+    """Yields the C++ headers of torch."""
+    include = _find_package("torch", domain="headers") / "include"
+    # The other folders are generated, or belong to libraries that only some builds have.
     for folder in ("torch", "c10"):
-        yield from _files(include / folder, (".h", ".hpp"))
+        yield from _read_files(include / folder, (".h", ".hpp"))
 
 
-_PIECES: dict[str, Callable[[], Iterator[bytes]]] = {
-    "code": lambda: _files(Path(os.__file__).parent, (".py",), is_recursive=False),
-    "prose": _prose,
-    "headers": _headers,
-    "math": lambda: _files(
-        _package("sympy", "math"), (".py",), skipped=frozenset({"tests", "benchmarks"})
-    ),
+def _read_math() -> Iterator[bytes]:
+    """Yields the modules of sympy."""
+    sympy = _find_package("sympy", domain="math")
+    return _read_files(sympy, (".py",), skipped_folders=("tests", "benchmarks"))
+
+
+_DOCUMENT_READERS: dict[str, Callable[[], Iterator[bytes]]] = {
+    "code": _read_code,
+    "prose": _read_prose,
+    "headers": _read_headers,
+    "math": _read_math,
 }
 
 
-def _package(name: str, domain: str) -> Path:
-    """Folder of an installed package, found without importing it."""
-    found = importlib.util.find_spec(name)
-    if found is None or found.origin is None:
+def _find_package(name: str, domain: str) -> Path:
+    """Returns the folder of an installed package without importing it."""
+    spec = importlib.util.find_spec(name)
+    if spec is None or spec.origin is None:
         raise DataError(
-            f"embedded domain '{domain}' is read from the package {name}, which is not installed; pip install {name}"
+            f"embedded domain '{domain}' is read from the package {name}, "
+            f"which is not installed; pip install {name}"
         )
-    return Path(found.origin).parent
+    return Path(spec.origin).parent
 
 
-def _files(
+def _read_files(
     root: Path,
     suffixes: tuple[str, ...],
     *,
     is_recursive: bool = True,
-    skipped: frozenset[str] = frozenset(),
+    skipped_folders: Collection[str] = (),
 ) -> Iterator[bytes]:
-    """The beginnings of the files below ``root``, read one at a time; what cannot be read or is not
-    text is passed over.
-    """
-    names: list[str] = []
-    for folder, folders, files in os.walk(root):
-        folders[:] = (
-            [f for f in folders if f not in skipped and f != "__pycache__"] if is_recursive else []
-        )
-        names += [
-            Path(folder, f).relative_to(root).as_posix() for f in files if f.endswith(suffixes)
-        ]
-    for name in _shuffled(names):
+    """Yields the start of each file below `root`. Skips unreadable and binary files."""
+    skipped = {"__pycache__", *skipped_folders}
+    relative_paths = []
+    for folder, subfolders, file_names in os.walk(root):
+        subfolders[:] = [name for name in subfolders if is_recursive and name not in skipped]
+        for name in file_names:
+            if name.endswith(suffixes):
+                relative_paths.append(Path(folder, name).relative_to(root).as_posix())
+
+    for relative_path in _shuffle(relative_paths):
         try:
-            with open(root / name, "rb") as file:
+            with open(root / relative_path, "rb") as file:
                 data = file.read(MAX_FILE_BYTES)
         except OSError:
             continue
@@ -154,8 +182,6 @@ def _files(
             yield data.replace(b"\r\n", b"\n")
 
 
-def _shuffled(names: Iterator[str] | list[str] | dict[str, str]) -> list[str]:
-    """A fixed mixed order (by hash of the name), so that the held-out tail resembles the training
-    text.
-    """
+def _shuffle(names: Iterable[str]) -> list[str]:
+    """Sorts names by their hash, so that the held-out tail resembles the training text."""
     return sorted(names, key=lambda name: hashlib.sha256(name.encode()).digest())

@@ -1,4 +1,4 @@
-"""Files that people bring, and plain text in them."""
+"""Finds the user's data files, detects their format and encoding, and reads plain text."""
 
 from __future__ import annotations
 
@@ -11,114 +11,181 @@ from pathlib import Path
 
 from decentra.errors import DataError
 
-FORMATS = {
-    ".jsonl": "lines",
-    ".ndjson": "lines",
+PLAIN_TEXT = "text"  # the format of a file with any other suffix
+FORMAT_BY_SUFFIX = {
+    ".jsonl": "jsonl",
+    ".ndjson": "jsonl",
     ".json": "json",
     ".parquet": "parquet",
     ".arrow": "arrow",
     ".csv": "csv",
     ".tsv": "csv",
-}  # by suffix; other files are plain text
-COMPRESSED = (".gz", ".bz2", ".xz", ".zst")
+}
+COMPRESSED_SUFFIXES = (".gz", ".bz2", ".xz", ".zst")
 PASSAGE_CHARACTERS = 32_768
 SAMPLE_BYTES = 1 << 16
-_TRAIN = re.compile(r"(?<![a-z])train(ing)?(?![a-z])", re.IGNORECASE)
-_OTHER_SPLITS = re.compile(
-    r"(?<![a-z])(test(ing)?|eval(uation)?|val(id(ation)?)?|dev)(?![a-z])", re.IGNORECASE
+
+_UTF16_BOMS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+_TRAIN_SPLIT = re.compile(r"(?<![a-z])train(ing)?(?![a-z])", re.IGNORECASE)
+_EVALUATION_SPLIT = re.compile(
+    r"(?<![a-z])(test(ing)?|eval(uation)?|val(id(ation)?)?|dev)(?![a-z])",
+    re.IGNORECASE,
 )
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
-    """Files of one format; ``skipped``: files in given folders that cannot be read, or are empty or
-    binary.
+class DataFiles:
+    """The result of `find_files`. As a string it is a summary for the user.
+
+    Attributes:
+        by_format: The usable files, by `PLAIN_TEXT` or a format of `FORMAT_BY_SUFFIX`.
+        skipped: The files in the given folders that are empty, binary or unreadable.
     """
 
-    # by format, as in FORMATS; "text": plain files
-    files: dict[str, list[Path]] = field(default_factory=dict)
+    by_format: dict[str, list[Path]] = field(default_factory=dict)
     skipped: list[str] = field(default_factory=list)
 
     def __str__(self) -> str:
-        num_files = sum(map(len, self.files.values()))
-        num_bytes = sum(path.stat().st_size for paths in self.files.values() for path in paths)
+        paths: list[Path] = []
+        for paths_of_format in self.by_format.values():
+            paths += paths_of_format
+        num_bytes = sum(path.stat().st_size for path in paths)
         size = f"{num_bytes / 1e6:.1f} MB" if num_bytes > 1e5 else f"{num_bytes / 1e3:.1f} kB"
-        left_out = (
-            f"; skipped {len(self.skipped)} that are empty, binary or unreadable, such as {self.skipped[0]}"
-            if self.skipped
-            else ""
-        )
-        return f"{size} in {num_files} {'file' if num_files == 1 else 'files'}{left_out}"
+        noun = "file" if len(paths) == 1 else "files"
+        summary = f"{size} in {len(paths)} {noun}"
+        if self.skipped:
+            summary += (
+                f"; skipped {len(self.skipped)} that are empty, binary or unreadable, "
+                f"such as {self.skipped[0]}"
+            )
+        return summary
 
 
-def path_of(given: str | Path) -> Path:
-    """With ``~`` for the home directory, unless there is a file of this name."""
-    return Path(given) if os.path.lexists(given) else Path(os.path.expanduser(given))
+def path_of(location: str | Path) -> Path:
+    """Returns the path with `~` expanded, unless a file has exactly this name."""
+    if os.path.lexists(location):
+        return Path(location)
+    return Path(os.path.expanduser(location))
 
 
 def is_hub_name(name: str) -> bool:
-    """Whether a data set on the Hugging Face Hub could have this name."""
+    """Returns whether a repository on the Hugging Face Hub could have this name."""
     return re.fullmatch(r"[\w.-]+/[\w.-]+", name) is not None and not name.startswith(".")
 
 
-def find_files(given: Sequence[str | Path]) -> Source:
-    """Files, and all that folders hold, in path order. Hidden ones are left out. Raises DataError
-    for a given file that cannot be used.
+def is_listed(location: str, locations: Sequence[str | Path]) -> bool:
+    """Returns whether the user named a file itself, and not only a folder that holds it.
+
+    Such a file is never skipped: it is an error if it cannot be used.
     """
-    source, seen = Source(), set[Path]()
-    for root in map(path_of, given):
+    return any(location in (str(listed), str(path_of(listed))) for listed in locations)
+
+
+def find_files(locations: Sequence[str | Path]) -> DataFiles:
+    """Returns the data files at some locations.
+
+    Folders are searched in path order, without hidden files. Where a folder has a training split,
+    its evaluation splits are left out.
+
+    Args:
+        locations: Files and folders.
+
+    Raises:
+        DataError: A location does not exist, or is a file that cannot be used.
+    """
+    files = DataFiles()
+    seen: set[Path] = set()  # the user may name both a file and its folder
+    for root in map(path_of, locations):
         if not root.exists():
             raise DataError(f"{root}: no such file or folder; check the path")
         for path in _walk(root):
-            if problem := _problem_of(path):
-                if path == root:
-                    raise DataError(f"{path}: {problem}")
-                source.skipped.append(str(path))
-            elif path not in seen:  # a file may be in a folder that is given as well
+            problem = _find_problem(path)
+            if problem is not None and path == root:
+                raise DataError(f"{path}: {problem}")
+            if problem is not None:
+                files.skipped.append(str(path))
+            elif path not in seen:
                 seen.add(path)
-                source.files.setdefault(_format_of(path), []).append(path)
-    for name, files in source.files.items():
-        # the other splits are for evaluation
-        if name != "text" and any(_TRAIN.search(path.stem) for path in files):
-            source.files[name] = [
-                path
-                for path in files
-                if is_given(str(path), given) or not _OTHER_SPLITS.search(path.stem)
-            ]
-    return source
+                files.by_format.setdefault(_detect_format(path), []).append(path)
+
+    for file_format, paths in files.by_format.items():
+        if file_format != PLAIN_TEXT:
+            files.by_format[file_format] = _drop_evaluation_splits(paths, locations)
+    return files
 
 
-@dataclass(frozen=True, slots=True)
-class FileTexts:
-    """Text, and what it was read from in words."""
+def detect_encoding(path: Path) -> str:
+    """Returns the encoding of a text file.
 
-    data: bytes = field(repr=False)
-    origin: str = ""
+    A byte order mark means UTF-16. Otherwise the first character beyond ASCII decides between
+    UTF-8 and the western European encoding of Windows.
+    """
+    with path.open("rb") as file:
+        chunk = file.read(SAMPLE_BYTES)
+        if chunk.startswith(_UTF16_BOMS):
+            return "utf-16"
+        while chunk and chunk.isascii():
+            chunk = file.read(SAMPLE_BYTES)
+    try:
+        # An incremental decoder accepts a character that the end of the chunk cuts in two.
+        codecs.getincrementaldecoder("utf-8")().decode(chunk)
+    except UnicodeDecodeError as error:
+        if chunk[: error.start].isascii():
+            return "cp1252"
+    return "utf-8-sig"
 
 
-# ---------------------------------------------------------------- files
+def read_passages(paths: Sequence[Path]) -> Iterator[str]:
+    """Yields the text of plain files in passages, so that memory does not grow with a file.
+
+    A passage has about `PASSAGE_CHARACTERS`, and ends at the end of a line where possible.
+    """
+    for path in paths:
+        with path.open(encoding=detect_encoding(path), errors="replace") as file:
+            unfinished_line = ""
+            while chunk := file.read(PASSAGE_CHARACTERS):
+                text = unfinished_line + chunk
+                end = text.rfind("\n") + 1 or len(text)
+                yield text[:end]
+                unfinished_line = text[end:]
+            if unfinished_line:
+                yield unfinished_line + "\n"
 
 
 def _walk(root: Path) -> Iterator[Path]:
     if not root.is_dir():
         yield root
         return
-    for folder, folders, files in os.walk(root):
-        folders[:] = sorted(name for name in folders if not name.startswith("."))
-        yield from (Path(folder, name) for name in sorted(files) if not name.startswith("."))
+    for folder, subfolders, file_names in os.walk(root):
+        subfolders[:] = sorted(name for name in subfolders if not name.startswith("."))
+        for name in sorted(file_names):
+            if not name.startswith("."):
+                yield Path(folder, name)
 
 
-def _format_of(path: Path) -> str:
+def _drop_evaluation_splits(paths: list[Path], locations: Sequence[str | Path]) -> list[Path]:
+    if not any(_TRAIN_SPLIT.search(path.stem) for path in paths):
+        return paths
+    kept = []
+    for path in paths:
+        if not _EVALUATION_SPLIT.search(path.stem) or is_listed(str(path), locations):
+            kept.append(path)
+    return kept
+
+
+def _detect_format(path: Path) -> str:
     suffixes = [suffix.lower() for suffix in path.suffixes]
-    if suffixes and suffixes[-1] in COMPRESSED:
+    if suffixes and suffixes[-1] in COMPRESSED_SUFFIXES:
         suffixes.pop()
-    return FORMATS.get(suffixes[-1], "text") if suffixes else "text"
+    if not suffixes:
+        return PLAIN_TEXT
+    return FORMAT_BY_SUFFIX.get(suffixes[-1], PLAIN_TEXT)
 
 
-def _problem_of(path: Path) -> str:
-    """Why a file cannot be used; empty: it can."""
-    if path.exists() and not path.is_file():
-        return "not a regular file; save what it gives first"  # a pipe would be waited for
+def _find_problem(path: Path) -> str | None:
+    """Returns the reason why a file cannot be used, or None if it can."""
+    if path.exists() and not path.is_file():  # reading a pipe would block
+        return "not a regular file; save its contents to one first"
     try:
         with path.open("rb") as file:
             sample = file.read(SAMPLE_BYTES)
@@ -126,50 +193,10 @@ def _problem_of(path: Path) -> str:
         return f"cannot be read ({error.strerror}); check the path and its permissions"
     if not sample.strip():
         return "the file is empty"
-    is_text = _format_of(path) == "text"
-    if is_text and path.suffix.lower() in COMPRESSED:
+    if _detect_format(path) != PLAIN_TEXT:
+        return None
+    if path.suffix.lower() in COMPRESSED_SUFFIXES:
         return "the file is compressed; unpack it first"
-    if (
-        is_text
-        and b"\0" in sample
-        and not sample.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    ):
+    if b"\0" in sample and not sample.startswith(_UTF16_BOMS):
         return "the file is binary; expected text, or a data set such as JSONL or Parquet"
-    return ""
-
-
-def encoding_of(path: Path) -> str:
-    """UTF-8 or UTF-16 by their marks. The first character beyond ASCII decides between UTF-8 and
-    Windows' western European text.
-    """
-    with path.open("rb") as file:
-        while piece := file.read(SAMPLE_BYTES):
-            if file.tell() <= SAMPLE_BYTES and piece.startswith(
-                (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
-            ):
-                return "utf-16"
-            if not piece.isascii():
-                try:
-                    codecs.getincrementaldecoder("utf-8")().decode(piece)
-                except UnicodeDecodeError as error:
-                    return "cp1252" if piece[: error.start].isascii() else "utf-8-sig"
-                break
-    return "utf-8-sig"
-
-
-def passages(files: Sequence[Path]) -> Iterator[str]:
-    """Text in pieces that end at lines where possible, so that memory does not grow with a file."""
-    for path in files:
-        with path.open(encoding=encoding_of(path), errors="replace") as file:
-            left = ""
-            while more := file.read(PASSAGE_CHARACTERS):
-                text = left + more
-                end = text.rfind("\n") + 1 or len(text)
-                yield text[:end]
-                left = text[end:]
-            yield left + ("" if left.endswith("\n") or not left else "\n")
-
-
-def is_given(where: str, given: Sequence[str | Path]) -> bool:
-    """Named itself, and not found in a folder: then it is an error if it cannot be used."""
-    return where in {str(path_of(one)) for one in given} | {str(one) for one in given}
+    return None

@@ -1,350 +1,266 @@
-"""Rows for TRL out of chats, prompts and texts that people bring. Their files may differ; nothing
-is tokenized.
+"""Loads the user's chats, prompts and texts: as rows for TRL, or as one plain text.
+
+The files may differ in format, and so may the rows of one file. Nothing is tokenized here.
 """
 
 from __future__ import annotations
 
-import csv
-import json
-import re
 import sys
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
 from io import BytesIO
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TextIO
+from typing import TYPE_CHECKING, Any
 
 from decentra.data.files import (
-    COMPRESSED,
-    SAMPLE_BYTES,
-    FileTexts,
-    encoding_of,
+    PLAIN_TEXT,
+    DataFiles,
     find_files,
-    is_given,
-    passages,
+    is_listed,
     path_of,
+    read_passages,
+)
+from decentra.data.normalize import (
+    MESSAGES,
+    OPTIONAL_COLUMNS,
+    PROMPT_COMPLETION,
+    SHAREGPT,
+    TEXT,
+    Columns,
+    UnusableRow,
+    normalize_row,
+)
+from decentra.data.readers import (
+    RowSource,
+    data_set_source,
+    file_source,
+    is_saved_data_set,
+    read_raw_rows,
 )
 from decentra.errors import DataError
 
 if TYPE_CHECKING:
     from datasets import Dataset
 
-# columns that TRL learns from; the second is ShareGPT's
-FORMS = (("messages",), ("conversations",), ("prompt", "completion"), ("text",))
-_EXTRA = ("tools", "chat_template_kwargs")  # that it uses besides
-_PICTURES = ("images", "image", "videos", "video", "audio")
-_ROLES = {"human": "user", "gpt": "assistant", "chatgpt": "assistant"}  # ShareGPT -> TRL
-_BETWEEN = re.compile(r"[\s,\[\]]*")  # values of a JSON array, or of lines
-_LEFT_OUT = "left_out"  # why a row is not used
-NUM_FIRST = 100  # rows that show what is in a file
+NUM_SAMPLE_ROWS = 100  # are read to detect the columns of a source
+MAX_NAMED_FILES = 5  # in a message
 
-# path or name, its format, and what changes with it: the datasets library keys its cache by these
-Known = tuple[str, str, str]
+_KNOWN_COLUMNS = (MESSAGES, SHAREGPT, PROMPT_COMPLETION, TEXT)
+_SKIP_REASON = "skip_reason"  # a temporary column, which is None in usable rows
 
 
-def read_rows(given: Sequence[str | Path]) -> Dataset:
-    """Rows as TRL takes them: with ``text``, ``messages``, or ``prompt`` and ``completion``. Says
-    on stderr what is left out.
+@dataclass
+class _SourceGroup:
+    """Sources with the same columns. `is_chat`: at least one of them holds lists of messages."""
 
-    ``given``: files, folders, data sets that ``save_to_disk`` wrote, or names on the Hugging Face
-    Hub. Raises DataError.
+    sources: list[RowSource] = field(default_factory=list)
+    is_chat: bool = False
+
+
+def read_rows(locations: Sequence[str | Path]) -> Dataset:
+    """Returns the user's data as rows for TRL, and reports on stderr what it leaves out.
+
+    Args:
+        locations: Files, folders, data sets from `save_to_disk`, or names on the Hugging Face Hub.
+
+    Returns:
+        A data set on disk with the columns `text`, or `messages`, or `prompt` and `completion`.
+
+    Raises:
+        DataError: A location cannot be read, the data is of several kinds, or no row is usable.
     """
-    places = [(str(one), path_of(one)) for one in given]
-    source = find_files([path for _, path in places if path.exists() and not _is_saved(path)])
-    found: dict[tuple[str, ...], list[Known]] = {}
-    is_chat, num_skipped = False, len(source.skipped)
-    parts = [
-        (str(path), kind, str(path.stat().st_mtime_ns))
-        for kind, paths in source.files.items()
-        for path in paths
-    ]
-    for name, path in places:
-        if not path.exists() or _is_saved(path):
-            where = str(path) if path.exists() else name
-            parts.append((where, "saved", _opened(where, "saved")._fingerprint))
-    for part in parts:
-        try:
-            form, first = _look(part)
-        except DataError:
-            if is_given(part[0], given):
-                raise
-            source.skipped.append(part[0])
-        else:
-            is_chat = is_chat or form in FORMS[:2] or (form == FORMS[2] and isinstance(first, list))
-            found.setdefault(FORMS[0] if form == FORMS[1] else form, []).append(part)
-    texts = found.get(("text",), [])
-    if (
-        len(found) > 1
-        and texts
-        and all(kind == "text" and not is_given(where, given) for where, kind, _ in texts)
-    ):  # a README beside the data
-        source.skipped.extend(where for where, _, _ in found.pop(("text",)))
-    if len(found) > 1:
-        told = "; ".join(f"{known[0][0]} has {' and '.join(form)}" for form, known in found.items())
-        raise DataError(f"all data of a peer has to be of one kind, but {told}")
-    if len(source.skipped) > num_skipped:
-        print(
-            f"not used, since it has nothing that TRL learns from: {', '.join(source.skipped[num_skipped:][:5])}",
-            file=sys.stderr,
-            flush=True,
-        )
-    rows = _dataset(*next(iter(found.items())), is_chat) if found else ()
-    if not len(rows):
-        skipped = f"; skipped: {', '.join(source.skipped[:5])}" if source.skipped else ""
-        raise DataError(f"{', '.join(map(str, given))}: nothing to learn from was found{skipped}")
-    return rows
+    files, sources = _find_sources(locations)
+    groups, unused = _group_by_columns(sources, locations)
+    if len(groups) > 1:
+        examples = []
+        for columns, group in groups.items():
+            examples.append(f"{group.sources[0].location} has {' and '.join(columns)}")
+        raise DataError(f"all data of a peer has to be of one kind, but {'; '.join(examples)}")
+    if unused:
+        names = ", ".join(unused[:MAX_NAMED_FILES])
+        _report(f"not used, since it has nothing that TRL learns from: {names}")
+
+    if groups:
+        columns, group = groups.popitem()
+        rows = _build_data_set(columns, group)
+        if len(rows):
+            return rows
+
+    problem = f"{_join(locations)}: nothing to learn from was found"
+    skipped = files.skipped + unused
+    if skipped:
+        problem += f"; skipped: {', '.join(skipped[:MAX_NAMED_FILES])}"
+    raise DataError(problem)
 
 
-def _look(part: Known) -> tuple[tuple[str, ...], Any]:
-    """The kind of a file, and its first value. Raises DataError."""
-    names: dict[str, None] = {}
-    for row in islice(_read(part), NUM_FIRST):
-        if isinstance(row, dict):
-            if (
-                form := next((form for form in FORMS if set(form) <= row.keys()), None)
-            ) is not None:
-                return form, row[form[0]]
-            names |= dict.fromkeys(map(str, row))
-    expected = ", ".join(" and ".join(form) for form in FORMS)
-    has = f"has the columns {', '.join(names)}" if names else "no rows can be read"
-    raise DataError(f"{part[0]}: {has}; expected {expected}{'. Rename them' if names else ''}")
+def read_text(locations: Sequence[str | Path]) -> bytes:
+    """Returns the user's data as one text in UTF-8, with newlines between its documents.
 
+    Args:
+        locations: Files, folders, or data sets from `save_to_disk`.
 
-def read_texts(given: Sequence[str | Path]) -> FileTexts:
-    """Plain text as UTF-8, documents joined by newlines, for a model that is trained from scratch.
-    Raises DataError.
+    Raises:
+        DataError: A location cannot be read, or holds no plain text.
     """
-    source = find_files(given)
-    if source.files.keys() <= {"text"}:
-        pieces = passages(source.files.get("text", []))
+    files = find_files(locations)
+    if files.by_format.keys() <= {PLAIN_TEXT}:
+        passages = read_passages(files.by_format.get(PLAIN_TEXT, []))
     else:
-        rows = read_rows(given)
-        if "text" not in rows.column_names:
-            raise DataError(
-                f"{', '.join(map(str, given))}: has {' and '.join(rows.column_names)}, which TRL teaches to pretrained models;"
-                " plain text is needed here"
-            )
-        pieces = (f"{row['text']}\n" for row in rows)
-    texts, is_empty = BytesIO(), True  # its value is not copied, unlike a bytearray's
-    for piece in pieces:
-        texts.write(piece.encode())
-        is_empty = is_empty and (not piece or piece.isspace())
-    if is_empty:
+        passages = _read_text_column(locations)
+
+    text = BytesIO()  # its value is taken without a copy, unlike that of a bytearray
+    is_blank = True
+    for passage in passages:
+        text.write(passage.encode())
+        if is_blank and passage.strip():
+            is_blank = False
+    if is_blank:
         raise DataError(
-            f"{', '.join(map(str, given))}: no text was found; expected UTF-8 text, JSONL or Parquet ({source})"
+            f"{_join(locations)}: no text was found; "
+            f"expected UTF-8 text, JSONL or Parquet ({files})"
         )
-    return FileTexts(texts.getvalue(), str(source))
+    return text.getvalue()
 
 
-def _dataset(form: tuple[str, ...], parts: list[Known], is_chat: bool) -> Any:
-    """All rows, on disk. Their types are declared: the library would take them from the first rows
-    and refuse later ones that differ.
-    """
+def _read_text_column(locations: Sequence[str | Path]) -> Iterator[str]:
+    rows = read_rows(locations)
+    if "text" not in rows.column_names:
+        raise DataError(
+            f"{_join(locations)}: has {' and '.join(rows.column_names)}, "
+            "which are for fine-tuning a pretrained model; plain text is needed here"
+        )
+    for row in rows:
+        yield f"{row['text']}\n"
+
+
+def _find_sources(locations: Sequence[str | Path]) -> tuple[DataFiles, list[RowSource]]:
+    """Returns the files at these locations, and the sources for them and for the data sets."""
+    paths = []
+    data_sets = []
+    for location in locations:
+        path = path_of(location)
+        if not path.exists():
+            data_sets.append(str(location))
+        elif is_saved_data_set(path):
+            data_sets.append(str(path))
+        else:
+            paths.append(path)
+
+    files = find_files(paths)
+    sources = []
+    for file_format, paths_of_format in files.by_format.items():
+        sources += [file_source(path, file_format) for path in paths_of_format]
+    sources += [data_set_source(location) for location in data_sets]
+    return files, sources
+
+
+def _group_by_columns(
+    sources: Sequence[RowSource],
+    locations: Sequence[str | Path],
+) -> tuple[dict[Columns, _SourceGroup], list[str]]:
+    """Returns the groups, and the files in the user's folders that hold no training data."""
+    groups: dict[Columns, _SourceGroup] = {}
+    unused = []
+    for source in sources:
+        try:
+            columns, is_chat = _detect_columns(source)
+        except DataError:
+            if is_listed(source.location, locations):
+                raise
+            unused.append(source.location)
+            continue
+        group = groups.setdefault(columns, _SourceGroup())
+        group.sources.append(source)
+        group.is_chat |= is_chat
+
+    def may_be_readme(source: RowSource) -> bool:
+        return source.format == PLAIN_TEXT and not is_listed(source.location, locations)
+
+    has_text_beside_rows = TEXT in groups and len(groups) > 1
+    if has_text_beside_rows and all(map(may_be_readme, groups[TEXT].sources)):
+        readmes = groups.pop(TEXT)
+        unused += [source.location for source in readmes.sources]
+    return groups, unused
+
+
+def _detect_columns(source: RowSource) -> tuple[Columns, bool]:
+    """Returns the columns of the first row that TRL can use, and whether that row is a chat."""
+    seen_columns: dict[str, None] = {}  # an ordered set
+    for row in islice(read_raw_rows(source), NUM_SAMPLE_ROWS):
+        if not isinstance(row, dict):
+            continue
+        if "messages" in row or "conversations" in row:
+            return MESSAGES, True
+        if "prompt" in row and "completion" in row:
+            return PROMPT_COMPLETION, isinstance(row["prompt"], list)
+        if "text" in row:
+            return TEXT, False
+        seen_columns |= dict.fromkeys(map(str, row))
+
+    expected = ", ".join(" and ".join(columns) for columns in _KNOWN_COLUMNS)
+    if not seen_columns:
+        raise DataError(f"{source.location}: no rows can be read; expected {expected}")
+    raise DataError(
+        f"{source.location}: has the columns {', '.join(seen_columns)}; "
+        f"expected {expected}. Rename them"
+    )
+
+
+def _build_data_set(columns: Columns, group: _SourceGroup) -> Any:
+    """Writes the usable rows to the cache of the datasets library, and returns them."""
     from datasets import Dataset, Features, Json, Value
     from datasets.exceptions import DatasetGenerationError
 
-    types: dict[str, Any] = {name: Json() if is_chat else Value("string") for name in form} | {
-        name: Json() for name in _EXTRA
-    }
-    made = {"parts": parts, "form": form, "is_chat": is_chat}
+    # Without declared types the library infers them from the first rows, and refuses later rows
+    # that differ.
+    types: dict[str, Any] = {}
+    for column in columns:
+        types[column] = Json() if group.is_chat else Value("string")
+    for column in OPTIONAL_COLUMNS:
+        types[column] = Json()
+    types[_SKIP_REASON] = Value("string")
+
     try:
         rows = Dataset.from_generator(
-            _rows, gen_kwargs=made, features=Features(types | {_LEFT_OUT: Value("string")})
+            _generate_rows,
+            gen_kwargs={"sources": group.sources, "columns": columns, "is_chat": group.is_chat},
+            features=Features(types),
         )
     except DatasetGenerationError as error:
         raise DataError(str(error.__cause__ or error)) from None
-    if left_out := Counter(reason for reason in rows[_LEFT_OUT] if reason):
-        whys = ", ".join(f"{reason}: {num}" for reason, num in left_out.items())
-        print(
-            f"{left_out.total()} of {len(rows)} rows are left out ({whys})",
-            file=sys.stderr,
-            flush=True,
-        )
-        rows = rows.filter(lambda reason: reason is None, input_columns=_LEFT_OUT)
-    return rows.remove_columns(
-        [
-            _LEFT_OUT,
-            *(name for name in _EXTRA if rows.data.column(name).null_count == len(rows.data)),
-        ]
-    )
+
+    num_skipped = Counter(reason for reason in rows[_SKIP_REASON] if reason)
+    if num_skipped:
+        reasons = ", ".join(f"{reason}: {count}" for reason, count in num_skipped.items())
+        _report(f"{num_skipped.total()} of {len(rows)} rows are left out ({reasons})")
+        rows = rows.filter(lambda reason: reason is None, input_columns=_SKIP_REASON)
+
+    table = rows.data
+    empty = [name for name in OPTIONAL_COLUMNS if table.column(name).null_count == len(table)]
+    return rows.remove_columns([_SKIP_REASON, *empty])
 
 
-def _rows(parts: list[Known], form: tuple[str, ...], is_chat: bool) -> Iterator[dict[str, Any]]:
-    for part in parts:
-        for raw in _read(part):
-            row = dict.fromkeys((*form, *_EXTRA, _LEFT_OUT))
+def _generate_rows(
+    sources: list[RowSource],
+    columns: Columns,
+    is_chat: bool,
+) -> Iterator[dict[str, Any]]:
+    """Also yields unusable rows, so that they are counted when the rows come from the cache."""
+    blank_row = dict.fromkeys((*columns, *OPTIONAL_COLUMNS, _SKIP_REASON))
+    for source in sources:
+        for raw in read_raw_rows(source):
             try:
-                yield row | _row(raw, form, is_chat)
-            except _Unusable as reason:
-                yield row | {_LEFT_OUT: str(reason)}
-            except (TypeError, ValueError, LookupError, AttributeError):
-                yield row | {_LEFT_OUT: "damaged"}
+                values = normalize_row(raw, columns, is_chat=is_chat)
+            except UnusableRow as error:
+                values = {_SKIP_REASON: str(error)}
+            yield blank_row | values
 
 
-class _Unusable(Exception):
-    """A row cannot be used; the message says why."""
+def _join(locations: Sequence[str | Path]) -> str:
+    return ", ".join(map(str, locations))
 
 
-def _row(raw: Any, form: tuple[str, ...], is_chat: bool) -> dict[str, Any]:
-    """As TRL takes it."""
-    if not isinstance(raw, dict) or None in raw:  # more fields than a table has columns
-        raise _Unusable("damaged")
-    if any(raw.get(name) for name in _PICTURES):
-        raise _Unusable("pictures or sound")
-    values: list[Any] = (
-        [raw.get("messages") or raw.get("conversations")]
-        if form == FORMS[0]
-        else [raw.get(name) for name in form]
-    )
-    if missing := [
-        name for name, value in zip(form, values, strict=True) if value in (None, "", [])
-    ]:
-        raise _Unusable(f"no {' and '.join(missing)}")
-    if form == FORMS[0] and isinstance(values[0], str):
-        values = [json.loads(values[0])]
-    if is_chat:
-        values = [
-            _chat(value, role) for value, role in zip(values, ("user", "assistant"), strict=False)
-        ]
-    elif not all(isinstance(value, str | int | float) for value in values):
-        raise _Unusable("unlike the first rows")
-    else:
-        values = [_text(str(value)) for value in values]
-    # ShareGPT's
-    if form == FORMS[0] and isinstance(raw.get("system"), str) and values[0][0]["role"] != "system":
-        values[0].insert(0, {"role": "system", "content": raw["system"]})
-    return dict(zip(form, values, strict=True)) | {name: raw.get(name) for name in _EXTRA}
-
-
-def _text(text: str) -> str:
-    """Without halves of characters, which JSON may have."""
-    return text if text.isascii() else text.encode("utf-8", "replace").decode()
-
-
-def _chat(value: Any, role: str) -> list[dict[str, Any]]:
-    """Messages with ``role`` and ``content``, also of ShareGPT's ``from`` and ``value``, or of one
-    text. Parts that are texts are joined.
-    """
-    told: list[dict[str, Any]] = []
-    for one in [{"role": role, "content": value}] if isinstance(value, str) else value:
-        speaker, content = one.get("role") or one["from"], one.get("content", one.get("value"))
-        if isinstance(content, list):
-            parts = [{"text": part} if isinstance(part, str) else part for part in content]
-            if any(part.get("type", "text") != "text" for part in parts):
-                raise _Unusable("pictures or sound")
-            content = "".join(part["text"] for part in parts)
-        others = {
-            key: value
-            for key, value in one.items()
-            if key not in ("role", "from", "content", "value")
-        }
-        message = {
-            key: value
-            for key, value in (others | {"content": content and _text(content)}).items()
-            if value is not None
-        }
-        if not message:
-            raise _Unusable("an empty message")
-        told.append({"role": _ROLES.get(speaker, speaker)} | message)
-    return told
-
-
-# ---------------------------------------------------------------- formats
-
-
-def _read(part: Known) -> Iterator[Any]:
-    """Rows as they are in a file or data set; None for a damaged one. Raises DataError."""
-    where, kind, _ = part
-    try:
-        if kind == "text":
-            yield from ({"text": text} for text in passages([Path(where)]) if text.strip())
-        elif kind in ("saved", "parquet", "arrow"):
-            # pictures stay bytes
-            yield from _opened(where, kind).to_iterable_dataset().decode(False)
-        else:
-            from fsspec.implementations.local import LocalFileSystem
-
-            encoding = (
-                "utf-8-sig" if where.lower().endswith(COMPRESSED) else encoding_of(Path(where))
-            )
-            with LocalFileSystem().open(
-                where,
-                "rt",
-                compression="infer",
-                encoding=encoding,
-                errors="replace",
-                newline="" if kind == "csv" else None,
-            ) as file:
-                yield from {"csv": _csv_rows, "lines": _line_rows, "json": _json_rows}[kind](file)
-    except (OSError, EOFError, ValueError, csv.Error) as error:
-        raise DataError(f"{where}: cannot be read as {kind}: {str(error)[:300]}") from None
-
-
-def _line_rows(file: TextIO) -> Iterator[Any]:
-    for line in file:
-        if line.strip():
-            try:
-                yield json.loads(line)
-            except (ValueError, RecursionError):
-                yield None
-
-
-def _json_rows(file: TextIO) -> Iterator[Any]:
-    """An array, or values one after the other, without the whole file in memory."""
-    decode, text, size, num = json.JSONDecoder().raw_decode, "", SAMPLE_BYTES, 0
-    while piece := file.read(size):
-        text, at = text + piece, 0
-        while (begin := _BETWEEN.match(text, at).end()) < len(text):  # type: ignore[union-attr]
-            try:
-                value, at = decode(text, begin)
-            except ValueError:
-                break
-            num += 1
-            yield {"text": value} if isinstance(value, str) else value
-        text = text[begin:]
-        size = max(SAMPLE_BYTES, len(text))  # a long value is not tried again and again
-    if text:
-        raise ValueError(f"damaged after {num} rows, at {text[:40]!r}")
-
-
-def _csv_rows(file: TextIO) -> Iterator[Any]:
-    """Separated by what the first line has most of: commas, semicolons or tabs."""
-    csv.field_size_limit(1 << 30)
-    lines = (line for line in file if line.strip())
-    if (header := next(lines, "")).startswith("sep="):  # for Excel
-        header = next(lines, "")
-    separator = max(",;\t", key=header.count)
-    names = [name.strip().lower() for name in next(csv.reader([header], delimiter=separator), [])]
-    yield from csv.DictReader(file, names, delimiter=separator)
-
-
-def _opened(where: str, kind: str) -> Any:
-    """Parquet, Arrow, a folder that ``save_to_disk`` wrote, or a data set on the Hugging Face Hub.
-    Raises DataError.
-    """
-    from datasets import load_dataset, load_from_disk
-
-    try:
-        if kind != "saved":
-            found = load_dataset(
-                kind, data_files=[re.sub(r"([*?[])", r"[\1]", where)], split="train"
-            )
-        else:
-            found = load_from_disk(where) if Path(where).exists() else load_dataset(where)
-    except Exception as error:  # the Hub's client raises errors of a dozen classes
-        expected = (
-            "not a whole data set"
-            if Path(where).exists()
-            else "no such file or folder, and no data set on the Hugging Face Hub"
-        )
-        raise DataError(f"{where}: {expected} ({str(error).splitlines()[0][:200]})") from None
-    if isinstance(found, dict):
-        if len(found) > 1 and "train" not in found:
-            raise DataError(f"{where} has the splits {', '.join(found)}; expected one named train")
-        found = found.get("train", next(iter(found.values())))
-    return found
-
-
-def _is_saved(path: Path) -> bool:
-    return any((path / name).is_file() for name in ("state.json", "dataset_dict.json"))
+def _report(message: str) -> None:
+    print(message, file=sys.stderr, flush=True)

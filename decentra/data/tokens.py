@@ -1,5 +1,4 @@
-"""Text to token numbers and back: bytes, or a ``tokenizer.json`` as Hugging Face's tokenizers
-library writes it. No windows, no model.
+"""Tokenizers for runs from scratch: one token for each byte, or a Hugging Face `tokenizer.json`.
 
 Shapes: N tokens of a text.
 """
@@ -22,132 +21,180 @@ from decentra.ids import Digest, digest_of
 TOKENIZER_FILE = "tokenizer.json"
 MAX_TOKENIZER_BYTES = 64 << 20
 NUM_BYTE_TOKENS = 256
-MAX_BYTE_VOCAB = 512  # bytes, and room for marks of one's own
-# the tokenizers library needs up to a hundred times the memory of what it is given
-_PIECE_BYTES, _PIECES_AT_ONCE = 1 << 16, 16
+MAX_BYTE_VOCAB = 512  # the bytes, and room for special tokens
+# The tokenizers library needs up to a hundred times the memory of the text that it is given.
+_CHUNK_BYTES = 1 << 16
+_CHUNKS_PER_BATCH = 16
 
-Tokens = bytes | np.ndarray  # numbers [N]; bytes are a token each
+Tokens = bytes | np.ndarray  # token ids [N]; in `bytes`, each byte is one
 
 
-def numbers_of(tokens: Tokens) -> np.ndarray:
-    """Integers [N]."""
-    return np.frombuffer(tokens, dtype=np.uint8) if isinstance(tokens, bytes) else tokens
+def tokens_to_array(tokens: Tokens) -> np.ndarray:
+    """Returns the token ids as integers [N], without copying them."""
+    if isinstance(tokens, bytes):
+        return np.frombuffer(tokens, dtype=np.uint8)
+    return tokens
 
 
 def tensor_of(tokens: Tokens) -> Tensor:
-    """int64 [N], as a model reads them."""
-    return torch.from_numpy(numbers_of(tokens).astype(np.int64))
+    """Returns the token ids as a model reads them, int64 [N]."""
+    return torch.from_numpy(tokens_to_array(tokens).astype(np.int64))
 
 
 class ByteTokenizer:
-    """A byte is a token. Tokens are numbers 0..num_tokens-1; what is no UTF-8 is decoded as
-    replacement characters.
-    """
+    """Makes one token of each byte. It has no file, and therefore no digest."""
 
     num_tokens = NUM_BYTE_TOKENS
     digest: Digest | None = None
 
     def encode(self, text: bytes) -> Tokens:
+        """Returns the text itself, since its bytes are the token ids."""
         return text
 
     def decode(self, tokens: Sequence[int]) -> str:
-        return bytes(t if t < NUM_BYTE_TOKENS else ord("?") for t in tokens).decode(
-            errors="replace"
-        )
+        """Returns the text, with replacement characters for what is not UTF-8."""
+        data = bytes(token if token < NUM_BYTE_TOKENS else ord("?") for token in tokens)
+        return data.decode(errors="replace")
 
 
 BYTES = ByteTokenizer()
 
 
 class FileTokenizer:
-    """A ``tokenizer.json``. Marks that it knows (``<|im_end|>``) are one token wherever they stand
-    in a text; nothing is put before or after a text.
+    """The tokenizer in a `tokenizer.json`.
+
+    A special token such as `<|im_end|>` is one token wherever it occurs in a text. Nothing is added
+    before or after a text.
+
+    Args:
+        data: The contents of the file.
+        origin: Names the file in errors.
+
+    Attributes:
+        data: The contents of the file.
+        digest: The digest of `data`, by which a manifest names its tokenizer.
+
+    Raises:
+        ConfigError: The data is too large, or is not a tokenizer.
     """
 
-    def __init__(self, data: bytes, where: str = TOKENIZER_FILE) -> None:
-        """Raises ConfigError for what is no tokenizer."""
-        from tokenizers import Tokenizer as Foreign
+    def __init__(self, data: bytes, origin: str = TOKENIZER_FILE) -> None:
+        import tokenizers
 
-        if len(data) > MAX_TOKENIZER_BYTES:
-            raise ConfigError(
-                f"{where}: {len(data)} bytes, a tokenizer has at most {MAX_TOKENIZER_BYTES}"
-            )
+        _check_file_size(len(data), origin)
         try:
-            self._foreign: Any = Foreign.from_str(data.decode())
+            self._backend: Any = tokenizers.Tokenizer.from_str(data.decode())
         except Exception as error:  # the library raises plain Exception
             raise ConfigError(
-                f"{where}: not a tokenizer.json of the tokenizers library ({str(error)[:120]}); fetch it again"
+                f"{origin}: not a tokenizer.json of the tokenizers library ({error!s:.120}); "
+                "fetch it again"
             ) from None
-        self._foreign.no_padding()
-        self._foreign.no_truncation()
-        self.data, self.digest = data, digest_of(data)
+        self._backend.no_padding()
+        self._backend.no_truncation()
+        self.data = data
+        self.digest = digest_of(data)
 
     @property
     def num_tokens(self) -> int:
-        return 1 + max(self._foreign.get_vocab(with_added_tokens=True).values(), default=0)
+        """The largest token id plus one."""
+        vocabulary: dict[str, int] = self._backend.get_vocab(with_added_tokens=True)
+        return 1 + max(vocabulary.values(), default=0)
 
     def encode(self, text: bytes) -> Tokens:
-        """int32; in pieces that end at lines, so that memory stays a small multiple of the text."""
-        pieces, found = _pieces(text), array("i")
-        while several := [
-            piece.decode(errors="replace") for piece in islice(pieces, _PIECES_AT_ONCE)
-        ]:
-            for one in self._foreign.encode_batch(several, add_special_tokens=False):
-                found.extend(one.ids)
-        return np.frombuffer(found, dtype=np.int32)
+        """Returns the token ids, int32 [N]. It needs only a small multiple of the text's memory."""
+        chunks = (chunk.decode(errors="replace") for chunk in _split_into_chunks(text))
+        token_ids = array("i")
+        while batch := list(islice(chunks, _CHUNKS_PER_BATCH)):
+            for encoding in self._backend.encode_batch(batch, add_special_tokens=False):
+                token_ids.extend(encoding.ids)
+        return np.frombuffer(token_ids, dtype=np.int32)
 
     def decode(self, tokens: Sequence[int]) -> str:
-        return str(self._foreign.decode(list(tokens), skip_special_tokens=False))
+        """Returns the text, with its special tokens."""
+        return str(self._backend.decode(list(tokens), skip_special_tokens=False))
 
 
 Tokenizer = ByteTokenizer | FileTokenizer
 
 
-def _pieces(text: bytes) -> Iterator[bytes]:
-    at = 0
-    while at < len(text):
-        end = (
-            len(text)
-            if len(text) - at <= _PIECE_BYTES
-            else text.rfind(b"\n", at, at + _PIECE_BYTES) + 1
-        )
-        if end <= at:  # one line that is longer than a piece: cut where a character begins
-            end = at + _PIECE_BYTES
-            while end > at + 1 and text[end] & 0xC0 == 0x80:
-                end -= 1
-        yield text[at:end]
-        at = end
-
-
 def load_tokenizer(path: Path, digest: Digest | None = None) -> FileTokenizer:
-    """A tokenizer's file. Raises ConfigError, and IntegrityError where it is not the one with
-    ``digest``.
+    """Loads a `tokenizer.json`.
+
+    Args:
+        path: The file.
+        digest: The digest that the file must have. None accepts any.
+
+    Raises:
+        ConfigError: The file cannot be read, or is not a tokenizer.
+        IntegrityError: The file has another digest.
     """
     try:
-        if path.stat().st_size > MAX_TOKENIZER_BYTES:
-            raise ConfigError(
-                f"{path}: {path.stat().st_size} bytes, a tokenizer has at most {MAX_TOKENIZER_BYTES}"
-            )
+        _check_file_size(path.stat().st_size, str(path))
         data = path.read_bytes()
     except OSError as error:
         raise ConfigError(
-            f"{path}: cannot be read ({error.strerror}); the model needs its {TOKENIZER_FILE}; pull or download it again"
+            f"{path}: cannot be read ({error.strerror}); the model needs its {TOKENIZER_FILE}; "
+            "pull or download it again"
         ) from None
     if digest is not None and digest_of(data) != digest:
         raise IntegrityError(
-            f"{path} has digest {digest_of(data)[:12]}, this model was trained with {digest[:12]}; get its own again"
+            f"{path} has digest {digest_of(data)[:12]}, this model was trained with {digest[:12]}; "
+            "fetch the model's own tokenizer again"
         )
     return FileTokenizer(data, str(path))
 
 
-def check_vocabulary(tokenizer: Tokenizer, vocab_size: int, where: str) -> None:
-    """Raise ConfigError for a tokenizer whose tokens the model does not have."""
+def check_vocabulary(tokenizer: Tokenizer, vocab_size: int, origin: str) -> None:
+    """Checks that a tokenizer fits a model.
+
+    Args:
+        tokenizer: The tokenizer.
+        vocab_size: The number of the model's embeddings.
+        origin: Names the model or run in errors.
+
+    Raises:
+        ConfigError: The tokenizer has more tokens than the model, or it reads bytes and the model
+            has far more tokens than there are bytes.
+    """
     if tokenizer.num_tokens > vocab_size:
         raise ConfigError(
-            f"{where}: the tokenizer has {tokenizer.num_tokens} tokens, the model {vocab_size}; it is another model's tokenizer"
+            f"{origin}: the tokenizer has {tokenizer.num_tokens} tokens, the model {vocab_size}; "
+            "it is another model's tokenizer"
         )
     if tokenizer.digest is None and vocab_size > MAX_BYTE_VOCAB:
         raise ConfigError(
-            f"{where}: the model has {vocab_size} tokens and no {TOKENIZER_FILE} is with it; read as bytes, text would mean nothing to it."
-            f" Put its {TOKENIZER_FILE} into the model's folder"
+            f"{origin}: the model has {vocab_size} tokens and no {TOKENIZER_FILE} is with it, "
+            f"so it cannot read text. Put its {TOKENIZER_FILE} into the model's folder"
         )
+
+
+def _check_file_size(num_bytes: int, origin: str) -> None:
+    if num_bytes > MAX_TOKENIZER_BYTES:
+        raise ConfigError(
+            f"{origin}: {num_bytes} bytes, a tokenizer has at most {MAX_TOKENIZER_BYTES}"
+        )
+
+
+def _split_into_chunks(text: bytes) -> Iterator[bytes]:
+    start = 0
+    while start < len(text):
+        end = _find_chunk_end(text, start)
+        yield text[start:end]
+        start = end
+
+
+def _find_chunk_end(text: bytes, start: int) -> int:
+    """A chunk ends after a line, or within a very long line between two characters."""
+    end = start + _CHUNK_BYTES
+    if end >= len(text):
+        return len(text)
+    last_newline = text.rfind(b"\n", start, end)
+    if last_newline >= 0:
+        return last_newline + 1
+    while end > start + 1 and _is_utf8_continuation(text[end]):
+        end -= 1
+    return end
+
+
+def _is_utf8_continuation(byte: int) -> bool:
+    return byte & 0b1100_0000 == 0b1000_0000

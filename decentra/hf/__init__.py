@@ -1,1 +1,1 @@
-"""Hugging Face folders, pretrained models and adapters, as transformers and PEFT know them."""
+"""Hugging Face models, adapters and tokenizers: downloads them, checks their files, loads them."""

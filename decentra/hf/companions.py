@@ -1,13 +1,13 @@
-"""The files beside a model's weights, such as its tokenizer, chat template and licence. They go
-where the model goes, and `gate.py` says which of them may.
+"""The files that accompany a model's weights, such as its tokenizer, chat template and licence.
 
-In a run each file is one blob, or several parts of ``PART_BYTES``; the manifest names them.
+They go wherever the model goes, and `gate` decides which of them may. A run stores each file in
+parts of at most `PART_BYTES`. Each part is a blob, and the manifest lists their digests.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from functools import cache
 
 from decentra.config import Manifest
@@ -20,16 +20,24 @@ from decentra.ids import Digest, digest_of
 PART_BYTES = 64 << 20
 
 
-def parts_of(data: bytes) -> Iterator[bytes]:
-    """As they travel: at least one."""
-    yield from (data[at : at + PART_BYTES] for at in range(0, len(data) or 1, PART_BYTES))
-
-
 def pack(files: Mapping[str, bytes]) -> tuple[dict[str, tuple[Digest, ...]], dict[Digest, bytes]]:
-    """The manifest's entry for these files, and their blobs."""
-    parts = {name: list(parts_of(data)) for name, data in files.items()}
-    named = {name: tuple(map(digest_of, several)) for name, several in parts.items()}
-    return named, {digest_of(part): part for several in parts.values() for part in several}
+    """Splits files into the blobs of a run.
+
+    Args:
+        files: The contents of each file, by name.
+
+    Returns:
+        The digests of each file's parts, for `Manifest.files`; and the parts by their digests.
+    """
+    digests_by_file = {}
+    blobs: dict[Digest, bytes] = {}
+    for name, data in files.items():
+        starts = [index * PART_BYTES for index in range(_count_parts(len(data)))]
+        parts = [data[start : start + PART_BYTES] for start in starts]
+        digests = tuple(digest_of(part) for part in parts)
+        digests_by_file[name] = digests
+        blobs.update(zip(digests, parts, strict=True))
+    return digests_by_file, blobs
 
 
 def files_to_fetch(manifest: Manifest) -> list[str]:
@@ -54,18 +62,27 @@ def small_files_to_fetch(manifest: Manifest) -> list[str]:
 
 
 def check_part(manifest: Manifest, name: str, index: int, part: bytes) -> None:
-    """Raises IntegrityError unless a part fits the size that the manifest gives for its file."""
+    """Checks a downloaded part against the size that the manifest announces for its file.
+
+    Args:
+        manifest: The run's manifest.
+        name: The file's name.
+        index: The position of the part in the file, from 0.
+        part: Its contents.
+
+    Raises:
+        IntegrityError: The part has another size, or the file has another number of parts.
+    """
     num_bytes = manifest.file_sizes.get(name, 0)
-    num_parts = max(1, -(-num_bytes // PART_BYTES))
     expected_bytes = min(PART_BYTES, num_bytes - index * PART_BYTES)
-    if len(manifest.files[name]) != num_parts or len(part) != expected_bytes:
+    if len(manifest.files[name]) != _count_parts(num_bytes) or len(part) != expected_bytes:
         raise IntegrityError(
             f"{name} of run '{manifest.name}' does not have the {num_bytes} bytes that the run "
             "announces. Tell its organiser"
         )
 
 
-def complete(companions: Mapping[str, bytes], *, reads_bytes: bool) -> dict[str, bytes]:
+def add_tokenizer_files(companions: Mapping[str, bytes], *, reads_bytes: bool) -> dict[str, bytes]:
     """Returns the files, and what else transformers needs to read text as the model does.
 
     Args:
@@ -74,26 +91,31 @@ def complete(companions: Mapping[str, bytes], *, reads_bytes: bool) -> dict[str,
     """
     files = dict(companions)
     if reads_bytes:
-        files[TOKENIZER_FILE] = byte_tokenizer()
-    if TOKENIZER_FILE in files:
-        files.setdefault(
-            TOKENIZER_CONFIG, json.dumps({"tokenizer_class": "PreTrainedTokenizerFast"}).encode()
-        )
+        files[TOKENIZER_FILE] = _make_byte_tokenizer()
+    if TOKENIZER_FILE in files and TOKENIZER_CONFIG not in files:
+        settings = {"tokenizer_class": "PreTrainedTokenizerFast"}
+        files[TOKENIZER_CONFIG] = json.dumps(settings).encode()
     return files
 
 
+def _count_parts(num_bytes: int) -> int:
+    """An empty file has one empty part."""
+    return max(1, (num_bytes + PART_BYTES - 1) // PART_BYTES)
+
+
 @cache
-def byte_tokenizer() -> bytes:
-    """tokenizer.json in which a byte is the token of its own number."""
+def _make_byte_tokenizer() -> bytes:
+    """Returns a tokenizer.json in which each byte is the token with its own value as the id."""
     from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
-    # GPT-2's table: printable bytes stand for themselves, the others for the characters from 256
-    # on, in their order
-    shown = [*range(ord("!"), ord("~") + 1), *range(0xA1, 0xAD), *range(0xAE, 0x100)]
-    hidden = [byte for byte in range(NUM_BYTE_TOKENS) if byte not in shown]
-    vocabulary = {chr(byte): byte for byte in shown} | {
-        chr(NUM_BYTE_TOKENS + place): byte for place, byte in enumerate(hidden)
-    }
+    # The byte-level alphabet of GPT-2: a printable byte stands for itself, and the others for the
+    # characters from 256 on, in order.
+    printable = [*range(ord("!"), ord("~") + 1), *range(0xA1, 0xAD), *range(0xAE, 0x100)]
+    unprintable = [byte for byte in range(NUM_BYTE_TOKENS) if byte not in printable]
+    vocabulary = {chr(byte): byte for byte in printable}
+    for code_point, byte in enumerate(unprintable, start=NUM_BYTE_TOKENS):
+        vocabulary[chr(code_point)] = byte
+
     tokenizer = Tokenizer(models.BPE(vocabulary, []))
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
     tokenizer.decoder = decoders.ByteLevel()

@@ -1,4 +1,4 @@
-"""The entries that may pass in a config.json. No model is built, and nothing is fetched.
+"""Decides which entries of a config.json pass the gate. No model is built, and nothing is fetched.
 
 A key passes if the installed transformers reads it for this family of models: it is a field of the
 configuration class, or the family's source code names it. So older keys such as `rope_theta` stay,
@@ -68,7 +68,7 @@ _COMMON_KEYS = (
 )
 
 
-def allowed_config(values: Mapping[str, Any], dropped: list[str]) -> Json:
+def filter_config(values: Mapping[str, Any], dropped: list[str]) -> Json:
     """Returns the entries of a config.json that pass.
 
     Args:
@@ -78,10 +78,10 @@ def allowed_config(values: Mapping[str, Any], dropped: list[str]) -> Json:
     Raises:
         IntegrityError: The model is quantised with a method that is not allowed.
     """
-    return _allowed_section(values, _class_of(values.get("model_type")), dropped, "")
+    return _filter_section(values, _config_class(values.get("model_type")), dropped, "")
 
 
-def plain_entries(
+def filter_plain_entries(
     values: Mapping[str, Any],
     known: Container[str] | None,
     dropped: list[str],
@@ -93,7 +93,7 @@ def plain_entries(
         values: A JSON object.
         known: The keys that may have words; any key may have numbers. None: all may have words.
         dropped: Gets the path of each entry that does not pass.
-        path: That of `values`, with a dot at its end.
+        path: The path of `values` in its file, with a dot at its end.
     """
     allowed = {}
     for key, value in values.items():
@@ -105,7 +105,7 @@ def plain_entries(
         elif _chooses_code(key) or (is_private and not is_known):
             dropped.append(path + key)
         elif isinstance(value, dict):
-            entries = plain_entries(value, known, dropped, f"{path}{key}.")
+            entries = filter_plain_entries(value, known, dropped, f"{path}{key}.")
             if entries or not value:
                 allowed[key] = entries
         elif _is_plain(value, known, may_have_words):
@@ -115,117 +115,141 @@ def plain_entries(
     return allowed
 
 
-def has_only(value: Any, text: re.Pattern[str] | None) -> bool:
-    """Whether all text in a JSON value matches a pattern. None: whether it has no text."""
+def all_text_matches(value: Any, pattern: re.Pattern[str] | None) -> bool:
+    """Returns whether all strings in a JSON value match a pattern. None allows no strings."""
     if isinstance(value, dict):
-        return all(has_only(item, text) for item in value.values())
+        return all(all_text_matches(item, pattern) for item in value.values())
     if isinstance(value, list):
-        return all(has_only(item, text) for item in value)
-    return not isinstance(value, str) or bool(text and text.fullmatch(value))
+        return all(all_text_matches(item, pattern) for item in value)
+    if not isinstance(value, str):
+        return True
+    return pattern is not None and pattern.fullmatch(value) is not None
 
 
 def _is_plain(value: Any, known: Container[str] | None, may_have_words: bool) -> bool:
     if isinstance(value, dict):
-        return plain_entries(value, known, []) == value
+        return filter_plain_entries(value, known, []) == value
     if isinstance(value, list):
         return all(_is_plain(item, known, may_have_words) for item in value)
-    return has_only(value, _WORDS if may_have_words else None)
+    return all_text_matches(value, _WORDS if may_have_words else None)
 
 
 def _chooses_code(key: str) -> bool:
     return "implementation" in key or key.startswith("__")
 
 
-def _allowed_section(values: Mapping[str, Any], cls: Any, dropped: list[str], path: str) -> Json:
+def _filter_section(
+    values: Mapping[str, Any],
+    config_class: Any,
+    dropped: list[str],
+    path: str,
+) -> Json:
     """Without a class, as for a user's own architecture, any key with a plain value passes."""
-    known = None if cls is None else known_keys(cls)
-    sections = {} if cls is None else cls.sub_configs
+    known = None if config_class is None else _known_keys(config_class)
+    sections = {} if config_class is None else config_class.sub_configs
     allowed = {}
     for key, value in values.items():
         if key == "quantization_config" and isinstance(value, dict):
-            allowed[key] = _allowed_quantization(value, dropped, f"{path}{key}.")
+            allowed[key] = _filter_quantization(value, dropped, f"{path}{key}.")
         elif known is not None and key not in known:
             dropped.append(path + key)
         elif key in sections and isinstance(value, dict):
-            section_class = _class_of_section(cls, key, value)
-            allowed[key] = _allowed_section(value, section_class, dropped, f"{path}{key}.")
+            section_class = _section_class(config_class, key, value)
+            allowed[key] = _filter_section(value, section_class, dropped, f"{path}{key}.")
         elif key.endswith("per_layer_config") and isinstance(value, dict):
-            layers = {layer: item for layer, item in value.items() if isinstance(item, dict)}
-            allowed[key] = {
-                layer: _allowed_section(changes, cls, dropped, f"{path}{key}.{layer}.")
-                for layer, changes in layers.items()
-            }
+            allowed[key] = _filter_layers(value, config_class, dropped, f"{path}{key}.")
         elif _is_description(key, value):
             allowed[key] = value
         elif key in ("dtype", "torch_dtype") and value is not None and str(value) not in DTYPES:
             dropped.append(path + key)  # transformers would take any attribute of torch
         else:
-            allowed |= plain_entries({key: value}, known, dropped, path)
+            allowed |= filter_plain_entries({key: value}, known, dropped, path)
+    return allowed
+
+
+def _filter_layers(
+    changes_by_layer: Mapping[str, Any],
+    config_class: Any,
+    dropped: list[str],
+    path: str,
+) -> Json:
+    allowed = {}
+    for layer, changes in changes_by_layer.items():
+        if isinstance(changes, dict):
+            allowed[layer] = _filter_section(changes, config_class, dropped, f"{path}{layer}.")
     return allowed
 
 
 def _is_description(key: str, value: Any) -> bool:
-    """Whether an entry is text that transformers only stores, and that need not be words."""
+    """Returns whether an entry is text that transformers only stores, which may be any text."""
     if key == "transformers_version":
-        return has_only(value, _VERSION) and isinstance(value, str)
+        return all_text_matches(value, _VERSION) and isinstance(value, str)
     if key in ("id2label", "label2id") and isinstance(value, dict):
         return all(isinstance(item, str | int) for item in value.values())
     return False
 
 
-def _class_of(model_type: Any) -> Any:
+def _config_class(model_type: Any) -> Any:
     from transformers import CONFIG_MAPPING
 
     is_installed = isinstance(model_type, str) and model_type in CONFIG_MAPPING
     return CONFIG_MAPPING[model_type] if is_installed else None
 
 
-def _class_of_section(cls: Any, key: str, values: Mapping[str, Any]) -> Any:
+def _section_class(config_class: Any, key: str, values: Mapping[str, Any]) -> Any:
     """Returns the class of a configuration inside another one, such as `text_config`."""
     from transformers import PreTrainedConfig
 
-    if issubclass(cls.sub_configs[key], PreTrainedConfig):
-        return cls.sub_configs[key]
-    default_type = getattr(cls.sub_configs_defaults.get(key), "model_type", None)
-    return _class_of(values.get("model_type", default_type))
+    if issubclass(config_class.sub_configs[key], PreTrainedConfig):
+        return config_class.sub_configs[key]
+    default_type = getattr(config_class.sub_configs_defaults.get(key), "model_type", None)
+    return _config_class(values.get("model_type", default_type))
 
 
 @cache
-def known_keys(cls: Any) -> frozenset[str]:
+def _known_keys(config_class: Any) -> frozenset[str]:
     """Returns the keys that the installed transformers reads in a configuration of this class."""
     import transformers
 
     library = Path(transformers.__file__).parent
-    named = _names_in((library / name for name in _SHARED_SOURCES), _READ_FROM_CONFIG)
-    for family in {Path(inspect.getfile(base)).parent for base in cls.__mro__[:-1]}:
+    shared_sources = [library / name for name in _SHARED_SOURCES]
+    named = _find_names(shared_sources, _READ_FROM_CONFIG)
+    base_classes = config_class.__mro__[:-1]  # without `object`, which has no file
+    for family in {Path(inspect.getfile(base)).parent for base in base_classes}:
         if family.parent == library / "models":
             sources = [*family.glob("configuration_*.py"), *family.glob("modeling_*.py")]
-            named |= _names_in(sources, _NAMED_IN_FAMILY)
+            named |= _find_names(sources, _NAMED_IN_FAMILY)
     # An entry becomes an attribute of the configuration, and would hide a method of that name.
-    keys = {name for name in named if not _is_part_of_class(cls, name)}
-    keys |= {field.name for field in dataclasses.fields(cls)}
-    keys |= {*cls.attribute_map, *cls.attribute_map.values(), *_COMMON_KEYS}
-    for section_class in cls.sub_configs.values():  # older files have these keys at the top
+    keys = {name for name in named if not _is_part_of_class(config_class, name)}
+    keys |= {field.name for field in dataclasses.fields(config_class)}
+    keys |= {*config_class.attribute_map, *config_class.attribute_map.values(), *_COMMON_KEYS}
+    for (
+        section_class
+    ) in config_class.sub_configs.values():  # older files have these keys at the top
         if dataclasses.is_dataclass(section_class):
             keys |= {field.name for field in dataclasses.fields(section_class)}
     return frozenset(key for key in keys if not _chooses_code(key))
 
 
-def _is_part_of_class(cls: Any, name: str) -> bool:
+def _is_part_of_class(config_class: Any, name: str) -> bool:
     from transformers import PreTrainedConfig
 
-    attribute = inspect.getattr_static(cls, name, None)
+    attribute = inspect.getattr_static(config_class, name, None)
     if isinstance(attribute, property):
         return attribute.fset is None
-    return hasattr(PreTrainedConfig, name) or callable(getattr(cls, name, None))
+    return hasattr(PreTrainedConfig, name) or callable(getattr(config_class, name, None))
 
 
-def _names_in(sources: Iterable[Path], pattern: re.Pattern[str]) -> set[str]:
-    texts = [path.read_text("utf-8") for path in sources if path.is_file()]
-    return {quoted or attribute for text in texts for quoted, attribute in pattern.findall(text)}
+def _find_names(sources: Iterable[Path], pattern: re.Pattern[str]) -> set[str]:
+    names: set[str] = set()
+    for path in sources:
+        if path.is_file():
+            matches = pattern.findall(path.read_text("utf-8"))
+            names |= {quoted or attribute for quoted, attribute in matches}
+    return names
 
 
-def _allowed_quantization(values: Mapping[str, Any], dropped: list[str], path: str) -> Json:
+def _filter_quantization(values: Mapping[str, Any], dropped: list[str], path: str) -> Json:
     """Dropping the whole entry would change what the weights mean, so another method is refused."""
     from transformers.quantizers.auto import AUTO_QUANTIZATION_CONFIG_MAPPING
 
@@ -237,11 +261,12 @@ def _allowed_quantization(values: Mapping[str, Any], dropped: list[str], path: s
         )
     known = {"quant_method"}
     for base in AUTO_QUANTIZATION_CONFIG_MAPPING[method].__mro__:
-        known |= set(inspect.signature(inspect.getattr_static(base, "__init__")).parameters)
+        constructor = inspect.getattr_static(base, "__init__")
+        known |= set(inspect.signature(constructor).parameters)
     known -= {"self", "args", "kwargs", "tokenizer", "dataset"}  # the last two are for calibration
     allowed = {}
     for key, value in values.items():
-        if key in known and not _chooses_code(key) and has_only(value, _MODULE_PATTERN):
+        if key in known and not _chooses_code(key) and all_text_matches(value, _MODULE_PATTERN):
             allowed[key] = value
         else:
             dropped.append(path + key)

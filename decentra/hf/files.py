@@ -1,7 +1,7 @@
-"""Reads and writes folders of safetensors files one tensor at a time, so that a model larger than
-memory passes through. Never unpickles.
+"""Reads and writes the safetensors files and the JSON files of a model's folder.
 
-A folder has ``model.safetensors``, or shards with ``model.safetensors.index.json``.
+Tensors pass one at a time, so a model may be larger than memory. Nothing is unpickled. A folder has
+either `model.safetensors`, or shards with `model.safetensors.index.json`.
 """
 
 from __future__ import annotations
@@ -9,10 +9,10 @@ from __future__ import annotations
 import hashlib
 import json
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import safetensors
 import safetensors.torch
@@ -21,98 +21,140 @@ from torch import Tensor
 
 from decentra.errors import ConfigError, IntegrityError
 
-ONE, INDEX, CONFIG = "model.safetensors", "model.safetensors.index.json", "config.json"
+CONFIG = "config.json"
+INDEX = "model.safetensors.index.json"
+WEIGHTS_FILE = "model.safetensors"
+README = "README.md"
 SHARD_BYTES = 2 << 30
 MAX_JSON_BYTES = 64 << 20
+
 _WEIGHTS_NAME = re.compile(r"\w[\w.-]{0,200}\.safetensors", re.ASCII)
 
 
 def is_weights_name(name: object) -> bool:
-    """Whether a name is that of a safetensors file, without a folder."""
+    """Returns whether a name is that of a safetensors file, without a folder."""
     return isinstance(name, str) and _WEIGHTS_NAME.fullmatch(name) is not None
 
 
-def read_json(path: Path) -> dict[str, Any]:
-    """A JSON object. Raises ConfigError, IntegrityError."""
+def sha256_of(path: Path) -> str:
+    """Returns the SHA-256 of a file in hexadecimal digits."""
+    with open(path, "rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def parse_json(data: bytes, origin: str) -> dict[str, Any]:
+    """Returns the JSON object in one of a model's files.
+
+    Args:
+        data: The contents of the file.
+        origin: Names the file in errors.
+
+    Raises:
+        IntegrityError: The data is not a JSON object.
+    """
     try:
-        if path.stat().st_size > MAX_JSON_BYTES:
-            raise IntegrityError(
-                f"{path} has {path.stat().st_size} bytes; no such file is that long"
-            )
-        value = json.loads(path.read_bytes())
+        value = json.loads(data)
+    except (ValueError, RecursionError):
+        raise IntegrityError(
+            f"{origin} is not JSON, it is damaged; pull or download the model again"
+        ) from None
+    if not isinstance(value, dict):
+        raise IntegrityError(f"{origin}: expected a JSON object, got {type(value).__name__}")
+    return value
+
+
+def read_json(path: Path) -> dict[str, Any]:
+    """Returns the JSON object in a file of a model's folder.
+
+    Raises:
+        ConfigError: The file does not exist.
+        IntegrityError: The file is too large, or is not a JSON object.
+    """
+    try:
+        num_bytes = path.stat().st_size
+        if num_bytes > MAX_JSON_BYTES:
+            raise IntegrityError(f"{path} has {num_bytes} bytes; expected {MAX_JSON_BYTES} at most")
+        data = path.read_bytes()
     except FileNotFoundError:
         raise ConfigError(
             f"{path.parent} has no {path.name}; give the folder of a whole model"
         ) from None
-    except (ValueError, RecursionError):
-        raise IntegrityError(
-            f"{path} is not JSON, it is damaged; pull the model again, or fetch it anew"
-        ) from None
-    if not isinstance(value, dict):
-        raise IntegrityError(f"{path}: expected a JSON object, got {type(value).__name__}")
-    return value
+    return parse_json(data, str(path))
 
 
 class TensorFiles:
-    """The tensors of a folder by name, read when asked for. Close it, or use it in a ``with``."""
+    """The tensors of a folder. Calling it with a name reads one. Use it in a `with` block.
+
+    Attributes:
+        folder: The model's folder.
+        files: The names of its safetensors files.
+
+    Raises:
+        ConfigError: The folder has no weights, or a shard is missing.
+        IntegrityError: The index or a shard is damaged.
+    """
 
     def __init__(self, folder: Path) -> None:
-        """Raises ConfigError (no weights, a part is missing), IntegrityError (damaged)."""
+        weight_map = _read_weight_map(folder)
         self.folder = folder
-        self._files: dict[str, Any] = {}  # the opened file of each tensor
-        index = read_json(folder / INDEX).get("weight_map") if (folder / INDEX).is_file() else {}
-        if not isinstance(index, dict) or not all(map(is_weights_name, index.values())):
-            raise IntegrityError(
-                f"{folder / INDEX} has no weight_map of file names that end in .safetensors"
-            )
-        self.files = set(index.values()) or {ONE}
-        missing = set(index)
+        self.files = set(weight_map.values()) or {WEIGHTS_FILE}
+        self._shard_by_tensor: dict[str, Any] = {}
         with ExitStack() as stack:
-            for file in sorted(self.files):
-                opened = stack.enter_context(_opened(folder / file))
-                names = set(opened.keys())
-                missing -= names
-                self._files |= dict.fromkeys(names, opened)
+            for file_name in sorted(self.files):
+                shard = stack.enter_context(_open_shard(folder / file_name))
+                self._shard_by_tensor |= dict.fromkeys(shard.keys(), shard)
+            missing = weight_map.keys() - self._shard_by_tensor.keys()
             if missing:
                 raise IntegrityError(
-                    f"{folder}: {len(missing)} tensors of the index are in no file, {min(missing)} for one; fetch it again"
+                    f"{folder}: {len(missing)} tensors of the index are in no file, "
+                    f"such as {min(missing)}; fetch it again"
                 )
-            if not self._files:
+            if not self._shard_by_tensor:
                 raise ConfigError(f"{folder}: its safetensors files hold no tensor")
-            self._stack = stack.pop_all()
+            self._open_shards = stack.pop_all()
 
-    def __enter__(self) -> TensorFiles:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._stack.close()
+        self.close()
 
     def __contains__(self, name: object) -> bool:
-        return name in self._files
+        return name in self._shard_by_tensor
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._files)
-
-    def shape(self, name: str) -> tuple[int, ...]:
-        return tuple(self._files[name].get_slice(name).get_shape())
+        return iter(self._shard_by_tensor)
 
     def __call__(self, name: str, rows: slice | None = None) -> Tensor:
-        """A tensor, or some of its rows."""
-        file = self._files[name]
-        tensor: Tensor = file.get_tensor(name) if rows is None else file.get_slice(name)[rows]
+        """Reads a tensor, or only some of its rows."""
+        shard = self._shard_by_tensor[name]
+        tensor: Tensor = shard.get_tensor(name) if rows is None else shard.get_slice(name)[rows]
         return tensor
 
+    def shape(self, name: str) -> tuple[int, ...]:
+        """Returns the shape of a tensor without reading its values."""
+        return tuple(self._shard_by_tensor[name].get_slice(name).get_shape())
 
-def _opened(path: Path) -> Any:
-    if not path.is_file():
-        if (path.parent / "adapter_config.json").is_file():
-            raise ConfigError(
-                f"{path.parent} is an adapter; 'decentra pull --merge' writes a whole model"
-            )
-        what = (
-            "no finished model" if path.name == ONE else f"half a download: {path.name} is missing"
+    def close(self) -> None:
+        """Closes the files."""
+        self._open_shards.close()
+
+
+def _read_weight_map(folder: Path) -> dict[str, str]:
+    """Returns the file of each tensor. The result is empty for a folder without an index."""
+    if not (folder / INDEX).is_file():
+        return {}
+    weight_map = read_json(folder / INDEX).get("weight_map")
+    if not isinstance(weight_map, dict) or not all(map(is_weights_name, weight_map.values())):
+        raise IntegrityError(
+            f"{folder / INDEX} has no weight_map of file names that end in .safetensors"
         )
-        raise ConfigError(f"{path.parent} has {what}; expected {ONE} or {INDEX} with all its parts")
+    return weight_map
+
+
+def _open_shard(path: Path) -> Any:
+    if not path.is_file():
+        raise _missing_shard_error(path)
     try:
         return safetensors.safe_open(path, framework="pt")
     except (safetensors.SafetensorError, OSError) as error:
@@ -121,44 +163,76 @@ def _opened(path: Path) -> Any:
         ) from None
 
 
+def _missing_shard_error(path: Path) -> ConfigError:
+    folder = path.parent
+    if (folder / "adapter_config.json").is_file():
+        return ConfigError(f"{folder} is an adapter; 'decentra pull --merge' writes a whole model")
+    expected = f"expected {WEIGHTS_FILE} or {INDEX} with all its parts"
+    if path.name == WEIGHTS_FILE:
+        return ConfigError(f"{folder} has no finished model; {expected}")
+    return ConfigError(f"{folder} has half a download: {path.name} is missing; {expected}")
+
+
+def save_tensors(path: Path, tensors: dict[str, Tensor]) -> None:
+    """Writes one safetensors file that transformers and PEFT load, and that others may read."""
+    safetensors.torch.save_file(tensors, path, metadata={"format": "pt"})
+    path.chmod(0o644)  # safetensors lets only the owner read it
+
+
 def write_weights(folder: Path, tensors: Iterable[tuple[str, Tensor]]) -> dict[str, str]:
-    """Write tensors as they come, in files of about ``SHARD_BYTES``. Returns file name -> sha256."""
-    parts: list[dict[str, int]] = []  # tensor -> bytes, of each file
-    held: dict[str, Tensor] = {}
+    """Writes a model's tensors in shards of about `SHARD_BYTES`, with one shard in memory.
 
-    def flush() -> None:
-        path = folder / f".part-{len(parts):05}"
-        safetensors.torch.save_file(held, path, metadata={"format": "pt"})
-        path.chmod(0o644)  # safetensors lets only the owner read it
-        parts.append({name: tensor.nbytes for name, tensor in held.items()})
-        held.clear()
+    Args:
+        folder: An existing folder.
+        tensors: The name and the values of each tensor.
 
+    Returns:
+        The sha256 of each file, by name.
+    """
+    # The names of the shards hold their count, so they are renamed at the end.
+    sizes_by_draft: dict[Path, dict[str, int]] = {}
+    for index, shard in enumerate(_split_into_shards(tensors)):
+        draft = folder / f".part-{index:05}"
+        save_tensors(draft, shard)
+        sizes_by_draft[draft] = {name: tensor.nbytes for name, tensor in shard.items()}
+        shard.clear()  # frees its memory before the next shard is filled
+
+    num_shards = len(sizes_by_draft)
+    sizes_by_file = {}
+    for number, (draft, sizes) in enumerate(sizes_by_draft.items(), start=1):
+        file_name = _shard_name(number, num_shards)
+        draft.rename(folder / file_name)
+        sizes_by_file[file_name] = sizes
+    if num_shards > 1:
+        _write_index(folder, sizes_by_file)
+    return {file_name: sha256_of(folder / file_name) for file_name in sizes_by_file}
+
+
+def _split_into_shards(tensors: Iterable[tuple[str, Tensor]]) -> Iterator[dict[str, Tensor]]:
+    shard: dict[str, Tensor] = {}
+    shard_bytes = 0
     for name, tensor in tensors:
-        if held and sum(one.nbytes for one in held.values()) + tensor.nbytes > SHARD_BYTES:
-            flush()
-        # a file holds each tensor's own bytes, also where two share them
-        held[name] = tensor.clone(memory_format=torch.contiguous_format)
-    flush()
-    names = (
-        [ONE]
-        if len(parts) == 1
-        else [
-            f"model-{number:05}-of-{len(parts):05}.safetensors"
-            for number in range(1, len(parts) + 1)
-        ]
-    )
-    if len(parts) > 1:
-        index = {"metadata": {"total_size": sum(sum(one.values()) for one in parts)}}
-        weight_map = {
-            tensor: file for file, part in zip(names, parts, strict=True) for tensor in part
-        }
-        (folder / INDEX).write_text(json.dumps(index | {"weight_map": weight_map}, indent=1))
-    return {
-        name: sha256_of((folder / f".part-{number:05}").rename(folder / name))
-        for number, name in enumerate(names)
-    }
+        if shard and shard_bytes + tensor.nbytes > SHARD_BYTES:
+            yield shard
+            shard = {}
+            shard_bytes = 0
+        # A copy, because safetensors refuses tensors that share memory.
+        shard[name] = tensor.clone(memory_format=torch.contiguous_format)
+        shard_bytes += tensor.nbytes
+    yield shard
 
 
-def sha256_of(path: Path) -> str:
-    with open(path, "rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
+def _shard_name(number: int, num_shards: int) -> str:
+    if num_shards == 1:
+        return WEIGHTS_FILE
+    return f"model-{number:05}-of-{num_shards:05}.safetensors"
+
+
+def _write_index(folder: Path, sizes_by_file: Mapping[str, Mapping[str, int]]) -> None:
+    weight_map: dict[str, str] = {}
+    total_bytes = 0
+    for file_name, sizes in sizes_by_file.items():
+        weight_map |= dict.fromkeys(sizes, file_name)
+        total_bytes += sum(sizes.values())
+    index = {"metadata": {"total_size": total_bytes}, "weight_map": weight_map}
+    (folder / INDEX).write_text(json.dumps(index, indent=1))

@@ -1,7 +1,7 @@
-"""The gate for a model's files, whether they come from a run, the Hub or a folder.
+"""Checks a model's files against allowlists, whether they come from a run, the Hub or a folder.
 
-It allows what is known: file names, and the keys and values in each JSON file. What is unknown is
-dropped and named. A file is refused if dropping would change what the model computes.
+The lists cover file names, and the keys and values in each JSON file. What they lack is dropped
+with a warning. A file is refused if dropping would change what the model computes.
 
 Files pass `admit` before decentra writes them. transformers and PEFT never see a folder itself,
 only its `view`, so they cannot find a file or a key that did not pass.
@@ -22,8 +22,8 @@ from typing import Any
 from decentra.config import ADAPTER
 from decentra.data.tokens import MAX_TOKENIZER_BYTES, TOKENIZER_FILE
 from decentra.errors import IntegrityError
-from decentra.hf.config_keys import Json, allowed_config, has_only, plain_entries
-from decentra.hf.files import CONFIG, INDEX, is_weights_name
+from decentra.hf.config_keys import Json, all_text_matches, filter_config, filter_plain_entries
+from decentra.hf.files import CONFIG, INDEX, is_weights_name, parse_json
 
 ADAPTER_CONFIG = "adapter_config.json"
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
@@ -31,8 +31,7 @@ GENERATION_CONFIG = "generation_config.json"
 TOKENIZER_CONFIG = "tokenizer_config.json"
 TEMPLATE_FILE = "chat_template.jinja"
 TEMPLATES_FOLDER = "additional_chat_templates"
-# for each tensor that peers train: its name in the result -> name in the run, dtype, shape
-NAMES = "names.json"
+NAMES = "names.json"  # a `result.ExportedTensor` for each tensor of the exported model
 CHECKPOINT_FORMAT = "checkpoint_format.json"  # the tensor names and the dtype of the base's files
 
 MAX_FILE_BYTES = MAX_TOKENIZER_BYTES  # applies to every file but weights
@@ -40,7 +39,7 @@ MAX_SETTINGS_BYTES = 16 << 20  # applies to JSON files other than vocabularies
 MAX_SMALL_FILES_BYTES = 256 << 20  # all together; they are in memory at one time
 MAX_RANK = 1024
 MAX_BEAMS = 16
-NUM_NAMED = 12  # dropped keys or files in a warning
+MAX_NAMED_IN_WARNING = 12  # dropped keys or files in a warning
 
 # Tokenizers read these as data. The names are those of `vocab_files_names` in transformers.
 _VOCABULARY_FILES = frozenset(
@@ -75,13 +74,16 @@ _WORD = re.compile(r"[\w-]{0,64}", re.ASCII)
 _HUB_NAME = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*", re.ASCII)
 _ANY_TEXT = re.compile(r".*", re.DOTALL)
 # Libraries write these into every file, so dropping them is not worth a warning.
-_UNREMARKABLE = {"_name_or_path", "_from_model_config", "_commit_hash", "name_or_path"}
-_UNREMARKABLE |= {
+_DROPPED_SILENTLY = {
+    "_commit_hash",
+    "_from_model_config",
+    "_name_or_path",
+    "auto_mapping",
     "is_local",
     "local_files_only",
     "megatron_core",
+    "name_or_path",
     "prompt_tuning_init",
-    "auto_mapping",
 }
 
 
@@ -89,34 +91,41 @@ _UNREMARKABLE |= {
 
 
 def is_template_file(name: str) -> bool:
+    """Returns whether a file of this name holds a chat template."""
     return _TEMPLATE.fullmatch(name) is not None
 
 
 def is_tokenizer_file(name: str) -> bool:
-    """Whether a tokenizer or its chat templates are read from a file of this name."""
+    """Returns whether a tokenizer or its chat templates are read from a file of this name."""
     is_listed = name in (TOKENIZER_FILE, *_TOKENIZER_SETTINGS) or name in _VOCABULARY_FILES
     return is_listed or is_template_file(name)
 
 
 def is_companion(name: str) -> bool:
-    """Whether a file of this name may accompany a model's weights."""
+    """Returns whether a file of this name may accompany a model's weights."""
     is_settings = name in _FILTERS and name not in (INDEX, ADAPTER_CONFIG, *_ONLY_IN_RUNS)
     return is_settings or is_tokenizer_file(name) or _LICENCE.fullmatch(name) is not None
 
 
 def is_run_file(name: str) -> bool:
-    """Whether a peer fetches a file of this name from a run."""
+    """Returns whether a peer fetches a file of this name from a run."""
     return is_companion(name) or is_weights_name(name) or name in (INDEX, *_ONLY_IN_RUNS)
 
 
-def warn_of_dropped(what: str, names: Iterable[str]) -> None:
-    """Names what did not pass. `what` is the start of the sentence."""
-    names = [name for name in names if name.rpartition(".")[2] not in _UNREMARKABLE]
+def warn_of_dropped(message: str, names: Iterable[str]) -> None:
+    """Warns of files or keys that did not pass, if there are any.
+
+    Args:
+        message: The start of the warning, which the names follow.
+        names: File names, or the dotted paths of keys.
+    """
+    names = [name for name in names if name.rpartition(".")[2] not in _DROPPED_SILENTLY]
     if not names:
         return
-    shown = ", ".join(f"{name!r:.80}" for name in names[:NUM_NAMED])
-    more = f" and {len(names) - NUM_NAMED} more" if len(names) > NUM_NAMED else ""
-    warnings.warn(f"{what}: {shown}{more}", stacklevel=1)
+    listed = ", ".join(f"{name!r:.80}" for name in names[:MAX_NAMED_IN_WARNING])
+    if len(names) > MAX_NAMED_IN_WARNING:
+        listed += f" and {len(names) - MAX_NAMED_IN_WARNING} more"
+    warnings.warn(f"{message}: {listed}", stacklevel=1)
 
 
 # ---------------------------------------------------------------- contents
@@ -134,17 +143,19 @@ def admit(name: str, data: bytes) -> bytes:
             the model computes.
     """
     _check_size(name, len(data))
+    origin = f"the model's {name}"
     if name == TOKENIZER_FILE:
-        _check_tokenizer(_parse(name, data))
+        _check_tokenizer(parse_json(data, origin))
     if name not in _FILTERS:
         return data
     dropped: list[str] = []
-    values = _parse(name, data)
+    values = parse_json(data, origin)
     try:
         allowed = _FILTERS[name](values, dropped)
     except RecursionError:
-        raise IntegrityError(f"the model's {name} is nested too deeply") from None
-    warn_of_dropped(f"{name}{_newer_version(values)}: ignoring keys that are not known", dropped)
+        raise IntegrityError(f"{origin} is nested too deeply") from None
+    remark = _remark_on_version(values)
+    warn_of_dropped(f"{name}{remark}: ignoring keys that are not known", dropped)
     return _encode(name, allowed)
 
 
@@ -160,13 +171,25 @@ def _encode(name: str, values: Json) -> bytes:
 
 
 def read(folder: Path, name: str) -> bytes:
-    """Returns a file of a folder after `admit`. Raises IntegrityError, OSError."""
+    """Returns a file of a folder after `admit`.
+
+    Raises:
+        IntegrityError: The file does not pass.
+        OSError: The file cannot be read.
+    """
     _check_size(name, (folder / name).stat().st_size)
     return admit(name, (folder / name).read_bytes())
 
 
-def read_companions(folder: Path, is_wanted: Callable[[str], bool] = bool) -> dict[str, bytes]:
+def read_companions(
+    folder: Path,
+    is_wanted: Callable[[str], bool] = is_companion,
+) -> dict[str, bytes]:
     """Returns the files that accompany the weights in a folder, by name, after `admit`.
+
+    Args:
+        folder: A model's folder.
+        is_wanted: Selects some of these files by name.
 
     Raises:
         IntegrityError: One of them does not pass.
@@ -177,7 +200,7 @@ def read_companions(folder: Path, is_wanted: Callable[[str], bool] = bool) -> di
 
 
 def write(folder: Path, files: Mapping[str, bytes]) -> None:
-    """Writes files that have passed into a folder of ours."""
+    """Writes files that have passed `admit` into a folder, which it creates if necessary."""
     for name, data in files.items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_bytes(data)
@@ -204,30 +227,18 @@ def _check_size(name: str, num_bytes: int) -> None:
         raise IntegrityError(f"the model's {name} has {num_bytes} bytes; expected {limit} at most")
 
 
-def _parse(name: str, data: bytes) -> Json:
-    try:
-        values = json.loads(data)
-    except (ValueError, RecursionError):
-        raise IntegrityError(
-            f"the model's {name} is not JSON, it is damaged; pull the model again, or fetch it anew"
-        ) from None
-    if not isinstance(values, dict):
-        raise IntegrityError(f"the model's {name}: expected a JSON object")
-    return values
-
-
-def _newer_version(values: Json) -> str:
+def _remark_on_version(values: Json) -> str:
     """Returns a remark if a newer transformers wrote a file, since that may use the lost keys."""
     import transformers
 
-    def numbers(version: Any) -> list[int]:
+    def major_minor(version: Any) -> list[int]:
         return [int(number) for number in re.findall(r"\d{1,4}", str(version), re.ASCII)[:2]]
 
-    theirs = numbers(values.get("transformers_version"))
-    if theirs <= numbers(transformers.__version__):
+    file_version = major_minor(values.get("transformers_version"))
+    if file_version <= major_minor(transformers.__version__):
         return ""
     return (
-        f" is from transformers {'.'.join(map(str, theirs))}; update yours, "
+        f" is from transformers {'.'.join(map(str, file_version))}; update yours, "
         f"{transformers.__version__}, or the model may compute differently here"
     )
 
@@ -258,7 +269,7 @@ _TOKENIZER_WORDS = (
     "tgt_lang",
     "truncation_side",
 )
-_TOKENIZER_SWITCHES = (
+_TOKENIZER_FLAGS = (
     "add_bos_token",
     "add_eos_token",
     "add_prefix_space",
@@ -281,10 +292,12 @@ _TOKENIZER_SWITCHES = (
 
 
 def _check_tokenizer(values: Json) -> None:
-    """transformers would take a text in place of the vocabulary for the path of a file."""
+    """transformers would take a string in place of the vocabulary for the path of a file."""
     model = values.get("model")
-    tables = [model.get("vocab"), model.get("merges")] if isinstance(model, dict) else [""]
-    if not all(isinstance(table, dict | list | None) for table in tables):
+    has_tables = isinstance(model, dict) and all(
+        isinstance(model.get(key), dict | list | None) for key in ("vocab", "merges")
+    )
+    if not has_tables:
         raise IntegrityError(f"the model's {TOKENIZER_FILE} holds no vocabulary; fetch it again")
 
 
@@ -295,49 +308,50 @@ def _is_token(value: Any) -> bool:
 
 
 def _is_template(value: Any) -> bool:
-    """A template, or a list of named ones. `save_pretrained` makes file names of the names."""
-    if not isinstance(value, list):
-        return isinstance(value, str | None)
-    return all(
-        isinstance(item, dict)
-        and isinstance(item.get("template"), str)
-        and is_template_file(f"{TEMPLATES_FOLDER}/{item.get('name')}.jinja")
-        for item in value
-    )
+    if isinstance(value, list):
+        return all(map(_is_named_template, value))
+    return isinstance(value, str | None)
+
+
+def _is_named_template(value: Any) -> bool:
+    """`save_pretrained` makes a file name from the template's name."""
+    if not isinstance(value, dict) or not isinstance(value.get("template"), str):
+        return False
+    return is_template_file(f"{TEMPLATES_FOLDER}/{value.get('name')}.jinja")
 
 
 def _is_tokenizer_setting(key: str, value: Any) -> bool:
-    if key in _TOKENIZER_SWITCHES:
+    if key in _TOKENIZER_FLAGS:
         return isinstance(value, bool | None)
     if key in _TOKENIZER_NUMBERS:
         return isinstance(value, int | float | None)
     if key in _TOKENIZER_WORDS:
-        return not isinstance(value, dict) and has_only(value, _WORD)
+        return not isinstance(value, dict) and all_text_matches(value, _WORD)
     if key in _TOKEN_LISTS and isinstance(value, list):
         return all(map(_is_token, value))
     if key in _TOKEN_TABLES and isinstance(value, dict):
         has_token_names = all(name.isdecimal() or name.endswith("_token") for name in value)
         return has_token_names and all(map(_is_token, value.values()))
     if key == "tokenizer_class":
-        return isinstance(value, str) and has_only(value, _TOKENIZER_CLASS)
+        return isinstance(value, str) and all_text_matches(value, _TOKENIZER_CLASS)
     if key == "chat_template":
         return _is_template(value)
     if key == "chat_control_tokens":
-        return has_only(value, _ANY_TEXT)
+        return all_text_matches(value, _ANY_TEXT)
     return key.endswith("_token") and _is_token(value)
 
 
-def _allowed_tokenizer_settings(values: Json, dropped: list[str]) -> Json:
+def _filter_tokenizer_config(values: Json, dropped: list[str]) -> Json:
     return _select(values, _is_tokenizer_setting, dropped)
 
 
-def _allowed_added_tokens(values: Json, dropped: list[str]) -> Json:
-    return _select(values, lambda _token, number: isinstance(number, int), dropped)
+def _filter_added_tokens(values: Json, dropped: list[str]) -> Json:
+    return _select(values, lambda _token, token_id: isinstance(token_id, int), dropped)
 
 
 # ---------------------------------------------------------------- generation and processors
 
-# Others choose a cache, a compiler or a decoding method with code on the Hub.
+# Other keys choose a cache, a compiler or a decoding method with code on the Hub.
 _GENERATION_KEYS = (
     "alignment_heads",
     "bad_words_ids",
@@ -373,22 +387,23 @@ def _is_generation_setting(key: str, value: Any) -> bool:
         return isinstance(value, str)
     if key == "num_beams":
         return isinstance(value, int) and value <= MAX_BEAMS
-    return (key in _GENERATION_KEYS or key.endswith("_token_id")) and has_only(value, None)
+    return (key in _GENERATION_KEYS or key.endswith("_token_id")) and all_text_matches(value, None)
 
 
-def _allowed_generation(values: Json, dropped: list[str]) -> Json:
+def _filter_generation_config(values: Json, dropped: list[str]) -> Json:
     return _select(values, _is_generation_setting, dropped)
 
 
-def _allowed_processor(values: Json, dropped: list[str]) -> Json:
+def _filter_processor_config(values: Json, dropped: list[str]) -> Json:
     """decentra loads no processor, but the users of a multimodal model do."""
-    tokens = {
-        key: value
-        for key, value in values.items()
-        if key.endswith("_token") and isinstance(value, str)
-    }
-    others = {key: value for key, value in values.items() if key not in tokens}
-    return plain_entries(others, None, dropped) | tokens
+    tokens = {}
+    others = {}
+    for key, value in values.items():
+        if key.endswith("_token") and isinstance(value, str):
+            tokens[key] = value
+        else:
+            others[key] = value
+    return filter_plain_entries(others, None, dropped) | tokens
 
 
 # ---------------------------------------------------------------- adapters
@@ -406,7 +421,8 @@ ADAPTER_TYPES = (
     "PREFIX_TUNING",
     "PROMPT_TUNING",
 )
-_ADAPTER_TEXTS = {
+# The keys that may hold strings or objects, with the pattern for their strings. None allows none.
+_ADAPTER_TEXT_PATTERNS = {
     "alpha_pattern": None,
     "base_model_name_or_path": _ANY_TEXT,
     "bias": _WORD,
@@ -424,46 +440,49 @@ _ADAPTER_TEXTS = {
     "task_type": _WORD,
     "trainable_token_indices": None,
 }
-_ADAPTER_NOTES = ("auto_mapping", "eva_config", "runtime_config")  # not needed to compute
+_ADAPTER_METADATA = ("auto_mapping", "eva_config", "runtime_config")  # not needed to compute
 
 
-def _allowed_adapter(values: Json, dropped: list[str]) -> Json:
+def _filter_adapter_config(values: Json, dropped: list[str]) -> Json:
     from peft import PEFT_TYPE_TO_CONFIG_MAPPING
 
-    kind = values.get("peft_type")
-    if kind not in ADAPTER_TYPES:
+    peft_type = values.get("peft_type")
+    if peft_type not in ADAPTER_TYPES:
         raise IntegrityError(
-            f"expected an adapter of type {', '.join(ADAPTER_TYPES)}, got {kind!r:.40}"
+            f"expected an adapter of type {', '.join(ADAPTER_TYPES)}, got {peft_type!r:.40}"
         )
     rank = values.get("r", 1)
     if not isinstance(rank, int) or not 1 <= rank <= MAX_RANK:
         raise IntegrityError(f"expected an adapter of rank 1 to {MAX_RANK}, got {rank!r:.40}")
-    fields = {field.name for field in dataclasses.fields(PEFT_TYPE_TO_CONFIG_MAPPING[kind])}
+    fields = {field.name for field in dataclasses.fields(PEFT_TYPE_TO_CONFIG_MAPPING[peft_type])}
 
     def passes(key: str, value: Any) -> bool:
-        if key not in fields or key in _ADAPTER_NOTES:
+        if key not in fields or key in _ADAPTER_METADATA:
             return False
-        if key not in _ADAPTER_TEXTS and isinstance(value, dict) and value:
+        if key not in _ADAPTER_TEXT_PATTERNS and isinstance(value, dict) and value:
             raise IntegrityError(
                 f"the adapter has a {key}, which decentra does not load; take a plain adapter"
             )
-        return has_only(value, _ADAPTER_TEXTS.get(key))
+        return all_text_matches(value, _ADAPTER_TEXT_PATTERNS.get(key))
 
-    # A null is no loss, and PEFT writes dozens of them.
-    given = {key: value for key, value in values.items() if value is not None or passes(key, None)}
-    return _select(given, passes, dropped)
+    # PEFT writes dozens of nulls, and dropping one is not worth a warning.
+    unknown_nulls = {key for key in values if values[key] is None and not passes(key, None)}
+    settings = {key: value for key, value in values.items() if key not in unknown_nulls}
+    return _select(settings, passes, dropped)
 
 
-def _allowed_run_adapter(values: Json, dropped: list[str]) -> Json:
+def _filter_run_adapter_config(values: Json, dropped: list[str]) -> Json:
     """A run may name a base model on the Hub, but no path on the peer's machine."""
-    base = values.get("base_model_name_or_path")
-    if not (isinstance(base, str) and _HUB_NAME.fullmatch(base)):
+    if not _is_hub_name(values.get("base_model_name_or_path")):
         values = values | {"base_model_name_or_path": None}
-    else:  # without a revision, a folder of that name would be loaded
-        revision = values.get("revision")
-        is_named = isinstance(revision, str) and _HUB_NAME.fullmatch(revision)
-        values = values | {"revision": revision if is_named else "main"}
-    return _allowed_adapter(values, dropped)
+    elif not _is_hub_name(values.get("revision")):
+        # Without a revision, a local folder of that name would be loaded.
+        values = values | {"revision": "main"}
+    return _filter_adapter_config(values, dropped)
+
+
+def _is_hub_name(value: Any) -> bool:
+    return isinstance(value, str) and _HUB_NAME.fullmatch(value) is not None
 
 
 # ---------------------------------------------------------------- lists of tensors
@@ -471,7 +490,7 @@ def _allowed_run_adapter(values: Json, dropped: list[str]) -> Json:
 _TENSOR_DTYPE = re.compile(r"(b?float|u?int|complex)\d+|bool")
 
 
-def _allowed_index(values: Json, _dropped: list[str]) -> Json:
+def _filter_index(values: Json, _dropped: list[str]) -> Json:
     """transformers unpickles a shard whose name does not end in .safetensors."""
     shards = values.get("weight_map")
     if not isinstance(shards, dict) or not all(map(is_weights_name, shards.values())):
@@ -479,21 +498,26 @@ def _allowed_index(values: Json, _dropped: list[str]) -> Json:
             f"the model's {INDEX} has no weight_map of file names that end in .safetensors"
         )
     metadata = values.get("metadata")
-    numbers = plain_entries(metadata, (), []) if isinstance(metadata, dict) else {}
+    numbers = filter_plain_entries(metadata, (), []) if isinstance(metadata, dict) else {}
     return {"metadata": numbers, "weight_map": shards}
 
 
-def _allowed_names(values: Json, _dropped: list[str]) -> Json:
+def _filter_exported_tensors(values: Json, _dropped: list[str]) -> Json:
     for key, entry in values.items():
-        match entry:
-            case [str(), str(dtype), list(shape)] if _TENSOR_DTYPE.fullmatch(dtype):
-                if all(isinstance(size, int) and size >= 0 for size in shape):
-                    continue
-        raise IntegrityError(f"the run's {NAMES} has no name, dtype and shape for {key!r:.80}")
+        if not _is_exported_tensor(entry):
+            raise IntegrityError(f"the run's {NAMES} has no name, dtype and shape for {key!r:.80}")
     return values
 
 
-def _allowed_format(values: Json, _dropped: list[str]) -> Json:
+def _is_exported_tensor(entry: Any) -> bool:
+    match entry:
+        case [str(), str(dtype), list(shape)]:
+            is_shape = all(isinstance(size, int) and size >= 0 for size in shape)
+            return is_shape and _TENSOR_DTYPE.fullmatch(dtype) is not None
+    return False
+
+
+def _filter_checkpoint_format(values: Json, _dropped: list[str]) -> Json:
     match values:
         case {"names": list(names), "dtype": str(dtype)}:
             if all(isinstance(name, str) for name in names):
@@ -502,19 +526,20 @@ def _allowed_format(values: Json, _dropped: list[str]) -> Json:
 
 
 _ONLY_IN_RUNS = (ADAPTER, NAMES, CHECKPOINT_FORMAT)
+# Each filter returns the entries that pass, and appends the paths of the others to its list.
 _FILTERS: dict[str, Callable[[Json, list[str]], Json]] = {
-    CONFIG: allowed_config,
-    GENERATION_CONFIG: _allowed_generation,
-    TOKENIZER_CONFIG: _allowed_tokenizer_settings,
-    "special_tokens_map.json": _allowed_tokenizer_settings,  # transformers takes any key there too
-    "chat_template.json": _allowed_tokenizer_settings,
-    "added_tokens.json": _allowed_added_tokens,
-    "preprocessor_config.json": _allowed_processor,
-    "processor_config.json": _allowed_processor,
-    "video_preprocessor_config.json": _allowed_processor,
-    ADAPTER_CONFIG: _allowed_adapter,
-    ADAPTER: _allowed_run_adapter,
-    INDEX: _allowed_index,
-    NAMES: _allowed_names,
-    CHECKPOINT_FORMAT: _allowed_format,
+    CONFIG: filter_config,
+    GENERATION_CONFIG: _filter_generation_config,
+    TOKENIZER_CONFIG: _filter_tokenizer_config,
+    "special_tokens_map.json": _filter_tokenizer_config,  # transformers takes any key there too
+    "chat_template.json": _filter_tokenizer_config,
+    "added_tokens.json": _filter_added_tokens,
+    "preprocessor_config.json": _filter_processor_config,
+    "processor_config.json": _filter_processor_config,
+    "video_preprocessor_config.json": _filter_processor_config,
+    ADAPTER_CONFIG: _filter_adapter_config,
+    ADAPTER: _filter_run_adapter_config,
+    INDEX: _filter_index,
+    NAMES: _filter_exported_tensors,
+    CHECKPOINT_FORMAT: _filter_checkpoint_format,
 }

@@ -7,14 +7,14 @@ contents pass the gate when they are loaded.
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
 from decentra.config import is_pinned_hub_name
 from decentra.errors import ConfigError, DecentraError, IntegrityError
 from decentra.hf import gate
-from decentra.hf.files import CONFIG, INDEX, ONE
+from decentra.hf.files import CONFIG, INDEX, README, WEIGHTS_FILE
 from decentra.storage.files import check_free_disk
 
 MAX_COMPANIONS = 64
@@ -35,26 +35,36 @@ def folder_of(model: str, *, with_weights: bool) -> tuple[Path, str | None]:
     local = _local_folder(model)
     if local is not None:
         return local, None
-    with _explained(f"{model}: no such folder, and the Hugging Face Hub gives no model"):
+    with _map_hub_errors(f"{model}: no such folder, and the Hugging Face Hub gives no model"):
         name, _, revision = model.partition("@")
         folder = _download(name, revision or None, [CONFIG])
-        full_name, file_names = _listing(name, folder)
+        full_name, file_names = _list_files(name, folder)
         if full_name != name:  # older models also have a name without an owner
             folder = _download(full_name, folder.name, [CONFIG])
         companions = sorted(filter(gate.is_companion, file_names))[:MAX_COMPANIONS]
         index = [INDEX] if INDEX in file_names else []
         _download(full_name, folder.name, [CONFIG, *companions, *index])
     pinned = f"{full_name}@{folder.name}"
-    return (weights_folder(pinned) if with_weights else folder), pinned
+    if with_weights:
+        folder = weights_folder(pinned)
+    return folder, pinned
 
 
 def config_folder(source: Path | str) -> Path:
-    """Returns the folder with a model's config.json. Raises as `folder_of`."""
+    """Returns the folder with a model's config.json, and downloads only that file.
+
+    Args:
+        source: A folder, or a name on the Hub with an optional `@revision`.
+
+    Raises:
+        ConfigError: There is no such model.
+        IntegrityError: The file is too large.
+    """
     local = _local_folder(source)
     if local is not None:
         return local
     name, _, revision = str(source).partition("@")
-    with _explained(f"{source}: no such folder, and the Hugging Face Hub gives no model"):
+    with _map_hub_errors(f"{source}: no such folder, and the Hugging Face Hub gives no model"):
         return _download(name, revision or None, [CONFIG])
 
 
@@ -62,7 +72,7 @@ def weights_folder(source: Path | str, max_bytes: int | None = None) -> Path:
     """Returns the folder with a model's weights, and downloads those that the cache lacks.
 
     Args:
-        source: A folder, or NAME@COMMIT on the Hub.
+        source: A folder, or `owner/name@commit` on the Hub.
         max_bytes: The most that may be downloaded; default: what the disk has room for.
 
     Raises:
@@ -74,25 +84,33 @@ def weights_folder(source: Path | str, max_bytes: int | None = None) -> Path:
         return local
     name = str(source).partition("@")[0]
     folder = config_folder(source)
-    with _explained(f"{source}: the Hugging Face Hub gives no weights"):
-        if not (folder / ONE).is_file():
+    with _map_hub_errors(f"{source}: the Hugging Face Hub gives no weights"):
+        if not (folder / WEIGHTS_FILE).is_file():
             _download_if_listed(name, folder, [INDEX, gate.GENERATION_CONFIG])
-        shards = {ONE}
+        shards = {WEIGHTS_FILE}
         if (folder / INDEX).is_file():
             shards = set(json.loads(gate.read(folder, INDEX))["weight_map"].values())
         return _download(name, folder.name, sorted(shards), max_bytes)
 
 
 def adapter_folder(source: str) -> Path:
-    """Returns the folder with an adapter and its model card. Raises as `folder_of`."""
+    """Returns the folder with an adapter and its model card, and downloads them if necessary.
+
+    Args:
+        source: A folder, or a name on the Hub with an optional `@revision`.
+
+    Raises:
+        ConfigError: There is no such adapter, or the disk has no room for it.
+        IntegrityError: Its configuration does not pass the gate.
+    """
     local = _local_folder(source)
     if local is not None:
         return local
     name, _, revision = source.partition("@")
-    with _explained(f"{source}: no such folder, and no adapter on the Hugging Face Hub"):
+    with _map_hub_errors(f"{source}: no such folder, and no adapter on the Hugging Face Hub"):
         folder = _download(name, revision or None, [gate.ADAPTER_CONFIG])
-        gate.read(folder, gate.ADAPTER_CONFIG)
-        _download_if_listed(name, folder, ["README.md"])
+        gate.read(folder, gate.ADAPTER_CONFIG)  # refuses an adapter before its weights are fetched
+        _download_if_listed(name, folder, [README])
         return _download(name, folder.name, [gate.ADAPTER_WEIGHTS])
 
 
@@ -101,10 +119,12 @@ def _local_folder(source: Path | str) -> Path | None:
     if isinstance(source, Path):
         return source
     folder = Path(source).expanduser()
-    return folder if not is_pinned_hub_name(source) and folder.is_dir() else None
+    if is_pinned_hub_name(source) or not folder.is_dir():
+        return None
+    return folder
 
 
-def _listing(name: str, folder: Path) -> tuple[str, list[str]]:
+def _list_files(name: str, folder: Path) -> tuple[str, list[str]]:
     """Returns a repository's name with its owner, and the files of the commit in `folder`.
 
     Without the Hub it lists no files, and those from an earlier download have to do.
@@ -120,11 +140,12 @@ def _listing(name: str, folder: Path) -> tuple[str, list[str]]:
             raise
         return name, []
     file_names = [file.rfilename for file in info.siblings or ()]
-    return (name if "/" in name else info.id), file_names
+    full_name = name if "/" in name else info.id
+    return full_name, file_names
 
 
 def _download_if_listed(name: str, folder: Path, file_names: Collection[str]) -> None:
-    _, listed = _listing(name, folder)
+    _, listed = _list_files(name, folder)
     for file_name in set(file_names) & set(listed):
         _download(name, folder.name, [file_name])
 
@@ -139,12 +160,21 @@ def _download(
     from huggingface_hub import constants, hf_hub_download
 
     sizes = {file: _bytes_to_download(name, revision, file) for file in file_names}
-    for file, num_bytes in sizes.items():
-        if not file.endswith(".safetensors") and num_bytes > gate.MAX_FILE_BYTES:
+    _check_sizes(name, sizes, max_bytes)
+    check_free_disk(Path(constants.HF_HUB_CACHE), sum(sizes.values()), name)
+    paths = {file: Path(hf_hub_download(name, file, revision=revision)) for file in file_names}
+    file, path = next(iter(paths.items()))
+    return path.parents[file.count("/")]
+
+
+def _check_sizes(name: str, sizes: Mapping[str, int], max_bytes: int | None) -> None:
+    small_sizes = {file: size for file, size in sizes.items() if not file.endswith(".safetensors")}
+    for file, num_bytes in small_sizes.items():
+        if num_bytes > gate.MAX_FILE_BYTES:
             raise IntegrityError(
                 f"{file} of {name} has {num_bytes} bytes; expected {gate.MAX_FILE_BYTES} at most"
             )
-    small_bytes = sum(size for file, size in sizes.items() if not file.endswith(".safetensors"))
+    small_bytes = sum(small_sizes.values())
     if small_bytes > gate.MAX_SMALL_FILES_BYTES:
         raise IntegrityError(
             f"{name} has {small_bytes} bytes of files beside its weights; "
@@ -156,10 +186,6 @@ def _download(
             f"the weights of {name} have {total_bytes} bytes, and a model of the announced size "
             f"has {max_bytes} at most; ask whoever gave you this model"
         )
-    check_free_disk(Path(constants.HF_HUB_CACHE), total_bytes, name)
-    paths = {file: Path(hf_hub_download(name, file, revision=revision)) for file in file_names}
-    file, path = next(iter(paths.items()))
-    return path.parents[file.count("/")]
 
 
 def _bytes_to_download(name: str, revision: str | None, file_name: str) -> int:
@@ -177,7 +203,8 @@ def _bytes_to_download(name: str, revision: str | None, file_name: str) -> int:
 
 
 @contextmanager
-def _explained(problem: str) -> Iterator[None]:
+def _map_hub_errors(problem: str) -> Iterator[None]:
+    """Turns an error of the Hub's client into a ConfigError that starts with `problem`."""
     try:
         yield
     except DecentraError:

@@ -1,4 +1,4 @@
-"""Tries a job on untrusted input in a child process, under limits of time and memory.
+"""Runs a job on untrusted input in a child process, under limits of time and memory.
 
 The child is forked, so it has the modules and values of its parent at no cost. Nothing that it
 changes reaches the parent, except for its result.
@@ -25,15 +25,21 @@ import torch
 from decentra.errors import IntegrityError
 
 POLL_S = 0.05
-WALL_OVER_CPU = 20  # a busy machine gives the child a small part of a core
+WALL_S_PER_CPU_S = 20  # a busy machine gives the child a small part of a core
 MAX_RESULT_BYTES = 4096  # one atomic write to a pipe
 
 
-def try_limited(what: str, job: Callable[[], Any], *, cpu_s: int, memory_bytes: int) -> Any:
+def run_with_limits(
+    description: str,
+    job: Callable[[], Any],
+    *,
+    cpu_s: int,
+    memory_bytes: int,
+) -> Any:
     """Runs a job in a child process, to learn whether this process can afford it.
 
     Args:
-        what: Names the job in the error, such as "the chat template".
+        description: Names the job in the error, such as "the chat template".
         job: Returns a small value that JSON can hold. Import what it needs beforehand.
         cpu_s: The processor time that it may take.
         memory_bytes: The memory that it may take, beyond that of this process.
@@ -54,22 +60,22 @@ def try_limited(what: str, job: Callable[[], Any], *, cpu_s: int, memory_bytes: 
         _run_child(job, writer, cpu_s, memory_bytes)
     os.close(writer)
     try:
-        answer = _await_answer(reader, pid, WALL_OVER_CPU * cpu_s, max_rss_bytes)
+        result = _wait_for_result(reader, pid, WALL_S_PER_CPU_S * cpu_s, max_rss_bytes)
     finally:
         os.close(reader)
         with suppress(ProcessLookupError, ChildProcessError):
             os.kill(pid, signal.SIGKILL)
             os.waitpid(pid, 0)
-    if not answer:
+    if not result:
         raise IntegrityError(
-            f"{what} takes more than {cpu_s} s or {memory_bytes >> 20} MiB of memory, "
+            f"{description} takes more than {cpu_s} s or {memory_bytes >> 20} MiB of memory, "
             "which no real model needs; ask whoever gave you this model"
         )
-    return json.loads(answer)
+    return json.loads(result)
 
 
-def _await_answer(reader: int, pid: int, timeout_s: float, max_rss_bytes: int) -> bytes:
-    """Returns nothing if the child ends without an answer, or has to be ended."""
+def _wait_for_result(reader: int, pid: int, timeout_s: float, max_rss_bytes: int) -> bytes:
+    """Returns no bytes if the child exits without a result, or exceeds a limit."""
     deadline = time.monotonic() + timeout_s
     poll = select.poll()
     poll.register(reader, select.POLLIN)
@@ -86,9 +92,9 @@ def _run_child(job: Callable[[], Any], writer: int, cpu_s: int, memory_bytes: in
     try:
         signal.set_wakeup_fd(-1)  # it leads to the parent's event loop
         gc.freeze()  # a collection would copy all pages of the parent
-        nowhere = os.open(os.devnull, os.O_WRONLY)
-        os.dup2(nowhere, 1)
-        os.dup2(nowhere, 2)
+        devnull = os.open(os.devnull, os.O_WRONLY)
+        os.dup2(devnull, 1)
+        os.dup2(devnull, 2)
         # The parent's thread pools do not exist here.
         os.environ["TOKENIZERS_PARALLELISM"] = "false"
         torch.set_num_threads(1)
@@ -115,7 +121,7 @@ def _lower_limit(kind: int, limit: int) -> None:
 
 
 def is_out_of_memory(error: BaseException | None) -> bool:
-    """Whether a failed allocation caused this error, also one that a library wrapped."""
+    """Returns whether a failed allocation caused this error, even if a library wrapped it."""
     while error is not None:
         if isinstance(error, MemoryError) or "allocate memory" in str(error):
             return True

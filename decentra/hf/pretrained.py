@@ -1,18 +1,20 @@
-"""Pretrained models as transformers and PEFT know them: from a folder or the Hub, without values,
-and with an adapter. All files pass `gate.py` first.
+"""Loads pretrained models and adapters with transformers and PEFT, from a folder or the Hub.
+
+All files pass `gate` first, and a configuration is built under limits before it is used. A skeleton
+is a model on the meta device: it has the names and shapes of its tensors, and takes no memory.
 """
 
 from __future__ import annotations
 
 import json
 import zlib
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from copy import deepcopy
 from functools import lru_cache
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 import numpy as np
 import torch
@@ -21,9 +23,9 @@ from torch import Tensor
 from decentra.errors import ConfigError, IntegrityError
 from decentra.fragments.layout import plain_name
 from decentra.hf import gate
-from decentra.hf.files import CONFIG, INDEX, ONE, TensorFiles, read_json
+from decentra.hf.files import CONFIG, INDEX, WEIGHTS_FILE, TensorFiles, read_json
 from decentra.hf.hub import config_folder, weights_folder
-from decentra.hf.limits import try_limited
+from decentra.hf.limits import run_with_limits
 
 MAX_LAYERS = 2048
 BUILD_CPU_S = 60
@@ -35,110 +37,161 @@ MAX_BYTES_PER_PARAMETER = 8
 SPARE_CHECKPOINT_BYTES = 64 << 20
 SPARE_BUFFER_BYTES = 1 << 29  # for masks and tables of positions
 MAX_HEADER_BYTES = 100 << 20  # the safetensors library has the same limit
-_DTYPES = {"F64": torch.float64, "F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
+MAX_SAMPLE_BYTES = 100 << 20  # the first rows of one matrix
+
+_HEADER_LENGTH_BYTES = 8
+_SAFETENSORS_DTYPES = {
+    "F64": torch.float64,
+    "F32": torch.float32,
+    "F16": torch.float16,
+    "BF16": torch.bfloat16,
+}
 
 
-def found_as(name: str, known: Collection[str]) -> str | None:
-    """Name in a file of the tensor that a model has as ``name``: the same, or without the first
-    part, as models without a head are saved.
+# ---------------------------------------------------------------- samples of weights
+
+
+def found_as(name: str, saved_names: Collection[str]) -> str | None:
+    """Returns the name that a model's tensor has in a checkpoint, or None if it is not there.
+
+    Args:
+        name: The tensor's name in the model.
+        saved_names: The names in the checkpoint. A model that was saved without its head lacks the
+            first part of each name.
     """
-    return next((one for one in (name, name.partition(".")[2]) if one in known), None)
+    for candidate in (name, name.partition(".")[2]):
+        if candidate in saved_names:
+            return candidate
+    return None
 
 
 def first_rows(
-    folder: Path, hub: str | None, names: Sequence[str], num_rows: int
+    folder: Path,
+    hub: str | None,
+    names: Sequence[str],
+    num_rows: int,
 ) -> dict[str, Tensor]:
-    """The first rows of some matrices, by name, without reading more of the weights, which may
-    still be on the Hub.
+    """Reads the first rows of some matrices, without reading or downloading the other weights.
 
-    Names that are in no file are left out. Raises ConfigError where there are no weights in
-    safetensors.
+    Args:
+        folder: The model's folder. It need not have the weights if `hub` is given.
+        hub: The model's `owner/name@commit` on the Hub, or None.
+        names: The matrices' names in the model.
+        num_rows: The most rows to read of each.
+
+    Returns:
+        The rows by name, in the dtype of the file. A name is left out if no file has a
+        floating-point matrix for it.
+
+    Raises:
+        ConfigError: The model has no weights in safetensors.
     """
-    has_index = (folder / INDEX).is_file()
-    places = json.loads(gate.read(folder, INDEX))["weight_map"] if has_index else {}
-    files: dict[str, list[str]] = {}
-    for name in names:
-        if not places or (theirs := found_as(name, places)) is not None:
-            files.setdefault(places[theirs] if places else ONE, []).append(name)
-    found = {}
-    for file, some in files.items():
-        with _opened(folder / file, hub) as opened:
-            size = int.from_bytes(opened.read(8), "little")
-            header = json.loads(opened.read(size)) if size <= MAX_HEADER_BYTES else {}
-            for name in some:
+    rows_by_name = {}
+    for file_name, names_in_file in _group_by_file(folder, names).items():
+        with _open_weights(folder / file_name, hub) as file:
+            header_bytes = int.from_bytes(file.read(_HEADER_LENGTH_BYTES), "little")
+            if header_bytes > MAX_HEADER_BYTES:
+                continue
+            header = json.loads(file.read(header_bytes))
+            data_start = _HEADER_LENGTH_BYTES + header_bytes
+            for name in names_in_file:
                 entry = header.get(found_as(name, header), {})
-                if (dtype := _DTYPES.get(entry.get("dtype"))) is not None and len(
-                    entry["shape"]
-                ) == 2:
-                    opened.seek(8 + size + entry["data_offsets"][0])
-                    rows, width = min(num_rows, entry["shape"][0]), entry["shape"][1]
-                    if not 0 < rows * width * dtype.itemsize <= MAX_HEADER_BYTES:
-                        continue
-                    found[name] = torch.frombuffer(
-                        bytearray(opened.read(rows * width * dtype.itemsize)), dtype=dtype
-                    ).view(rows, width)
-    return found
+                rows = _read_rows(file, entry, data_start, num_rows)
+                if rows is not None:
+                    rows_by_name[name] = rows
+    return rows_by_name
 
 
-def _opened(path: Path, hub: str | None) -> Any:
+def _group_by_file(folder: Path, names: Sequence[str]) -> dict[str, list[str]]:
+    weight_map = {}
+    if (folder / INDEX).is_file():
+        weight_map = json.loads(gate.read(folder, INDEX))["weight_map"]
+    if not weight_map:
+        weight_map = dict.fromkeys(names, WEIGHTS_FILE)
+
+    names_by_file: dict[str, list[str]] = {}
+    for name in names:
+        saved_name = found_as(name, weight_map)
+        if saved_name is not None:
+            names_by_file.setdefault(weight_map[saved_name], []).append(name)
+    return names_by_file
+
+
+def _open_weights(path: Path, hub: str | None) -> Any:
+    """Opens a file in the folder, or else the one on the Hub, which is read in ranges."""
     from huggingface_hub import HfFileSystem
 
     try:
-        return (
-            path.open("rb")
-            if path.is_file() or hub is None
-            else HfFileSystem().open(f"{hub}/{path.name}", "rb", cache_type="none")
-        )
-    except Exception as error:  # as above
+        if hub is None or path.is_file():
+            return path.open("rb")
+        return HfFileSystem().open(f"{hub}/{path.name}", "rb", cache_type="none")
+    except Exception as error:  # the Hub's client raises errors of a dozen classes
         reason = "" if isinstance(error, FileNotFoundError) else f" ({str(error).strip()[:200]})"
         raise ConfigError(
-            f"{hub or path.parent} has no weights in safetensors{reason}; convert them, since other formats can hold code"
+            f"{hub or path.parent} has no weights in safetensors{reason}; "
+            "convert them, since other formats can hold code"
         ) from None
 
 
-# ---------------------------------------------------------------- as transformers loads them
+def _read_rows(
+    file: BinaryIO,
+    entry: Mapping[str, Any],
+    data_start: int,
+    max_rows: int,
+) -> Tensor | None:
+    """Reads the tensor that an entry of a safetensors header describes, if it is a matrix."""
+    dtype = _SAFETENSORS_DTYPES.get(entry.get("dtype", ""))
+    if dtype is None or len(entry["shape"]) != 2:
+        return None
+    total_rows, num_columns = entry["shape"]
+    num_rows = min(max_rows, total_rows)
+    num_bytes = num_rows * num_columns * dtype.itemsize
+    if not 0 < num_bytes <= MAX_SAMPLE_BYTES:
+        return None
+    file.seek(data_start + entry["data_offsets"][0])
+    data = bytearray(file.read(num_bytes))
+    return torch.frombuffer(data, dtype=dtype).view(num_rows, num_columns)
 
 
-def class_of(config: Any) -> Any:
-    """The class that config.json names, as TRL chooses it, or a causal language model where it
-    names one without a head.
-    """
+# ---------------------------------------------------------------- configurations and skeletons
+
+
+def check_generates(config: Any) -> None:
+    """Raises ConfigError unless this is the configuration of a causal language model."""
+    from transformers.models.auto.modeling_auto import MODEL_FOR_MASKED_LM_MAPPING_NAMES
+
+    model_class = _model_class(config)
+    is_masked_lm = config.model_type in MODEL_FOR_MASKED_LM_MAPPING_NAMES
+    is_encoder = is_masked_lm and not getattr(config, "is_decoder", False)
+    has_other_head = hasattr(model_class, "can_generate") and not model_class.can_generate()
+    if getattr(config, "is_encoder_decoder", False):
+        task = "reads one text with an encoder and writes another"
+    elif is_encoder or has_other_head:
+        task = "classifies text, or fills gaps in it"
+    else:
+        return
+    name = (config.architectures or [config.model_type])[0]
+    raise ConfigError(
+        f"{name} {task}; 'init --model' fine-tunes causal models, which continue a text. "
+        "Train others in a script of your own, with decentra.Swarm"
+    )
+
+
+def _model_class(config: Any) -> Any:
+    """Returns the class that config.json names, as TRL does, if that class has a head."""
     import transformers
     from transformers.models.auto.modeling_auto import MODEL_MAPPING_NAMES
 
     name = (config.architectures or [""])[0]
-    named = None if name in MODEL_MAPPING_NAMES.values() else getattr(transformers, name, None)
-    return (
-        named
-        if isinstance(named, type) and issubclass(named, transformers.PreTrainedModel)
-        else transformers.AutoModelForCausalLM
-    )
-
-
-def check_generates(config: Any) -> None:
-    """Raise ConfigError for a model that does not continue text."""
-    from transformers.models.auto.modeling_auto import MODEL_FOR_MASKED_LM_MAPPING_NAMES
-
-    kind, name = class_of(config), (config.architectures or [config.model_type])[0]
-    reason = (
-        "reads one text with an encoder and writes another"
-        if getattr(config, "is_encoder_decoder", False)
-        else ""
-    )
-    is_encoder = config.model_type in MODEL_FOR_MASKED_LM_MAPPING_NAMES and not getattr(
-        config, "is_decoder", False
-    )
-    if not reason and (is_encoder or (hasattr(kind, "can_generate") and not kind.can_generate())):
-        reason = "classifies text, or fills gaps in it"
-    if reason:
-        raise ConfigError(
-            f"{name} {reason}; 'init --model' fine-tunes causal models, which continue a text. Train others in a script of your own,"
-            " with decentra.Swarm"
-        )
+    has_head = name not in MODEL_MAPPING_NAMES.values()
+    named_class = getattr(transformers, name, None) if has_head else None
+    if isinstance(named_class, type) and issubclass(named_class, transformers.PreTrainedModel):
+        return named_class
+    return transformers.AutoModelForCausalLM
 
 
 def without_values(config: Any, **arguments: Any) -> Any:
-    """Returns the model of a configuration on the meta device, where it takes no memory.
+    """Returns the skeleton of a configuration: its model on the meta device.
 
     Args:
         config: A configuration of transformers, which is not changed.
@@ -148,17 +201,22 @@ def without_values(config: Any, **arguments: Any) -> Any:
         ConfigError: transformers cannot build this model.
     """
     with torch.device("meta"):
-        return _built(config, **arguments)
+        return _build(config, **arguments)
 
 
 def with_random_values(config: Any) -> Any:
-    """Returns the model of a configuration in fp32. Raises ConfigError."""
-    return _built(config, dtype=torch.float32)
+    """Returns the model of a configuration, randomly initialised in fp32.
+
+    Raises:
+        ConfigError: transformers cannot build this model.
+    """
+    return _build(config, dtype=torch.float32)
 
 
-def _built(config: Any, **arguments: Any) -> Any:
-    kind = class_of(config)
-    from_config = kind.from_config if kind.__name__.startswith("Auto") else kind._from_config
+def _build(config: Any, **arguments: Any) -> Any:
+    model_class = _model_class(config)
+    is_auto_class = model_class.__name__.startswith("Auto")
+    from_config = model_class.from_config if is_auto_class else model_class._from_config
     try:
         return from_config(deepcopy(config), **arguments)
     except Exception as error:  # a constructor meets a wrong configuration in many ways
@@ -167,7 +225,7 @@ def _built(config: Any, **arguments: Any) -> Any:
 
 
 def config_of(source: Path | str) -> Any:
-    """Returns the configuration of the model in a folder, or NAME@COMMIT on the Hub.
+    """Returns the configuration of the model in a folder, or `owner/name@commit` on the Hub.
 
     Raises:
         ConfigError: There is none, or transformers refuses it.
@@ -179,18 +237,26 @@ def config_of(source: Path | str) -> Any:
         config = config_from_bytes((folder / CONFIG).read_bytes())
     except ConfigError as error:
         raise ConfigError(f"{source}: {error}") from None
-    config.name_or_path = _name_of(source)
+    config.name_or_path = _display_name(source)
     return config
 
 
-def _name_of(source: Path | str) -> str:
-    return str(source) if Path(source).is_dir() else str(source).partition("@")[0]
+def _display_name(source: Path | str) -> str:
+    """Returns a folder's path, or a name on the Hub without its commit."""
+    if Path(source).is_dir():
+        return str(source)
+    return str(source).partition("@")[0]
 
 
 def config_from_bytes(data: bytes) -> Any:
-    """Returns the configuration that a config.json describes. Raises as `config_of`."""
+    """Returns the configuration that a config.json describes.
+
+    Raises:
+        ConfigError: transformers refuses it.
+        IntegrityError: It does not pass the gate, or building its model exceeds the limits.
+    """
     allowed = gate.admit(CONFIG, data)
-    _try_building(allowed)
+    _check_build_limits(allowed)
     return _parse_config(allowed)
 
 
@@ -208,11 +274,8 @@ def _parse_config(allowed: bytes) -> Any:
 
 
 @lru_cache(maxsize=64)
-def _try_building(allowed: bytes) -> None:
-    """Raises IntegrityError for a config.json that takes much time or memory even without values."""
-    import transformers
-    from transformers import CONFIG_MAPPING, MODEL_FOR_CAUSAL_LM_MAPPING
-
+def _check_build_limits(allowed: bytes) -> None:
+    """Raises IntegrityError for a config.json whose skeleton takes much time or memory."""
     values = json.loads(allowed)
     num_layers = values.get("num_hidden_layers")
     if isinstance(num_layers, int) and num_layers > MAX_LAYERS:
@@ -222,23 +285,33 @@ def _try_building(allowed: bytes) -> None:
             f"this {CONFIG} names another model as its backbone, which transformers would load; "
             "ask whoever gave you this model"
         )
-    # Import the model's module here, or both the child and this process would.
-    with suppress(KeyError, TypeError, ImportError):
-        MODEL_FOR_CAUSAL_LM_MAPPING[CONFIG_MAPPING[values["model_type"]]]
-    with suppress(LookupError, TypeError, ImportError):
-        getattr(transformers, values["architectures"][0], None)
+    _import_model_code(values)  # otherwise both the child and this process would import it
 
     def has_large_buffers() -> bool:
         skeleton = without_values(_parse_config(allowed))
         buffer_bytes = sum(buffer.nbytes for buffer in skeleton.buffers())
-        return bool(buffer_bytes > _count_parameters(skeleton) + SPARE_BUFFER_BYTES)
+        return bool(buffer_bytes > count_parameters(skeleton) + SPARE_BUFFER_BYTES)
 
-    what = f"building the model of this {CONFIG}"
-    if try_limited(what, has_large_buffers, cpu_s=BUILD_CPU_S, memory_bytes=BUILD_MEMORY_BYTES):
+    if _build_with_limits(f"building the model of this {CONFIG}", has_large_buffers):
         raise IntegrityError(
             f"the model of this {CONFIG} has far larger masks or tables than weights; "
             "ask whoever gave you this model"
         )
+
+
+def _build_with_limits(description: str, build: Callable[[], Any]) -> Any:
+    return run_with_limits(description, build, cpu_s=BUILD_CPU_S, memory_bytes=BUILD_MEMORY_BYTES)
+
+
+def _import_model_code(values: Mapping[str, Any]) -> None:
+    """transformers imports a model's module when its class is first looked up."""
+    import transformers
+    from transformers import CONFIG_MAPPING, MODEL_FOR_CAUSAL_LM_MAPPING
+
+    with suppress(KeyError, TypeError, ImportError):
+        MODEL_FOR_CAUSAL_LM_MAPPING[CONFIG_MAPPING[values["model_type"]]]
+    with suppress(LookupError, TypeError, ImportError):
+        getattr(transformers, values["architectures"][0], None)
 
 
 def _names_backbone(values: Any) -> bool:
@@ -248,24 +321,28 @@ def _names_backbone(values: Any) -> bool:
     return isinstance(values.get("backbone"), str) or any(map(_names_backbone, values.values()))
 
 
+# ---------------------------------------------------------------- models
+
+
 def max_checkpoint_bytes(num_parameters: int) -> int:
-    """Returns the most that the weights files of a model of this size can have."""
+    """Returns an upper bound for the size of the weights files of such a model."""
     return MAX_BYTES_PER_PARAMETER * num_parameters + SPARE_CHECKPOINT_BYTES
 
 
 def weights_folder_for(source: Path | str, skeleton: Any) -> Path:
-    """As `weights_folder`, but downloads no more than a model like `skeleton` can have."""
-    return weights_folder(source, max_checkpoint_bytes(_count_parameters(skeleton)))
+    """Calls `weights_folder`, and limits the download to the size of a model like `skeleton`."""
+    return weights_folder(source, max_checkpoint_bytes(count_parameters(skeleton)))
 
 
-def _count_parameters(model: Any) -> int:
+def count_parameters(model: Any) -> int:
+    """Returns the number of a model's parameters, in which tied ones count once."""
     return sum(parameter.numel() for parameter in model.parameters())
 
 
 def check_fits_weights(skeleton: Any, weights: TensorFiles) -> None:
-    """Raises IntegrityError for a model far larger than its files: building it would fill memory."""
+    """Raises IntegrityError for a model far larger than its files, which would fill memory."""
     num_bytes = sum((weights.folder / name).stat().st_size for name in weights.files)
-    num_parameters = _count_parameters(skeleton)
+    num_parameters = count_parameters(skeleton)
     if num_parameters > MAX_PARAMETERS_PER_BYTE * num_bytes + SPARE_PARAMETERS:
         raise IntegrityError(
             f"{weights.folder}: its {CONFIG} has {num_parameters} parameters, and its weights "
@@ -291,28 +368,37 @@ def generation_config_of(folder: Path) -> Any:
 
 
 def precision(bits: int) -> dict[str, Any]:
-    """Arguments of ``from_pretrained`` for weights of 32, 16 or 4 bits. Raises ConfigError."""
-    is_cuda = torch.cuda.is_available()
-    where = {"device_map": {"": 0}} if is_cuda else {}
+    """Returns the arguments of `from_pretrained` for weights of this size.
+
+    Args:
+        bits: 32 (fp32), 16 (bf16) or 4 (NF4 with double quantisation, arXiv 2305.14314).
+
+    Raises:
+        ConfigError: bitsandbytes is needed and not installed.
+    """
+    has_cuda = torch.cuda.is_available()
+    placement = {"device_map": {"": 0}} if has_cuda else {}
     if bits != 4:
-        return {"dtype": torch.float32 if bits == 32 else torch.bfloat16, **where}
+        dtype = torch.float32 if bits == 32 else torch.bfloat16
+        return {"dtype": dtype, **placement}
+
     from transformers import BitsAndBytesConfig
 
     if find_spec("bitsandbytes") is None:
         raise ConfigError("4 bits need the package bitsandbytes: pip install bitsandbytes")
-    # for the arithmetic; a CPU takes many times as long with 16 bits
-    dtype = torch.bfloat16 if is_cuda else torch.float32
-    how: Any = BitsAndBytesConfig  # without types
-    kind = {
-        "bnb_4bit_quant_type": "nf4",
-        "bnb_4bit_use_double_quant": True,
-        "bnb_4bit_compute_dtype": dtype,
-    }
-    return {"dtype": dtype, "quantization_config": how(load_in_4bit=True, **kind), **where}
+    # A CPU takes many times as long to compute in 16 bits.
+    compute_dtype = torch.bfloat16 if has_cuda else torch.float32
+    quantization = BitsAndBytesConfig(  # type: ignore[no-untyped-call]
+        load_in_4bit=True,
+        bnb_4bit_quant_type="nf4",
+        bnb_4bit_use_double_quant=True,
+        bnb_4bit_compute_dtype=compute_dtype,
+    )
+    return {"dtype": compute_dtype, "quantization_config": quantization, **placement}
 
 
 def load_model(source: Path | str, **arguments: Any) -> Any:
-    """Returns the model in a folder, or NAME@COMMIT on the Hub.
+    """Returns the model in a folder, or `owner/name@commit` on the Hub.
 
     Args:
         source: The folder or the name.
@@ -329,15 +415,20 @@ def load_model(source: Path | str, **arguments: Any) -> Any:
         shards = [folder / name for name in weights.files]
     check_fits_weights(skeleton, weights)
     names = [name for name in (CONFIG, INDEX, gate.GENERATION_CONFIG) if (folder / name).is_file()]
-    with gate.view({name: gate.read(folder, name) for name in names}, shards) as view:
+    small_files = {name: gate.read(folder, name) for name in names}
+    with gate.view(small_files, shards) as view:
         try:
-            model = class_of(config).from_pretrained(
-                view, config=config, use_safetensors=True, trust_remote_code=False, **arguments
+            model = _model_class(config).from_pretrained(
+                view,
+                config=config,
+                use_safetensors=True,
+                trust_remote_code=False,
+                **arguments,
             )
         except (OSError, ValueError, KeyError, ImportError, RuntimeError) as error:
             reason = str(error).strip()[:500]
             raise ConfigError(f"{source}: transformers cannot load this model: {reason}") from None
-    model.name_or_path = _name_of(source)
+    model.name_or_path = _display_name(source)
     model.config.name_or_path = model.name_or_path
     return model
 
@@ -361,7 +452,7 @@ def adapter_config_of(folder: Path) -> Any:
 
 
 def try_adapter(config: Any, adapter: Any, max_parameters: int) -> None:
-    """Builds an adapter without values, under limits.
+    """Checks the size of an adapter by building it on a skeleton, under limits.
 
     Args:
         config: The base model's configuration.
@@ -376,14 +467,15 @@ def try_adapter(config: Any, adapter: Any, max_parameters: int) -> None:
 
     def count_added() -> int:
         skeleton = without_values(config)
-        num_before = _count_parameters(skeleton)
+        num_before = count_parameters(skeleton)
         with torch.device("meta"):
-            return _count_parameters(get_peft_model(skeleton, deepcopy(adapter))) - num_before
+            adapted = get_peft_model(skeleton, deepcopy(adapter))
+        return count_parameters(adapted) - num_before
 
-    what = "building the adapter"
-    num_added = try_limited(what, count_added, cpu_s=BUILD_CPU_S, memory_bytes=BUILD_MEMORY_BYTES)
+    num_added = _build_with_limits("building the adapter", count_added)
     if num_added is None:
-        # With values PEFT would fill the memory before it meets the same error.
+        # The child met an error. Find it on the skeleton, since on a real model PEFT would fill
+        # the memory first.
         try:
             num_added = count_added()
         except Exception as error:  # PEFT meets a wrong configuration in many ways
@@ -426,30 +518,42 @@ def adapter_view(folder: Path, config: Any) -> Iterator[str]:
 
 
 def with_adapter(model: Any, config: Any) -> Any:
-    """The model with a LoRA adapter of which B learns; A is the same random matrix at all peers
-    and stays (FFA-LoRA, arXiv 2403.12313).
+    """Returns the model with a LoRA adapter of which only B is trained (arXiv 2403.12313).
 
-    So the mean of two adapters is the mean of what they change, and peers send half as much.
+    A is the same fixed random matrix at all peers. So the mean of two adapters is the mean of what
+    they change, and peers send half as much.
+
+    Args:
+        model: A model of transformers, which PEFT changes in place.
+        config: A `peft.LoraConfig`.
     """
     from peft import get_peft_model
 
     adapted: Any = get_peft_model(model, config)
     with torch.no_grad():
         for name, parameter in adapted.named_parameters():
-            if ".lora_A." in name:
-                parameter.requires_grad_(False)
-                if not parameter.is_meta:
-                    parameter.copy_(drawn(plain_name(name), parameter.shape))
+            if ".lora_A." not in name:
+                continue
+            parameter.requires_grad_(False)
+            if not parameter.is_meta:
+                parameter.copy_(draw_lora_a(plain_name(name), parameter.shape))
     return adapted
 
 
-def drawn(name: str, shape: Sequence[int]) -> Tensor:
-    """The values of an A by its name, fp32: the same in every version of numpy."""
-    draws = np.random.RandomState(zlib.crc32(name.encode()))
-    return torch.from_numpy(draws.uniform(-1.0, 1.0, tuple(shape)) / shape[1] ** 0.5).float()
+def draw_lora_a(name: str, shape: Sequence[int]) -> Tensor:
+    """Returns the fixed A of an adapter in fp32, uniform within 1 / sqrt(inputs) of zero.
+
+    Args:
+        name: The matrix's name, which seeds its values.
+        shape: (rank, inputs).
+    """
+    # Unlike numpy's newer generators, this one gives the same values in every version.
+    generator = np.random.RandomState(zlib.crc32(name.encode()))
+    values = generator.uniform(-1.0, 1.0, tuple(shape)) / shape[1] ** 0.5
+    return torch.from_numpy(values).float()
 
 
-def loader_settings(config: Mapping[str, Any]) -> dict[str, Any]:
+def peft_loader_settings(config: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the entries of adapter_config.json that make PEFT load the class that was trained.
 
     For a multimodal checkpoint `AutoPeftModelForCausalLM` builds the text model alone. Its tensors
@@ -462,21 +566,26 @@ def loader_settings(config: Mapping[str, Any]) -> dict[str, Any]:
     from transformers.models.auto import modeling_auto
 
     name = (config.get("architectures") or [""])[0]
-    causal = modeling_auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES.get(config.get("model_type", ""))
+    causal_name = modeling_auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES.get(config.get("model_type", ""))
     has_head = name not in modeling_auto.MODEL_MAPPING_NAMES.values()
-    if name == causal or not has_head or not hasattr(transformers, name):
+    if name == causal_name or not has_head or not hasattr(transformers, name):
         return {}
     auto_mapping = {"base_model_class": name, "parent_library": "transformers"}
     return {"task_type": None, "auto_mapping": auto_mapping}
 
 
 def adapter_json(config: Any, base: str | None = None, revision: str | None = None) -> bytes:
-    """A PEFT configuration. ``base``: name of its base model on the Hub; None: it has none there."""
-    values = {
-        key: sorted(value) if isinstance(value, set) else value
-        for key, value in config.to_dict().items()
-    }
-    return json.dumps(
-        values | {"base_model_name_or_path": base, "revision": revision, "inference_mode": False},
-        indent=2,
-    ).encode()
+    """Returns the JSON file in which a run stores an adapter's configuration.
+
+    Args:
+        config: A configuration of PEFT.
+        base: The base model's name on the Hub. None if it is not there.
+        revision: The base model's commit on the Hub.
+    """
+    values = {}
+    for key, value in config.to_dict().items():
+        values[key] = sorted(value) if isinstance(value, set) else value
+    values["base_model_name_or_path"] = base
+    values["revision"] = revision
+    values["inference_mode"] = False
+    return json.dumps(values, indent=2).encode()

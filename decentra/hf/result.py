@@ -1,7 +1,8 @@
-"""The result of a run whose peers brought their model: the configuration files as they were, and
-the tensors under the names that the model itself has.
+"""Exports the model of a run whose peers brought a model of their own.
 
-No model is built for it, so an architecture that no library knows comes out like any other.
+When the run is created, `saved_as` and `files_of` record how the model saves itself. `write_result`
+then writes the trained tensors under those names, with the configuration files as they were. It
+builds no model, so it also exports an architecture that no library knows.
 """
 
 from __future__ import annotations
@@ -14,10 +15,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from copy import deepcopy
 from math import prod
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import safetensors
-import safetensors.torch
 import torch
 from torch import Tensor, nn
 
@@ -25,103 +25,159 @@ from decentra.config import ADAPTER
 from decentra.data.files import is_hub_name
 from decentra.errors import ConfigError, IntegrityError
 from decentra.hf import gate
-from decentra.hf.files import CONFIG, INDEX, TensorFiles, write_weights
-from decentra.hf.gate import ADAPTER_WEIGHTS, NAMES
-from decentra.hf.pretrained import adapter_json, adapter_view, drawn, load_model, loader_settings
+from decentra.hf.files import (
+    CONFIG,
+    INDEX,
+    README,
+    WEIGHTS_FILE,
+    TensorFiles,
+    save_tensors,
+    write_weights,
+)
+from decentra.hf.gate import ADAPTER_CONFIG, ADAPTER_WEIGHTS, NAMES
+from decentra.hf.pretrained import (
+    adapter_json,
+    adapter_view,
+    draw_lora_a,
+    load_model,
+    peft_loader_settings,
+)
 
-FROZEN = "frozen.safetensors"  # the result's other tensors
-# A result has tied tensors several times, and an A for each B of an adapter.
+FROZEN = "frozen.safetensors"  # the tensors of the exported model that peers do not train
+# An exported model has tied tensors several times, and an A for each B of an adapter.
 MAX_RESULT_FACTOR = 16
 
-Names = dict[str, tuple[str, str, Sequence[int]]]
 
+class ExportedTensor(NamedTuple):
+    """How one tensor of the exported model is made. In `NAMES` it is a list of these fields.
 
-# ---------------------------------------------------------------- when a run is made
-
-
-def unwrapped(model: Any) -> Any:
-    """Without what torch.compile and DistributedDataParallel put around it."""
-    while hasattr(model, "_orig_mod") or isinstance(
-        model, nn.DataParallel | nn.parallel.DistributedDataParallel
-    ):
-        model = model._orig_mod if hasattr(model, "_orig_mod") else model.module
-    return model
-
-
-def saved_as(model: nn.Module, shared: Mapping[str, Tensor]) -> tuple[Names, dict[str, Tensor]]:
-    """The tensors of the model as ``save_pretrained`` names them: those that the run has, and all
-    others. ``shared``: of the run, by their names there.
-
-    Raises ConfigError for an adapter that PEFT computes from what is trained.
+    Attributes:
+        run_name: Its name in the run. A LoRA A is not in the run, and is drawn from this name.
+        dtype: The name of its dtype in torch.
+        shape: Its shape.
     """
-    whole = unwrapped(model)
-    state: Any = whole.state_dict(keep_vars=True)
-    own, given = (
-        {id(tensor): name for name, tensor in shared.items()},
-        {id(tensor) for tensor in state.values()},
-    )
-    if is_adapted(whole):
+
+    run_name: str
+    dtype: str
+    shape: Sequence[int]
+
+
+# ---------------------------------------------------------------- when a run is created
+
+
+def saved_as(
+    model: nn.Module,
+    shared: Mapping[str, Tensor],
+) -> tuple[dict[str, ExportedTensor], dict[str, Tensor]]:
+    """Returns the tensors that the model's `save_pretrained` would write.
+
+    Args:
+        model: Any model. It may be compiled, distributed, or adapted by PEFT.
+        shared: The model's tensors that peers train, by their names in the run.
+
+    Returns:
+        The contents of `NAMES`, and those of `FROZEN`. Both use the names in the saved files.
+
+    Raises:
+        ConfigError: PEFT saves a tensor that it computes from the trained ones.
+    """
+    model = _unwrap(model)
+    state = model.state_dict(keep_vars=True)
+    model_tensor_ids = {id(tensor) for tensor in state.values()}
+    run_name_by_id = {id(tensor): name for name, tensor in shared.items()}
+    tied_to: Mapping[str, str] = {}
+    if _is_peft_model(model):
         from peft import get_peft_model_state_dict
 
-        state = get_peft_model_state_dict(whole, state, save_embedding_layers=False)
-    tied = {} if is_adapted(whole) else getattr(whole, "all_tied_weights_keys", None) or {}
-    names, others = Names(), dict[str, Tensor]()
-    for key, value in state.items():
-        name = own.get(id(value))
-        if id(value) not in given:  # prompts: a copy of what is trained
-            same = (
-                name
-                for name, one in shared.items()
-                if one.shape == value.shape and torch.equal(one.detach().cpu(), value.cpu())
-            )
-            if (name := next(same, None)) is None:
-                raise ConfigError(
-                    f"PEFT saves {key}, which it computes from what is trained: choose an adapter without a projection"
-                )
-        if name is None and value.is_meta and ".lora_A." in key:  # it follows from its name
-            name = key
-        if name is not None:
-            names[key] = name, str(value.dtype).removeprefix("torch."), tuple(value.shape)
-        elif tied.get(key) not in state and isinstance(value, Tensor):
-            others[key] = value.detach()
-    return names, others
+        state = get_peft_model_state_dict(model, state, save_embedding_layers=False)
+    else:
+        tied_to = getattr(model, "all_tied_weights_keys", None) or {}
 
+    exported = {}
+    frozen = {}
+    for saved_name, value in state.items():
+        run_name = run_name_by_id.get(id(value))
+        if id(value) not in model_tensor_ids:  # PEFT saves a copy of a trained prompt
+            run_name = _find_original(saved_name, value, shared)
+        if run_name is None and ".lora_A." in saved_name and value.is_meta:
+            run_name = saved_name  # its values are drawn from its name
 
-def is_adapted(model: object) -> bool:
-    """By PEFT."""
-    return hasattr(model, "peft_config") and hasattr(model, "get_base_model")
+        if run_name is not None:
+            dtype = _dtype_name(value.dtype)
+            exported[saved_name] = ExportedTensor(run_name, dtype, tuple(value.shape))
+        elif tied_to.get(saved_name) not in state and isinstance(value, Tensor):
+            frozen[saved_name] = value.detach()
+    return exported, frozen
 
 
 def files_of(model: nn.Module, tokenizer: Any = None) -> dict[str, bytes]:
-    """Configuration files of a model of transformers or PEFT, and its tokenizer, by name; empty for
-    a model of another library.
+    """Returns the configuration files of a model and the files of its tokenizer, by name.
+
+    Args:
+        model: Only a model of transformers or PEFT has configuration files.
+        tokenizer: A tokenizer of transformers, if the model has one.
     """
-    whole = unwrapped(model)
-    base = whole.get_base_model() if is_adapted(whole) else whole
-    with tempfile.TemporaryDirectory() as scratch:
-        folder = Path(scratch)
-        config: Any = deepcopy(getattr(base, "config", None))
-        if hasattr(config, "save_pretrained"):  # as ``save_pretrained`` of the model writes it
-            config.architectures, config.dtype = (
-                [type(base).__name__],
-                str(base.dtype).removeprefix("torch."),
-            )
-        for part in (config, getattr(base, "generation_config", None), tokenizer):
-            if part is not None and hasattr(part, "save_pretrained"):
-                part.save_pretrained(folder)
-        files = gate.read_companions(folder)
-    if is_adapted(whole):
-        adapter = whole.peft_config["default"]
-        name = adapter.base_model_name_or_path or getattr(base, "name_or_path", "") or ""
-        revision = adapter.revision or getattr(getattr(base, "config", None), "_commit_hash", None)
-        is_on_hub = (is_hub_name(name) or revision is not None) and not Path(name).exists()
-        files[ADAPTER] = (
-            adapter_json(adapter, name, revision) if is_on_hub else adapter_json(adapter)
-        )
+    model = _unwrap(model)
+    peft_model: Any = model if _is_peft_model(model) else None
+    base: Any = model if peft_model is None else peft_model.get_base_model()
+
+    config: Any = deepcopy(getattr(base, "config", None))
+    if hasattr(config, "save_pretrained"):
+        # The model's own `save_pretrained` sets these two as well.
+        config.architectures = [type(base).__name__]
+        config.dtype = _dtype_name(base.dtype)
+    components: list[Any] = [config, getattr(base, "generation_config", None), tokenizer]
+    with tempfile.TemporaryDirectory() as temporary:
+        for component in components:
+            if hasattr(component, "save_pretrained"):
+                component.save_pretrained(Path(temporary))
+        files = gate.read_companions(Path(temporary))
+
+    if peft_model is not None:
+        files[ADAPTER] = _serialize_adapter(peft_model.peft_config["default"], base)
     return files
 
 
-# ---------------------------------------------------------------- when it is pulled
+def _unwrap(model: Any) -> Any:
+    """Removes the wrappers of `torch.compile` and of data parallelism."""
+    if hasattr(model, "_orig_mod"):
+        return _unwrap(model._orig_mod)
+    if isinstance(model, nn.DataParallel | nn.parallel.DistributedDataParallel):
+        return _unwrap(model.module)
+    return model
+
+
+def _is_peft_model(model: object) -> bool:
+    return hasattr(model, "peft_config") and hasattr(model, "get_base_model")
+
+
+def _dtype_name(dtype: torch.dtype) -> str:
+    return str(dtype).removeprefix("torch.")
+
+
+def _find_original(saved_name: str, copy: Tensor, shared: Mapping[str, Tensor]) -> str:
+    """Returns the name of the trained tensor that has the same values as `copy`."""
+    for run_name, tensor in shared.items():
+        if tensor.shape == copy.shape and torch.equal(tensor.detach().cpu(), copy.cpu()):
+            return run_name
+    raise ConfigError(
+        f"PEFT saves {saved_name}, which it computes from what is trained: "
+        "choose an adapter without a projection"
+    )
+
+
+def _serialize_adapter(adapter: Any, base: Any) -> bytes:
+    """The result names the base model only if that is on the Hub, where other peers can get it."""
+    name = adapter.base_model_name_or_path or getattr(base, "name_or_path", "") or ""
+    base_config = getattr(base, "config", None)
+    revision = adapter.revision or getattr(base_config, "_commit_hash", None)
+    may_be_on_hub = is_hub_name(name) or revision is not None
+    if may_be_on_hub and not Path(name).exists():
+        return adapter_json(adapter, name, revision)
+    return adapter_json(adapter)
+
+
+# ---------------------------------------------------------------- when its model is pulled
 
 
 def write_result(
@@ -131,76 +187,74 @@ def write_result(
     frozen: Path | None,
     base: str | None,
 ) -> str | None:
-    """Write a run's model into an empty folder; returns the name of the base model that an adapter
-    needs, empty where it is not known.
+    """Writes a run's model or adapter into a folder.
 
-    ``storage.files``: of the run. ``state``: what peers trained, by names of the run. ``frozen``: the
-    file of that name. ``base``: folder, or NAME@COMMIT on the Hub, of the model that an adapter
-    belongs to, where the run has it.
+    Args:
+        folder: An empty folder.
+        files: The run's small files by name, with `NAMES` among them.
+        state: The tensors that peers trained, by their names in the run.
+        frozen: The run's file `FROZEN`, if it has one.
+        base: See `write_files`.
+
+    Returns:
+        The same as `write_files`.
+
+    Raises:
+        IntegrityError: `NAMES` lists tensors that the run lacks, or far more than it has.
     """
-    files = dict(files)
-    names: Names = json.loads(files.pop(NAMES))
-    _check_names(names, state)
-    tensors = _tensors(names, state, frozen)
-    if ADAPTER in files:
-        contiguous = {name: value.contiguous() for name, value in tensors}
-        safetensors.torch.save_file(contiguous, folder / ADAPTER_WEIGHTS, {"format": "pt"})
-        (folder / ADAPTER_WEIGHTS).chmod(0o644)  # so that others can read it
+    small_files = dict(files)
+    entries = json.loads(small_files.pop(NAMES))
+    exported = {saved_name: ExportedTensor(*entry) for saved_name, entry in entries.items()}
+    _check_exported(exported, state)
+
+    tensors = _export_tensors(exported, state, frozen)
+    if ADAPTER in small_files:
+        contiguous = {name: tensor.contiguous() for name, tensor in tensors}
+        save_tensors(folder / ADAPTER_WEIGHTS, contiguous)
     else:
         write_weights(folder, tensors)
-    return write_files(folder, files, base)
+    return write_files(folder, small_files, base)
 
 
 def write_files(folder: Path, files: Mapping[str, bytes], base: str | None) -> str | None:
-    """Writes a run's small files and a model card beside its weights. See `write_result`."""
+    """Writes a run's small files and a model card beside its weights.
+
+    Args:
+        folder: The folder with the weights.
+        files: The run's small files by name. With `ADAPTER` among them, the result is an adapter.
+        base: The adapter's base model, as an absolute path or as `owner/name@commit` on the Hub.
+            None keeps the one that the adapter names.
+
+    Returns:
+        The name of the adapter's base model, which is empty if it is unknown. None for a model that
+        is not an adapter.
+    """
     files = dict(files)
-    config = json.loads(files.get(CONFIG, b"{}"))
-    adapter = files.pop(ADAPTER, None)
-    needed = None
-    if adapter is not None:
-        base_config = config
-        config = json.loads(adapter)
-        if config.get("task_type") == "CAUSAL_LM":
-            config |= loader_settings(base_config)
-        if base is not None:
-            name, _, revision = (base, "", "") if Path(base).is_absolute() else base.partition("@")
-            config |= {"base_model_name_or_path": name, "revision": revision or None}
-        needed = config.setdefault("base_model_name_or_path", None) or ""
-        files["adapter_config.json"] = json.dumps(config, indent=2).encode()
-        files.pop(CONFIG, None)  # transformers would take the folder for a whole model
+    model_config = json.loads(files.get(CONFIG, b"{}"))
+    if ADAPTER not in files:
+        gate.write(folder, files)
+        (folder / README).write_text(_make_model_card(model_config))
+        return None
+
+    adapter_config = _export_adapter_config(files.pop(ADAPTER), model_config, base)
+    files[ADAPTER_CONFIG] = json.dumps(adapter_config, indent=2).encode()
+    files.pop(CONFIG, None)  # transformers would take the folder for a whole model
     gate.write(folder, files)
-    (folder / "README.md").write_text(_card(config))
-    return needed
-
-
-def _check_names(names: Names, state: Mapping[str, Tensor]) -> None:
-    """Raises IntegrityError if a run's list of tensors would make far more than was trained."""
-    num_trained = sum(tensor.numel() for tensor in state.values())
-    num_written = 0
-    for name, _, shape in names.values():
-        if name not in state and (len(shape) != 2 or not all(shape)):
-            raise IntegrityError(f"the run's {NAMES} lists {name!r:.80}, which the run lacks")
-        num_written += state[name].numel() if name in state else prod(shape)
-    if num_written > MAX_RESULT_FACTOR * num_trained:
-        raise IntegrityError(
-            f"the run's {NAMES} lists far more than the {num_trained} values that were trained; "
-            "tell its organiser"
-        )
-
-
-def _tensors(
-    names: Names, state: Mapping[str, Tensor], frozen: Path | None
-) -> Iterator[tuple[str, Tensor]]:
-    for key, (name, dtype, shape) in names.items():
-        yield key, (state[name] if name in state else drawn(name, shape)).to(getattr(torch, dtype))
-    if frozen is not None:
-        with safetensors.safe_open(frozen, framework="pt") as opened:
-            yield from ((key, opened.get_tensor(key)) for key in opened.keys())  # noqa: SIM118
+    (folder / README).write_text(_make_model_card(adapter_config))
+    return adapter_config["base_model_name_or_path"] or ""
 
 
 def merge_adapter(adapter: Path, base: str, folder: Path) -> None:
-    """Write one whole model. It is in memory meanwhile, in the number format of its files. Raises
-    ConfigError.
+    """Merges an adapter into its base model, which is in memory in the dtype of its files.
+
+    Args:
+        adapter: The adapter's folder.
+        base: The base model's folder, or `owner/name@commit` on the Hub.
+        folder: Gets the merged model.
+
+    Raises:
+        ConfigError: The base model or the adapter cannot be loaded.
+        IntegrityError: Their files do not pass the gate.
     """
     from peft import PeftModel
 
@@ -209,44 +263,117 @@ def merge_adapter(adapter: Path, base: str, folder: Path) -> None:
         merged: Any = PeftModel.from_pretrained(model, view).merge_and_unload()
     merged.save_pretrained(folder)
     gate.write(folder, gate.read_companions(adapter))
-    (folder / "README.md").write_text(_card(merged.config.to_dict()))
+    (folder / README).write_text(_make_model_card(merged.config.to_dict()))
 
 
 def copy_model(source: Path, target: Path) -> None:
-    """Its weights and small files, without taking the space twice where the file system can."""
+    """Copies a model's folder. Its weights become hard links where the file system allows it."""
     gate.write(target, gate.read_companions(source))
     if (source / INDEX).is_file():
         gate.write(target, {INDEX: gate.read(source, INDEX)})
     with TensorFiles(source) as weights:
-        names = weights.files
-    for name in names:
+        file_names = weights.files
+    for name in file_names:
         try:
             os.link((source / name).resolve(), target / name)
         except OSError:
             shutil.copyfile(source / name, target / name)
 
 
-def _card(config: Mapping[str, Any]) -> str:
-    """README of a result: how to load it. ``config``: of the adapter, or else of the model."""
+def _check_exported(exported: Mapping[str, ExportedTensor], state: Mapping[str, Tensor]) -> None:
+    num_exported = 0
+    for tensor in exported.values():
+        could_be_lora_a = len(tensor.shape) == 2 and all(tensor.shape)
+        if tensor.run_name in state:
+            num_exported += state[tensor.run_name].numel()
+        elif could_be_lora_a:
+            num_exported += prod(tensor.shape)
+        else:
+            raise IntegrityError(
+                f"the run's {NAMES} lists {tensor.run_name!r:.80}, which the run lacks"
+            )
+    num_trained = sum(values.numel() for values in state.values())
+    if num_exported > MAX_RESULT_FACTOR * num_trained:
+        raise IntegrityError(
+            f"the run's {NAMES} lists far more than the {num_trained} values that were trained; "
+            "tell its organiser"
+        )
+
+
+def _export_tensors(
+    exported: Mapping[str, ExportedTensor],
+    state: Mapping[str, Tensor],
+    frozen: Path | None,
+) -> Iterator[tuple[str, Tensor]]:
+    for saved_name, tensor in exported.items():
+        if tensor.run_name in state:
+            values = state[tensor.run_name]
+        else:
+            values = draw_lora_a(tensor.run_name, tensor.shape)
+        yield saved_name, values.to(getattr(torch, tensor.dtype))
+    if frozen is None:
+        return
+    with safetensors.safe_open(frozen, framework="pt") as file:
+        saved_names = file.keys()
+        for saved_name in saved_names:
+            yield saved_name, file.get_tensor(saved_name)
+
+
+def _export_adapter_config(
+    run_adapter: bytes,
+    model_config: Mapping[str, Any],
+    base: str | None,
+) -> dict[str, Any]:
+    config: dict[str, Any] = json.loads(run_adapter)
+    if config.get("task_type") == "CAUSAL_LM":
+        config |= peft_loader_settings(model_config)
+    if base is None:
+        config.setdefault("base_model_name_or_path", None)
+        return config
+    if Path(base).is_absolute():  # a path may hold "@"
+        return config | {"base_model_name_or_path": base, "revision": None}
+    name, _, revision = base.partition("@")
+    return config | {"base_model_name_or_path": name, "revision": revision or None}
+
+
+def _make_model_card(config: Mapping[str, Any]) -> str:
+    """Returns a README that shows how to load the adapter or model with this configuration."""
+    class_name = (config.get("architectures") or [""])[0]
+    if "peft_type" in config:
+        library = "peft"
+        code = _peft_example(config)
+    elif class_name:
+        library = "transformers"
+        code = _transformers_example(class_name)
+    else:
+        library = "pytorch"
+        code = (
+            "import safetensors.torch\n\n"
+            f'model.load_state_dict(safetensors.torch.load_file("FOLDER/{WEIGHTS_FILE}"))'
+        )
+    return (
+        f"---\nlibrary_name: {library}\ntags: [decentra]\n---\n\n"
+        "Trained by several people together with decentra.\n\n"
+        f"```python\n{code}\n```\n"
+    )
+
+
+def _peft_example(config: Mapping[str, Any]) -> str:
+    def example(class_name: str, arguments: str) -> str:
+        return f"from peft import {class_name}\n\nmodel = {class_name}.from_pretrained({arguments})"
+
+    names_base = bool(config["base_model_name_or_path"])
+    if names_base and config.get("task_type") == "CAUSAL_LM":
+        return example("AutoPeftModelForCausalLM", "FOLDER")
+    if names_base and config.get("auto_mapping"):
+        return example("AutoPeftModel", "FOLDER")
+    return example("PeftModel", "BASE_MODEL, FOLDER")
+
+
+def _transformers_example(class_name: str) -> str:
     import transformers
 
-    kind = (config.get("architectures") or [""])[0]
-    if "peft_type" in config:
-        kind, arguments = "PeftModel", "BASE_MODEL, FOLDER"
-        if config["base_model_name_or_path"] and config.get("task_type") == "CAUSAL_LM":
-            kind, arguments = "AutoPeftModelForCausalLM", "FOLDER"
-        elif config["base_model_name_or_path"] and config.get("auto_mapping"):
-            kind, arguments = "AutoPeftModel", "FOLDER"
-        library = "peft"
-        code = f"from peft import {kind}\n\nmodel = {kind}.from_pretrained({arguments})"
-    elif kind:
-        # or a class of the peers' own
-        imported = f"from transformers import {kind}\n\n" if hasattr(transformers, kind) else ""
-        library, code = "transformers", f"{imported}model = {kind}.from_pretrained(FOLDER)"
-    else:
-        library, code = (
-            "pytorch",
-            'import safetensors.torch\n\nmodel.load_state_dict(safetensors.torch.load_file("FOLDER/model.safetensors"))',
-        )
-    head = f"---\nlibrary_name: {library}\ntags: [decentra]\n---\n"
-    return f"{head}\nTrained by several people together with decentra.\n\n```python\n{code}\n```\n"
+    load = f"model = {class_name}.from_pretrained(FOLDER)"
+    if not hasattr(transformers, class_name):  # the peers defined this class themselves
+        return load
+    return f"from transformers import {class_name}\n\n{load}"

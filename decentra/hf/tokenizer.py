@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import weakref
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -16,12 +16,12 @@ from typing import Any
 from decentra.errors import ConfigError, IntegrityError
 from decentra.hf import gate
 from decentra.hf.files import CONFIG
-from decentra.hf.limits import is_out_of_memory, try_limited
+from decentra.hf.limits import is_out_of_memory, run_with_limits
 from decentra.hf.pretrained import config_from_bytes
 
 Chat = list[dict[str, Any]]
 
-# For models that have none. It has no special tokens, which would be new to them.
+# The chat template for models without one. It has no special tokens, which would be new to them.
 PLAIN_TEMPLATE = (
     "{% for message in messages %}{{ message['role'].capitalize() }}: {{ message['content'] }}"
     "{{ eos_token if message['role'] == 'assistant' else '' }}\n{% endfor %}"
@@ -33,22 +33,18 @@ CHATS_PER_S = 200  # real templates render thousands
 TOKENIZER_CPU_S = 30
 TOKENIZER_MEMORY_BYTES = 2 << 30
 # A template or a tokenizer may make a text this many times as long, and add a system prompt.
-MAX_GROWTH = 16
-MAX_ADDED = 1 << 15
+MAX_GROWTH_FACTOR = 16
+MAX_ADDED_LENGTH = 1 << 15
 
 _SAMPLE_TEXT = "".join(map(chr, [9, 10, *range(32, 0x250)])) + " The answer is 42."
 _QUESTION = {"role": "user", "content": "What is the answer?"}
 _ANSWER = {"role": "assistant", "content": "The answer is 42."}
+_SAMPLE_SPECIAL_TOKENS = {"bos_token": "<s>", "eos_token": "</s>"}
 _SAMPLE_CHATS: list[Chat] = [
     [_QUESTION],
     [_QUESTION, _ANSWER],
     [{"role": "system", "content": "Be brief."}, *[_QUESTION, _ANSWER] * 16],
 ]
-
-
-def tokenizer_files(folder: Path) -> dict[str, bytes]:
-    """Returns the files that a folder's tokenizer is read from. Raises IntegrityError."""
-    return gate.read_companions(folder, lambda name: name == CONFIG or gate.is_tokenizer_file(name))
 
 
 def load_tokenizer(folder: Path) -> Any:
@@ -60,7 +56,7 @@ def load_tokenizer(folder: Path) -> Any:
     """
     from transformers import AutoTokenizer, PreTrainedConfig
 
-    files = tokenizer_files(folder)
+    files = gate.read_companions(folder, _is_needed_by_tokenizer)
     config = config_from_bytes(files.pop(CONFIG)) if CONFIG in files else PreTrainedConfig()
     with ExitStack() as stack:
         view = stack.enter_context(gate.view(files))
@@ -70,7 +66,7 @@ def load_tokenizer(folder: Path) -> Any:
                 view, config=config, local_files_only=True, trust_remote_code=False
             )
 
-        _try_encoding(lambda text: load()(text, verbose=False).input_ids)
+        _check_encoding_limits(lambda text: load()(text, verbose=False).input_ids)
         try:
             tokenizer = load()
         except Exception as error:  # the tokenizers library raises plain Exception
@@ -85,6 +81,10 @@ def load_tokenizer(folder: Path) -> Any:
     return tokenizer
 
 
+def _is_needed_by_tokenizer(name: str) -> bool:
+    return name == CONFIG or gate.is_tokenizer_file(name)
+
+
 def try_tokenizer_file(data: bytes) -> None:
     """Raises IntegrityError if a tokenizer.json exceeds the limits."""
     from tokenizers import Tokenizer
@@ -93,17 +93,21 @@ def try_tokenizer_file(data: bytes) -> None:
         tokens: list[int] = Tokenizer.from_str(data.decode()).encode(text).ids
         return tokens
 
-    _try_encoding(encode)
+    _check_encoding_limits(encode)
 
 
-def _try_encoding(encode: Any) -> None:
-    num_tokens = try_limited(
+def _max_output_length(input_length: int) -> int:
+    return MAX_GROWTH_FACTOR * input_length + MAX_ADDED_LENGTH
+
+
+def _check_encoding_limits(encode: Callable[[str], list[int]]) -> None:
+    num_tokens = run_with_limits(
         "the tokenizer",
         lambda: len(encode(_SAMPLE_TEXT)),
         cpu_s=TOKENIZER_CPU_S,
         memory_bytes=TOKENIZER_MEMORY_BYTES,
     )
-    if (num_tokens or 0) > MAX_GROWTH * len(_SAMPLE_TEXT) + MAX_ADDED:
+    if num_tokens is not None and num_tokens > _max_output_length(len(_SAMPLE_TEXT)):
         raise IntegrityError(
             f"the tokenizer makes {num_tokens} tokens of {len(_SAMPLE_TEXT)} characters; "
             "ask whoever gave you this model"
@@ -118,7 +122,7 @@ def try_template(
     """Renders chats with each of a tokenizer's templates, under limits.
 
     Args:
-        tokenizer: Of transformers.
+        tokenizer: A tokenizer of transformers.
         chats: A template may behave well on samples only, so callers also try their real ones.
         num_chats: Their number, if they are so many that they need more time.
 
@@ -127,37 +131,48 @@ def try_template(
     """
     templates = tokenizer.chat_template or {}
     texts = list(templates.values()) if isinstance(templates, dict) else [templates]
-    _try_templates(texts, chats, num_chats, tokenizer.special_tokens_map)
+    _check_template_limits(texts, chats, tokenizer.special_tokens_map, num_chats)
 
 
 def try_template_files(files: Mapping[str, bytes]) -> None:
-    """As `try_template`, for files that have passed the gate and are written but not loaded."""
-    texts = [
-        data.decode(errors="replace") for name, data in files.items() if gate.is_template_file(name)
-    ]
+    """Renders sample chats with each template in a model's files, under limits.
+
+    Args:
+        files: Files that have passed the gate, by name. They are written but never loaded.
+
+    Raises:
+        IntegrityError: A template exceeds the limits.
+    """
+    templates = []
+    for name, data in files.items():
+        if gate.is_template_file(name):
+            templates.append(data.decode(errors="replace"))
     for name in (gate.TOKENIZER_CONFIG, "chat_template.json"):
-        template = json.loads(files.get(name, b"{}")).get("chat_template") or []
-        texts += [template] if isinstance(template, str) else [t["template"] for t in template]
-    _try_templates(texts, _SAMPLE_CHATS, 0, {"bos_token": "<s>", "eos_token": "</s>"})
+        setting = json.loads(files.get(name, b"{}")).get("chat_template") or []
+        if isinstance(setting, str):
+            templates.append(setting)
+        else:
+            templates += [named["template"] for named in setting]
+    _check_template_limits(templates, _SAMPLE_CHATS, _SAMPLE_SPECIAL_TOKENS)
 
 
-def _try_templates(
+def _check_template_limits(
     templates: list[str],
     chats: Iterable[Chat],
-    num_chats: int,
-    tokens: Mapping[str, Any],
+    special_tokens: Mapping[str, Any],
+    num_chats: int = 0,
 ) -> None:
     from transformers.utils.chat_template_utils import render_jinja_template
 
     render: Any = render_jinja_template  # its annotation is that of an older version
 
-    def length_of(template: str, chat: Chat) -> int:
+    def rendered_length(template: str, chat: Chat) -> int:
         try:
             texts, _ = render(
                 [chat],
                 chat_template=template,
                 add_generation_prompt=chat[-1].get("role") != "assistant",
-                **tokens,
+                **special_tokens,
             )
         except Exception as error:  # templates refuse chats, such as those with a system prompt
             if is_out_of_memory(error):
@@ -166,19 +181,23 @@ def _try_templates(
         return len(texts[0])
 
     def is_too_long() -> bool:
-        return any(
-            length_of(template, chat) > MAX_GROWTH * len(str(chat)) + MAX_ADDED
-            for chat in chats
-            for template in templates
-        )
+        for chat in chats:
+            max_length = _max_output_length(len(str(chat)))
+            if any(rendered_length(template, chat) > max_length for template in templates):
+                return True
+        return False
 
     if not templates:
         return
-    cpu_s = TEMPLATE_CPU_S + num_chats // CHATS_PER_S
-    what = "the chat template"
-    if try_limited(what, is_too_long, cpu_s=cpu_s, memory_bytes=TEMPLATE_MEMORY_BYTES):
+    exceeds_length = run_with_limits(
+        "the chat template",
+        is_too_long,
+        cpu_s=TEMPLATE_CPU_S + num_chats // CHATS_PER_S,
+        memory_bytes=TEMPLATE_MEMORY_BYTES,
+    )
+    if exceeds_length:
         raise IntegrityError(
-            f"{what} makes a chat more than {MAX_GROWTH} times as long; "
+            f"the chat template makes a chat more than {MAX_GROWTH_FACTOR} times as long; "
             "ask whoever gave you this model"
         )
 
@@ -189,17 +208,26 @@ def differences(folder: Path, original: Path) -> list[str]:
     Files that the run lacks do not count, nor does what `init` adds: the name of the class, and
     `PLAIN_TEMPLATE`.
 
+    Args:
+        folder: The folder with the run's files.
+        original: The folder of the model that the run names.
+
     Raises:
         IntegrityError: A file does not pass the gate.
     """
-    ours = gate.read_companions(folder, gate.is_tokenizer_file)
-    theirs = gate.read_companions(original, gate.is_tokenizer_file)
-    if ours.get(gate.TEMPLATE_FILE) == PLAIN_TEMPLATE.encode() and gate.TEMPLATE_FILE not in theirs:
-        del ours[gate.TEMPLATE_FILE]
+    run_files = gate.read_companions(folder, gate.is_tokenizer_file)
+    original_files = gate.read_companions(original, gate.is_tokenizer_file)
+    has_plain_template = run_files.get(gate.TEMPLATE_FILE) == PLAIN_TEMPLATE.encode()
+    if has_plain_template and gate.TEMPLATE_FILE not in original_files:
+        del run_files[gate.TEMPLATE_FILE]
 
     def comparable(files: Mapping[str, bytes], name: str) -> Any:
         if name != gate.TOKENIZER_CONFIG:
             return files.get(name)
         return json.loads(files.get(name, b"{}")) | {"tokenizer_class": None}
 
-    return [name for name in ours if comparable(ours, name) != comparable(theirs, name)]
+    differing = []
+    for name in run_files:
+        if comparable(run_files, name) != comparable(original_files, name):
+            differing.append(name)
+    return differing

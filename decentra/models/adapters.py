@@ -1,4 +1,4 @@
-"""LoRA adapters on single experts, and their way into a file that PEFT loads.
+"""LoRA adapters on single experts, and their conversion to and from the file that PEFT loads.
 
 PEFT adapts all experts of a fused tensor or none (`target_parameters`), and forms the adapted
 tensor in each forward pass. Peers therefore train with `experts.LoRA`, and PEFT gets the result.
@@ -8,10 +8,10 @@ Shapes: E experts, R rank, O outputs, I inputs.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from copy import deepcopy
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,8 +21,14 @@ import torch
 from torch import Tensor, nn
 
 from decentra.errors import ConfigError
+from decentra.hf.files import save_tensors
 from decentra.hf.gate import ADAPTER_WEIGHTS, MAX_RANK
-from decentra.hf.pretrained import check_adapter_size, drawn, loader_settings, without_values
+from decentra.hf.pretrained import (
+    check_adapter_size,
+    draw_lora_a,
+    peft_loader_settings,
+    without_values,
+)
 from decentra.models.checkpoints import ReadTensor
 from decentra.models.experts import LoRA, fused_modules, projection_names, projections_of
 
@@ -32,16 +38,16 @@ def adapter_config(skeleton: Any, rank: int, *, with_attention: bool = False) ->
 
     Args:
         skeleton: The model, usually on the meta device.
-        rank: Of each adapter. Alpha equals it, so that an adapter's scale is 1.
+        rank: The rank of each adapter. Alpha equals it, so that an adapter's scale is 1.
         with_attention: Also adapt the linear layers of attention, which all peers train.
     """
     from peft import LoraConfig
 
-    parameters = {
-        f"{path.rpartition('.')[2]}.{projection}"
-        for path, fused in fused_modules(skeleton).items()
-        for projection in projection_names(fused)
-    }
+    parameters = set()
+    for path, fused in fused_modules(skeleton).items():
+        module_name = path.rpartition(".")[2]
+        for projection in projection_names(fused):
+            parameters.add(f"{module_name}.{projection}")
     return LoraConfig(
         r=rank,
         lora_alpha=rank,
@@ -53,13 +59,11 @@ def adapter_config(skeleton: Any, rank: int, *, with_attention: bool = False) ->
 
 def _attention_layers(model: Any) -> list[str]:
     """Returns the names of the linear layers in the attention of the text decoder."""
-    linear_layers = {
-        layer
-        for module in model.get_decoder().modules()
-        if type(module).__name__.endswith("Attention")
-        for layer in module.children()
-        if type(layer) is nn.Linear  # a subclass may compute something else
-    }
+    linear_layers: set[nn.Module] = set()
+    for module in model.get_decoder().modules():
+        if type(module).__name__.endswith("Attention"):
+            # The exact type, since a subclass may compute something else.
+            linear_layers.update(layer for layer in module.children() if type(layer) is nn.Linear)
     return [name for name, module in model.named_modules() if module in linear_layers]
 
 
@@ -89,10 +93,10 @@ def add_adapters(model: Any, config: Any, max_parameters: int | None = None) -> 
 
     model.requires_grad_(False)
     for name, projection in projections.items():
-        projection.lora = _new_lora(name, projection.shape, config.r, projection.weight.device)
+        projection.lora = _make_lora(name, projection.shape, config.r, projection.weight.device)
     for name, linear in linears.items():
         shape = (linear.out_features, linear.in_features)
-        linear.lora = _new_lora(name, shape, config.r, linear.weight.device)
+        linear.lora = _make_lora(name, shape, config.r, linear.weight.device)
         linear.register_forward_hook(_apply_lora)
     model.save_pretrained = partial(_save_adapter, model, config)
     model.disable_adapter = partial(_adapters_disabled, model)
@@ -108,7 +112,7 @@ def _linear_layers(model: Any, names: Collection[str]) -> dict[str, nn.Linear]:
     return {name: modules[name] for name in names}
 
 
-def _new_lora(path: str, shape: tuple[int, int], rank: int, device: torch.device) -> LoRA:
+def _make_lora(path: str, shape: tuple[int, int], rank: int, device: torch.device) -> LoRA:
     num_outputs, num_inputs = shape
     if device.type == "meta":
         return LoRA(torch.empty(rank, num_inputs, device=device), num_outputs)
@@ -117,7 +121,7 @@ def _new_lora(path: str, shape: tuple[int, int], rank: int, device: torch.device
 
 def _matrix_a(path: str, rank: int, num_inputs: int) -> Tensor:
     """Returns the fixed A of the layer with this name, fp32 [R, I]. It is never sent."""
-    return drawn(f"{path}.lora.A", (rank, num_inputs))
+    return draw_lora_a(f"{path}.lora.A", (rank, num_inputs))
 
 
 def _apply_lora(linear: Any, inputs: tuple[Tensor, ...], output: Tensor) -> Tensor:
@@ -140,77 +144,103 @@ def _adapters_disabled(model: nn.Module) -> Iterator[None]:
 def _save_adapter(model: Any, config: Any, save_directory: str | Path, **_ignored: Any) -> None:
     """Stands in for `save_pretrained`, which `Trainer.save_model` calls."""
     folder = Path(save_directory)
-    replace(config, **loader_settings(model.config.to_dict())).save_pretrained(folder)
-    trained = {
-        name: parameter.detach().cpu()
-        for name, parameter in model.named_parameters()
-        if name.endswith(".lora.B")
-    }
-    write_adapter(folder, model.config, config, trained)
+    replace(config, **peft_loader_settings(model.config.to_dict())).save_pretrained(folder)
+    b_matrices = {}
+    for name, parameter in model.named_parameters():
+        if name.endswith(".lora.B"):
+            b_matrices[name] = parameter.detach().cpu()
+    write_adapter(folder, model.config, config, b_matrices)
 
 
-def write_adapter(folder: Path, model_config: Any, config: Any, b: Mapping[str, Tensor]) -> None:
+def write_adapter(
+    folder: Path,
+    model_config: Any,
+    config: Any,
+    b_matrices: Mapping[str, Tensor],
+) -> None:
     """Writes the adapters' weights as PEFT loads them. It does not write adapter_config.json.
 
     Args:
         folder: An existing folder.
         model_config: The configuration of the base model.
         config: From `adapter_config`.
-        b: Each B, [O, R], by its name in a model with `add_adapters`.
+        b_matrices: Each B, [O, R], by its name in a model with `add_adapters`.
     """
     tensors = {}
-    for key, paths, num_inputs in _peft_layers(model_config, config):
-        a_ERI = torch.stack([_matrix_a(path, config.r, num_inputs) for path in paths])
-        b_ORE = torch.stack([b[f"{path}.lora.B"].float() for path in paths], dim=-1)
+    for layer in _peft_layers(model_config, config):
+        a_ERI = torch.stack([_matrix_a(path, config.r, layer.num_inputs) for path in layer.paths])
+        b_ORE = torch.stack([b_matrices[f"{path}.lora.B"].float() for path in layer.paths], dim=-1)
         # In PEFT the expert is the slowest index of A and the fastest index of B.
-        tensors[f"{key}.lora_A.weight"] = a_ERI.flatten(0, 1)
-        tensors[f"{key}.lora_B.weight"] = b_ORE.flatten(1, 2)
-    safetensors.torch.save_file(tensors, folder / ADAPTER_WEIGHTS, {"format": "pt"})
-    (folder / ADAPTER_WEIGHTS).chmod(0o644)
+        tensors[f"{layer.name}.lora_A.weight"] = a_ERI.flatten(0, 1)
+        tensors[f"{layer.name}.lora_B.weight"] = b_ORE.flatten(1, 2)
+    save_tensors(folder / ADAPTER_WEIGHTS, tensors)
 
 
 @torch.no_grad()
 def load_adapter(model: Any, config: Any, folder: Path) -> None:
-    """Reads what `write_adapter` wrote into a model with `add_adapters`."""
+    """Reads what `write_adapter` wrote into a model.
+
+    Args:
+        model: A model that has been through `add_adapters`.
+        config: From `adapter_config`.
+        folder: The adapter's folder.
+    """
     tensors = safetensors.torch.load_file(folder / ADAPTER_WEIGHTS)
-    for key, paths, num_inputs in _peft_layers(model.config, config):
-        a_ERI = tensors[f"{key}.lora_A.weight"].view(len(paths), config.r, num_inputs)
-        b_ORE = tensors[f"{key}.lora_B.weight"].view(-1, config.r, len(paths))
-        for number, path in enumerate(paths):
+    for layer in _peft_layers(model.config, config):
+        num_experts = len(layer.paths)
+        a_ERI = tensors[f"{layer.name}.lora_A.weight"].view(num_experts, config.r, layer.num_inputs)
+        b_ORE = tensors[f"{layer.name}.lora_B.weight"].view(-1, config.r, num_experts)
+        for number, path in enumerate(layer.paths):
             lora = model.get_submodule(f"{path}.lora")
             lora.A.copy_(a_ERI[number])
             lora.B.copy_(b_ORE[..., number])
 
 
-def _peft_layers(model_config: Any, config: Any) -> Iterator[tuple[str, list[str], int]]:
-    """Asks PEFT how it names its layers, which depends on the order in which it wraps them.
+@dataclass(frozen=True)
+class _PeftLayer:
+    """A layer with an adapter, as PEFT sees it.
 
-    Yields:
-        The name of a layer in PEFT's file, the names of our modules in it, and their inputs.
+    Attributes:
+        name: Its name in PEFT's file.
+        paths: Our modules in it: one for each expert, or a single linear layer.
+        num_inputs: The inputs of each of these, I.
     """
+
+    name: str
+    paths: list[str]
+    num_inputs: int
+
+
+def _peft_layers(model_config: Any, config: Any) -> Iterator[_PeftLayer]:
+    """Asks PEFT how it names its layers, which depends on the order in which it wraps them."""
     from peft import get_peft_model
     from peft.tuners.lora.layer import LoraLayer, ParamWrapper
 
     with torch.device("meta"):
         adapted = get_peft_model(without_values(model_config), deepcopy(config))
-    for key, layer in adapted.named_modules():
+    for name, layer in adapted.named_modules():
         if not isinstance(layer, LoraLayer):
             continue
-        path = key.removeprefix("base_model.model.").replace(".base_layer", "")
+        path = name.removeprefix("base_model.model.").replace(".base_layer", "")
         paths = [path]
         if isinstance(layer, ParamWrapper):
             numbers = range(layer.num_experts)
             paths = [f"{path}.{number}.{layer.parameter_name}" for number in numbers]
-        yield key, paths, layer.in_features or 0
+        yield _PeftLayer(name, paths, layer.in_features or 0)
 
 
-def merged_reader(read_base: ReadTensor, b: Mapping[str, Tensor]) -> Callable[[str], Tensor]:
-    """Returns a function that reads `W + B @ A` in the dtype of W, for `write_model`."""
+def merged_reader(read_base: ReadTensor, b_matrices: Mapping[str, Tensor]) -> ReadTensor:
+    """Returns a function that reads `W + B @ A` in the dtype of W, for `write_model`.
+
+    Args:
+        read_base: Reads each tensor W of the base model.
+        b_matrices: Each B, [O, R], by its name in a model with `add_adapters`.
+    """
 
     def read(name: str) -> Tensor:
         base = read_base(name)
         path, _, key = name.rpartition(".")
-        b_OR = b.get(f"{path}.lora.B")
+        b_OR = b_matrices.get(f"{path}.lora.B")
         if key != "weight" or b_OR is None:
             return base
         a_RI = _matrix_a(path, b_OR.shape[1], base.shape[1])

@@ -27,7 +27,7 @@ from decentra.models.experts import (
 )
 from decentra.models.frozen import Storage
 
-EXACT = Storage(bits=32)
+EXACT = Storage(bits=32)  # frozen experts without rounding
 CPU = torch.device("cpu")
 META = torch.device("meta")
 
@@ -48,7 +48,7 @@ def build_empty(
         config: A configuration of transformers. The model need not be a mixture.
         storage: The format and place of frozen experts.
         device: Where the model computes. On `META` it takes no memory.
-        dtype: Of the dense parameters.
+        dtype: The dtype of the dense parameters.
         **arguments: For `from_config`, such as `attn_implementation`.
 
     Raises:
@@ -59,7 +59,7 @@ def build_empty(
         model.set_submodule(path, Experts(fused, storage, device))
     if device != META:
         _allocate_dense_tensors(model, device)
-    model.save_pretrained = partial(save_checkpoint, model)
+    model.save_pretrained = partial(_save_pretrained, model)
     return model
 
 
@@ -72,11 +72,17 @@ def replace_experts(model: Any, storage: Storage = EXACT) -> None:
     for fused in tensors:
         for name, values in zip(fused.expert_names, stacks.pop(fused.name), strict=True):
             write_tensor(model, name, fused.orient(values.detach()))
-    model.save_pretrained = partial(save_checkpoint, model)
+    model.save_pretrained = partial(_save_pretrained, model)
 
 
 def load_tensors(model: nn.Module, names: Iterable[str], read: ReadTensor) -> None:
-    """Reads these tensors into the model. Frozen experts are packed as they come."""
+    """Reads tensors into a model one at a time, and packs frozen experts at once.
+
+    Args:
+        model: A model with `Experts`.
+        names: Some or all names of `checkpoints.tensor_shapes`.
+        read: Returns the tensor with a name.
+    """
     for name in names:
         write_tensor(model, name, read(name))
 
@@ -102,7 +108,7 @@ def read_tensor(model: nn.Module, name: str) -> Tensor:
     return tensor.detach().cpu()
 
 
-def save_checkpoint(model: Any, save_directory: str | Path, **_ignored: Any) -> None:
+def _save_pretrained(model: Any, save_directory: str | Path, **_ignored: Any) -> None:
     """Stands in for `save_pretrained`, which would write the names of `Experts`.
 
     Frozen experts are written with the rounding of their format. `decentra pull` gives exact ones.
@@ -123,15 +129,15 @@ def save_checkpoint(model: Any, save_directory: str | Path, **_ignored: Any) -> 
 
 
 def _allocate_dense_tensors(model: Any, device: torch.device) -> None:
-    """Gives memory to all that is on the meta device, and has transformers compute the buffers."""
-    always_fp32 = model._keep_in_fp32_modules_strict or ()
+    """Allocates the tensors that are on the meta device, and has transformers fill the buffers."""
+    fp32_patterns = model._keep_in_fp32_modules_strict or ()
     for path, module in model.named_modules():
         parameters = list(module.named_parameters(recurse=False))
         buffers = list(module.named_buffers(recurse=False))
         for key, tensor in parameters + buffers:
             if not tensor.is_meta:
                 continue
-            is_fp32 = any(re.search(pattern, f"{path}.{key}") for pattern in always_fp32)
+            is_fp32 = any(re.search(pattern, f"{path}.{key}") for pattern in fp32_patterns)
             dtype = torch.float32 if is_fp32 and tensor.is_floating_point() else tensor.dtype
             zeros = torch.zeros_like(tensor, dtype=dtype, device=device)
             if isinstance(tensor, nn.Parameter):

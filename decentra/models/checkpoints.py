@@ -35,6 +35,7 @@ from decentra.hf.pretrained import check_fits_weights, config_of, without_values
 from decentra.models.experts import FusedTensor, fused_tensors
 
 ReadTensor = Callable[[str], Tensor]
+StateDict = dict[str, Tensor]
 Shapes = dict[str, tuple[int, ...]]
 
 _LAYER = re.compile(r".*?\.\d+\.")
@@ -83,11 +84,10 @@ class ModelFiles:
         self._skeleton = without_values(self.config)
         self._sources = _find_sources(self._skeleton, self.weights)
         self._converted: dict[str, Tensor] = {}  # the result of the newest conversion
-        self._slices: dict[str, tuple[FusedTensor, int]] = {
-            name: (fused, number)
-            for fused in fused_tensors(self._skeleton)
-            for number, name in enumerate(fused.expert_names)
-        }
+        self._slices: dict[str, tuple[FusedTensor, int]] = {}  # by the name of an expert's tensor
+        for fused in fused_tensors(self._skeleton):
+            for number, name in enumerate(fused.expert_names):
+                self._slices[name] = (fused, number)
         self._resolve_tied_weights()
         self.shapes = tensor_shapes(self._skeleton)
 
@@ -99,14 +99,16 @@ class ModelFiles:
                 "the download is incomplete, or config.json is that of another model"
             )
         check_fits_weights(self._skeleton, self.weights)
-        used = {name for target in needed for name in self._sources[target].file_names}
-        self.unused = sorted(set(self.weights) - used)
+        unused = set(self.weights)
+        for name in needed:
+            unused.difference_update(self._sources[name].saved_names)
+        self.unused = sorted(unused)
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.weights.__exit__()
+        self.weights.close()
 
     def __call__(self, name: str) -> Tensor:
         """Returns the tensor of this name in `shapes`. Do not write to it.
@@ -130,7 +132,7 @@ class ModelFiles:
     def _read(self, name: str) -> Tensor:
         source = self._sources[name]
         if source.converter is None:
-            return self.weights(source.file_names[0])
+            return self.weights(source.saved_names[0])
         if name not in self._converted:
             self._converted = source.convert(self._skeleton, self.weights)
         return self._converted[name]
@@ -140,7 +142,7 @@ class ModelFiles:
         fused, number = self._slices[name]
         source = self._sources[fused.name]
         if source.converter is None:
-            stack = self.weights(source.file_names[0], slice(number, number + 1))
+            stack = self.weights(source.saved_names[0], slice(number, number + 1))
             return fused.orient(stack[0])
         if source.stacks_experts(len(fused.expert_names)):
             converted = source.convert(self._skeleton, self.weights, slice(number, number + 1))
@@ -193,7 +195,9 @@ def _file_tensors(skeleton: Any, read: ReadTensor) -> Iterator[tuple[str, Tensor
         layer = _LAYER.match(name)
         layers[layer[0] if layer else name].append(name)
     for names in layers.values():
-        state = {name: _stack(fused[name], read) if name in fused else read(name) for name in names}
+        state = {}
+        for name in names:
+            state[name] = _stack(fused[name], read) if name in fused else read(name)
         yield from revert_weight_conversion(skeleton, state).items()
 
 
@@ -207,7 +211,7 @@ def _untied_state(skeleton: Any) -> dict[str, Tensor]:
 
 
 @dataclass
-class _Source:
+class _TensorSource:
     """The tensors in files from which transformers makes one or more tensors of the model.
 
     Attributes:
@@ -221,29 +225,33 @@ class _Source:
     names_by_pattern: dict[str | None, list[str]] = field(default_factory=dict)
 
     @property
-    def file_names(self) -> list[str]:
+    def saved_names(self) -> list[str]:
         return list(chain.from_iterable(self.names_by_pattern.values()))
 
     def stacks_experts(self, num_experts: int) -> bool:
-        """Whether the files have each expert's tensors by themselves."""
+        """Returns whether the files have separate tensors for each expert."""
         counts = {len(names) for names in self.names_by_pattern.values()}
         return isinstance(self.converter.operations[0], MergeModulelist) and counts == {num_experts}
 
     def convert(
-        self, skeleton: Any, weights: TensorFiles, experts: slice = slice(None)
+        self,
+        skeleton: Any,
+        weights: TensorFiles,
+        experts: slice = slice(None),
     ) -> dict[str, Tensor]:
+        """Reads the source and returns the model's tensors, or only some experts of them."""
         converter = deepcopy(self.converter)
         for pattern, names in self.names_by_pattern.items():
             for name in names[experts]:
                 converter.add_tensor(self.target, name, pattern, weights(name))
         converted = converter.convert(self.target, model=skeleton, config=skeleton.config)
-        return {
-            name: value[0] if isinstance(value, list) else value
-            for name, value in converted.items()
-        }
+        tensors = {}
+        for name, value in converted.items():
+            tensors[name] = value[0] if isinstance(value, list) else value
+        return tensors
 
 
-def _find_sources(skeleton: Any, file_names: Iterable[str]) -> dict[str, _Source]:
+def _find_sources(skeleton: Any, saved_names: Iterable[str]) -> dict[str, _TensorSource]:
     """Returns the source of each tensor of the model, as `from_pretrained` would find it.
 
     Like `from_pretrained`, it notes in the model which conversions applied, so that
@@ -253,21 +261,22 @@ def _find_sources(skeleton: Any, file_names: Iterable[str]) -> dict[str, _Source
     transforms = get_model_conversion_mapping(skeleton)
     renamings = [transform for transform in transforms if isinstance(transform, WeightRenaming)]
     converters = [transform for transform in transforms if isinstance(transform, WeightConverter)]
-    by_pattern: dict[str | None, WeightConverter] = {
-        pattern: converter for converter in converters for pattern in converter.source_patterns
-    }
+    by_pattern: dict[str | None, WeightConverter] = {}
+    for transform in converters:
+        by_pattern.update(dict.fromkeys(transform.source_patterns, transform))
     prefix = skeleton.base_model_prefix
 
-    sources: dict[str, _Source] = {}
-    for file_name in sorted(file_names, key=dot_natural_key):
-        target, pattern = rename_source_key(file_name, renamings, converters, prefix, state)
-        if target not in state and file_name in state:
-            target, pattern = file_name, None
+    sources: dict[str, _TensorSource] = {}
+    for saved_name in sorted(saved_names, key=dot_natural_key):
+        target, pattern = rename_source_key(saved_name, renamings, converters, prefix, state)
+        if target not in state and saved_name in state:
+            target = saved_name
+            pattern = None
         if target not in state:
             continue
         converter = by_pattern.get(pattern)
-        source = sources.setdefault(target, _Source(target, converter))
-        source.names_by_pattern.setdefault(pattern, []).append(file_name)
+        source = sources.setdefault(target, _TensorSource(target, converter))
+        source.names_by_pattern.setdefault(pattern, []).append(saved_name)
         if converter is not None:
             first, *others = converter.target_patterns
             sources |= {target.replace(first, other): source for other in others}

@@ -1,6 +1,6 @@
-"""Mean loss of a model on held-out tokens. No training and no side effect on the model.
+"""Computes the loss of a model on held-out tokens. It does not change the model.
 
-Shapes: B batch, T window length in tokens, N tokens of the text.
+Shapes: N tokens of a text, W windows, B batch, T tokens that the model reads, V vocabulary.
 """
 
 from __future__ import annotations
@@ -22,16 +22,24 @@ def evaluate(
     batch_size: int = 16,
     max_windows: int | None = None,
 ) -> float:
-    """Mean nats per token (of a byte model: per byte) over windows of ``seq_len`` predictions that
-    do not overlap.
+    """Returns the mean loss over the windows of a text, in nats per token.
 
-    ``tokens_N`` is int64 [N], or what a tokenizer gives; a tail shorter than a window is left out.
-    With ``max_windows`` evenly spread windows are used.
-    Raises DataError when not even one window fits.
+    Args:
+        model: A causal language model of transformers.
+        tokens_N: The text, as int64 [N] or as a tokenizer returns it.
+        seq_len: The tokens that the model reads at a time, T.
+        batch_size: The windows in one forward pass.
+        max_windows: The most windows to read, evenly spaced over the text. None reads all.
+
+    Raises:
+        ConfigError: The model has no embedding for one of the tokens.
+        DataError: The text is shorter than one window.
     """
-    windows_WT1 = windows_of(tokens_N, seq_len, max_windows)
+    all_windows_WT1 = split_into_windows(tokens_N, seq_len)
+    windows_WT1 = all_windows_WT1[evenly_spaced_indices(len(all_windows_WT1), max_windows)]
     device = next(model.parameters()).device
-    total_nats, was_training = 0.0, model.training
+    total_nats = 0.0
+    was_training = model.training
     model.eval()
     try:
         with torch.inference_mode():
@@ -62,19 +70,23 @@ def check_tokens(model: Any, tokens: Tensor) -> None:
         )
 
 
-def windows_of(tokens_N: Tensor | Tokens, seq_len: int, max_windows: int | None) -> Tensor:
-    """int64 [W, T + 1]. Raises DataError when not even one window fits."""
-    tokens_N = tokens_N if isinstance(tokens_N, Tensor) else tensor_of(tokens_N)
-    num_windows = (len(tokens_N) - 1) // seq_len
-    if num_windows < 1:
+def split_into_windows(tokens_N: Tensor | Tokens, seq_len: int) -> Tensor:
+    """Returns windows whose targets do not overlap, int64 [W, T + 1]. A shorter tail is dropped.
+
+    Raises:
+        DataError: The text is shorter than one window.
+    """
+    if not isinstance(tokens_N, Tensor):
+        tokens_N = tensor_of(tokens_N)
+    if len(tokens_N) <= seq_len:
         raise DataError(
-            f"evaluation needs more than {seq_len} tokens (one window), got {len(tokens_N)}; give a longer text"
+            f"evaluation needs more than {seq_len} tokens (one window), got {len(tokens_N)}; "
+            "give a longer text"
         )
-    windows_WT1 = tokens_N.long().unfold(0, seq_len + 1, seq_len)
-    return windows_WT1[evenly(num_windows, max_windows)]
+    return tokens_N.long().unfold(0, seq_len + 1, seq_len)
 
 
-def evenly(num_windows: int, max_windows: int | None) -> Tensor:
-    """Numbers of at most ``max_windows`` windows, spread over all."""
-    most = num_windows if max_windows is None else min(num_windows, max_windows)
-    return torch.arange(most) * num_windows // most
+def evenly_spaced_indices(length: int, max_count: int | None) -> Tensor:
+    """Returns at most `max_count` indices below `length`, or for None all of them."""
+    count = length if max_count is None else min(length, max_count)
+    return torch.arange(count) * length // count

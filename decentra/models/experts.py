@@ -58,7 +58,11 @@ class Projection(nn.Module):
     """
 
     def __init__(
-        self, shape: tuple[int, int], has_bias: bool, storage: Storage, device: torch.device
+        self,
+        shape: tuple[int, int],
+        has_bias: bool,
+        storage: Storage,
+        device: torch.device,
     ) -> None:
         super().__init__()
         self.shape = shape
@@ -70,6 +74,7 @@ class Projection(nn.Module):
 
     @property
     def needs_gradient(self) -> bool:
+        """Whether the matrix or its adapter is trained."""
         if self.lora is not None:
             return self.lora.B.requires_grad
         return self.frozen is None and self.weight.requires_grad
@@ -106,6 +111,7 @@ class Projection(nn.Module):
         self.frozen = None
 
     def forward(self, x_TI: Tensor) -> Tensor:
+        """Returns `x @ W.T` plus the bias and the adapter's output, [T, O]."""
         if self.frozen is None:
             y_TO = F.linear(x_TI, self.weight.to(x_TI.dtype))
         else:
@@ -129,7 +135,7 @@ class Experts(nn.Module):
         device: Where the model computes.
 
     Attributes:
-        num_tokens_E: The tokens that each expert has got in training mode.
+        num_tokens_E: The tokens that each expert has received in training mode.
     """
 
     def __init__(self, fused: Any, storage: Storage, device: torch.device) -> None:
@@ -225,7 +231,9 @@ def fused_tensors(model: nn.Module) -> Iterator[FusedTensor]:
             yield FusedTensor(f"{path}.{projection}", weights, shape, fused.is_transposed)
             if fused.has_bias:
                 biases = tuple(f"{path}.{number}.{projection}.bias" for number in numbers)
-                yield FusedTensor(f"{path}.{projection}_bias", biases, shape[:1], False)
+                yield FusedTensor(
+                    f"{path}.{projection}_bias", biases, shape[:1], is_transposed=False
+                )
 
 
 def count_experts(model: nn.Module) -> int:
@@ -248,14 +256,15 @@ def unfreeze_experts(model: nn.Module) -> None:
 
 
 def tokens_per_expert(model: nn.Module) -> list[int]:
-    """Returns the tokens that each expert has got in training so far, as a mean over layers."""
+    """Returns the tokens that each expert has received in training, as a mean over layers."""
     layers = [module.num_tokens_E for module in model.modules() if isinstance(module, Experts)]
     return [sum(counts) // len(layers) for counts in zip(*layers, strict=False)]
 
 
 def projection_names(fused: Any) -> tuple[str, str]:
     """Returns the names of an expert's first and second matrix."""
-    return ("gate_up_proj" if fused.has_gate else "up_proj", "down_proj")
+    first = "gate_up_proj" if fused.has_gate else "up_proj"
+    return first, "down_proj"
 
 
 def _fused_parameter_names(fused: Any) -> list[str]:
@@ -265,7 +274,7 @@ def _fused_parameter_names(fused: Any) -> list[str]:
 
 
 def _is_fused(module: nn.Module) -> bool:
-    """Whether the module has the flags of `use_experts_implementation`, and no other weights."""
+    """A fused module has the flags of `use_experts_implementation`, and no other weights."""
     flags = ("has_gate", "has_bias", "is_transposed", "has_post_expert_norm")
     if not all(hasattr(module, flag) for flag in flags):
         return False
@@ -275,4 +284,6 @@ def _is_fused(module: nn.Module) -> bool:
 
 def _matrix_shape(fused: Any, projection: str) -> tuple[int, int]:
     _, num_rows, num_columns = getattr(fused, projection).shape
-    return (num_columns, num_rows) if fused.is_transposed else (num_rows, num_columns)
+    if fused.is_transposed:
+        return num_columns, num_rows
+    return num_rows, num_columns

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import json
 import tempfile
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from math import prod
 from pathlib import Path
 from typing import Any
@@ -27,26 +28,31 @@ from decentra.data.tokens import (
 )
 from decentra.errors import ConfigError, IntegrityError
 from decentra.hf import gate
-from decentra.hf.companions import complete
-from decentra.hf.files import CONFIG, TensorFiles, read_json, sha256_of
+from decentra.hf.companions import add_tokenizer_files
+from decentra.hf.files import CONFIG, README, TensorFiles, read_json, sha256_of
 from decentra.hf.pretrained import check_generates, config_of, without_values
 from decentra.hf.tokenizer import load_tokenizer as load_hf_tokenizer
 from decentra.hf.tokenizer import try_tokenizer_file
-from decentra.models.checkpoints import ModelFiles, ReadTensor, tensor_shapes, write_model
+from decentra.models.checkpoints import (
+    ModelFiles,
+    ReadTensor,
+    StateDict,
+    tensor_shapes,
+    write_model,
+)
 from decentra.models.experts import count_experts
 
 CARD = "decentra.json"
-README = "README.md"
-OLDER_TOKENIZERS = ("tokenizer.model", "vocab.json", "vocab.txt")
+LEGACY_TOKENIZER_FILES = ("tokenizer.model", "vocab.json", "vocab.txt")
 # AdamW's rate for a model that others trained. At the rate of a run from scratch it would forget.
-TUNING_LR = 2e-5
+FINETUNING_LR = 2e-5
 
 
 class ModelFolder(ModelFiles):
     """An opened folder, see `open_checkpoint`. Calling it with a name reads that tensor.
 
     Attributes:
-        manifest: That of the card, or a default one where the folder has no card.
+        manifest: The manifest in the card, or a default one where the folder has no card.
         lineage: What the model was made of. Empty without a card.
         hashes: The sha256 of each weights file, as the card gives it. Empty without a card.
     """
@@ -62,12 +68,12 @@ class ModelFolder(ModelFiles):
                 "give the model in 16 or 32 bits"
             )
         if has_card:
-            self.manifest = _manifest_in(card, folder)
+            self.manifest = _parse_manifest(card, folder)
         else:
             self.manifest = _default_manifest(folder, self.config)
         lineage = card.get("lineage")
         self.lineage: dict[str, Any] = lineage if isinstance(lineage, dict) else {}
-        self.hashes = _hashes_in(card)
+        self.hashes = _parse_hashes(card)
 
     @property
     def num_experts(self) -> int:
@@ -76,9 +82,10 @@ class ModelFolder(ModelFiles):
 
     @property
     def num_parameters(self) -> int:
+        """The values in all tensors of `shapes`."""
         return sum(prod(shape) for shape in self.shapes.values())
 
-    def state(self) -> dict[str, Tensor]:
+    def state(self) -> StateDict:
         """Returns all tensors in fp32, by the names of `shapes`."""
         return {name: self(name).float() for name in self.shapes}
 
@@ -94,7 +101,7 @@ class ModelFolder(ModelFiles):
             check_vocabulary(BYTES, self.config.get_text_config().vocab_size, str(self.folder))
             return BYTES
         path = self.folder / TOKENIZER_FILE
-        converted = None if path.is_file() else _tokenizer_in(self.folder)
+        converted = None if path.is_file() else _find_tokenizer(self.folder)
         tokenizer = converted or load_tokenizer(path, digest)
         try_tokenizer_file(tokenizer.data)
         return tokenizer
@@ -124,7 +131,7 @@ def open_checkpoint(folder: Path) -> ModelFolder:
 
 
 def continues_pretraining(folder: str | Path) -> bool:
-    """Whether a folder holds a mixture from a run from scratch, or from upcycling.
+    """Returns whether a folder holds a mixture from a run from scratch, or from upcycling.
 
     Merges, soups and slices inherit the kind of run in the manifest of their first model.
 
@@ -135,7 +142,7 @@ def continues_pretraining(folder: str | Path) -> bool:
     path = Path(folder).expanduser()
     if not (path / CARD).is_file():
         return False
-    if _manifest_in(read_json(path / CARD), path).kind is not RunKind.PRETRAIN:
+    if _parse_manifest(read_json(path / CARD), path).kind is not RunKind.PRETRAIN:
         return False
     return count_experts(without_values(config_of(path))) > 1
 
@@ -150,7 +157,7 @@ def verify(folder: Path) -> dict[str, str]:
         ConfigError: The folder has no card.
         IntegrityError: A file is missing, was changed, or was added.
     """
-    hashes = _hashes_in(read_json(folder / CARD))
+    hashes = _parse_hashes(read_json(folder / CARD))
     for name, expected in hashes.items():
         if not (folder / name).is_file():
             raise IntegrityError(f"{folder / name} is missing, {CARD} names it")
@@ -184,7 +191,7 @@ def save_checkpoint(
 
     Args:
         folder: Must not exist, or be empty.
-        manifest: For the card.
+        manifest: Goes into the card.
         config: The model's configuration, which becomes config.json.
         read: Returns each tensor of `tensor_shapes`, in the dtype in which it is to be written.
         lineage: What the model was made of, with at least the key `made_by`.
@@ -208,14 +215,11 @@ def save_checkpoint(
 
     vocab_size = config.get_text_config().vocab_size
     reads_bytes = manifest.data.tokenizer is None and vocab_size <= MAX_BYTE_VOCAB
-    small_files = complete(files, reads_bytes=reads_bytes)
+    small_files = add_tokenizer_files(files, reads_bytes=reads_bytes)
     small_files[CONFIG] = gate.admit(CONFIG, config.to_json_string().encode())
-    small_files[README] = _readme(manifest, config, lineage).encode()
+    small_files[README] = _make_readme(manifest, config, lineage).encode()
 
-    folder.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix=f".{folder.name}.", dir=folder.parent) as temporary:
-        draft = Path(temporary) / "draft"
-        draft.mkdir()
+    with atomic_folder(folder) as draft:
         card = {
             "manifest": json.loads(manifest.canonical_bytes()),
             "files": write_model(draft, config, read_checked, named_like=named_like),
@@ -223,10 +227,24 @@ def save_checkpoint(
         }
         small_files[CARD] = json.dumps(card, indent=1).encode()
         gate.write(draft, small_files)
-        if folder.exists():
-            folder.rmdir()  # it is empty
-        draft.rename(folder)
     return card
+
+
+@contextmanager
+def atomic_folder(folder: Path) -> Iterator[Path]:
+    """Yields an empty folder that becomes `folder` if the block succeeds, and else is removed.
+
+    Args:
+        folder: Must not exist, or be empty. See `check_target`.
+    """
+    folder.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix=f".{folder.name}.", dir=folder.parent) as temporary:
+        draft = Path(temporary) / "draft"
+        draft.mkdir()
+        yield draft
+        if folder.exists():
+            folder.rmdir()
+        draft.rename(folder)
 
 
 def check_target(folder: Path) -> None:
@@ -239,12 +257,12 @@ def check_target(folder: Path) -> None:
         )
 
 
-def _manifest_in(card: Mapping[str, Any], folder: Path) -> Manifest:
+def _parse_manifest(card: Mapping[str, Any], folder: Path) -> Manifest:
     return manifest_from_bytes(json.dumps(card.get("manifest")).encode(), str(folder / CARD))
 
 
 def _default_manifest(folder: Path, config: Any) -> Manifest:
-    tokenizer = _tokenizer_in(folder)
+    tokenizer = _find_tokenizer(folder)
     seq_len = DataSpec().seq_len
     num_positions = getattr(config.get_text_config(), "max_position_embeddings", None) or seq_len
     data = DataSpec(
@@ -255,16 +273,16 @@ def _default_manifest(folder: Path, config: Any) -> Manifest:
         name=folder.resolve().name[:64] or "model",
         kind=RunKind.FINETUNE,
         data=data,
-        train=TrainSpec(lr=TUNING_LR),
+        train=TrainSpec(lr=FINETUNING_LR),
         licence="unknown",
     )
 
 
-def _tokenizer_in(folder: Path) -> FileTokenizer | None:
-    """Returns the folder's tokenizer. transformers converts the formats before tokenizer.json."""
+def _find_tokenizer(folder: Path) -> FileTokenizer | None:
+    """Returns the folder's tokenizer. transformers converts one in a legacy format."""
     if (folder / TOKENIZER_FILE).is_file():
         return load_tokenizer(folder / TOKENIZER_FILE)
-    if not any((folder / name).is_file() for name in OLDER_TOKENIZERS):
+    if not any((folder / name).is_file() for name in LEGACY_TOKENIZER_FILES):
         return None
     try:
         loaded = load_hf_tokenizer(folder)
@@ -273,7 +291,7 @@ def _tokenizer_in(folder: Path) -> FileTokenizer | None:
         return None
 
 
-def _hashes_in(card: Mapping[str, Any]) -> dict[str, str]:
+def _parse_hashes(card: Mapping[str, Any]) -> dict[str, str]:
     files = card.get("files")
     if not isinstance(files, dict):
         return {}
@@ -283,7 +301,7 @@ def _hashes_in(card: Mapping[str, Any]) -> dict[str, str]:
     return {name: str(digest) for name, digest in files.items()}
 
 
-def _readme(manifest: Manifest, config: Any, lineage: Mapping[str, Any]) -> str:
+def _make_readme(manifest: Manifest, config: Any, lineage: Mapping[str, Any]) -> str:
     """Returns the model card for the Hugging Face Hub."""
     licence = "other" if manifest.licence == "unknown" else manifest.licence.lower()
     steps = [*reversed(lineage.get("steps_before", ())), lineage]

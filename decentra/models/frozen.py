@@ -5,6 +5,7 @@ Shapes: T tokens, O outputs, I inputs, R rows that are written together.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -38,6 +39,7 @@ class Storage:
 
     @property
     def stays_on_host(self) -> bool:
+        """Whether the matrices stay off the device between products."""
         return self.is_offloaded or self.folder is not None
 
 
@@ -57,7 +59,7 @@ class FrozenMatrix(nn.Module):
         num_rows, num_columns = shape
         num_scales = 1
         if storage.bits == 4:
-            num_scales = -(-num_columns // NF4_BLOCK_SIZE)
+            num_scales = math.ceil(num_columns / NF4_BLOCK_SIZE)
             num_columns = num_scales * NF4_BLOCK_SIZE // 2  # two values in a byte
         self.values = self._allocate((num_rows, num_columns), _DTYPES[storage.bits], device)
         self.scales: nn.Parameter | None = None

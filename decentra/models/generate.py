@@ -29,7 +29,7 @@ def generate(
 ) -> Tensor:
     """Returns up to `num_tokens` new tokens, int64 [N]. An EOS token ends them earlier.
 
-    When the text fills the model's positions, the model goes on from the last half of them.
+    When the text fills the model's positions, generation continues from the last half of it.
 
     Args:
         model: A causal language model of transformers.

@@ -16,19 +16,20 @@ from decentra.outer.aggregation import is_hidden, orthogonalised
 
 # These three were chosen in trials: tests/bench/LOG.md, 22 December 2026.
 PERIOD_STEPS = 4
-STRETCH = 2.5
+STEP_LENGTH_FACTOR = 2.5
 BLOCK_ROWS = 32
+NEWTON_SCHULZ_STEPS = 2
 CPU_BATCH_ELEMENTS = 1 << 16  # few enough to stay in the cache
 DEVICE_BATCH_ELEMENTS = 1 << 22
 
 
-class _Block(NamedTuple):
+class _RowBlock(NamedTuple):
     """Some rows of a matrix, with their state in AdamW."""
 
     num_steps: Tensor
     weights_RN: Tensor
-    mean_RN: Tensor
-    square_RN: Tensor
+    exp_avg_RN: Tensor
+    exp_avg_sq_RN: Tensor
 
 
 def make_optimizer(model: nn.Module, train: TrainSpec, *, is_orthogonal: bool) -> torch.optim.AdamW:
@@ -49,7 +50,7 @@ def make_optimizer(model: nn.Module, train: TrainSpec, *, is_orthogonal: bool) -
         {"params": list(matrices.values()), "weight_decay": train.weight_decay},
         {"params": vectors, "weight_decay": 0.0},
     ]
-    optimizer = torch.optim.AdamW(groups, train.lr, (train.beta1, train.beta2), fused=True)
+    optimizer = torch.optim.AdamW(groups, lr=train.lr, betas=(train.beta1, train.beta2), fused=True)
     if is_orthogonal:
         optimizer.register_step_post_hook(BlockOrthogonalizer(matrices))
     return optimizer
@@ -59,9 +60,9 @@ class BlockOrthogonalizer:
     """A hook after the step of AdamW that makes the steps of hidden matrices nearly orthogonal.
 
     It replaces a matrix's last `PERIOD_STEPS` steps, as the moments estimate them, by an orthogonal
-    step that is `STRETCH` times as long. Muon (kellerjordan.github.io/posts/muon) orthogonalises
-    whole matrices in every step. Here matrices take turns, in blocks of `BLOCK_ROWS`, so the cost
-    of a parameter does not grow with the width of the model.
+    step that is `STEP_LENGTH_FACTOR` times as long. Muon (kellerjordan.github.io/posts/muon)
+    orthogonalises whole matrices in every step. Here matrices take turns, in blocks of
+    `BLOCK_ROWS`, so the cost of a parameter does not grow with the width of the model.
 
     Args:
         matrices: The matrices of the optimizer's first group, by name.
@@ -74,10 +75,11 @@ class BlockOrthogonalizer:
     @torch.no_grad()
     def __call__(self, optimizer: torch.optim.Optimizer, *_step_arguments: object) -> None:
         self._num_steps += 1
-        blocks_by_shape = defaultdict[torch.Size, list[_Block]](list)
-        for name, matrix in self._matrices[self._num_steps % PERIOD_STEPS :: PERIOD_STEPS]:
+        blocks_by_shape = defaultdict[torch.Size, list[_RowBlock]](list)
+        turn = self._num_steps % PERIOD_STEPS
+        for name, matrix in self._matrices[turn::PERIOD_STEPS]:
             if matrix.grad is not None and is_hidden(name, matrix.shape):
-                for block in _blocks(matrix, optimizer.state[matrix]):
+                for block in _split_into_blocks(matrix, optimizer.state[matrix]):
                     blocks_by_shape[block.weights_RN.shape].append(block)
 
         for shape, blocks in blocks_by_shape.items():
@@ -88,19 +90,21 @@ class BlockOrthogonalizer:
                 _orthogonalize(blocks[first : first + batch_size], optimizer.param_groups[0])
 
 
-def _blocks(matrix: Tensor, state: dict[str, Tensor]) -> list[_Block]:
+def _split_into_blocks(matrix: Tensor, state: dict[str, Tensor]) -> list[_RowBlock]:
     tensors = (matrix.data, state["exp_avg"], state["exp_avg_sq"])
     pieces = (torch.split(tensor, BLOCK_ROWS) for tensor in tensors)
-    return [_Block(state["step"], *rows) for rows in zip(*pieces, strict=True)]
+    return [_RowBlock(state["step"], *rows) for rows in zip(*pieces, strict=True)]
 
 
-def _orthogonalize(blocks: list[_Block], group: dict[str, Any]) -> None:
+def _orthogonalize(blocks: list[_RowBlock], group: dict[str, Any]) -> None:
     beta1, beta2 = group["betas"]
     num_steps_B11 = torch.stack([block.num_steps for block in blocks])[:, None, None]
     bias_correction_B11 = (1 - beta2**num_steps_B11).sqrt() / (1 - beta1**num_steps_B11)
-    mean_BRN = torch.stack([block.mean_RN for block in blocks])
-    root_BRN = torch.stack([block.square_RN for block in blocks]).sqrt_().add_(group["eps"])
-    step_BRN = mean_BRN.mul_(bias_correction_B11).div_(root_BRN)
-    change_BRN = orthogonalised(step_BRN, 2).mul_(STRETCH).sub_(step_BRN)
+    exp_avg_BRN = torch.stack([block.exp_avg_RN for block in blocks])
+    exp_avg_sq_BRN = torch.stack([block.exp_avg_sq_RN for block in blocks])
+    denominator_BRN = exp_avg_sq_BRN.sqrt_().add_(group["eps"])
+    step_BRN = exp_avg_BRN.mul_(bias_correction_B11).div_(denominator_BRN)
+    orthogonal_BRN = orthogonalised(step_BRN, NEWTON_SCHULZ_STEPS).mul_(STEP_LENGTH_FACTOR)
+    change_BRN = orthogonal_BRN.sub_(step_BRN)  # AdamW has already made its own steps
     for block, change_RN in zip(blocks, change_BRN, strict=True):
         block.weights_RN.sub_(change_RN, alpha=group["lr"] * PERIOD_STEPS)

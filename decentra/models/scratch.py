@@ -1,4 +1,4 @@
-"""A model that is trained from scratch: its default shape, first weights and training loss.
+"""A model that is trained from scratch: its default shape, initial weights and training loss.
 
 Shapes: B batch, T tokens, V vocabulary, D hidden, E experts, N = B * T.
 """
@@ -22,7 +22,7 @@ from decentra.hf.pretrained import check_generates, config_from_bytes, without_v
 from decentra.models.building import CPU, EXACT, build_empty, write_tensor
 from decentra.models.checkpoints import tensor_shapes
 from decentra.models.frozen import Storage
-from decentra.models.parts import seeded
+from decentra.models.seeding import make_generator
 from decentra.outer.aggregation import is_hidden, is_router
 
 # A Qwen3-MoE of 1.45 M parameters that reads bytes.
@@ -44,6 +44,7 @@ DEFAULT_CONFIG: Mapping[str, Any] = {
 # The standard deviation of a hidden matrix, in units of 1 / sqrt(inputs). It was the best of
 # those tried: tests/bench/LOG.md, 17 December 2026.
 HIDDEN_SCALE = 0.5
+EMBEDDING_STD_DIVISOR = 128  # an untied embedding has a standard deviation of sqrt(D) over this
 EARLY_EXIT_WEIGHT = 0.5
 
 
@@ -81,17 +82,28 @@ def check_keys(config: Mapping[str, Any], changes: Iterable[str]) -> None:
     defaults = config_from_bytes(json.dumps(dict(config)).encode())
     known = {*config, *defaults.to_dict(), *defaults.attribute_map}
     for key in sorted(set(changes) - known):
-        near = difflib.get_close_matches(key, known, n=1)
-        hint = f"did you mean '{near[0]}'?" if near else f"see {type(defaults).__name__}"
+        close_matches = difflib.get_close_matches(key, known, n=1)
+        hint = f"see {type(defaults).__name__}"
+        if close_matches:
+            hint = f"did you mean '{close_matches[0]}'?"
         raise ConfigError(f"unknown key 'model.config.{key:.60}'; {hint}")
 
 
 def build_model(
-    config: Any, seed: int, storage: Storage = EXACT, device: torch.device = CPU
+    config: Any,
+    seed: int,
+    storage: Storage = EXACT,
+    device: torch.device = CPU,
 ) -> Any:
-    """Returns a model with its first weights, which follow from `seed`. Its experts are frozen.
+    """Returns a model with its initial weights, which follow from `seed`. Its experts are frozen.
 
     `decentra.Swarm` unfreezes a peer's own experts; outside a run, `unfreeze_experts` does.
+
+    Args:
+        config: From `make_config`.
+        seed: The run's seed.
+        storage: The format and place of frozen experts.
+        device: Where the model computes.
     """
     model = build_empty(config, storage, device=device)
     for module in model.modules():
@@ -102,15 +114,15 @@ def build_model(
         torch.manual_seed(seed)
         model.initialize_weights()  # for norms, biases and whatever else a family has
     for name, shape in tensor_shapes(without_values(config)).items():
-        std = _standard_deviation(model, name, shape)
+        std = _init_std(model, name, shape)
         if std is not None:
-            values = torch.empty(shape).normal_(0.0, std, generator=seeded(seed, name))
+            values = torch.empty(shape).normal_(0.0, std, generator=make_generator(seed, name))
             write_tensor(model, name, values)
     return model
 
 
-def _standard_deviation(model: Any, name: str, shape: tuple[int, ...]) -> float | None:
-    """Returns that of a matrix's first values; None where transformers' values stay."""
+def _init_std(model: Any, name: str, shape: tuple[int, ...]) -> float | None:
+    """Returns the standard deviation of a new matrix, or None to keep transformers' values."""
     path, _, key = name.rpartition(".")
     if len(shape) != 2 or key != "weight":
         return None
@@ -119,7 +131,9 @@ def _standard_deviation(model: Any, name: str, shape: tuple[int, ...]) -> float 
     num_inputs = shape[1]
     if owner is model.get_input_embeddings():
         is_also_head = owner.weight is model.get_output_embeddings().weight
-        return 1.0 / sqrt(num_inputs) if is_also_head else sqrt(num_inputs) / 128
+        if is_also_head:
+            return 1.0 / sqrt(num_inputs)
+        return sqrt(num_inputs) / EMBEDDING_STD_DIVISOR
     if owner is model.get_output_embeddings() or is_router(name):
         return 1.0 / sqrt(num_inputs)
     if not is_hidden(name, shape):
@@ -130,23 +144,28 @@ def _standard_deviation(model: Any, name: str, shape: tuple[int, ...]) -> float 
 
 
 class Loss(NamedTuple):
-    """`total` is differentiated; `cross_entropy`, in nats per token, is what people read."""
+    """The loss of one batch.
+
+    Attributes:
+        total: The cross entropy plus the auxiliary losses. Its gradient trains the model.
+        cross_entropy: The next-token loss in nats per token, which is reported.
+    """
 
     total: Tensor
     cross_entropy: Tensor
 
 
 def has_router_losses(config: Any) -> bool:
-    """Whether transformers returns this model's router logits, and a balancing loss."""
+    """Returns whether transformers returns this model's router logits, and a balancing loss."""
     return hasattr(config.get_text_config(), "output_router_logits")
 
 
 def training_loss(model: Any, tokens_BT1: Tensor, train: TrainSpec) -> Loss:
-    """Returns the next-token loss, and with it the weighted auxiliary losses.
+    """Returns the next-token loss and the total with the weighted auxiliary losses.
 
     These are the balancing loss (arXiv 2101.03961, eq. 4-6) with the configuration's
     `router_aux_loss_coef`, the router z-loss (arXiv 2202.08906, eq. 5), and with `train.elastic`
-    the loss of an answer from a random earlier layer (arXiv 2404.16710, section 4.1.2).
+    the early-exit loss after a random layer (arXiv 2404.16710, section 4.1.2).
 
     Args:
         model: A causal language model of transformers.
@@ -157,20 +176,23 @@ def training_loss(model: Any, tokens_BT1: Tensor, train: TrainSpec) -> Loss:
     targets_N = tokens_BT1[:, 1:].flatten()
     options = {"output_router_logits": True} if has_router_losses(config) else {}
     exits_early = train.elastic and config.num_hidden_layers > 1
-    with _early_exit(model) if exits_early else nullcontext():
+    early_exit = _early_exit(model) if exits_early else nullcontext()
+    with early_exit:
         output = model(tokens_BT1[:, :-1], use_cache=False, **options)
 
     # In fp32 whatever autocast chose: bf16 would round the loss that people compare.
-    last_NV, *early = output.logits.float().flatten(0, 1).split(len(targets_N))
+    logits = output.logits.float().flatten(0, 1)
+    last_NV, *early_exits = logits.split(len(targets_N))
     cross_entropy = F.cross_entropy(last_NV, targets_N)
     total = cross_entropy
-    for early_NV in early:
+    for early_NV in early_exits:
         total = total + EARLY_EXIT_WEIGHT * F.cross_entropy(early_NV, targets_N)
     if getattr(output, "aux_loss", None) is not None:
         total = total + getattr(config, "router_aux_loss_coef", 0.0) * output.aux_loss
     if getattr(output, "router_logits", None):
-        logits_NE = torch.cat([logits.flatten(0, -2) for logits in output.router_logits])
-        total = total + train.z_loss_weight * logits_NE.float().logsumexp(-1).square().mean()
+        logits_NE = torch.cat([layer.flatten(0, -2) for layer in output.router_logits])
+        z_loss = logits_NE.float().logsumexp(-1).square().mean()
+        total = total + train.z_loss_weight * z_loss
     return Loss(total, cross_entropy)
 
 

@@ -8,12 +8,13 @@ from typing import Any
 from torch import nn
 
 from decentra.config import ModelSize
+from decentra.hf.pretrained import count_parameters
 from decentra.ids import DENSE, ModuleId, expert_module
 from decentra.models.experts import fused_modules, projection_names
 
 # The names that configurations have for the number of experts of a token.
 _TOP_K_KEYS = ("num_experts_per_tok", "top_k_experts", "moe_topk", "moe_k", "moe_top_k")
-USUAL_TOP_K = 8
+FALLBACK_TOP_K = 8
 # A layer has two norms, and each keeps its input and its result for the backward pass.
 NORM_COPIES = 4
 
@@ -29,24 +30,22 @@ def size_of(skeleton: Any, *, with_experts: bool = True) -> ModelSize:
     vocab_size, hidden_size = skeleton.get_input_embeddings().weight.shape
     num_layers = getattr(config, "num_hidden_layers", 1)
     head = skeleton.get_output_embeddings()
-    linear_weights = [
-        module.weight
-        for module in skeleton.modules()
-        if module is not head and type(module).__name__ in ("Linear", "Conv1D")
-    ]
+    linear_weights = []
+    for module in skeleton.modules():
+        if module is not head and type(module).__name__ in ("Linear", "Conv1D"):
+            linear_weights.append(module.weight)
     fused = list(fused_modules(skeleton).values())
-    expert_parameters = sum(map(_own_parameters, fused)) if with_experts else 0
+    expert_parameters = sum(map(_count_own_parameters, fused)) if with_experts else 0
 
-    top_k = next((getattr(config, key) for key in _TOP_K_KEYS if hasattr(config, key)), None)
-    top_k = top_k if isinstance(top_k, int) else USUAL_TOP_K
-    # A product keeps about its input and its output.
+    top_k = _experts_per_token(config)
+    # A matrix product keeps about its input and its output for the backward pass.
     activations = sum(sum(weight.shape) for weight in linear_weights)
     for module in fused:
         matrices = [getattr(module, name) for name in projection_names(module)]
         activations += top_k * sum(sum(matrix.shape[1:]) for matrix in matrices)
 
     return ModelSize(
-        dense_parameters=sum(value.numel() for value in skeleton.parameters()) - expert_parameters,
+        dense_parameters=count_parameters(skeleton) - expert_parameters,
         quantizable_parameters=sum(weight.numel() for weight in linear_weights),
         expert_parameters=expert_parameters,
         num_layers=num_layers,
@@ -56,23 +55,30 @@ def size_of(skeleton: Any, *, with_experts: bool = True) -> ModelSize:
     )
 
 
-def _own_parameters(module: nn.Module) -> int:
+def _experts_per_token(config: Any) -> int:
+    for key in _TOP_K_KEYS:
+        if hasattr(config, key):
+            top_k = getattr(config, key)
+            return top_k if isinstance(top_k, int) else FALLBACK_TOP_K
+    return FALLBACK_TOP_K
+
+
+def _count_own_parameters(module: nn.Module) -> int:
     return sum(parameter.numel() for parameter in module.parameters(recurse=False))
 
 
 def modules_of(skeleton: Any, names: Iterable[str]) -> dict[str, ModuleId]:
-    """Returns the module of each tensor: its expert, or the shared parameters.
+    """Returns the module of each tensor: its expert, or the dense module.
 
     Args:
         skeleton: The model with its fused experts.
-        names: Of tensors in the same model with `Experts`.
+        names: The names of tensors in the same model with `Experts`.
     """
-    expert_paths = {
-        f"{path}.{number}.{projection}": expert_module(number)
-        for path, fused in fused_modules(skeleton).items()
-        for number in range(len(fused.down_proj))
-        for projection in projection_names(fused)
-    }
+    expert_paths = {}
+    for path, fused in fused_modules(skeleton).items():
+        for number in range(len(fused.down_proj)):
+            for projection in projection_names(fused):
+                expert_paths[f"{path}.{number}.{projection}"] = expert_module(number)
     modules = {}
     for name in names:
         path = name.rpartition(".")[0].removesuffix(".lora")

@@ -1,11 +1,17 @@
-"""Adapters of several owners on one pretrained model: a question goes to the owner whose questions
-are like it, and all others to the model alone.
+"""Combines the LoRA adapters of several owners on one base model, and routes questions to them.
 
-Questions are compared token by token, by what the model makes of them after two fifths of its
-layers. A token that common questions have as well counts little. Each owner is compared with common
-questions only and not with other owners, so one can be taken out exactly.
+A question goes to the adapter whose example questions it resembles (`question_matching`), and any
+other question goes to the base model. Each adapter's threshold is calibrated against general
+questions only, never against other adapters. So an adapter can be removed exactly.
 
-Shapes: N tokens of a question, M of an owner's questions, C of common ones, D hidden.
+The folder of such a model holds:
+
+    decentra-parts.json   the base model; each adapter's licence, sha256 and threshold
+    gate.safetensors      hidden states: "middle" (the mean), "common" (of the general questions),
+                          and "<owner>/<number>" (of each example)
+    parts/<owner>/        each adapter, as PEFT loads it
+
+Shapes: N tokens of a question, M of an example, G of all general questions, D hidden.
 """
 
 from __future__ import annotations
@@ -13,9 +19,7 @@ from __future__ import annotations
 import json
 import re
 import shutil
-import tempfile
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -24,355 +28,423 @@ import torch
 from torch import Tensor
 
 from decentra.data.files import path_of
-from decentra.data.questions import COMMON
+from decentra.data.questions import GENERAL_QUESTIONS
 from decentra.data.rows import read_rows
 from decentra.errors import ConfigError, IntegrityError
-from decentra.hf import gate as file_gate
-from decentra.hf.files import read_json, sha256_of
+from decentra.hf import gate
+from decentra.hf.files import README, read_json, sha256_of
+from decentra.hf.gate import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from decentra.hf.hub import adapter_folder, folder_of
 from decentra.hf.pretrained import adapter_view, load_model
 from decentra.hf.tokenizer import load_tokenizer
-from decentra.models.folder import check_target
+from decentra.models.folder import atomic_folder, check_target
+from decentra.tools.lineage import Report
+from decentra.tools.question_matching import QuestionEncoder, QuestionScorer
 
-CARD, GATE, PARTS = "decentra-parts.json", "gate.safetensors", "parts"
-CONFIG, WEIGHTS, README = "adapter_config.json", "adapter_model.safetensors", "README.md"
-MAX_QUESTIONS, MAX_TOKENS = 200, 64  # of an owner, and of a question: the last ones
-PIECE_CHARACTERS, MAX_PIECES = 1000, 32  # of a text that is evaluated
-# from trials: tests/bench/LOG.md, 22 December 2026
-DEPTH = 0.4  # share of the layers
-LIKE = 5  # common tokens that one is compared with
-ALMOST = 0.99  # of the common questions are left to the base model by each owner
-_NAME = re.compile(r"[\w-]{1,64}")
-Result = dict[str, Any]
-Load = Callable[[str], Any]  # makes the base model, in a precision that fits
-Questions = Sequence[Tensor]  # states [M, D] of each
+CARD_FILE = "decentra-parts.json"
+STATES_FILE = "gate.safetensors"
+ADAPTERS_FOLDER = "parts"
+BASE_MODEL = ""  # stands for the base model where an owner is expected
+MAX_EXAMPLES = 200  # for each adapter
+EVAL_CHUNK_CHARACTERS = 1000
+MAX_EVAL_CHUNKS = 32  # for each text
+MAX_OWNER_CHARACTERS = 64
+
+_MEAN_KEY = "middle"
+_GENERAL_KEY = "common"
+_OWNER = re.compile(rf"[\w-]{{1,{MAX_OWNER_CHARACTERS}}}")
+
+# Loads the base model from its folder or name, in a precision that fits the machine.
+LoadModel = Callable[[str], Any]
 
 
-class Gate:
-    """``common_CD``: states of common questions, less their mean ``middle_D``."""
+class Model:
+    """A base model with the adapters in a folder that `add` wrote.
 
-    def __init__(self, middle_D: Tensor, common_CD: Tensor) -> None:
-        self.middle_D, self.common_CD = middle_D.float(), common_CD.float()
-        self._scale = 2 * self.common_CD.square().sum(1).mean()
+    Each adapter is loaded when it is first used.
 
-    def _alike(self, one_ND: Tensor, other_MD: Tensor) -> Tensor:
-        """1 for equal states, about 0 for two that have nothing to do with each other, [N, M]."""
-        return 1 - torch.cdist(one_ND, other_MD).square() / self._scale
+    Args:
+        folder: The model's folder.
+        load: Loads the base model.
 
-    def likeness(
-        self, states_ND: Tensor, questions: Questions, common_CD: Tensor | None = None
-    ) -> float:
-        """To the nearest of an owner's questions. ``common_CD``: others than the gate's."""
-        weight_N = (
-            1
-            - self._alike(states_ND, self.common_CD if common_CD is None else common_CD)
-            .topk(LIKE)
-            .values.mean(1)
-        ).clamp_min(0)
-        return max(
-            float(
-                weight_N @ self._alike(states_ND, one_MD).amax(1) / weight_N.sum().clamp_min(1e-6)
+    Attributes:
+        states: The encoder of questions, which has the base model and its tokenizer.
+
+    Raises:
+        ConfigError: The folder holds no such model, or the base model cannot be loaded.
+        IntegrityError: Its card is damaged.
+    """
+
+    def __init__(self, folder: Path, load: LoadModel = load_model) -> None:
+        card = _read_card(folder)
+        tensors = safetensors.torch.load_file(folder / STATES_FILE)
+        self.states = _load_encoder(card["base"], load)
+        self._folder = folder
+        self._adapters: dict[str, Any] = card["parts"]
+        self._mean_D = tensors[_MEAN_KEY].float()
+        self._scorer = QuestionScorer(tensors[_GENERAL_KEY])
+        self._examples: dict[str, list[Tensor]] = {}
+        for owner in self._adapters:
+            keys = [key for key in tensors if _is_example_of(owner, key)]
+            self._examples[owner] = [tensors[key].float() for key in keys]
+        self._peft_model: Any = None
+
+    def margins(self, question: str) -> dict[str, float]:
+        """Returns by how much a question exceeds each owner's threshold, the largest first.
+
+        The result is empty for a question of fewer than two tokens.
+        """
+        if len(self.states.tokenize(question)) < 2:
+            return {}
+        self.using(BASE_MODEL)
+        question_ND = self.states.encode(question) - self._mean_D
+        margins = {}
+        for owner, examples in self._examples.items():
+            score = self._scorer.score(question_ND, examples)
+            margins[owner] = score - self._adapters[owner]["threshold"]
+        return dict(sorted(margins.items(), key=lambda item: -item[1]))
+
+    def part_for(self, question: str) -> str:
+        """Returns the owner whose adapter answers a question, or `BASE_MODEL`."""
+        return _choose_owner(self.margins(question))
+
+    def using(self, owner: str) -> Any:
+        """Activates an owner's adapter, or none for `BASE_MODEL`, and returns the model.
+
+        Raises:
+            IntegrityError: The adapter's weights differ from those that the card names.
+        """
+        if owner == BASE_MODEL:
+            if self._peft_model is not None:
+                self._peft_model.base_model.disable_adapter_layers()
+            return self.states.model
+        if self._peft_model is None or owner not in self._peft_model.peft_config:
+            self._load_adapter(owner)
+        self._peft_model.base_model.enable_adapter_layers()
+        self._peft_model.set_adapter(owner)
+        return self._peft_model
+
+    @torch.no_grad()
+    def loss(self, text: str, owner: str) -> float:
+        """Returns the loss on a text with an owner's adapter, in nats per token."""
+        tokens_1N = torch.tensor([self.states.tokenize(text)], device=self.states.model.device)
+        model = self.using(owner)
+        return float(model(input_ids=tokens_1N, labels=tokens_1N).loss)
+
+    def _load_adapter(self, owner: str) -> None:
+        folder = self._folder / ADAPTERS_FOLDER / owner
+        if sha256_of(folder / ADAPTER_WEIGHTS) != self._adapters[owner]["sha256"]:
+            raise IntegrityError(
+                f"{folder} is not the adapter that {CARD_FILE} names; it was changed or damaged"
             )
-            for one_MD in questions
-        )
+        self._peft_model = _attach_adapter(self.states.model, self._peft_model, owner, folder)
 
 
 def add(
-    base: str, target: Path, given: Sequence[str], texts: Sequence[str], load: Load = load_model
-) -> Result:
-    """Make a model of a base and adapters, each ADAPTER or NAME=ADAPTER. ``texts``: NAME=FILE, what
-    is asked of each. Raises ConfigError.
-    """
-    from peft import PeftModel
+    base: str,
+    target: Path,
+    adapter_specs: Sequence[str],
+    example_specs: Sequence[str],
+    load: LoadModel = load_model,
+) -> Report:
+    """Writes a model that routes questions to several adapters.
 
+    Args:
+        base: The base model's folder, or its name on the Hub.
+        target: The new folder.
+        adapter_specs: Each is `ADAPTER` or `OWNER=ADAPTER`, where `ADAPTER` is a folder or a name
+            on the Hub. The owner defaults to the last part of that.
+        example_specs: For each owner `OWNER=FILE`. The file holds questions or a description.
+        load: Loads the base model.
+
+    Returns:
+        The report of `inspect` on the new folder.
+
+    Raises:
+        ConfigError: An adapter does not fit the base model or has no examples, or the target
+            exists.
+        DataError: A file of examples cannot be read.
+    """
     check_target(target)
-    adapters, questions = (
-        dict(map(_named, given)),
-        {name: path_of(path) for name, _, path in (text.partition("=") for text in texts)},
-    )
-    if len(adapters) < len(given):
+    adapters = dict(_parse_adapter_spec(spec) for spec in adapter_specs)
+    if len(adapters) < len(adapter_specs):
         raise ConfigError("two adapters have one name: write --expert NAME=ADAPTER")
-    if questions.keys() != adapters.keys():
+    example_files = dict(_parse_example_spec(spec) for spec in example_specs)
+    if example_files.keys() != adapters.keys():
         raise ConfigError(
-            f"say what is asked of each: --text NAME=FILE, with questions or a description, for {', '.join(adapters)}"
+            "each adapter needs example questions or a description: "
+            f"give --text NAME=FILE for {', '.join(adapters)}"
         )
-    folder, hub = folder_of(base, with_weights=True)
-    if (folder / CONFIG).is_file():
-        raise ConfigError(
-            f"{base} is an adapter itself; 'decentra pull --merge' writes a whole model"
-        )
-    card: Result = {"base": hub or str(folder.resolve()), "parts": {}}
-    states = States(card["base"], load)
-    common = [states(question) for question in COMMON]
-    middle_D = torch.cat(common).mean(0)
-    common = [one_ND - middle_D for one_ND in common]
-    gate, tensors, adapted = (
-        Gate(middle_D, torch.cat(common)),
-        {"middle": middle_D, "common": torch.cat(common).half()},
-        None,
-    )
-    with _written(target) as made:
-        for name, source in adapters.items():
-            config = read_json(source / CONFIG) if (source / CONFIG).is_file() else {}
-            if (
-                config.get("peft_type") != "LORA"
-                or config.get("bias") != "none"
-                or not (source / WEIGHTS).is_file()
-            ):
-                raise ConfigError(
-                    f"{source} is no LoRA adapter of PEFT with weights in safetensors and bias='none'"
-                )
-            own = [states(question) - middle_D for question in _questions(questions[name])]
-            num_before, scores = 0, []
-            for one_ND in common:
-                others_CD = torch.cat(
-                    [gate.common_CD[:num_before], gate.common_CD[num_before + len(one_ND) :]]
-                )
-                scores.append(gate.likeness(one_ND, own, others_CD))
-                num_before += len(one_ND)
-            tensors |= {f"{name}/{number}": one_MD.half() for number, one_MD in enumerate(own)}
-            (place := made / PARTS / name).mkdir(parents=True)
-            (place / CONFIG).write_bytes(file_gate.read(source, CONFIG))
-            for file in (WEIGHTS, README):
-                if (source / file).is_file():
-                    shutil.copyfile(source / file, place / file)
-            card["parts"][name] = {
-                "licence": _licence(source),
-                "sha256": sha256_of(source / WEIGHTS),
-                "threshold": float(torch.tensor(scores).quantile(ALMOST)),
+    pinned_base = _pin_base_model(base)
+    for folder in adapters.values():
+        _check_is_lora(folder)
+
+    encoder = _load_encoder(pinned_base, load)
+    tensors, thresholds = _encode_examples(encoder, example_files)
+    _check_adapters_fit(encoder.model, adapters, base)  # last, since it changes the model's layers
+
+    card: dict[str, Any] = {"base": pinned_base, "parts": {}}
+    with atomic_folder(target) as draft:
+        for owner, folder in adapters.items():
+            _copy_adapter(folder, draft / ADAPTERS_FOLDER / owner)
+            card["parts"][owner] = {
+                "licence": _read_licence(folder),
+                "sha256": sha256_of(folder / ADAPTER_WEIGHTS),
+                "threshold": thresholds[owner],
             }
-        for name, source in adapters.items():  # the last thing: layers of the model change
-            try:
-                with adapter_view(source, states.model.config) as view:
-                    if adapted is None:
-                        adapted = PeftModel.from_pretrained(states.model, view, name)
-                    else:
-                        adapted.load_adapter(view, name)
-            except (RuntimeError, ValueError) as error:
-                raise ConfigError(
-                    f"{source} is an adapter of another model than {base}: {str(error)[:200]}"
-                ) from None
-        safetensors.torch.save_file(tensors, made / GATE)
-        (made / CARD).write_text(json.dumps(card, indent=1, sort_keys=True))
+        _write_card_and_states(draft, card, tensors)
     return inspect(target)
 
 
+def forget(folder: Path, target: Path, owner: str) -> Report:
+    """Writes the model without one owner's adapter, byte for byte as if it had never been added.
+
+    Args:
+        folder: A folder that `add` wrote.
+        target: The new folder.
+        owner: The owner whose adapter is removed.
+
+    Raises:
+        ConfigError: The model has no adapter of this owner, or the target exists.
+    """
+    check_target(target)
+    card = _read_card(folder)
+    if owner not in card["parts"]:
+        raise ConfigError(
+            f"no adapter of {owner!r} is in {folder}; it has those of {', '.join(card['parts'])}"
+        )
+    del card["parts"][owner]
+    tensors = safetensors.torch.load_file(folder / STATES_FILE)
+    kept = {key: tensor for key, tensor in tensors.items() if not _is_example_of(owner, key)}
+
+    with atomic_folder(target) as draft:
+        for other in card["parts"]:
+            shutil.copytree(folder / ADAPTERS_FOLDER / other, draft / ADAPTERS_FOLDER / other)
+        _write_card_and_states(draft, card, kept)
+    return inspect(target) | {"forgotten": owner}
+
+
 def is_parts(folder: Path) -> bool:
-    return (folder / CARD).is_file()
+    """Returns whether a folder holds a model that `add` wrote."""
+    return (folder / CARD_FILE).is_file()
 
 
-def inspect(folder: Path) -> Result:
-    """The owners of its parts, and their licences."""
-    card = _card(folder)
+def inspect(folder: Path) -> Report:
+    """Returns the base model, and the licence of each owner's adapter.
+
+    Raises:
+        ConfigError: The folder holds no model that `add` wrote.
+        IntegrityError: Its card is damaged.
+    """
+    card = _read_card(folder)
     return {
         "ok": True,
         "dir": str(folder),
         "base": card["base"],
-        "parts": {name: one["licence"] for name, one in card["parts"].items()},
+        "parts": {owner: adapter["licence"] for owner, adapter in card["parts"].items()},
     }
 
 
-def forget(folder: Path, target: Path, owner: str) -> Result:
-    """The same model as if this owner had never been in it, to the byte."""
-    check_target(target)
-    card = _card(folder)
-    if owner not in card["parts"]:
-        raise ConfigError(
-            f"no part of {owner!r} is in {folder}; it has those of {', '.join(card['parts'])}"
-        )
-    del card["parts"][owner]
-    with _written(target) as made:
-        for name in card["parts"]:
-            shutil.copytree(folder / PARTS / name, made / PARTS / name)
-        tensors = safetensors.torch.load_file(folder / GATE)
-        safetensors.torch.save_file(
-            {
-                key: one
-                for key, one in tensors.items()
-                if key.partition("/")[0] != owner or "/" not in key
-            },
-            made / GATE,
-        )
-        (made / CARD).write_text(json.dumps(card, indent=1, sort_keys=True))
-    return inspect(target) | {"forgotten": owner}
-
-
-def routed(folder: Path, question: str, load: Load = load_model) -> Result:
+def routed(folder: Path, question: str, load: LoadModel = load_model) -> Report:
     """Returns the owner that answers, and the question's margin over each owner's threshold."""
-    found = Model(folder, load).route(question)
+    margins = Model(folder, load).margins(question)
     return {
         "ok": True,
-        "part": next((name for name, above in found.items() if above > 0), "the base model"),
-        "above_threshold": found,
+        "part": _choose_owner(margins) or "the base model",
+        "above_threshold": margins,
     }
 
 
-def evaluate(folder: Path, texts: Mapping[str, str], load: Load = load_model) -> Result:
-    """Nats per token of texts, each read in pieces, with the adapter that each piece chooses, and
-    with the base model alone.
+def evaluate(folder: Path, texts: Mapping[str, str], load: LoadModel = load_model) -> Report:
+    """Returns the loss with routing and the loss of the base model, in nats per token.
+
+    Args:
+        folder: A folder that `add` wrote.
+        texts: The texts by name. Each is read in chunks, and each chunk is routed by itself.
+        load: Loads the base model.
     """
-    model, losses = Model(folder, load), dict[str, Tensor]()
-    for name, text in texts.items():
-        sums = torch.zeros(3)
-        for start in range(0, min(len(text), MAX_PIECES * PIECE_CHARACTERS), PIECE_CHARACTERS):
-            piece = text[start : start + PIECE_CHARACTERS]
-            if (num := len(model.states.tokens(piece)) - 1) > 0:
-                sums += num * torch.tensor(
-                    [model.loss(piece, model.part_for(piece)), model.loss(piece, ""), 1.0]
-                )
-        losses[name] = sums[:2] / sums[2]
-    mean, base = torch.stack(list(losses.values())).mean(0).tolist()
+    model = Model(folder, load)
+    losses = {name: _evaluate_text(model, text) for name, text in texts.items()}
+    routed_loss, base_loss = torch.stack(list(losses.values())).mean(dim=0).tolist()
     return {
         "ok": True,
         "dir": str(folder),
-        "loss": mean,
-        "loss_of_base": base,
-        "loss_per_domain": {name: float(one[0]) for name, one in losses.items()},
+        "loss": routed_loss,
+        "loss_of_base": base_loss,
+        "loss_per_domain": {name: float(pair[0]) for name, pair in losses.items()},
     }
 
 
-class States:
-    """A base model's states of a question, [N, D] without the first token, whose state is the
-    same for all texts and very large.
-    """
-
-    def __init__(self, base: str, load: Load) -> None:
-        self.tokenizer = load_tokenizer(folder_of(base, with_weights=False)[0])
-        self.model = load(base).eval()
-
-    def tokens(self, text: str) -> list[int]:
-        found: list[int] = self.tokenizer(text, add_special_tokens=False)["input_ids"]
-        return found
-
-    @torch.no_grad()
-    def __call__(self, question: str) -> Tensor:
-        tokens_1N = torch.tensor([self.tokens(question)[-MAX_TOKENS:]], device=self.model.device)
-        states = self.model(tokens_1N, output_hidden_states=True).hidden_states
-        found: Tensor = states[round(DEPTH * (len(states) - 1))][0, 1:].float().cpu()
-        return found
+def _evaluate_text(model: Model, text: str) -> Tensor:
+    """Returns the loss with routing and the loss of the base model, [2]."""
+    text = text[: MAX_EVAL_CHUNKS * EVAL_CHUNK_CHARACTERS]
+    total_nats = torch.zeros(2)
+    total_tokens = 0
+    for start in range(0, len(text), EVAL_CHUNK_CHARACTERS):
+        chunk = text[start : start + EVAL_CHUNK_CHARACTERS]
+        num_predicted = len(model.states.tokenize(chunk)) - 1
+        if num_predicted < 1:
+            continue
+        routed_loss = model.loss(chunk, model.part_for(chunk))
+        base_loss = model.loss(chunk, BASE_MODEL)
+        total_nats += num_predicted * torch.tensor([routed_loss, base_loss])
+        total_tokens += num_predicted
+    return total_nats / total_tokens
 
 
-class Model:
-    """A folder that ``add`` made, ready to answer."""
+def _choose_owner(margins: Mapping[str, float]) -> str:
+    """The margins are sorted, the largest first."""
+    for owner, margin in margins.items():
+        if margin > 0:
+            return owner
+    return BASE_MODEL
 
-    def __init__(self, folder: Path, load: Load = load_model) -> None:
-        self._folder, self._card, tensors = (
-            folder,
-            _card(folder),
-            safetensors.torch.load_file(folder / GATE),
+
+# ---------------------------------------------------------------- the base model and its states
+
+
+def _pin_base_model(base: str) -> str:
+    """Downloads the base model. Returns `owner/name@commit`, or its absolute path."""
+    folder, hub_name = folder_of(base, with_weights=True)
+    if (folder / ADAPTER_CONFIG).is_file():
+        raise ConfigError(
+            f"{base} is an adapter itself; 'decentra pull --merge' writes a whole model"
         )
-        self.states, self._gate = (
-            States(self._card["base"], load),
-            Gate(tensors["middle"], tensors["common"]),
+    return hub_name or str(folder.resolve())
+
+
+def _load_encoder(base: str, load: LoadModel) -> QuestionEncoder:
+    folder, _ = folder_of(base, with_weights=False)
+    return QuestionEncoder(load_tokenizer(folder), load(base))
+
+
+def _encode_examples(
+    encoder: QuestionEncoder,
+    example_files: Mapping[str, Path],
+) -> tuple[dict[str, Tensor], dict[str, float]]:
+    """Returns the tensors for `STATES_FILE`, and each owner's threshold."""
+    general = [encoder.encode(question) for question in GENERAL_QUESTIONS]
+    general_lengths = [len(question_ND) for question_ND in general]
+    mean_D = torch.cat(general).mean(dim=0)
+    general_GD = torch.cat(general) - mean_D
+    scorer = QuestionScorer(general_GD)
+
+    tensors = {_MEAN_KEY: mean_D, _GENERAL_KEY: general_GD.half()}
+    thresholds = {}
+    for owner, path in example_files.items():
+        examples = [encoder.encode(question) - mean_D for question in _read_examples(path)]
+        thresholds[owner] = scorer.calibrate_threshold(general_lengths, examples)
+        for number, example_MD in enumerate(examples):
+            tensors[f"{owner}/{number}"] = example_MD.half()
+    return tensors, thresholds
+
+
+def _is_example_of(owner: str, key: str) -> bool:
+    return key.startswith(f"{owner}/")
+
+
+def _parse_example_spec(spec: str) -> tuple[str, Path]:
+    owner, _, path = spec.partition("=")
+    return owner, path_of(path)
+
+
+def _read_examples(path: Path) -> list[str]:
+    """Returns the lines of a text, or the first user message of each chat."""
+    rows = read_rows([path])
+    questions: list[str] = []
+    for row in rows.select(range(min(len(rows), MAX_EXAMPLES))):
+        prompt = row.get("messages") or row.get("prompt") or row["text"]
+        if isinstance(prompt, str):
+            questions += prompt.splitlines()
+        else:
+            user_messages = [message["content"] for message in prompt if message["role"] == "user"]
+            questions += user_messages[:1]
+    questions = [question for question in questions if len(question.split()) > 1]
+    if not questions:
+        raise ConfigError(f"{path} has no question of two words or more")
+    return questions[:MAX_EXAMPLES]
+
+
+# ---------------------------------------------------------------- adapters
+
+
+def _parse_adapter_spec(spec: str) -> tuple[str, Path]:
+    """Returns the owner, and the adapter's folder on this machine."""
+    if "=" not in spec or path_of(spec).exists():
+        owner = re.sub(r"[^\w-]+", "-", Path(spec).resolve().name)
+        return owner[:MAX_OWNER_CHARACTERS], adapter_folder(spec)
+    owner, _, location = spec.partition("=")
+    if not _OWNER.fullmatch(owner):
+        raise ConfigError(f"--expert {spec}: a name has letters, digits, '-' and '_' only")
+    return owner, adapter_folder(location or spec)
+
+
+def _check_is_lora(folder: Path) -> None:
+    has_config = (folder / ADAPTER_CONFIG).is_file()
+    config = read_json(folder / ADAPTER_CONFIG) if has_config else {}
+    is_plain_lora = config.get("peft_type") == "LORA" and config.get("bias") == "none"
+    if not is_plain_lora or not (folder / ADAPTER_WEIGHTS).is_file():
+        raise ConfigError(
+            f"{folder} is no LoRA adapter of PEFT with weights in safetensors and bias='none'"
         )
-        self._own = {
-            name: [one.float() for key, one in tensors.items() if key.startswith(f"{name}/")]
-            for name in self._card["parts"]
-        }
-        self._adapted: Any = None  # with all adapters that were used so far
-
-    def route(self, question: str) -> dict[str, float]:
-        """How much more than common questions this one is like each owner's, best first."""
-        if len(self.states.tokens(question)) < 2:
-            return {}
-        self.using("")
-        states_ND = self.states(question) - self._gate.middle_D
-        found = {
-            name: self._gate.likeness(states_ND, own) - self._card["parts"][name]["threshold"]
-            for name, own in self._own.items()
-        }
-        return dict(sorted(found.items(), key=lambda pair: -pair[1]))
-
-    def part_for(self, question: str) -> str:
-        """The owner whose adapter answers; empty: the base model alone."""
-        name, above = next(iter(self.route(question).items()), ("", 0.0))
-        return name if above > 0 else ""
-
-    @torch.no_grad()
-    def loss(self, text: str, name: str) -> float:
-        tokens_1N = torch.tensor([self.states.tokens(text)], device=self.states.model.device)
-        return float(self.using(name)(input_ids=tokens_1N, labels=tokens_1N).loss)
-
-    def using(self, name: str) -> Any:
-        """The model with this owner's adapter; empty: without any."""
-        from peft import PeftModel
-
-        if not name:
-            if self._adapted is not None:
-                self._adapted.base_model.disable_adapter_layers()
-            return self.states.model
-        path = self._folder / PARTS / name
-        if self._adapted is None or name not in self._adapted.peft_config:
-            if sha256_of(path / WEIGHTS) != self._card["parts"][name]["sha256"]:
-                raise IntegrityError(
-                    f"{path} is not the adapter that {CARD} names; it was changed or damaged"
-                )
-            with adapter_view(path, self.states.model.config) as view:
-                if self._adapted is None:
-                    self._adapted = PeftModel.from_pretrained(self.states.model, view, name)
-                else:
-                    self._adapted.load_adapter(view, name)
-        self._adapted.base_model.enable_adapter_layers()
-        self._adapted.set_adapter(name)
-        return self._adapted
 
 
-@contextmanager
-def _written(target: Path) -> Iterator[Path]:
-    """A folder that gets its name once it is whole."""
-    target.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix=f".{target.name}.", dir=target.parent) as scratch:
-        (made := Path(scratch) / "made").mkdir()
-        yield made
-        if target.exists():
-            target.rmdir()  # it is empty
-        made.rename(target)
+def _check_adapters_fit(model: Any, adapters: Mapping[str, Path], base: str) -> None:
+    """Loads all adapters into the base model."""
+    peft_model = None
+    for owner, folder in adapters.items():
+        try:
+            peft_model = _attach_adapter(model, peft_model, owner, folder)
+        except (RuntimeError, ValueError) as error:
+            raise ConfigError(
+                f"{folder} is an adapter of another model than {base}: {error!s:.200}"
+            ) from None
 
 
-def _card(folder: Path) -> Result:
-    """Raises ConfigError, IntegrityError."""
+def _attach_adapter(model: Any, peft_model: Any, owner: str, folder: Path) -> Any:
+    """Returns the `PeftModel` around `model`. `peft_model` is None before the first adapter."""
+    from peft import PeftModel
+
+    with adapter_view(folder, model.config) as view:
+        if peft_model is None:
+            return PeftModel.from_pretrained(model, view, adapter_name=owner)
+        peft_model.load_adapter(view, adapter_name=owner)
+        return peft_model
+
+
+def _copy_adapter(source: Path, target: Path) -> None:
+    gate.write(target, {ADAPTER_CONFIG: gate.read(source, ADAPTER_CONFIG)})
+    for name in (ADAPTER_WEIGHTS, README):
+        if (source / name).is_file():
+            shutil.copyfile(source / name, target / name)
+
+
+def _read_licence(folder: Path) -> str:
+    """Returns the licence in an adapter's model card."""
+    readme = ""
+    if (folder / README).is_file():
+        readme = (folder / README).read_text("utf-8-sig", errors="replace")
+    match = re.search(r"^license:\s*(\S+)", readme, re.MULTILINE)
+    return match[1] if match else "not said"
+
+
+# ---------------------------------------------------------------- the card
+
+
+def _read_card(folder: Path) -> dict[str, Any]:
     if not is_parts(folder):
         raise ConfigError(
-            f"{folder} is no model of several parts; 'decentra model add-expert' makes one"
+            f"{folder} is not a model with several adapters; 'decentra model add-expert' makes one"
         )
-    card = read_json(folder / CARD)
-    if not isinstance(card.get("parts"), dict) or not all(map(_NAME.fullmatch, card["parts"])):
-        raise IntegrityError(f"{folder / CARD} is damaged, or names files outside of its folder")
+    card = read_json(folder / CARD_FILE)
+    adapters = card.get("parts")
+    if not isinstance(adapters, dict) or not all(map(_OWNER.fullmatch, adapters)):
+        raise IntegrityError(
+            f"{folder / CARD_FILE} is damaged, or names files outside of its folder"
+        )
     return card
 
 
-def _named(given: str) -> tuple[str, Path]:
-    """An owner's name, by default that of the folder, and where the adapter is on this machine.
-    Raises ConfigError.
-    """
-    name, is_named, place = ("", "", given) if path_of(given).exists() else given.partition("=")
-    if is_named and not _NAME.fullmatch(name):
-        raise ConfigError(f"--expert {given}: a name has letters, digits, '-' and '_' only")
-    place = place or given
-    folder = adapter_folder(place)
-    return name if is_named else re.sub(r"[^\w-]+", "-", Path(place).resolve().name)[:64], folder
-
-
-def _questions(path: Path) -> list[str]:
-    """Questions in the rows or lines of a file. Raises ConfigError, DataError."""
-    found, rows = list[str](), read_rows([path])
-    for row in rows.select(range(min(len(rows), MAX_QUESTIONS))):
-        asked = row.get("messages") or row.get("prompt") or row["text"]
-        found += (
-            asked.splitlines()
-            if isinstance(asked, str)
-            else [one["content"] for one in asked if one["role"] == "user"][:1]
-        )
-    if not (found := [question for question in found if len(question.split()) > 1][:MAX_QUESTIONS]):
-        raise ConfigError(f"{path} has no question of two words or more")
-    return found
-
-
-def _licence(source: Path) -> str:
-    text = (
-        (source / README).read_text("utf-8-sig", errors="replace")
-        if (source / README).is_file()
-        else ""
-    )
-    found = re.search(r"^license:\s*(\S+)", text, re.MULTILINE)
-    return found[1] if found else "not said"
+def _write_card_and_states(folder: Path, card: dict[str, Any], tensors: dict[str, Tensor]) -> None:
+    safetensors.torch.save_file(tensors, folder / STATES_FILE)
+    (folder / CARD_FILE).write_text(json.dumps(card, indent=1, sort_keys=True))

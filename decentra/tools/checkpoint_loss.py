@@ -55,12 +55,12 @@ def evaluate_checkpoint(folder: Path, texts: Sequence[str] = ()) -> dict[str, An
     shared_losses = {}
     nats_per_byte = {}
     for name, text in judged(text_names, manifest.data).items():
-        tokens = tokenizer.encode(text.data)
+        tokens = tokenizer.encode(text)
         if ensemble is None:
             losses[name] = evaluate(model, tokens, seq_len, max_windows=MAX_WINDOWS)
         else:
             losses[name], shared_losses[name] = ensemble.evaluate(tensor_of(tokens), MAX_WINDOWS)
-        nats_per_byte[name] = losses[name] * len(tokens) / len(text.data)
+        nats_per_byte[name] = losses[name] * len(tokens) / len(text)
 
     result = {
         "ok": True,
@@ -88,7 +88,7 @@ def _embedded_domains_of(data: DataSpec) -> list[str]:
 
 def _evaluate_routed_adapters(folder: Path, text_names: Sequence[str]) -> dict[str, Any]:
     texts = judged(text_names or embedded_domains(), DataSpec())
-    decoded = {name: text.data.decode(errors="replace") for name, text in texts.items()}
+    decoded = {name: text.decode(errors="replace") for name, text in texts.items()}
     return adapter_routing.evaluate(folder, decoded, load_for_inference)
 
 

@@ -1,6 +1,4 @@
-"""Which expert serves what, as colours: a text in the terminal, and a heat map of domains and
-experts. Data in, renderables out.
-"""
+"""Renders the routing of a mixture for the terminal. It prints nothing itself."""
 
 from __future__ import annotations
 
@@ -25,35 +23,46 @@ PALETTE = (
 )
 
 
-def colour(expert: int) -> str:
-    return PALETTE[expert % len(PALETTE)]
+def coloured(spans: Sequence[tuple[int, str]]) -> Text:
+    """Returns a text in the colours of its experts, with a legend below it.
+
+    Args:
+        spans: An expert, and the consecutive tokens that were routed to it, as text.
+    """
+    text = Text()
+    for expert, span in spans:
+        text.append(without_escapes(span), _expert_style(expert))
+    text.append("\n")
+    for expert in sorted({expert for expert, _ in spans}):
+        text.append(f" {expert} ", _expert_style(expert))
+    return text
 
 
-def coloured(pieces: Sequence[tuple[int, str]]) -> Text:
-    """(expert, text) of neighbouring tokens, and which colour is whose."""
-    legend = [(expert, f" {expert} ") for expert in sorted({expert for expert, _ in pieces})]
-    text, shown = (
-        [(without_escapes(piece), f"black on {colour(expert)}") for expert, piece in some]
-        for some in (pieces, legend)
-    )
-    return Text.assemble(*text, "\n", *shown)
+def heat_map(shares_by_domain: Mapping[str, Sequence[float]]) -> Table:
+    """Returns a table with a row for each domain and a column for each expert.
 
-
-def heat_map(share: Mapping[str, Sequence[float]]) -> Table:
-    """Rows are domains, columns experts; the share of a domain's tokens as a shade and a number."""
+    Args:
+        shares_by_domain: For each domain, the share of its tokens that each expert gets.
+    """
     table = Table(box=None, pad_edge=False, header_style="dim")
     table.add_column("domain")
-    width = max(map(len, share.values()), default=0)
-    for expert in range(width):
+    num_experts = max(map(len, shares_by_domain.values()), default=0)
+    for expert in range(num_experts):
         table.add_column(str(expert), justify="right")
-    top = max((max(row) for row in share.values()), default=1.0) or 1.0
-    for domain, row in share.items():
-        cells = [
-            Text(
-                f"{value:.0%}",
-                f"white on rgb({30 + int(150 * value / top)},60,{160 - int(120 * value / top)})",
-            )
-            for value in row
-        ]
+
+    max_share = max(map(max, shares_by_domain.values()), default=0.0) or 1.0
+    for domain, shares in shares_by_domain.items():
+        cells = [Text(f"{share:.0%}", _heat_style(share / max_share)) for share in shares]
         table.add_row(domain, *cells)
     return table
+
+
+def _expert_style(expert: int) -> str:
+    return f"black on {PALETTE[expert % len(PALETTE)]}"
+
+
+def _heat_style(heat: float) -> str:
+    """Goes from blue at 0 to red at 1."""
+    red = 30 + int(150 * heat)
+    blue = 160 - int(120 * heat)
+    return f"white on rgb({red},60,{blue})"

@@ -1,4 +1,4 @@
-"""Makes a model with more experts or fewer layers out of another, one tensor at a time."""
+"""Writes a copy of a model with more experts or fewer layers, one tensor at a time."""
 
 from __future__ import annotations
 
@@ -8,12 +8,18 @@ from pathlib import Path
 
 from decentra.config import RunKind
 from decentra.errors import ConfigError
-from decentra.hf.pretrained import without_values
+from decentra.hf.pretrained import count_parameters, without_values
 from decentra.models.checkpoints import tensor_shapes
 from decentra.models.folder import check_target, open_checkpoint
-from decentra.models.parts import with_layers
-from decentra.tools import upcycle
-from decentra.tools.lineage import Result, kind_of, lineage_of, open_matching, save
+from decentra.models.slicing import slice_config
+from decentra.tools.lineage import (
+    Report,
+    describe_experts,
+    extend_lineage,
+    open_compatible,
+    save_derived,
+)
+from decentra.tools.upcycle import UpcycledReader, plan_upcycling
 
 
 def upcycled(
@@ -25,7 +31,7 @@ def upcycled(
     others: Sequence[Path] = (),
     noise: float = 0.0,
     seed: int = 0,
-) -> Result:
+) -> Report:
     """Writes a model with more experts, see `tools.upcycle`.
 
     Args:
@@ -42,9 +48,9 @@ def upcycled(
     """
     check_target(target)
     with ExitStack() as stack:
-        models = open_matching(stack, [source, *others])
+        models = open_compatible(stack, [source, *others])
         first = models[0]
-        larger, is_exact = upcycle.grown(
+        plan = plan_upcycling(
             first.config,
             experts,
             top_k,
@@ -52,22 +58,27 @@ def upcycled(
             noise=noise,
         )
         options = {"noise": noise, "seed": seed, "others": [other.name for other in others]}
-        lineage = lineage_of(first, "upcycle", options=options)
-        read = upcycle.Upcycled(models, first.config, larger, noise, seed)
+        lineage = extend_lineage(first, "upcycle", options=options)
+        read = UpcycledReader(models, first.config, plan.config, noise=noise, seed=seed)
         # Copies of an expert only grow apart if the router and all their weights are trained.
-        save(target, first, larger, read, lineage, run_kind=RunKind.PRETRAIN)
+        save_derived(target, first, plan.config, read, lineage, run_kind=RunKind.PRETRAIN)
     return {
         "ok": True,
         "dir": str(target),
-        "before": kind_of(first.config),
-        "after": kind_of(larger),
-        "is_exact": is_exact,
-        "num_parameters": sum(tensor.numel() for tensor in without_values(larger).parameters()),
+        "before": describe_experts(first.config),
+        "after": describe_experts(plan.config),
+        "is_exact": plan.is_exact,
+        "num_parameters": count_parameters(without_values(plan.config)),
     }
 
 
-def sliced(source: Path, target: Path, num_layers: int) -> Result:
-    """Writes the smaller model that answers after the first `num_layers` layers.
+def sliced(source: Path, target: Path, num_layers: int) -> Report:
+    """Writes the smaller model that exits after its first layers.
+
+    Args:
+        source: The model's folder.
+        target: The new folder.
+        num_layers: The number of layers to keep.
 
     Raises:
         ConfigError: The model has fewer layers or cannot be cut, or the target exists.
@@ -77,13 +88,13 @@ def sliced(source: Path, target: Path, num_layers: int) -> Result:
         num_before = checkpoint.config.get_text_config().num_hidden_layers
         if num_layers > num_before:
             raise ConfigError(f"slice: --layers {num_layers}, and {source} has {num_before}")
-        config = with_layers(checkpoint.config, num_layers)
+        config = slice_config(checkpoint.config, num_layers)
         shapes = tensor_shapes(without_values(config))
         if not shapes.items() <= checkpoint.shapes.items():
             raise ConfigError(
                 f"slice: the first layers of a model of type {config.model_type!r} "
                 "are not a model of that type"
             )
-        lineage = lineage_of(checkpoint, "slice", layers=num_layers)
-        save(target, checkpoint, config, checkpoint, lineage)
-    return {"ok": True, "dir": str(target), "kind": kind_of(config), "layers": num_layers}
+        lineage = extend_lineage(checkpoint, "slice", layers=num_layers)
+        save_derived(target, checkpoint, config, read=checkpoint, lineage=lineage)
+    return {"ok": True, "dir": str(target), "kind": describe_experts(config), "layers": num_layers}

@@ -1,72 +1,71 @@
 """Reports on the model in a folder: its size, its losses and its experts. Writes nothing.
 
-Shapes: T tokens, L layers with experts, E experts, V vocabulary.
+Shapes: T tokens, L layers with experts, E experts.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from dataclasses import asdict
 from itertools import groupby
 from pathlib import Path
 
 import torch
 import torch.nn.functional as F
 
-from decentra.data.tokens import Tokens, tensor_of
+from decentra.data.tokens import Tokenizer, Tokens, tensor_of
 from decentra.errors import ConfigError
 from decentra.models.folder import ModelFolder, open_checkpoint
 from decentra.models.generate import max_positions
-from decentra.models.parts import with_layers
-from decentra.tools.evaluate import losses, mean, model_of, route, routing_of
-from decentra.tools.lineage import NUM_WINDOWS, Result, kind_of
-from decentra.tools.texts import judged
+from decentra.models.slicing import slice_config
+from decentra.tools.evaluate import NUM_EVAL_WINDOWS, compute_losses, compute_mean_loss, model_of
+from decentra.tools.expert_load import measure_expert_load, trace_routing
+from decentra.tools.lineage import Report, describe_experts
+from decentra.tools.texts import tokenize_eval_texts
 
 
-def inspect(source: Path, texts: Sequence[str]) -> Result:
+def inspect(source: Path, texts: Sequence[str]) -> Report:
     """Returns a model's size and lineage, and with `texts` its losses and the load of its experts.
+
+    Args:
+        source: The model's folder.
+        texts: Embedded domains or files, see `texts.judged`. May be empty.
 
     Raises:
         ConfigError: The folder holds no model, or a text cannot be read.
     """
     with open_checkpoint(source) as checkpoint:
-        result: Result = {
+        report: Report = {
             "ok": True,
             "dir": str(source),
-            "kind": kind_of(checkpoint.config),
+            "kind": describe_experts(checkpoint.config),
             "num_parameters": checkpoint.num_parameters,
             "config": checkpoint.config.to_diff_dict(),
             "lineage": checkpoint.lineage,
         }
         if not texts:
-            return result
+            return report
 
-        data = checkpoint.manifest.data
-        tokenizer = checkpoint.tokenizer()
-        tokens = {name: tokenizer.encode(text.data) for name, text in judged(texts, data).items()}
+        seq_len = checkpoint.manifest.data.seq_len
+        tokens = tokenize_eval_texts(texts, checkpoint)
         if checkpoint.manifest.train.elastic:
-            result["loss_after_layers"] = _early_exit_losses(checkpoint, tokens)
+            report["loss_after_layers"] = _early_exit_losses(checkpoint, tokens)
         model = model_of(checkpoint.config, checkpoint)
-        result["loss_per_domain"] = losses(model, tokens, data.seq_len, NUM_WINDOWS)
-        result["loss"] = mean(result["loss_per_domain"])
+        losses = compute_losses(model, tokens, seq_len, NUM_EVAL_WINDOWS)
+        report["loss_per_domain"] = losses
+        report["loss"] = sum(losses.values()) / len(losses)
         if checkpoint.num_experts:
-            result |= routing_of(model, tokens, data.seq_len)
-        return result
+            report |= asdict(measure_expert_load(model, tokens, seq_len))
+        return report
 
 
-def _early_exit_losses(checkpoint: ModelFolder, texts: Mapping[str, Tokens]) -> dict[int, float]:
-    """Returns the mean loss after each of the first three quarters of the layers."""
-    depth = checkpoint.config.get_text_config().num_hidden_layers
-    seq_len = checkpoint.manifest.data.seq_len
-    loss_by_layers = {}
-    for num_layers in sorted({math.ceil(depth * quarter / 4) for quarter in (1, 2, 3)}):
-        model = model_of(with_layers(checkpoint.config, num_layers), checkpoint)
-        loss_by_layers[num_layers] = mean(losses(model, texts, seq_len, NUM_WINDOWS))
-    return loss_by_layers
+def routed(source: Path, text: str) -> Report:
+    """Returns the expert with the most weight for each span of a text, and the loss on that text.
 
-
-def routed(source: Path, text: str) -> Result:
-    """Returns which expert serves each piece of a text, and the loss on that text.
+    Args:
+        source: The folder of a mixture.
+        text: Its tokens beyond the model's positions are ignored.
 
     Raises:
         ConfigError: The model has no experts, or the text has fewer than two tokens.
@@ -84,17 +83,36 @@ def routed(source: Path, text: str) -> Result:
             raise ConfigError("the text is too short; give two tokens or more")
         model = model_of(checkpoint.config, checkpoint)
 
-    logits_1TV, experts_LTK, weights_LTK = route(model, tokens_T[None])
-    shares_LTE = torch.zeros(*experts_LTK.shape[:2], num_experts)
-    shares_TE = shares_LTE.scatter(-1, experts_LTK, weights_LTK).mean(dim=0)
-    served = zip(shares_TE.argmax(dim=-1).tolist(), tokens_T.tolist(), strict=True)
-    pieces = [
-        (expert, tokenizer.decode([token for _, token in run]))
-        for expert, run in groupby(served, key=lambda pair: pair[0])
-    ]
+    trace = trace_routing(model, tokens_T[None])
+    zeros_LTE = torch.zeros(*trace.experts_LTK.shape[:2], num_experts)
+    shares_TE = zeros_LTE.scatter(-1, trace.experts_LTK, trace.weights_LTK).mean(dim=0)
+    top_experts = shares_TE.argmax(dim=-1).tolist()
     return {
         "ok": True,
-        "loss": float(F.cross_entropy(logits_1TV[0, :-1], tokens_T[1:])),
-        "pieces": pieces,
+        "loss": float(F.cross_entropy(trace.logits_BTV[0, :-1], tokens_T[1:])),
+        "pieces": _decode_spans(tokenizer, tokens_T.tolist(), top_experts),
         "share_per_expert": shares_TE.mean(dim=0).tolist(),
     }
+
+
+def _early_exit_losses(checkpoint: ModelFolder, texts: Mapping[str, Tokens]) -> dict[int, float]:
+    """Returns the mean loss after each of the first three quarters of the layers."""
+    depth = checkpoint.config.get_text_config().num_hidden_layers
+    seq_len = checkpoint.manifest.data.seq_len
+    loss_by_layers = {}
+    for num_layers in sorted({math.ceil(depth * quarter / 4) for quarter in (1, 2, 3)}):
+        model = model_of(slice_config(checkpoint.config, num_layers), checkpoint)
+        loss_by_layers[num_layers] = compute_mean_loss(model, texts, seq_len, NUM_EVAL_WINDOWS)
+    return loss_by_layers
+
+
+def _decode_spans(
+    tokenizer: Tokenizer,
+    tokens: Sequence[int],
+    experts: Sequence[int],
+) -> list[tuple[int, str]]:
+    """Joins consecutive tokens of the same expert. Returns the expert and text of each span."""
+    spans = []
+    for expert, positions in groupby(range(len(tokens)), key=experts.__getitem__):
+        spans.append((expert, tokenizer.decode([tokens[position] for position in positions])))
+    return spans

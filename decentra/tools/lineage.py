@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -18,13 +18,11 @@ from decentra.models.checkpoints import ReadTensor
 from decentra.models.experts import count_experts
 from decentra.models.folder import ModelFolder, open_checkpoint, save_checkpoint
 
-Say = Callable[[str], None]
-Result = dict[str, Any]
+Report = dict[str, Any]  # the result of a tool, as its command prints it with --json
 
-NUM_WINDOWS = 64
-MAX_STEPS_BEFORE = 12
+MAX_LINEAGE_STEPS = 12
 # Keys of config.json that may differ between models whose weights mean the same.
-_FREE_KEYS = {
+_IGNORED_CONFIG_KEYS = {
     "_name_or_path",
     "architectures",
     "attention_dropout",
@@ -41,7 +39,7 @@ _FREE_KEYS = {
 }
 
 
-def open_matching(stack: ExitStack, folders: Sequence[Path]) -> list[ModelFolder]:
+def open_compatible(stack: ExitStack, folders: Sequence[Path]) -> list[ModelFolder]:
     """Opens models whose weights can be combined. They stay open as long as `stack`.
 
     Raises:
@@ -54,8 +52,14 @@ def open_matching(stack: ExitStack, folders: Sequence[Path]) -> list[ModelFolder
     return models
 
 
-def lineage_of(source: ModelFolder, made_by: str, **details: Any) -> Result:
-    """Returns the lineage of a model that is made of `source`, with earlier steps newest first."""
+def extend_lineage(source: ModelFolder, made_by: str, **details: Any) -> dict[str, Any]:
+    """Returns the lineage of a model that is derived from `source`, for its card.
+
+    Args:
+        source: Its lineage becomes `steps_before`, the newest step first.
+        made_by: The operation, such as "merge".
+        **details: The operation's settings and other inputs, as JSON values.
+    """
     step = {"made_by": source.lineage.get("made_by"), "files": source.hashes}
     if "run" in source.lineage:
         step["run"] = source.lineage["run"]
@@ -64,29 +68,29 @@ def lineage_of(source: ModelFolder, made_by: str, **details: Any) -> Result:
     return {
         "made_by": made_by,
         "from": source.folder.resolve().name,
-        "steps_before": steps[:MAX_STEPS_BEFORE],
+        "steps_before": steps[:MAX_LINEAGE_STEPS],
         "at": int(time.time()),
         **details,
     }
 
 
-def save(
+def save_derived(
     target: Path,
     source: ModelFolder,
     config: Any,
     read: ReadTensor,
-    lineage: Result,
+    lineage: dict[str, Any],
     *,
     run_kind: RunKind | None = None,
 ) -> None:
-    """Writes a model that was made of `source`, with the small files and the settings of that.
+    """Writes a model that is derived from `source`, with the companion files of `source`.
 
     Args:
         target: The new folder.
         source: Also gives the convention for tensor names, if it is of the same family.
         config: The new model's configuration.
         read: Returns the new model's tensors.
-        lineage: From `lineage_of`.
+        lineage: From `extend_lineage`.
         run_kind: Replaces the kind of run in the manifest of `source`.
     """
     num_experts = max(1, count_experts(without_values(config)))
@@ -98,31 +102,43 @@ def save(
     manifest = source.manifest.model_copy(update=changes)
     is_same_family = config.model_type == source.config.model_type
     named_like = source.weights if is_same_family else None
-    save_checkpoint(target, manifest, config, read, lineage, source.files(), named_like=named_like)
+    save_checkpoint(
+        target,
+        manifest=manifest,
+        config=config,
+        read=read,
+        lineage=lineage,
+        files=source.files(),
+        named_like=named_like,
+    )
 
 
-def kind_of(config: Any) -> str:
+def describe_experts(config: Any) -> str:
     """Returns "dense", or for example "8 experts, 2 per token"."""
     num_experts = count_experts(without_values(config))
     if not num_experts:
         return "dense"
     top_k = getattr(config.get_text_config(), "num_experts_per_tok", None)
-    return f"{num_experts} experts, {top_k} per token" if top_k else f"{num_experts} experts"
+    if not top_k:
+        return f"{num_experts} experts"
+    return f"{num_experts} experts, {top_k} per token"
 
 
 def _check_same_architecture(first: ModelFolder, other: ModelFolder) -> None:
-    ours = first.config.get_text_config().to_dict()
-    theirs = other.config.get_text_config().to_dict()
-    keys = sorted((ours.keys() & theirs.keys()) - _FREE_KEYS)
-    settings = [(key, ours[key], theirs[key]) for key in ("model_type", *keys)]
-    for name in sorted(first.shapes.keys() | other.shapes.keys()):
-        settings.append((f"the shape of {name}", first.shapes.get(name), other.shapes.get(name)))
-    for setting, expected, value in settings:
+    def check_equal(setting: str, expected: Any, value: Any) -> None:
         if value != expected:
             raise ConfigError(
                 f"{other.folder}: {setting} is {value}, {first.folder} has {expected}; "
                 "they are of different architectures and do not merge"
             )
+
+    first_config = first.config.get_text_config().to_dict()
+    other_config = other.config.get_text_config().to_dict()
+    keys = sorted((first_config.keys() & other_config.keys()) - _IGNORED_CONFIG_KEYS)
+    for key in ("model_type", *keys):
+        check_equal(key, first_config[key], other_config[key])
+    for name in sorted(first.shapes.keys() | other.shapes.keys()):
+        check_equal(f"the shape of {name}", first.shapes.get(name), other.shapes.get(name))
 
 
 def _check_same_vocabulary(first: ModelFolder, other: ModelFolder) -> None:
@@ -130,21 +146,21 @@ def _check_same_vocabulary(first: ModelFolder, other: ModelFolder) -> None:
     digests = {first.manifest.data.tokenizer, other.manifest.data.tokenizer}
     if None in digests or len(digests) == 1:
         return
-    ours, our_special = _vocabulary(first)
-    theirs, their_special = _vocabulary(other)
-    ignored = (our_special | their_special) - (ours.keys() & theirs.keys())
-    for number in sorted((ours.keys() | theirs.keys()) - ignored):
-        if ours.get(number) != theirs.get(number):
+    first_tokens, first_special = _read_vocabulary(first)
+    other_tokens, other_special = _read_vocabulary(other)
+    ignored = (first_special | other_special) - (first_tokens.keys() & other_tokens.keys())
+    for token_id in sorted((first_tokens.keys() | other_tokens.keys()) - ignored):
+        if first_tokens.get(token_id) != other_tokens.get(token_id):
             raise ConfigError(
-                f"{other.folder}: token {number} is another one than in {first.folder}; "
+                f"{other.folder}: token {token_id} differs from that in {first.folder}; "
                 "they have different vocabularies and do not merge"
             )
 
 
-def _vocabulary(checkpoint: ModelFolder) -> tuple[dict[int, str], set[int]]:
-    """Returns the tokens by number, and the numbers of the special ones."""
+def _read_vocabulary(checkpoint: ModelFolder) -> tuple[dict[int, str], set[int]]:
+    """Returns the tokens by id, and the ids of the special ones."""
     file = checkpoint.tokenizer()
     assert isinstance(file, FileTokenizer)
     tokenizer = Tokenizer.from_str(file.data.decode())
-    tokens = {number: token for token, number in tokenizer.get_vocab().items()}
+    tokens = {token_id: token for token, token_id in tokenizer.get_vocab().items()}
     return tokens, set(tokenizer.get_added_tokens_decoder())

@@ -1,42 +1,42 @@
-"""Makes one model out of several of the same architecture: merges and greedy soups."""
+"""Writes one model from the folders of several with the same architecture: merges and soups."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from dataclasses import asdict
 from pathlib import Path
+from typing import Any
 
 from torch import Tensor
 
 from decentra.errors import ConfigError
+from decentra.models.checkpoints import StateDict
 from decentra.models.folder import ModelFolder, check_target
-from decentra.models.parts import State
-from decentra.tools import merge_methods, soup
-from decentra.tools.evaluate import losses, mean, model_of
+from decentra.tools.evaluate import NUM_EVAL_WINDOWS, compute_mean_loss, model_of
 from decentra.tools.lineage import (
-    NUM_WINDOWS,
-    Result,
-    Say,
-    kind_of,
-    lineage_of,
-    open_matching,
-    save,
+    Report,
+    describe_experts,
+    extend_lineage,
+    open_compatible,
+    save_derived,
 )
-from decentra.tools.merge_methods import Recipe
-from decentra.tools.texts import judged
+from decentra.tools.merge_methods import Recipe, make_merged_reader
+from decentra.tools.soup import select_greedy_soup
+from decentra.tools.texts import tokenize_eval_texts
 
 
-def merge(folders: Sequence[Path], target: Path, recipe: Recipe, base: Path | None) -> Result:
+def merge(folders: Sequence[Path], target: Path, config: Recipe, base: Path | None) -> Report:
     """Merges models one tensor at a time. The result has the names and dtypes of the first.
 
     Args:
         folders: The models.
         target: The new folder.
-        recipe: The method and its settings.
-        base: Their common ancestor, which some methods need.
+        config: The method and its settings.
+        base: Their common base, which the methods with task vectors need.
 
     Raises:
-        ConfigError: The models do not fit each other or the recipe, or the target exists.
+        ConfigError: The models do not fit each other or the settings, or the target exists.
     """
     check_target(target)
     sources = list(folders) if base is None else [*folders, base]
@@ -46,35 +46,40 @@ def merge(folders: Sequence[Path], target: Path, recipe: Recipe, base: Path | No
             "the first folder is OUT, the models follow"
         )
     with ExitStack() as stack:
-        models = open_matching(stack, sources)
-        ancestor = None if base is None else models.pop()
+        models = open_compatible(stack, sources)
+        base_model = None if base is None else models.pop()
         first = models[0]
-        read = merge_methods.merged(models, ancestor, recipe)
-        lineage = lineage_of(
+        read = make_merged_reader(models, base_model, config)
+        lineage = extend_lineage(
             first,
             "merge",
-            recipe=vars(recipe),
+            recipe=asdict(config),
             models=[_describe(model) for model in models],
-            base=None if ancestor is None else ancestor.hashes,
+            base=None if base_model is None else base_model.hashes,
         )
-        save(target, first, first.config, read, lineage)
+        save_derived(target, first, first.config, read, lineage)
     return {
         "ok": True,
         "dir": str(target),
-        "method": recipe.method,
+        "method": config.method,
         "num_models": len(folders),
-        "kind": kind_of(first.config),
+        "kind": describe_experts(first.config),
     }
 
 
-def greedy_soup(folders: Sequence[Path], target: Path, texts: Sequence[str], say: Say) -> Result:
+def greedy_soup(
+    folders: Sequence[Path],
+    target: Path,
+    texts: Sequence[str],
+    log: Callable[[str], None],
+) -> Report:
     """Writes the greedy soup of some models, see `tools.soup`. It holds all of them in memory.
 
     Args:
         folders: The models.
         target: The new folder.
-        texts: The held-out texts that judge the soup, see `texts.judged`.
-        say: Gets a line of progress for each model.
+        texts: The held-out texts that select the ingredients, see `texts.judged`.
+        log: Gets a line of progress for each model after the best.
 
     Raises:
         ConfigError: The models do not fit each other, or the target exists.
@@ -86,32 +91,32 @@ def greedy_soup(folders: Sequence[Path], target: Path, texts: Sequence[str], say
             "the first folder is OUT, the models follow"
         )
     with ExitStack() as stack:
-        models = open_matching(stack, folders)
+        models = open_compatible(stack, folders)
         first = models[0]
-        data = first.manifest.data
-        tokenizer = first.tokenizer()
-        held_out = {name: tokenizer.encode(text.data) for name, text in judged(texts, data).items()}
+        held_out = tokenize_eval_texts(texts, first)
 
-        def judge(state: State) -> float:
+        def compute_loss(state: StateDict) -> float:
             model = model_of(first.config, state.__getitem__)
-            return mean(losses(model, held_out, data.seq_len, NUM_WINDOWS))
+            return compute_mean_loss(model, held_out, first.manifest.data.seq_len, NUM_EVAL_WINDOWS)
 
-        best = soup.greedy_soup([model.state() for model in models], judge, say)
+        soup = select_greedy_soup([model.state() for model in models], compute_loss, log)
 
         def read(name: str) -> Tensor:
-            return best.state[name].to(first(name).dtype)
+            return soup.state[name].to(first(name).dtype)
 
-        ingredients = [_describe(models[number]) for number in best.ingredients]
-        lineage = lineage_of(first, "soup", models=ingredients, loss=best.loss)
-        save(target, first, first.config, read, lineage)
+        ingredients = [_describe(models[index]) for index in soup.ingredients]
+        lineage = extend_lineage(first, "soup", models=ingredients, loss=soup.loss)
+        save_derived(target, first, first.config, read, lineage)
+
+    trials = soup.trial_losses.items()
     return {
         "ok": True,
         "dir": str(target),
-        "ingredients": [str(folders[number]) for number in best.ingredients],
-        "loss": best.loss,
-        "tried": [{"model": str(folders[number]), "loss": loss} for number, loss in best.tried],
+        "ingredients": [str(folders[index]) for index in soup.ingredients],
+        "loss": soup.loss,
+        "tried": [{"model": str(folders[index]), "loss": loss} for index, loss in trials],
     }
 
 
-def _describe(model: ModelFolder) -> Result:
+def _describe(model: ModelFolder) -> dict[str, Any]:
     return {"name": model.folder.resolve().name, "files": model.hashes}

@@ -1,145 +1,209 @@
-"""Merging checkpoints tensor by tensor: averages, task vectors and their sparse forms. Pure:
-tensors in, a tensor out.
+"""The methods that merge the tensors of several models into one. No I/O.
 
-Each method takes the same parameter of M models (and of their common base) and gives the merged
-one, so a merge never holds more than one parameter of each model. Shapes: M models, N elements.
+Each method takes the same tensor of M models, and perhaps of their common base. So a merge never
+holds more than one tensor of each model. A task vector is a model's tensor minus that of the base.
+
+    linear            the weighted mean (model soups, arXiv 2203.05482)
+    slerp             spherical interpolation between two models (Shoemake 1985)
+    task_arithmetic   the base plus the sum of the task vectors (arXiv 2212.04089)
+    ties              trim, elect a sign, and take the mean of what agrees (arXiv 2306.01708)
+    dare_linear       task arithmetic after a random drop and rescale (arXiv 2311.03099)
+    dare_ties         the same, but only what agrees with the elected sign is added
+
+Shapes: M models, N the shape of one tensor.
 """
 
 from __future__ import annotations
 
-import fnmatch
 from collections.abc import Sequence
 from dataclasses import dataclass
+from fnmatch import fnmatchcase
 
 import torch
 from torch import Tensor
 
 from decentra.errors import ConfigError
-from decentra.models.parts import ReadTensor, seeded
+from decentra.models.checkpoints import ReadTensor
+from decentra.models.seeding import make_generator
 
-METHODS = {  # method -> whether it needs a base
-    "linear": False,
-    "slerp": False,
-    "task_arithmetic": True,
-    "ties": True,
-    "dare_linear": True,
-    "dare_ties": True,
-}
+TASK_VECTOR_METHODS = ("task_arithmetic", "ties", "dare_linear", "dare_ties")
+METHODS = ("linear", "slerp", *TASK_VECTOR_METHODS)
+# Above this cosine two tensors are nearly parallel, and slerp would divide by almost zero.
+MAX_SLERP_COSINE = 0.9995
 
 
 @dataclass(frozen=True)
 class Recipe:
-    """How models are merged."""
+    """The method of a merge, and its settings.
+
+    Attributes:
+        method: One of `METHODS`.
+        weights: A weight for each model. Empty: each has the weight 1.
+        density: The fraction of each task vector that TIES and DARE keep.
+        t: The position for slerp, from 0 (the first model) to 1 (the second).
+        scale: The factor for the merged task vector, which the papers call lambda.
+        seed: For the random masks of DARE.
+        only: Glob patterns for the names of the tensors to merge. The other tensors come from the
+            base, or without one from the first model. Empty: all tensors are merged.
+    """
 
     method: str = "linear"
-    weights: tuple[float, ...] = ()  # one for each model; empty: 1 each
-    density: float = 1.0  # share of each task vector that is kept
-    t: float = 0.5  # slerp: 0 is the first model, 1 the second
-    scale: float = 1.0  # lambda: what the merged task vector is multiplied with
-    seed: int = 0  # for the random masks of dare
-    # patterns of parameter names; the others come from the base, else from the first model
+    weights: tuple[float, ...] = ()
+    density: float = 1.0
+    t: float = 0.5
+    scale: float = 1.0
+    seed: int = 0
     only: tuple[str, ...] = ()
 
 
-def merged(models: Sequence[ReadTensor], base: ReadTensor | None, recipe: Recipe) -> ReadTensor:
+def make_merged_reader(
+    models: Sequence[ReadTensor],
+    base: ReadTensor | None,
+    config: Recipe,
+) -> ReadTensor:
     """Returns a function that computes a tensor of the merged model from its name.
 
     It computes in fp32, and returns the dtype of the first model.
 
     Args:
         models: Read the tensors of models of one architecture.
-        base: Reads those of their common ancestor.
-        recipe: The method and its settings.
+        base: Reads those of their common base.
+        config: The method and its settings.
 
     Raises:
-        ConfigError: The recipe does not work with these models.
+        ConfigError: The settings do not work with these models.
     """
-    check(recipe, len(models), base is not None)
+    _check_config(config, num_models=len(models), has_base=base is not None)
+    patterns = config.only or ("*",)
 
     def read(name: str) -> Tensor:
         first = models[0](name)
-        is_named = any(fnmatch.fnmatchcase(name, pattern) for pattern in recipe.only or ("*",))
-        if not is_named or not first.is_floating_point():
+        is_selected = any(fnmatchcase(name, pattern) for pattern in patterns)
+        if not is_selected or not first.is_floating_point():
             return first if base is None else base(name).to(first.dtype)
-        tensors = [first.float(), *(model(name).float() for model in models[1:])]
-        ancestor = None if base is None else base(name).float()
-        return merge_tensors(name, tensors, ancestor, recipe).to(first.dtype)
+        others = [model(name).float() for model in models[1:]]
+        base_N = None if base is None else base(name).float()
+        merged_N = merge_tensors(name, [first.float(), *others], base_N, config)
+        return merged_N.to(first.dtype)
 
     return read
 
 
-def check(recipe: Recipe, num_models: int, has_base: bool) -> None:
-    """Raise ConfigError for a recipe that does not work with this number of models."""
-    if recipe.method not in METHODS:
-        raise ConfigError(f"method: expected one of {', '.join(METHODS)}, got {recipe.method!r}")
-    if recipe.method == "slerp" and num_models != 2:
-        raise ConfigError(f"slerp lies between two models, got {num_models}")
-    if METHODS[recipe.method] and not has_base:
-        raise ConfigError(
-            f"{recipe.method} merges what models learned since a common base; give it with --base"
-        )
-    if recipe.weights and len(recipe.weights) != num_models:
-        raise ConfigError(
-            f"weights: {num_models} models need as many weights, got {len(recipe.weights)}"
-        )
-    if recipe.method == "linear" and recipe.weights and sum(recipe.weights) == 0:
-        raise ConfigError("weights add up to zero, and are divided by their sum; give others")
-    if not 0 < recipe.density <= 1:
-        raise ConfigError(f"density: expected above 0 and at most 1, got {recipe.density:g}")
-
-
 def merge_tensors(
-    name: str, tensors: Sequence[Tensor], base: Tensor | None, recipe: Recipe
+    name: str,
+    tensors: Sequence[Tensor],
+    base_N: Tensor | None,
+    config: Recipe,
 ) -> Tensor:
-    """One parameter. ``name`` seeds random masks."""
-    weights = recipe.weights or (1.0,) * len(tensors)
-    if recipe.method == "slerp":
-        return slerp(tensors[0], tensors[1], recipe.t)
-    if recipe.method == "linear" or base is None:
-        if len(set(weights)) == 1 and all(t.equal(tensors[0]) for t in tensors[1:]):
-            return tensors[0].clone()  # the mean of equals is that, to the bit
-        return torch.stack([w * t for w, t in zip(weights, tensors, strict=True)]).sum(0) / sum(
-            weights
-        )
-    thin = [
-        _thinned(recipe, f"{index}:{name}", tensor - base) for index, tensor in enumerate(tensors)
-    ]
-    vectors_MN = torch.stack([w * d for w, d in zip(weights, thin, strict=True)])
-    if not recipe.method.endswith("ties"):
-        return base + recipe.scale * vectors_MN.sum(0)
-    # elect the sign with the larger total, add up the vectors that agree with it (arXiv 2306.01708)
-    agrees_MN = vectors_MN.sign() == torch.where(vectors_MN.sum(0) >= 0, 1.0, -1.0)
-    total_N = (vectors_MN * agrees_MN).sum(0)
-    if recipe.method == "ties":
-        share_N = (torch.tensor(weights).view(-1, *[1] * total_N.ndim) * agrees_MN).sum(0)
-        total_N = total_N / torch.where(share_N.abs() < 1e-8, 1.0, share_N)
-    return base + recipe.scale * total_N
+    """Merges one tensor of several models.
 
-
-def slerp(first: Tensor, second: Tensor, t: float) -> Tensor:
-    """Along the great circle through both directions (Shoemake 1985); nearly parallel ones in a
-    straight line.
+    Args:
+        name: The tensor's name, which seeds the masks of DARE.
+        tensors: The tensor of each model, fp32 [N].
+        base_N: The tensor of their common base. Only `TASK_VECTOR_METHODS` need it.
+        config: The method and its settings.
     """
-    cosine = float((first * second).sum() / (first.norm() * second.norm()).clamp_min(1e-12))
-    if abs(cosine) > 0.9995:
-        return (1 - t) * first + t * second
+    weights = config.weights or (1.0,) * len(tensors)
+    if config.method == "slerp":
+        return slerp(tensors[0], tensors[1], config.t)
+    if config.method == "linear" or base_N is None:
+        return weighted_mean(tensors, weights)
+
+    task_vectors = []
+    for index, tensor in enumerate(tensors):
+        task_vectors.append(_sparsify(tensor - base_N, config, mask_key=f"{index}:{name}"))
+    weighted_MN = _stack_weighted(task_vectors, weights)
+    if config.method == "ties":
+        merged_N = _disjoint_mean(weighted_MN, weights)
+    elif config.method == "dare_ties":
+        merged_N = (weighted_MN * _agrees_with_elected_sign(weighted_MN)).sum(dim=0)
+    else:
+        merged_N = weighted_MN.sum(dim=0)
+    return base_N + config.scale * merged_N
+
+
+def weighted_mean(tensors: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
+    """Returns the weighted mean. Equal tensors with equal weights give that tensor, bit for bit."""
+    has_equal_weights = len(set(weights)) == 1
+    if has_equal_weights and all(tensor.equal(tensors[0]) for tensor in tensors[1:]):
+        return tensors[0].clone()
+    return _stack_weighted(tensors, weights).sum(dim=0) / sum(weights)
+
+
+def slerp(first_N: Tensor, second_N: Tensor, t: float) -> Tensor:
+    """Interpolates along the great circle through two tensors (Shoemake 1985).
+
+    Args:
+        first_N: The result at `t = 0`.
+        second_N: The result at `t = 1`.
+        t: The position between them.
+    """
+    norms = (first_N.norm() * second_N.norm()).clamp_min(1e-12)
+    cosine = float((first_N * second_N).sum() / norms)
+    if abs(cosine) > MAX_SLERP_COSINE:
+        return (1 - t) * first_N + t * second_N
     angle = torch.acos(torch.tensor(cosine, dtype=torch.float64))
-    a, b = torch.sin((1 - t) * angle) / torch.sin(angle), torch.sin(t * angle) / torch.sin(angle)
-    return float(a) * first + float(b) * second
+    first_weight = float(torch.sin((1 - t) * angle) / torch.sin(angle))
+    second_weight = float(torch.sin(t * angle) / torch.sin(angle))
+    return first_weight * first_N + second_weight * second_N
 
 
-def _thinned(recipe: Recipe, key: str, delta: Tensor) -> Tensor:
-    """A share ``density`` of a task vector: its largest elements, or a random choice that keeps its
-    expectation (arXiv 2311.03099).
-    """
-    if recipe.density >= 1.0 or recipe.method == "task_arithmetic":
-        return delta
-    if recipe.method.startswith("dare"):
-        return (
-            delta
-            * (torch.rand(delta.shape, generator=seeded(recipe.seed, key)) < recipe.density)
-            / recipe.density
+def _stack_weighted(tensors: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
+    return torch.stack([weight * tensor for weight, tensor in zip(weights, tensors, strict=True)])
+
+
+def _sparsify(task_vector_N: Tensor, config: Recipe, mask_key: str) -> Tensor:
+    if config.density >= 1.0 or config.method == "task_arithmetic":
+        return task_vector_N
+    if config.method == "ties":
+        return _trim(task_vector_N, config.density)
+    return _drop_and_rescale(task_vector_N, config.density, make_generator(config.seed, mask_key))
+
+
+def _trim(task_vector_N: Tensor, density: float) -> Tensor:
+    """Keeps the elements of the largest magnitude (TIES, arXiv 2306.01708, step 1)."""
+    num_elements = task_vector_N.numel()
+    largest = task_vector_N.abs().flatten().topk(int(density * num_elements))
+    is_kept = torch.zeros(num_elements, dtype=torch.bool)
+    is_kept[largest.indices] = True
+    return task_vector_N * is_kept.view(task_vector_N.shape)
+
+
+def _agrees_with_elected_sign(weighted_MN: Tensor) -> Tensor:
+    """Elects the sign with the larger total magnitude (TIES, step 2). Returns a mask, [M, N]."""
+    elected_sign_N = torch.where(weighted_MN.sum(dim=0) >= 0, 1.0, -1.0)
+    return weighted_MN.sign() == elected_sign_N
+
+
+def _disjoint_mean(weighted_MN: Tensor, weights: Sequence[float]) -> Tensor:
+    """Averages each element over the models that agree with its sign (TIES, step 3)."""
+    agrees_MN = _agrees_with_elected_sign(weighted_MN)
+    total_N = (weighted_MN * agrees_MN).sum(dim=0)
+    weights_M1 = torch.tensor(weights).view(-1, *[1] * total_N.ndim)
+    total_weight_N = (weights_M1 * agrees_MN).sum(dim=0)
+    return total_N / torch.where(total_weight_N.abs() < 1e-8, 1.0, total_weight_N)
+
+
+def _drop_and_rescale(task_vector_N: Tensor, density: float, generator: torch.Generator) -> Tensor:
+    """Keeps random elements, scaled so that the expectation stays (DARE, arXiv 2311.03099)."""
+    is_kept_N = torch.rand(task_vector_N.shape, generator=generator) < density
+    return task_vector_N * is_kept_N / density
+
+
+def _check_config(config: Recipe, num_models: int, has_base: bool) -> None:
+    if config.method not in METHODS:
+        raise ConfigError(f"method: expected one of {', '.join(METHODS)}, got {config.method!r}")
+    if config.method == "slerp" and num_models != 2:
+        raise ConfigError(f"slerp interpolates between two models, got {num_models}")
+    if config.method in TASK_VECTOR_METHODS and not has_base:
+        raise ConfigError(
+            f"{config.method} merges what models learned since a common base; give it with --base"
         )
-    kept = torch.zeros(delta.numel(), dtype=torch.bool)
-    kept[delta.abs().flatten().topk(int(recipe.density * delta.numel())).indices] = True
-    return delta * kept.view(delta.shape)
+    if config.weights and len(config.weights) != num_models:
+        raise ConfigError(
+            f"weights: {num_models} models need as many weights, got {len(config.weights)}"
+        )
+    if config.method == "linear" and config.weights and sum(config.weights) == 0:
+        raise ConfigError("weights add up to zero, and are divided by their sum; give others")
+    if not 0 < config.density <= 1:
+        raise ConfigError(f"density: expected above 0 and at most 1, got {config.density:g}")

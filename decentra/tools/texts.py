@@ -1,48 +1,64 @@
-"""Texts by name for judging models: embedded domains, or files of the user's."""
+"""Reads the texts on which a model is evaluated: embedded domains, or the user's files."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from decentra.config import DataSpec
-from decentra.data.domains import DomainText, embedded_domain, embedded_domains
-from decentra.data.files import FileTexts
-from decentra.data.rows import read_texts
+from decentra.data.domains import embedded_domain, embedded_domains
+from decentra.data.rows import read_text
 from decentra.errors import ConfigError
 
+if TYPE_CHECKING:
+    from decentra.data.tokens import Tokens
+    from decentra.models.folder import ModelFolder
 
-def judged(names: Sequence[str], spec: DataSpec) -> dict[str, FileTexts]:
-    """Evaluation texts for a model that is not trained here: whole files, and the held-out part of
-    embedded domains. Raises ConfigError, DataError.
+
+def judged(text_specs: Sequence[str], data_spec: DataSpec) -> dict[str, bytes]:
+    """Returns the texts for an evaluation in UTF-8, by name.
+
+    Args:
+        text_specs: Each is an embedded domain, `PATH` or `NAME=PATH`. A domain gives its held-out
+            text, and a file or folder gives all of its text.
+        data_spec: The sizes of the embedded domains.
+
+    Raises:
+        ConfigError: There is no text, a text does not exist, or two have the same name.
+        DataError: A text cannot be read.
     """
-    texts = found(names, spec)
-    return {
-        name: FileTexts(text.held_out) if isinstance(text, DomainText) else text
-        for name, text in texts.items()
-    }
-
-
-def found(names: Sequence[str], spec: DataSpec) -> dict[str, DomainText | FileTexts]:
-    """Each is the name of an embedded domain, or a file or folder, which may be written NAME=PATH.
-    Raises ConfigError, DataError.
-    """
-    texts: dict[str, DomainText | FileTexts] = {}
-    for given in names:
-        name, _, path = (
-            ("", "", given) if Path(given).expanduser().exists() else given.rpartition("=")
-        )
-        is_domain = not name and given in embedded_domains()
-        if not is_domain and not Path(path).expanduser().exists():
-            raise ConfigError(
-                f"{given}: no such file or folder, and no embedded domain ({', '.join(embedded_domains())})"
-            )
-        name = given if is_domain else name or Path(path).resolve().name
+    if not text_specs:
+        raise ConfigError("no text was given; name embedded domains or files with --text")
+    texts = {}
+    for spec in text_specs:
+        name, path = _parse_text_spec(spec)
         if name in texts:
             raise ConfigError(
                 f"two texts are called {name!r}; give them names of their own: --text NAME=PATH"
             )
-        texts[name] = embedded_domain(given, spec) if is_domain else read_texts([path])
-    if not texts:
-        raise ConfigError("no text was given; name embedded domains or files with --text")
+        if path is None:
+            texts[name] = embedded_domain(name, data_spec).held_out
+        else:
+            texts[name] = read_text([path])
     return texts
+
+
+def tokenize_eval_texts(text_specs: Sequence[str], checkpoint: ModelFolder) -> dict[str, Tokens]:
+    """Returns the texts of `judged` in the tokens of a model."""
+    tokenizer = checkpoint.tokenizer()
+    texts = judged(text_specs, checkpoint.manifest.data)
+    return {name: tokenizer.encode(text) for name, text in texts.items()}
+
+
+def _parse_text_spec(spec: str) -> tuple[str, str | None]:
+    """Returns the text's name and its path. An embedded domain has no path."""
+    if spec in embedded_domains():
+        return spec, None
+    if Path(spec).expanduser().exists():  # a path may hold "=" itself
+        return Path(spec).resolve().name, spec
+    name, _, path = spec.rpartition("=")
+    if not Path(path).expanduser().exists():
+        domains = ", ".join(embedded_domains())
+        raise ConfigError(f"{spec}: no such file or folder, and no embedded domain ({domains})")
+    return name or Path(path).resolve().name, path

@@ -1,4 +1,8 @@
-"""Makes a mixture out of dense models, or a larger mixture out of smaller ones. No I/O.
+"""Upcycling: makes a mixture from dense models, or a larger mixture from smaller ones. No I/O.
+
+Experts start as copies of the source's feed-forward layers (sparse upcycling, arXiv 2212.05055).
+Of several sources each gives its own experts, and the dense parameters are their mean
+(Branch-Train-MiX, arXiv 2403.07816).
 
 Tensors have the names of `models.checkpoints.tensor_shapes`.
 
@@ -18,10 +22,11 @@ import torch
 from torch import Tensor
 
 from decentra.errors import ConfigError
-from decentra.models.parts import ReadTensor, seeded
+from decentra.models.checkpoints import ReadTensor
+from decentra.models.seeding import make_generator
 
 # A dense family, and the mixture in transformers that is the same except for its experts.
-MIXTURE_OF = {"qwen3": "qwen3_moe", "llama": "mixtral", "mistral": "mixtral"}
+MIXTURE_TYPE_BY_DENSE_TYPE = {"qwen3": "qwen3_moe", "llama": "mixtral", "mistral": "mixtral"}
 # The mixtures that can grow, each with its key for the number of experts. Their routers take a
 # softmax and the top k, so copies of an expert share the weight that it had.
 NUM_EXPERTS_KEY = {
@@ -33,23 +38,37 @@ NUM_EXPERTS_KEY = {
     "gpt_oss": "num_local_experts",
 }
 MAX_EXPERTS = 4096
+DEFAULT_TOP_K = 2  # for a dense source
 BALANCING_LOSS_WEIGHT = 0.01
 # The standard deviation of router rows that tell experts apart and weigh them nearly alike.
-EQUAL_ROWS_STD = 0.02
+NEAR_UNIFORM_ROUTER_STD = 0.02
 
 _EXPERT = re.compile(r"(?P<block>.+)\.experts\.(?P<number>\d+)\.(?P<tensor>.+)")
 _ROUTER = re.compile(r"\.(gate|router)\.(\w+\.)?(weight|bias)$")
 
 
-def grown(
+@dataclass(frozen=True)
+class UpcyclingPlan:
+    """The shape of an upcycled model.
+
+    Attributes:
+        config: Its configuration.
+        is_exact: It computes the same function as the source, up to rounding.
+    """
+
+    config: Any
+    is_exact: bool
+
+
+def plan_upcycling(
     config: Any,
     num_experts: int,
     top_k: int | None = None,
     *,
     num_models: int = 1,
     noise: float = 0.0,
-) -> tuple[Any, bool]:
-    """Plans the larger model.
+) -> UpcyclingPlan:
+    """Checks the settings, and returns the shape of the upcycled model.
 
     Args:
         config: The configuration of the source models.
@@ -57,19 +76,16 @@ def grown(
         top_k: The experts of a token. Default: 2 for a dense source, else all copies of those that
             the source chose.
         num_models: The number of source models.
-        noise: See `Upcycled`.
-
-    Returns:
-        Its configuration, and whether it computes the same as the source.
+        noise: See `UpcycledReader`.
 
     Raises:
         ConfigError: This family cannot be upcycled, or the numbers do not fit.
     """
     num_before = _count_experts(config)
-    num_given = num_models * num_before
-    if num_experts <= num_before or num_experts % num_given:
+    num_source_experts = num_models * num_before
+    if num_experts <= num_before or num_experts % num_source_experts:
         raise ConfigError(
-            f"experts: expected a multiple of the {num_given} there are, "
+            f"experts: expected a multiple of the {num_source_experts} there are, "
             f"and more than {num_before}, got {num_experts}"
         )
     if num_experts > MAX_EXPERTS:
@@ -80,9 +96,9 @@ def grown(
         raise ConfigError(f"top-k: expected at most the {num_experts} experts, got {top_k}")
     has_equal_copies = num_models == 1 and not noise
 
-    if config.model_type in MIXTURE_OF:
-        larger = _mixture_config(config, num_experts, top_k or 2)
-        return larger, has_equal_copies and _normalizes_weights(larger)
+    if config.model_type in MIXTURE_TYPE_BY_DENSE_TYPE:
+        larger = _make_mixture_config(config, num_experts, top_k or DEFAULT_TOP_K)
+        return UpcyclingPlan(larger, is_exact=has_equal_copies and _normalizes_weights(larger))
 
     exact_top_k = num_experts // num_before * config.num_experts_per_tok
     top_k = top_k or exact_top_k
@@ -93,27 +109,26 @@ def grown(
     larger = deepcopy(config)
     setattr(larger, NUM_EXPERTS_KEY[config.model_type], num_experts)
     larger.num_experts_per_tok = top_k
-    return larger, has_equal_copies
+    return UpcyclingPlan(larger, is_exact=has_equal_copies)
 
 
 @dataclass(frozen=True)
-class Upcycled:
-    """The tensors of the larger model. Calling it with a name computes one, in the source's dtype.
+class UpcycledReader:
+    """Computes a tensor of the upcycled model when it is called with its name.
 
-    Experts are copies (arXiv 2212.05055). Of several models each gives its own experts, and the
-    shared parameters are their mean (arXiv 2403.07816).
+    The tensor has the dtype of the source.
 
     Attributes:
         models: Read the tensors of the source models.
-        config: The configuration of those.
-        larger: The configuration from `grown`.
+        source_config: The configuration of the source models.
+        target_config: The configuration from `plan_upcycling`.
         noise: The standard deviation of what is added to copies, in units of the tensor's own.
         seed: For the noise, and for a new router.
     """
 
     models: Sequence[ReadTensor]
-    config: Any
-    larger: Any
+    source_config: Any
+    target_config: Any
     noise: float = 0.0
     seed: int = 0
 
@@ -122,84 +137,88 @@ class Upcycled:
         if expert is not None:
             number = int(expert["number"])
             copy = self._copy_expert(expert["block"], number, expert["tensor"])
-            return self._add_noise(name, copy) if number else copy
+            return copy if number == 0 else self._add_noise(name, copy)
         if _ROUTER.search(name):
-            return self._new_router(name) if self._is_dense else self._copy_router(name)
+            return self._draw_router(name) if self._is_source_dense else self._copy_router(name)
         tensors = [read(name) for read in self.models]
         if len(tensors) == 1:
             return tensors[0]
         return torch.stack(tensors).float().mean(dim=0).to(tensors[0].dtype)
 
     @property
-    def _is_dense(self) -> bool:
-        return self.config.model_type in MIXTURE_OF
+    def _is_source_dense(self) -> bool:
+        return self.source_config.model_type in MIXTURE_TYPE_BY_DENSE_TYPE
 
     def _copy_expert(self, block: str, number: int, tensor: str) -> Tensor:
         """The source models take turns, and each goes through its experts in order."""
         turn, model_number = divmod(number, len(self.models))
         read = self.models[model_number]
-        if not self._is_dense:
-            return read(f"{block}.experts.{turn % _count_experts(self.config)}.{tensor}")
+        if not self._is_source_dense:
+            source_expert = turn % _count_experts(self.source_config)
+            return read(f"{block}.experts.{source_expert}.{tensor}")
         if tensor == "gate_up_proj.weight":
             return torch.cat([read(f"{block}.gate_proj.weight"), read(f"{block}.up_proj.weight")])
         down = read(f"{block}.down_proj.weight")
-        if _normalizes_weights(self.larger):
+        if _normalizes_weights(self.target_config):
             return down
         # The expert is weighted with its probability, which a new router makes about 1 / E.
-        return down * _count_experts(self.larger)
+        return down * _count_experts(self.target_config)
 
-    def _new_router(self, name: str) -> Tensor:
-        hidden_size = self.config.hidden_size
+    def _draw_router(self, name: str) -> Tensor:
+        hidden_size = self.source_config.hidden_size
         # Rows as large as in a new model: with smaller ones the copies would stay alike.
-        std = hidden_size**-0.5 if _normalizes_weights(self.larger) else EQUAL_ROWS_STD
-        shape = (_count_experts(self.larger), hidden_size)
-        rows_ED = std * torch.randn(shape, generator=seeded(self.seed, name))
+        std: float = hidden_size**-0.5
+        if not _normalizes_weights(self.target_config):
+            std = NEAR_UNIFORM_ROUTER_STD
+        shape = (_count_experts(self.target_config), hidden_size)
+        rows_ED = std * torch.randn(shape, generator=make_generator(self.seed, name))
         dtype = self.models[0](name.replace(".gate.", ".down_proj.")).dtype
         return rows_ED.to(dtype)
 
     def _copy_router(self, name: str) -> Tensor:
         """Gives each expert the row of the expert that it copies."""
         rows = torch.stack([read(name) for read in self.models], dim=1).flatten(0, 1)
-        num_copies = _count_experts(self.larger) // len(rows)
+        num_copies = _count_experts(self.target_config) // len(rows)
         return self._add_noise(name, torch.cat([rows] * num_copies))
 
     def _add_noise(self, name: str, tensor: Tensor) -> Tensor:
         if not self.noise:
             return tensor
         values = tensor.float()
-        draws = torch.randn(values.shape, generator=seeded(self.seed, name))
+        draws = torch.randn(values.shape, generator=make_generator(self.seed, name))
         return (values + self.noise * values.std() * draws).to(tensor.dtype)
 
 
 def _count_experts(config: Any) -> int:
     """Returns 1 for a dense model. Raises ConfigError for a family that cannot be upcycled."""
-    if config.model_type in MIXTURE_OF:
+    if config.model_type in MIXTURE_TYPE_BY_DENSE_TYPE:
         return 1
     if config.model_type not in NUM_EXPERTS_KEY:
         raise ConfigError(
             f"a model of type {config.model_type!r} cannot be upcycled. That works for the dense "
-            f"types {', '.join(MIXTURE_OF)}, and for the mixtures {', '.join(NUM_EXPERTS_KEY)}"
+            f"types {', '.join(MIXTURE_TYPE_BY_DENSE_TYPE)}, "
+            f"and for the mixtures {', '.join(NUM_EXPERTS_KEY)}"
         )
     return int(getattr(config, NUM_EXPERTS_KEY[config.model_type]))
 
 
 def _normalizes_weights(mixture: Any) -> bool:
-    """Whether the weights of a token's experts add up to 1. In Mixtral they always do."""
+    """Returns whether the weights of a token's experts add up to 1. In Mixtral they always do."""
     return bool(getattr(mixture, "norm_topk_prob", True))
 
 
-def _mixture_config(dense: Any, num_experts: int, top_k: int) -> Any:
+def _make_mixture_config(dense: Any, num_experts: int, top_k: int) -> Any:
     from transformers import CONFIG_MAPPING
     from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 
-    model_type = MIXTURE_OF[dense.model_type]
+    model_type = MIXTURE_TYPE_BY_DENSE_TYPE[dense.model_type]
     config_class = CONFIG_MAPPING[model_type]
     known = {*config_class.__dataclass_fields__, "head_dim", "tie_word_embeddings"}
     values = dense.to_dict()
     del values["model_type"]
 
-    unsupported = [key for key in ("attention_bias", "mlp_bias") if values.get(key)]
-    unsupported = [key for key in unsupported if key not in known]
+    biases = [key for key in ("attention_bias", "mlp_bias") if values.get(key)]
+    unsupported = [key for key in biases if key not in known]
     if "sliding_attention" in values.get("layer_types", ()):
         unsupported.append("layer_types")
     if unsupported:

@@ -1,4 +1,4 @@
-"""The gate drops what names code or files in a config.json, and nothing that a model computes with."""
+"""The gate drops the entries of a config.json that name code or files, and keeps all others."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_N
 
 from decentra.errors import ConfigError, IntegrityError
 from decentra.hf import gate
-from decentra.hf.config_keys import allowed_config
+from decentra.hf.config_keys import filter_config
 from decentra.hf.pretrained import config_from_bytes, config_of, load_model
 from decentra.hf.tokenizer import load_tokenizer
 from decentra.models.scratch import make_config
@@ -39,7 +39,7 @@ HOSTILE = {
 }
 
 
-def admitted(name: str, values: dict[str, Any]) -> Any:
+def admit(name: str, values: dict[str, Any]) -> Any:
     return json.loads(gate.admit(name, json.dumps(values).encode()))
 
 
@@ -57,15 +57,12 @@ def test_nothing_is_dropped_from_the_default_of_any_causal_model() -> None:
         config_class = transformers.CONFIG_MAPPING[model_type]
         try:
             config = config_class()
-        except (
-            ValueError,
-            StrictDataclassError,
-        ):  # a composite model that has no default for its parts
-            continue
+        except (ValueError, StrictDataclassError):
+            continue  # a composite model has no default for its parts
         num_checked += 1
         dropped: list[str] = []
         values = json.loads(config.to_json_string(use_diff=False))
-        allowed = allowed_config(values, dropped)
+        allowed = filter_config(values, dropped)
         if without_paths(allowed) != without_paths(values):
             lost[model_type] = dropped
     assert lost == {}
@@ -73,7 +70,7 @@ def test_nothing_is_dropped_from_the_default_of_any_causal_model() -> None:
 
 
 @pytest.mark.parametrize(
-    ("model_type", "older"),
+    ("model_type", "legacy_keys"),
     [
         ("llama", {"rope_theta": 5e5, "rope_scaling": {"type": "linear", "factor": 2.0}}),
         ("qwen2", {"head_dim": 48, "rope_scaling": {"rope_type": "yarn", "factor": 4.0}}),
@@ -89,9 +86,9 @@ def test_nothing_is_dropped_from_the_default_of_any_causal_model() -> None:
         ("mistral", {"quantization_config": {"quant_method": "gptq", "bits": 4, "sym": False}}),
     ],
 )
-def test_older_keys_stay(model_type: str, older: dict[str, Any]) -> None:
-    values = {"model_type": model_type} | older
-    assert admitted("config.json", values) == values
+def test_legacy_keys_are_kept(model_type: str, legacy_keys: dict[str, Any]) -> None:
+    values = {"model_type": model_type} | legacy_keys
+    assert admit("config.json", values) == values
 
 
 @pytest.mark.parametrize("model_type", ["llama", "gemma3", "llava"])
@@ -101,19 +98,19 @@ def test_keys_that_name_code_are_dropped_and_named_at_any_depth(model_type: str)
     if model_type != "llama":
         values["text_config"] = HOSTILE | {"hidden_size": 8, "per_layer_config": {"0": HOSTILE}}
     with pytest.warns(UserWarning, match="ignoring keys.*'attn_implementation'"):
-        allowed = admitted("config.json", values)
-    text = allowed.pop("text_config", {"hidden_size": 8})
+        allowed = admit("config.json", values)
+    text_config = allowed.pop("text_config", {"hidden_size": 8})
     assert allowed == expected
-    assert text["hidden_size"] == 8
+    assert text_config["hidden_size"] == 8
     for word in ("implementation", "someone", ".bin", ".json", "code.", "load"):
-        assert word not in json.dumps(text)
+        assert word not in json.dumps(text_config)
 
 
-def test_an_own_architecture_keeps_its_numbers_and_words() -> None:
+def test_a_custom_architecture_keeps_its_numbers_and_words() -> None:
     own = {"model_type": "my_net", "width": 3, "activation": "gelu"}
     hostile = {key: HOSTILE[key] for key in ("auto_map", "attn_implementation")}
     with pytest.warns(UserWarning, match="auto_map"):
-        assert admitted("config.json", own | hostile) == own
+        assert admit("config.json", own | hostile) == own
 
 
 def test_a_run_from_scratch_cannot_choose_a_kernel() -> None:
@@ -125,14 +122,14 @@ def test_a_run_from_scratch_cannot_choose_a_kernel() -> None:
 def test_a_newer_transformers_at_the_organiser_is_pointed_out() -> None:
     newer = {"model_type": "llama", "transformers_version": "99.1.0", "new_scaling": 2.0}
     with pytest.warns(UserWarning, match="from transformers 99.1; update yours.*'new_scaling'"):
-        admitted("config.json", newer)
+        admit("config.json", newer)
     with pytest.raises(ConfigError, match="out of date"):
         config_from_bytes(b'{"model_type": "llama99"}')
 
 
 def test_an_unknown_quantisation_is_refused() -> None:
     with pytest.raises(IntegrityError, match="quantised with 'eetq'"):
-        admitted("config.json", {"quantization_config": {"quant_method": "eetq"}})
+        admit("config.json", {"quantization_config": {"quant_method": "eetq"}})
 
 
 def test_a_model_computes_the_same_behind_the_gate(tmp_path: Path) -> None:

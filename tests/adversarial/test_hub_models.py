@@ -1,4 +1,4 @@
-"""A model on the Hub passes the same gate, and its tokenizer is the Hub's unless the peer agrees."""
+"""A model on the Hub passes the gate, and a run replaces its tokenizer only with consent."""
 
 from __future__ import annotations
 
@@ -34,12 +34,18 @@ pytestmark = pytest.mark.filterwarnings("ignore:.*(ignoring|no chat template)")
 
 NAME = "owner/model"
 COMMIT = "1" * 40
-SPELLING = "{% for letter in messages[0].content %}{{ letter }} {% endfor %}"
+SPELLING_TEMPLATE = "{% for letter in messages[0].content %}{{ letter }} {% endfor %}"
 
 
 @dataclass
-class Hub:
-    """A stand-in that serves one model, and notes the requests."""
+class FakeHub:
+    """Serves one model over the HTTP API of the Hub.
+
+    Attributes:
+        folder: The model's files.
+        requests: The method and path of each request so far.
+        claimed_bytes: False sizes that it announces for some files, by name.
+    """
 
     folder: Path
     requests: list[str] = field(default_factory=list)
@@ -64,8 +70,8 @@ class Hub:
 
 
 @pytest.fixture
-def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
-    hub = Hub(pretrained(tmp_path / "hub"))
+def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeHub]:
+    hub = FakeHub(pretrained(tmp_path / "hub"))
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -89,25 +95,26 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
         server.shutdown()
 
 
-def run_of(hub: Hub, **options: Any) -> Run:
+def create_hub_run(hub: FakeHub, **options: Any) -> Run:
     """Makes a run of the Hub's model, and puts its files where a peer has them."""
     root = hub.folder.with_name("run")
     manifest = create_run(root, str(hub.folder), **options)
     files = {name: parts for name, parts in manifest.files.items() if name in manifest.small_files}
     manifest = manifest.model_copy(update={"hub": f"{NAME}@{COMMIT}", "files": files})
     folder = model_folder(manifest.run_id())
-    gate.write(folder, {name: (root / "genesis" / files[name][0]).read_bytes() for name in files})
+    contents = {name: (root / "genesis" / parts[0]).read_bytes() for name, parts in files.items()}
+    gate.write(folder, contents)
     (folder.parent / MODEL_MANIFEST).write_bytes(manifest.canonical_bytes())
     return Run(folder, manifest)
 
 
-def change_config(hub: Hub, **changes: Any) -> None:
+def change_config(hub: FakeHub, **changes: Any) -> None:
     values = json.loads((hub.folder / "config.json").read_text())
     (hub.folder / "config.json").write_text(json.dumps(values | changes))
 
 
-def test_nothing_but_the_model_is_fetched_from_the_hub(hub: Hub) -> None:
-    run = run_of(hub)
+def test_nothing_but_the_model_is_fetched_from_the_hub(hub: FakeHub) -> None:
+    run = create_hub_run(hub)
     change_config(hub, attn_implementation=f"publisher/attention@{COMMIT}")
     for name in ("modeling.py", "pytorch_model.bin", "adapter_config.json"):
         (hub.folder / name).write_text("{}")
@@ -119,35 +126,36 @@ def test_nothing_but_the_model_is_fetched_from_the_hub(hub: Hub) -> None:
         assert not [request for request in hub.requests if word in request]
 
 
-@pytest.mark.parametrize("lie", ["config", "weights"])
-def test_a_larger_model_than_announced_is_not_downloaded(lie: str, hub: Hub) -> None:
-    run = run_of(hub)
-    if lie == "config":
+@pytest.mark.parametrize("oversized", ["config", "weights"])
+def test_a_larger_model_than_announced_is_not_downloaded(oversized: str, hub: FakeHub) -> None:
+    run = create_hub_run(hub)
+    if oversized == "config":
         change_config(hub, vocab_size=10**9)
     else:
         hub.claimed_bytes["model.safetensors"] = 10**12
     with pytest.raises(IntegrityError, match="announce"):
         run.model(32)
-    assert not [line for line in hub.requests if "GET" in line and "safetensors" in line]
+    downloads = [request for request in hub.requests if request.startswith("GET")]
+    assert not [request for request in downloads if "safetensors" in request]
 
 
-def test_the_base_of_an_adapter_is_no_larger_than_its_configuration(hub: Hub) -> None:
+def test_the_base_of_an_adapter_is_no_larger_than_its_configuration(hub: FakeHub) -> None:
     hub.claimed_bytes["model.safetensors"] = 10**12
     with pytest.raises(IntegrityError, match="announced size"):
         load_model(f"{NAME}@{COMMIT}")
 
 
-def test_a_larger_model_than_announced_is_not_merged(hub: Hub, tmp_path: Path) -> None:
-    manifest = run_of(hub).manifest
+def test_a_larger_model_than_announced_is_not_merged(hub: FakeHub, tmp_path: Path) -> None:
+    manifest = create_hub_run(hub).manifest
     change_config(hub, vocab_size=10**9)
     invite = Invite(manifest.run_id(), bytes(32))
     with pytest.raises(IntegrityError, match="announces dense_parameters"):
         asyncio.run(_write_merged(invite, tmp_path / "merged", Trained(manifest, {}, {})))
-    assert not [line for line in hub.requests if "safetensors" in line]
+    assert not [request for request in hub.requests if "safetensors" in request]
 
 
-def test_many_small_files_are_not_downloaded(hub: Hub) -> None:
-    run = run_of(hub)
+def test_many_small_files_are_not_downloaded(hub: FakeHub) -> None:
+    run = create_hub_run(hub)
     for letter in "ABCDE":
         (hub.folder / f"LICENSE-{letter}").write_text("a licence")
         hub.claimed_bytes[f"LICENSE-{letter}"] = gate.MAX_FILE_BYTES
@@ -156,19 +164,20 @@ def test_many_small_files_are_not_downloaded(hub: Hub) -> None:
 
 
 @pytest.mark.parametrize("has_template", [True, False])
-def test_an_unchanged_tokenizer_comes_from_the_hub(has_template: bool, hub: Hub) -> None:
+def test_an_unchanged_tokenizer_comes_from_the_hub(has_template: bool, hub: FakeHub) -> None:
     if not has_template:
         (hub.folder / "chat_template.jinja").unlink()
-    tokenizer = run_of(hub).tokenizer()
+    tokenizer = create_hub_run(hub).tokenizer()
     assert tokenizer.name_or_path.endswith(COMMIT)
-    assert tokenizer.chat_template == (TEMPLATE if has_template else PLAIN_TEMPLATE)
+    expected_template = TEMPLATE if has_template else PLAIN_TEMPLATE
+    assert tokenizer.chat_template == expected_template
 
 
 @pytest.mark.parametrize("name", ["chat_template.jinja", "tokenizer.json", "added_tokens.json"])
-def test_another_tokenizer_needs_consent(name: str, hub: Hub) -> None:
-    run = run_of(hub)
+def test_another_tokenizer_needs_consent(name: str, hub: FakeHub) -> None:
+    run = create_hub_run(hub)
     contents = {
-        "chat_template.jinja": SPELLING,
+        "chat_template.jinja": SPELLING_TEMPLATE,
         "tokenizer.json": (run.folder / "tokenizer.json").read_text().replace("eot", "end"),
         "added_tokens.json": '{"a secret": 383}',
     }
@@ -178,8 +187,8 @@ def test_another_tokenizer_needs_consent(name: str, hub: Hub) -> None:
     assert replace(run, trust_tokenizer=True).tokenizer().name_or_path == str(run.folder)
 
 
-def test_join_asks_only_at_a_terminal(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
-    run = run_of(hub, chat_template=SPELLING)
+def test_join_asks_only_at_a_terminal(hub: FakeHub, monkeypatch: pytest.MonkeyPatch) -> None:
+    run = create_hub_run(hub, chat_template=SPELLING_TEMPLATE)
     invite = Invite(run.manifest.run_id(), bytes(32), (), ("127.0.0.1:1",), b"token").encode()
     assert not ask_about_tokenizer(invite)
     keyboard, terminal = pty.openpty()

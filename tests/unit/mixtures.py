@@ -11,7 +11,14 @@ import torch
 from tests.unit.pretrained import pretrained
 
 NUM_EXPERTS = 4
-_TOKENS = {"pad_token_id": 0, "bos_token_id": 0, "eos_token_id": 0, "num_experts_per_tok": 2}
+_COMMON_SETTINGS = {
+    "pad_token_id": 0,
+    "bos_token_id": 0,
+    "eos_token_id": 0,
+    "num_experts_per_tok": 2,
+}
+# A tensor belongs to experts or a router if its name has one of these.
+_MOE_NAME_PARTS = ("experts", "moe", "mlp.gate.", "mixer.gate.", "router")
 FAMILIES: dict[str, dict[str, Any]] = {
     "qwen3_moe": {"num_experts": NUM_EXPERTS, "moe_intermediate_size": 48},
     "mixtral": {"num_local_experts": NUM_EXPERTS},
@@ -55,12 +62,12 @@ FAMILIES: dict[str, dict[str, Any]] = {
 
 def mixture(folder: Path, family: str = "qwen3_moe", **settings: Any) -> Path:
     """Writes a checkpoint in which the experts, and their biases, matter for the logits."""
-    pretrained(folder, family, **_TOKENS | FAMILIES[family] | settings)
+    pretrained(folder, family, **_COMMON_SETTINGS | FAMILIES[family] | settings)
     file = folder / "model.safetensors"
     tensors = safetensors.torch.load_file(file)
     generator = torch.Generator().manual_seed(0)
     for name, tensor in tensors.items():
-        if any(part in name for part in ("experts", "moe", "mlp.gate.", "mixer.gate.", "router")):
+        if any(part in name for part in _MOE_NAME_PARTS):
             tensors[name] = 0.1 * torch.randn(tensor.shape, generator=generator)
     safetensors.torch.save_file(tensors, file, {"format": "pt"})
     return folder

@@ -1,6 +1,4 @@
-"""Tiny models of other people's architectures, with random weights and a tokenizer that has a chat
-template of its own.
-"""
+"""Tiny checkpoints of any family in transformers, with random weights and a chat template."""
 
 from __future__ import annotations
 
@@ -11,11 +9,13 @@ import torch
 import transformers
 from tokenizers import Tokenizer
 
-from tests.unit.tokenizer import trained
+from tests.unit.tokenizer import train_tokenizer
 
-MARKS = ["<|start_header|>", "<|end_header|>", "<|eot|>"]
+TEMPLATE_TOKENS = ["<|start_header|>", "<|end_header|>", "<|eot|>"]
 TEMPLATE = (
-    "{% for m in messages %}<|start_header|>{{ m['role'] }}<|end_header|>{{ m['content'] }}<|eot|>{% endfor %}"
+    "{% for m in messages %}"
+    "<|start_header|>{{ m['role'] }}<|end_header|>{{ m['content'] }}<|eot|>"
+    "{% endfor %}"
     "{% if add_generation_prompt %}<|start_header|>assistant<|end_header|>{% endif %}"
 )
 SHAPE = {
@@ -30,16 +30,24 @@ SHAPE = {
 
 
 def pretrained(folder: Path, kind: str = "llama", **settings: Any) -> Path:
-    """``kind``: a ``model_type`` of transformers."""
+    """Writes a model and its tokenizer into a folder.
+
+    Args:
+        folder: Is created if necessary.
+        kind: A `model_type` of transformers.
+        **settings: Entries of the configuration, which override `SHAPE`.
+    """
     torch.manual_seed(0)
     config = transformers.AutoConfig.for_model(kind, **SHAPE | settings)
-    transformers.AutoModelForCausalLM.from_config(config, dtype=torch.float32).save_pretrained(
-        folder
+    model = transformers.AutoModelForCausalLM.from_config(config, dtype=torch.float32)
+    model.save_pretrained(folder)
+
+    backend = Tokenizer.from_str(train_tokenizer())
+    backend.add_special_tokens(TEMPLATE_TOKENS)
+    tokenizer = transformers.PreTrainedTokenizerFast(
+        tokenizer_object=backend,
+        eos_token="<|endoftext|>",
+        chat_template=TEMPLATE,
     )
-    reads = Tokenizer.from_str(trained())
-    reads.add_special_tokens(MARKS)
-    words = transformers.PreTrainedTokenizerFast(
-        tokenizer_object=reads, eos_token="<|endoftext|>", chat_template=TEMPLATE
-    )
-    words.save_pretrained(folder)
+    tokenizer.save_pretrained(folder)
     return folder

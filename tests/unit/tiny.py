@@ -1,4 +1,4 @@
-"""The smallest models that have everything: grouped-query attention, two layers, bytes as tokens."""
+"""Tiny models for tests, with two layers, grouped-query attention and bytes as tokens."""
 
 from __future__ import annotations
 
@@ -7,7 +7,9 @@ from pathlib import Path
 from typing import Any
 
 from decentra.config import Manifest
+from decentra.hf.pretrained import without_values
 from decentra.models.building import read_tensor
+from decentra.models.checkpoints import StateDict, tensor_shapes
 from decentra.models.folder import save_checkpoint
 from decentra.models.scratch import build_model, make_config
 
@@ -26,7 +28,14 @@ DENSE_CONFIG: dict[str, Any] = _SHAPE | {"model_type": "qwen3", "intermediate_si
 
 
 def tiny_model(values: dict[str, Any] = CONFIG, seed: int = 0) -> Any:
+    """Returns a new model with frozen experts. `values` are those of `manifest.model.config`."""
     return build_model(make_config(values), seed)
+
+
+def copy_state(model: Any) -> StateDict:
+    """Returns a copy of a model's tensors, by the names of `tensor_shapes`."""
+    names = tensor_shapes(without_values(model.config))
+    return {name: read_tensor(model, name).clone() for name in names}
 
 
 def save_model(folder: Path, model: Any, **settings: Any) -> Path:

@@ -1,4 +1,4 @@
-"""A small tokenizer, trained on the spot: byte-level BPE with ChatML's marks, as Qwen's is."""
+"""A small tokenizer for tests: byte-level BPE with the special tokens of ChatML, like Qwen's."""
 
 from __future__ import annotations
 
@@ -6,18 +6,21 @@ from pathlib import Path
 
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 
-MARKS = ["<|endoftext|>", "<|im_start|>", "<|im_end|>"]
-TEXT = "def area(r):\n    return 3.14 * r * r\n\nThe quick brown fox jumps over the lazy dog. Gr\u00fc\u00dfe an alle!\n"
+SPECIAL_TOKENS = ["<|endoftext|>", "<|im_start|>", "<|im_end|>"]
+TEXT = (
+    "def area(r):\n    return 3.14 * r * r\n\n"
+    "The quick brown fox jumps over the lazy dog. Gr\u00fc\u00dfe an alle!\n"
+)
 
 
-def trained(num_tokens: int = 320) -> str:
-    """The text of its tokenizer.json."""
+def train_tokenizer(num_tokens: int = 320) -> str:
+    """Trains a tokenizer on `TEXT`, and returns the contents of its tokenizer.json."""
     tokenizer = Tokenizer(models.BPE())
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
     tokenizer.decoder = decoders.ByteLevel()
     trainer = trainers.BpeTrainer(
         vocab_size=num_tokens,
-        special_tokens=MARKS,
+        special_tokens=SPECIAL_TOKENS,
         initial_alphabet=pre_tokenizers.ByteLevel.alphabet(),
         show_progress=False,
     )
@@ -26,5 +29,6 @@ def trained(num_tokens: int = 320) -> str:
 
 
 def saved(path: Path, num_tokens: int = 320) -> Path:
-    path.write_text(trained(num_tokens))
+    """Writes the tokenizer of `train_tokenizer` to a file."""
+    path.write_text(train_tokenizer(num_tokens))
     return path

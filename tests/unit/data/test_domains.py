@@ -1,3 +1,5 @@
+"""The embedded domains have the requested size, and the same bytes in every process."""
+
 from __future__ import annotations
 
 import subprocess
@@ -20,7 +22,7 @@ SPEC = DataSpec()
 
 
 @pytest.mark.parametrize("name", SPEC.domains)
-def test_every_default_domain_is_here_cut_to_size_and_text(name: str) -> None:
+def test_each_default_domain_is_text_of_the_requested_size(name: str) -> None:
     domain = embedded_domain(name, SPEC)
     assert len(domain.train) == SPEC.bytes_per_domain - SPEC.held_out_bytes
     assert len(domain.held_out) == SPEC.held_out_bytes
@@ -38,27 +40,33 @@ def test_domains_differ_and_look_like_their_names() -> None:
     assert texts["prose"].count(b"The ") > 200
 
 
-def test_a_smaller_cut_is_the_beginning_of_a_larger_one() -> None:
+def test_a_smaller_domain_is_a_prefix_of_a_larger_one() -> None:
     small = embedded_domain("code", DataSpec(bytes_per_domain=50_000, held_out_bytes=1024))
     assert embedded_domain("code", SPEC).train.startswith(small.train + small.held_out)
 
 
-def test_another_process_reads_the_same_bytes_quickly() -> None:
-    program = "from decentra.config import DataSpec; from decentra.data.domains import held_out_digests; print(held_out_digests(DataSpec()))"
-    found = subprocess.run(
-        [sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60
-    ).stdout
-    assert found.strip() == str(held_out_digests(SPEC))
+def test_another_process_reads_the_same_bytes() -> None:
+    script = (
+        "from decentra.config import DataSpec\n"
+        "from decentra.data.domains import held_out_digests\n"
+        "print(held_out_digests(DataSpec()))"
+    )
+    output = subprocess.check_output([sys.executable, "-c", script], text=True, timeout=60)
+    assert output.strip() == str(held_out_digests(SPEC))
+
+
+def test_a_domain_is_read_quickly() -> None:
     start_s = time.process_time()
     embedded_domain("headers", DataSpec(held_out_bytes=2000))  # not yet cached
     assert time.process_time() - start_s < 5.0
 
 
-def test_digests_cover_embedded_domains_only_and_tell_differences() -> None:
+def test_digests_cover_only_embedded_domains_and_reveal_differences() -> None:
     digests = held_out_digests(DataSpec(domains=("code", "our-recipes")))
     assert digests == {"code": digest_of(embedded_domain("code", SPEC).held_out)}
     assert differing_held_out(DataSpec(held_out=digests)) == ()
-    assert differing_held_out(DataSpec(held_out={"math": Digest("0" * 64), **digests})) == ("math",)
+    with_wrong_math = digests | {"math": Digest("0" * 64)}
+    assert differing_held_out(DataSpec(held_out=with_wrong_math)) == ("math",)
 
 
 @pytest.mark.parametrize(
@@ -69,6 +77,6 @@ def test_digests_cover_embedded_domains_only_and_tell_differences() -> None:
         ("prose", DataSpec(bytes_per_domain=4096, held_out_bytes=4096), "nothing"),
     ],
 )
-def test_impossible_domains_are_data_errors(name: str, spec: DataSpec, message: str) -> None:
+def test_a_domain_that_cannot_be_read_is_refused(name: str, spec: DataSpec, message: str) -> None:
     with pytest.raises(DataError, match=message):
         embedded_domain(name, spec)

@@ -39,7 +39,8 @@ def load(folder: Path, bits: int = 32) -> Any:
     return model
 
 
-def with_random_adapters(model: Any, *, with_attention: bool = False) -> Any:
+def add_random_adapters(model: Any, *, with_attention: bool = False) -> Any:
+    """Returns the configuration of the adapters."""
     config = adapters.adapter_config(without_values(model.config), 4, with_attention=with_attention)
     adapters.add_adapters(model, config)
     torch.manual_seed(0)
@@ -49,26 +50,25 @@ def with_random_adapters(model: Any, *, with_attention: bool = False) -> Any:
     return config
 
 
-def names_in(folder: Path) -> set[str]:
+def saved_names(folder: Path) -> set[str]:
     return set(safetensors.torch.load_file(folder / "model.safetensors"))
 
 
 @pytest.mark.parametrize("family", FAMILIES)
 def test_logits_and_gradients_are_those_of_transformers(family: str, tmp_path: Path) -> None:
     base = mixture(tmp_path, family)
-    theirs = AutoModelForCausalLM.from_pretrained(base).eval()
+    reference = AutoModelForCausalLM.from_pretrained(base).eval()
     frozen = load(base).eval()
-    trained = deepcopy(theirs)
+    trained = deepcopy(reference)
     replace_experts(trained)
     unfreeze_experts(trained)
 
-    for model in (theirs, frozen, trained):
+    for model in (reference, frozen, trained):
         model(TOKENS_BT, labels=TOKENS_BT, use_cache=False).loss.backward()
+    expected_gradient = reference.get_input_embeddings().weight.grad
     for ours in (frozen, trained):
-        torch.testing.assert_close(logits(ours), logits(theirs))
-        torch.testing.assert_close(
-            ours.get_input_embeddings().weight.grad, theirs.get_input_embeddings().weight.grad
-        )
+        torch.testing.assert_close(logits(ours), logits(reference))
+        torch.testing.assert_close(ours.get_input_embeddings().weight.grad, expected_gradient)
     assert all(matrix.weight.grad is None for matrix in projections_of(frozen).values())
     assert all(matrix.weight.grad is not None for matrix in projections_of(trained).values())
 
@@ -76,12 +76,14 @@ def test_logits_and_gradients_are_those_of_transformers(family: str, tmp_path: P
 @pytest.mark.parametrize("with_attention", [False, True])
 @pytest.mark.parametrize("family", FAMILIES)
 def test_peft_and_the_merged_folder_compute_what_was_trained(
-    family: str, with_attention: bool, tmp_path: Path
+    family: str,
+    with_attention: bool,
+    tmp_path: Path,
 ) -> None:
     base = mixture(tmp_path / "base", family)
     ours = load(base)
     base_logits = logits(ours)
-    config = with_random_adapters(ours, with_attention=with_attention)
+    config = add_random_adapters(ours, with_attention=with_attention)
     assert bool(config.target_modules) == with_attention
     assert (logits(ours) - base_logits).abs().max() > 0.01
     with ours.disable_adapter():
@@ -89,13 +91,13 @@ def test_peft_and_the_merged_folder_compute_what_was_trained(
 
     ours.save_pretrained(tmp_path / "adapter")
     plain = AutoModelForCausalLM.from_pretrained(base)
-    theirs = peft.PeftModel.from_pretrained(plain, tmp_path / "adapter")
-    torch.testing.assert_close(logits(theirs), logits(ours))
+    reference = peft.PeftModel.from_pretrained(plain, tmp_path / "adapter")
+    torch.testing.assert_close(logits(reference), logits(ours))
 
-    again = load(base)
-    adapters.add_adapters(again, config)
-    adapters.load_adapter(again, config, tmp_path / "adapter")
-    assert torch.equal(logits(again), logits(ours))
+    reloaded = load(base)
+    adapters.add_adapters(reloaded, config)
+    adapters.load_adapter(reloaded, config, tmp_path / "adapter")
+    assert torch.equal(logits(reloaded), logits(ours))
 
     merged = tmp_path / "merged"
     trained = {name: value.detach() for name, value in ours.named_parameters()}
@@ -103,25 +105,28 @@ def test_peft_and_the_merged_folder_compute_what_was_trained(
         files.config.save_pretrained(merged)
         read = adapters.merged_reader(files, trained)
         write_model(merged, files.config, read, named_like=files.weights)
-    assert names_in(merged) == names_in(base)
+    assert saved_names(merged) == saved_names(base)
     torch.testing.assert_close(logits(AutoModelForCausalLM.from_pretrained(merged)), logits(ours))
 
 
 def test_a_checkpoint_with_fused_tensors_keeps_their_names(tmp_path: Path) -> None:
     model = AutoModelForCausalLM.from_pretrained(mixture(tmp_path / "split"))
     model.save_pretrained(tmp_path / "fused", save_original_format=False)
-    assert names_in(tmp_path / "fused") != names_in(tmp_path / "split")
+    assert saved_names(tmp_path / "fused") != saved_names(tmp_path / "split")
     torch.testing.assert_close(logits(load(tmp_path / "fused")), logits(model))
     with ModelFiles(tmp_path / "fused") as files:
         write_model(tmp_path, files.config, files, named_like=files.weights)
-    assert names_in(tmp_path) == names_in(tmp_path / "fused")
+    assert saved_names(tmp_path) == saved_names(tmp_path / "fused")
 
 
-@pytest.mark.parametrize("lost", ["experts.2.up_proj", "experts.3.down_proj", "self_attn.q_proj"])
-def test_a_missing_tensor_is_an_error(lost: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "missing", ["experts.2.up_proj", "experts.3.down_proj", "self_attn.q_proj"]
+)
+def test_a_missing_tensor_is_an_error(missing: str, tmp_path: Path) -> None:
     file = mixture(tmp_path) / "model.safetensors"
     tensors = safetensors.torch.load_file(file)
-    safetensors.torch.save_file({n: t for n, t in tensors.items() if lost not in n}, file)
+    remaining = {name: tensor for name, tensor in tensors.items() if missing not in name}
+    safetensors.torch.save_file(remaining, file)
     with pytest.raises(IntegrityError, match=r"config\.json"):
         load(tmp_path)
 
@@ -129,10 +134,13 @@ def test_a_missing_tensor_is_an_error(lost: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize(("bits", "max_error"), [(32, 0.0), (16, 0.003), (8, 0.01), (4, 0.11)])
 @pytest.mark.parametrize("is_mapped", [False, True])
 def test_a_frozen_matrix_has_the_size_and_error_of_its_bits(
-    bits: int, max_error: float, is_mapped: bool, tmp_path: Path
+    bits: int,
+    max_error: float,
+    is_mapped: bool,
+    tmp_path: Path,
 ) -> None:
     torch.manual_seed(0)
-    exact = torch.randn(48, 1000)  # rows of no whole number of blocks
+    exact = torch.randn(48, 1000)  # the rows end within a block
     exact[7] = 0.0
     storage = Storage(bits, folder=tmp_path if is_mapped else None)
     matrix = FrozenMatrix((48, 1000), storage, CPU)
@@ -178,7 +186,7 @@ def test_offloaded_experts_stay_on_the_host_when_the_model_moves(tmp_path: Path)
 
 def test_a_batch_that_reaches_no_own_expert_still_gives_gradients(tmp_path: Path) -> None:
     model = load(mixture(tmp_path))
-    with_random_adapters(model)
+    add_random_adapters(model)
     for name, parameter in model.named_parameters():
         parameter.requires_grad_(".experts.3." in name and name.endswith("lora.B"))
     experts = model.model.layers[0].mlp.experts

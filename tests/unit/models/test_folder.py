@@ -1,8 +1,9 @@
-"""Model folders: exact in and out, in shards, and with every damage named."""
+"""A model's folder is saved and opened exactly, and each kind of damage has its own error."""
 
 from __future__ import annotations
 
 import json
+import shutil
 from pathlib import Path
 
 import pytest
@@ -15,7 +16,7 @@ from decentra.errors import ConfigError, IntegrityError
 from decentra.hf import files
 from decentra.models.building import read_tensor
 from decentra.models.folder import (
-    TUNING_LR,
+    FINETUNING_LR,
     continues_pretraining,
     open_checkpoint,
     save_checkpoint,
@@ -29,19 +30,21 @@ from tests.unit.mixtures import FAMILIES, mixture
 from tests.unit.pretrained import TEMPLATE, pretrained
 from tests.unit.tiny import CONFIG, DENSE_CONFIG, save_model, tiny_model
 
-TOKENS = torch.randint(0, 64, (2, 20), generator=torch.Generator().manual_seed(0))
+TOKENS_BT = torch.randint(0, 64, (2, 20), generator=torch.Generator().manual_seed(0))
 
 
-def test_saved_and_opened_is_the_same(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_sharded_folder_round_trips_and_is_not_overwritten(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(files, "SHARD_BYTES", 4096)
     model = tiny_model()
     with open_checkpoint(save_model(tmp_path, model)) as checkpoint:
-        assert len(checkpoint.hashes) > 1, "it is in shards"
+        assert len(checkpoint.hashes) > 1, "expected several shards"
         assert all(checkpoint(name).equal(read_tensor(model, name)) for name in checkpoint.shapes)
         assert checkpoint.lineage == {"made_by": "a test"}
     assert verify(tmp_path) == checkpoint.hashes
-    theirs = transformers.AutoModelForCausalLM.from_pretrained(tmp_path)
-    torch.testing.assert_close(theirs(TOKENS).logits, model(TOKENS).logits)
+    reference = transformers.AutoModelForCausalLM.from_pretrained(tmp_path)
+    torch.testing.assert_close(reference(TOKENS_BT).logits, model(TOKENS_BT).logits)
 
     before = {path.name: path.read_bytes() for path in tmp_path.iterdir()}
     with pytest.raises(ConfigError, match="nothing is written over"):
@@ -49,7 +52,7 @@ def test_saved_and_opened_is_the_same(tmp_path: Path, monkeypatch: pytest.Monkey
     assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == before
 
 
-def test_a_failure_leaves_nothing(tmp_path: Path) -> None:
+def test_a_failed_save_leaves_no_files(tmp_path: Path) -> None:
     config = make_config(CONFIG)
     with pytest.raises(ConfigError, match="expected shape"):
         save_checkpoint(tmp_path / "out", Manifest(name="m"), config, lambda _: torch.zeros(3), {})
@@ -58,22 +61,22 @@ def test_a_failure_leaves_nothing(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("family", [*FAMILIES, "llama"])
 def test_a_merge_with_itself_gives_the_model_back(tmp_path: Path, family: str) -> None:
-    """With its names, dtype, configuration and chat template, but no references to code."""
+    """It keeps its names, dtype, configuration and chat template, but no reference to code."""
     source = tmp_path / "source"
     if family in FAMILIES:
         mixture(source, family)
     else:
         pretrained(source, family, tie_word_embeddings=True)
-    tensors = safetensors.torch.load_file(source / files.ONE)
+    tensors = safetensors.torch.load_file(source / files.WEIGHTS_FILE)
     tensors = {name: tensor.bfloat16() for name, tensor in tensors.items()}
-    safetensors.torch.save_file(tensors, source / files.ONE)
+    safetensors.torch.save_file(tensors, source / files.WEIGHTS_FILE)
     config = files.read_json(source / files.CONFIG) | {"dtype": "bfloat16"}
     with_code = config | {"auto_map": {"AutoModel": "evil.Model"}}
     (source / files.CONFIG).write_text(json.dumps(with_code))
 
     out = tmp_path / "out"
     merge([source, source], out, Recipe(), None)
-    written = safetensors.torch.load_file(out / files.ONE)
+    written = safetensors.torch.load_file(out / files.WEIGHTS_FILE)
     torch.testing.assert_close(written, tensors, atol=0, rtol=0)
     assert files.read_json(out / files.CONFIG) == config
     assert transformers.AutoTokenizer.from_pretrained(out).chat_template == TEMPLATE
@@ -88,66 +91,110 @@ def test_only_mixtures_from_scratch_or_upcycling_continue_pretraining(tmp_path: 
         small = tmp_path / f"{source.name}-small"
         merge([source, source], merged, Recipe(), None)
         sliced(merged, small, 1)
-        assert {continues_pretraining(folder) for folder in (source, merged, small)} == {expected}
+        for folder in (source, merged, small):
+            assert continues_pretraining(folder) == expected, folder
     assert not continues_pretraining(save_model(tmp_path / "dense", tiny_model(DENSE_CONFIG)))
     assert not continues_pretraining("some/name-on-the-hub")
     with open_checkpoint(tmp_path / "upcycled") as checkpoint:
-        assert checkpoint.manifest.train.lr == TUNING_LR
+        assert checkpoint.manifest.train.lr == FINETUNING_LR
 
 
-def test_a_byte_model_has_a_tokenizer_of_bytes(tmp_path: Path) -> None:
+def test_transformers_tokenizes_a_byte_model_into_bytes(tmp_path: Path) -> None:
     save_model(tmp_path / "bytes", tiny_model())
-    reads = transformers.AutoTokenizer.from_pretrained(tmp_path / "bytes")
+    tokenizer = transformers.AutoTokenizer.from_pretrained(tmp_path / "bytes")
     text = "def f(x):\n\treturn 'Gr\u00fc\u00dfe'  # \x00\x7f\u4f60"
-    assert reads(text)["input_ids"] == list(text.encode())
-    assert reads.decode(list(text.encode())) == text
+    assert tokenizer(text)["input_ids"] == list(text.encode())
+    assert tokenizer.decode(list(text.encode())) == text
 
 
-def test_every_damage_is_named(tmp_path: Path) -> None:
+# ---------------------------------------------------------------- damaged folders
+
+
+@pytest.fixture(scope="module")
+def intact(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return save_model(tmp_path_factory.mktemp("intact"), tiny_model())
+
+
+@pytest.fixture
+def folder(intact: Path, tmp_path: Path) -> Path:
+    """A copy of a saved model, which the test may damage."""
+    return shutil.copytree(intact, tmp_path / "model")
+
+
+def remove_tensors(folder: Path, name_part: str) -> None:
+    tensors = safetensors.torch.load_file(folder / files.WEIGHTS_FILE)
+    remaining = {name: tensor for name, tensor in tensors.items() if name_part not in name}
+    safetensors.torch.save_file(remaining, folder / files.WEIGHTS_FILE)
+
+
+def write_index(folder: Path, weight_map: dict[str, str]) -> None:
+    (folder / files.INDEX).write_text(json.dumps({"weight_map": weight_map}))
+
+
+def test_a_missing_or_empty_folder_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="is no folder"):
         open_checkpoint(tmp_path / "nothing")
-    with pytest.raises(ConfigError, match=r"no finished model"):
+    with pytest.raises(ConfigError, match="no finished model"):
         open_checkpoint(tmp_path)
-    save_model(tmp_path, tiny_model())
-    weights = tmp_path / "model.safetensors"
-    whole = weights.read_bytes()
-    weights.write_bytes(whole[: len(whole) // 2])
+
+
+def test_truncated_weights_are_refused(folder: Path) -> None:
+    data = (folder / files.WEIGHTS_FILE).read_bytes()
+    (folder / files.WEIGHTS_FILE).write_bytes(data[: len(data) // 2])
     with pytest.raises(IntegrityError, match="not a whole safetensors file"):
-        open_checkpoint(tmp_path)
-    weights.write_bytes(whole[:-1] + bytes([whole[-1] ^ 1]))
+        open_checkpoint(folder)
+
+
+def test_verify_notices_a_flipped_bit(folder: Path) -> None:
+    data = bytearray((folder / files.WEIGHTS_FILE).read_bytes())
+    data[-1] ^= 1
+    (folder / files.WEIGHTS_FILE).write_bytes(data)
     with pytest.raises(IntegrityError, match="changed or damaged"):
-        verify(tmp_path)
-    weights.write_bytes(whole)
-    tensors = safetensors.torch.load(whole)
-    safetensors.torch.save_file({k: v for k, v in tensors.items() if "lm_head" not in k}, weights)
+        verify(folder)
+
+
+def test_a_missing_tensor_is_refused(folder: Path) -> None:
+    remove_tensors(folder, "lm_head")
     with pytest.raises(IntegrityError, match="lacks 1 tensors"):
-        open_checkpoint(tmp_path)
-    safetensors.torch.save_file({k: v for k, v in tensors.items() if "experts.3" not in k}, weights)
-    with pytest.raises(IntegrityError, match="do not fit"), open_checkpoint(tmp_path) as checkpoint:
+        open_checkpoint(folder)
+
+
+def test_a_missing_expert_is_refused(folder: Path) -> None:
+    remove_tensors(folder, "experts.3")
+    with pytest.raises(IntegrityError, match="do not fit"), open_checkpoint(folder) as checkpoint:
         checkpoint.state()
-    weights.write_bytes(whole)
-    safetensors.torch.save_file(tensors, tmp_path / "evil.safetensors")
-    (tmp_path / "model.safetensors.index.json").write_text(
-        json.dumps({"weight_map": dict.fromkeys(tensors, "evil.safetensors")})
-    )
-    with pytest.raises(
-        IntegrityError, match=r"read from evil.safetensors, which decentra.json does not name"
-    ):
-        verify(tmp_path)
-    card = json.loads((tmp_path / "decentra.json").read_text())
-    (tmp_path / "decentra.json").write_text(json.dumps(card | {"files": {"../secret": "00"}}))
+
+
+def test_verify_notices_an_index_that_leads_to_other_weights(folder: Path) -> None:
+    other_weights = shutil.copy(folder / files.WEIGHTS_FILE, folder / "evil.safetensors")
+    names = safetensors.torch.load_file(other_weights)
+    write_index(folder, dict.fromkeys(names, "evil.safetensors"))
+    message = r"read from evil\.safetensors, which decentra\.json does not name"
+    with pytest.raises(IntegrityError, match=message):
+        verify(folder)
+
+
+def test_a_card_cannot_name_a_file_outside_its_folder(folder: Path) -> None:
+    card = files.read_json(folder / "decentra.json")
+    card["files"] = {"../secret": "00"}
+    (folder / "decentra.json").write_text(json.dumps(card))
     with pytest.raises(IntegrityError, match="no file of its folder"):
-        verify(tmp_path)
-    (tmp_path / "decentra.json").write_text(json.dumps(card))
-    index = {"weight_map": {"a": "model-00001-of-00002.safetensors"}}
-    (tmp_path / "model.safetensors.index.json").write_text(json.dumps(index))
+        verify(folder)
+
+
+def test_a_missing_shard_is_refused(folder: Path) -> None:
+    write_index(folder, {"a": "model-00001-of-00002.safetensors"})
     with pytest.raises(ConfigError, match="half a download"):
-        open_checkpoint(tmp_path)
-    (tmp_path / "model.safetensors.index.json").write_text(
-        json.dumps({"weight_map": {"a": "../../etc/passwd"}})
-    )
+        open_checkpoint(folder)
+
+
+def test_an_index_cannot_name_a_file_outside_its_folder(folder: Path) -> None:
+    write_index(folder, {"a": "../../etc/passwd"})
     with pytest.raises(IntegrityError, match="weight_map of file names"):
-        open_checkpoint(tmp_path)
-    (tmp_path / "model.safetensors.index.json").write_text("{")
+        open_checkpoint(folder)
+
+
+def test_a_damaged_index_is_refused(folder: Path) -> None:
+    (folder / files.INDEX).write_text("{")
     with pytest.raises(IntegrityError, match="not JSON"):
-        open_checkpoint(tmp_path)
+        open_checkpoint(folder)

@@ -1,4 +1,4 @@
-"""Generation goes on beyond the model's positions, and stops at an EOS token."""
+"""Generation continues beyond the model's positions, and stops at an EOS token."""
 
 from __future__ import annotations
 
@@ -10,18 +10,25 @@ from decentra.models.generate import generate
 from tests.unit.tiny import tiny_model
 
 # Its positions are a table, so it fails on a longer text.
-GPT2 = {"model_type": "gpt2", "vocab_size": 64, "n_positions": 8, "n_embd": 16, "n_head": 2}
+GPT2 = {
+    "model_type": "gpt2",
+    "vocab_size": 64,
+    "n_positions": 8,
+    "n_embd": 16,
+    "n_head": 2,
+    "n_layer": 1,
+}
 
 
 @pytest.mark.parametrize("num_prompt_tokens", [1, 7, 8, 30])
-def test_more_tokens_than_positions(num_prompt_tokens: int) -> None:
-    model = tiny_model(GPT2 | {"n_layer": 1}).eval()
+def test_generation_continues_beyond_the_positions(num_prompt_tokens: int) -> None:
+    model = tiny_model(GPT2).eval()
     prompt_T = torch.arange(num_prompt_tokens)
     assert len(generate(model, prompt_T, 21, temperature=1.0, top_k=None)) == 21
 
 
 def test_an_eos_token_ends_the_text() -> None:
-    model = tiny_model(GPT2 | {"n_layer": 1}).eval()
+    model = tiny_model(GPT2).eval()
     prompt_T = torch.arange(7)  # one position is left, so the token ends a call of `generate`
     first = generate(model, prompt_T, 1, temperature=0.0, top_k=None)
     model.generation_config.eos_token_id = int(first)

@@ -1,4 +1,4 @@
-"""AdamW, and hidden matrices that get as far in rare directions as in common ones."""
+"""The optimizer is AdamW, whose hook moves hidden matrices equally far in all directions."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from decentra.models.scratch import training_loss
 from tests.unit.tiny import tiny_model
 
 
-def moved(gradients: list[Tensor], *, is_orthogonal: bool, beta2: float = 0.95) -> Tensor:
+def total_step(gradients: list[Tensor], *, is_orthogonal: bool, beta2: float = 0.95) -> Tensor:
     """Returns the sum of the steps of one hidden matrix."""
     matrix = nn.Parameter(torch.zeros_like(gradients[0]))
     settings = TrainSpec(lr=1e-3, weight_decay=0.0, beta2=beta2)
@@ -24,50 +24,50 @@ def moved(gradients: list[Tensor], *, is_orthogonal: bool, beta2: float = 0.95) 
     for gradient in gradients:
         matrix.grad = gradient.clone()
         optimizer.step()
-    assert (matrix * sum(gradients)).sum() < 0, "downhill"
+    assert (matrix * sum(gradients)).sum() < 0, "the steps must go against the gradient"
     return matrix.detach()
 
 
 def test_without_the_hook_it_is_adamw_that_decays_only_matrices() -> None:
     torch.manual_seed(0)
     ours = nn.Linear(8, 8)
-    theirs = deepcopy(ours)
+    reference_model = deepcopy(ours)
     settings = TrainSpec()
     groups = [
-        {"params": [theirs.weight], "weight_decay": settings.weight_decay},
-        {"params": [theirs.bias], "weight_decay": 0.0},
+        {"params": [reference_model.weight], "weight_decay": settings.weight_decay},
+        {"params": [reference_model.bias], "weight_decay": 0.0},
     ]
-    reference = torch.optim.AdamW(groups, settings.lr, (settings.beta1, settings.beta2))
+    reference_optimizer = torch.optim.AdamW(groups, settings.lr, (settings.beta1, settings.beta2))
     optimizer = make_optimizer(ours, settings, is_orthogonal=False)
     for x_BD in torch.randn(10, 4, 8):
-        for model, stepper in ((ours, optimizer), (theirs, reference)):
+        for model, stepper in ((ours, optimizer), (reference_model, reference_optimizer)):
             stepper.zero_grad()
             model(x_BD).square().sum().backward()
             stepper.step()
-    torch.testing.assert_close(ours.state_dict(), theirs.state_dict(), atol=1e-6, rtol=0)
+    torch.testing.assert_close(ours.state_dict(), reference_model.state_dict(), atol=1e-6, rtol=0)
 
 
 @pytest.mark.parametrize("shape", [(32, 48), (64, 32), (45, 20)])
-def test_a_hidden_matrix_goes_further_in_all_directions_alike(shape: tuple[int, int]) -> None:
+def test_the_hook_lengthens_steps_and_evens_out_their_spectrum(shape: tuple[int, int]) -> None:
     torch.manual_seed(0)
     u, _, v = torch.linalg.svd(torch.randn(shape), full_matrices=False)
     signal = u * torch.logspace(0, -1, len(v)) @ v
     gradients = [signal + 0.3 * torch.randn(shape) for _ in range(10 * PERIOD_STEPS)]
-    plain = torch.linalg.svdvals(moved(gradients, is_orthogonal=False))
-    even = torch.linalg.svdvals(moved(gradients, is_orthogonal=True))
-    assert even.max() / even.mean() < plain.max() / plain.mean()
-    assert 1.5 < even.mean() / plain.mean() < 4
+    plain = torch.linalg.svdvals(total_step(gradients, is_orthogonal=False))
+    orthogonal = torch.linalg.svdvals(total_step(gradients, is_orthogonal=True))
+    assert orthogonal.max() / orthogonal.mean() < plain.max() / plain.mean()
+    assert 1.5 < orthogonal.mean() / plain.mean() < 4
 
 
 @pytest.mark.parametrize("beta2", [0.95, 0.999])
-def test_steps_are_as_long_from_the_start(beta2: float) -> None:
+def test_the_first_steps_have_the_right_length_for_any_beta2(beta2: float) -> None:
     gradients = [torch.randn(32, 32, generator=torch.Generator().manual_seed(0))] * PERIOD_STEPS
-    plain = moved(gradients, is_orthogonal=False, beta2=beta2)
-    even = moved(gradients, is_orthogonal=True, beta2=beta2)
-    assert 1.5 < even.norm() / plain.norm() < 3.5
+    plain = total_step(gradients, is_orthogonal=False, beta2=beta2)
+    orthogonal = total_step(gradients, is_orthogonal=True, beta2=beta2)
+    assert 1.5 < orthogonal.norm() / plain.norm() < 3.5
 
 
-def test_frozen_experts_stay_and_have_no_state() -> None:
+def test_frozen_experts_do_not_change_and_have_no_state() -> None:
     model = tiny_model()
     optimizer = make_optimizer(model, TrainSpec(), is_orthogonal=True)
     projections = projections_of(model)

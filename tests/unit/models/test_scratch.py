@@ -1,4 +1,4 @@
-"""Models from scratch: their configuration, first weights and training loss."""
+"""Models from scratch: their configuration, initial weights and training loss."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from decentra.models.building import read_tensor
 from decentra.models.checkpoints import tensor_shapes
 from decentra.models.evaluate import evaluate
 from decentra.models.experts import fused_modules
-from decentra.models.parts import with_layers
 from decentra.models.scratch import EARLY_EXIT_WEIGHT, make_config, training_loss
+from decentra.models.slicing import slice_config
 from decentra.outer.aggregation import is_router
 from decentra.tools.evaluate import model_of
 from tests.training import train
 from tests.unit.mixtures import FAMILIES, NUM_EXPERTS
 from tests.unit.pretrained import SHAPE
-from tests.unit.tiny import CONFIG, DENSE_CONFIG, tiny_model
+from tests.unit.tiny import CONFIG, DENSE_CONFIG, copy_state, tiny_model
 
 TOKENS_BT1 = torch.randint(0, 256, (4, 17), generator=torch.Generator().manual_seed(0))
 
@@ -33,7 +33,7 @@ def family_config(family: str) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(
-    ("values", "words"),
+    ("values", "message"),
     [
         ({"hiden_size": 64}, "did you mean 'hidden_size'"),
         ({"hidden_size": "wide"}, "hidden_size"),
@@ -42,18 +42,20 @@ def family_config(family: str) -> dict[str, Any]:
         ({"model_type": "bert"}, "fills gaps"),
     ],
 )
-def test_a_bad_configuration_is_explained(values: dict[str, Any], words: str) -> None:
-    with pytest.raises(ConfigError, match=words):
+def test_a_bad_configuration_is_explained(values: dict[str, Any], message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
         make_config(values)
 
 
 @pytest.mark.parametrize("values", [CONFIG, family_config("nemotron_h")], ids=["default", "hybrid"])
-def test_the_seed_decides_the_first_weights(values: dict[str, Any]) -> None:
-    first, again, other = (tiny_model(values, seed) for seed in (1, 1, 2))
-    for name, shape in tensor_shapes(without_values(first.config)).items():
-        assert read_tensor(first, name).equal(read_tensor(again, name)), name
-        if len(shape) == 2:
-            assert not read_tensor(first, name).equal(read_tensor(other, name)), name
+def test_the_seed_decides_the_initial_weights(values: dict[str, Any]) -> None:
+    state = copy_state(tiny_model(values, seed=1))
+    same_seed = copy_state(tiny_model(values, seed=1))
+    other_seed = copy_state(tiny_model(values, seed=2))
+    for name, tensor in state.items():
+        assert tensor.equal(same_seed[name]), name
+        if tensor.ndim == 2:
+            assert not tensor.equal(other_seed[name]), name
 
 
 @pytest.mark.parametrize(
@@ -61,7 +63,7 @@ def test_the_seed_decides_the_first_weights(values: dict[str, Any]) -> None:
     [CONFIG, DENSE_CONFIG, *map(family_config, FAMILIES)],
     ids=["default", "dense", *FAMILIES],
 )
-def test_it_learns(values: dict[str, Any]) -> None:
+def test_a_model_of_any_family_learns(values: dict[str, Any]) -> None:
     model = tiny_model(values)
     text = b"abcd" * 50
     before = evaluate(model, text, 16)
@@ -78,23 +80,23 @@ def test_routers_are_recognised(family: str) -> None:
 
 
 def test_the_loss_has_a_balancing_loss_and_a_z_loss() -> None:
-    def extra(balancing: float, z_loss: float) -> float:
+    def auxiliary_loss(balancing: float, z_loss: float) -> float:
         model = tiny_model(CONFIG | {"router_aux_loss_coef": balancing})
         loss = training_loss(model, TOKENS_BT1, TrainSpec(z_loss_weight=z_loss))
         return (loss.total - loss.cross_entropy).item()
 
     output = tiny_model()(TOKENS_BT1[:, :-1], output_router_logits=True)
     z_loss = torch.cat(output.router_logits).logsumexp(-1).square().mean()
-    assert extra(0.0, 0.0) == 0
-    assert extra(0.5, 0.0) == pytest.approx(0.5 * output.aux_loss.item(), abs=1e-5)
-    assert extra(0.0, 0.5) == pytest.approx(0.5 * z_loss.item(), abs=1e-5)
+    assert auxiliary_loss(0.0, 0.0) == 0
+    assert auxiliary_loss(0.5, 0.0) == pytest.approx(0.5 * output.aux_loss.item(), abs=1e-5)
+    assert auxiliary_loss(0.0, 0.5) == pytest.approx(0.5 * z_loss.item(), abs=1e-5)
 
 
 def test_an_elastic_step_adds_the_loss_of_the_first_layers() -> None:
     model = tiny_model()
     plain = training_loss(model, TOKENS_BT1, TrainSpec())
     elastic = training_loss(model, TOKENS_BT1, TrainSpec(elastic=True))
-    first_layer = model_of(with_layers(model.config, 1), lambda name: read_tensor(model, name))
+    first_layer = model_of(slice_config(model.config, 1), lambda name: read_tensor(model, name))
     logits_BTV = first_layer(TOKENS_BT1[:, :-1]).logits
     early = F.cross_entropy(logits_BTV.flatten(0, 1), TOKENS_BT1[:, 1:].flatten())
     torch.testing.assert_close(elastic.cross_entropy, plain.cross_entropy)

@@ -1,26 +1,21 @@
-"""Soups by a judge."""
+"""A greedy soup takes only the models that lower its loss."""
 
 from __future__ import annotations
 
 import torch
 
-from decentra.tools import soup
+from decentra.models.checkpoints import StateDict
+from decentra.tools.soup import select_greedy_soup
 
 
 def test_a_greedy_soup_is_no_worse_than_its_best_ingredient() -> None:
-    target = torch.tensor([1.0, 2.0, 3.0])
-    states = [
-        {"w": target + d}
-        for d in (
-            torch.tensor([0.3, 0.0, 0.0]),
-            torch.tensor([-0.3, 0.1, 0.0]),
-            torch.tensor([5.0, 5.0, 5.0]),
-        )
-    ]
+    optimum = torch.tensor([1.0, 2.0, 3.0])
+    errors = torch.tensor([[0.3, 0.0, 0.0], [-0.3, 0.1, 0.0], [5.0, 5.0, 5.0]])
+    states = [{"w": optimum + error} for error in errors]
 
-    def judge(state: soup.State) -> float:
-        return float((state["w"] - target).square().sum())
+    def compute_loss(state: StateDict) -> float:
+        return float((state["w"] - optimum).square().sum())
 
-    made = soup.greedy_soup(states, judge)
-    assert made.ingredients == (0, 1)
-    assert made.loss <= min(map(judge, states))
+    soup = select_greedy_soup(states, compute_loss)
+    assert soup.ingredients == (0, 1)
+    assert soup.loss <= min(map(compute_loss, states))

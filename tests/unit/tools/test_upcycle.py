@@ -1,4 +1,4 @@
-"""Upcycling is exact where it says so, as transformers computes it, and explains what it refuses."""
+"""An upcycled model that is reported as exact gives the logits of its source in transformers."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from decentra.errors import ConfigError
 from decentra.models.folder import open_checkpoint
 from decentra.models.scratch import make_config
 from decentra.tools.convert import upcycled
-from decentra.tools.upcycle import MIXTURE_OF, NUM_EXPERTS_KEY, grown
+from decentra.tools.upcycle import MIXTURE_TYPE_BY_DENSE_TYPE, NUM_EXPERTS_KEY, plan_upcycling
 from tests.unit.mixtures import FAMILIES, mixture
 from tests.unit.pretrained import pretrained
 from tests.unit.tiny import CONFIG, DENSE_CONFIG, save_model, tiny_model
@@ -36,7 +36,7 @@ def logits(folder: Path) -> Tensor:
         return AutoModelForCausalLM.from_pretrained(folder)(TOKENS_BT).logits
 
 
-def state_in(folder: Path) -> dict[str, Tensor]:
+def load_state(folder: Path) -> dict[str, Tensor]:
     with open_checkpoint(folder) as checkpoint:
         return checkpoint.state()
 
@@ -51,14 +51,17 @@ def state_in(folder: Path) -> dict[str, Tensor]:
         ("mistral", {"sliding_window": 4}, None),
     ],
 )
-def test_copies_of_a_dense_model_compute_what_it_did(
-    tmp_path: Path, family: str, settings: dict[str, Any], top_k: int | None
+def test_an_upcycled_dense_model_computes_the_same(
+    tmp_path: Path,
+    family: str,
+    settings: dict[str, Any],
+    top_k: int | None,
 ) -> None:
     dense = pretrained(tmp_path / "dense", family, initializer_range=0.1, **settings)
     assert upcycled(dense, tmp_path / "moe", experts=5, top_k=top_k)["is_exact"]
     torch.testing.assert_close(logits(tmp_path / "moe"), logits(dense), atol=1e-5, rtol=1e-5)
     with open_checkpoint(tmp_path / "moe") as checkpoint:
-        assert checkpoint.config.model_type == MIXTURE_OF[family]
+        assert checkpoint.config.model_type == MIXTURE_TYPE_BY_DENSE_TYPE[family]
         assert checkpoint.config.router_aux_loss_coef > 0
 
 
@@ -70,16 +73,16 @@ def test_a_mixture_grows_and_computes_the_same(tmp_path: Path, family: str) -> N
     else:
         sizes = {"moe_intermediate_size": 48, "shared_expert_intermediate_size": 48}
         pretrained(small, family, num_experts=4, num_experts_per_tok=2, **sizes)
-    result = upcycled(small, tmp_path / "large", experts=8)
-    assert result["after"] == "8 experts, 4 per token"
-    assert result["is_exact"]
+    report = upcycled(small, tmp_path / "large", experts=8)
+    assert report["after"] == "8 experts, 4 per token"
+    assert report["is_exact"]
     torch.testing.assert_close(logits(tmp_path / "large"), logits(small), atol=1e-5, rtol=1e-5)
 
 
 def test_noise_makes_copies_differ(tmp_path: Path) -> None:
     small = save_model(tmp_path / "small", tiny_model())
     assert not upcycled(small, tmp_path / "large", experts=8, top_k=2, noise=0.01)["is_exact"]
-    state = state_in(tmp_path / "large")
+    state = load_state(tmp_path / "large")
     difference = state[DOWN.format(4)] - state[DOWN.format(0)]
     assert float(difference.std() / state[DOWN.format(0)].std()) == pytest.approx(0.01, rel=0.3)
 
@@ -87,8 +90,8 @@ def test_noise_makes_copies_differ(tmp_path: Path) -> None:
 def test_several_dense_models_give_an_expert_each(tmp_path: Path) -> None:
     folders = [save_model(tmp_path / str(seed), tiny_model(DENSE_CONFIG, seed)) for seed in (1, 2)]
     assert not upcycled(folders[0], tmp_path / "moe", experts=4, others=folders[1:])["is_exact"]
-    state = state_in(tmp_path / "moe")
-    sources = [state_in(folder) for folder in folders]
+    state = load_state(tmp_path / "moe")
+    sources = [load_state(folder) for folder in folders]
     for expert, source in enumerate(sources * 2):
         assert state[DOWN.format(expert)].equal(source["model.layers.1.mlp.down_proj.weight"])
     heads = [source["lm_head.weight"] for source in sources]
@@ -98,8 +101,8 @@ def test_several_dense_models_give_an_expert_each(tmp_path: Path) -> None:
 def test_two_mixtures_keep_their_router_rows(tmp_path: Path) -> None:
     folders = [save_model(tmp_path / str(seed), tiny_model(CONFIG, seed)) for seed in (1, 2)]
     upcycled(folders[0], tmp_path / "moe", experts=8, top_k=2, others=folders[1:])
-    state = state_in(tmp_path / "moe")
-    sources = [state_in(folder) for folder in folders]
+    state = load_state(tmp_path / "moe")
+    sources = [load_state(folder) for folder in folders]
     router = "model.layers.1.mlp.gate.weight"
     for expert in range(8):
         source = sources[expert % 2]
@@ -115,7 +118,7 @@ def test_an_expert_that_is_chosen_alone_makes_up_for_its_small_weight(tmp_path: 
 
 
 @pytest.mark.parametrize(
-    ("values", "options", "words"),
+    ("values", "options", "message"),
     [
         (DENSE_CONFIG, {"num_experts": 1}, "more than 1"),
         (DENSE_CONFIG, {"num_experts": 4, "top_k": 5}, "at most the 4 experts"),
@@ -128,8 +131,10 @@ def test_an_expert_that_is_chosen_alone_makes_up_for_its_small_weight(tmp_path: 
         (CONFIG, {"num_experts": 8, "top_k": 2}, "--noise 0.01"),
     ],
 )
-def test_what_cannot_be_done_is_explained(
-    values: dict[str, Any], options: dict[str, Any], words: str
+def test_impossible_settings_are_refused(
+    values: dict[str, Any],
+    options: dict[str, Any],
+    message: str,
 ) -> None:
-    with pytest.raises(ConfigError, match=words):
-        grown(make_config(values), **options)
+    with pytest.raises(ConfigError, match=message):
+        plan_upcycling(make_config(values), **options)

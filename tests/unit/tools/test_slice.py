@@ -23,14 +23,14 @@ def test_transformers_loads_a_slice_with_the_same_weights(tmp_path: Path, family
     else:
         pretrained(source, family, pad_token_id=0)
     sliced(source, tmp_path / "small", 1)
-    whole = AutoModelForCausalLM.from_pretrained(source)
-    small, report = AutoModelForCausalLM.from_pretrained(
+    full = AutoModelForCausalLM.from_pretrained(source)
+    small, loading_info = AutoModelForCausalLM.from_pretrained(
         tmp_path / "small",
         output_loading_info=True,
     )
-    assert not report["missing_keys"]
-    assert not report["unexpected_keys"]
+    assert not loading_info["missing_keys"]
+    assert not loading_info["unexpected_keys"]
     assert small.config.num_hidden_layers == 1
-    expected = whole.state_dict()
+    expected = full.state_dict()
     assert all(value.equal(expected[name]) for name, value in small.state_dict().items())
     assert small(TOKENS_BT, use_cache=False).logits.isfinite().all()

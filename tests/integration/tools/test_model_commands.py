@@ -1,0 +1,202 @@
+"""The `decentra model` commands work on a small byte model, and explain wrong input."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+import safetensors.torch
+import torch
+from cli_world import decentra
+
+from decentra.config import DataSpec, TrainSpec
+from decentra.data.domains import embedded_domain
+from decentra.data.windows import WindowSource
+from decentra.models.ensemble import PEERS
+from decentra.models.folder import open_checkpoint
+from decentra.tools.evaluate import model_of
+from tests.training import train
+from tests.unit.mixtures import FAMILIES, mixture
+from tests.unit.tiny import DENSE_CONFIG, save_model, tiny_model
+from tests.unit.tokenizer import saved
+
+DATA = DataSpec(seq_len=64, bytes_per_domain=60_000, held_out_bytes=8192)
+
+
+def run_command(*args: str | Path) -> dict[str, Any]:
+    """Runs `decentra ...`, which must succeed, and returns its report."""
+    result = decentra(*map(str, args), "--json")
+    assert result.code == 0, result.err
+    return result.json
+
+
+def eval_loss(folder: Path, text: str) -> float:
+    return run_command("model", "eval", folder, "--text", text)["loss"]
+
+
+def windows_of_domain(domain: str, seed: int, key: str) -> WindowSource:
+    return WindowSource([embedded_domain(domain, DATA).train], DATA.seq_len, seed, key)
+
+
+@pytest.fixture(scope="module")
+def base(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A dense model that was trained on some prose."""
+    torch.set_num_threads(1)
+    model = tiny_model(DENSE_CONFIG, seed=1)
+    train(model, windows_of_domain("prose", 0, "base"), 60, lr=4e-3)
+    return save_model(tmp_path_factory.mktemp("base") / "base", model, data=DATA)
+
+
+def test_a_dense_model_is_upcycled_twice_and_inspected(base: Path, tmp_path: Path) -> None:
+    moe = tmp_path / "moe"
+    report = run_command("model", "upcycle", base, moe, "--experts", "4")
+    assert report["before"] == "dense"
+    assert report["after"] == "4 experts, 2 per token"
+    assert report["is_exact"] is True
+    assert eval_loss(moe, "code") == pytest.approx(eval_loss(base, "code"), abs=1e-5)
+
+    larger = tmp_path / "larger"
+    report = run_command("model", "upcycle", moe, larger, "--experts", "8")
+    assert report["after"] == "8 experts, 4 per token"
+    assert "upcycle, upcycle" in (larger / "README.md").read_text()
+
+    result = decentra("model", "inspect", str(moe), "--text", "code", "--text", "prose")
+    assert result.code == 0, result.err
+    assert "max violation" in result.out
+
+
+def test_two_dense_models_are_upcycled_into_one(base: Path, tmp_path: Path) -> None:
+    moe = tmp_path / "moe"
+    report = run_command("model", "upcycle", base, moe, "--experts", "2", "--with", base)
+    assert report["after"] == "2 experts, 2 per token"
+
+
+def test_eval_and_inspect_read_all_of_a_short_file(base: Path, tmp_path: Path) -> None:
+    """The tenth of it that training would hold out is shorter than a window."""
+    notes = tmp_path / "notes.txt"
+    notes.write_bytes(embedded_domain("prose", DATA).held_out[: 6 * DATA.seq_len])
+    evaluated = run_command("model", "eval", base, "--text", f"mine={notes}")
+    inspected = run_command("model", "inspect", base, "--text", f"mine={notes}")
+    assert evaluated["loss_per_domain"] == inspected["loss_per_domain"]
+    assert evaluated["loss"] < 5, "the model was trained on such text"
+
+
+def test_eval_reads_the_domains_of_the_run_by_default(base: Path) -> None:
+    losses = run_command("model", "eval", base)["loss_per_domain"]
+    assert eval_loss(base, "prose") == losses["prose"]
+
+
+def test_models_with_different_vocabularies_do_not_merge(tmp_path: Path) -> None:
+    for name, num_tokens in (("first", 320), ("second", 330)):
+        folder = save_model(tmp_path / name, tiny_model(DENSE_CONFIG | {"vocab_size": 384}))
+        saved(folder / "tokenizer.json", num_tokens)
+        # Without a card, the model's tokenizer is the file in its folder.
+        (folder / "decentra.json").unlink()
+
+    folders = [str(tmp_path / name) for name in ("out", "first", "second")]
+    decentra("model", "merge", *folders).refused(2, "different vocabularies")
+    decentra("model", "soup", *folders, "--text", "code").refused(2, "different vocabularies")
+    assert not (tmp_path / "out").exists()
+
+
+def test_fine_tuned_models_merge_and_make_a_soup(base: Path, tmp_path: Path) -> None:
+    folders = []
+    for seed, lr in enumerate((1e-3, 3e-3)):
+        with open_checkpoint(base) as checkpoint:
+            model = model_of(checkpoint.config, checkpoint)
+        train(model, windows_of_domain("code", seed, "merging"), 15, lr=lr)
+        folders.append(save_model(tmp_path / f"model-{seed}", model, data=DATA))
+
+    assert run_command("model", "merge", tmp_path / "mean", *folders)["num_models"] == 2
+    ties_options = ["--method", "ties", "--base", str(base), "--density", "0.5"]
+    assert run_command("model", "merge", tmp_path / "ties", *folders, *ties_options)["ok"]
+
+    soup = run_command("model", "soup", tmp_path / "soup", *folders, "--text", "code")
+    trial_losses = {trial["model"]: trial["loss"] for trial in soup["tried"]}
+    best_model = soup["ingredients"][0]
+    assert soup["loss"] <= trial_losses[best_model]
+
+
+def test_wrong_input_is_explained_in_one_line(base: Path, tmp_path: Path) -> None:
+    out = tmp_path / "out"
+    moe = tmp_path / "moe"
+    run_command("model", "upcycle", base, moe, "--experts", "3")
+
+    def check_refused(args: list[str | Path], *phrases: str) -> None:
+        decentra("model", *map(str, args)).refused(2, *phrases)
+
+    check_refused(["upcycle", moe, out], "multiple of the 3")
+    check_refused(["upcycle", tmp_path / "none", out], "is no folder")
+    check_refused(["upcycle", base, out, "--experts", "5000"], "at most 4096")
+    check_refused(["merge", out, base, base, "--method", "magic"], "expected one of linear")
+    check_refused(["merge", out, base, moe], "model_type", "do not merge")
+    check_refused(["merge", out, base, base, "--method", "ties"], "--base")
+    check_refused(["merge", out, base, base, "--weights", "a,b"], "0.5,0.5")
+    check_refused(["merge", out, base], "is not merged with anything")
+    check_refused(["merge", base, moe, moe], "nothing is written over")
+    check_refused(["inspect", moe, "--text", "code", "--text", "code"], "two texts are called")
+    check_refused(["route", moe, "x"], "too short")
+    check_refused(["route", base, "some text"], "has no experts")
+
+
+def test_verify_notices_truncated_weights(base: Path, tmp_path: Path) -> None:
+    assert run_command("model", "verify", base)["ok"]
+
+    damaged = shutil.copytree(base, tmp_path / "damaged")
+    weights = damaged / "model.safetensors"
+    weights.write_bytes(weights.read_bytes()[:-1])
+    decentra("model", "verify", str(damaged)).refused(5, "changed or damaged")
+
+
+def test_a_slice_has_the_early_exit_loss_of_its_source(tmp_path: Path) -> None:
+    source = save_model(tmp_path / "source", tiny_model(), data=DATA, train=TrainSpec(elastic=True))
+    small = tmp_path / "small"
+    assert run_command("model", "slice", source, small, "--layers", "1")["layers"] == 1
+
+    source_report = run_command("model", "inspect", source, "--text", "prose")
+    small_report = run_command("model", "inspect", small, "--text", "prose")
+    assert small_report["loss"] == source_report["loss_after_layers"]["1"]
+
+    too_deep = decentra("model", "slice", str(source), str(tmp_path / "none"), "--layers", "3")
+    too_deep.refused(2, "has 2")
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_route_shows_the_experts_of_any_family(tmp_path: Path, family: str) -> None:
+    text = "def area(r): return 3.14"
+    report = run_command("model", "route", mixture(tmp_path / "moe", family), text)
+    assert "".join(span for _, span in report["pieces"]) == text
+    assert sum(report["share_per_expert"]) == pytest.approx(1)
+    assert sum(share > 0 for share in report["share_per_expert"]) >= 2
+
+
+def test_generate_is_seeded_and_continues_beyond_the_positions(base: Path) -> None:
+    def generate(*options: str) -> str:
+        report = run_command("generate", base, "To be " * 30, "--num-tokens", "150", *options)
+        return report["text"]
+
+    text = generate()
+    assert generate() == text
+    assert generate("--seed", "1") != text
+    assert len(generate("--temperature", "0")) == 150
+
+
+def test_eval_and_generate_use_the_best_weights_of_an_ensemble(tmp_path: Path) -> None:
+    folder = save_model(tmp_path / "ensemble", tiny_model(), data=DATA)
+    common_loss = eval_loss(folder, "prose")
+    with open_checkpoint(folder) as checkpoint:
+        # This cancels the head, and uniform logits are better than random ones.
+        difference = {"lm_head.weight": -checkpoint("lm_head.weight")}
+    (folder / PEERS).mkdir()
+    safetensors.torch.save_file(difference, folder / PEERS / "anna.safetensors")
+
+    report = run_command("model", "eval", folder, "--text", "prose")
+    assert report["loss_of_common"] == pytest.approx(common_loss)
+    assert report["loss"] < report["loss_of_common"]
+
+    prompt = embedded_domain("prose", DATA).held_out[:300].decode(errors="ignore")
+    result = decentra("generate", str(folder), "--num-tokens", "4", "--", prompt)
+    assert result.code == 0, result.err
+    assert "the experts of anna" in result.err
