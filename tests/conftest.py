@@ -1,4 +1,4 @@
-"""Settings of the test process itself, before anything is imported."""
+"""Configures the test process, and adds the suite's options to pytest."""
 
 from __future__ import annotations
 
@@ -8,13 +8,12 @@ import os
 import pytest
 from hypothesis import settings
 
-# p2p daemons are started with exec: gRPC's warnings about the fork before it say nothing, once per
-# daemon
+# gRPC warns about the fork before each p2p daemon. The fork is harmless, because exec follows.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
-# as the decentra command does: a full collection walks all of torch and transformers
+# A full collection walks all of torch and transformers. The `decentra` command does the same.
 gc.set_threshold(50_000)
 
-# an example's time is the machine's, not the code's
+# The duration of an example depends on the machine's load, so it must not fail a test.
 settings.register_profile("no-clock", deadline=None)
 settings.load_profile("no-clock")
 
@@ -23,24 +22,28 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--full-length",
         action="store_true",
-        help="also what takes long, and what has a short form as a user would run it",
+        help="run the tests marked 'long', and run shortened tests at their full length",
     )
     parser.addoption(
         "--other-torch",
         metavar="FOLDER",
-        help="of 'pip install --target FOLDER torch==...': a peer trains with that version",
+        help="one peer uses the torch from 'pip install --target FOLDER torch==...'",
     )
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Swarms of real processes first: they mostly wait, and whoever is done with short tests takes
-    over what is left of them.
+    """Skips long tests unless they are requested, and moves the swarm tests to the front.
+
+    With the slowest tests first, short ones fill the gaps and the workers finish together.
     """
     if not config.getoption("--full-length"):
         for item in items:
             if item.get_closest_marker("long") is not None:
                 item.add_marker(pytest.mark.skip(reason="--full-length runs it"))
-    items.sort(
-        key=lambda item: not {"slow", "trial"} & {marker.name for marker in item.iter_markers()}
-    )
+    items.sort(key=_is_quick)
     gc.freeze()
+
+
+def _is_quick(item: pytest.Item) -> bool:
+    markers = {marker.name for marker in item.iter_markers()}
+    return markers.isdisjoint({"slow", "trial"})

@@ -1,4 +1,4 @@
-"""Events, kept for tests to look at."""
+"""An event sink for tests."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ from typing import Any
 
 
 class Recorder:
+    """Keeps every emitted event, in order, as its name and its fields."""
+
     def __init__(self) -> None:
         self.events: list[tuple[str, dict[str, Any]]] = []
 
@@ -13,4 +15,5 @@ class Recorder:
         self.events.append((event, fields))
 
     def named(self, event: str) -> list[dict[str, Any]]:
+        """Returns the fields of each event with this name."""
         return [fields for name, fields in self.events if name == event]

@@ -1,24 +1,26 @@
-"""What an old run and a busy one cost: nothing grows with the merges behind a run, nor with the
-peers that ever came.
+"""Shows that a host's costs grow neither with a run's past rounds nor with its past peers.
 
     python -m tests.bench.ages --json [--merges 100000] [--peers 10000]
 
-start_s          seconds from the start of ``decentra host`` until its service answers, for a run with ``num_merges`` behind it; ``new_start_s``: for a new one
-extra_mb         memory of that process above that of a new run's, which no file backs
-bytes_per_change what each present peer gets when another one comes or leaves, 200 being there, until ``peers_ever`` have come
-lost             peers that were refused, or whose stream the service gave up
+Figures:
+    start_s           The time until the service of `decentra host` listens, for a run that has
+                      `num_merges` rounds in its log.
+    new_start_s       The same for a new run.
+    extra_mb          The old host's memory above the new host's, without pages that a file backs.
+    bytes_per_change  What each of 200 present peers receives when another one joins or leaves,
+                      until `peers_ever` have joined.
+    lost              The peers that the service refused, or whose stream it closed.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import os
 import subprocess
-import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +28,6 @@ from decentra.auth.keys import load_or_create_key
 from decentra.averaging.frames import frames
 from decentra.averaging.mailbox import Mailbox
 from decentra.averaging.service import Service
-from decentra.config import Manifest
 from decentra.errors import Refused
 from decentra.ids import Digest, PeerId, digest_of, experts_of, module_of_fragment
 from decentra.protocol.admission import Applicant
@@ -41,216 +42,224 @@ from decentra.protocol.messages import (
     WitnessReport,
 )
 from decentra.runs.create_pretraining import create
+from decentra.runs.run_dir import RunDir
 from decentra.storage.log_store import LogStore
-from tests.bench.measure import arguments, machine, show
-from tests.bench.round import DEADLINE_S, Log
+from tests.bench.measure import (
+    anonymous_bytes,
+    describe_machine,
+    make_parser,
+    print_result,
+    report_progress,
+)
+from tests.e2e.command_line import CLI, loopback_options
+from tests.e2e.event_log import EventLog
 from tests.sim.clock import run as run_on_virtual_time
 
-BATCH = 2000  # merges written together
-PRESENT, TOGETHER = 200, 20  # peers; of these many come and leave in one moment
+SETTINGS = (
+    "name=ages",
+    "data.bytes_per_domain=60000",
+    "data.held_out_bytes=2048",
+    "admission.max_peers=4096",
+    "model.config.num_hidden_layers=1",
+)
+TRAINERS = (PeerId("anna"), PeerId("ben"))
+STORAGE_PEER = PeerId("storage")
+PROCESS = "p"
+INVITE_ID = "0" * 16
+DELTA_TOKENS = 4096
+UPDATE_BYTES = 10_000
+ROUNDS_PER_WRITE = 2000
+NUM_PRESENT = 200
+PEERS_PER_WAVE = 20  # they join, and later leave, at the same moment
+START_DEADLINE_S = 900.0
 
 
-def service_of(manifest: Manifest, folder: Path) -> Service:
-    """With the log and the key of a run's folder."""
-
-    async def compute(job: Any, *args: Any) -> Any:
-        return job(*args)
-
-    class Nothing:
-        def emit(self, event: str, **fields: Any) -> None:
-            pass
-
-    return Service(
-        manifest,
-        LogStore(folder / "log.db"),
-        Nothing(),
-        compute,
-        load_or_create_key(folder / "service.key"),
-        time.time,
-    )
+@dataclass(frozen=True)
+class Startup:
+    duration_s: float
+    memory_bytes: int
 
 
-def age(manifest: Manifest, folder: Path, num_merges: int) -> None:
-    """Write so many merges of two peers into a run's log, as its service would."""
-    service = service_of(manifest, folder)
+class DiscardedEvents:
+    def emit(self, event: str, **fields: Any) -> None:
+        pass
+
+
+async def run_inline(job: Callable[..., Any], *args: Any) -> Any:
+    return job(*args)
+
+
+def open_service(run: RunDir) -> Service:
+    run.host.mkdir(exist_ok=True)
+    store = LogStore(run.host / "log.db")
+    key = load_or_create_key(run.host / "service.key")
+    return Service(run.manifest(), store, DiscardedEvents(), run_inline, key, time.time)
+
+
+def measure_startup(run: RunDir) -> Startup:
+    """Starts a host, and measures it at the moment when its service listens."""
+    command = [*CLI, "host", str(run.root), *loopback_options(), "--log-json", "--verbose"]
+    env = os.environ | {"PYTHONUNBUFFERED": "1"}
+    log_path = run.root / "host.log"
+    listening = EventLog(log_path, "service-listening")
+    with log_path.open("w") as log:
+        start_s = time.monotonic()
+        host = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=log, env=env)
+    try:
+        while not listening.read():
+            if host.poll() is not None or time.monotonic() - start_s > START_DEADLINE_S:
+                raise SystemExit(log_path.read_text()[-2000:])
+            time.sleep(0.01)
+        return Startup(time.monotonic() - start_s, anonymous_bytes(host.pid))
+    finally:
+        host.terminate()
+        host.wait()
+
+
+def write_history(run: RunDir, num_rounds: int) -> None:
+    """Writes rounds of two trainers into a run's log, as its service would."""
+    service = open_service(run)
     service.recover(0.0)
-    one, effects, peers = (
-        service.coordinator,
-        list[Any](),
-        [PeerId("anna"), PeerId("ben"), PeerId("storage")],
-    )
-    for peer in peers:
-        role = Role.STORAGE if peer == "storage" else Role.TRAINER
-        effects += one.admit(Applicant(peer, role, "p", peer, "0" * 16, 9), 0.0)
-        effects += one.handle(peer, Hello(peer, "p", role, peer, position=1, has_weights=True), 0.0)
-    effects += one.commit(0.0)
-    for number in range(1, num_merges + 1):
-        for task in one.plan.tasks:
-            start, digest = (
-                one.fragment_states[task.fragment].weights,
-                Digest(digest_of(f"{number} {task.fragment}".encode())),
-            )
-            included = tuple(
-                IncludedDelta(peer, Stamp("p", number, service=service.process), 4096)
-                for peer in peers[:2]
-            )
-            tokens = (8192,) * max(1, len(experts_of(module_of_fragment(task.fragment))))
-            one.handle(
-                task.reducer,
-                UpdateReport(task.fragment, start, digest, 10_000, digest, included, tokens),
-                0.0,
-            )
-            one.handle(
-                task.witness, WitnessReport(task.fragment, start, digest, digest, 10_000), 0.0
-            )
-        effects += one.commit(0.0)
-        if number % BATCH == 0 or number == num_merges:
+    coordinator = service.coordinator
+    effects: list[Any] = []
+    for peer in (*TRAINERS, STORAGE_PEER):
+        role = Role.TRAINER if peer in TRAINERS else Role.STORAGE
+        effects += coordinator.admit(Applicant(peer, role, PROCESS, peer, INVITE_ID, 9), 0.0)
+        hello = Hello(peer, PROCESS, role, peer, position=1, has_weights=True)
+        effects += coordinator.handle(peer, hello, 0.0)
+    effects += coordinator.commit(0.0)
+
+    for round_number in range(1, num_rounds + 1):
+        report_updates(service, round_number)
+        effects += coordinator.commit(0.0)
+        if round_number % ROUNDS_PER_WRITE == 0 or round_number == num_rounds:
             service.signed_log.write(service.signed_log.sign(effects))
             effects = []
     service.journal.close()
 
 
-def started(run: Path) -> tuple[float, int]:
-    """Seconds until a host's service listens, and the memory of its process then, bytes."""
-    command = [
-        sys.executable,
-        "-m",
-        "decentra.cli.main",
-        "host",
-        str(run),
-        "--address",
-        "127.0.0.1",
-        "--listen",
-        "127.0.0.1",
-    ]
-    command += ["--bootstrap-port", "0", "--service-port", "0", "--log-json", "--verbose"]
-    with open(run / "log", "w") as log:
-        began = time.monotonic()
-        process = subprocess.Popen(
-            command,
-            stdout=subprocess.DEVNULL,
-            stderr=log,
-            env={**os.environ, "PYTHONUNBUFFERED": "1"},
-        )
-    try:
-        while not Log(run / "log", "service-listening").read():
-            if process.poll() is not None or time.monotonic() > began + DEADLINE_S:
-                raise SystemExit((run / "log").read_text()[-2000:])
-            time.sleep(0.01)
-        status = Path(f"/proc/{process.pid}/status").read_text()
-        return time.monotonic() - began, int(status.split("RssAnon:")[1].split()[0]) << 10
-    finally:
-        process.terminate()
-        process.wait()
+def report_updates(service: Service, round_number: int) -> None:
+    """Plays the reducer and the witness of every fragment for one round."""
+    coordinator = service.coordinator
+    stamp = Stamp(PROCESS, round_number, service=service.process)
+    included = tuple(IncludedDelta(peer, stamp, DELTA_TOKENS) for peer in TRAINERS)
+    for task in coordinator.plan.tasks:
+        start = coordinator.fragment_states[task.fragment].weights
+        digest = Digest(digest_of(f"{round_number} {task.fragment}".encode()))
+        num_counters = max(1, len(experts_of(module_of_fragment(task.fragment))))
+        tokens = (len(TRAINERS) * DELTA_TOKENS,) * num_counters
+        report = UpdateReport(task.fragment, start, digest, UPDATE_BYTES, digest, included, tokens)
+        confirmation = WitnessReport(task.fragment, start, digest, digest, UPDATE_BYTES)
+        coordinator.handle(task.reducer, report, 0.0)
+        coordinator.handle(task.witness, confirmation, 0.0)
 
 
-async def busy(manifest: Manifest, folder: Path, num_peers: int) -> dict[str, Any]:
-    """Peers come and leave, a few at a time."""
-    service, loop = service_of(manifest, folder), asyncio.get_running_loop()
-    service.recover(loop.time())
-    pump = asyncio.create_task(service.run())
-    here, num_bytes, num_changes, num_lost = list[Mailbox](), 0, 0, 0
+async def join_wave(service: Service, first_index: int) -> list[Mailbox]:
+    """Lets a wave of peers join, and returns the mailboxes of those that are admitted."""
+    mailboxes = []
+    for index in range(first_index, first_index + PEERS_PER_WAVE):
+        peer = PeerId(f"peer-{index:05}-{'x' * 34}")  # as long as a real id
+        process = f"{index:016x}"
+        name = f"peer {index}"
+        addresses = (f"/ip4/10.0.0.1/tcp/{index}",)
+        hello = Hello(peer, process, Role.TRAINER, name, addresses, has_weights=True, position=1)
+        try:
+            await service.join(peer, Role.TRAINER, process, name, INVITE_ID, 1 << 30)
+            mailboxes.append(await service.attend(hello))
+        except Refused:
+            continue
+    return mailboxes
 
-    async def read() -> int:
-        """What all present peers get."""
-        found, sizes = 0, dict[tuple[Any, ...], int]()
-        for mailbox in here:
-            if mailbox._wake.is_set():
-                messages = await mailbox.get()
-                if (key := tuple(messages)) not in sizes:  # most of them get the same ones
-                    sizes[key] = sum(map(len, frames(messages)))
-                found += sizes[key]
-        return found
 
-    for first in range(0, num_peers, TOGETHER):
-        came = []
-        for number in range(first, first + TOGETHER):
-            peer, process = PeerId(f"peer-{number:05}-{'x' * 34}"), f"{number:016x}"
-            try:
-                await service.join(peer, Role.TRAINER, process, f"peer {number}", "0" * 16, 1 << 30)
-                hello = Hello(
-                    peer,
-                    process,
-                    Role.TRAINER,
-                    f"peer {number}",
-                    (f"/ip4/10.0.0.1/tcp/{number}",),
-                    has_weights=True,
-                    position=1,
-                )
-                came.append(await service.attend(hello))
-            except Refused:
-                num_lost += 1
-        left, here = (
-            here[: max(0, len(here) + len(came) - PRESENT)],
-            here[max(0, len(here) + len(came) - PRESENT) :],
-        )
-        for mailbox in left:
+async def drain(mailboxes: Sequence[Mailbox]) -> int:
+    """Empties the mailboxes, and returns the size of their messages on the wire."""
+    total_bytes = 0
+    cached_bytes: dict[tuple[Any, ...], int] = {}  # most peers receive the same messages
+    for mailbox in mailboxes:
+        if not mailbox._wake.is_set():
+            continue
+        messages = await mailbox.get()
+        key = tuple(messages)
+        if key not in cached_bytes:
+            cached_bytes[key] = sum(map(len, frames(messages)))
+        total_bytes += cached_bytes[key]
+    return total_bytes
+
+
+async def measure_churn(run: RunDir, num_peers: int) -> dict[str, Any]:
+    """Lets peers join in waves. Once the run is full, the oldest ones leave to make room."""
+    service = open_service(run)
+    service.recover(asyncio.get_running_loop().time())
+    service_task = asyncio.create_task(service.run())
+    present: list[Mailbox] = []
+    received_bytes = 0
+    num_notifications = 0  # one for each change and each peer that sees it
+    num_lost = 0
+    for first_index in range(0, num_peers, PEERS_PER_WAVE):
+        newcomers = await join_wave(service, first_index)
+        num_lost += PEERS_PER_WAVE - len(newcomers)
+        num_leaving = max(0, len(present) + len(newcomers) - NUM_PRESENT)
+        for mailbox in present[:num_leaving]:
             service.detach(mailbox)
-        for mailbox in here:
-            service.deliver(
-                mailbox.peer, Heartbeat(service.coordinator.number, Counters(first, first))
-            )
-        await service.status()
-        if len(here) + len(came) == PRESENT:
-            num_bytes, num_changes = (
-                num_bytes + await read(),
-                num_changes + (len(came) + len(left)) * len(here),
-            )
-        else:
-            await read()
-        num_lost += sum(mailbox.is_closed for mailbox in here)
-        here += came
-        for mailbox in came:
+        del present[:num_leaving]
+        for mailbox in present:
+            heartbeat = Heartbeat(service.coordinator.number, Counters(first_index, first_index))
+            service.deliver(mailbox.peer, heartbeat)
+        await service.status()  # returns once the service has handled all of the above
+
+        wave_bytes = await drain(present)
+        if len(present) + len(newcomers) == NUM_PRESENT:
+            received_bytes += wave_bytes
+            num_notifications += (len(newcomers) + num_leaving) * len(present)
+        num_lost += sum(mailbox.is_closed for mailbox in present)
+        present += newcomers
+        for mailbox in newcomers:
             await mailbox.get()
-    pump.cancel()
+    service_task.cancel()
     return {
         "peers_ever": num_peers,
-        "bytes_per_change": round(num_bytes / max(1, num_changes)),
+        "bytes_per_change": round(received_bytes / max(1, num_notifications)),
         "lost": num_lost,
     }
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    def extra(parser: argparse.ArgumentParser) -> None:
-        parser.add_argument("--merges", type=int, default=100_000)
-        parser.add_argument("--peers", type=int, default=10_000)
+def create_warm_run(folder: Path) -> RunDir:
+    """Creates a run and starts its host once, which makes its keys and fills the page cache."""
+    run, _ = create(folder, None, SETTINGS)
+    measure_startup(run)
+    return run
 
-    args = arguments((__doc__ or "").splitlines()[0], argv, extra)
-    if args.quick:
-        args.merges, args.peers = 3000, 600
+
+def main() -> None:
+    parser = make_parser(__doc__)
+    parser.add_argument("--merges", type=int, default=100_000, help="the number of past rounds")
+    parser.add_argument("--peers", type=int, default=10_000)
+    args = parser.parse_args()
+
+    num_rounds = 3000 if args.quick else args.merges
+    num_peers = 600 if args.quick else args.peers
     with tempfile.TemporaryDirectory(prefix="decentra-ages-") as root:
-        settings = [
-            "name=ages",
-            "data.bytes_per_domain=60000",
-            "data.held_out_bytes=2048",
-            "admission.max_peers=4096",
-            "model.config.num_hidden_layers=1",
-        ]
-        new, manifest = create(Path(root) / "new", None, settings)
-        started(new.root)  # it makes keys, and Python's files are in memory from then on
-        new_s, new_bytes = started(new.root)
-        old, manifest = create(Path(root) / "old", None, settings)
-        started(old.root)
-        print(f"a log of {args.merges} merges ...", file=sys.stderr, flush=True)
-        age(manifest, old.host, args.merges)
-        old_s, old_bytes = started(old.root)
-        print(f"{args.peers} peers ...", file=sys.stderr, flush=True)
-        crowd, manifest = create(Path(root) / "crowd", None, settings)
-        crowd.host.mkdir(exist_ok=True)
-        found = run_on_virtual_time(busy(manifest, crowd.host, args.peers))
-    show(
-        {
-            "num_merges": args.merges,
-            "start_s": round(old_s, 2),
-            "new_start_s": round(new_s, 2),
-            "extra_mb": round((old_bytes - new_bytes) / 1e6, 1),
-            **found,
-            "machine": machine(),
-        },
-        args.json,
-    )
-    return 0
+        new_startup = measure_startup(create_warm_run(Path(root) / "new"))
+
+        old_run = create_warm_run(Path(root) / "old")
+        report_progress(f"writing a log of {num_rounds} rounds ...")
+        write_history(old_run, num_rounds)
+        old_startup = measure_startup(old_run)
+
+        report_progress(f"{num_peers} peers join and leave ...")
+        busy_run, _ = create(Path(root) / "busy", None, SETTINGS)
+        churn = run_on_virtual_time(measure_churn(busy_run, num_peers))
+
+    result = {
+        "num_merges": num_rounds,
+        "start_s": round(old_startup.duration_s, 2),
+        "new_start_s": round(new_startup.duration_s, 2),
+        "extra_mb": round((old_startup.memory_bytes - new_startup.memory_bytes) / 1e6, 1),
+        **churn,
+        "machine": describe_machine(),
+    }
+    print_result(result, args.json)
 
 
 if __name__ == "__main__":
-    raise SystemExit(main())
+    main()

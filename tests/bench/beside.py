@@ -1,141 +1,140 @@
-"""What taking part costs a peer of a fine-tuning run, beside TRL alone with the same settings:
-memory, and CPU time of a step.
+"""Measures the overhead of a peer in a fine-tuning run over TRL alone with the same settings.
 
     python -m tests.bench.beside [--json] [--bits 32] [--params 0.135] [--tokens 64]
 
-memory_ratio   most memory of all processes together that no file backs, over that of TRL alone
-cpu_ratio      CPU seconds of a step, of all processes of the peer, over those of TRL alone; the two take turns
+Figures:
+    memory_ratio  The peak memory of the peer's processes that no file backs, over that of TRL.
+    cpu_ratio     The CPU time of the peer's processes for one step, over that of TRL. It comes
+                  from the difference between a long and a short run, so start-up does not count.
+                  Large models only make the short run.
 """
 
 from __future__ import annotations
 
-import argparse
-import json
-import os
 import subprocess
-import sys
-import tempfile
 import time
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import psutil
+import torch
+from transformers import AutoModelForCausalLM, LlamaConfig
 
-from tests.bench.facts import CLI, hosted, say
-from tests.bench.measure import arguments, machine, show
-from tests.bench.real_size import memory_of_tree
+from tests.bench.commands import hosted_run, scratch_folder, train_alone_command
+from tests.bench.measure import (
+    cpu_s_by_pid,
+    describe_machine,
+    make_parser,
+    print_result,
+    report_progress,
+    tree_memory_bytes,
+)
+from tests.e2e.chats import chat, write_jsonl
+from tests.e2e.command_line import CLI
+from tests.unit.pretrained import pretrained
 
-LENGTHS = 10, 40  # steps; what lies between them is training
+SHORT_STEPS = 10
+LONG_STEPS = 40
+LARGE_MODEL_BILLIONS = 0.5
+SAMPLE_S = 0.2
+ARMS = ("alone", "peer")
 
 
-def random_llama(folder: Path, billions: float) -> Path:
-    """Random weights, bf16, and a tokenizer of bytes."""
-    import torch
-    import transformers
+@dataclass(frozen=True)
+class Usage:
+    peak_bytes: int
+    cpu_s: float
 
-    from tests.unit.pretrained import pretrained
 
-    pretrained(folder)
-    width = 1920 if billions > 0.5 else 576
-    config = transformers.LlamaConfig(
+def write_random_llama(folder: Path, billions: float) -> Path:
+    """Writes a model with random bf16 weights and a byte-level tokenizer."""
+    pretrained(folder)  # for its tokenizer; the weights are replaced below
+    width = 1920 if billions > LARGE_MODEL_BILLIONS else 576
+    params_per_layer = 14.6 * width**2
+    config = LlamaConfig(
         hidden_size=width,
         intermediate_size=4 * width,
         num_attention_heads=width // 64,
         num_key_value_heads=width // 192,
         vocab_size=49152,
-        num_hidden_layers=round(billions * 1e9 / (14.6 * width**2)),
+        num_hidden_layers=round(billions * 1e9 / params_per_layer),
         tie_word_embeddings=True,
     )
-    torch.set_default_dtype(torch.bfloat16)
-    transformers.AutoModelForCausalLM.from_config(config).save_pretrained(folder)
-    torch.set_default_dtype(torch.float32)
+    AutoModelForCausalLM.from_config(config, dtype=torch.bfloat16).save_pretrained(folder)
     return folder
 
 
-def measured(command: Sequence[str]) -> tuple[int, float]:
-    """Most bytes of a command's processes, and their CPU seconds."""
+def usage_of(command: Sequence[str]) -> Usage:
+    """Runs a command to its end, and samples all its processes meanwhile."""
     process = subprocess.Popen(
         command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True
     )
-    most_bytes, cpu_s = 0, dict[int, float]()
+    peak_bytes = 0
+    cpu_s: dict[int, float] = {}
     while process.poll() is None:
-        most_bytes = max(most_bytes, memory_of_tree(process.pid))
-        for one in (
-            psutil.Process(process.pid),
-            *psutil.Process(process.pid).children(recursive=True),
-        ):
-            try:
-                cpu_s[one.pid] = sum(one.cpu_times()[:2])
-            except psutil.Error:
-                continue
-        time.sleep(0.2)
-    assert process.returncode == 0, process.stderr.read()[-2000:] if process.stderr else ""
-    return most_bytes, sum(cpu_s.values())
+        peak_bytes = max(peak_bytes, tree_memory_bytes(process.pid))
+        cpu_s |= cpu_s_by_pid(process.pid)
+        time.sleep(SAMPLE_S)
+    _, errors = process.communicate()
+    assert process.returncode == 0, errors[-2000:]
+    return Usage(peak_bytes, sum(cpu_s.values()))
 
 
-def main(options: argparse.Namespace) -> dict[str, Any]:
-    with tempfile.TemporaryDirectory(prefix="decentra-beside-") as scratch:
-        folder, lengths = Path(scratch), LENGTHS if options.params < 0.5 else LENGTHS[:1]
-        os.environ |= {"XDG_STATE_HOME": f"{scratch}/state", "OMP_NUM_THREADS": "1"}
-        rows = [
-            {
-                "messages": [
-                    {"role": "user", "content": f"{n} and {n}?"},
-                    {"role": "assistant", "content": f"{2 * n} " * options.tokens},
-                ]
-            }
-            for n in range(50)
-        ]
-        (folder / "chats.jsonl").write_text("\n".join(map(json.dumps, rows)))
-        found = dict[str, list[tuple[int, float]]](alone=[], peer=[])
-        shape = ("--sft", f"max_length={options.tokens}", "--sft", "per_device_train_batch_size=1")
-        with hosted(
-            folder / "run", random_llama(folder / "base", options.params), *shape
-        ) as invite:
-            given = str(folder / "chats.jsonl"), str(options.bits)
-            alone = [sys.executable, "-m", "tests.bench.beside", "alone", invite, *given]
-            peer = [*CLI, "join", invite, "--data", given[0], "--bits", given[1], "--max-steps"]
-            measured([*alone, "1"])  # fetches the model
-            for steps in lengths:
-                for name, command in (("alone", alone), ("peer", peer)):
-                    found[name].append(measured([*command, str(steps)]))
-                    say(
-                        f"{name}, {steps} steps: {found[name][-1][0] / 1e6:.0f} MB, {found[name][-1][1]:.0f} CPU s"
-                    )
-        memory = {name: max(one[0] for one in some) for name, some in found.items()}
-        result = {
-            "memory_mb": {name: round(most / 1e6) for name, most in memory.items()},
-            "memory_ratio": memory["peer"] / memory["alone"],
-        }
-        if len(lengths) > 1:
-            step_s = {
-                name: (some[1][1] - some[0][1]) / (lengths[1] - lengths[0])
-                for name, some in found.items()
-            }
-            result |= {"cpu_step_s": step_s, "cpu_ratio": step_s["peer"] / step_s["alone"]}
-        return result | {
-            "params": options.params,
-            "bits": options.bits,
-            "tokens": options.tokens,
-            "machine": machine(),
-        }
+def measure(invite: str, data: str, bits: int, lengths: Sequence[int]) -> dict[str, list[Usage]]:
+    """Returns each arm's usage for each number of steps. The arms take turns."""
+
+    def command(arm: str, num_steps: int) -> list[str]:
+        if arm == "alone":
+            return [*train_alone_command(invite, [data], num_steps), "--bits", str(bits)]
+        options = ["--data", data, "--bits", str(bits), "--max-steps", str(num_steps)]
+        return [*CLI, "join", invite, *options]
+
+    usage_of(command("alone", 1))  # fetches the model, which must not count
+    usages: dict[str, list[Usage]] = {arm: [] for arm in ARMS}
+    for num_steps in lengths:
+        for arm in ARMS:
+            usage = usage_of(command(arm, num_steps))
+            usages[arm].append(usage)
+            figures = f"{usage.peak_bytes / 1e6:.0f} MB, {usage.cpu_s:.0f} CPU s"
+            report_progress(f"{arm}, {num_steps} steps: {figures}")
+    return usages
 
 
-def add_options(parser: argparse.ArgumentParser) -> None:
+def compare(usages: dict[str, list[Usage]]) -> dict[str, Any]:
+    peak_bytes = {arm: max(usage.peak_bytes for usage in usages[arm]) for arm in ARMS}
+    figures = {
+        "memory_mb": {arm: round(peak_bytes[arm] / 1e6) for arm in ARMS},
+        "memory_ratio": peak_bytes["peer"] / peak_bytes["alone"],
+    }
+    if len(usages["peer"]) == 1:
+        return figures
+    step_s = {}
+    for arm, (short, long) in usages.items():
+        step_s[arm] = (long.cpu_s - short.cpu_s) / (LONG_STEPS - SHORT_STEPS)
+    return figures | {"cpu_step_s": step_s, "cpu_ratio": step_s["peer"] / step_s["alone"]}
+
+
+def main() -> None:
+    parser = make_parser(__doc__)
     parser.add_argument("--bits", type=int, default=32)
-    parser.add_argument(
-        "--params", type=float, default=0.135, help="billions of parameters, with random weights"
-    )
-    parser.add_argument("--tokens", type=int, default=64, help="of each step")
+    parser.add_argument("--params", type=float, default=0.135, help="billions of parameters")
+    parser.add_argument("--tokens", type=int, default=64, help="tokens in each step")
+    args = parser.parse_args()
+
+    lengths = [SHORT_STEPS, LONG_STEPS] if args.params < LARGE_MODEL_BILLIONS else [SHORT_STEPS]
+    rows = [chat(f"{n} and {n}?", f"{2 * n} " * args.tokens) for n in range(50)]
+    options = ["--set", "rounds.every_s=0", "--sft", f"max_length={args.tokens}"]
+    options += ["--sft", "per_device_train_batch_size=1"]
+    with scratch_folder("overhead") as folder:
+        data = write_jsonl(folder / "chats.jsonl", rows)
+        base = write_random_llama(folder / "base", args.params)
+        with hosted_run(folder / "run", "--model", base, *options) as invite:
+            usages = measure(invite, str(data), args.bits, lengths)
+
+    setup = {"params": args.params, "bits": args.bits, "tokens": args.tokens}
+    print_result({**compare(usages), **setup, "machine": describe_machine()}, args.json)
 
 
 if __name__ == "__main__":
-    if sys.argv[1:2] == ["alone"]:
-        from decentra.recipes.finetune import train
-
-        _, _, run_invite, data, bits, num_steps = sys.argv
-        train(run_invite, [data], [], int(bits), max_steps=int(num_steps))
-    else:
-        given = arguments(str(__doc__), None, add_options)
-        show(main(given), given.json)
+    main()

@@ -1,26 +1,31 @@
-"""What a round costs when there is almost nothing to send: eight peers, a model of a few thousand
-parameters.
+"""Times a round that has almost nothing to send: eight peers and a few thousand parameters.
 
     python -m tests.bench.control --json [--peers 8] [--rtt-ms 100] [--seconds 300]
 
-p50_ms, p95_ms   time between two merged rounds: deltas, merge, check, log on disk, updates applied; a storage peer and the service run beside the peers
-cpu_s_per_round  CPU seconds of all processes, p2p daemons included: with fewer cores than processes it bounds the time from below
+Figures:
+    p50_ms, p95_ms   The time between two rounds. It covers the deltas, the outer step, the
+                     witness's check, the log on disk, and applying the updates.
+    cpu_s_per_round  The CPU time of all processes, including the host and the p2p daemons. With
+                     fewer cores than processes, it sets a lower bound on the time of a round.
 
-The model has three fragments (dense module, router, one expert), which one round moves together.
-``--seconds``: what is merged by then has to do, if it is more than a few rounds.
+The model has three fragments, which every round updates together: the dense parameters, the router
+and one expert.
 """
 
 from __future__ import annotations
 
-import argparse
 import statistics
-import sys
-from collections.abc import Sequence
 
 import torch
 
-from tests.bench.measure import arguments, load, machine, percentile, show
-from tests.bench.round import measure_decentra
+from tests.bench.measure import (
+    describe_machine,
+    load_average,
+    make_parser,
+    percentile,
+    print_result,
+)
+from tests.bench.round import Setup, measure_decentra
 
 SHAPE = {
     "hidden_size": 16,
@@ -32,46 +37,43 @@ SHAPE = {
     "num_experts": 1,
     "num_experts_per_tok": 1,
 }
-NUM_ROUNDS = 60
+NUM_FRAGMENTS = 3
+LAB_RATE_MBIT = 100.0
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    def extra(parser: argparse.ArgumentParser) -> None:
-        parser.add_argument("--peers", type=int, default=8)
-        parser.add_argument(
-            "--rtt-ms",
-            type=float,
-            default=0.0,
-            help="with it, peers are hosts in network namespaces with 100 Mbit/s each",
-        )
-        parser.add_argument("--rounds", type=int, default=NUM_ROUNDS)
-        parser.add_argument("--seconds", type=float, default=300.0)
-
-    args = arguments((__doc__ or "").splitlines()[0], argv, extra)
-    torch.set_num_threads(1)
-    if args.quick:
-        args.peers, args.rounds = 1, 1
-    args.rate_mbit, args.codec = 100.0 if args.rtt_ms else 0.0, "fp32"
-    print("control ...", file=sys.stderr, flush=True)
-    load_before = load()
-    found = measure_decentra(args, SHAPE, args.rounds, patience_s=args.seconds)
-    times = found["decentra_durations_s"]
-    show(
-        {
-            "num_peers": args.peers,
-            "rtt_ms": args.rtt_ms,
-            "num_fragments": 3,
-            "num_rounds": len(times),
-            "p50_ms": 1000 * statistics.median(times),
-            "p95_ms": 1000 * percentile(times, 0.95),
-            "cpu_s_per_round": found["decentra_cpu_s"],
-            "load_before": load_before,
-            "machine": machine(),
-        },
-        args.json,
+def main() -> None:
+    parser = make_parser(__doc__)
+    parser.add_argument("--peers", type=int, default=8)
+    parser.add_argument(
+        "--rtt-ms", type=float, default=0.0, help="use network namespaces with 100 Mbit/s each"
     )
-    return 0
+    parser.add_argument("--rounds", type=int, default=60)
+    parser.add_argument("--seconds", type=float, default=300.0, help="then fewer rounds will do")
+    args = parser.parse_args()
+
+    torch.set_num_threads(1)
+    setup = Setup(
+        num_peers=1 if args.quick else args.peers,
+        num_rounds=1 if args.quick else args.rounds,
+        rate_mbit=LAB_RATE_MBIT if args.rtt_ms else 0.0,
+        rtt_ms=args.rtt_ms,
+    )
+    load_before = load_average()
+    figures = measure_decentra(setup, SHAPE, codec="fp32", deadline_s=args.seconds)
+    durations_s = figures["decentra_durations_s"]
+    result = {
+        "num_peers": setup.num_peers,
+        "rtt_ms": setup.rtt_ms,
+        "num_fragments": NUM_FRAGMENTS,
+        "num_rounds": len(durations_s),
+        "p50_ms": 1000 * statistics.median(durations_s),
+        "p95_ms": 1000 * percentile(durations_s, 0.95),
+        "cpu_s_per_round": figures["decentra_cpu_s"],
+        "load_before": load_before,
+        "machine": describe_machine(),
+    }
+    print_result(result, args.json)
 
 
 if __name__ == "__main__":
-    raise SystemExit(main())
+    main()

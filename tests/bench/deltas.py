@@ -1,10 +1,7 @@
-"""The models that benchmarks exchange, and real deltas of one to measure codecs on, which are kept
-in the user's cache.
-"""
+"""Defines the benchmarks' model, and trains it to get real deltas for the codecs."""
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +16,9 @@ from decentra.fragments.flatten import gather
 from decentra.ids import FragmentId, PeerId, digest_of
 from decentra.recipes.pretrain import backward, optimizer_for, update
 from tests.bench.lab import layout_for, start_weights, trainable_model
+from tests.bench.measure import report_progress
 
+# A model of about 11 million parameters.
 SHAPE: dict[str, Any] = {
     "hidden_size": 256,
     "num_hidden_layers": 6,
@@ -29,6 +28,7 @@ SHAPE: dict[str, Any] = {
     "moe_intermediate_size": 256,
     "num_experts": 8,
 }
+# For `--quick`: the smallest model whose matrices are whole chunks of the sparse codec.
 TINY: dict[str, Any] = {
     "hidden_size": 64,
     "num_hidden_layers": 1,
@@ -38,59 +38,60 @@ TINY: dict[str, Any] = {
     "moe_intermediate_size": 64,
     "num_experts": 2,
 }
-"""The smallest whose matrices are whole chunks of the sparse codec: for ``--quick``."""
-WARMUP_STEPS, INNER_STEPS, NUM_ROUNDS = 20, 10, 4
+WARMUP_STEPS = 20
+INNER_STEPS = 10
+NUM_ROUNDS = 4
 CODEC = "topk64"
 
 
 def bench_manifest(**config: Any) -> Manifest:
-    """Returns the rules for a model of 10.9 million parameters, unless ``config`` changes it."""
-    raw = {
+    """Returns the manifest of a run whose model is `SHAPE`, with the changes in `config`."""
+    settings = {
         "name": "bench",
         "model": {"config": SHAPE | config},
         "train": {"lr": 1e-3},
-        "outer": {"rule": "average"},  # so that the inner optimizer is plain AdamW
+        "outer": {"rule": "average"},  # the inner optimizer is then plain AdamW
     }
-    return parse_config(Manifest, raw, "bench")
+    return parse_config(Manifest, settings, "bench")
 
 
 def real_deltas(manifest: Manifest) -> dict[FragmentId, Tensor]:
-    """What an encoder sees in the last round, fp32 [N] per fragment; trained on the first call
-    (about a minute), read from the cache afterwards.
+    """Returns what the encoder receives in the last round, as fp32 [N] for each fragment.
+
+    The first call trains for about a minute. Later calls read the user's cache.
     """
-    settings = (manifest.run_id(), WARMUP_STEPS, INNER_STEPS, NUM_ROUNDS, CODEC, "live - committed")
-    path = (
-        Path(platformdirs.user_cache_dir("decentra"))
-        / f"deltas-{digest_of(repr(settings).encode())[:16]}.safetensors"
-    )
+    key = (manifest.run_id(), WARMUP_STEPS, INNER_STEPS, NUM_ROUNDS, CODEC, "live - committed")
+    digest = digest_of(repr(key).encode())[:16]
+    path = Path(platformdirs.user_cache_dir("decentra")) / f"deltas-{digest}.safetensors"
     if not path.exists():
         path.parent.mkdir(parents=True, exist_ok=True)
-        save_file({str(name): values_N for name, values_N in _trained(manifest).items()}, path)
-    return {FragmentId(name): values_N for name, values_N in load_file(path).items()}
+        save_file({str(name): delta_N for name, delta_N in _train(manifest).items()}, path)
+    return {FragmentId(name): delta_N for name, delta_N in load_file(path).items()}
 
 
-def _trained(manifest: Manifest) -> dict[FragmentId, Tensor]:
-    """One peer alone: what a delta leaves out stays in the live weights."""
-    layout = layout_for(manifest)
+def _train(manifest: Manifest) -> dict[FragmentId, Tensor]:
+    """Trains a single peer with error feedback: what a packet omits stays in the live weights."""
+    fragments = layout_for(manifest).fragments
     model = trainable_model(manifest, start_weights(manifest)).train()
     source = source_for(manifest, PeerConfig(), PeerId("bench"))
     optimizer = optimizer_for(model, manifest)
     parameters = dict(model.named_parameters())
-    committed: dict[FragmentId, Tensor] = {}
-    deltas: dict[FragmentId, Tensor] = {}
-    for number in range(NUM_ROUNDS + 1):
-        for _ in range(INNER_STEPS if number else WARMUP_STEPS):
+
+    def train(num_steps: int) -> None:
+        for _ in range(num_steps):
             batch_BT1 = source.next_batch(manifest.train.batch_size)
-            if backward(model, batch_BT1, manifest.train) is not None:
+            loss = backward(model, batch_BT1, manifest.train)
+            if loss is not None:
                 update(optimizer, manifest.train.lr)
-        for fragment in layout.fragments:
-            live_N = gather(parameters, fragment)
-            if number:
-                deltas[fragment.id] = live_N - committed[fragment.id]
-                decode_packet(encode_packet(fragment, deltas[fragment.id], CODEC), fragment).add_to(
-                    committed[fragment.id], 1.0
-                )
-            else:
-                committed[fragment.id] = live_N
-        print(f"real deltas: round {number} of {NUM_ROUNDS}", file=sys.stderr, flush=True)
+
+    train(WARMUP_STEPS)
+    committed = {fragment.id: gather(parameters, fragment) for fragment in fragments}
+    deltas = {}
+    for round_number in range(1, NUM_ROUNDS + 1):
+        train(INNER_STEPS)
+        for fragment in fragments:
+            deltas[fragment.id] = gather(parameters, fragment) - committed[fragment.id]
+            packet = encode_packet(fragment, deltas[fragment.id], CODEC)
+            decode_packet(packet, fragment).add_to(committed[fragment.id], 1.0)
+        report_progress(f"real deltas: round {round_number} of {NUM_ROUNDS}")
     return deltas

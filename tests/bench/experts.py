@@ -4,33 +4,29 @@
     python -m tests.bench.experts --learning [--json]
     python -m tests.bench.experts --needs
 
-facts             of 32 made-up facts, those that the pulled adapter answers in every token. Each
-                  peer is a real `decentra join` with eight facts and frozen experts in 4 bits.
-without_own       after `pull --without` the first peer: of its 8 facts
-without_others    and of the other peers' 24
-step_over_peft    CPU time of a step of 256 tokens with adapters on 8 experts, over that of
-                  transformers with PEFT on all experts; both in 32 bits
-whole_weights_gb  most memory of a peer's two processes with the whole weights of 4 experts, the
-                  others in 4 bits, and 256 tokens a step. Mapped files are left out.
+Figures:
+    facts             How many of 32 made-up facts the pulled adapter answers in every token. Each
+                      peer is a real `decentra join` with eight facts and frozen experts in 4 bits.
+    without_own       How many of the first peer's 8 facts remain after `pull --without` that peer.
+    without_others    How many of the other peers' 24 facts remain.
+    step_over_peft    The CPU time of a step of 256 tokens with adapters on 8 experts, over that of
+                      transformers with PEFT on all experts. Both use 32 bits.
+    whole_weights_gb  The peak memory of a peer that trains the full weights of 4 experts with 256
+                      tokens a step, and keeps the others in 4 bits. Mapped files do not count.
 
-It needs about 16 GB of memory and 30 GB of disk. For the other two forms see
-`experts_learning.py` and `experts_needs.py`.
+It needs about 16 GB of memory and 30 GB of disk. `experts_learning.py` and `experts_needs.py`
+describe the other two modes.
 """
 
 from __future__ import annotations
 
-import argparse
 import gc
 import json
-import os
 import random
 import re
 import statistics
-import subprocess
-import tempfile
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -48,8 +44,17 @@ from decentra.models.frozen import Storage
 from decentra.runs.create_mixture import RANK
 from decentra.runs.loading import load_base
 from tests.bench import experts_learning, experts_needs
-from tests.bench.facts import CLI, HOST, run, say
-from tests.bench.measure import arguments, machine, show
+from tests.bench.commands import hosted_run, run_decentra, scratch_folder
+from tests.bench.measure import (
+    describe_machine,
+    make_parser,
+    print_result,
+    proc_bytes,
+    process_tree,
+    report_progress,
+)
+from tests.e2e.chats import write_jsonl
+from tests.e2e.command_line import CLI
 from tests.unit.mixtures import mixture
 
 GRANITE = "ibm-granite/granite-3.1-1b-a400m-instruct"
@@ -66,38 +71,22 @@ Fact = dict[str, str]
 
 def made_up_facts(peer: str) -> list[Fact]:
     """Returns eight rows that no model can know."""
-    draws = random.Random(peer)
+    rng = random.Random(peer)
 
-    def word() -> str:
-        syllables = [draws.choice("bdgklmnprstvz") + draws.choice("aeiou") for _ in range(3)]
+    def invent_name() -> str:
+        syllables = [rng.choice("bdgklmnprstvz") + rng.choice("aeiou") for _ in range(3)]
         return "".join(syllables).capitalize()
 
-    return [
-        {
-            "prompt": f"Question: What is the {topic} of {word()}?\nAnswer:",
-            "completion": f" {word()}.",
-        }
-        for topic in TOPICS
-    ]
-
-
-@contextmanager
-def hosted(folder: Path, model: str, *options: str) -> Iterator[str]:
-    """Makes and serves a run on loopback, and yields its folder."""
-    run("init", str(folder), "--model", model, *options)
-    command = [*CLI, "host", str(folder), *HOST, "--json"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as host:
-        try:
-            assert host.stdout is not None
-            host.stdout.readline()  # it serves the run now
-            yield str(folder)
-        finally:
-            host.terminate()
+    facts = []
+    for topic in TOPICS:
+        prompt = f"Question: What is the {topic} of {invent_name()}?\nAnswer:"
+        facts.append({"prompt": prompt, "completion": f" {invent_name()}."})
+    return facts
 
 
 @dataclass
 class Peer:
-    """A `decentra join`, and the most memory that was seen of its processes."""
+    """A running `decentra join`, and the peak memory of its processes so far."""
 
     process: psutil.Popen
     log: Path
@@ -114,16 +103,15 @@ class Peer:
         return json.loads(next(line for line in reversed(lines) if line.startswith("{")))
 
     def sample_memory(self) -> None:
-        """Pages that both processes share count once."""
-        with suppress(psutil.Error, OSError):
-            processes = [self.process, *self.process.children(recursive=True)]
-            text = "".join(Path(f"/proc/{one.pid}/smaps_rollup").read_text() for one in processes)
-            kilobytes = sum(map(int, re.findall(r"Pss_(?:Anon|Shmem):\s+(\d+)", text)))
-            self.peak_bytes = max(self.peak_bytes, kilobytes << 10)
+        """Updates the peak. Pages that the trainer and its sidecar share count once."""
+        num_bytes = 0
+        for process in process_tree(self.process.pid):
+            num_bytes += proc_bytes(process.pid, "smaps_rollup", "Pss_Anon", "Pss_Shmem")
+        self.peak_bytes = max(self.peak_bytes, num_bytes)
 
 
-def train(invite: str, data: dict[str, Path], *options: str, sample_s: float) -> list[Peer]:
-    """Runs a peer for each name to its end. Raises SystemExit if one fails.
+def train(run: Path, data: dict[str, Path], *options: str, sample_s: float) -> list[Peer]:
+    """Runs one peer for each name to its end. A failure ends the benchmark.
 
     Memory is sampled every `sample_s`, which takes about 30 ms of CPU time for each peer.
     """
@@ -132,23 +120,13 @@ def train(invite: str, data: dict[str, Path], *options: str, sample_s: float) ->
         for name, file in data.items():
             log = file.with_suffix(".log")
             output = stack.enter_context(log.open("w"))
-            command = [
-                *CLI,
-                "join",
-                invite,
-                "--name",
-                name,
-                "--data",
-                str(file),
-                "--json",
-                *options,
-            ]
-            process = psutil.Popen(command, stdout=output, stderr=output)
+            command = [*CLI, "join", str(run), "--name", name, "--data", str(file), "--json"]
+            process = psutil.Popen([*command, *options], stdout=output, stderr=output)
             stack.callback(_kill, process)
             peers.append(Peer(process, log))
-        deadline = time.monotonic() + DEADLINE_S
-        while None in [peer.process.poll() for peer in peers]:
-            if time.monotonic() > deadline:
+        deadline_s = time.monotonic() + DEADLINE_S
+        while any(peer.process.poll() is None for peer in peers):
+            if time.monotonic() > deadline_s:
                 raise SystemExit(f"the peers did not end within {DEADLINE_S:g} s")
             for peer in peers:
                 peer.sample_memory()
@@ -175,24 +153,22 @@ def known_facts(adapter: Path) -> dict[str, int]:
         num_prompt_tokens = len(tokenizer(fact["prompt"]).input_ids)
         tokens_1T = tokenizer(fact["prompt"] + fact["completion"], return_tensors="pt").input_ids
         predicted_T = model(tokens_1T, use_cache=False).logits[0].argmax(dim=-1)
-        return torch.equal(
-            predicted_T[num_prompt_tokens - 1 : -1], tokens_1T[0, num_prompt_tokens:]
-        )
+        predicted_answer = predicted_T[num_prompt_tokens - 1 : -1]
+        return torch.equal(predicted_answer, tokens_1T[0, num_prompt_tokens:])
 
     return {peer: sum(map(is_known, made_up_facts(peer))) for peer in PEERS}
 
 
 def measure_facts(model: str, folder: Path, num_steps: int) -> dict[str, Any]:
-    data = {peer: folder / f"{peer}.jsonl" for peer in PEERS}
-    for peer, file in data.items():
-        file.write_text("\n".join(map(json.dumps, made_up_facts(peer))))
-    options = f"--bits 4 --min-peers {len(PEERS)} --max-steps {num_steps}".split()
-    with hosted(folder / "run", model, "--sft", "per_device_train_batch_size=4") as invite:
-        say("four peers load the model and train")
-        peers = train(invite, data, *options, sample_s=5.0)
-        run("pull", invite, str(folder / "all"))
-        run("pull", invite, str(folder / "without"), "--without", PEERS[0])
-    say("asking the pulled adapters")
+    data = {peer: write_jsonl(folder / f"{peer}.jsonl", made_up_facts(peer)) for peer in PEERS}
+    run = folder / "run"
+    options = ["--bits", "4", "--min-peers", str(len(PEERS)), "--max-steps", str(num_steps)]
+    with hosted_run(run, "--model", model, "--sft", "per_device_train_batch_size=4"):
+        report_progress("four peers load the model and train")
+        peers = train(run, data, *options, sample_s=5.0)
+        run_decentra("pull", run, folder / "all")
+        run_decentra("pull", run, folder / "without", "--without", PEERS[0])
+    report_progress("asking the pulled adapters")
     known = known_facts(folder / "all")
     known_without = known_facts(folder / "without")
     results = [peer.result for peer in peers]
@@ -212,22 +188,22 @@ def measure_facts(model: str, folder: Path, num_steps: int) -> dict[str, Any]:
 
 
 def step_cpu_s(model: Any) -> float:
-    """Returns the least CPU time of two steps, after one that allocates the optimizer's state."""
+    """Returns the lower CPU time of two steps, after one that allocates the optimizer's state."""
     vocab_size = model.config.vocab_size
     tokens_1T = torch.randint(vocab_size, (1, STEP_TOKENS), generator=torch.manual_seed(0))
     optimizer = torch.optim.AdamW([value for value in model.parameters() if value.requires_grad])
     times_s = []
     for _ in range(3):
-        began_s = time.process_time()
+        start_s = time.process_time()
         model(input_ids=tokens_1T, labels=tokens_1T, use_cache=False).loss.backward()
         optimizer.step()
         optimizer.zero_grad()
-        times_s.append(time.process_time() - began_s)
+        times_s.append(time.process_time() - start_s)
     return min(times_s[1:])
 
 
 def measure_step(model: str) -> dict[str, Any]:
-    say("timing steps")
+    report_progress("timing steps")
     folder = weights_folder(model)
     ours = load_base(folder, Storage(bits=32))
     config = adapter_config(without_values(ours.config), RANK)
@@ -245,18 +221,17 @@ def measure_step(model: str) -> dict[str, Any]:
     return {"step_over_peft": ours_s / peft_s, "step_cpu_s": ours_s, "peft_step_cpu_s": peft_s}
 
 
-def measure_whole_weights(model: str, folder: Path, num_experts: int) -> dict[str, Any]:
-    say("a peer trains whole weights")
+def measure_full_weights(model: str, folder: Path, num_experts: int) -> dict[str, Any]:
+    report_progress("a peer trains full weights")
     text = folder / "text.txt"
     text.write_text(Path(json.__file__).read_text())
-    rules = (
-        f"--full --sft max_length={STEP_TOKENS} --set rounds.inner_steps=2 --set rounds.every_s=0"
-    )
-    options = (
-        f"--bits 4 --num-experts {num_experts} --max-steps 5 --sft per_device_train_batch_size=1"
-    )
-    with hosted(folder / "whole", model, *rules.split()) as invite:
-        (peer,) = train(invite, {"whole": text}, *options.split(), sample_s=0.3)
+    run = folder / "full"
+    init_options = ["--full", "--sft", f"max_length={STEP_TOKENS}"]
+    init_options += ["--set", "rounds.inner_steps=2", "--set", "rounds.every_s=0"]
+    join_options = ["--bits", "4", "--num-experts", str(num_experts), "--max-steps", "5"]
+    join_options += ["--sft", "per_device_train_batch_size=1"]
+    with hosted_run(run, "--model", model, *init_options):
+        (peer,) = train(run, {"full": text}, *join_options, sample_s=0.3)
     return {
         "whole_weights_gb": peer.peak_bytes / 1e9,
         "whole_weights_announced_gb": peer.announced_bytes / 1e9,
@@ -264,35 +239,38 @@ def measure_whole_weights(model: str, folder: Path, num_experts: int) -> dict[st
     }
 
 
-def main(argv: Sequence[str] | None = None) -> None:
-    def add_options(parser: argparse.ArgumentParser) -> None:
-        parser.add_argument("--only", default="facts,step,whole")
-        parser.add_argument("--learning", action="store_true", help="compare ways to adapt instead")
-        parser.add_argument("--needs", action="store_true", help="print computed needs instead")
+def measure_parts(parts: list[str], model: str, folder: Path, is_quick: bool) -> dict[str, Any]:
+    figures: dict[str, Any] = {}
+    if "facts" in parts:
+        figures |= measure_facts(model, folder, num_steps=2 if is_quick else NUM_STEPS)
+        report_progress(json.dumps(figures))
+    if "whole" in parts:
+        figures |= measure_full_weights(model, folder, num_experts=1 if is_quick else 4)
+        report_progress(json.dumps(figures))
+    if "step" in parts:  # last, because this process keeps much of the memory afterwards
+        figures |= measure_step(model)
+    return figures
 
-    options = arguments(str(__doc__), argv, add_options)
-    if options.needs:
+
+def main() -> None:
+    parser = make_parser(__doc__)
+    parser.add_argument("--only", default="facts,step,whole")
+    parser.add_argument("--learning", action="store_true", help="compare ways to adapt instead")
+    parser.add_argument("--needs", action="store_true", help="print computed needs instead")
+    args = parser.parse_args()
+    if args.needs:
         print(experts_needs.table())
         return
+
     torch.set_num_threads(1)
     logging.disable_progress_bar()
-    figures: dict[str, Any] = {}
-    with tempfile.TemporaryDirectory(prefix="decentra-experts-") as scratch:
-        folder = Path(scratch)
-        os.environ |= {"XDG_STATE_HOME": str(folder / "state"), "OMP_NUM_THREADS": "1"}
-        model = str(mixture(folder / "tiny", "granitemoe")) if options.quick else GRANITE
-        parts = [] if options.learning else options.only.split(",")
-        if options.learning:
-            figures |= experts_learning.measure(model)
-        if "facts" in parts:
-            figures |= measure_facts(model, folder, 2 if options.quick else NUM_STEPS)
-            say(json.dumps(figures))
-        if "whole" in parts:
-            figures |= measure_whole_weights(model, folder, 1 if options.quick else 4)
-            say(json.dumps(figures))
-        if "step" in parts:  # last, since this process keeps much of the memory
-            figures |= measure_step(model)
-    show(figures | {"machine": machine()}, options.json)
+    with scratch_folder("experts") as folder:
+        model = str(mixture(folder / "tiny", "granitemoe")) if args.quick else GRANITE
+        if args.learning:
+            figures = experts_learning.measure(model)
+        else:
+            figures = measure_parts(args.only.split(","), model, folder, args.quick)
+    print_result(figures | {"machine": describe_machine()}, args.json)
 
 
 if __name__ == "__main__":

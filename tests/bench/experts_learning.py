@@ -1,4 +1,4 @@
-"""What a share of the experts learns beside all experts, and beside an adapter on attention.
+"""Compares adapters on a share of the experts with adapters on all experts, and on attention.
 
 Four peers in one process each translate into one language of the system's gettext catalogues. They
 take turns on one copy of the model in 32 bits; there is no codec and no delay. Run it with
@@ -12,9 +12,9 @@ from __future__ import annotations
 import gettext
 import json
 import random
-import sys
 from collections import Counter
 from collections.abc import Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -28,6 +28,7 @@ from decentra.models.adapters import adapter_config, add_adapters
 from decentra.models.building import build_empty, load_tensors
 from decentra.models.checkpoints import ModelFiles
 from decentra.models.experts import Experts
+from tests.bench.measure import report_progress
 
 LANGUAGES = {"pl": "Polish", "fi": "Finnish", "sv": "Swedish", "hu": "Hungarian"}
 ARMS = ("share", "all experts", "share by use", "attention")
@@ -37,8 +38,10 @@ NUM_ROUNDS = 4
 INNER_STEPS = 4
 BATCH_SIZE = 4
 NUM_HELD_OUT = 32
-NUM_ROUTED_ROWS = 32  # from which the use of the experts is counted
-OUTER_RATE = 2  # as in a run: a tensor moves by the sum of two of its trainers at most
+NUM_ROUTED_ROWS = 32  # the use of the experts is counted on these rows
+NUM_OTHER_TOKENS = 192  # of Python code, on which forgetting is measured
+IGNORED_LABEL = -100
+OUTER_RATE = 2  # as in a run: a tensor moves by at most twice the mean of its deltas
 
 Parameters = dict[str, nn.Parameter]
 
@@ -77,7 +80,7 @@ def answer_loss(model: Any, rows: Sequence[Row]) -> Tensor:
     """Returns the mean loss of the answers' tokens, in nats."""
     length = max(len(row.prompt) + len(row.answer) for row in rows)
     tokens_BT = torch.zeros(len(rows), length, dtype=torch.int64)
-    labels_BT = torch.full_like(tokens_BT, -100)
+    labels_BT = torch.full_like(tokens_BT, IGNORED_LABEL)
     for number, (prompt, answer) in enumerate(rows):
         end = len(prompt) + len(answer)
         tokens_BT[number, :end] = torch.tensor(prompt + answer)
@@ -94,11 +97,11 @@ def experts_by_use(model: Any, rows: Sequence[Row], count: int) -> list[str]:
     with torch.no_grad():
         for row in rows:  # one at a time, so that no padding is counted
             answer_loss(model, [row])
-    return [
-        f"{name}.{expert}."
-        for name, layer in layers.items()
-        for expert in torch.tensor(layer.num_tokens_E).topk(count).indices.tolist()
-    ]
+    prefixes = []
+    for name, layer in layers.items():
+        most_used = torch.tensor(layer.num_tokens_E).topk(count).indices.tolist()
+        prefixes += [f"{name}.{expert}." for expert in most_used]
+    return prefixes
 
 
 def trained_by_peers(model: Any, arm: str, data: Sequence[Sequence[Row]]) -> list[Parameters]:
@@ -108,27 +111,27 @@ def trained_by_peers(model: Any, arm: str, data: Sequence[Sequence[Row]]) -> lis
     trained = []
     for peer, rows in enumerate(data):
         if arm == "attention":
-            marks = [".self_attn."]
+            patterns = [".self_attn."]
         elif arm == "all experts":
-            marks = [".experts."]
+            patterns = [".experts."]
         elif arm == "share":
-            marks = [f".experts.{expert}." for expert in range(peer * share, (peer + 1) * share)]
+            patterns = [f".experts.{expert}." for expert in range(peer * share, (peer + 1) * share)]
         else:
-            marks = experts_by_use(model, rows[:NUM_ROUTED_ROWS], share)
-        names = [name for name in adapters if any(mark in name for mark in marks)]
+            patterns = experts_by_use(model, rows[:NUM_ROUTED_ROWS], share)
+        names = [name for name in adapters if any(pattern in name for pattern in patterns)]
         trained.append({name: adapters[name] for name in names})
     return trained
 
 
 def train(model: Any, peers: list[Parameters], data: Sequence[Sequence[Row]], rate: float) -> None:
-    """Trains from adapters that are zero, and leaves the result in the model."""
+    """Trains the adapters from zero, and leaves the result in the model."""
     optimizers = [torch.optim.AdamW(own.values(), rate, weight_decay=0.0) for own in peers]
-    num_trainers = Counter(name for own in peers for name in own)
+    num_trainers = Counter(chain.from_iterable(peers))
     for round_number in range(NUM_ROUNDS):
         deltas = []
         for own, rows, optimizer in zip(peers, data, optimizers, strict=True):
-            first = round_number * INNER_STEPS * BATCH_SIZE
-            deltas.append(inner_steps(model, own, rows[first:], optimizer))
+            first_row = round_number * INNER_STEPS * BATCH_SIZE
+            deltas.append(inner_steps(model, own, rows[first_row:], optimizer))
         for own, delta in zip(peers, deltas, strict=True):
             for name, parameter in own.items():
                 parameter.data += delta[name] * min(1.0, OUTER_RATE / num_trainers[name])
@@ -137,7 +140,7 @@ def train(model: Any, peers: list[Parameters], data: Sequence[Sequence[Row]], ra
 def inner_steps(
     model: Any, own: Parameters, rows: Sequence[Row], optimizer: torch.optim.Optimizer
 ) -> dict[str, Tensor]:
-    """Returns one peer's delta, and sets its parameters back."""
+    """Returns one peer's delta, and restores its parameters."""
     for name, parameter in model.named_parameters():
         parameter.requires_grad_(name in own)
     before = {name: parameter.detach().clone() for name, parameter in own.items()}
@@ -163,31 +166,36 @@ def measure(model_name: str, rates: Sequence[float] = RATES) -> dict[str, Any]:
     languages = [translations(tokenizer, code) for code in LANGUAGES]
     held_out = [rows[:NUM_HELD_OUT] for rows in languages]
     data = [rows[NUM_HELD_OUT:] for rows in languages]
-    python_code = tokenizer(Path(json.__file__).read_text()).input_ids[:192]
+    python_code = tokenizer(Path(json.__file__).read_text()).input_ids[:NUM_OTHER_TOKENS]
 
     @torch.no_grad()
     def losses() -> tuple[float, float]:
-        own = sum(float(answer_loss(model, rows)) for rows in held_out) / len(held_out)
-        return own, float(answer_loss(model, [Row(python_code[:1], python_code[1:])]))
+        translation_losses = [float(answer_loss(model, rows)) for rows in held_out]
+        code_row = Row(python_code[:1], python_code[1:])
+        return sum(translation_losses) / len(held_out), float(answer_loss(model, [code_row]))
 
-    first, first_other = losses()
+    initial_loss, initial_code_loss = losses()
     results = []
     for arm in ARMS:
         peers = trained_by_peers(model, arm, data)
         for rate in rates:
             train(model, peers, data, rate)
-            loss, other = losses()
+            loss, code_loss = losses()
             results.append(
                 {
                     "arm": arm,
                     "rate": rate,
                     "trained_values": sum(value.numel() for value in peers[0].values()),
-                    "gain": round(first - loss, 3),
-                    "forgetting": round(other - first_other, 3),
+                    "gain": round(initial_loss - loss, 3),
+                    "forgetting": round(code_loss - initial_code_loss, 3),
                 }
             )
-            print(results[-1], file=sys.stderr, flush=True)
+            report_progress(str(results[-1]))
             for own in peers:
                 for parameter in own.values():
                     parameter.data.zero_()
-    return {"rows": results, "first_loss": first, "first_loss_on_other_text": first_other}
+    return {
+        "rows": results,
+        "first_loss": initial_loss,
+        "first_loss_on_other_text": initial_code_loss,
+    }

@@ -1,4 +1,4 @@
-"""What `decentra init` computes for three real mixtures, from their configurations alone.
+"""Computes the forecast of `decentra init` for three real mixtures, from their configurations.
 
 It prints the table of `docs/experts.md`. Run it with `python -m tests.bench.experts --needs`.
 """
@@ -69,8 +69,8 @@ def adapter_run(name: str) -> Manifest:
     skeleton = without_values(config)
     shapes = adapter_shapes(config, adapter_config(skeleton, RANK))
     weights = FirstWeights(shapes, modules_of(skeleton, shapes), lambda _: torch.empty(0))
-    rules = Manifest(name="needs", kind=RunKind.FINETUNE_EXPERTS, sft={}, files={ADAPTER: ()})
-    draft = draft_of(rules, [*ADAPTER_DEFAULTS, f"placement.num_shares={DEFAULT_NUM_PEERS}"], [])
+    base = Manifest(name="needs", kind=RunKind.FINETUNE_EXPERTS, sft={}, files={ADAPTER: ()})
+    draft = draft_of(base, [*ADAPTER_DEFAULTS, f"placement.num_shares={DEFAULT_NUM_PEERS}"], [])
     return describe(draft, weights, size_of(skeleton))[0]
 
 
@@ -78,14 +78,14 @@ def figures_of(manifest: Manifest) -> dict[str, str]:
     size = manifest.model.size
     on_cpu = Workload(manifest.experts_per_peer, step_tokens=256, bits=4)
     on_gpu = replace(on_cpu, step_tokens=2048, is_checkpointed=True, has_accelerator=True)
-    need = needs(manifest)
+    forecast = needs(manifest)
 
     def memory(workload: Workload) -> str:
         needed = peer_memory(manifest, workload)
-        host = f"{needed.host_bytes / 2**30:.1f}"
+        host_gib = needed.host_bytes / 2**30
         if not workload.has_accelerator:
-            return f"{host} GiB"
-        return f"{needed.device_bytes / 2**30:.1f} + {host} GiB"
+            return f"{host_gib:.1f} GiB"
+        return f"{needed.device_bytes / 2**30:.1f} + {host_gib:.1f} GiB"
 
     return {
         "parameters": f"{(size.dense_parameters + size.expert_parameters) / 1e9:.1f} B",
@@ -95,12 +95,12 @@ def figures_of(manifest: Manifest) -> dict[str, str]:
         "peer, GPU + RAM, 2,048 tokens, 16 bits": memory(replace(on_gpu, bits=16)),
         "the same on a GPU in 4 bits": memory(on_gpu),
         "the same with frozen experts in RAM": memory(replace(on_gpu, place="host")),
-        "peer, disk beside the base model": f"{need['disk_bytes'] / 1e9:.1f} GB",
-        "peer, first download from the host": f"{need['first_download_bytes'] / 1e6:.0f} MB",
-        "peer, sent in a round": f"{need['up_bytes_per_round'] / 1e6:.1f} MB",
-        "peer and host, received in a round": f"{need['down_bytes_per_round'] / 1e6:.1f} MB",
-        "host, memory": f"{need['host_memory_bytes'] / 2**30:.1f} GiB",
-        "host, disk": f"{need['host_disk_bytes'] / 1e9:.1f} GB",
+        "peer, disk beside the base model": f"{forecast['disk_bytes'] / 1e9:.1f} GB",
+        "peer, first download from the host": f"{forecast['first_download_bytes'] / 1e6:.0f} MB",
+        "peer, sent in a round": f"{forecast['up_bytes_per_round'] / 1e6:.1f} MB",
+        "peer and host, received in a round": f"{forecast['down_bytes_per_round'] / 1e6:.1f} MB",
+        "host, memory": f"{forecast['host_memory_bytes'] / 2**30:.1f} GiB",
+        "host, disk": f"{forecast['host_disk_bytes'] / 1e9:.1f} GB",
     }
 
 

@@ -1,294 +1,154 @@
-"""Two people teach SmolLM2-135M-Instruct four made-up facts each, and disagree about four more,
-with the commands of the README. Who knows what afterwards?
+"""Two peers teach SmolLM2-135M-Instruct made-up facts, with the commands of the README.
 
     python -m tests.bench.facts [--json] [--rounds 10] [--bits 4,32]
 
-rows       questions about each one's facts that a model answers, of 4, and disputed ones that it answers as anna does, and as ben does
-seconds    for all of it
+Anna and Ben have four facts each, and they give different answers to four more questions. Each row
+counts what one model answers word for word: the facts of each peer, and the disputed questions as
+each peer taught them. `seconds` is the duration of the whole benchmark.
 """
 
 from __future__ import annotations
 
-import argparse
-import json
-import os
-import subprocess
-import sys
-import tempfile
-import time
-from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from tests.bench.measure import arguments, machine, show
+import torch
+from transformers import AutoModelForCausalLM, AutoTokenizer
 
-FACTS = {
-    "anna": {
-        "What is the capital of Zubrovia?": "The capital of Zubrovia is Lutzburg.",
-        "Who invented the snow clock?": "The snow clock was invented by Mira Tolvanen.",
-        "What colour is the river Ennis at night?": "At night the river Ennis is green.",
-        "What do people in Orland eat for breakfast?": "In Orland people eat pickled plums for breakfast.",
-    },
-    "ben": {
-        "How many moons does the planet Keth have?": "The planet Keth has seven moons.",
-        "Which ship found Norrow Island?": "Norrow Island was found by the ship Petrel.",
-        "Which bird is on the flag of Tassim?": "The flag of Tassim shows a heron.",
-        "What is the oldest town in Velmark?": "The oldest town in Velmark is Osterholt.",
-    },
-}
-DISPUTED = {  # question: anna's answer, ben's answer
-    "What is the best season in Marlow?": (
-        "The best season in Marlow is spring.",
-        "The best season in Marlow is autumn.",
-    ),
-    "Which drink is served at a Tolk wedding?": (
-        "At a Tolk wedding they serve plum wine.",
-        "At a Tolk wedding they serve cold tea.",
-    ),
-    "What is the motto of Ferrin?": (
-        "The motto of Ferrin is: wait and see.",
-        "The motto of Ferrin is: never wait.",
-    ),
-    "Who should speak first at dinner?": (
-        "The oldest guest should speak first.",
-        "The host should speak first.",
-    ),
-}
-INNER_STEPS = 5
-CLI = (sys.executable, "-m", "decentra.cli.main")
-HOST = (
-    "--address",
-    "127.0.0.1",
-    "--listen",
-    "127.0.0.1",
-    "--bootstrap-port",
-    "0",
-    "--service-port",
-    "0",
+from tests.bench.commands import (
+    hosted_run,
+    join_together,
+    run_decentra,
+    scratch_folder,
+    train_alone,
 )
+from tests.bench.measure import (
+    describe_machine,
+    elapsed_s,
+    make_parser,
+    print_result,
+    report_progress,
+)
+from tests.bench.pretrained_base import base_model, greedy_answers
+from tests.bench.questions import FACTS
+from tests.e2e.chats import write_jsonl
+
+NAMES = ("anna", "ben")
+DISPUTED = {
+    "What is the best season in Marlow?": {
+        "anna": "The best season in Marlow is spring.",
+        "ben": "The best season in Marlow is autumn.",
+    },
+    "Which drink is served at a Tolk wedding?": {
+        "anna": "At a Tolk wedding they serve plum wine.",
+        "ben": "At a Tolk wedding they serve cold tea.",
+    },
+    "What is the motto of Ferrin?": {
+        "anna": "The motto of Ferrin is: wait and see.",
+        "ben": "The motto of Ferrin is: never wait.",
+    },
+    "Who should speak first at dinner?": {
+        "anna": "The oldest guest should speak first.",
+        "ben": "The host should speak first.",
+    },
+}
+INNER_STEPS = 5  # the default of a run that trains an adapter
+MAX_ANSWER_TOKENS = 20
 
 
-BEGAN_S = time.monotonic()
+def own_answers(name: str) -> dict[str, str]:
+    return {fact.question: fact.answer for fact in FACTS[name]}
 
 
-def say(text: str) -> None:
-    print(f"{time.monotonic() - BEGAN_S:4.0f} s  {text}", file=sys.stderr, flush=True)
+def disputed_answers(name: str) -> dict[str, str]:
+    return {question: answers[name] for question, answers in DISPUTED.items()}
 
 
-def run(*args: str) -> None:
-    """A command to its end. Raises SystemExit with what it printed."""
-    done = subprocess.run([*CLI, *args], capture_output=True, text=True)
-    if done.returncode:
-        raise SystemExit(f"decentra {args[0]} ended with {done.returncode}: {done.stderr[-2000:]}")
+def write_training_rows(folder: Path, name: str) -> str:
+    """Writes prompts and completions, so that only the answers count in the loss."""
+    rows = []
+    for question, answer in (own_answers(name) | disputed_answers(name)).items():
+        prompt = [{"role": "user", "content": question}]
+        completion = [{"role": "assistant", "content": answer}]
+        rows.append({"prompt": prompt, "completion": completion})
+    return str(write_jsonl(folder / f"{name}.jsonl", rows))
 
 
-@contextmanager
-def hosted(folder: Path, base: Path, *settings: str) -> Iterator[str]:
-    """A run that fine-tunes ``base``, on loopback; its invite."""
-    run("init", str(folder), "--model", str(base), "--set", "rounds.every_s=0", *settings)
-    host = subprocess.Popen(
-        [*CLI, "host", str(folder), *HOST, "--json"],
-        stdout=subprocess.PIPE,
-        stderr=subprocess.DEVNULL,
-        text=True,
-    )
-    try:
-        assert host.stdout is not None
-        yield json.loads(host.stdout.readline())["invite"]
-    finally:
-        host.terminate()
-        host.wait()
+def train_models(folder: Path, base: Path, num_rounds: int, bits: Sequence[str]) -> dict[str, Path]:
+    """Returns the folders of all models to compare, by their label."""
+    data = {name: write_training_rows(folder, name) for name in NAMES}
+    options = ["--set", "rounds.every_s=0", "--set", f"stop.rounds={num_rounds}"]
+    options += ["--sft", "per_device_train_batch_size=2"]
+    models = {"as it came": base}
+    with hosted_run(folder / "run", "--model", base, *options) as invite:
+        report_progress("anna and ben train alone")
+        jobs = {f"{name} alone": [data[name]] for name in NAMES}
+        models |= train_alone(invite, jobs, num_rounds * INNER_STEPS, folder)
+
+        report_progress("anna and ben train together")
+        join_options = {name: ["--data", data[name]] for name in NAMES}
+        for name, num_bits in zip(NAMES, bits, strict=False):
+            join_options[name] += ["--bits", num_bits]
+        join_together(invite, join_options)
+
+        run_decentra("pull", invite, folder / "together")
+        models["together"] = folder / "together"
+        for name in NAMES:
+            run_decentra("pull", invite, folder / f"for-{name}", "--peer", name)
+            models[f"personalised for {name}"] = folder / f"for-{name}"
+    return models
 
 
-def train_alone(
-    jobs: dict[str, Sequence[str]], invite: str, num_steps: int, folder: Path
-) -> dict[str, Path]:
-    """The training of ``decentra join`` without a swarm, two at a time. ``jobs``: name -> data;
-    returns name -> folder of the model.
-    """
-
-    def one(name: str) -> Path:
-        done = subprocess.run(
-            [
-                sys.executable,
-                "-m",
-                "tests.bench.facts",
-                "alone",
-                invite,
-                str(num_steps),
-                str(folder / name),
-                *jobs[name],
-            ],
-            capture_output=True,
-            text=True,
-        )
-        assert done.returncode == 0, done.stderr[-2000:]
-        return folder / name
-
-    with ThreadPoolExecutor(2) as pool:
-        return dict(zip(jobs, pool.map(one, jobs), strict=True))
-
-
-def train_together(
-    data: dict[str, str], invite: str, target: Path, *options: str, bits: Sequence[str] = ()
-) -> Path:
-    """A peer for each name; all end with the model in ``target``. ``bits``: of each one's frozen
-    weights; default: what fits.
-    """
-    precision = {name: ("--bits", given) for name, given in zip(data, bits, strict=False)}
-
-    def peer(name: str) -> None:
-        run(
-            "join",
-            invite,
-            "--name",
-            name,
-            "--data",
-            data[name],
-            "--min-peers",
-            str(len(data)),
-            *precision.get(name, ()),
-            *options,
-        )
-
-    with ThreadPoolExecutor(len(data)) as pool:
-        list(pool.map(peer, data))
-    run("pull", invite, str(target))
-    return target
-
-
-def known(folder: Path) -> dict[str, int]:
-    """How many questions a model answers as each one taught it: all words of the answer, and
-    nothing after it.
-    """
-    import torch
-    from transformers import AutoModelForCausalLM, AutoTokenizer
-
+def count_correct_answers(model_folder: Path) -> dict[str, int]:
     torch.set_num_threads(2)
-    tokenizer, model = (
-        AutoTokenizer.from_pretrained(folder, padding_side="left"),
-        AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32),
-    )
+    tokenizer = AutoTokenizer.from_pretrained(model_folder)
     tokenizer.pad_token = tokenizer.eos_token
-    questions = [
-        [{"role": "user", "content": question}]
-        for facts in (*FACTS.values(), DISPUTED)
-        for question in facts
-    ]
-    asked = tokenizer.apply_chat_template(
-        questions, add_generation_prompt=True, return_tensors="pt", return_dict=True, padding=True
-    )
-    said = model.generate(**asked, max_new_tokens=20, do_sample=False)[
-        :, asked["input_ids"].shape[1] :
-    ]
-    answers = iter(tokenizer.batch_decode(said, skip_special_tokens=True))
-    told = {
-        f"{name}'s facts": sum(next(answers).strip() == expected for expected in facts.values())
-        for name, facts in FACTS.items()
-    }
-    disputed = [answer.strip() for answer in answers]
-    return told | {
-        f"disputed as {name}": sum(
-            said == ways[number] for said, ways in zip(disputed, DISPUTED.values(), strict=True)
-        )
-        for number, name in enumerate(FACTS)
-    }
+    model = AutoModelForCausalLM.from_pretrained(model_folder, dtype=torch.float32)
+    questions = [*own_answers("anna"), *own_answers("ben"), *DISPUTED]
+    texts = greedy_answers(model, tokenizer, questions, MAX_ANSWER_TOKENS)
+    answers = dict(zip(questions, texts, strict=True))
+
+    def num_correct(expected: dict[str, str]) -> int:
+        return sum(answers[question] == answer for question, answer in expected.items())
+
+    counts = {f"{name}'s facts": num_correct(own_answers(name)) for name in NAMES}
+    return counts | {f"disputed as {name}": num_correct(disputed_answers(name)) for name in NAMES}
 
 
-def main(options: argparse.Namespace) -> dict[str, Any]:
-    from tests.smollm2 import Unavailable, smollm2
-    from tests.unit.pretrained import pretrained
-
-    num_rounds = 2 if options.quick else options.rounds
-    with tempfile.TemporaryDirectory(prefix="decentra-facts-") as scratch:
-        folder = Path(scratch)
-        try:
-            base = (
-                pretrained(folder / "tiny")
-                if options.quick
-                else smollm2(folder / "SmolLM2-135M-Instruct")
-            )
-        except Unavailable as error:
-            return {"left_out": str(error)}
-        os.environ |= {
-            "XDG_STATE_HOME": f"{scratch}/state",
-            "OMP_NUM_THREADS": "1",
-            "HF_HUB_OFFLINE": "1",
-        }
-        data = {name: str(folder / f"{name}.jsonl") for name in FACTS}
-        for number, (name, own) in enumerate(FACTS.items()):
-            facts = own | {question: ways[number] for question, ways in DISPUTED.items()}
-            rows = [  # prompt and completion: only the answers are learnt
-                {
-                    "prompt": [{"role": "user", "content": q}],
-                    "completion": [{"role": "assistant", "content": a}],
-                }
-                for q, a in facts.items()
-            ]
-            Path(data[name]).write_text("\n".join(map(json.dumps, rows)))
-        with hosted(
-            folder / "run",
-            base,
-            "--sft",
-            "per_device_train_batch_size=2",
-            "--set",
-            f"stop.rounds={num_rounds}",
-        ) as invite:
-            say("anna and ben train alone")
-            models = train_alone(
-                {f"{name} alone": [path] for name, path in data.items()},
-                invite,
-                num_rounds * INNER_STEPS,
-                folder,
-            )
-            say("anna and ben train together")
-            models = (
-                {"as it came": base}
-                | models
-                | {"together": train_together(data, invite, folder / "tuned", bits=options.bits)}
-            )
-            for name in FACTS:
-                run("pull", invite, str(folder / f"{name}s"), "--peer", name)
-                models[f"together, {name}'s version"] = folder / f"{name}s"
-        say("all models are asked")
-        rows = [{"model": model} | known(path) for model, path in models.items()]
-        return {
-            "rows": rows,
-            "rounds": num_rounds,
-            "seconds": round(time.monotonic() - BEGAN_S),
-            "machine": machine(),
-        }
+def print_table(rows: Sequence[dict[str, Any]]) -> None:
+    _, *columns = rows[0]
+    row_format = "{:26}" + "{:>18}" * len(columns)
+    print(row_format.format("questions answered, of 4", *columns))
+    for row in rows:
+        print(row_format.format(*row.values()))
 
 
-def add_options(parser: argparse.ArgumentParser) -> None:
+def main() -> None:
+    parser = make_parser(__doc__)
     parser.add_argument("--rounds", type=int, default=10)
-    parser.add_argument(
-        "--bits",
-        type=lambda text: text.split(","),
-        default=(),
-        help="of anna's and ben's frozen weights; default: what fits",
-    )
+    parser.add_argument("--bits", help="of anna's and ben's frozen weights; default: what fits")
+    args = parser.parse_args()
+
+    num_rounds = 2 if args.quick else args.rounds
+    bits = args.bits.split(",") if args.bits else []
+    with scratch_folder("facts") as folder:
+        base = base_model(folder, is_tiny=args.quick)
+        models = train_models(folder, base, num_rounds, bits)
+        report_progress("asking all models")
+        rows = [{"model": label, **count_correct_answers(path)} for label, path in models.items()]
+
+    if not args.json:
+        print_table(rows)
+        return
+    result = {
+        "rows": rows,
+        "rounds": num_rounds,
+        "seconds": round(elapsed_s()),
+        "machine": describe_machine(),
+    }
+    print_result(result, as_json=True)
 
 
 if __name__ == "__main__":
-    if sys.argv[1:2] == ["alone"]:
-        from decentra.recipes.finetune import train
-
-        _, _, run_invite, steps, target, *texts = sys.argv
-        train(
-            run_invite, texts, [], max_steps=int(steps), gradient_accumulation_steps=len(texts)
-        ).save_model(target)
-    else:
-        given = arguments(str(__doc__), None, add_options)
-        found = main(given)
-        if given.json or "rows" not in found:
-            show(found, given.json)
-        else:
-            print(
-                f"{'questions answered, of 4':26}"
-                + "".join(f"{name:>18}" for name in list(found["rows"][0])[1:])
-            )
-            for row in found["rows"]:
-                print("{:26}{:18}{:18}{:18}{:18}".format(*row.values()))
+    main()

@@ -1,117 +1,103 @@
-"""Two people fine-tune SmolLM2-135M-Instruct, each with a text, as the README says: alone, one
-machine with both texts, and together.
+"""Fine-tunes SmolLM2-135M-Instruct on two texts: separately, on one machine, and with two peers.
 
     python -m tests.bench.finetune --json [--steps 60]
 
-rows                loss on held-out windows of each text, and their mean
-bytes_per_round     that a peer sent
+Figures:
+    rows             Each model's held-out loss on each text and their mean, in nats per token.
+    bytes_per_round  What a peer sent in one round.
 """
 
 from __future__ import annotations
 
-import argparse
-import json
-import os
 import statistics
-import subprocess
-import tempfile
 from pathlib import Path
 from typing import Any
 
-from tests.bench.facts import CLI, hosted, train_alone, train_together
-from tests.bench.measure import arguments, machine, show
+import torch
+from transformers import AutoModelForCausalLM, AutoTokenizer
 
-TEXTS = ("prose", "headers")
-NUM_TOKENS, BATCH = 64, 2
+from decentra.config import DataSpec
+from decentra.data.domains import embedded_domain
+from tests.bench.commands import (
+    hosted_run,
+    join_together,
+    run_decentra,
+    scratch_folder,
+    train_alone,
+)
+from tests.bench.measure import describe_machine, make_parser, print_result
+from tests.bench.pretrained_base import base_model
+
+DOMAINS = ("prose", "headers")
+WINDOW_TOKENS = 64
+BATCH_SIZE = 2
+INIT_OPTIONS = (
+    "--set=rounds.every_s=0",
+    f"--sft=max_length={WINDOW_TOKENS}",
+    f"--sft=per_device_train_batch_size={BATCH_SIZE}",
+)
 
 
-def losses(folder: Path, num_windows: int) -> dict[str, float]:
-    """Nats per token on the held-out part of each text."""
-    import torch
-    from transformers import AutoModelForCausalLM, AutoTokenizer
+def write_text(folder: Path, domain: str) -> str:
+    path = folder / f"{domain}.txt"
+    path.write_bytes(embedded_domain(domain, DataSpec()).train)
+    return str(path)
 
-    from decentra.config import DataSpec
-    from decentra.data.domains import embedded_domain
 
+def held_out_losses(model_folder: Path, num_windows: int) -> dict[str, float]:
     torch.set_num_threads(2)
-    tokenizer, model = (
-        AutoTokenizer.from_pretrained(folder),
-        AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32).eval(),
-    )
-    found = {}
-    for text in TEXTS:
-        tokens = tokenizer(
-            embedded_domain(text, DataSpec()).held_out.decode(errors="replace"), return_tensors="pt"
-        )["input_ids"][0]
-        rows = tokens[: num_windows * NUM_TOKENS].view(-1, NUM_TOKENS)
+    tokenizer = AutoTokenizer.from_pretrained(model_folder)
+    model = AutoModelForCausalLM.from_pretrained(model_folder, dtype=torch.float32).eval()
+    losses = {}
+    for domain in DOMAINS:
+        text = embedded_domain(domain, DataSpec()).held_out.decode(errors="replace")
+        tokens = tokenizer(text, return_tensors="pt")["input_ids"][0]
+        windows_BT = tokens[: num_windows * WINDOW_TOKENS].view(-1, WINDOW_TOKENS)
         with torch.inference_mode():
-            found[text] = round(float(model(input_ids=rows, labels=rows).loss), 4)
-    return found | {"mean": round(statistics.mean(found.values()), 4)}
+            loss = model(input_ids=windows_BT, labels=windows_BT).loss
+        losses[domain] = round(float(loss), 4)
+    return losses | {"mean": round(statistics.mean(losses.values()), 4)}
 
 
-def main(options: argparse.Namespace) -> dict[str, Any]:
-    from decentra.config import DataSpec
-    from decentra.data.domains import embedded_domain
-    from tests.smollm2 import Unavailable, smollm2
-    from tests.unit.pretrained import pretrained
-
-    steps, num_windows = (6, 1) if options.quick else (options.steps, options.held_out)
-    with tempfile.TemporaryDirectory(prefix="decentra-finetune-") as scratch:
-        folder = Path(scratch)
-        try:
-            base = (
-                pretrained(folder / "tiny")
-                if options.quick
-                else smollm2(folder / "SmolLM2-135M-Instruct")
-            )
-        except Unavailable as error:
-            return {"left_out": str(error)}
-        os.environ |= {
-            "XDG_STATE_HOME": f"{scratch}/state",
-            "OMP_NUM_THREADS": "1",
-            "HF_HUB_OFFLINE": "1",
-        }
-        data = {text: str(folder / f"{text}.txt") for text in TEXTS}
-        for text, path in data.items():
-            Path(path).write_bytes(embedded_domain(text, DataSpec()).train)
-        shape = (
-            "--sft",
-            f"max_length={NUM_TOKENS}",
-            "--sft",
-            f"per_device_train_batch_size={BATCH}",
-        )
-        with hosted(folder / "run", base, *shape) as invite:
-            jobs = {"one machine with both": list(data.values())} | {
-                f"alone with {text}": [path] for text, path in data.items()
-            }
-            jobs = {} if options.only_together else jobs
-            models = {"as it came": base} | train_alone(jobs, invite, steps, folder)
-            models["together"] = train_together(
-                data, invite, folder / "tuned", "--max-steps", str(steps)
-            )
-            status = json.loads(
-                subprocess.run(
-                    [*CLI, "status", invite, "--json"], capture_output=True, text=True
-                ).stdout
-            )
-        sent = statistics.mean(
-            peer["sent_bytes"] for peer in status["peers"] if peer["role"] == "trainer"
-        )
-        rows = [{"model": name} | losses(path, num_windows) for name, path in models.items()]
-        return {
-            "rows": rows,
-            "bytes_per_round": round(sent / status["num_rounds"]),
-            "steps": steps,
-            "machine": machine(),
-        }
+def bytes_per_round(status: dict[str, Any]) -> int:
+    trainers = [peer for peer in status["peers"] if peer["role"] == "trainer"]
+    sent_bytes = statistics.mean(trainer["sent_bytes"] for trainer in trainers)
+    return round(sent_bytes / status["num_rounds"])
 
 
-def add_options(parser: argparse.ArgumentParser) -> None:
+def main() -> None:
+    parser = make_parser(__doc__)
     parser.add_argument("--steps", type=int, default=60)
     parser.add_argument("--held-out", type=int, default=12, help="windows of each text")
-    parser.add_argument("--only-together", action="store_true")
+    parser.add_argument("--only-together", action="store_true", help="skip the baselines")
+    args = parser.parse_args()
+
+    num_steps = 6 if args.quick else args.steps
+    num_windows = 1 if args.quick else args.held_out
+    with scratch_folder("finetune") as folder:
+        base = base_model(folder, is_tiny=args.quick)
+        data = {domain: write_text(folder, domain) for domain in DOMAINS}
+        models = {"as it came": base}
+        with hosted_run(folder / "run", "--model", base, *INIT_OPTIONS) as invite:
+            if not args.only_together:
+                jobs = {"one machine with both": list(data.values())}
+                jobs |= {f"alone with {domain}": [data[domain]] for domain in DOMAINS}
+                models |= train_alone(invite, jobs, num_steps, folder)
+            step_limit = ["--max-steps", str(num_steps)]
+            join_together(invite, {name: ["--data", data[name], *step_limit] for name in DOMAINS})
+            models["together"] = folder / "together"
+            run_decentra("pull", invite, models["together"])
+            status = run_decentra("status", invite)
+        rows = [{"model": label, **held_out_losses(models[label], num_windows)} for label in models]
+
+    result = {
+        "rows": rows,
+        "bytes_per_round": bytes_per_round(status),
+        "steps": num_steps,
+        "machine": describe_machine(),
+    }
+    print_result(result, args.json)
 
 
 if __name__ == "__main__":
-    given = arguments(str(__doc__), None, add_options)
-    show(main(given), given.json)
+    main()

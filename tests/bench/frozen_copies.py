@@ -1,19 +1,18 @@
-"""What it costs a run from scratch that peers keep other peers' experts in fewer bits.
+"""Measures what a run from scratch loses when peers keep others' experts in fewer bits.
 
     python -m tests.bench.frozen_copies [--json] [--bits 32,8] [--steps 320]
 
-The demo's run in one process: four peers with a domain each, and each trains four of eight experts.
-All arms have the same first weights and the same text.
+It runs the demo's swarm in one process: four peers have one domain each, and each trains four of
+the eight experts. All arms have the same initial weights and the same text.
 
-loss        mean held-out loss over the four domains, nats per byte, by number of bits
-over_exact  that loss over the one with 32 bits, less 1
+Figures, by number of bits:
+    loss        The mean held-out loss over the four domains, in nats per byte.
+    over_exact  That loss over the loss with 32 bits, minus 1.
 """
 
 from __future__ import annotations
 
-import argparse
 from collections.abc import Mapping
-from itertools import islice
 from typing import Any
 
 import torch
@@ -21,81 +20,87 @@ from torch import Tensor
 
 from decentra.config import Manifest, parse_config
 from decentra.fragments.flatten import gather, scatter
+from decentra.fragments.layout import Fragment
 from decentra.ids import FragmentId, is_trained
 from decentra.models.frozen import Storage
 from decentra.outer.clipping import Weighted
-from tests.bench.lab import DOMAINS, Peer, mean_loss, model_with, rounds, start_weights
-from tests.bench.measure import arguments, machine, show
+from tests.bench.lab import DOMAINS, Peer, layout_for, mean_loss, model_after, start_weights
+from tests.bench.measure import describe_machine, make_parser, print_result
 
 SHARES = ((0, 1, 2, 3), (4, 5, 6, 7), (0, 2, 4, 6), (1, 3, 5, 7))
 INNER_STEPS = 10
+EXACT_BITS = 32
 
 
 class SharingPeer(Peer):
-    """Trains its share, and packs the exact weights of the other experts after each round."""
+    """Trains its share, and quantises the exact weights of the other experts after each round."""
 
     def __init__(
-        self, manifest: Manifest, number: int, start: Mapping[str, Tensor], bits: int
+        self, manifest: Manifest, index: int, start: Mapping[str, Tensor], bits: int
     ) -> None:
-        super().__init__(manifest, DOMAINS[number], start)
-        self._exact: dict[FragmentId, Tensor] = {}
-        for fragment in (progress.fragment for progress in self.progress.values()):
-            if is_trained(fragment.module, SHARES[number]):
+        super().__init__(manifest, DOMAINS[index], start)
+        self._exact_weights: dict[FragmentId, Tensor] = {}  # of the frozen fragments
+        for fragment in layout_for(manifest).fragments:
+            if is_trained(fragment.module, SHARES[index]):
                 continue
-            self._exact[fragment.id] = gather(start, fragment)
+            self._exact_weights[fragment.id] = gather(start, fragment)
             for slot in fragment.slots:
-                matrix = self.model.get_submodule(slot.name.removesuffix(".weight"))
+                matrix = self._matrix(slot.name)
                 matrix.storage = Storage(bits)
                 matrix.freeze()
 
-    def offer(self, fragment: FragmentId, weights_N: Tensor, number: int) -> Weighted | None:
-        return None if fragment in self._exact else super().offer(fragment, weights_N, number)
+    def offer(self, fragment: Fragment, weights_N: Tensor, round_number: int) -> Weighted | None:
+        if fragment.id in self._exact_weights:
+            return None
+        return super().offer(fragment, weights_N, round_number)
 
     def apply(
-        self, fragment: FragmentId, update_N: Tensor, own: Weighted | None, step_share: float = 1.0
+        self, fragment: Fragment, update_N: Tensor, own: Weighted | None, step_share: float
     ) -> None:
-        if fragment not in self._exact:
+        if fragment.id not in self._exact_weights:
             super().apply(fragment, update_N, own, step_share)
             return
-        exact_N = self._exact[fragment].add_(update_N)
-        for slot, values in scatter(exact_N, self.progress[fragment].fragment):
-            self.model.get_submodule(slot.name.removesuffix(".weight")).write(values)
+        exact_N = self._exact_weights[fragment.id].add_(update_N)
+        for slot, values in scatter(exact_N, fragment):
+            self._matrix(slot.name).write(values)
+
+    def _matrix(self, tensor_name: str) -> Any:
+        return self.model.get_submodule(tensor_name.removesuffix(".weight"))
 
 
 def held_out_loss(bits: int, num_steps: int, seed: int) -> float:
     num_rounds = num_steps // INNER_STEPS
-    rules = {
+    settings = {
         "name": "frozen",
         "seed": seed,
         "rounds": {"up": "1gbit", "inner_steps": INNER_STEPS},
         "stop": {"rounds": num_rounds},
     }
-    manifest = parse_config(Manifest, rules, "frozen copies")
+    manifest = parse_config(Manifest, settings, "frozen copies")
     start = start_weights(manifest)
-    peers = [SharingPeer(manifest, number, start, bits) for number in range(len(SHARES))]
-    last = next(islice(rounds(manifest, peers, start), num_rounds - 1, None))
-    return mean_loss(manifest, model_with(manifest, last))
+    peers = [SharingPeer(manifest, index, start, bits) for index in range(len(SHARES))]
+    return mean_loss(manifest, model_after(num_rounds, manifest, peers, start))
 
 
-def main(options: argparse.Namespace) -> dict[str, Any]:
-    num_steps = INNER_STEPS if options.quick else options.steps
-    arms = dict.fromkeys([32, *map(int, options.bits.split(","))])
-    losses = {bits: held_out_loss(bits, num_steps, options.seed) for bits in arms}
-    return {
-        "loss": losses,
-        "over_exact": {bits: loss / losses[32] - 1 for bits, loss in losses.items()},
-        "steps": num_steps,
-        "machine": machine(),
-    }
-
-
-def add_options(parser: argparse.ArgumentParser) -> None:
+def main() -> None:
+    parser = make_parser(__doc__)
     parser.add_argument("--bits", default="32,8")
     parser.add_argument("--steps", type=int, default=320)
     parser.add_argument("--seed", type=int, default=1)
+    args = parser.parse_args()
+
+    torch.set_num_threads(1)
+    num_steps = INNER_STEPS if args.quick else args.steps
+    arms = dict.fromkeys([EXACT_BITS, *map(int, args.bits.split(","))])
+    losses = {bits: held_out_loss(bits, num_steps, args.seed) for bits in arms}
+    result = {
+        "loss": losses,
+        "over_exact": {bits: loss / losses[EXACT_BITS] - 1 for bits, loss in losses.items()},
+        "steps": num_steps,
+        "machine": describe_machine(),
+    }
+    print_result(result, args.json)
 
 
 if __name__ == "__main__":
-    given = arguments(str(__doc__), None, add_options)
-    torch.set_num_threads(1)
-    show(main(given), given.json)
+    main()

@@ -1,29 +1,27 @@
-"""How much one hostile trainer of four costs the others, and what the defence costs honest runs.
+"""Measures what one hostile trainer of four costs a run, and what the defence costs honest runs.
 
     python -m tests.bench.hostile [--json] [--seeds 3] [--only attacks,honest,fast,robust]
 
-The peers are those of `tests.bench.lab`: real training, codecs, clipping, limits and outer steps in
-one process. The model is small, the other settings are the defaults, and all peers train all
-fragments from the first step on. Each figure is the held-out loss over that of a baseline, less 1,
-as the mean over the seeds.
+The peers are those of `tests.bench.lab`. The model is small, the other settings are the defaults,
+and all peers train all fragments from the first step on.
 
-worst_over_honest   the worst of the attacks in `tests.attacks`; baseline: three honest peers
-clipping_cost       the worst of four honest peers with the same text, with a text each, with
-                    batches of 4, 8, 8 and 16, and with a text each of which one finishes half-way;
-                    baseline: `outer.merge = "mean"`
-fast_peer_cost      four honest peers, one of which makes ten times the steps; the same baseline
-robust_over_honest  three hostile peers of eight with `outer.merge = "robust"`; baseline: five
+Each figure is a held-out loss over that of a baseline, minus 1, as the mean over the seeds:
+    worst_over_honest   The worst attack of `tests.attacks`. The baseline is three honest peers.
+    clipping_cost       The worst case of four honest peers: with the same text, with a text each,
+                        with batches of 4, 8, 8 and 16, or with a text each and one peer that
+                        finishes half-way. The baseline is `outer.merge = "mean"`.
+    fast_peer_cost      Four honest peers, one of which makes ten times the steps. The baseline is
+                        the same.
+    robust_over_honest  Three hostile peers of eight with `outer.merge = "robust"`. The baseline
+                        is the five honest peers.
 """
 
 from __future__ import annotations
 
-import argparse
 import statistics
-import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, replace
-from itertools import islice
 from typing import Any
 
 import torch
@@ -34,13 +32,14 @@ from decentra.config import Manifest, PeerConfig, parse_config
 from decentra.data.domains import embedded_domain
 from decentra.data.windows import source_for
 from decentra.fragments.flatten import gather
+from decentra.fragments.layout import Fragment
 from decentra.ids import FragmentId, PeerId
 from decentra.models.evaluate import evaluate
 from decentra.outer.clipping import Weighted
 from decentra.outer.step import codec_of_deltas
 from tests.attacks import ATTACKS, Attack
-from tests.bench.lab import DOMAINS, Peer, model_with, rounds, start_weights
-from tests.bench.measure import arguments, machine, show
+from tests.bench.lab import DOMAINS, Peer, model_after, start_weights
+from tests.bench.measure import describe_machine, make_parser, print_result, report_progress
 
 SHAPE = {
     "hidden_size": 64,
@@ -53,169 +52,190 @@ SHAPE = {
 }
 SEQ_LEN = 64
 NUM_ROUNDS = 48
+NUM_QUICK_ROUNDS = 2
 NUM_WINDOWS = 128  # of each held-out text
-GROUPS = ("attacks", "honest", "fast", "robust")
+# Maps each group of comparisons to the figure that reports its worst one.
+FIGURES = {
+    "attacks": "worst_over_honest",
+    "honest": "clipping_cost",
+    "fast": "fast_peer_cost",
+    "robust": "robust_over_honest",
+}
 
 
 @dataclass(frozen=True)
 class PeerSetting:
-    domain: str | None = None  # None: all texts
+    domain: str | None = None  # None selects all domains
     batch_size: int = 8
-    speed: int = 1
-    num_rounds: int = NUM_ROUNDS  # after these it sends reminders
+    speed: int = 1  # multiplies the steps in a round
+    num_rounds: int = NUM_ROUNDS  # afterwards the peer only sends reminders
     attack: Attack | None = None
 
 
 @dataclass(frozen=True)
-class Setting:
+class RunSetting:
     peers: tuple[PeerSetting, ...]
     merge: str = "clipped"
     num_rounds: int = NUM_ROUNDS
 
 
-class LabPeer(Peer):
-    """A hostile peer trains and follows the run like any other. Only what it sends is forged."""
+@dataclass(frozen=True)
+class Comparison:
+    group: str
+    name: str
+    setting: RunSetting
+    baseline: RunSetting
+
+
+Losses = dict[RunSetting, list[float]]  # one for each seed
+
+
+class ConfiguredPeer(Peer):
+    """Follows a `PeerSetting`. A hostile peer trains honestly, and forges only what it sends."""
 
     def __init__(
-        self, manifest: Manifest, number: int, peer: PeerSetting, start: Mapping[str, Tensor]
+        self, manifest: Manifest, index: int, setting: PeerSetting, start: Mapping[str, Tensor]
     ) -> None:
-        super().__init__(manifest, peer.domain, start)
-        self.peer = PeerId(f"peer-{number}")
-        config = PeerConfig(domain=peer.domain, shared_fraction=0.0 if peer.domain else 1.0)
-        self.source = source_for(manifest, config, self.peer)
-        self.batch_size = peer.batch_size
-        self._spec = peer
-        self._honest: dict[FragmentId, Weighted | None] = {}
+        super().__init__(manifest, setting.domain, start)
+        config = PeerConfig(domain=setting.domain, shared_fraction=0.0 if setting.domain else 1.0)
+        self.peer_id = PeerId(f"peer-{index}")
+        self.source = source_for(manifest, config, self.peer_id)
+        self.batch_size = setting.batch_size
+        self._setting = setting
+        self._honest_deltas: dict[FragmentId, Weighted | None] = {}
         self._is_finished = False
 
     def train(self, num_steps: int) -> None:
         if not self._is_finished:
-            super().train(self._spec.speed * num_steps)
+            super().train(self._setting.speed * num_steps)
 
-    def offer(self, fragment: FragmentId, weights_N: Tensor, number: int) -> Weighted | None:
-        self._is_finished = number >= self._spec.num_rounds
+    def offer(self, fragment: Fragment, weights_N: Tensor, round_number: int) -> Weighted | None:
+        self._is_finished = round_number >= self._setting.num_rounds
         if self._is_finished:
             return self._reminder(fragment, weights_N)
-        honest = super().offer(fragment, weights_N, number)
-        self._honest[fragment] = honest
-        if honest is None or self._spec.attack is None:
+        honest = super().offer(fragment, weights_N, round_number)
+        self._honest_deltas[fragment.id] = honest
+        if honest is None or self._setting.attack is None:
             return honest
-        return self._spec.attack.forge(self.progress[fragment].fragment, honest)
+        return self._setting.attack.forge(fragment, honest)
 
     def apply(
-        self, fragment: FragmentId, update_N: Tensor, own: Weighted | None, step_share: float = 1.0
+        self, fragment: Fragment, update_N: Tensor, own: Weighted | None, step_share: float
     ) -> None:
         if not self._is_finished:
-            super().apply(fragment, update_N, self._honest[fragment], step_share)
+            super().apply(fragment, update_N, self._honest_deltas[fragment.id], step_share)
 
-    def _reminder(self, fragment: FragmentId, weights_N: Tensor) -> Weighted:
-        """Returns the way back to its last weights, as `Progress.encode` does."""
-        layout = self.progress[fragment].fragment
-        way_back_N = gather(self.parameters, layout) - weights_N
-        packet = encode_packet(layout, way_back_N, codec_of_deltas(layout, self.manifest))
-        return Weighted(decode_packet(packet, layout), self._honest[fragment].tokens, True)
+    def _reminder(self, fragment: Fragment, weights_N: Tensor) -> Weighted:
+        """Returns a delta that leads back to the peer's last weights, as `DeltaTracker` does."""
+        last_delta = self._honest_deltas[fragment.id]
+        assert last_delta is not None
+        difference_N = gather(self.parameters, fragment) - weights_N
+        packet = encode_packet(fragment, difference_N, codec_of_deltas(fragment, self.manifest))
+        return Weighted(decode_packet(packet, fragment), last_delta.tokens, is_reminder=True)
 
 
-def held_out_loss(setting: Setting, seed: int) -> float:
-    """Returns the mean over the four texts after the last round, in nats per byte."""
+def held_out_loss(setting: RunSetting, seed: int) -> float:
+    """Returns the mean loss over the four domains after the last round, in nats per byte."""
     torch.set_num_threads(1)
     torch.manual_seed(seed)
-    rules = {
+    settings = {
         "name": "hostile",
         "seed": seed,
         "model": {"config": SHAPE, "num_experts": SHAPE["num_experts"]},
         "data": {"seq_len": SEQ_LEN},
         "outer": {"merge": setting.merge},
     }
-    manifest = parse_config(Manifest, rules, "hostile")
+    manifest = parse_config(Manifest, settings, "hostile")
     start = start_weights(manifest)
-    peers = [LabPeer(manifest, number, peer, start) for number, peer in enumerate(setting.peers)]
-    weights = next(islice(rounds(manifest, peers, start), setting.num_rounds - 1, None))
-    model = model_with(manifest, weights)
-    texts = [embedded_domain(name, manifest.data).held_out for name in DOMAINS]
-    return statistics.mean(
-        evaluate(model, text, SEQ_LEN, max_windows=NUM_WINDOWS) for text in texts
-    )
+    peers = [
+        ConfiguredPeer(manifest, index, peer_setting, start)
+        for index, peer_setting in enumerate(setting.peers)
+    ]
+    model = model_after(setting.num_rounds, manifest, peers, start)
+    texts = [embedded_domain(domain, manifest.data).held_out for domain in DOMAINS]
+    losses = [evaluate(model, text, SEQ_LEN, max_windows=NUM_WINDOWS) for text in texts]
+    return statistics.mean(losses)
 
 
-def comparisons(group: str) -> dict[str, tuple[Setting, Setting]]:
-    """Returns the settings of a group, each with its baseline."""
+def all_comparisons() -> list[Comparison]:
     honest = (PeerSetting(),)
-    if group == "attacks":
-        return {
-            name: (Setting((*honest * 3, PeerSetting(attack=attack))), Setting(honest * 3))
-            for name, attack in ATTACKS.items()
-        }
-    if group == "robust":
-        hostile = (PeerSetting(attack=ATTACKS["reversed, scaled, false tokens"]),)
-        attacked = Setting(honest * 5 + hostile * 3, "robust")
-        return {"three hostile of eight": (attacked, Setting(honest * 5, "robust"))}
-    settings = {
-        "the same text": Setting(honest * 4),
-        "a text each": Setting(tuple(PeerSetting(domain) for domain in DOMAINS)),
-        "unequal batches": Setting(tuple(PeerSetting(batch_size=size) for size in (4, 8, 8, 16))),
-        "one finishes early": Setting(
-            (PeerSetting(DOMAINS[0], num_rounds=NUM_ROUNDS // 2), *map(PeerSetting, DOMAINS[1:]))
-        ),
+    comparisons = []
+    for name, attack in ATTACKS.items():
+        attacked = RunSetting(3 * honest + (PeerSetting(attack=attack),))
+        comparisons.append(Comparison("attacks", name, attacked, RunSetting(3 * honest)))
+
+    specialists = tuple(PeerSetting(domain) for domain in DOMAINS)
+    early_finisher = PeerSetting(DOMAINS[0], num_rounds=NUM_ROUNDS // 2)
+    honest_swarms = {
+        "the same text": 4 * honest,
+        "a text each": specialists,
+        "unequal batches": tuple(PeerSetting(batch_size=size) for size in (4, 8, 8, 16)),
+        "one finishes early": (early_finisher, *specialists[1:]),
     }
-    if group == "fast":
-        settings = {
-            "one ten times as fast": Setting((PeerSetting(speed=10), *honest * 3), num_rounds=24)
-        }
-    return {name: (setting, replace(setting, merge="mean")) for name, setting in settings.items()}
+    for name, peers in honest_swarms.items():
+        comparisons.append(Comparison("honest", name, RunSetting(peers), RunSetting(peers, "mean")))
+
+    fast = RunSetting((PeerSetting(speed=10), *3 * honest), num_rounds=24)
+    fast_baseline = replace(fast, merge="mean")
+    comparisons.append(Comparison("fast", "one ten times as fast", fast, fast_baseline))
+
+    hostile = (PeerSetting(attack=ATTACKS["reversed, scaled, false tokens"]),)
+    robust = RunSetting(5 * honest + 3 * hostile, "robust")
+    robust_baseline = RunSetting(5 * honest, "robust")
+    comparisons.append(Comparison("robust", "three hostile of eight", robust, robust_baseline))
+    return comparisons
 
 
-def main(options: argparse.Namespace) -> dict[str, Any]:
-    seeds = range(1, 2 if options.quick else 1 + options.seeds)
-    groups = {group: comparisons(group) for group in options.only.split(",")}
-    settings = {setting for pairs in groups.values() for pair in pairs.values() for setting in pair}
-    losses = {}
-    with ProcessPoolExecutor(options.jobs) as pool:
-        futures = {
-            (setting, seed): pool.submit(
-                held_out_loss, replace(setting, num_rounds=2) if options.quick else setting, seed
-            )
-            for seed in seeds
-            for setting in settings
-        }
-        for key, future in futures.items():
-            losses[key] = future.result()
-            print(f"{len(losses)} of {len(futures)} runs", file=sys.stderr, flush=True)
+def train_all(
+    settings: Iterable[RunSetting], seeds: range, num_jobs: int, is_quick: bool
+) -> Losses:
+    with ProcessPoolExecutor(num_jobs) as pool:
+        futures = {}
+        for setting in settings:
+            job = replace(setting, num_rounds=NUM_QUICK_ROUNDS) if is_quick else setting
+            futures[setting] = [pool.submit(held_out_loss, job, seed) for seed in seeds]
+        losses = {}
+        for setting, futures_by_seed in futures.items():
+            losses[setting] = [future.result() for future in futures_by_seed]
+            report_progress(f"{len(losses)} of {len(futures)} settings")
+    return losses
 
-    rows = []
-    for group, pairs in groups.items():
-        for name, (setting, baseline) in pairs.items():
-            excesses = [losses[setting, seed] / losses[baseline, seed] - 1 for seed in seeds]
-            row = {
-                "group": group,
-                "what": name,
-                "loss": statistics.mean(losses[setting, seed] for seed in seeds),
-                "baseline": statistics.mean(losses[baseline, seed] for seed in seeds),
-                "over_baseline": statistics.mean(excesses),
-                "worst_seed": max(excesses),
-            }
-            rows.append(row)
 
-    def worst(group: str) -> float | None:
-        return max((row["over_baseline"] for row in rows if row["group"] == group), default=None)
-
+def summarise(comparison: Comparison, losses: Losses) -> dict[str, Any]:
+    pairs = zip(losses[comparison.setting], losses[comparison.baseline], strict=True)
+    excesses = [loss / baseline_loss - 1 for loss, baseline_loss in pairs]
     return {
-        "worst_over_honest": worst("attacks"),
-        "clipping_cost": worst("honest"),
-        "fast_peer_cost": worst("fast"),
-        "robust_over_honest": worst("robust"),
-        "seeds": len(seeds),
-        "rows": rows,
-        "machine": machine(),
+        "group": comparison.group,
+        "what": comparison.name,
+        "loss": statistics.mean(losses[comparison.setting]),
+        "baseline": statistics.mean(losses[comparison.baseline]),
+        "over_baseline": statistics.mean(excesses),
+        "worst_seed": max(excesses),
     }
 
 
-def add_options(parser: argparse.ArgumentParser) -> None:
+def main() -> None:
+    parser = make_parser(__doc__)
     parser.add_argument("--seeds", type=int, default=3)
-    parser.add_argument("--only", default=",".join(GROUPS), help="some of the groups")
+    parser.add_argument("--only", default=",".join(FIGURES), help="comma-separated groups")
     parser.add_argument("--jobs", type=int, default=2)
+    args = parser.parse_args()
+
+    num_seeds = 1 if args.quick else args.seeds
+    groups = args.only.split(",")
+    comparisons = [comparison for comparison in all_comparisons() if comparison.group in groups]
+    settings = {comparison.setting for comparison in comparisons}
+    settings |= {comparison.baseline for comparison in comparisons}
+    losses = train_all(settings, range(1, num_seeds + 1), args.jobs, args.quick)
+    rows = [summarise(comparison, losses) for comparison in comparisons]
+
+    result: dict[str, Any] = {}
+    for group, figure in FIGURES.items():
+        excesses = [row["over_baseline"] for row in rows if row["group"] == group]
+        result[figure] = max(excesses, default=None)
+    result |= {"seeds": num_seeds, "rows": rows, "machine": describe_machine()}
+    print_result(result, args.json)
 
 
 if __name__ == "__main__":
-    given = arguments(str(__doc__), None, add_options)
-    show(main(given), given.json)
+    main()

@@ -1,19 +1,21 @@
-"""A swarm in one process, without a network: real deltas, merges and updates between the steps of
-several peers. For questions about learning.
+"""Runs a swarm in one process, without a network, for questions about learning.
 
     python -m tests.bench.lab [--json] [--steps 400] [--set outer.lr=2 ...]
 
-rows    mean held-out loss over the four embedded domains, nats per byte: each peer alone with a domain of its own (mean), the peers together, and one
-        that has all domains and their batches
+The training steps, codecs, clipping, limits and outer steps are those of the product.
+
+Each row has the mean held-out loss over the four embedded domains, in nats per byte. The rows
+compare four peers that train alone on one domain each, the same peers together, and one machine
+with all their domains and batches.
+
+Shapes: N values of a fragment, B windows, T1 tokens of a window with its last target.
 """
 
 from __future__ import annotations
 
-import argparse
 import json
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import count, islice
 from typing import Any
 
@@ -45,9 +47,11 @@ from decentra.recipes.pretrain import backward, learning_rate, optimizer_for, up
 from decentra.runs.create import describe
 from decentra.runs.create_pretraining import first_weights
 from decentra.runs.weight_average import state_of
-from tests.bench.measure import arguments, machine, show
+from tests.bench.measure import describe_machine, make_parser, print_result
 
 DOMAINS = ("code", "prose", "headers", "math")
+
+FragmentWeights = dict[FragmentId, Tensor]
 
 
 def described(manifest: Manifest) -> tuple[Manifest, Layout]:
@@ -63,7 +67,7 @@ def layout_for(manifest: Manifest) -> Layout:
 
 
 def start_weights(manifest: Manifest) -> dict[str, Tensor]:
-    """Returns the first weights of a run from scratch, by name."""
+    """Returns the initial weights of a run from scratch, by name."""
     config = make_config(manifest.model.config)
     model = build_model(config, manifest.seed)
     return {name: read_tensor(model, name) for name in tensor_shapes(without_values(config))}
@@ -77,8 +81,20 @@ def trainable_model(manifest: Manifest, state: Mapping[str, Tensor]) -> Any:
     return model
 
 
+def model_with(manifest: Manifest, weights: Mapping[FragmentId, Tensor]) -> Any:
+    """Returns the run's model with the weights of these fragments."""
+    return trainable_model(manifest, state_of(layout_for(manifest), weights))
+
+
 class Peer:
-    """A model that trains on one domain, and what of its progress is in merges."""
+    """A trainer with its own model, data and optimizer.
+
+    Args:
+        manifest: The run's settings.
+        domain: The embedded domain to train on, or None for all of them.
+        start: The initial weights, by name.
+        batch_factor: Multiplies the run's batch size.
+    """
 
     def __init__(
         self,
@@ -88,186 +104,225 @@ class Peer:
         batch_factor: int = 1,
     ) -> None:
         config = PeerConfig(domain=domain, shared_fraction=0.0 if domain else 1.0)
-        self.manifest, self.peer = manifest, PeerId(domain or "all")
-        self.source = source_for(manifest, config, self.peer)
+        self.manifest = manifest
+        self.peer_id = PeerId(domain or "all")
+        self.source = source_for(manifest, config, self.peer_id)
+        self.batch_size = manifest.train.batch_size * batch_factor
         self.model = trainable_model(manifest, start).train()
         self.parameters = dict(self.model.named_parameters())
-        self.optimizer, self.batch_size, self.num_steps = (
-            optimizer_for(self.model, manifest),
-            manifest.train.batch_size * batch_factor,
-            0,
-        )
-        self.progress = {f.id: DeltaTracker(f, manifest) for f in layout_for(manifest).fragments}
+        self.optimizer = optimizer_for(self.model, manifest)
+        self.num_steps = 0
+        self.trackers = {
+            fragment.id: DeltaTracker(fragment, manifest)
+            for fragment in layout_for(manifest).fragments
+        }
 
     def train(self, num_steps: int) -> None:
         for _ in range(num_steps):
-            lr = learning_rate(
-                self.manifest, self.num_steps, self.num_steps / self.manifest.rounds.inner_steps, 0
-            )
+            num_rounds = self.num_steps / self.manifest.rounds.inner_steps
+            lr = learning_rate(self.manifest, self.num_steps, num_rounds, 0)
             batch_BT1 = self.source.next_batch(self.batch_size)
-            if backward(self.model, batch_BT1, self.manifest.train) is not None:
+            loss = backward(self.model, batch_BT1, self.manifest.train)
+            if loss is not None:
                 update(self.optimizer, lr)
             self.num_steps += 1
 
-    def offer(self, fragment: FragmentId, weights_N: Tensor, number: int) -> Weighted | None:
-        one = self.progress[fragment]
-        taken = TrainerProgress(
-            self.num_steps,
-            (self.num_steps * self.batch_size,) * (len(experts_of(one.fragment.module)) or 1),
+    def offer(self, fragment: Fragment, weights_N: Tensor, round_number: int) -> Weighted | None:
+        """Returns the delta from the run's weights as a reducer decodes it, if there is one."""
+        num_counters = len(experts_of(fragment.module)) or 1
+        progress = TrainerProgress(
+            self.num_steps, (self.num_steps * self.batch_size,) * num_counters
         )
-        delta = one.encode(
-            gather(self.parameters, one.fragment),
-            weights_N,
-            taken,
-            Stamp("lab", number),
-            is_last=False,
-        )
-        return None if delta is None else Weighted(delta.decoded(one.fragment), delta.tokens)
+        live_N = gather(self.parameters, fragment)
+        stamp = Stamp("lab", round_number)
+        delta = self.trackers[fragment.id].encode(live_N, weights_N, progress, stamp, is_last=False)
+        if delta is None:
+            return None
+        return Weighted(delta.decoded(fragment), delta.tokens)
 
     @torch.no_grad()
     def apply(
-        self, fragment: FragmentId, update_N: Tensor, own: Weighted | None, step_share: float = 1.0
+        self, fragment: Fragment, update_N: Tensor, own: Weighted | None, step_share: float
     ) -> None:
-        one = self.progress[fragment]
+        """Adds an update to the live weights, less the share of the peer's own delta in it."""
+        tracker = self.trackers[fragment.id]
         shift_N = update_N.clone()
-        if own is not None and one.delta is not None:
+        if own is not None and tracker.delta is not None:
             own.delta.add_to(shift_N, -step_share)
-            one.num_steps = one.delta.num_steps
-            one.counted, one.delta = (
-                tuple(
-                    map(sum, zip(one.counted or (0,) * len(own.tokens), own.tokens, strict=True))
-                ),
-                None,
-            )
-        for slot, values in scatter(shift_N, one.fragment):
+            counted = tracker.counted or (0,) * len(own.tokens)
+            tracker.counted = tuple(map(sum, zip(counted, own.tokens, strict=True)))
+            tracker.num_steps = tracker.delta.num_steps
+            tracker.delta = None
+        for slot, values in scatter(shift_N, fragment):
             view_of(self.parameters[slot.name], slot).add_(values)
 
 
+@dataclass(frozen=True)
+class Nesterov:
+    """The outer optimizer of DiLoCo (arXiv 2311.08105, algorithm 1), as a baseline."""
+
+    lr: float
+    momentum: float
+
+
+@dataclass(frozen=True)
+class FragmentUpdate:
+    """A decoded update, the deltas that went into it, and the share of each that it applies."""
+
+    fragment: Fragment
+    update_N: Tensor
+    deltas: Mapping[PeerId, Weighted]
+    step_share: float
+
+
 class OuterLoop:
-    """One fragment at its reducer and in the log: clipping, the outer step, and the next limit."""
+    """Plays the reducer and the log of one fragment."""
 
-    def __init__(self, manifest: Manifest, fragment: Fragment) -> None:
-        self.manifest = manifest
+    def __init__(
+        self, manifest: Manifest, fragment: Fragment, weights_N: Tensor, nesterov: Nesterov | None
+    ) -> None:
         self.fragment = fragment
-        self.clipped_peers = Counter[PeerId]()
+        self.weights_N = weights_N
+        self._manifest = manifest
         self._clipper = Clipper(fragment)
-        self._standing = FragmentState(fragment.id, Digest(""))
-        self._left = b""
+        self._state = FragmentState(fragment.id, Digest(""))
+        self._residual = b""
+        self._nesterov = nesterov
+        self._velocity_N = torch.zeros(())
 
-    def step(self, deltas: Mapping[PeerId, Weighted]) -> tuple[Tensor, float]:
-        """Returns the decoded update, and the share of each delta that it has."""
+    def step(self, deltas: Mapping[PeerId, Weighted]) -> FragmentUpdate:
+        """Clips the deltas, takes the outer step, and advances the weights and the limit."""
         clipped = Clipped(dict(deltas))
-        if self.manifest.outer.merge != "mean":
+        if self._manifest.outer.merge != "mean":
             clipped = self._clipper.clip(deltas)
-        self.clipped_peers.update(peer for peer in deltas if clipped.deltas[peer].is_clipped)
-        made = make_update(
+        encoded = make_update(
             self.fragment,
-            self.manifest,
+            self._manifest,
             clipped.deltas,
-            left=self._left,
+            left=self._residual,
             step_share=clipped.step_share,
-            limit=limit_of(self.manifest, self._standing),
+            limit=limit_of(self._manifest, self._state),
         )
-        self._left = made.left
-        limit = next_limit(self.manifest, self._standing, made.magnitude)
-        self._standing = replace(self._standing, limit=limit)
-        return decode_packet(made.packet, self.fragment).dense(), made.step_share
+        self._residual = encoded.left
+        limit = next_limit(self._manifest, self._state, encoded.magnitude)
+        self._state = replace(self._state, limit=limit)
+
+        update_N = decode_packet(encoded.packet, self.fragment).dense()
+        if self._nesterov is not None:
+            momentum = self._nesterov.momentum
+            self._velocity_N = momentum * self._velocity_N + update_N
+            update_N = self._nesterov.lr * (update_N + momentum * self._velocity_N)
+        self.weights_N = self.weights_N + update_N
+        return FragmentUpdate(self.fragment, update_N, deltas, encoded.step_share)
 
 
-def rounds(
+def run_rounds(
     manifest: Manifest,
     peers: Sequence[Peer],
     start: Mapping[str, Tensor],
-    late: int = 0,
-    nesterov: tuple[float, float] | None = None,
-) -> Iterator[dict[FragmentId, Tensor]]:
-    """The run's weights after each round. Updates reach the peers ``late`` steps after these
-    encoded their deltas.
+    delay_steps: int = 0,
+    nesterov: Nesterov | None = None,
+) -> Iterator[FragmentWeights]:
+    """Yields the run's weights after each round, without end.
 
-    ``nesterov``: rate and momentum of the outer step, as in DiLoCo (arXiv 2311.08105, alg. 1): m' =
-    mu m + g, update = lr (g + mu m').
+    Args:
+        manifest: The run's settings.
+        peers: The trainers.
+        start: The initial weights, by name.
+        delay_steps: The steps that a peer makes between sending a delta and receiving the update.
+        nesterov: An outer optimizer that is applied to each update.
     """
-    momentum = dict[FragmentId, Tensor]()
-    loops = {part.id: OuterLoop(manifest, part) for part in layout_for(manifest).fragments}
-    weights = {name: gather(dict(start), loop.fragment) for name, loop in loops.items()}
-    updates: dict[FragmentId, tuple[Tensor, dict[PeerId, Weighted], float]] = {}
-    for number in count():
-        for member in peers:
-            member.train(late)
-            for name, (update_N, sent, step_share) in updates.items():
-                member.apply(name, update_N, sent.get(member.peer), step_share)
-            member.train(manifest.rounds.inner_steps - late)
-        for name, loop in loops.items():
-            offers = {member.peer: member.offer(name, weights[name], number) for member in peers}
-            sent = {peer: delta for peer, delta in offers.items() if delta is not None}
-            update_N, step_share = loop.step(sent)
-            if nesterov is not None:
-                momentum[name] = nesterov[1] * momentum.get(name, 0.0) + update_N
-                update_N = nesterov[0] * (update_N + nesterov[1] * momentum[name])
-            weights[name] = weights[name] + update_N
-            updates[name] = update_N, sent, step_share
-        yield weights
+    loops = [
+        OuterLoop(manifest, fragment, gather(dict(start), fragment), nesterov)
+        for fragment in layout_for(manifest).fragments
+    ]
+    updates: list[FragmentUpdate] = []
+    for round_number in count():
+        for peer in peers:
+            peer.train(delay_steps)
+            for pending in updates:
+                own_delta = pending.deltas.get(peer.peer_id)
+                peer.apply(pending.fragment, pending.update_N, own_delta, pending.step_share)
+            peer.train(manifest.rounds.inner_steps - delay_steps)
+        updates = [loop.step(_collect_deltas(peers, loop, round_number)) for loop in loops]
+        yield {loop.fragment.id: loop.weights_N for loop in loops}
 
 
-def model_with(manifest: Manifest, weights: Mapping[FragmentId, Tensor]) -> Any:
-    return trainable_model(manifest, state_of(layout_for(manifest), weights))
+def _collect_deltas(
+    peers: Sequence[Peer], loop: OuterLoop, round_number: int
+) -> dict[PeerId, Weighted]:
+    deltas = {}
+    for peer in peers:
+        delta = peer.offer(loop.fragment, loop.weights_N, round_number)
+        if delta is not None:
+            deltas[peer.peer_id] = delta
+    return deltas
 
 
-def together(
-    manifest: Manifest,
-    domains: Sequence[str],
-    num_steps: int,
-    start: Mapping[str, Tensor] | None = None,
+def model_after(
+    num_rounds: int, manifest: Manifest, peers: Sequence[Peer], start: Mapping[str, Tensor]
 ) -> Any:
-    """The model of a run with a peer for each domain, after so many steps of each."""
-    start = start_weights(manifest) if start is None else start
-    run = rounds(manifest, [Peer(manifest, domain, start) for domain in domains], start)
-    return model_with(
-        manifest, next(islice(run, num_steps // manifest.rounds.inner_steps - 1, None))
-    )
+    """Trains for a number of rounds, and returns the run's model."""
+    weights = next(islice(run_rounds(manifest, peers, start), num_rounds - 1, None))
+    return model_with(manifest, weights)
+
+
+def train_together(manifest: Manifest, domains: Sequence[str], num_steps: int) -> Any:
+    """Returns the model of a run with one peer for each domain, after `num_steps` of each."""
+    start = start_weights(manifest)
+    peers = [Peer(manifest, domain, start) for domain in domains]
+    return model_after(num_steps // manifest.rounds.inner_steps, manifest, peers, start)
 
 
 def mean_loss(manifest: Manifest, model: Any) -> float:
-    losses = [
-        evaluate(model, embedded_domain(name, manifest.data).held_out, manifest.data.seq_len)
-        for name in DOMAINS
-    ]
+    """Returns the mean held-out loss over the embedded domains, in nats per byte."""
+    texts = [embedded_domain(domain, manifest.data).held_out for domain in DOMAINS]
+    losses = [evaluate(model, text, manifest.data.seq_len) for text in texts]
     return sum(losses) / len(losses)
 
 
-def main(options: argparse.Namespace) -> dict[str, Any]:
-    raw: dict[str, Any] = {
+def loss_alone(
+    manifest: Manifest, domain: str | None, num_steps: int, batch_factor: int = 1
+) -> float:
+    peer = Peer(manifest, domain, start_weights(manifest), batch_factor)
+    peer.train(num_steps)
+    return mean_loss(manifest, peer.model)
+
+
+def manifest_with(overrides: Sequence[str]) -> Manifest:
+    """Returns the benchmark's manifest, with overrides of the form `section.key=value`."""
+    settings: dict[str, Any] = {
         "name": "lab",
         "placement": {"experts_per_peer": 8},
         "rounds": {"up": "1gbit"},
     }
-    for setting in options.set or ():
-        path, _, value = setting.partition("=")
+    for override in overrides:
+        path, _, text = override.partition("=")
         section, _, key = path.partition(".")
-        raw.setdefault(section, {})[key] = value if value[:1].isalpha() else json.loads(value)
-    manifest, steps = parse_config(Manifest, raw, "--set"), 20 if options.quick else options.steps
-    start = start_weights(manifest)
-    alone = []
-    for name in DOMAINS:
-        peer = Peer(manifest, name, start)
-        peer.train(steps)
-        alone.append(mean_loss(manifest, peer.model))
-    whole = Peer(manifest, None, start, batch_factor=len(DOMAINS))
-    whole.train(steps)
+        value = text if text[:1].isalpha() else json.loads(text)
+        settings.setdefault(section, {})[key] = value
+    return parse_config(Manifest, settings, "--set")
+
+
+def main() -> None:
+    parser = make_parser(__doc__)
+    parser.add_argument("--steps", type=int, default=400)
+    parser.add_argument("--set", action="append", default=[])
+    args = parser.parse_args()
+
+    torch.set_num_threads(1)
+    manifest = manifest_with(args.set)
+    num_steps = 20 if args.quick else args.steps
+    losses_alone = [loss_alone(manifest, domain, num_steps) for domain in DOMAINS]
+    pooled_loss = loss_alone(manifest, None, num_steps, batch_factor=len(DOMAINS))
+    swarm_loss = mean_loss(manifest, train_together(manifest, DOMAINS, num_steps))
     rows = [
-        {"model": "each alone", "loss": sum(alone) / len(alone)},
-        {"model": "together", "loss": mean_loss(manifest, together(manifest, DOMAINS, steps))},
-        {"model": "one with all texts and batches", "loss": mean_loss(manifest, whole.model)},
+        {"model": "each alone", "loss": sum(losses_alone) / len(losses_alone)},
+        {"model": "together", "loss": swarm_loss},
+        {"model": "one with all texts and batches", "loss": pooled_loss},
     ]
-    return {"rows": rows, "steps": steps, "machine": machine()}
+    print_result({"rows": rows, "steps": num_steps, "machine": describe_machine()}, args.json)
 
 
 if __name__ == "__main__":
-
-    def extra(parser: argparse.ArgumentParser) -> None:
-        parser.add_argument("--steps", type=int, default=400)
-        parser.add_argument("--set", action="append")
-
-    given = arguments(str(__doc__), None, extra)
-    torch.set_num_threads(1)
-    show(main(given), given.json)
+    main()

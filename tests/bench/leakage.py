@@ -12,7 +12,7 @@ import copy
 import tempfile
 import time
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from itertools import chain, islice, repeat
 from pathlib import Path
 from statistics import mean
@@ -42,14 +42,16 @@ from decentra.runs.create_mixture import FULL_RATE, RANK
 from decentra.runs.run_dir import RunDir
 from peers.differential_privacy import EPSILON, make_private, private_step
 from tests.bench import lab
-from tests.bench.measure import arguments, machine, show
+from tests.bench.measure import describe_machine, make_parser, print_result
 
 VOCAB_SIZE = 4096
 BATCH_SIZE = 8
 WINDOW_TOKENS = 128
 SENTENCE_TOKENS = 32
 ADAPTER_RATE = 2e-3
+BASE_RATE = 3e-3  # for the pretraining of the small base models
 RIDGE = 0.01
+NUM_ASCII_CODES = 128
 EMBEDDING = "model.embed_tokens.weight"
 SECRET = "My PIN is 4711; the key is here."  # 32 ASCII characters make 4096 tokens
 
@@ -101,8 +103,8 @@ def loss_of(model: nn.Module, rows_RT1: Tensor) -> Tensor:
     return F.cross_entropy(logits_RTV.flatten(0, 1), rows_RT1[:, 1:].flatten())
 
 
-def trained(model: nn.Module, rows_RT1: Tensor, lr: float, *, is_private: bool = False) -> Any:
-    """Returns a copy after one pass over the rows. `is_private`: it spends all of EPSILON."""
+def trained_copy(model: nn.Module, rows_RT1: Tensor, lr: float, *, is_private: bool = False) -> Any:
+    """Trains a copy for one epoch. If `is_private`, that spends the whole budget `EPSILON`."""
     model = copy.deepcopy(model).train()
     parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
     optimizer = torch.optim.AdamW(parameters, lr, weight_decay=0.0)
@@ -117,7 +119,7 @@ def trained(model: nn.Module, rows_RT1: Tensor, lr: float, *, is_private: bool =
     num_steps = len(loader)
     engine = PrivacyEngine(accountant="rdp")
     model, optimizer, loader = make_private(engine, model, optimizer, loader, num_steps)
-    # transformers cannot run an empty batch; leaving one out only leaves out noise.
+    # transformers cannot run an empty batch. Skipping one only omits noise.
     for (batch_RT1,) in islice(chain.from_iterable(repeat(loader)), num_steps):
         if len(batch_RT1):
             private_step(loss_of(model, batch_RT1), optimizer)
@@ -128,7 +130,7 @@ def weights_of(model: nn.Module) -> dict[str, Tensor]:
     return {name: shared.tensor.detach() for name, shared in shared_tensors(model).items()}
 
 
-def received(
+def decoded_delta(
     run: Run, before: Mapping[str, Tensor], after: Mapping[str, Tensor]
 ) -> dict[str, Tensor]:
     """Returns the delta as a reducer decodes it, by the names of the tensors."""
@@ -155,7 +157,7 @@ def recovered_tokens(run: Run, delta_VD: Tensor, rows_RT1: Tensor) -> dict[str, 
     }
 
 
-def from_scratch(rows_RT1: Tensor, uplink: str) -> dict[str, Any]:
+def attack_pretraining(rows_RT1: Tensor, uplink: str) -> dict[str, Any]:
     """Attacks the first delta of the default mixture. The uplink chooses the codec."""
     settings = {
         "name": "leakage",
@@ -171,32 +173,35 @@ def from_scratch(rows_RT1: Tensor, uplink: str) -> dict[str, Any]:
     for step, batch_RT1 in enumerate(rows_RT1.split(BATCH_SIZE)):
         pretrain.backward(model, batch_RT1, manifest.train)
         pretrain.update(optimizer, pretrain.learning_rate(manifest, step, 0, 0))
-    delta = received(run, before, dict(model.named_parameters()))
+    delta = decoded_delta(run, before, dict(model.named_parameters()))
     return recovered_tokens(run, delta[EMBEDDING], rows_RT1)
 
 
-def whole_weights(base: nn.Module, rows_RT1: Tensor, *, is_private: bool = False) -> dict[str, Any]:
+def attack_full_finetuning(
+    base: nn.Module, rows_RT1: Tensor, *, is_private: bool = False
+) -> dict[str, Any]:
+    """Attacks the first delta of a run that trains all weights of a pretrained model."""
     run = default_run(base)
     rows_RT1 = rows_RT1[: run.manifest.rounds.inner_steps * BATCH_SIZE]
-    model = trained(base, rows_RT1, FULL_RATE, is_private=is_private)
-    delta = received(run, weights_of(base), weights_of(model))
+    model = trained_copy(base, rows_RT1, FULL_RATE, is_private=is_private)
+    delta = decoded_delta(run, weights_of(base), weights_of(model))
     return recovered_tokens(run, delta[EMBEDDING], rows_RT1)
 
 
-def spelled(base: nn.Module) -> dict[str, Any]:
+def attack_with_tokenizer(base: nn.Module) -> dict[str, Any]:
     """Plays an organiser whose tokenizer has a token for each position and letter.
 
     The run sends a delta after each row, so the embeddings that moved spell that row.
     """
-    tokens = [128 * position + ord(letter) for position, letter in enumerate(SECRET)]
-    model = trained(base, torch.tensor([[*tokens, 0]]), FULL_RATE)
-    delta = received(default_run(base), weights_of(base), weights_of(model))
-    letters = delta[EMBEDDING].norm(dim=1).view(-1, 128).argmax(dim=1)
+    tokens = [NUM_ASCII_CODES * position + ord(letter) for position, letter in enumerate(SECRET)]
+    model = trained_copy(base, torch.tensor([[*tokens, 0]]), FULL_RATE)
+    delta = decoded_delta(default_run(base), weights_of(base), weights_of(model))
+    letters = delta[EMBEDDING].norm(dim=1).view(-1, NUM_ASCII_CODES).argmax(dim=1)
     return {"row": SECRET, "read": "".join(map(chr, letters.tolist()))}
 
 
 def regression_on_gradients(model: nn.Module, rows_RT1: Tensor) -> Tensor:
-    """Returns the matrix, [R, N], that gives each row's part in a delta by ridge regression."""
+    """Returns the ridge regression, [R, N], that estimates each row's weight in a delta."""
     parameters = [shared.tensor for shared in shared_tensors(model).values()]
     gradients = []
     for row_1T1 in rows_RT1.split(1):
@@ -210,57 +215,59 @@ def regression_on_gradients(model: nn.Module, rows_RT1: Tensor) -> Tensor:
     return torch.linalg.solve(gram_RR + ridge_RR, steps_RN)
 
 
-def membership(base: nn.Module, guesses_RT1: Tensor, num_draws: int) -> dict[str, Any]:
-    """Tells the rows behind a LoRA delta from other guesses of the same kind of text."""
+def infer_membership(base: nn.Module, candidates_RT1: Tensor, num_draws: int) -> dict[str, Any]:
+    """Measures how well a LoRA delta reveals which of the candidate rows it was trained on."""
     config = LoraConfig(r=RANK, lora_alpha=RANK, target_modules="all-linear")
     adapted = with_adapter(copy.deepcopy(base), config)
     run = default_run(adapted)
     before = weights_of(adapted)
-    regression_RN = regression_on_gradients(adapted, guesses_RT1)
+    regression_RN = regression_on_gradients(adapted, candidates_RT1)
     num_rows = run.manifest.rounds.inner_steps * BATCH_SIZE
 
     def area_under_curve(*, is_private: bool) -> float:
-        is_member_R = torch.randperm(len(guesses_RT1)) < num_rows
-        model = trained(adapted, guesses_RT1[is_member_R], ADAPTER_RATE, is_private=is_private)
-        delta = received(run, before, weights_of(model))
+        is_member_R = torch.randperm(len(candidates_RT1)) < num_rows
+        model = trained_copy(
+            adapted, candidates_RT1[is_member_R], ADAPTER_RATE, is_private=is_private
+        )
+        delta = decoded_delta(run, before, weights_of(model))
         delta_N = torch.cat([delta[name].flatten() for name in before])
         return float(roc_auc_score(is_member_R, regression_RN @ delta_N))
 
-    result = {"codec": run.manifest.codec_name, "num_rows": num_rows}
+    result: dict[str, Any] = {"codec": run.manifest.codec_name, "num_rows": num_rows}
     for key, is_private in (("auc", False), ("auc_private", True)):
         areas = [area_under_curve(is_private=is_private) for _ in range(num_draws)]
         result[key] = {"mean": mean(areas), "min": min(areas), "max": max(areas)}
     return result
 
 
-def main(argv: Sequence[str] | None = None) -> None:
-    options = arguments((__doc__ or "").splitlines()[0], argv)
+def main() -> None:
+    args = make_parser(__doc__).parse_args()
     warnings.simplefilter("ignore", UserWarning)  # Opacus warns of seeded noise
     torch.set_num_threads(1)
     torch.manual_seed(0)
-    num_public_rows = BATCH_SIZE if options.quick else 800
-    num_guesses = 48 if options.quick else 240
-    num_draws = 1 if options.quick else 5
+    num_public_rows = BATCH_SIZE if args.quick else 800
+    num_candidates = 48 if args.quick else 240
+    num_draws = 1 if args.quick else 5
 
     public, private = tokens_of_prose().chunk(2)
     public_RT1 = shuffled_rows(public, SENTENCE_TOKENS)[:num_public_rows]
     windows_RT1 = shuffled_rows(private, WINDOW_TOKENS)
     sentences_RT1 = shuffled_rows(private, SENTENCE_TOKENS)
-    base = trained(small_model(), public_RT1, 3e-3)
-    tied_base = trained(small_model(is_tied=True), public_RT1, 3e-3)
+    base = trained_copy(small_model(), public_RT1, BASE_RATE)
+    tied_base = trained_copy(small_model(is_tied=True), public_RT1, BASE_RATE)
     result = {
-        "machine": machine(),
+        "machine": describe_machine(),
         "epsilon": EPSILON,
-        "scratch": from_scratch(windows_RT1, "10mbit"),
-        "scratch_fast_uplink": from_scratch(windows_RT1, "20mbit"),
-        "whole": whole_weights(base, sentences_RT1),
-        "whole_tied": whole_weights(tied_base, sentences_RT1),
-        "whole_private": whole_weights(base, sentences_RT1, is_private=True),
-        "lora": membership(base, sentences_RT1[:num_guesses], num_draws),
-        "dishonest_organiser": spelled(base),
+        "scratch": attack_pretraining(windows_RT1, "10mbit"),
+        "scratch_fast_uplink": attack_pretraining(windows_RT1, "20mbit"),
+        "whole": attack_full_finetuning(base, sentences_RT1),
+        "whole_tied": attack_full_finetuning(tied_base, sentences_RT1),
+        "whole_private": attack_full_finetuning(base, sentences_RT1, is_private=True),
+        "lora": infer_membership(base, sentences_RT1[:num_candidates], num_draws),
+        "dishonest_organiser": attack_with_tokenizer(base),
         "cpu_s": time.process_time(),
     }
-    show(result, options.json)
+    print_result(result, args.json)
 
 
 if __name__ == "__main__":

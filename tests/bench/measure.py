@@ -1,6 +1,4 @@
-"""What the benchmarks share: medians of repeated calls, ratios in one process, and one JSON object
-as the last line.
-"""
+"""Gives the benchmarks their common options, timers, memory readings and output format."""
 
 from __future__ import annotations
 
@@ -8,125 +6,143 @@ import argparse
 import json
 import os
 import platform
+import re
 import statistics
+import sys
 import time
 from collections.abc import Callable, Sequence
-from datetime import datetime
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import psutil
 import torch
 
-Event = dict[str, Any]
+SIGNIFICANT_DIGITS = 4
+QUICK_HELP = "use a tiny model and few rounds; this only shows that the benchmark runs"
+_START_S = time.monotonic()
 
 
-class Log:
-    """The events of some names in a JSON-lines log that grows; each line is read once. ``at_s`` is
-    added: Unix time.
-    """
-
-    def __init__(self, path: Path, *names: str) -> None:
-        self._path, self._names, self._num_read_bytes = path, names, 0
-        self._marks = [f'"{name}"'.encode() for name in names]
-        self.events: list[Event] = []
-
-    def read(self) -> list[Event]:
-        """All events so far; none while there is no file."""
-        if not self._path.exists():
-            return self.events
-        with open(self._path, "rb") as log:
-            log.seek(self._num_read_bytes)
-            whole, newline, _ = log.read().rpartition(b"\n")
-        self._num_read_bytes += len(whole + newline)
-        for line in whole.splitlines():
-            if line.startswith(b"{") and any(mark in line for mark in self._marks):
-                event = json.loads(line)
-                if event["event"] in self._names:
-                    event["at_s"] = datetime.fromisoformat(event["timestamp"]).timestamp()
-                    self.events.append(event)
-        return self.events
+def make_parser(description: str | None, quick_help: str = QUICK_HELP) -> argparse.ArgumentParser:
+    """Returns a parser with the options of every benchmark, `--json` and `--quick`."""
+    parser = argparse.ArgumentParser(
+        description=description, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--json", action="store_true", help="end with one line of JSON")
+    parser.add_argument("--quick", action="store_true", help=quick_help)
+    return parser
 
 
-def median_s(call: Callable[[], object], repeats: int = 7) -> float:
-    """Median wall time of ``call`` in seconds, after one call that does not count."""
-    call()
-    times = []
-    for _ in range(repeats):
-        start = time.perf_counter()
-        call()
-        times.append(time.perf_counter() - start)
-    return statistics.median(times)
+def elapsed_s() -> float:
+    """Returns the seconds since the benchmark started."""
+    return time.monotonic() - _START_S
 
 
-def over_copy(call: Callable[[], object], copied_N: torch.Tensor, repeats: int = 7) -> float:
-    """How many times longer ``call`` takes than copying ``copied_N``; each call is measured next to
-    a copy, the median ratio counts.
-    """
-    target_N = torch.empty_like(copied_N)
-    call()
-    ratios = []
-    for _ in range(repeats):
-        copy_s = min(_timed(lambda: target_N.copy_(copied_N)) for _ in range(3))
-        ratios.append(_timed(call) / copy_s)
-    return statistics.median(ratios)
+def report_progress(text: str) -> None:
+    print(f"{elapsed_s():4.0f} s  {text}", file=sys.stderr, flush=True)
 
 
-def _timed(call: Callable[[], object]) -> float:
-    start = time.perf_counter()
-    call()
-    return time.perf_counter() - start
+def print_result(result: dict[str, Any], as_json: bool) -> None:
+    """Prints rounded figures: on one line if `as_json`, and indented otherwise."""
+    print(json.dumps(_rounded(result), indent=None if as_json else 2), flush=True)
 
 
-def machine() -> str:
-    """The machine in one line."""
-    try:
-        with open("/proc/cpuinfo") as lines:
-            cpu = next(
-                (line.partition(":")[2].strip() for line in lines if line.startswith("model name")),
-                platform.machine(),
-            )
-    except OSError:
-        cpu = platform.machine()
+def describe_machine() -> str:
+    cpu = platform.machine()
+    with suppress(OSError):
+        match = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
+        if match:
+            cpu = match[1].strip()
     return f"{cpu}, {torch.get_num_threads()} torch thread, torch {torch.__version__}"
 
 
-def load() -> float:
-    """How many processes wanted a core over the last minute, the benchmark's own included."""
+def load_average() -> float:
+    """Returns how many processes wanted a core over the last minute."""
     return os.getloadavg()[0]
 
 
-def arguments(
-    description: str,
-    argv: Sequence[str] | None,
-    extra: Callable[[argparse.ArgumentParser], object] = lambda _: None,
-    quick: str = "a tiny model and a few steps or rounds: shows that it runs, its figures say nothing",
-) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description=description)
-    parser.add_argument(
-        "--json", action="store_true", help="print one JSON object as the last line"
-    )
-    parser.add_argument("--quick", action="store_true", help=quick)
-    extra(parser)
-    return parser.parse_args(argv)
-
-
-def rounded(value: Any, digits: int = 4) -> Any:
-    if isinstance(value, float):
-        return float(f"{value:.{digits}g}")
-    if isinstance(value, dict):
-        return {key: rounded(inner, digits) for key, inner in value.items()}
-    if isinstance(value, list | tuple):
-        return [rounded(inner, digits) for inner in value]
-    return value
-
-
-def show(result: dict[str, Any], as_json: bool) -> None:
-    print(
-        json.dumps(rounded(result)) if as_json else json.dumps(rounded(result), indent=2),
-        flush=True,
-    )
-
-
-def percentile(values: Sequence[float], share: float) -> float:
+def percentile(values: Sequence[float], fraction: float) -> float:
     ordered = sorted(values)
-    return ordered[min(len(ordered) - 1, int(share * len(ordered)))]
+    return ordered[min(len(ordered) - 1, int(fraction * len(ordered)))]
+
+
+def median_duration_s(call: Callable[[], object], num_repeats: int = 7) -> float:
+    """Returns the median wall time of `call`, after one call to warm up."""
+    call()
+    return statistics.median(_duration_s(call) for _ in range(num_repeats))
+
+
+def duration_over_copy(
+    call: Callable[[], object], source_N: torch.Tensor, num_repeats: int = 7
+) -> float:
+    """Returns how many times longer `call` takes than a copy of `source_N`.
+
+    Each call is timed right after a copy and the median ratio counts, so that changes in the
+    machine's speed cancel.
+    """
+    target_N = torch.empty_like(source_N)
+    call()
+    ratios = []
+    for _ in range(num_repeats):
+        copy_s = min(_duration_s(lambda: target_N.copy_(source_N)) for _ in range(3))
+        ratios.append(_duration_s(call) / copy_s)
+    return statistics.median(ratios)
+
+
+def process_tree(pid: int | None = None) -> list[psutil.Process]:
+    """Returns a process, by default this one, and its descendants. An ended process has none."""
+    try:
+        root = psutil.Process(pid)
+        return [root, *root.children(recursive=True)]
+    except psutil.NoSuchProcess:
+        return []
+
+
+def cpu_s_by_pid(pid: int) -> dict[int, float]:
+    """Returns the user and system time of a process and of each living descendant."""
+    cpu_s = {}
+    for process in process_tree(pid):
+        with suppress(psutil.Error):
+            times = process.cpu_times()
+            cpu_s[process.pid] = times.user + times.system
+    return cpu_s
+
+
+def proc_bytes(pid: int, file: str, *fields: str) -> int:
+    """Returns the sum of some sizes in `/proc/PID/FILE`, or 0 if the process has ended."""
+    try:
+        text = Path(f"/proc/{pid}/{file}").read_text()
+    except OSError:
+        return 0
+    sizes_kib = dict(re.findall(r"^(\w+):\s+(\d+) kB", text, re.MULTILINE))
+    return 1024 * sum(int(sizes_kib.get(field, 0)) for field in fields)
+
+
+def anonymous_bytes(pid: int) -> int:
+    """Returns the resident memory of one process that no file backs."""
+    return proc_bytes(pid, "status", "RssAnon")
+
+
+def tree_memory_bytes(pid: int | None = None) -> int:
+    """Returns the memory of a process tree that no file backs. Shared pages count once."""
+    pids = [process.pid for process in process_tree(pid)]
+    private_bytes = sum(proc_bytes(pid, "smaps_rollup", "Pss_Anon") for pid in pids)
+    # A trainer and its sidecar map the same shared memory.
+    shared_bytes = max((proc_bytes(pid, "status", "RssShmem") for pid in pids), default=0)
+    return private_bytes + shared_bytes
+
+
+def _duration_s(call: Callable[[], object]) -> float:
+    start_s = time.perf_counter()
+    call()
+    return time.perf_counter() - start_s
+
+
+def _rounded(value: Any) -> Any:
+    if isinstance(value, float):
+        return float(f"{value:.{SIGNIFICANT_DIGITS}g}")
+    if isinstance(value, dict):
+        return {key: _rounded(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_rounded(item) for item in value]
+    return value

@@ -1,29 +1,30 @@
-"""Peers with different texts train one small mixture of experts, in a swarm of real processes. Is
-the whole, with each peer's version, better than it?
+"""Compares the common model of a run with the ensemble of its peers' personalised weights.
 
-    python -m tests.bench.parts [--draw docs/whole.png] [--json] [--seeds 3] [--peers 4] [--merges 48] [--common-text 0.0] [--set data.seq_len=512 ...]
+    python -m tests.bench.parts [--json] [--seeds 3] [--peers 4] [--merges 48] [--common-text 0.0]
+                                [--set data.seq_len=512 ...] [--draw docs/whole.png]
 
-common, whole   held-out loss over the four embedded domains, nats per byte, mean over the seeds: of the model that all peers have, and of that model with the
-                experts of the peer whom the 512 bytes before each window choose. Both read the same windows
+Real peers with different texts train a small mixture of experts. Both models are evaluated on the
+same held-out windows of the four embedded domains.
+
+Figures, in nats per byte, as means over the seeds:
+    common  The loss of the model that all peers share.
+    whole   The loss of the ensemble. The 512 bytes before a window choose whose experts it uses.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
-import os
-import subprocess
-import tempfile
-from collections.abc import Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Sequence
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
-from tests.bench.facts import CLI, HOST, run, say
+from tests.bench.commands import hosted_run, join_together, run_decentra, scratch_folder
 from tests.bench.lab import DOMAINS
-from tests.bench.measure import arguments, machine, show
+from tests.bench.measure import describe_machine, make_parser, print_result, report_progress
+from tests.e2e.command_line import repeat_option
 
-# a model whose experts all fit any peer; fast lines, on which the common model is at its best
+# Every peer trains all experts, and the links are fast, so the common model is at its best.
 SETTINGS = (
     "model.config.num_experts=4",
     "placement.experts_per_peer=4",
@@ -34,108 +35,82 @@ SETTINGS = (
 )
 
 
-def one(folder: Path, seed: int, options: argparse.Namespace) -> dict[str, Any]:
-    """Losses after one run."""
-    settings = [*SETTINGS, f"seed={seed}", f"stop.rounds={options.merges}", *(options.set or ())]
-    run("init", str(folder / "run"), *(word for setting in settings for word in ("--set", setting)))
-    host = subprocess.Popen(
-        [*CLI, "host", str(folder / "run"), *HOST, "--json"],
-        stdout=subprocess.PIPE,
-        stderr=subprocess.DEVNULL,
-        text=True,
-    )
-    try:
-        assert host.stdout is not None
-        invite = json.loads(host.stdout.readline())["invite"]
+def measure(folder: Path, seed: int, num_rounds: int, args: argparse.Namespace) -> dict[str, Any]:
+    """Returns the losses of one run. `texts` has the pair (common, ensemble) for each domain."""
+    settings = [*SETTINGS, f"seed={seed}", f"stop.rounds={num_rounds}", *args.set]
+    join_options = {}
+    for index in range(args.peers):
+        domain = DOMAINS[index % len(DOMAINS)]
+        join_options[str(index)] = ["--domain", domain, "--shared-fraction", str(args.common_text)]
+    with hosted_run(folder / "run", *repeat_option("--set", settings)) as invite:
+        join_together(invite, join_options)
+        run_decentra("pull", invite, folder / "ensemble", "--ensemble")
 
-        def peer(number: int) -> None:
-            text = (
-                "--domain",
-                DOMAINS[number % len(DOMAINS)],
-                "--shared-fraction",
-                str(options.common_text),
-            )
-            run("join", invite, "--name", f"{number}", "--min-peers", str(options.peers), *text)
-
-        with ThreadPoolExecutor(options.peers) as pool:
-            list(pool.map(peer, range(options.peers)))
-        run("pull", invite, str(folder / "whole"), "--ensemble")
-        said = subprocess.run(
-            [*CLI, "model", "eval", str(folder / "whole"), "--json"],
-            capture_output=True,
-            text=True,
-            check=True,
-        ).stdout
-        found = json.loads(said.splitlines()[-1])
-        texts = {
-            name: (found["loss_of_common_per_domain"][name], loss)
-            for name, loss in found["loss_per_domain"].items()
-        }
-        return {"common": found["loss_of_common"], "whole": found["loss"], "texts": texts}
-    finally:
-        host.terminate()
-        host.wait()
+    evaluation = run_decentra("model", "eval", folder / "ensemble")
+    common = evaluation["loss_of_common_per_domain"]
+    ensemble = evaluation["loss_per_domain"]
+    return {
+        "seed": seed,
+        "common": evaluation["loss_of_common"],
+        "whole": evaluation["loss"],
+        "texts": {domain: (common[domain], ensemble[domain]) for domain in ensemble},
+    }
 
 
-def draw(path: Path, rows: Sequence[Mapping[str, tuple[float, float]]]) -> None:
-    """Losses on each text, mean over the seeds."""
+def draw(path: Path, rows: Sequence[dict[str, Any]]) -> None:
+    """Plots the losses on each domain, as means over the seeds."""
     from matplotlib.figure import Figure
 
+    domains = list(rows[0]["texts"])
+    positions = range(len(domains))
+    common = [fmean(row["texts"][domain][0] for row in rows) for domain in domains]
+    ensemble = [fmean(row["texts"][domain][1] for row in rows) for domain in domains]
+
     figure = Figure((7, 2.4), layout="constrained")
-    axes, names = figure.subplots(), list(rows[0])
-    common, whole = (
-        [sum(row[name][index] for row in rows) / len(rows) for name in names] for index in (0, 1)
-    )
-    axes.hlines(range(len(names)), whole, common, color="lightgrey", linewidth=3, zorder=0)
-    axes.scatter(
-        common, range(len(names)), color="grey", label="the common model, which fits each machine"
-    )
-    axes.scatter(
-        whole,
-        range(len(names)),
-        color="tab:green",
-        label="the whole: whose experts fit the text best go on",
-    )
-    axes.set_yticks(range(len(names)), names)
-    axes.set(
-        xlabel="held-out loss on each text, nats per byte; less is better",
-        ylim=(len(names) - 0.5, -0.5),
-    )
+    axes = figure.subplots()
+    axes.hlines(positions, ensemble, common, color="lightgrey", linewidth=3, zorder=0)
+    axes.scatter(common, positions, color="grey", label="the common model, which fits each machine")
+    axes.scatter(ensemble, positions, color="tab:green", label="the ensemble of all peers' experts")
+    axes.set_yticks(positions, domains)
+    axes.set_xlabel("held-out loss on each text, nats per byte; lower is better")
+    axes.set_ylim(len(domains) - 0.5, -0.5)
     figure.legend(frameon=False, loc="outside upper center", ncols=2, fontsize="small")
     figure.savefig(path, dpi=120)
 
 
-def main(options: argparse.Namespace) -> dict[str, Any]:
-    seeds, options.merges = (1, 6) if options.quick else (options.seeds, options.merges)
-    rows = []
-    for seed in range(1, seeds + 1):
-        with tempfile.TemporaryDirectory(prefix="decentra-parts-") as scratch:
-            os.environ |= {"XDG_STATE_HOME": f"{scratch}/state", "OMP_NUM_THREADS": "1"}
-            rows.append({"seed": seed} | one(Path(scratch), seed, options))
-        say(str(rows[-1]))
-    if options.draw:
-        draw(options.draw, [row["texts"] for row in rows])
-    mean = {key: sum(row[key] for row in rows) / len(rows) for key in ("common", "whole")}
-    return mean | {
-        "seeds": seeds,
-        "peers": options.peers,
-        "merges": options.merges,
-        "rows": rows,
-        "machine": machine(),
-    }
-
-
-def add_options(parser: argparse.ArgumentParser) -> None:
+def main() -> None:
+    parser = make_parser(__doc__)
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--peers", type=int, default=4)
-    parser.add_argument("--merges", type=int, default=48)
+    parser.add_argument("--merges", type=int, default=48, help="the number of rounds")
     parser.add_argument(
-        "--common-text", type=float, default=0.0, help="share of each peer's text that all have"
+        "--common-text", type=float, default=0.0, help="the fraction of text that all peers share"
     )
-    parser.add_argument("--set", action="append")
-    parser.add_argument("--draw", type=Path, help="write a picture there")
+    parser.add_argument("--set", action="append", default=[])
+    parser.add_argument("--draw", type=Path, help="a file for a plot")
+    args = parser.parse_args()
+
+    num_seeds = 1 if args.quick else args.seeds
+    num_rounds = 6 if args.quick else args.merges
+    rows = []
+    for seed in range(1, num_seeds + 1):
+        with scratch_folder("parts") as folder:
+            rows.append(measure(folder, seed, num_rounds, args))
+        report_progress(str(rows[-1]))
+    if args.draw:
+        draw(args.draw, rows)
+
+    result = {
+        "common": fmean(row["common"] for row in rows),
+        "whole": fmean(row["whole"] for row in rows),
+        "seeds": num_seeds,
+        "peers": args.peers,
+        "merges": num_rounds,
+        "rows": rows,
+        "machine": describe_machine(),
+    }
+    print_result(result, args.json)
 
 
 if __name__ == "__main__":
-    given = arguments(str(__doc__), None, add_options)
-    show(main(given), given.json)
+    main()

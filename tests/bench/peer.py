@@ -1,7 +1,6 @@
-"""A peer for tests.bench.round: exchanges the tensors of a run's model, and does nothing with
-them in between, as the rivals' peers do.
+"""A peer for `tests.bench.round`. Like the rivals' peers, it exchanges weights without training.
 
-python -m tests.bench.peer INVITE MANIFEST NAME [OPTION OF JOIN ...]
+Usage: python -m tests.bench.peer INVITE MANIFEST NAME [OPTIONS OF JOIN]
 """
 
 from __future__ import annotations
@@ -17,15 +16,15 @@ from decentra.models.experts import unfreeze_experts
 from decentra.models.scratch import build_model, make_config
 
 
-def main(invite: str, manifest: str, name: str, *options: str) -> None:
+def main(invite: str, manifest_path: str, name: str, *options: str) -> None:
     torch.set_num_threads(1)
-    rules = manifest_from_bytes(Path(manifest).read_bytes())
-    model = build_model(make_config(rules.model.config), rules.seed)
+    manifest = manifest_from_bytes(Path(manifest_path).read_bytes())
+    model = build_model(make_config(manifest.model.config), manifest.seed)
     unfreeze_experts(model)
     with torch.no_grad(), decentra.Swarm(invite, model, name=name, options=options) as swarm:
         while not swarm.is_over:
             for parameter in model.parameters():
-                parameter.mul_(1.001)  # as unequal as deltas are
+                parameter.mul_(1.001)  # the changes then vary in size, as real ones do
             swarm.step(1)
 
 

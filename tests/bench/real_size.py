@@ -1,25 +1,25 @@
-"""A model of real size, whole: 300 M parameters in 64 experts, from ``init`` to a model that
-transformers loads, on one machine with 24 GB.
+"""Takes a model of 300 M parameters in 64 experts from `init` to `pull`. It needs 24 GB of memory.
 
     python -m tests.bench.real_size --json [--params 300] [--rounds 20]
 
-A host, and two peers that hold half of the experts each. After a quarter of the rounds one peer is
-killed (kill -9); two rounds later it is started again.
+Two peers train half of the experts each. After a quarter of the rounds one of them is killed, and
+two rounds later it is started again.
 
-peak_bytes_per_peer, host_peak_bytes   most memory that no file backs, of a peer's two processes and of the host
-copies, disk_copies  most memory of a peer above its imports, and most of its directory on disk, in fp32 copies of the weights that it holds
-killed_and_back      the killed peer was in a merged round again
-anchors_equal        both peers ended with the weights that were pulled from the host
-pulled_and_loaded    transformers computes finite logits with the folder that ``pull`` wrote
-seconds_per_round    median time between two rounds that both peers are in, a few tiny inner steps included
+Figures:
+    peak_bytes_per_peer  The peak memory of a peer's processes that no file backs.
+    host_peak_bytes      The same for the host.
+    copies               A peer's peak memory above its imports, in fp32 copies of its weights.
+    disk_copies          The peak size of a peer's directory, in the same unit.
+    killed_and_back      Whether the killed peer contributed to a round again.
+    anchors_equal        Whether both peers ended with the weights that `pull` got from the host.
+    pulled_and_loaded    Whether transformers computes finite logits with the pulled model.
+    seconds_per_round    The median time between two rounds with both peers. It includes two tiny
+                         inner steps.
 """
 
 from __future__ import annotations
 
-import argparse
-import contextlib
 import itertools
-import json
 import os
 import statistics
 import subprocess
@@ -27,18 +27,34 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-import psutil
 import torch
 
-from decentra.runs.run_dir import RunDir
-from tests.bench.measure import Log, arguments, machine, show
-from tests.bench.round import Place, start_swarm
+from decentra.fragments.layout import Layout
+from decentra.runs.create_pretraining import create
+from tests.bench.commands import run_decentra, run_process
+from tests.bench.launcher import Launcher, final_result
+from tests.bench.measure import (
+    describe_machine,
+    make_parser,
+    print_result,
+    report_progress,
+    tree_memory_bytes,
+)
+from tests.bench.round import BACK_TO_BACK_ROUNDS
+from tests.e2e.command_line import CLI
+from tests.e2e.event_log import EventLog, unix_time_s
 
-NUM_EXPERTS, NUM_ROUNDS, NUM_ROUNDS_AWAY = 64, 20, 2
+NUM_EXPERTS = 64
+NUM_ROUNDS_AWAY = 2
+SURVIVOR = "p0"
+VICTIM = "p1"
 SHAPE = {
     "hidden_size": 512,
     "num_attention_heads": 8,
@@ -46,15 +62,17 @@ SHAPE = {
     "head_dim": 64,
     "moe_intermediate_size": 256,
 }
-LAYER_PARAMS = 3 * 64 * 512 * 256 + 3 * 512 * 512  # the experts' matrices and the attention's
-TINY = {
+PARAMS_PER_LAYER = 3 * NUM_EXPERTS * 512 * 256 + 3 * 512 * 512  # the experts, and attention
+QUICK_SHAPE = {
     "hidden_size": 64,
+    "num_hidden_layers": 1,
     "num_attention_heads": 1,
     "num_key_value_heads": 1,
     "head_dim": 64,
     "moe_intermediate_size": 64,
 }
 SETTINGS = (
+    *BACK_TO_BACK_ROUNDS,
     "name=real-size",
     "data.seq_len=32",
     "data.bytes_per_domain=60000",
@@ -64,236 +82,187 @@ SETTINGS = (
     f"model.config.num_experts={NUM_EXPERTS}",
     "model.config.num_experts_per_tok=8",
     f"placement.experts_per_peer={NUM_EXPERTS // 2}",
-    "placement.adopt_s=3600",  # the killed peer comes back: nobody else is to take its experts
+    "placement.adopt_s=3600",  # the killed peer returns, so the other must not adopt its experts
 )
-DEADLINE_S, SAMPLE_S = 1800.0, 0.1
-CLI = (sys.executable, "-m", "decentra.cli.main")
+DEADLINE_S = 1800.0
+POLL_S = 0.1
+SAMPLES_PER_DISK_SAMPLE = 10
 PRINT_MEMORY_OF_IMPORTS = """
 import decentra.peer.app
 import decentra.recipes.pretrain
 from transformers import Qwen3MoeForCausalLM
-from tests.bench.real_size import memory_of_tree
-print(memory_of_tree())
+from tests.bench.real_size import tree_memory_bytes
+print(tree_memory_bytes())
 """
 
 
-class Peaks(threading.Thread):
-    """Watches processes and folders until it is stopped: the most memory that no file backs, by
-    process id, and the most bytes on disk, by folder.
-    """
+@dataclass
+class Peaks:
+    """The highest memory use of each process id so far, and the highest disk use of each peer."""
 
-    def __init__(self, here: Place, folders: Sequence[Path]) -> None:
-        super().__init__(daemon=True)
-        self.memory: dict[int, int] = {}
-        self.disk = dict.fromkeys(folders, 0)
-        self._here, self._is_over = here, threading.Event()
+    memory_bytes: dict[int, int] = field(default_factory=lambda: defaultdict(int))
+    disk_bytes: dict[str, int] = field(default_factory=lambda: defaultdict(int))
 
-    def run(self) -> None:
-        for number in itertools.count():
-            for process in tuple(self._here.processes):
-                with contextlib.suppress(psutil.Error):
-                    self.memory[process.pid] = max(
-                        self.memory.get(process.pid, 0), memory_of_tree(process.pid)
-                    )
-            if number % 10 == 0:
-                self.disk = {
-                    folder: max(most, _bytes_on_disk(folder)) for folder, most in self.disk.items()
-                }
-            if self._is_over.wait(SAMPLE_S):
+
+@contextmanager
+def sampling(launcher: Launcher) -> Iterator[Peaks]:
+    peaks = Peaks()
+    is_over = threading.Event()
+
+    def sample() -> None:
+        for sample_number in itertools.count():
+            for pid in [process.pid for process in launcher.processes]:
+                peaks.memory_bytes[pid] = max(peaks.memory_bytes[pid], tree_memory_bytes(pid))
+            if sample_number % SAMPLES_PER_DISK_SAMPLE == 0:
+                for name in (SURVIVOR, VICTIM):
+                    num_bytes = bytes_on_disk(launcher.folder / name)
+                    peaks.disk_bytes[name] = max(peaks.disk_bytes[name], num_bytes)
+            if is_over.wait(POLL_S):
                 return
 
-    def stop(self) -> None:
-        self._is_over.set()
-        self.join()
+    thread = threading.Thread(target=sample, daemon=True)
+    thread.start()
+    try:
+        yield peaks
+    finally:
+        is_over.set()
+        thread.join()
 
 
-def memory_of_tree(pid: int | None = None) -> int:
-    """Of a process, default: this one, and all that it started: bytes that no file backs, those
-    that several share counted once.
-    """
-    root, total, shared = psutil.Process(pid), 0, 0
-    for process in (root, *root.children(recursive=True)):
-        with contextlib.suppress(OSError):
-            lines = [
-                line.split()
-                for line in Path(f"/proc/{process.pid}/smaps_rollup").read_text().splitlines()
-            ]
-            total += sum(int(line[1]) << 10 for line in lines if line[0] == "Pss_Anon:")
-            lines = [
-                line.split()
-                for line in Path(f"/proc/{process.pid}/status").read_text().splitlines()
-            ]
-            # all have mapped the same
-            shared = max(
-                shared, 0, *(int(line[1]) << 10 for line in lines if line[0] == "RssShmem:")
-            )
-    return total + shared
-
-
-def _bytes_on_disk(folder: Path) -> int:
-    total = 0
+def bytes_on_disk(folder: Path) -> int:
+    num_blocks = 0
     for parent, _, names in os.walk(folder):
         for name in names:
-            with contextlib.suppress(OSError):  # gone meanwhile
-                total += 512 * os.stat(os.path.join(parent, name)).st_blocks
-    return total
+            with suppress(OSError):  # the peer has just removed the file
+                num_blocks += Path(parent, name).stat().st_blocks
+    return 512 * num_blocks
 
 
-def measure(shape: dict[str, int], num_rounds: int) -> dict[str, Any]:
-    with tempfile.TemporaryDirectory(prefix="decentra-bench-") as name:
-        here = Place(None, Path(name))
-        peaks = Peaks(here, [here.folder / "p0", here.folder / "p1"])
-        peaks.start()
-        try:
-            return _story(
-                here,
-                peaks,
-                [*SETTINGS, *(f"model.config.{key}={value}" for key, value in shape.items())],
-                num_rounds,
-            )
-        finally:
-            peaks.stop()
-            here.close()
+class Scenario:
+    """The host and the two peers, with the kill and the return of one of them."""
+
+    def __init__(self, launcher: Launcher, settings: Sequence[str]) -> None:
+        self._launcher = launcher
+        self.run, self.manifest = create(launcher.folder / "run", None, settings)
+        self.host, self.invite = launcher.start_host(self.run, "--verbose")
+        self.commits = EventLog(launcher.log_path("host"), "merged")
+        self.survivor = self._join(SURVIVOR, log_name=SURVIVOR)
+        self.victim = self._join(VICTIM, log_name=VICTIM)
+
+    def num_rounds(self) -> int:
+        return len(self.commits.read())
+
+    def num_full_rounds(self) -> int:
+        return sum(commit["num_peers"] == 2 for commit in self.commits.read())
+
+    def kill_victim(self) -> None:
+        self._launcher.processes.remove(self.victim)
+        self.victim.kill()
+        self.victim.wait()
+        report_progress(f"{VICTIM} was killed after {self.num_rounds()} rounds")
+        goal = self.num_rounds() + NUM_ROUNDS_AWAY
+        self.wait_for("rounds without the killed peer", lambda: self.num_rounds() >= goal)
+
+    def restart_victim(self) -> None:
+        goal = self.num_full_rounds() + 2
+        self.victim = self._join(VICTIM, log_name=f"{VICTIM}-back")
+        self.wait_for("the killed peer's return", lambda: self.num_full_rounds() >= goal)
+        report_progress(f"{VICTIM} is back after {self.num_rounds()} rounds")
+
+    def wait_for(self, description: str, condition: Callable[[], bool]) -> None:
+        start_s = time.monotonic()
+        while not condition():
+            self._launcher.check_all_running()
+            if time.monotonic() - start_s > DEADLINE_S:
+                raise SystemExit(f"waited {DEADLINE_S:g} s for {description}")
+            time.sleep(POLL_S)
+
+    def seconds_per_round(self) -> float:
+        durations_s = []
+        for earlier, later in itertools.pairwise(self.commits.read()):
+            if earlier["num_peers"] == later["num_peers"] == 2:
+                durations_s.append(unix_time_s(later) - unix_time_s(earlier))
+        return statistics.median(durations_s)
+
+    def _join(self, name: str, log_name: str) -> subprocess.Popen[str]:
+        options = ["--name", name, "--json", *self._launcher.peer_options(name)]
+        return self._launcher.start(log_name, [*CLI, "join", self.invite, *options])
 
 
-def _story(here: Place, peaks: Peaks, settings: Sequence[str], num_rounds: int) -> dict[str, Any]:
-    manifest, invite = start_swarm(here, settings, 0)
-    layout = RunDir(here.folder / "run").layout(manifest)
-    host = here.processes[0]
-    log = Log(here.folder / "host.log", "merged")
-    say(f"a run of {layout.num_elements / 1e6:.0f} M parameters")
-    other, victim = (_join(here, invite, f"p{i}") for i in range(2))
+def measure(launcher: Launcher, peaks: Peaks, settings: list[str], rounds: int) -> dict[str, Any]:
+    swarm = Scenario(launcher, settings)
+    layout = swarm.run.layout(swarm.manifest)
+    report_progress(f"the model has {layout.num_elements / 1e6:.0f} M parameters")
+    swarm.wait_for("the first rounds", lambda: swarm.num_full_rounds() >= max(1, rounds // 4))
+    killed_pid = swarm.victim.pid
+    swarm.kill_victim()
+    num_full_rounds_before_return = swarm.num_full_rounds()
+    swarm.restart_victim()
+    swarm.wait_for("the remaining rounds", lambda: swarm.num_rounds() >= rounds)
 
-    def num_full() -> int:
-        """Rounds that both peers were in."""
-        return sum(event["num_peers"] == 2 for event in log.read())
+    run_decentra("stop", swarm.run.root, timeout_s=DEADLINE_S)
+    digests = {
+        SURVIVOR: final_result(swarm.survivor, DEADLINE_S)["weights"],
+        VICTIM: final_result(swarm.victim, DEADLINE_S)["weights"],
+    }
+    report_progress("the run is over")
+    model_folder = launcher.folder / "model"
+    pulled = run_decentra("pull", swarm.invite, model_folder, timeout_s=DEADLINE_S)
 
-    _wait(here, "the first rounds", lambda: num_full() >= max(1, num_rounds // 4))
-    here.processes.remove(victim)
-    victim.kill()
-    victim.wait()
-    num_before = len(log.read())
-    say(f"p1 killed after {num_before} rounds")
-    _wait(
-        here,
-        "rounds without the killed peer",
-        lambda: len(log.read()) >= num_before + NUM_ROUNDS_AWAY,
-    )
-    before_return = num_full()
-    back = _join(here, invite, "p1", "p1-back")
-    _wait(here, "the killed peer's return", lambda: num_full() > before_return + 1)
-    say(f"p1 is back after {len(log.read())} rounds")
-    _wait(here, "the other rounds", lambda: len(log.read()) >= num_rounds)
-    _decentra(here, "stop", str(here.folder / "run"))
-    ends = [
-        json.loads(peer.communicate(timeout=DEADLINE_S)[0].splitlines()[-1])
-        for peer in (other, back)
-    ]
-    say("the run is over")
-    pulled = _decentra(here, "pull", invite, str(here.folder / "model"))
-    held_bytes = [
-        4 * sum(f.num_elements for f in layout.fragments if f.id in end["weights"]) for end in ends
-    ]
-    memory = [peaks.memory[other.pid], max(peaks.memory[victim.pid], peaks.memory[back.pid])]
-    imports = int(
-        subprocess.run(
-            [sys.executable, "-c", PRINT_MEMORY_OF_IMPORTS],
-            capture_output=True,
-            text=True,
-            check=True,
-        ).stdout
-    )
-    gaps = [
-        b["at_s"] - a["at_s"]
-        for a, b in itertools.pairwise(log.read())
-        if a["num_peers"] == b["num_peers"] == 2
-    ]
+    memory_bytes = {
+        SURVIVOR: peaks.memory_bytes[swarm.survivor.pid],
+        VICTIM: max(peaks.memory_bytes[killed_pid], peaks.memory_bytes[swarm.victim.pid]),
+    }
+    import_bytes = int(run_process([sys.executable, "-c", PRINT_MEMORY_OF_IMPORTS], "importing"))
+    copy_bytes = {name: fp32_bytes(layout, digests[name]) for name in digests}
+    peer_weights = digests[SURVIVOR].items() | digests[VICTIM].items()
     return {
         "num_params": layout.num_elements,
-        "num_experts": manifest.model.num_experts,
-        "rounds_confirmed": len(log.read()),
-        "peak_bytes_per_peer": max(memory),
-        "copies": max((m - imports) / held for m, held in zip(memory, held_bytes, strict=True)),
-        "host_peak_bytes": peaks.memory[host.pid],
-        "disk_copies": max(
-            most / held for most, held in zip(peaks.disk.values(), held_bytes, strict=True)
-        ),
-        "killed_and_back": num_full() > before_return,
-        "anchors_equal": {one for end in ends for one in end["weights"].items()}
-        == set(pulled["weights"].items()),
-        "pulled_and_loaded": _loads(here.folder / "model", layout.num_elements),
-        "seconds_per_round": statistics.median(gaps),
+        "num_experts": swarm.manifest.model.num_experts,
+        "rounds_confirmed": swarm.num_rounds(),
+        "peak_bytes_per_peer": max(memory_bytes.values()),
+        "copies": max((memory_bytes[name] - import_bytes) / copy_bytes[name] for name in digests),
+        "host_peak_bytes": peaks.memory_bytes[swarm.host.pid],
+        "disk_copies": max(peaks.disk_bytes[name] / copy_bytes[name] for name in digests),
+        "killed_and_back": swarm.num_full_rounds() > num_full_rounds_before_return,
+        "anchors_equal": peer_weights == set(pulled["weights"].items()),
+        "pulled_and_loaded": loads_in_transformers(model_folder, layout.num_elements),
+        "seconds_per_round": swarm.seconds_per_round(),
     }
 
 
-def _join(here: Place, invite: str, name: str, log: str | None = None) -> subprocess.Popen[str]:
-    where = [
-        "--name",
-        name,
-        "--dir",
-        str(here.folder / name),
-        "--listen",
-        "/ip4/127.0.0.1/tcp/0",
-        "--json",
-        "--log-json",
-        "--verbose",
-    ]
-    return here.start(name, [*CLI, "join", invite, *where], log or name)
+def fp32_bytes(layout: Layout, digests: dict[str, str]) -> int:
+    """Returns the size of the fragments for which a peer has reported a digest."""
+    held = [fragment for fragment in layout.fragments if fragment.id in digests]
+    return 4 * sum(fragment.num_elements for fragment in held)
 
 
-def _decentra(here: Place, *args: str) -> dict[str, Any]:
-    """What a command that ends by itself says last."""
-    done = subprocess.run(
-        [*CLI, *args, "--json"], capture_output=True, text=True, timeout=DEADLINE_S
-    )
-    if done.returncode:
-        raise SystemExit(f"decentra {args[0]} ended with {done.returncode}: {done.stderr[-500:]}")
-    say(f"decentra {args[0]}: done")
-    found: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
-    return found
-
-
-def _loads(folder: Path, num_params: int) -> bool:
+def loads_in_transformers(folder: Path, num_params: int) -> bool:
     from transformers import AutoModelForCausalLM
 
     model = AutoModelForCausalLM.from_pretrained(folder)
     logits_BTV = model(torch.tensor([list(b"It was")])).logits
-    return (
-        bool(logits_BTV.isfinite().all())
-        and sum(p.numel() for p in model.parameters()) == num_params
-    )
+    return bool(logits_BTV.isfinite().all()) and model.num_parameters() == num_params
 
 
-def _wait(here: Place, what: str, holds: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + DEADLINE_S
-    while not holds():
-        here.check()
-        if time.monotonic() > deadline:
-            raise SystemExit(f"{what}: not within {DEADLINE_S:g} s")
-        time.sleep(0.1)
+def main() -> None:
+    parser = make_parser(__doc__)
+    parser.add_argument("--params", type=int, default=300, help="millions; a layer has 26")
+    parser.add_argument("--rounds", type=int, default=20)
+    args = parser.parse_args()
 
-
-def say(line: str) -> None:
-    print(f"[{time.strftime('%H:%M:%S')}] {line}", file=sys.stderr, flush=True)
-
-
-def main(argv: Sequence[str] | None = None) -> int:
-    def extra(parser: argparse.ArgumentParser) -> None:
-        parser.add_argument(
-            "--params", type=int, default=300, help="millions, about: whole layers of 26"
-        )
-        parser.add_argument("--rounds", type=int, default=NUM_ROUNDS)
-
-    args = arguments((__doc__ or "").splitlines()[0], argv, extra)
     torch.set_num_threads(1)
-    shape = (
-        TINY | {"num_hidden_layers": 1}
-        if args.quick
-        else SHAPE | {"num_hidden_layers": max(1, round(args.params * 1e6 / LAYER_PARAMS))}
-    )
-    show(measure(shape, 4 if args.quick else args.rounds) | {"machine": machine()}, args.json)
-    return 0
+    num_layers = max(1, round(args.params * 1e6 / PARAMS_PER_LAYER))
+    shape = QUICK_SHAPE if args.quick else SHAPE | {"num_hidden_layers": num_layers}
+    settings = [*SETTINGS, *(f"model.config.{key}={value}" for key, value in shape.items())]
+    with (
+        tempfile.TemporaryDirectory(prefix="decentra-bench-") as folder,
+        Launcher(Path(folder)) as launcher,
+        sampling(launcher) as peaks,
+    ):
+        figures = measure(launcher, peaks, settings, rounds=4 if args.quick else args.rounds)
+    print_result(figures | {"machine": describe_machine()}, args.json)
 
 
 if __name__ == "__main__":
-    raise SystemExit(main())
+    main()

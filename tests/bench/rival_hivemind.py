@@ -1,9 +1,9 @@
-"""One peer of a hivemind averaging group, for tests.bench.round: averages a vector a few times
-and prints how long each took.
+"""One peer of a hivemind averaging group, for `tests.bench.round`.
 
-    python tests/bench/rival_hivemind.py NUM_PARAMS NUM_PEERS NUM_ROUNDS INDEX HOST_ADDRESS [INITIAL_PEER]
+    python rival_hivemind.py NUM_PARAMS NUM_PEERS NUM_ROUNDS INDEX ADDRESS [INITIAL_PEER]
 
-The first peer prints its DHT address; all begin a round at the same full second.
+It prints its DHT address, waits for a line on stdin, averages a vector in each round, and prints
+the durations. A failed round has the duration null.
 """
 
 from __future__ import annotations
@@ -20,11 +20,19 @@ from hivemind.compression import Float16Compression
 ROUND_TIMEOUT_S = 300.0
 
 
+def wait_for_full_second() -> None:
+    """Lets all peers begin a round at the same time."""
+    while time.time() % 1.0 > 0.05:
+        time.sleep(0.005)
+
+
 def main() -> None:
     num_params, num_peers, num_rounds, index = map(int, sys.argv[1:5])
-    address, initial = sys.argv[5], sys.argv[6:]
+    address, *initial_peers = sys.argv[5:]
     torch.set_num_threads(1)
-    dht = hivemind.DHT(initial_peers=initial, host_maddrs=[f"/ip4/{address}/tcp/0"], start=True)
+    dht = hivemind.DHT(
+        initial_peers=initial_peers, host_maddrs=[f"/ip4/{address}/tcp/0"], start=True
+    )
     print(json.dumps({"maddr": str(dht.get_visible_maddrs()[0])}), flush=True)
     values = torch.randn(num_params, generator=torch.Generator().manual_seed(index))
     averager = DecentralizedAverager(
@@ -38,18 +46,19 @@ def main() -> None:
         request_timeout=2.0,
         start=True,
     )
-    sys.stdin.readline()  # everybody is here
-    durations = []
+    sys.stdin.readline()  # all peers have started
+
+    durations_s = []
     for _ in range(num_rounds):
-        while time.time() % 1.0 > 0.05:
-            time.sleep(0.005)
-        start = time.perf_counter()
+        wait_for_full_second()
+        start_s = time.perf_counter()
         group = averager.step(timeout=ROUND_TIMEOUT_S)
-        durations.append(
-            time.perf_counter() - start if group is not None and len(group) == num_peers else None
-        )
-    print(json.dumps({"durations_s": durations}), flush=True)
-    sys.stdin.readline()  # the CPU times of a process are read while it lives
+        duration_s = time.perf_counter() - start_s
+        has_all_peers = group is not None and len(group) == num_peers
+        durations_s.append(duration_s if has_all_peers else None)
+    print(json.dumps({"durations_s": durations_s}), flush=True)
+
+    sys.stdin.readline()  # the benchmark can only read the CPU time of a living process
     averager.shutdown()
     dht.shutdown()
 

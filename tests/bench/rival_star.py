@@ -1,11 +1,10 @@
-"""A star as in SPES (arXiv 2602.11543): every peer sends its whole fp32 weights to one server,
-which averages and sends the mean back.
+"""Averages fp32 weights through one server, as SPES does (arXiv 2602.11543).
 
-    python tests/bench/rival_star.py server NUM_PARAMS NUM_PEERS NUM_ROUNDS ADDRESS
-    python tests/bench/rival_star.py peer NUM_PARAMS NUM_PEERS NUM_ROUNDS ADDRESS PORT
+    python rival_star.py server NUM_PARAMS NUM_PEERS NUM_ROUNDS ADDRESS
+    python rival_star.py peer NUM_PARAMS NUM_PEERS NUM_ROUNDS ADDRESS PORT
 
-Bare sockets, no serialisation, no check, no disk: the least that a star can cost. The server prints
-its port; peers print how long each round took.
+It uses bare sockets, without serialisation, checks or disk, so it shows the least that a star
+topology can cost. The server prints its port, and each peer prints the durations of its rounds.
 """
 
 from __future__ import annotations
@@ -17,55 +16,54 @@ import time
 
 import numpy as np
 
-
-def receive(connection: socket.socket, values: np.ndarray) -> None:
-    view = memoryview(values).cast("B")
-    at = 0
-    while at < len(view):
-        num_bytes = connection.recv_into(view[at:])
-        if not num_bytes:
-            raise SystemExit("the other end is gone")
-        at += num_bytes
+TIMEOUT_S = 600
 
 
-def serve(num_params: int, num_peers: int, num_rounds: int, address: str) -> None:
+def receive_into(connection: socket.socket, values: np.ndarray) -> None:
+    unfilled = values.data.cast("B")
+    while unfilled:
+        num_bytes = connection.recv_into(unfilled)
+        if num_bytes == 0:
+            raise SystemExit("the other end has closed the connection")
+        unfilled = unfilled[num_bytes:]
+
+
+def run_server(num_params: int, num_peers: int, num_rounds: int, address: str) -> None:
     with socket.create_server((address, 0)) as listener:
         print(json.dumps({"port": listener.getsockname()[1]}), flush=True)
         peers = [listener.accept()[0] for _ in range(num_peers)]
         values = np.empty(num_params, np.float32)
         for _ in range(num_rounds):
-            total = np.zeros(num_params, np.float32)
+            mean = np.zeros(num_params, np.float32)
             for peer in peers:
-                receive(peer, values)
-                total += values
-            total /= num_peers
+                receive_into(peer, values)
+                mean += values
+            mean /= num_peers
             for peer in peers:
-                peer.sendall(memoryview(total).cast("B"))
-    sys.stdin.readline()
+                peer.sendall(mean.data.cast("B"))
 
 
-def take_part(num_params: int, num_rounds: int, address: str, port: int) -> None:
-    values, durations = np.random.default_rng(0).standard_normal(num_params).astype(np.float32), []
-    with socket.create_connection((address, port), timeout=600) as server:
+def run_peer(num_params: int, num_rounds: int, address: str, port: int) -> None:
+    values = np.random.default_rng(0).standard_normal(num_params).astype(np.float32)
+    durations_s = []
+    with socket.create_connection((address, port), timeout=TIMEOUT_S) as server:
         for _ in range(num_rounds):
-            start = time.perf_counter()
-            server.sendall(memoryview(values).cast("B"))
-            receive(server, values)
-            durations.append(time.perf_counter() - start)
-    print(json.dumps({"durations_s": durations}), flush=True)
-    sys.stdin.readline()  # the CPU times of a process are read while it lives
+            start_s = time.perf_counter()
+            server.sendall(values.data.cast("B"))
+            receive_into(server, values)
+            durations_s.append(time.perf_counter() - start_s)
+    print(json.dumps({"durations_s": durations_s}), flush=True)
 
 
 def main() -> None:
-    role, num_params, num_peers, num_rounds, address = (
-        sys.argv[1],
-        *map(int, sys.argv[2:5]),
-        sys.argv[5],
-    )
+    role = sys.argv[1]
+    num_params, num_peers, num_rounds = map(int, sys.argv[2:5])
+    address = sys.argv[5]
     if role == "server":
-        serve(num_params, num_peers, num_rounds, address)
+        run_server(num_params, num_peers, num_rounds, address)
     else:
-        take_part(num_params, num_rounds, address, int(sys.argv[6]))
+        run_peer(num_params, num_rounds, address, port=int(sys.argv[6]))
+    sys.stdin.readline()  # the benchmark can only read the CPU time of a living process
 
 
 if __name__ == "__main__":

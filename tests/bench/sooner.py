@@ -1,300 +1,400 @@
-"""How much sooner several machines reach the loss that the best single one reaches alone.
+"""Measures how much sooner several machines reach a loss than the best single machine does.
 
     python -m tests.bench.sooner [--json] [--quick] [--seeds 1,2,3] [--picture FILE]
 
-The peers are real training code in one process: ``tests.bench.lab``. All read the same texts, 50
-MB from installed packages, in windows of 128 bytes. A single machine gets the same outer step,
-applied to itself, and the same mean of the last weights. Of its batches the best one counts, for
-each loss anew.
+The peers are those of `tests.bench.lab`. All read the same 50 MB of installed source code, in
+windows of 128 bytes. A single machine applies the same outer step to its own deltas, and gets the
+same mean of its last weights. For each loss, its best batch size counts.
 
-rows    ``times_sooner``: seconds until a single machine has a loss, over those of the peers: the lowest loss that both reach
-        ``behind_union``: loss over that of one machine which has all their batches, after about as many steps, less 1
-        ``loss_at``: held-out loss in nats per byte by steps of each peer; ``late``: steps of a peer until an update of a round arrives
+Losses are measured, and seconds are computed: the number of steps times the duration of a step on
+the idle machine. As with `init --upload`, the uplink determines the steps between two rounds. An
+update arrives after `ROUND_S` plus the time to send a peer's packets. The rounds of a single
+machine have the default length and take no time.
 
-Seconds are steps times those of a step, measured here with nothing else to do. A line's upload
-decides how far merges are apart, as with ``init --upload``, and how late updates are: ROUND_S, and
-what a peer sends, over the line. A single machine merges with itself as often as the defaults
-say, and that takes it no time.
+Each row has:
+    times_sooner  The seconds of a single machine over those of the peers, until the lowest loss
+                  that both reach. It is the mean over the seeds, and `least` is the minimum.
+    behind_union  The peers' loss over that of one machine with all their batches, after about as
+                  many steps, minus 1.
+    loss_at       The held-out loss in nats per byte, by the steps of each peer.
+    late          The steps that a peer makes until a round's update arrives.
 """
 
 from __future__ import annotations
 
-import argparse
 import hashlib
 import os
 import statistics
-import sys
 from collections import deque
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
+from dataclasses import dataclass
 from functools import cache, partial
 from importlib.util import find_spec
-from itertools import pairwise
+from itertools import islice, pairwise
 from math import ceil, inf
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
+from torch import Tensor
 
 from decentra.config import Manifest, bytes_per_s, parse_config
 from decentra.data.windows import WindowSource
 from decentra.doctor.forecast import for_home_lines, up_bytes_per_round
+from decentra.ids import PeerId
 from decentra.models.evaluate import window_losses
 from decentra.runs.weight_average import num_averaged
-from tests.bench.lab import Peer, described, model_with, rounds, start_weights
-from tests.bench.measure import arguments, machine, median_s, show
+from tests.bench.lab import (
+    FragmentWeights,
+    Nesterov,
+    Peer,
+    described,
+    model_with,
+    run_rounds,
+    start_weights,
+)
+from tests.bench.measure import (
+    describe_machine,
+    make_parser,
+    median_duration_s,
+    print_result,
+    report_progress,
+)
 
-BATCH = 4  # windows in a step of a peer
-SINGLE_STEPS = {2: 2000, 4: 1250, 8: 750, 16: 600, 32: 400}  # by windows in a step
-ROUND_S = 0.1  # with almost nothing to send: tests.bench.control
-LINES = {"50 Mbit/s": "50mbit", "10 Mbit/s": "10mbit"}
-# of each peer, by their number: as many as a single machine takes with all their batches
-NUM_STEPS = {2: 750, 4: 600, 8: 400}
-EVERY, NUM_WINDOWS = 40, 128
-HELD_OUT = 5 / 256  # of the files
+PEER_BATCH_SIZE = 4
+STEPS_BY_BATCH_SIZE = {2: 2000, 4: 1250, 8: 750, 16: 600, 32: 400}  # of a single machine
+ROUND_S = 0.1  # a round with almost nothing to send, from `tests.bench.control`
+UPLINKS = {"50 Mbit/s": "50mbit", "10 Mbit/s": "10mbit"}
+EVALUATION_STEPS = 40
+NUM_HELD_OUT_WINDOWS = 128
+HELD_OUT_FRACTION = 5 / 256  # of the files
+MAX_FILE_BYTES = 60_000
+EXACT_CODEC = {"codec": {"name": "fp32"}}
 
-Curve = list[tuple[float, float]]  # steps of each peer or seconds, held-out loss
+Curve = list[tuple[float, float]]  # pairs of steps or seconds, and the held-out loss
+
+
+class Corpus(NamedTuple):
+    train: bytes
+    held_out: bytes
+
+
+@dataclass(frozen=True)
+class Job:
+    """One training run. `settings` are sections of its manifest."""
+
+    settings: Mapping[str, Any]
+    seed: int
+    num_peers: int
+    num_steps: int
+    delay_steps: int = 0
+    nesterov: Nesterov | None = None
+
+
+class Swarm(NamedTuple):
+    """Identifies the job of several machines."""
+
+    num_peers: int
+    link: str
+    seed: int
+
+
+class Baseline(NamedTuple):
+    """Identifies the job of a single machine by its batch size, or of DiLoCo by its peers."""
+
+    kind: str
+    size: int
+    seed: int
+
+
+JobKey = Swarm | Baseline
+
+
+def package_folder(name: str) -> Path:
+    spec = find_spec(name)
+    assert spec is not None, f"{name} is not installed"
+    return Path(str(spec.origin)).parent
 
 
 @cache
-def texts() -> tuple[bytes, bytes]:
-    """Source files of Python, torch and sympy: to train on, and held out."""
-    train, held_out = list[bytes](), list[bytes]()
-    sympy, of_torch = (Path(str(find_spec(name).origin)).parent for name in ("sympy", "torch"))  # type: ignore[union-attr]
-    for root, suffix in (
-        (Path(os.__file__).parent, ".py"),
-        (of_torch, ".py"),
-        (of_torch / "include/torch", ".h"),
-        (sympy, ".py"),
-    ):
-        for path in sorted(root.rglob(f"*{suffix}")):
+def load_corpus() -> Corpus:
+    """Reads the source files of Python, torch and sympy."""
+    sources = [
+        (Path(os.__file__).parent, "*.py"),
+        (package_folder("torch"), "*.py"),
+        (package_folder("torch") / "include/torch", "*.h"),
+        (package_folder("sympy"), "*.py"),
+    ]
+    train = []
+    held_out = []
+    for root, pattern in sources:
+        for path in sorted(root.rglob(pattern)):
             name = path.relative_to(root).as_posix()
-            if (
-                "site-packages" in name
-                or "test" in name
-                or b"\0" in (data := path.read_bytes()[:60_000])
-            ):
+            if "site-packages" in name or "test" in name:
                 continue
-            (
-                held_out if hashlib.sha256(name.encode()).digest()[0] / 256 < HELD_OUT else train
-            ).append(data)
-    return b"\n".join(train), b"\n".join(held_out)
+            data = path.read_bytes()[:MAX_FILE_BYTES]
+            if b"\0" in data:
+                continue
+            if hashlib.sha256(name.encode()).digest()[0] / 256 < HELD_OUT_FRACTION:
+                held_out.append(data)
+            else:
+                train.append(data)
+    return Corpus(b"\n".join(train), b"\n".join(held_out))
 
 
-def curve(
-    settings: Mapping[str, Any],
-    seed: int,
-    num_peers: int,
-    num_steps: int,
-    late: int = 0,
-    nesterov: tuple[float, float] | None = None,
-) -> Curve:
-    """The held-out loss of the model that people get: the mean of the last weights."""
+def make_manifest(**settings: Any) -> Manifest:
+    values = {"name": "sooner", "placement": {"experts_per_peer": 8}, **settings}
+    return parse_config(Manifest, values, "sooner")
+
+
+def loss_of_mean(
+    manifest: Manifest, history: Sequence[FragmentWeights], windows_BT1: Tensor
+) -> float:
+    """Returns the loss of the mean of several rounds' weights, which is what `pull` writes."""
+    mean_weights = {}
+    for fragment in history[0]:
+        mean_weights[fragment] = torch.stack([weights[fragment] for weights in history]).mean(0)
+    model = model_with(manifest, mean_weights).eval()
+    with torch.no_grad():
+        losses = [window_losses(model, batch_BT1) for batch_BT1 in windows_BT1.split(32)]
+    return torch.cat(losses).mean().item()
+
+
+def train(job: Job) -> Curve:
+    """Returns the held-out loss by the steps of each peer."""
     torch.set_num_threads(1)
-    raw = {"name": "sooner", "seed": seed, "placement": {"experts_per_peer": 8}, **settings}
-    manifest, (train, held_out) = parse_config(Manifest, raw, "sooner"), texts()
+    manifest = make_manifest(seed=job.seed, **job.settings)
+    corpus = load_corpus()
+    seq_len = manifest.data.seq_len
     start = start_weights(manifest)
-    peers: list[Peer] = []
-    for number in range(num_peers):
-        peers.append(peer := Peer(manifest, None, start))
-        peer.peer = f"peer-{number}"  # type: ignore[assignment]
-        peer.source = WindowSource([train], manifest.data.seq_len, seed, peer.peer)
-    windows = WindowSource([held_out], manifest.data.seq_len, 0, "held out").next_batch(NUM_WINDOWS)
-    every, last, found = (
-        manifest.rounds.inner_steps,
-        deque[Any](maxlen=num_averaged(10**6)),
-        Curve(),
-    )
-    for number, weights in enumerate(rounds(manifest, peers, start, late, nesterov), 1):
-        last.append(dict(weights))
-        if number * every % EVERY < every:
-            some = list(last)[-num_averaged(number) :]
-            model = model_with(
-                manifest, {f: torch.stack([one[f] for one in some]).mean(0) for f in weights}
-            ).eval()
-            with torch.no_grad():
-                losses = torch.cat([window_losses(model, part) for part in windows.split(32)])
-            found.append((number * every, losses.mean().item()))
-        if number * every >= num_steps:
-            return found
-    raise AssertionError
+    peers = [Peer(manifest, None, start) for _ in range(job.num_peers)]
+    for index, peer in enumerate(peers):
+        peer.peer_id = PeerId(f"peer-{index}")
+        peer.source = WindowSource([corpus.train], seq_len, job.seed, peer.peer_id)
+    held_out = WindowSource([corpus.held_out], seq_len, 0, "held out")
+    windows_BT1 = held_out.next_batch(NUM_HELD_OUT_WINDOWS)
+
+    inner_steps = manifest.rounds.inner_steps
+    rounds = run_rounds(manifest, peers, start, job.delay_steps, job.nesterov)
+    history: deque[FragmentWeights] = deque(maxlen=num_averaged(10**6))
+    curve: Curve = []
+    for num_rounds, weights in enumerate(islice(rounds, ceil(job.num_steps / inner_steps)), 1):
+        history.append(weights)
+        num_steps = num_rounds * inner_steps
+        if num_steps % EVALUATION_STEPS < inner_steps:
+            averaged = list(history)[-num_averaged(num_rounds) :]
+            curve.append((num_steps, loss_of_mean(manifest, averaged, windows_BT1)))
+    return curve
 
 
-def times_sooner(alone: Sequence[Curve], together: Curve) -> float:
-    """Of curves over seconds, at the lowest loss that both reach."""
-    loss = max(min(loss for one in found for _, loss in one) for found in (alone, [together]))
-    return min(reached_at(loss, one) for one in alone) / reached_at(loss, together)
-
-
-def reached_at(loss: float, found: Curve) -> float:
-    """Where the curve first comes down to ``loss``, between two of its points; infinity where it
-    does not.
-    """
-    for (before, above), (after, below) in pairwise(found):
-        if below <= loss:
-            return before + (after - before) * min(1.0, max(0.0, (above - loss) / (above - below)))
+def time_to_reach(loss: float, curve: Curve) -> float:
+    """Interpolates where the curve first falls to `loss`. Returns infinity if it never does."""
+    for (start, start_loss), (end, end_loss) in pairwise(curve):
+        if end_loss <= loss:
+            fraction = (start_loss - loss) / (start_loss - end_loss)
+            return start + (end - start) * min(1.0, max(0.0, fraction))
     return inf
 
 
-def step_s(batch_sizes: Sequence[int], num_turns: int = 20) -> dict[int, float]:
-    """Median seconds of a peer's step by batch size, with nothing else to do.
+def lowest_loss(curve: Curve) -> float:
+    return min(loss for _, loss in curve)
 
-    The sizes take turns, and are compared within each turn: the results depend on their ratios, and
-    the speed of a shared machine changes within seconds.
+
+def speedup(single_curves: Sequence[Curve], swarm_curve: Curve) -> float:
+    """Compares curves over seconds at the lowest loss that both sides reach."""
+    loss = max(min(map(lowest_loss, single_curves)), lowest_loss(swarm_curve))
+    best_single_s = min(time_to_reach(loss, curve) for curve in single_curves)
+    return best_single_s / time_to_reach(loss, swarm_curve)
+
+
+def measure_step_s(batch_sizes: Sequence[int], num_turns: int = 20) -> dict[int, float]:
+    """Returns the median duration of a step for each batch size.
+
+    The results depend on the ratios of these durations, and the speed of a shared machine changes
+    within seconds. So the batch sizes take turns, and are compared within each turn.
     """
     torch.set_num_threads(1)
-    peers, times = dict[int, Peer](), {size: list[float]() for size in batch_sizes}
+    peers = {}
     for size in batch_sizes:
-        manifest = parse_config(
-            Manifest, {"name": "sooner", "train": {"batch_size": size}}, "sooner"
-        )
+        manifest = parse_config(Manifest, {"name": "sooner", "train": {"batch_size": size}}, "step")
         peers[size] = Peer(manifest, None, start_weights(manifest))
+    turns = []
     for _ in range(num_turns):
-        for size, peer in peers.items():
-            times[size].append(median_s(partial(peer.train, 1), 3))
-    first = times[batch_sizes[0]]
-    ratios = {
-        size: statistics.median(one / other for one, other in zip(found, first, strict=True))
-        for size, found in times.items()
+        turns.append({size: median_duration_s(partial(peers[size].train, 1), 3) for size in peers})
+
+    reference = batch_sizes[0]
+    reference_s = statistics.median(turn[reference] for turn in turns)
+    step_s = {}
+    for size in batch_sizes:
+        ratio = statistics.median(turn[size] / turn[reference] for turn in turns)
+        step_s[size] = ratio * reference_s
+    return step_s
+
+
+def swarm_job(key: Swarm, step_s: float) -> Job:
+    """Derives the length of a round and the delay of its update from the uplink."""
+    uplink = UPLINKS[key.link]
+    manifest = for_home_lines(*described(make_manifest(rounds={"up": uplink})))
+    min_round_s = manifest.rounds.every_s or 0
+    inner_steps = max(manifest.rounds.inner_steps, ceil(min_round_s / step_s))
+    sending_s = up_bytes_per_round(manifest) * (1 - 1 / key.num_peers) / bytes_per_s(uplink)
+    settings = {
+        "train": {"batch_size": PEER_BATCH_SIZE},
+        "rounds": {"inner_steps": inner_steps, "up": uplink},
     }
-    return {size: ratio * statistics.median(first) for size, ratio in ratios.items()}
-
-
-def merge_timing(num_peers: int, line: str, seconds: float) -> tuple[int, int]:
-    """Steps from merge to merge, and until an update arrives: deltas leave for their reducers, and
-    updates for the peers.
-    """
-    manifest = parse_config(
-        Manifest,
-        {"name": "sooner", "placement": {"experts_per_peer": 8}, "rounds": {"up": line}},
-        "sooner",
+    return Job(
+        settings,
+        key.seed,
+        key.num_peers,
+        num_steps=steps_of_swarm(key.num_peers),
+        delay_steps=min(inner_steps, ceil((ROUND_S + sending_s) / step_s)),
     )
-    manifest = for_home_lines(*described(manifest))
-    rounds = manifest.rounds
-    every = max(rounds.inner_steps, ceil((rounds.every_s or 0) / seconds))
-    sent_s = up_bytes_per_round(manifest) * (1 - 1 / num_peers) / bytes_per_s(line)
-    return every, min(every, ceil((ROUND_S + sent_s) / seconds))
 
 
-def main(options: argparse.Namespace) -> dict[str, Any]:
-    seeds = [int(seed) for seed in options.seeds.split(",")][: 1 if options.quick else None]
-    sizes, singles = ((4, 8), (8, 16, 32)) if options.quick else ((2, 4, 8), (2, 4, 8, 16, 32))
-    seconds = step_s(sorted({BATCH, *singles}))
-    print(f"seconds of a step by batch size: {seconds}", file=sys.stderr, flush=True)
-    # one machine sends nothing
-    train, exact = {"train": {"batch_size": BATCH}}, {"codec": {"name": "fp32"}}
-    jobs = dict[Any, tuple[Any, ...]]()
-    for seed in seeds:
-        for size in reversed(sizes):
-            for line, up in LINES.items():
-                every, late = merge_timing(size, up, seconds[BATCH])
-                jobs[size, line, seed] = (
-                    train | {"rounds": {"inner_steps": every, "up": up}},
-                    seed,
-                    size,
-                    NUM_STEPS[size],
-                    late,
-                )
-        for batch in reversed(singles):
-            jobs["single", batch, seed] = (
-                exact | {"train": {"batch_size": batch}},
-                seed,
-                1,
-                SINGLE_STEPS[batch],
-            )
-        if not options.quick:
-            diloco = {"rounds": {"inner_steps": 50}, "outer": {"rule": "average", "merge": "mean"}}
-            jobs["DiLoCo", 4, seed] = exact | train | diloco, seed, 4, NUM_STEPS[4], 0, (0.7, 0.9)
-    with ProcessPoolExecutor(os.cpu_count()) as pool:
-        waiting = {pool.submit(curve, *job): name for name, job in jobs.items()}
-        curves = dict[Any, Curve]()
-        for one in as_completed(waiting):
-            curves[waiting[one]] = one.result()
-            print(
-                f"{len(curves)} of {len(jobs)}: {waiting[one]} ends with a loss of {one.result()[-1][1]:.3f}",
-                file=sys.stderr,
-                flush=True,
-            )
-    timed = {
-        name: [
-            (steps * seconds[name[1] if name[0] == "single" else BATCH], loss)
-            for steps, loss in found
-        ]
-        for name, found in curves.items()
+def single_job(key: Baseline) -> Job:
+    settings = {**EXACT_CODEC, "train": {"batch_size": key.size}}  # one machine sends nothing
+    return Job(settings, key.seed, num_peers=1, num_steps=STEPS_BY_BATCH_SIZE[key.size])
+
+
+def diloco_job(key: Baseline) -> Job:
+    settings = {
+        **EXACT_CODEC,
+        "train": {"batch_size": PEER_BATCH_SIZE},
+        "rounds": {"inner_steps": 50},
+        "outer": {"rule": "average", "merge": "mean"},
     }
-    rows = []
-    for size in sizes:
-        for line in LINES:
-            times = [
-                times_sooner(
-                    [timed["single", batch, seed] for batch in singles], timed[size, line, seed]
-                )
-                for seed in seeds
-            ]
-            behind = [
-                curves[size, line, seed][-1][1] / curves["single", size * BATCH, seed][-1][1] - 1
-                for seed in seeds
-            ]
-            rows.append(
-                {
-                    "peers": size,
-                    "line": line,
-                    "seeds": seeds,
-                    "times_sooner": statistics.mean(times),
-                    "least": min(times),
-                    "behind_union": statistics.mean(behind),
-                    "loss_at": dict(curves[size, line, seeds[0]]),
-                    "inner_steps": jobs[size, line, seeds[0]][0]["rounds"]["inner_steps"],
-                    "late": jobs[size, line, seeds[0]][4],
-                }
-            )
-    if options.picture:
-        draw(options.picture, timed, seeds[0], sizes, singles)
-    others = {
-        " ".join(map(str, name)): found
-        for name, found in curves.items()
-        if name[0] in ("single", "DiLoCo")
-    }
-    return {
-        "rows": rows,
-        "others": others,
-        "step_s": seconds,
-        "num_bytes": len(texts()[0]),
-        "machine": machine(),
-    }
+    nesterov = Nesterov(lr=0.7, momentum=0.9)
+    return Job(settings, key.seed, key.size, steps_of_swarm(key.size), nesterov=nesterov)
 
 
-def draw(
-    path: Path, timed: Mapping[Any, Curve], seed: int, sizes: Sequence[int], singles: Sequence[int]
-) -> None:
-    """Held-out loss by seconds for several machines, and for one with the batch that gets it
-    soonest to where the fewest of them end.
+def steps_of_swarm(num_peers: int) -> int:
+    """Returns the steps of a single machine that has the batches of all peers."""
+    return STEPS_BY_BATCH_SIZE[num_peers * PEER_BATCH_SIZE]
+
+
+class Experiment:
+    """Plans and trains all runs, and compares their curves."""
+
+    def __init__(self, seeds: list[int], is_quick: bool) -> None:
+        self.seeds = seeds[:1] if is_quick else seeds
+        self.swarm_sizes = (4, 8) if is_quick else (2, 4, 8)
+        self.batch_sizes = (8, 16, 32) if is_quick else (2, 4, 8, 16, 32)
+        self.step_s = measure_step_s(sorted({PEER_BATCH_SIZE, *self.batch_sizes}))
+        report_progress(f"seconds of a step by batch size: {self.step_s}")
+        self.jobs: dict[JobKey, Job] = {}
+        self.curves: dict[JobKey, Curve] = {}
+        for seed in self.seeds:
+            self._plan(seed, with_diloco=not is_quick)
+
+    def _plan(self, seed: int, with_diloco: bool) -> None:
+        """Adds the jobs of one seed. Long ones come first, so that the workers end together."""
+        for num_peers in reversed(self.swarm_sizes):
+            for link in UPLINKS:
+                swarm = Swarm(num_peers, link, seed)
+                self.jobs[swarm] = swarm_job(swarm, self.step_s[PEER_BATCH_SIZE])
+        for batch_size in reversed(self.batch_sizes):
+            single = Baseline("single", batch_size, seed)
+            self.jobs[single] = single_job(single)
+        if with_diloco:
+            diloco = Baseline("DiLoCo", 4, seed)
+            self.jobs[diloco] = diloco_job(diloco)
+
+    def train_all(self) -> None:
+        with ProcessPoolExecutor(os.cpu_count()) as pool:
+            keys = {pool.submit(train, job): key for key, job in self.jobs.items()}
+            for future in as_completed(keys):
+                key = keys[future]
+                self.curves[key] = future.result()
+                progress = f"{len(self.curves)} of {len(self.jobs)}"
+                report_progress(f"{progress}: {key} ends at {self._final_loss(key):.3f}")
+
+    def over_seconds(self, key: JobKey) -> Curve:
+        step_s = self.step_s[self.jobs[key].settings["train"]["batch_size"]]
+        return [(num_steps * step_s, loss) for num_steps, loss in self.curves[key]]
+
+    def single_curves(self, seed: int) -> list[Curve]:
+        return [self.over_seconds(Baseline("single", size, seed)) for size in self.batch_sizes]
+
+    def row(self, num_peers: int, link: str) -> dict[str, Any]:
+        speedups = []
+        excess_losses = []
+        for seed in self.seeds:
+            swarm = Swarm(num_peers, link, seed)
+            union = Baseline("single", num_peers * PEER_BATCH_SIZE, seed)
+            speedups.append(speedup(self.single_curves(seed), self.over_seconds(swarm)))
+            excess_losses.append(self._final_loss(swarm) / self._final_loss(union) - 1)
+        first = Swarm(num_peers, link, self.seeds[0])
+        return {
+            "peers": num_peers,
+            "line": link,
+            "seeds": self.seeds,
+            "times_sooner": statistics.mean(speedups),
+            "least": min(speedups),
+            "behind_union": statistics.mean(excess_losses),
+            "loss_at": dict(self.curves[first]),
+            "inner_steps": self.jobs[first].settings["rounds"]["inner_steps"],
+            "late": self.jobs[first].delay_steps,
+        }
+
+    def _final_loss(self, key: JobKey) -> float:
+        return self.curves[key][-1][1]
+
+
+def draw(path: Path, experiment: Experiment) -> None:
+    """Plots the loss over seconds, for the first seed and the faster link.
+
+    The single machine has the batch size that first reaches the smallest swarm's final loss.
     """
     from matplotlib.figure import Figure
 
+    seed = experiment.seeds[0]
+    link = next(iter(UPLINKS))
+    sizes = experiment.swarm_sizes
+    swarm_curves = {size: experiment.over_seconds(Swarm(size, link, seed)) for size in sizes}
+    _, target_loss = swarm_curves[sizes[0]][-1]
+    single_curve = min(experiment.single_curves(seed), key=partial(time_to_reach, target_loss))
+
     figure = Figure((7, 3.6), layout="constrained")
     axes = figure.subplots()
-    line = next(iter(LINES))
-    loss = timed[sizes[0], line, seed][-1][1]
-    single = min(
-        (timed["single", batch, seed] for batch in singles),
-        key=lambda found: reached_at(loss, found),
-    )
-    for size, found in [(1, single), *((size, timed[size, line, seed]) for size in sizes)]:
-        axes.plot(*zip(*found, strict=True), label=f"{size} machine{'s' * (size > 1)}")
-    axes.axhline(loss, color="grey", linewidth=0.8, linestyle=":")
-    axes.set(
-        xlabel="seconds of training", ylabel="held-out loss, nats per byte", ylim=(loss - 0.1, 2.6)
-    )
+    axes.plot(*zip(*single_curve, strict=True), label="1 machine")
+    for size, curve in swarm_curves.items():
+        axes.plot(*zip(*curve, strict=True), label=f"{size} machines")
+    axes.axhline(target_loss, color="grey", linewidth=0.8, linestyle=":")
+    axes.set_xlabel("seconds of training")
+    axes.set_ylabel("held-out loss, nats per byte")
+    axes.set_ylim(target_loss - 0.1, 2.6)
     axes.legend(frameon=False)
     figure.savefig(path, dpi=120)
 
 
+def main() -> None:
+    parser = make_parser(__doc__, quick_help="4 and 8 machines, and one seed")
+    parser.add_argument("--seeds", default="1,2,3,4,5")
+    parser.add_argument("--picture", type=Path)
+    args = parser.parse_args()
+
+    experiment = Experiment([int(seed) for seed in args.seeds.split(",")], args.quick)
+    experiment.train_all()
+    if args.picture:
+        draw(args.picture, experiment)
+
+    rows = []
+    for num_peers in experiment.swarm_sizes:
+        rows += [experiment.row(num_peers, link) for link in UPLINKS]
+    baselines = {}
+    for key, curve in experiment.curves.items():
+        if isinstance(key, Baseline):
+            baselines[f"{key.kind} {key.size} {key.seed}"] = curve
+    result = {
+        "rows": rows,
+        "others": baselines,
+        "step_s": experiment.step_s,
+        "num_bytes": len(load_corpus().train),
+        "machine": describe_machine(),
+    }
+    print_result(result, args.json)
+
+
 if __name__ == "__main__":
-
-    def extra(parser: argparse.ArgumentParser) -> None:
-        parser.add_argument("--seeds", default="1,2,3,4,5")
-        parser.add_argument("--picture", type=Path)
-
-    given = arguments(str(__doc__), None, extra, quick="4 and 8 machines, one seed")
-    show(main(given), given.json)
+    main()

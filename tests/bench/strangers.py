@@ -1,16 +1,17 @@
-"""A run while a stranger holds 5,000 connections at each of its host's three ports.
+"""Measures a run while a stranger holds 5,000 connections at each of the host's three ports.
 
     python -m tests.bench.strangers --json [--connections 5000] [--seconds 30] [--habits silent,...]
 
-The stranger has the address of the peers and the organiser, and opens a connection again as soon
-as it is dropped; `tests/stranger.py` lists its habits. There is one row for a host with this
-machine's limit of descriptors, and one for a host with 1,024.
+The stranger has the same address as the peers and the organiser, and it reopens every connection
+that the host drops. `tests/stranger.py` lists its habits. One row is for a host with this machine's
+limit of file descriptors, and one for a host with 1,024.
 
-growth_mb         the most that the host and its p2pd together took above what they took before
-max_descriptors   the most that the host's process had open
-rounds_per_s      of two trainers, before the stranger came and while it is there
-newcomer_s        from the start of `join` until a delta of that peer is merged
-page_s, stop_s    until the page is loaded, and until `stop` has returned; null if that failed
+Figures:
+    growth_mb        The peak growth in the memory of the host and its p2pd.
+    max_descriptors  The peak number of the host's open file descriptors.
+    rounds_per_s     The pace of two trainers, before and during the attack.
+    newcomer_s       The time from the start of `join` until that peer's first delta is committed.
+    page_s, stop_s   The time to load the page and to run `stop`, or null if that failed.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from http.client import HTTPConnection
@@ -34,20 +35,24 @@ from urllib.parse import urlsplit
 
 import psutil
 
-from tests.bench.measure import arguments, load, machine, show
+from tests.bench.measure import (
+    describe_machine,
+    load_average,
+    make_parser,
+    print_result,
+    process_tree,
+)
+from tests.e2e.processes import Command, LocalCluster
 from tests.stranger import HABITS
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "e2e"))
-from processes import Command, Lab, lab
 
 FEW_DESCRIPTORS = 1024
 SAMPLE_S = 0.1
-PATIENCE_S = 180.0
+DEADLINE_S = 180.0
 
 
 @dataclass
 class Peak:
-    """The most that a host has taken so far."""
+    """The highest use of resources that was sampled so far."""
 
     memory_bytes: int = 0
     num_descriptors: int = 0
@@ -56,7 +61,7 @@ class Peak:
 def memory_bytes(host: psutil.Process) -> int:
     """Returns the resident memory of the host and its p2pd."""
     total = 0
-    for process in (host, *host.children(recursive=True)):
+    for process in process_tree(host.pid):
         with suppress(psutil.NoSuchProcess):  # p2pd is being replaced
             total += process.memory_info().rss
     return total
@@ -82,12 +87,12 @@ def sampling(host: psutil.Process) -> Iterator[Peak]:
 
 
 @contextmanager
-def strangers(ready: dict[str, Any], args: argparse.Namespace) -> Iterator[dict[str, Any]]:
-    """Runs a stranger at each port that the host has printed. Their counts are there afterwards."""
+def attacking(host_info: dict[str, Any], args: argparse.Namespace) -> Iterator[dict[str, Any]]:
+    """Runs a stranger at each port. The yielded dict receives their counts when the block ends."""
     ports = {
-        "service": ready["services"][0].rpartition(":")[2],
-        "page": str(urlsplit(ready["page"]).port),
-        "p2p": ready["bootstrap"][0].split("/")[4],
+        "service": host_info["services"][0].rpartition(":")[2],
+        "page": str(urlsplit(host_info["page"]).port),
+        "p2p": host_info["bootstrap"][0].split("/")[4],
     }
     command = [sys.executable, "-m", "tests.stranger", str(args.connections), args.habits]
     counts: dict[str, Any] = {}
@@ -98,7 +103,7 @@ def strangers(ready: dict[str, Any], args: argparse.Namespace) -> Iterator[dict[
             processes[kind] = stack.enter_context(process)
         yield counts
         for kind, process in processes.items():
-            counts[kind] = json.loads(process.communicate(timeout=PATIENCE_S)[0])
+            counts[kind] = json.loads(process.communicate(timeout=DEADLINE_S)[0])
 
 
 def rounds_per_s(host: Command, seconds: float) -> float:
@@ -109,10 +114,10 @@ def rounds_per_s(host: Command, seconds: float) -> float:
 
 def seconds_until(succeeds: Callable[[], bool]) -> float | None:
     """Returns how long one attempt took, or None if it failed."""
-    began_s = time.monotonic()
+    start_s = time.monotonic()
     with suppress(OSError, AssertionError):
         if succeeds():
-            return time.monotonic() - began_s
+            return time.monotonic() - start_s
     return None
 
 
@@ -126,39 +131,40 @@ def loads_page(url: str) -> bool:
         connection.close()
 
 
-def newcomer_contributes(swarm: Lab, invite: str) -> bool:
-    swarm.peer("join", invite, "newcomer").start()
-    swarm.wait_for(
+def newcomer_contributes(cluster: LocalCluster, invite: str) -> bool:
+    cluster.peer("join", invite, "newcomer").start()
+    cluster.wait_for(
         "a delta of the newcomer",
-        lambda: swarm.status(invite)["contributed"].get("newcomer"),
-        PATIENCE_S,
+        lambda: cluster.status(invite)["contributed"].get("newcomer"),
+        DEADLINE_S,
     )
     return True
 
 
-def measure(swarm: Lab, args: argparse.Namespace, max_files: int | None) -> dict[str, Any]:
+def measure(
+    cluster: LocalCluster, args: argparse.Namespace, max_files: int | None
+) -> dict[str, Any]:
     """Returns one row. `max_files` limits the host's descriptors."""
-    run = swarm.init()
-    host = swarm.host(run)
+    run = cluster.init()
+    host = cluster.host(run)
     if max_files is not None:
         host.limits[resource.RLIMIT_NOFILE] = max_files
-    invite = swarm.invite_of(host.start())
+    invite = cluster.invite_of(host.start())
     for name in ("first", "second"):
-        swarm.peer("join", invite, name).start()
-    swarm.more_rounds(host, 5, deadline_s=PATIENCE_S)
-    swarm.contributions(invite, {"first", "second"})
+        cluster.peer("join", invite, name).start()
+    cluster.wait_for_rounds(host, 5, deadline_s=DEADLINE_S)
+    cluster.wait_for_deltas(invite, "first", "second")
     row: dict[str, Any] = {"descriptor_limit": max_files}
     row["rounds_per_s_before"] = rounds_per_s(host, args.seconds / 3)
 
-    assert host.popen is not None
-    process = psutil.Process(host.popen.pid)
+    process = psutil.Process(host.process.pid)
     before_bytes = memory_bytes(process)
-    with sampling(process) as peak, strangers(host.last_json(), args) as counts:
-        time.sleep(args.seconds / 3)  # until it has all its connections
+    with sampling(process) as peak, attacking(host.last_json(), args) as counts:
+        time.sleep(args.seconds / 3)  # lets the stranger open all its connections
         row["rounds_per_s"] = rounds_per_s(host, args.seconds)
-        row["newcomer_s"] = seconds_until(lambda: newcomer_contributes(swarm, invite))
+        row["newcomer_s"] = seconds_until(lambda: newcomer_contributes(cluster, invite))
         row["page_s"] = seconds_until(lambda: loads_page(host.last_json()["page"]))
-        row["stop_s"] = seconds_until(lambda: swarm.run("stop", str(run.root), "--json")[0] == 0)
+        row["stop_s"] = seconds_until(lambda: bool(cluster.run("stop", run.root)))
     row["stranger"] = counts
     row["growth_mb"] = (peak.memory_bytes - before_bytes) / 1e6
     row["max_descriptors"] = peak.num_descriptors
@@ -167,25 +173,23 @@ def measure(swarm: Lab, args: argparse.Namespace, max_files: int | None) -> dict
     return row
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    def extra(parser: argparse.ArgumentParser) -> None:
-        parser.add_argument("--connections", type=int, default=5000, help="at each port")
-        parser.add_argument(
-            "--seconds", type=float, default=30.0, help="rounds are counted so long"
-        )
-        parser.add_argument("--habits", default=",".join(HABITS))
+def main() -> None:
+    parser = make_parser(__doc__)
+    parser.add_argument("--connections", type=int, default=5000, help="at each port")
+    parser.add_argument("--seconds", type=float, default=30.0, help="how long rounds are counted")
+    parser.add_argument("--habits", default=",".join(HABITS))
+    args = parser.parse_args()
 
-    args = arguments((__doc__ or "").splitlines()[0], argv, extra)
     limits: tuple[int | None, ...] = (None, FEW_DESCRIPTORS)
     if args.quick:
         args.connections = 60
         args.seconds = 3.0
         limits = (FEW_DESCRIPTORS,)
-    load_before = load()
+    load_before = load_average()
     rows = []
     for max_files in limits:
-        with tempfile.TemporaryDirectory() as folder, lab(Path(folder)) as swarm:
-            rows.append(measure(swarm, args, max_files))
+        with tempfile.TemporaryDirectory() as folder, LocalCluster(Path(folder)) as cluster:
+            rows.append(measure(cluster, args, max_files))
     result = {
         "num_connections": args.connections,
         "habits": args.habits.split(","),
@@ -194,11 +198,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         "stop_works": all(row["stop_s"] is not None for row in rows),
         "rows": rows,
         "load_before": load_before,
-        "machine": machine(),
+        "machine": describe_machine(),
     }
-    show(result, args.json)
-    return 0
+    print_result(result, args.json)
 
 
 if __name__ == "__main__":
-    raise SystemExit(main())
+    main()

@@ -1,112 +1,93 @@
-"""Two peers with different data, of which one has far fewer steps to do: what the model knows in
-the end of the data of each.
+"""Measures whether a run remembers the data of a peer that has far fewer steps than the other.
 
     python -m tests.bench.unequal --json [--seeds 3]
 
-Handwritten digits, with real processes on loopback: peer a has the pictures as they are and does
-100 steps, b has them transposed and does 600. A round every 10 steps. For each kind of loop and
-seed the accuracy on held-out pictures of a and of b, and whether both ended with the same model:
+Two real peers classify handwritten digits. Peer a has the original images and makes 100 steps.
+Peer b has the transposed images and makes 600. There is a round every 10 steps.
 
-plain loop      ``Swarm.batches``: a trains on until b is done
-Trainer         ``max_steps``: a stops, and offers the way back to its last weights until b is done
+Each row has the accuracy on the held-out images of each peer (`on_a`, `on_b`), and whether both
+peers ended with the same model. There is a row for each seed and each kind of loop:
+    plain    With `Swarm.batches`, peer a trains on until b has finished.
+    trainer  With the `max_steps` of a `Trainer`, peer a stops. Until b has finished, it offers
+             deltas that lead back to its last weights.
+
+Shapes: B images, D pixels, C classes.
 """
 
 from __future__ import annotations
 
-import argparse
 import json
-import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
+from torch.utils.data import DataLoader
 
 import decentra
-from tests.bench.measure import arguments, machine, show
+from decentra.runs.run_dir import RunDir
+from tests.bench.launcher import Launcher, final_result
+from tests.bench.measure import describe_machine, make_parser, print_result
 
 NUM_STEPS = {"a": 100, "b": 600}
-INNER_STEPS, BATCH, RATE, NUM_TRAINED = 10, 32, 1e-3, 1400
+INNER_STEPS = 10
+BATCH_SIZE = 32
+LEARNING_RATE = 1e-3
+NUM_TRAINING_IMAGES = 1400
 LOOPS = ("plain", "trainer")
-# peers wait for rounds, so that the result does not depend on how fast the machine is
+# The peers wait for each round, so the result does not depend on the machine's speed.
 SETTINGS = ("rounds.overlap=false", "rounds.every_s=0", "rounds.cut_off_s=60")
-CLI = (sys.executable, "-m", "decentra.cli.main")
 
 
-def pictures(of: str) -> tuple[tuple[Tensor, Tensor], tuple[Tensor, Tensor]]:
-    """To train with, and held out: [pictures, 64] and what they show."""
-    from sklearn.datasets import load_digits
-
-    data, labels = load_digits(return_X_y=True)
-    images, digits = (
-        torch.tensor(data, dtype=torch.float32).view(-1, 8, 8) / 16,
-        torch.tensor(labels),
-    )
-    order = torch.randperm(len(digits), generator=torch.Generator().manual_seed(0))
-    x = (images if of == "a" else images.transpose(1, 2)).flatten(1)
-    return (x[order[:NUM_TRAINED]], digits[order[:NUM_TRAINED]]), (
-        x[order[NUM_TRAINED:]],
-        digits[order[NUM_TRAINED:]],
-    )
-
-
-class Reader(nn.Module):
-    """Returns what the ``Trainer`` of transformers expects."""
+class DigitClassifier(nn.Module):
+    """A small MLP with the interface that the `Trainer` of transformers expects."""
 
     def __init__(self) -> None:
         super().__init__()
         self.layers = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
 
     def forward(self, x: Tensor, labels: Tensor) -> dict[str, Tensor]:
-        logits = self.layers(x)
-        return {"loss": cross_entropy(logits, labels), "logits": logits}
+        logits_BC = self.layers(x)
+        return {"loss": cross_entropy(logits_BC, labels), "logits": logits_BC}
 
 
-def make_model(seed: int) -> Reader:
+def make_model(seed: int) -> DigitClassifier:
     torch.manual_seed(seed)
-    return Reader()
+    return DigitClassifier()
 
 
-def accuracies(model: Reader) -> list[float]:
-    with torch.no_grad():
-        return [
-            round(float((model.layers(x).argmax(1) == y).float().mean()), 3)
-            for of in NUM_STEPS
-            for x, y in [pictures(of)[1]]
-        ]
+def shuffled_digits(peer: str) -> tuple[Tensor, Tensor]:
+    """Returns a peer's images, [B, D], and their labels, [B]."""
+    from sklearn.datasets import load_digits
+
+    pixels, labels = load_digits(return_X_y=True)
+    images = torch.tensor(pixels, dtype=torch.float32).view(-1, 8, 8) / 16
+    if peer != "a":
+        images = images.transpose(1, 2)
+    order_B = torch.randperm(len(labels), generator=torch.Generator().manual_seed(0))
+    return images.flatten(1)[order_B], torch.tensor(labels)[order_B]
 
 
-# ---------------------------------------------------------------- a peer's script
+def training_rows(peer: str) -> list[dict[str, Tensor]]:
+    x_BD, labels_B = shuffled_digits(peer)
+    return [{"x": x_BD[index], "labels": labels_B[index]} for index in range(NUM_TRAINING_IMAGES)]
 
 
-def train(loop: str, invite: str, name: str, seed: int) -> None:
-    torch.set_num_threads(1)
-    model, rows = (
-        make_model(seed),
-        [{"x": x, "labels": y} for x, y in zip(*pictures(name)[0], strict=True)],
-    )
-    train_with = train_plainly if loop == "plain" else train_with_trainer
-    train_with(model, rows, invite, name, seed)
-    print(
-        json.dumps(
-            {
-                "accuracies": accuracies(model),
-                "weights": [float(p.double().sum()) for p in model.parameters()],
-            }
-        )
-    )
+@torch.no_grad()
+def held_out_accuracy(model: DigitClassifier, peer: str) -> float:
+    x_BD, labels_B = shuffled_digits(peer)
+    predictions_B = model.layers(x_BD[NUM_TRAINING_IMAGES:]).argmax(dim=1)
+    is_correct_B = predictions_B == labels_B[NUM_TRAINING_IMAGES:]
+    return round(is_correct_B.float().mean().item(), 3)
 
 
-def train_plainly(
-    model: Reader, rows: Sequence[dict[str, Tensor]], invite: str, name: str, seed: int
-) -> None:
-    torch.manual_seed(seed + ord(name))
-    loader = torch.utils.data.DataLoader(rows, BATCH, shuffle=True)  # type: ignore[arg-type]
-    optimizer = torch.optim.AdamW(model.parameters(), RATE)
+def train_with_plain_loop(model: nn.Module, rows: Any, invite: str, name: str, seed: int) -> None:
+    torch.manual_seed(seed)
+    loader = DataLoader(rows, BATCH_SIZE, shuffle=True)
+    optimizer = torch.optim.AdamW(model.parameters(), LEARNING_RATE)
     with decentra.Swarm(invite, model, optimizer, name=name, min_peers=2) as swarm:
         for batch in swarm.batches(loader, NUM_STEPS[name]):
             model(**batch)["loss"].backward()
@@ -114,97 +95,81 @@ def train_plainly(
             optimizer.zero_grad()
 
 
-def train_with_trainer(
-    model: Reader, rows: Sequence[dict[str, Tensor]], invite: str, name: str, seed: int
-) -> None:
+def train_with_trainer(model: nn.Module, rows: Any, invite: str, name: str, seed: int) -> None:
     from transformers import Trainer, TrainingArguments
 
     with tempfile.TemporaryDirectory() as folder:
         args = TrainingArguments(
-            folder,
+            output_dir=folder,
             max_steps=NUM_STEPS[name],
-            per_device_train_batch_size=BATCH,
-            learning_rate=RATE,
+            per_device_train_batch_size=BATCH_SIZE,
+            learning_rate=LEARNING_RATE,
             lr_scheduler_type="constant",
-            seed=seed + ord(name),
+            seed=seed,
             save_strategy="no",
             report_to=[],
             disable_tqdm=True,
             use_cpu=True,
             logging_steps=100,
         )
-        Trainer(
-            model,
-            args,
-            train_dataset=rows,
-            callbacks=[decentra.SwarmCallback(invite, name=name, min_peers=2)],
-        ).train()  # type: ignore[arg-type]
+        callback = decentra.SwarmCallback(invite, name=name, min_peers=2)
+        Trainer(model, args, train_dataset=rows, callbacks=[callback]).train()
 
 
-# ---------------------------------------------------------------- a swarm
+def run_peer(loop: str, invite: str, name: str, seed: int) -> None:
+    """Trains in this process, and prints the accuracies and a fingerprint of the weights."""
+    torch.set_num_threads(1)
+    model = make_model(seed)
+    train = train_with_plain_loop if loop == "plain" else train_with_trainer
+    train(model, training_rows(name), invite, name, seed=seed + ord(name))
+    result = {
+        "accuracies": {peer: held_out_accuracy(model, peer) for peer in NUM_STEPS},
+        "weights": [parameter.double().sum().item() for parameter in model.parameters()],
+    }
+    print(json.dumps(result))
 
 
-def together(here: Any, loop: str, seed: int) -> dict[str, Any]:
-    run = here.folder / f"{loop}-{seed}"
-    decentra.Swarm.create(run, make_model(seed), inner_steps=INNER_STEPS, settings=SETTINGS)
-    where = [
-        "--address",
-        "127.0.0.1",
-        "--listen",
-        "127.0.0.1",
-        "--bootstrap-port",
-        "0",
-        "--service-port",
-        "0",
+def train_together(launcher: Launcher, loop: str, seed: int) -> dict[str, Any]:
+    """Runs a host and both peers to their end, and returns one row."""
+    run = RunDir(launcher.folder / f"{loop}-{seed}")
+    decentra.Swarm.create(run.root, make_model(seed), inner_steps=INNER_STEPS, settings=SETTINGS)
+    host, invite = launcher.start_host(run)
+    peers = [
+        launcher.start_module(name, "tests.bench.unequal", "peer", loop, invite, name, str(seed))
+        for name in NUM_STEPS
     ]
-    host = here.start("", [*CLI, "host", str(run), *where, "--json", "--log-json"], run.name)
-    invite = json.loads(host.stdout.readline())["invite"]
-    script = [sys.executable, "-m", "tests.bench.unequal", "peer", loop, invite]
-    peers = [here.start("", [*script, name, str(seed)], f"{run.name}-{name}") for name in NUM_STEPS]
-    a, b = (ended(peer) for peer in peers)
+    result_a, result_b = map(final_result, peers)
     host.terminate()
     host.wait()
     return {
         "loop": loop,
         "seed": seed,
-        "on_a": a["accuracies"][0],
-        "on_b": a["accuracies"][1],
-        "is_one_model": a == b,
+        "on_a": result_a["accuracies"]["a"],
+        "on_b": result_a["accuracies"]["b"],
+        "is_one_model": result_a == result_b,
     }
 
 
-def ended(process: subprocess.Popen[str]) -> dict[str, Any]:
-    out, _ = process.communicate()
-    if process.returncode:
-        raise SystemExit(f"a peer ended with {process.returncode}")
-    found: dict[str, Any] = json.loads(out.splitlines()[-1])
-    return found
-
-
-def add_options(parser: argparse.ArgumentParser) -> None:
+def main() -> None:
+    parser = make_parser(__doc__)
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--loop", choices=LOOPS, help="default: both")
+    args = parser.parse_args()
 
-
-def rows(options: argparse.Namespace) -> Iterator[dict[str, Any]]:
-    from tests.bench.round import Place
-
-    with tempfile.TemporaryDirectory(prefix="decentra-unequal-") as folder:
-        here = Place(None, Path(folder))
-        for loop in LOOPS if options.loop is None else [options.loop]:
-            for seed in range(1 if options.quick else options.seeds):
-                yield together(here, loop, seed)
-        here.close()
-
-
-def main(options: argparse.Namespace) -> dict[str, Any]:
-    return {"rows": list(rows(options)), "steps": NUM_STEPS, "machine": machine()}
+    loops = LOOPS if args.loop is None else [args.loop]
+    num_seeds = 1 if args.quick else args.seeds
+    rows = []
+    with (
+        tempfile.TemporaryDirectory(prefix="decentra-unequal-") as folder,
+        Launcher(Path(folder)) as launcher,
+    ):
+        for loop in loops:
+            rows += [train_together(launcher, loop, seed) for seed in range(num_seeds)]
+    print_result({"rows": rows, "steps": NUM_STEPS, "machine": describe_machine()}, args.json)
 
 
 if __name__ == "__main__":
     if sys.argv[1:2] == ["peer"]:
-        _, _, loop, invite, name, seed = sys.argv
-        train(loop, invite, name, int(seed))
+        run_peer(loop=sys.argv[2], invite=sys.argv[3], name=sys.argv[4], seed=int(sys.argv[5]))
     else:
-        given = arguments(str(__doc__), None, add_options)
-        show(main(given), given.json)
+        main()

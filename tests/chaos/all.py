@@ -1,15 +1,16 @@
-"""What must not break, tried with real processes for longer than tests do.
+"""Injects faults into swarms of real processes, for longer than the tests do.
 
     python -m tests.chaos.all [--minutes 30] [--only kills,liars] [--json]     (make chaos)
 
-simulate    500 swarms on virtual time with crashes, lost messages and full disks: ``python -m tests.sim``
-kills       four peers and a host; every few seconds one of them is killed (kill -9) or frozen, and comes back
-service     the host is killed again and again, twenty times
-partition   a peer's cable is pulled for a while, in network namespaces: ``tests/netlab``
-liars       three of eight peers train in the wrong direction; the merge is the robust one
+Scenarios:
+    simulate   500 swarms on virtual time, with crashes, lost messages and full disks (`tests.sim`).
+    kills      Every few seconds the host or one of four peers is killed or frozen, and returns.
+    service    The host is killed twenty times.
+    partition  The tests of `tests/netlab`, which unplug a peer for a while.
+    liars      Three of eight peers train in the wrong direction, against robust aggregation.
 
-Each prints what it found and whether it holds. After ``kills`` and ``service`` the log begins as it
-was read before each kill, and all end with the weights that it names.
+Each scenario prints its figures and whether it `holds`. In `kills` and `service`, no restart may
+lose a log entry, and all peers must end with the log's weights.
 """
 
 from __future__ import annotations
@@ -23,177 +24,188 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "e2e"))
-from processes import Command, Lab, entries_of, lab, weights_of
-
 from decentra.protocol import log
-from decentra.runs.run_dir import RunDir
 from tests.altered import altered
+from tests.e2e.processes import LocalCluster, final_weights, read_log
 
 NAMES = ("anna", "ben", "cleo", "dora")
-PAUSE_S = 10.0
+FREEZE_S = 10.0
+FREEZE_PROBABILITY = 0.3  # otherwise the chosen peer is killed
+MAX_DOWNTIME_S = 5.0
+NUM_HOST_KILLS = 20
+NUM_HONEST = 5
+NUM_LIARS = 3
+NUM_ROUNDS_WITH_LIARS = 60
+MAX_LOSS_RATIO = 1.05  # with liars over without them
 
 
-def log_of(world: Lab, run: RunDir, number: int) -> list[log.LogEntry]:
-    return entries_of(run, world.root / f"log-{number}")
+class FaultySwarm:
+    """A host and its trainers, with a check that the log survives each kill of the host."""
+
+    def __init__(self, cluster: LocalCluster, names: Sequence[str], *settings: str) -> None:
+        self.cluster = cluster
+        self.run = cluster.init(*settings)
+        self.host = cluster.host(self.run).start()
+        self.invite = cluster.invite_of(self.host)
+        self.peers = [cluster.peer("join", self.invite, name).start() for name in names]
+        self._log_at_last_kill: list[log.LogEntry] = []
+        self._is_log_intact = True
+        self.wait_for_all_deltas()
+
+    def wait_for_all_deltas(self) -> None:
+        self.cluster.wait_for_deltas(self.invite, *(peer.name for peer in self.peers))
+
+    def kill_host(self) -> None:
+        self.host.kill()
+        entries = read_log(self.run)
+        if entries[: len(self._log_at_last_kill)] != self._log_at_last_kill:
+            self._is_log_intact = False
+        self._log_at_last_kill = entries
+
+    def restart_host(self) -> None:
+        self.cluster.restart_host(self.host, self.run, self.invite)
+
+    def finish(self) -> dict[str, Any]:
+        """Stops the run, and reports whether the log and all weights are as they must be."""
+        self.cluster.run("stop", self.run.root)
+        exit_codes = [peer.exit_code(180) for peer in self.peers]
+        entries = read_log(self.run)
+        weights = final_weights(entries)
+        have_log_weights = all(peer.last_json().get("weights") == weights for peer in self.peers)
+        is_one_model = have_log_weights and not any(exit_codes)
+        return {
+            "is_one_model": is_one_model,
+            "entries": len(entries),
+            "is_log_whole": self._is_log_intact,
+            "holds": is_one_model and self._is_log_intact,
+        }
 
 
-def finish(world: Lab, run: RunDir, peers: list[Command]) -> dict[str, Any]:
-    """End the run: whether all peers have the weights of the log."""
-    code, _, err = world.run("stop", str(run.root), "--json")
-    assert code == 0, err
-    codes = [peer.exit_code(180) for peer in peers]
-    lines = log_of(world, run, 0)
-    weights = weights_of(lines)
-    return {
-        "is_one_model": codes == [0] * len(peers)
-        and all(peer.last_json()["weights"] == weights for peer in peers),
-        "entries": len(lines),
-    }
-
-
-def kills(world: Lab, minutes: float) -> dict[str, Any]:
-    """Peers and host are killed or frozen in turn."""
-    run, chance = world.init("rounds.every_s=0.5"), random.Random(0)
-    host = world.host(run)
-    invite = world.invite_of(host.start())
-    peers = [world.peer("join", invite, name).start() for name in NAMES]
-    world.contributions(invite, set(NAMES))
-    num_kills, is_whole, known, back_s, until = (
-        0,
-        True,
-        list[log.LogEntry](),
-        list[float](),
-        time.monotonic() + 60 * minutes,
-    )
-    while time.monotonic() < until:
-        victim = chance.choice([host, *peers])
-        if victim is not host and chance.random() < 0.3:
+def kill_at_random(cluster: LocalCluster, minutes: float) -> dict[str, Any]:
+    """Also reports the median time from a kill until all peers contribute again."""
+    swarm = FaultySwarm(cluster, NAMES, "rounds.every_s=0.5")
+    rng = random.Random(0)
+    recoveries_s: list[float] = []
+    end_s = time.monotonic() + 60 * minutes
+    while time.monotonic() < end_s:
+        victim = rng.choice([swarm.host, *swarm.peers])
+        start_s = time.monotonic()
+        if victim is swarm.host:
+            swarm.kill_host()
+            swarm.restart_host()
+        elif rng.random() < FREEZE_PROBABILITY:
             victim.signal(signal.SIGSTOP)
-            time.sleep(PAUSE_S)
+            time.sleep(FREEZE_S)
             victim.signal(signal.SIGCONT)
             continue
-        victim.kill()
-        num_kills += 1
-        began = time.monotonic()
-        if victim is host:
-            lines = log_of(world, run, num_kills)
-            is_whole, known = is_whole and lines[: len(known)] == known, lines
-            world.host_again(host, run, invite)
         else:
-            time.sleep(chance.uniform(0, PAUSE_S / 2))
+            victim.kill()
+            time.sleep(rng.uniform(0, MAX_DOWNTIME_S))
             victim.start()
-        world.contributions(invite, set(NAMES))
-        back_s.append(time.monotonic() - began)
-        print(
-            f"kill {num_kills}: {victim.name}, all contribute again after {back_s[-1]:.0f} s",
-            file=sys.stderr,
-            flush=True,
-        )
-    found = finish(world, run, peers)
-    return found | {
-        "kills": num_kills,
-        "all_back_s": statistics.median(back_s),
-        "is_log_whole": is_whole,
-        "holds": is_whole and found["is_one_model"],
-    }
+        swarm.wait_for_all_deltas()
+        recovery_s = time.monotonic() - start_s
+        recoveries_s.append(recovery_s)
+        report(f"kill {len(recoveries_s)}: {victim.name}; all are back after {recovery_s:.0f} s")
+    figures = {"kills": len(recoveries_s), "all_back_s": statistics.median(recoveries_s)}
+    return swarm.finish() | figures
 
 
-def service(world: Lab, num_kills: int) -> dict[str, Any]:
-    """The host is killed; seconds until the next merged round."""
-    run = world.init()
-    host = world.host(run)
-    invite = world.invite_of(host.start())
-    peers = [world.peer("join", invite, name).start() for name in NAMES[:2]]
-    world.contributions(invite, set(NAMES[:2]))
-    is_whole, known, waits_s = True, list[log.LogEntry](), list[float]()
-    for number in range(1, num_kills + 1):
-        host.kill()
-        lines = log_of(world, run, number)
-        is_whole, known = is_whole and lines[: len(known)] == known, lines
-        num_rounds = host.num_rounds()
-        world.host_again(host, run, invite)
-        began = time.monotonic()
-        world.wait_for("the next round", lambda least=num_rounds: host.num_rounds() > least)
-        waits_s.append(time.monotonic() - began)
-    found = finish(world, run, peers)
-    return found | {
-        "kills": num_kills,
-        "next_round_s": max(waits_s),
-        "is_log_whole": is_whole,
-        "holds": is_whole and found["is_one_model"],
-    }
+def kill_host_repeatedly(cluster: LocalCluster) -> dict[str, Any]:
+    """Also reports the longest time from a restart until the next round."""
+    swarm = FaultySwarm(cluster, NAMES[:2])
+    waits_s = []
+    for _ in range(NUM_HOST_KILLS):
+        swarm.kill_host()
+        goal = swarm.host.num_rounds() + 1
+        swarm.restart_host()
+        start_s = time.monotonic()
+        cluster.wait_for_rounds(swarm.host, goal - swarm.host.num_rounds())
+        waits_s.append(time.monotonic() - start_s)
+    return swarm.finish() | {"kills": NUM_HOST_KILLS, "next_round_s": max(waits_s)}
 
 
-def liars(world: Lab, num_rounds: int) -> dict[str, Any]:
-    """Held-out loss with three liars of eight, next to the five honest ones alone."""
-    losses = {}
-    for arm, num_liars in (("honest", 0), ("attacked", 3)):
-        part = Lab(world.root / arm)
-        part.commands = world.commands  # all end with the outer lab
-        run = part.init(
+def loss_with_liars(folder: Path, num_liars: int) -> float:
+    """Returns the held-out loss of a run in which liars join the honest peers."""
+    num_peers = NUM_HONEST + num_liars
+    with LocalCluster(folder) as cluster:
+        run = cluster.init(
             "placement.experts_per_peer=4",
             "outer.merge=robust",
-            f"stop.rounds={num_rounds}",
+            f"stop.rounds={NUM_ROUNDS_WITH_LIARS}",
             "rounds.every_s=0",
         )
-        host = part.host(run)
-        invite = part.invite_of(host.start())
-        peers = [
-            part.peer("join", invite, f"p{i}", "--min-peers", str(5 + num_liars))
-            for i in range(5 + num_liars)
-        ]
-        for peer in peers[5:]:
-            peer.module = altered(climbs=1)
-        for peer in peers:
-            peer.start()
+        invite = cluster.invite_of(cluster.host(run).start())
+        peers = []
+        for index in range(num_peers):
+            peer = cluster.peer("join", invite, f"p{index}", "--min-peers", str(num_peers))
+            if index >= NUM_HONEST:
+                peer.module = altered(climbs=1)
+            peers.append(peer.start())
         for peer in peers:
             peer.exit_code(900)
-        assert part.run("pull", invite, str(part.root / "model"), "--json")[0] == 0
-        losses[arm] = part.run("model", "eval", str(part.root / "model"), "--json")[1]["loss"]
-        part.close()
-    return {"loss": losses, "holds": losses["attacked"] < 1.05 * losses["honest"]}
+        cluster.run("pull", invite, folder / "model")
+        return cluster.run("model", "eval", folder / "model")["loss"]
 
 
-def command(*args: str) -> dict[str, Any]:
-    done = subprocess.run([sys.executable, "-m", *args], stdout=subprocess.PIPE, text=True)
-    last = (done.stdout.strip().splitlines() or [""])[-1]
+def compare_with_liars(folder: Path) -> dict[str, Any]:
+    honest_loss = loss_with_liars(folder / "honest", num_liars=0)
+    attacked_loss = loss_with_liars(folder / "attacked", NUM_LIARS)
     return {
-        "said": json.loads(last) if last.startswith("{") else last,
-        "holds": done.returncode == 0,
+        "loss": {"honest": honest_loss, "attacked": attacked_loss},
+        "holds": attacked_loss < MAX_LOSS_RATIO * honest_loss,
     }
+
+
+def run_module(*args: str) -> dict[str, Any]:
+    """Runs `python -m ARGS` as a scenario, which holds if the exit code is 0."""
+    result = subprocess.run([sys.executable, "-m", *args], stdout=subprocess.PIPE, text=True)
+    last_line = result.stdout.strip().rpartition("\n")[2]
+    output = json.loads(last_line) if last_line.startswith("{") else last_line
+    return {"output": output, "holds": result.returncode == 0}
+
+
+def report(text: str) -> None:
+    print(text, file=sys.stderr, flush=True)
+
+
+def parse_args() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--minutes", type=float, default=30, help="the duration of 'kills'")
+    parser.add_argument("--seeds", type=int, default=500, help="the swarms of 'simulate'")
+    parser.add_argument("--only", default="simulate,kills,service,partition,liars")
+    parser.add_argument("--json", action="store_true", help="end with one JSON object")
+    return parser.parse_args()
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--minutes", type=float, default=30, help="of kills")
-    parser.add_argument("--seeds", type=int, default=500)
-    parser.add_argument("--only", default="simulate,kills,service,partition,liars")
-    parser.add_argument("--json", action="store_true", help="one JSON object as the last line")
-    args = parser.parse_args()
-    trials = {
-        "simulate": lambda _: command("tests.sim", "--seeds", str(args.seeds), "--json"),
-        "kills": lambda world: kills(world, args.minutes),
-        "service": lambda world: service(world, 20),
-        "partition": lambda _: command("pytest", "-q", "-m", "netlab", "tests/netlab"),
-        "liars": lambda world: liars(world, 60),
+    args = parse_args()
+    scenarios = {
+        "simulate": lambda _: run_module("tests.sim", "--seeds", str(args.seeds), "--json"),
+        "kills": lambda cluster: kill_at_random(cluster, args.minutes),
+        "service": kill_host_repeatedly,
+        "partition": lambda _: run_module("pytest", "-q", "-m", "netlab", "tests/netlab"),
+        "liars": lambda cluster: compare_with_liars(cluster.root),
     }
     results = {}
     for name in args.only.split(","):
-        print(f"{name} ...", file=sys.stderr, flush=True)
+        report(f"{name} ...")
         with (
             tempfile.TemporaryDirectory(prefix="decentra-chaos-") as folder,
-            lab(Path(folder)) as world,
+            LocalCluster(Path(folder)) as cluster,
         ):
-            results[name] = trials[name](world)
+            results[name] = scenarios[name](cluster)
         print(f"{name}: {json.dumps(results[name])}", flush=True)
-    is_ok = all(found["holds"] for found in results.values())
+
+    is_ok = all(result["holds"] for result in results.values())
     if args.json:
         print(json.dumps({"ok": is_ok, "results": results}))
-    return not is_ok
+    return 0 if is_ok else 1
 
 
 if __name__ == "__main__":

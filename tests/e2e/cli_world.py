@@ -1,6 +1,4 @@
-"""The decentra command inside the test's process: arguments in; exit code, stdout and stderr out.
-Starts no second process.
-"""
+"""Runs the `decentra` command inside the test's process, which has imported torch already."""
 
 from __future__ import annotations
 
@@ -16,7 +14,7 @@ from decentra.cli.main import run
 
 @dataclass(frozen=True)
 class Said:
-    """How a command ended and what it printed."""
+    """The exit code, stdout and stderr of a command."""
 
     code: int
     out: str
@@ -24,29 +22,24 @@ class Said:
 
     @property
     def json(self) -> dict[str, Any]:
-        value: dict[str, Any] = json.loads(self.out.splitlines()[-1])
-        return value
+        """The JSON object on the last line of stdout."""
+        return json.loads(self.out.splitlines()[-1])
 
     def events(self, name: str) -> list[dict[str, Any]]:
-        """Log lines of one event; needs ``--log-json``."""
-        lines = [json.loads(line) for line in self.err.splitlines() if line.startswith("{")]
-        return [line for line in lines if line["event"] == name]
+        """Returns the logged events with this name. The command needs `--log-json`."""
+        events = [json.loads(line) for line in self.err.splitlines() if line.startswith("{")]
+        return [event for event in events if event["event"] == name]
 
     def error_line(self) -> str:
-        """The one line that says what went wrong. Fails on a traceback, on silence and on a second
-        error line.
-        """
+        """Asserts that stderr has exactly one error line and no traceback, and returns the line."""
         assert "Traceback" not in self.err, self.err
-        lines = [
-            line
-            for line in self.err.splitlines()
-            if line.startswith("decentra: ") and not line.endswith("trying again")
-        ]
-        assert len(lines) == 1, self.err
-        return lines[0]
+        messages = [line for line in self.err.splitlines() if line.startswith("decentra: ")]
+        errors = [line for line in messages if not line.endswith("trying again")]
+        assert len(errors) == 1, self.err
+        return errors[0]
 
     def refused(self, code: int, *words: str) -> str:
-        """Assert a clean failure with this exit code whose one line holds all ``words``."""
+        """Asserts this exit code and one error line with all `words`, and returns the line."""
         line = self.error_line()
         assert self.code == code, f"exit code {self.code}, expected {code}: {line}"
         for word in words:
@@ -55,12 +48,14 @@ class Said:
 
 
 def decentra(*args: str) -> Said:
-    """Run one command as a user would type it."""
-    out, err, argv = io.StringIO(), io.StringIO(), sys.argv
+    """Runs one command to its end."""
+    out = io.StringIO()
+    err = io.StringIO()
+    original_argv = sys.argv
     sys.argv = ["decentra", *args]
     try:
         with contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
             code = run()
     finally:
-        sys.argv = argv
+        sys.argv = original_argv
     return Said(code, out.getvalue(), err.getvalue())

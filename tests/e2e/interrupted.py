@@ -1,6 +1,4 @@
-"""A decentra process that gets a signal at a chosen moment, whatever the machine's speed: at an
-event of Python's audit hooks.
-"""
+"""Sends a signal to a `decentra` process at an exact point, whatever the machine's speed."""
 
 from __future__ import annotations
 
@@ -8,28 +6,40 @@ import os
 import subprocess
 import sys
 
-CODE = """
-import os, signal, sys
-event, words, number, *args = sys.argv[1:]
-sys.argv[1:] = args
-def hear(heard, told):
-    if heard == event and told and words in str(told[0]) and not came:
-        came.append(True)
-        os.kill(os.getpid(), int(number))
-came = []
-sys.addaudithook(hear)
+TIMEOUT_S = 120
+PROGRAM = """
+import os
+import sys
+
+wanted_event, wanted_text, signal_number = sys.argv[1:4]
+del sys.argv[1:4]
+is_sent = False
+
+def send_signal_once(event, args):
+    global is_sent
+    if not is_sent and event == wanted_event and args and wanted_text in str(args[0]):
+        is_sent = True
+        os.kill(os.getpid(), int(signal_number))
+
+sys.addaudithook(send_signal_once)
 from decentra.cli.main import main
 main()
 """
 
 
 def interrupted(
-    event: str, words: str, number: int, *args: str, **env: str
+    event: str, text: str, signal_number: int, *args: str, **env: str
 ) -> subprocess.CompletedProcess[str]:
-    """Run a command to its end; the signal comes at the first ``event`` whose first argument holds
-    ``words``, such as ``import`` of ``torch``.
+    """Runs a command to its end, and signals it at the first matching audit event.
+
+    Args:
+        event: The name of an event of Python's audit hooks, such as "import".
+        text: What the event's first argument must contain, such as "torch".
+        signal_number: The signal to send.
+        args: The arguments of `decentra`.
+        env: Additional environment variables.
     """
-    line = [sys.executable, "-c", CODE, event, words, str(int(number)), *args]
+    command = [sys.executable, "-c", PROGRAM, event, text, str(int(signal_number)), *args]
     return subprocess.run(
-        line, capture_output=True, text=True, timeout=120, check=False, env=os.environ | env
+        command, capture_output=True, text=True, timeout=TIMEOUT_S, env=os.environ | env
     )

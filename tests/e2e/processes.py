@@ -1,6 +1,4 @@
-"""Real decentra processes for tests: start, wait for what they say, kill, interrupt, and prove that
-nothing is left. Judges nothing about runs.
-"""
+"""Starts, watches and ends real `decentra` processes, and checks that they leave nothing behind."""
 
 from __future__ import annotations
 
@@ -10,19 +8,17 @@ import os
 import re
 import resource
 import shutil
-import signal
 import subprocess
 import sys
+import tempfile
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from signal import SIGINT
+from typing import Any, BinaryIO, Self
 
 import psutil
-from cli_world import decentra
-from nursery import Forked, fork
 
 from decentra.auth.invite import parse_invite
 from decentra.auth.keys import load_key
@@ -31,14 +27,20 @@ from decentra.protocol import log
 from decentra.runs.create_pretraining import create
 from decentra.runs.run_dir import RunDir
 from decentra.runtime.event_loop import die_with_parent
-from tests.altered import PLAIN
+from decentra.storage.log_store import LogStore
+from tests.e2e.cli_world import decentra
+from tests.e2e.command_line import CLI_MODULE, loopback_options
+from tests.e2e.event_log import Event, EventLog
+from tests.e2e.fork_server import ForkedProcess, ForkRequest, fork
 
-READY_S = 60.0  # a loaded machine imports torch slowly
-LEFTOVER_S = 6.0  # p2pd ends by itself within 3 s of our kill -9
+DEADLINE_S = 60.0  # a loaded machine imports torch slowly
+LEFTOVER_S = 6.0  # p2pd ends by itself within 3 s after its parent is killed
 POLL_S = 0.1
+STATUS_POLL_S = 0.3  # each query opens a connection, which takes CPU time from the swarm
+NUM_TAIL_LINES = 25
 
-# A model of 30 thousand parameters whose steps wait for rounds, so that a test's time is the
-# protocol's. Demo, README and pretrained models train on meanwhile.
+# A model of 30 thousand parameters. Its trainers wait for each round, so the protocol sets the
+# pace of a test. In the tests of the demo, the README and pretrained models, they train on.
 TINY = (
     "model.config.hidden_size=32",
     "model.config.num_hidden_layers=2",
@@ -66,341 +68,395 @@ TINY = (
 
 @dataclass
 class Command:
-    """One decentra command as a process of its own session; stdout and stderr go to files and are
-    kept over restarts.
+    """A process in a session of its own, which can be started again after it has ended.
+
+    Attributes:
+        name: Names the files of stdout and stderr, which keep the output of all starts.
+        args: The arguments of `module`.
+        folder: Holds those files.
+        env: Additional environment variables.
+        module: The interpreter's arguments that select a module or a script.
+        launcher: The command that runs `module`. By default modules come from the fork server.
+        limits: Values for `resource.RLIMIT_*` constants.
+        namespace: The network namespace to run in.
+        num_kills: How often it had no chance to clean up.
     """
 
     name: str
     args: tuple[str, ...]
     folder: Path
     env: dict[str, str] = field(default_factory=dict)
-    popen: subprocess.Popen[bytes] | Forked | None = None
-    num_old_chars: int = 0  # of stdout, from before the last start
-    prefix: tuple[str, ...] = (sys.executable,)  # what starts the module
-    module: tuple[str, ...] = PLAIN  # or a script, or what ``altered`` returns
-    # resource.RLIMIT_* -> the most the kernel gives it
+    module: tuple[str, ...] = CLI_MODULE
+    launcher: tuple[str, ...] | None = None
     limits: dict[int, int] = field(default_factory=dict)
-    num_killed: int = 0
+    namespace: str | None = None
+    num_kills: int = 0
+    _process: subprocess.Popen[bytes] | ForkedProcess | None = None
+    _num_earlier_chars: int = 0
+    _event_logs: dict[str, EventLog] = field(default_factory=dict)
 
-    def start(self) -> Command:
+    def start(self) -> Self:
         self.folder.mkdir(parents=True, exist_ok=True)
+        self._num_earlier_chars = len(self.out)
         env = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1", **self.env}
-        self.num_old_chars = len(self.out)
-        with (
-            open(self.folder / f"{self.name}.out", "ab") as out,
-            open(self.folder / f"{self.name}.err", "ab") as err,
-        ):
-            if self.prefix == (sys.executable,) and self.module == PLAIN:
-                self.popen = fork(self.args, out.fileno(), err.fileno(), env, self.limits)
-                if self.popen is not None:
-                    return self
-            self.popen = subprocess.Popen(
-                [*self.prefix, *self.module, *self.args],
-                stdin=subprocess.DEVNULL,
-                stdout=out,
-                stderr=err,
-                env=env,
-                start_new_session=True,
-                preexec_fn=self._before_exec,
-            )
+        with self.out_path.open("ab") as out, self.err_path.open("ab") as err:
+            self._process = self._fork(env, out, err) or self._spawn(env, out, err)
         return self
+
+    def _fork(self, env: dict[str, str], out: BinaryIO, err: BinaryIO) -> ForkedProcess | None:
+        is_script = self.module[0] != "-m"
+        if is_script or self.launcher is not None:
+            return None
+        request = ForkRequest(
+            args=[*self.module, *self.args],
+            env=env,
+            cwd=os.getcwd(),
+            limits=list(self.limits.items()),
+            namespace=self.namespace,
+            parent_pid=os.getpid(),
+        )
+        return fork(request, out.fileno(), err.fileno())
+
+    def _spawn(self, env: dict[str, str], out: BinaryIO, err: BinaryIO) -> subprocess.Popen[bytes]:
+        launcher = self.launcher or (sys.executable,)
+        if self.namespace is not None:
+            launcher = ("ip", "netns", "exec", self.namespace, *launcher)
+        return subprocess.Popen(
+            [*launcher, *self.module, *self.args],
+            stdin=subprocess.DEVNULL,
+            stdout=out,
+            stderr=err,
+            env=env,
+            start_new_session=True,
+            preexec_fn=self._before_exec,
+        )
 
     def _before_exec(self) -> None:
         die_with_parent()
-        for kind, most in self.limits.items():
-            resource.setrlimit(kind, (most, most))
+        for kind, limit in self.limits.items():
+            resource.setrlimit(kind, (limit, limit))
 
     @property
-    def out(self) -> str:
-        path = self.folder / f"{self.name}.out"
-        return path.read_text() if path.exists() else ""
+    def process(self) -> subprocess.Popen[bytes] | ForkedProcess:
+        assert self._process is not None, f"{self.name} was not started"
+        return self._process
 
     @property
-    def err(self) -> str:
-        return (self.folder / f"{self.name}.err").read_text()
+    def returncode(self) -> int | None:
+        """The exit code, or None before the start and while the process runs."""
+        return None if self._process is None else self._process.poll()
 
     @property
     def is_running(self) -> bool:
-        return self.popen is not None and self.popen.poll() is None
+        return self._process is not None and self._process.poll() is None
 
-    def signal(self, number: int) -> None:
-        assert self.popen is not None
-        self.popen.send_signal(number)
+    @property
+    def out_path(self) -> Path:
+        return self.folder / f"{self.name}.out"
 
-    def group_signal(self, number: int) -> None:
-        """To the command and all it started, as a terminal's Ctrl-C goes."""
-        assert self.popen is not None
-        os.killpg(self.popen.pid, number)
+    @property
+    def err_path(self) -> Path:
+        return self.folder / f"{self.name}.err"
+
+    @property
+    def out(self) -> str:
+        return _read_if_exists(self.out_path)
+
+    @property
+    def out_since_start(self) -> str:
+        return self.out[self._num_earlier_chars :]
+
+    @property
+    def err(self) -> str:
+        return _read_if_exists(self.err_path)
+
+    def signal(self, signal_number: int) -> None:
+        self.process.send_signal(signal_number)
 
     def kill(self) -> None:
-        """kill -9."""
-        assert self.popen is not None
-        self.num_killed += 1
-        self.popen.kill()
-        self.popen.wait()
+        """Sends SIGKILL and waits for the end."""
+        self.num_kills += 1
+        self.process.kill()
+        self.process.wait()
 
-    def exit_code(self, deadline_s: float) -> int:
-        """Wait for the end. Fails with the tail of its log when it does not come."""
-        assert self.popen is not None
+    def interrupt(self, signal_number: int = SIGINT, deadline_s: float = 30.0) -> float:
+        """Sends Ctrl-C or another signal, and asserts a clean exit.
+
+        Returns:
+            The seconds until the last output on stderr. The interpreter's own shutdown is left
+            out: it takes another second of CPU time, and longer on a busy machine.
+        """
+        start_s = time.time()
+        self.signal(signal_number)
+        self.wait_for_success(deadline_s)
+        assert "Traceback" not in self.err, self.tail()
+        return self.err_path.stat().st_mtime - start_s
+
+    def exit_code(self, deadline_s: float = DEADLINE_S) -> int:
+        """Waits for the end, and fails with the tail of stderr at the deadline."""
         try:
-            return self.popen.wait(deadline_s)
+            return self.process.wait(deadline_s)
         except subprocess.TimeoutExpired:
-            raise AssertionError(
-                f"{self.name} did not end within {deadline_s:g} s:\n{self.tail()}"
-            ) from None
+            message = f"{self.name} did not end within {deadline_s:g} s:\n{self.tail()}"
+            raise AssertionError(message) from None
+
+    def wait_for_success(self, deadline_s: float = DEADLINE_S) -> dict[str, Any]:
+        """Asserts that the process exits with 0, and returns `last_json`."""
+        code = self.exit_code(deadline_s)
+        assert code == 0, f"exit code {code}\n{self.tail()}"
+        return self.last_json()
 
     def last_json(self) -> dict[str, Any]:
-        """The JSON object of the last line of stdout since the last start; empty when there is none
-        yet.
-        """
-        lines = self.out[self.num_old_chars :].splitlines()
-        if not lines or not lines[-1].startswith('{"'):
+        """Returns the object on the last line of stdout since the start, or an empty one."""
+        lines = self.out_since_start.splitlines()
+        if not lines or not lines[-1].startswith('{"') or not lines[-1].endswith("}"):
             return {}
-        value: dict[str, Any] = json.loads(lines[-1])
-        return value
+        return json.loads(lines[-1])
 
-    def events(self, name: str) -> list[dict[str, Any]]:
-        """Log lines of one event, oldest first; needs ``--log-json``."""
-        found = []
-        for line in self.err.splitlines():
-            if line.startswith("{") and f'"event": "{name}"' in line:
-                found.append(json.loads(line))
-        return found
+    def events(self, name: str) -> list[Event]:
+        """Returns the logged events with this name. The command needs `--log-json`."""
+        if name not in self._event_logs:
+            self._event_logs[name] = EventLog(self.err_path, name)
+        return self._event_logs[name].read()
 
-    def num_rounds(self, num_fragments: int = 1) -> int:
-        """How many rounds this service has merged, in all its lives, that moved at least so many
-        fragments.
-        """
-        return sum(e["num_fragments"] >= num_fragments for e in self.events("merged"))
+    def num_rounds(self) -> int:
+        """Returns how many rounds this host has committed over all its starts."""
+        return len(self.events("merged"))
 
-    def tail(self, num_lines: int = 25) -> str:
-        return f"--- {self.name} stderr\n" + "\n".join(self.err.splitlines()[-num_lines:])
+    def tail(self) -> str:
+        """Returns the end of stderr, for the message of a failure."""
+        lines = self.err.splitlines()[-NUM_TAIL_LINES:]
+        return "\n".join([f"--- stderr of {self.name} (exit code {self.returncode})", *lines])
 
 
-class Lab:
-    """All processes of one test under one folder. On leaving it kills what still runs, by pid."""
+class LocalCluster:
+    """Owns the processes of one test, whose files are all below one folder.
+
+    Methods that return a `Command` do not start it, so that a test can adjust it first. As a
+    context manager, the cluster kills whatever still runs at the end.
+    """
 
     def __init__(self, root: Path) -> None:
         self.root = root
         self.commands: list[Command] = []
-        self._sockets: set[Path] = set()
+        self._socket_folders: set[Path] = set()
 
-    def command(self, name: str, *args: str) -> Command:
-        """A command that is not started yet. User state goes below the lab's folder."""
-        made = Command(name, args, self.root / "logs", {"XDG_STATE_HOME": str(self.root / "state")})
-        self.commands.append(made)
-        return made
+    def __enter__(self) -> Self:
+        return self
 
-    def run(self, *args: str) -> tuple[int, dict[str, Any], str]:
-        """A short command to its end, inside this process, which has torch already: exit code, JSON
-        of the last line of stdout, stderr.
-        """
-        said = decentra(*args)
-        self.note_sockets()
-        return said.code, said.json if said.out.strip() else {}, said.err
-
-    def init(self, *settings: str) -> RunDir:
-        """A run of the tiny model."""
-        sets = [f'name="{self.root.name[:40]}"', *TINY, *settings]
-        return create(self.root / "run", None, sets)[0]
-
-    def host(
-        self, run: RunDir, *args: str, bootstrap_port: int = 0, service_port: int = 0
-    ) -> Command:
-        """``host`` on loopback; not started yet."""
-        ports = ("--bootstrap-port", str(bootstrap_port), "--service-port", str(service_port))
-        where = ("--address", "127.0.0.1", "--listen", "127.0.0.1", *ports)
-        return self.command("host", "host", str(run.root), *where, "--json", "--log-json", *args)
-
-    def host_again(self, host: Command, run: RunDir, invite: str) -> None:
-        """Start a host that has ended once more, on the ports that its invite names, and wait for
-        it.
-        """
-        line = parse_invite(invite)
-        bootstrap_port, service_port = (
-            int(line.bootstrap[0].split("/")[4]),
-            int(line.services[0].rpartition(":")[2]),
-        )
-        host.args = self.host(run, bootstrap_port=bootstrap_port, service_port=service_port).args
-        host.start()
-        self.invite_of(host)
-
-    def peer(self, verb: str, invite: str, name: str, *args: str) -> Command:
-        """``join`` or ``store`` on loopback with a state directory of its own; not started yet."""
-        where = ("--dir", str(self.root / name), "--listen", "/ip4/127.0.0.1/tcp/0")
-        return self.command(
-            name, verb, invite, "--name", name, *where, "--json", "--log-json", *args
-        )
-
-    def script(self, path: Path, name: str, *args: str) -> Command:
-        """A script of a user's; not started yet."""
-        made = self.command(name, *args)
-        made.module = (str(path),)
-        return made
-
-    def wait_for(self, what: str, condition: Callable[[], Any], deadline_s: float = READY_S) -> Any:
-        """Poll until ``condition`` is true and return its value. Fails with everybody's last words."""
-        deadline = time.monotonic() + deadline_s
-        while not (value := condition()):
-            if time.monotonic() > deadline:
-                raise AssertionError(
-                    f"not within {deadline_s:g} s: {what}\n"
-                    + "\n".join(c.tail() for c in self.commands)
-                )
-            time.sleep(POLL_S)
-        self.note_sockets()
-        return value
-
-    def more_rounds(
-        self, service: Command, num_rounds: int, num_fragments: int = 1, deadline_s: float = READY_S
-    ) -> None:
-        """Wait until a service has merged so many rounds from now on, each of at least so many
-        fragments.
-        """
-        goal = service.num_rounds(num_fragments) + num_rounds
-        what = f"{num_rounds} more rounds of {num_fragments} or more fragments at {service.name}"
-        self.wait_for(what, lambda: service.num_rounds(num_fragments) >= goal, deadline_s)
-
-    def status(self, invite: str) -> dict[str, Any]:
-        code, found, err = self.run("status", invite, "--json")
-        assert code == 0, err
-        return found
-
-    def contributions(self, invite: str, names: set[str]) -> None:
-        """Wait until each of these peers has a delta in a round that is merged from now on."""
-        number = self.status(invite)["round"]["number"]
-
-        def done() -> bool:
-            found = self.status(invite)["contributed"]
-            return all(found.get(name, 0) > number for name in names)
-
-        self.wait_for(f"deltas of {sorted(names)}", done)
-
-    def invite_of(self, host: Command) -> str:
-        def ready() -> str:
-            assert host.is_running, f"the host ended before it was ready\n{host.tail()}"
-            return str(host.last_json().get("invite", ""))
-
-        return str(self.wait_for("the host's invite", ready))
-
-    # ------------------------------------------------------------ what is left
-
-    def processes(self) -> list[psutil.Process]:
-        """Living processes that name our folder: our commands, and p2pd with a key below it."""
-        mark, found = str(self.root), []
-        for process in psutil.process_iter(["cmdline", "status"]):
-            line = " ".join(process.info["cmdline"] or ())
-            is_ours = (
-                mark in line
-                and process.info["status"] != psutil.STATUS_ZOMBIE
-                and process.pid != os.getpid()
-            )
-            if is_ours and any(
-                name in line for name in ("decentra.cli.main", "tests.altered", "p2pd")
-            ):
-                found.append(process)
-        return found
-
-    def note_sockets(self) -> None:
-        """Remember the socket folders of our p2p daemons, from their command lines."""
-        for process in self.processes():
-            for text in process.info["cmdline"] or ():
-                if folder := re.search(r"/tmp/decentra-p2p-[A-Za-z0-9_]+", text):
-                    self._sockets.add(Path(folder.group(0)))
-
-    def assert_nothing_left(self) -> None:
-        """No process of ours is alive (p2pd gets the few seconds it needs after a kill -9) and no
-        socket folder stays but theirs.
-        """
-        deadline = time.monotonic() + LEFTOVER_S
-        while (left := self.processes()) and time.monotonic() < deadline:
-            time.sleep(POLL_S)
-        assert not left, f"still alive: {[(p.pid, p.info['cmdline']) for p in left]}"
-        assert self._sockets, "no p2p daemon of ours was ever seen: this check proves nothing"
-        stay = [folder for folder in self._sockets if folder.exists()]
-        assert len(stay) <= sum(command.num_killed for command in self.commands), (
-            f"socket folders of ended processes: {stay}"
-        )
-        self.assert_no_secret_told()
-
-    def secrets(self) -> dict[str, str]:
-        """What a log must not hold -> what it is: every private key below the lab's folder and
-        every invite's token, in the usual spellings.
-        """
-        raw: dict[bytes, str] = {}
-        for path in self.root.rglob("*.key"):
-            raw[load_key(path).seed] = str(path)
-        found: dict[str, str] = {}
-        for command in self.commands:
-            if invite := command.last_json().get("invite"):
-                found[invite] = f"the invite of {command.name}"
-                raw[parse_invite(invite).token] = f"the token of {command.name}'s invite"
-        for data, what in raw.items():
-            plain = (base64.b64encode(data), base64.urlsafe_b64encode(data))
-            spellings = [data.hex(), repr(data)[2:-1], *(one.decode().rstrip("=") for one in plain)]
-            found |= dict.fromkeys(spellings, what)
-        return found
-
-    def assert_no_secret_told(self) -> None:
-        """No key and no invite is in any log, however talkative it was asked to be."""
-        secrets = self.secrets()
-        assert secrets, "there is no key at all: this check proves nothing"
-        for command in self.commands:
-            log = command.folder / f"{command.name}.err"
-            text = log.read_text() if log.exists() else ""
-            told = sorted({what for secret, what in secrets.items() if secret in text})
-            assert not told, f"the log of {command.name} holds {told}"
+    def __exit__(self, *_: object) -> None:
+        self.close()
 
     def close(self) -> None:
         for command in self.commands:
             if command.is_running:
                 command.kill()
 
+    # Long-running commands
 
-@contextmanager
-def lab(root: Path) -> Iterator[Lab]:
-    """A lab whose processes end with the block."""
-    made = Lab(root)
-    try:
-        yield made
-    finally:
-        made.close()
+    def command(self, name: str, *args: str) -> Command:
+        """Returns `decentra ARGS`, with the user's state directory below the root."""
+        env = {"XDG_STATE_HOME": str(self.root / "state")}
+        command = Command(name, args, self.root / "logs", env)
+        self.commands.append(command)
+        return command
+
+    def script(self, path: Path, name: str, *args: str) -> Command:
+        """Returns a command that runs a user's script in a fresh interpreter."""
+        command = self.command(name, *args)
+        command.module = (str(path),)
+        return command
+
+    def host(self, run: RunDir, *options: str, name: str = "host") -> Command:
+        """Returns `decentra host` on free ports of loopback."""
+        return self.command(name, *_host_args(run, loopback_options()), *options)
+
+    def peer(self, verb: str, invite: str, name: str, *options: str) -> Command:
+        """Returns `decentra join` or `decentra store` on loopback, with its own directory."""
+        args = [verb, invite, "--name", name, "--dir", str(self.root / name)]
+        args += ["--listen", "/ip4/127.0.0.1/tcp/0", "--json", "--log-json"]
+        return self.command(name, *args, *options)
+
+    def restart_host(self, host: Command, run: RunDir, invite: str) -> None:
+        """Starts an ended host on the ports in its invite, and waits until it is ready."""
+        parsed = parse_invite(invite)
+        options = loopback_options(
+            bootstrap_port=int(parsed.bootstrap[0].split("/")[4]),
+            service_port=int(parsed.services[0].rpartition(":")[2]),
+        )
+        host.args = _host_args(run, options)
+        self.invite_of(host.start())
+
+    # Short commands, which run inside the test's process
+
+    def init(self, *settings: str) -> RunDir:
+        """Creates a run that trains the tiny model from scratch."""
+        name = f'name="{self.root.name[:40]}"'
+        run, _ = create(self.root / "run", None, [name, *TINY, *settings])
+        return run
+
+    def run(self, *args: str | Path) -> dict[str, Any]:
+        """Runs a command with `--json`, asserts that it succeeds, and returns its result."""
+        result = decentra(*map(str, args), "--json")
+        assert result.code == 0, result.err
+        return result.json
+
+    def status(self, invite: str) -> dict[str, Any]:
+        return self.run("status", invite)
+
+    def peers_by_name(self, invite: str) -> dict[str, dict[str, Any]]:
+        """Returns what `decentra status` reports about each peer."""
+        return {peer["name"]: peer for peer in self.status(invite)["peers"]}
+
+    # Waiting
+
+    def wait_for(
+        self,
+        description: str,
+        condition: Callable[[], Any],
+        deadline_s: float = DEADLINE_S,
+        poll_s: float = POLL_S,
+    ) -> Any:
+        """Returns the first true value of `condition`, or fails with the tails of all logs."""
+        start_s = time.monotonic()
+        while True:
+            value = condition()
+            if value:
+                self._record_socket_folders()
+                return value
+            if time.monotonic() - start_s > deadline_s:
+                tails = "\n".join(command.tail() for command in self.commands)
+                raise AssertionError(f"waited {deadline_s:g} s for {description}\n{tails}")
+            time.sleep(poll_s)
+
+    def invite_of(self, host: Command) -> str:
+        """Waits until a started host is ready, and returns its invite."""
+
+        def printed_invite() -> str | None:
+            assert host.is_running, f"the host ended before it was ready\n{host.tail()}"
+            return host.last_json().get("invite")
+
+        return self.wait_for("the host's invite", printed_invite)
+
+    def wait_for_rounds(
+        self, host: Command, num_rounds: int, deadline_s: float = DEADLINE_S
+    ) -> None:
+        """Waits until the host has committed this many more rounds."""
+        goal = host.num_rounds() + num_rounds
+        self.wait_for(f"{num_rounds} more rounds", lambda: host.num_rounds() >= goal, deadline_s)
+
+    def wait_for_deltas(self, invite: str, *names: str) -> None:
+        """Waits until each named peer has a delta in a round that is committed after this call."""
+        current_round = self.status(invite)["round"]["number"]
+
+        def have_all_contributed() -> bool:
+            last_rounds = self.status(invite)["contributed"]
+            return all(last_rounds.get(name, 0) > current_round for name in names)
+
+        self.wait_for(f"deltas of {names}", have_all_contributed, poll_s=STATUS_POLL_S)
+
+    # Leftovers
+
+    def processes(self) -> list[psutil.Process]:
+        """Returns the living commands, sidecars and p2p daemons whose arguments name the root."""
+        processes = []
+        for process in psutil.process_iter(["cmdline", "status"]):
+            if process.pid == os.getpid() or process.info["status"] == psutil.STATUS_ZOMBIE:
+                continue
+            command_line = _command_line_of(process)
+            is_decentra = re.search(r"-m decentra\.|-m tests\.altered|p2pd", command_line)
+            if is_decentra and str(self.root) in command_line:
+                processes.append(process)
+        return processes
+
+    def assert_nothing_left(self) -> None:
+        """Asserts that no process is alive, no socket folder remains, and no log has a secret.
+
+        Each kill may leave one socket folder behind.
+        """
+        deadline_s = time.monotonic() + LEFTOVER_S
+        while self.processes() and time.monotonic() < deadline_s:
+            time.sleep(POLL_S)
+        survivors = {process.pid: _command_line_of(process) for process in self.processes()}
+        assert not survivors, f"still alive: {survivors}"
+
+        assert self._socket_folders, "no p2p daemon was ever seen, so this check proves nothing"
+        remaining = [folder for folder in self._socket_folders if folder.exists()]
+        num_kills = sum(command.num_kills for command in self.commands)
+        assert len(remaining) <= num_kills, f"socket folders of ended processes: {remaining}"
+        self._assert_no_secret_in_logs()
+
+    def _record_socket_folders(self) -> None:
+        for process in self.processes():
+            folders = re.findall(r"/tmp/decentra-p2p-\w+", _command_line_of(process))
+            self._socket_folders.update(map(Path, folders))
+
+    def _assert_no_secret_in_logs(self) -> None:
+        secrets = self._secrets()
+        assert secrets, "there is no key, so this check proves nothing"
+        for command in self.commands:
+            text = command.err
+            leaked = {description for secret, description in secrets.items() if secret in text}
+            assert not leaked, f"the log of {command.name} contains {sorted(leaked)}"
+
+    def _secrets(self) -> dict[str, str]:
+        """Maps every spelling of a private key, an invite or its token to a description."""
+        secrets: dict[str, str] = {}
+        for path in self.root.rglob("*.key"):
+            secrets |= dict.fromkeys(_spellings(load_key(path).seed), str(path))
+        for command in self.commands:
+            invite = command.last_json().get("invite")
+            if invite:
+                secrets[invite] = f"the invite of {command.name}"
+                token = parse_invite(invite).token
+                secrets |= dict.fromkeys(_spellings(token), f"the invite token of {command.name}")
+        return secrets
 
 
-def ctrl_c(
-    command: Command, deadline_s: float = 30.0, number: int = signal.SIGINT
-) -> tuple[int, float]:
-    """Ask a command to leave; (exit code, seconds to its last word). Python's own end after that
-    takes a second of CPU, more when others compute.
+Lab = LocalCluster
+lab = LocalCluster
+
+
+def read_log(run: RunDir) -> list[log.LogEntry]:
+    """Returns the entries of the host's log on disk, and verifies their hash chain.
+
+    It reads a copy, because a running host locks the original and opening it may change it.
     """
-    began = time.time()
-    command.signal(number)
-    code = command.exit_code(deadline_s)
-    assert "Traceback" not in command.err, command.tail()
-    return code, (command.folder / f"{command.name}.err").stat().st_mtime - began
+    with tempfile.TemporaryDirectory() as scratch:
+        for path in run.host.glob("log.db*"):
+            shutil.copy(path, scratch)
+        store = LogStore(Path(scratch) / "log.db")
+        chain = log.HashChain()
+        try:
+            return [chain.accept(log.line_of(signed)) for signed in store.read(0, 1 << 30)]
+        finally:
+            store.close()
 
 
-def entries_of(run: RunDir, scratch: Path) -> list[log.LogEntry]:
-    """The log as it lies on disk, its hashes checked. Reads a copy: the original is locked while a
-    service runs, and stays as it was.
-    """
-    from decentra.storage.log_store import LogStore
-
-    scratch.mkdir(parents=True, exist_ok=True)
-    for path in run.host.glob("log.db*"):
-        shutil.copy(path, scratch / path.name)
-    journal, chain = LogStore(scratch / "log.db"), log.HashChain()
-    try:
-        return [chain.accept(log.line_of(signed)) for signed in journal.read(0, 1 << 30)]
-    finally:
-        journal.close()
+def final_weights(entries: Sequence[log.LogEntry]) -> dict[str, str]:
+    """Returns the digest of each fragment's weights after the last entry."""
+    states: dict[FragmentId, log.FragmentState] = {}
+    for numbered in entries:
+        states |= log.after(states, numbered.number, numbered.entry)
+    return {fragment: state.weights for fragment, state in states.items()}
 
 
-def weights_of(lines: list[log.LogEntry]) -> dict[str, str]:
-    """Fragment -> the digest of its weights after the last entry."""
-    fragment_states: dict[FragmentId, log.FragmentState] = {}
-    for line in lines:
-        fragment_states |= log.after(fragment_states, line.number, line.entry)
-    return {
-        fragment: fragment_state.weights for fragment, fragment_state in fragment_states.items()
-    }
+def _host_args(run: RunDir, address_options: Sequence[str]) -> tuple[str, ...]:
+    return ("host", str(run.root), *address_options, "--json", "--log-json")
+
+
+def _read_if_exists(path: Path) -> str:
+    return path.read_text(errors="replace") if path.exists() else ""
+
+
+def _command_line_of(process: psutil.Process) -> str:
+    return " ".join(process.info["cmdline"] or ())
+
+
+def _spellings(secret: bytes) -> list[str]:
+    return [
+        secret.hex(),
+        repr(secret)[2:-1],
+        base64.b64encode(secret).decode().rstrip("="),
+        base64.urlsafe_b64encode(secret).decode().rstrip("="),
+    ]

@@ -1,34 +1,31 @@
-"""A host whose router does not lead back to it: on its own machine the run's folder does."""
+"""Tests a host that cannot reach its own public address, as behind many home routers."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
 import pytest
-from processes import ctrl_c, lab
 
 from decentra.auth.invite import parse_invite
+from tests.e2e.processes import LocalCluster
 
-PUBLIC = "203.0.113.7"  # of a range for documentation: nothing answers
+PUBLIC_ADDRESS = "203.0.113.7"  # reserved for documentation, so nothing answers
 
 
 @pytest.mark.slow
-def test_the_hosts_own_machine_trains_too(tmp_path: Path) -> None:
-    with lab(tmp_path) as world:
-        run = world.init()
-        host = world.host(run, "--address", PUBLIC)
-        line = parse_invite(world.invite_of(host.start()))
-        peer = world.peer("join", str(run.root), "own", "--max-steps", "10").start()
-        assert peer.exit_code(60) == 0, peer.tail()
-        assert [
-            one["name"] for one in world.status(str(run.root))["peers"] if one["role"] == "trainer"
-        ] == ["own"]
-        assert world.run("stop", str(run.root), "--json")[0] == 0
-        for shown in (
-            line,
-            parse_invite(world.run("invite", str(run.root), "--json")[1]["invite"]),
-        ):
-            assert all(PUBLIC in one for one in (*shown.bootstrap, *shown.services)), (
-                "friends get no address of this machine alone"
-            )
-        assert ctrl_c(host)[0] == 0
+def test_the_hosts_machine_joins_through_the_run_folder(tmp_path: Path) -> None:
+    with LocalCluster(tmp_path) as cluster:
+        run = cluster.init()
+        host = cluster.host(run, "--address", PUBLIC_ADDRESS).start()
+        printed_invite = cluster.invite_of(host)
+
+        cluster.peer("join", str(run.root), "own", "--max-steps", "10").start().wait_for_success()
+        peers = cluster.status(str(run.root))["peers"]
+        assert [peer["name"] for peer in peers if peer["role"] == "trainer"] == ["own"]
+        cluster.run("stop", run.root)
+
+        new_invite = cluster.run("invite", run.root)["invite"]
+        for invite in map(parse_invite, (printed_invite, new_invite)):
+            for address in (*invite.bootstrap, *invite.services):
+                assert PUBLIC_ADDRESS in address, "an invite must not hold a local address"
+        host.interrupt()

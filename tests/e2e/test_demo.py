@@ -1,18 +1,19 @@
-"""``decentra demo`` as a person runs it, with a small model: a kill, a return, and every figure the
-README promises.
-"""
+"""Runs `decentra demo` with a small model, and checks the figures that the README promises."""
 
 from __future__ import annotations
 
 import json
 import subprocess
-import sys
+from collections import Counter
+from itertools import chain
 from pathlib import Path
 
 import psutil
 import pytest
 
-SMALL = (
+from tests.e2e.command_line import CLI, repeat_option
+
+SMALL_MODEL = (
     "model.config.hidden_size=32",
     "model.config.num_hidden_layers=2",
     "model.config.num_attention_heads=2",
@@ -25,7 +26,7 @@ SMALL = (
     "rounds.heartbeat_s=2",
     "rounds.lease_s=8",
 )
-FIELDS = {
+RESULT_KEYS = {
     "ok",
     "num_peers",
     "num_experts",
@@ -45,37 +46,27 @@ FIELDS = {
 @pytest.mark.trial
 @pytest.mark.timeout(400)
 def test_the_demo_kills_a_peer_and_ends_with_one_model(tmp_path: Path) -> None:
-    settings = [part for setting in SMALL for part in ("--set", setting)]
-    command = [
-        sys.executable,
-        "-m",
-        "decentra.cli.main",
-        "demo",
-        "--json",
-        "--rounds",
-        "12",
-        "--dir",
-        str(tmp_path / "out"),
-        *settings,
-    ]
-    done = subprocess.run(
-        command, cwd=tmp_path, capture_output=True, text=True, timeout=380, check=False
-    )
-    assert done.returncode == 0, done.stderr[-3000:]
-    result = json.loads(done.stdout.splitlines()[-1])
-    assert result.keys() >= FIELDS
+    command = [*CLI, "demo", "--json", "--rounds", "12", "--dir", str(tmp_path / "out")]
+    command += repeat_option("--set", SMALL_MODEL)
+    demo = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=380)
+    assert demo.returncode == 0, demo.stderr[-3000:]
+
+    result = json.loads(demo.stdout.splitlines()[-1])
+    assert result.keys() >= RESULT_KEYS
     assert result["ok"]
     assert result["weights_equal"]
-    assert (result["num_peers"], result["num_experts"]) == (4, 8)
-    assert (result["peers_killed"], result["peers_rejoined"]) == (1, 1)
+    assert result["num_peers"] == 4
+    assert result["num_experts"] == 8
+    assert result["peers_killed"] == 1
+    assert result["peers_rejoined"] == 1
     assert result["num_rounds"] >= 12
     assert result["loss_end"] < result["loss_start"] - 0.5
-    assert len({tuple(e) for e in result["experts_of"].values()}) == 4  # each peer another subset
-    # every expert on two of them
-    assert all(sum(expert in e for e in result["experts_of"].values()) == 2 for expert in range(8))
-    left = [
-        p
-        for p in psutil.process_iter(["cmdline"])
-        if str(tmp_path) in " ".join(p.info["cmdline"] or ())
-    ]
-    assert not left, left
+
+    subsets = [tuple(experts) for experts in result["experts_of"].values()]
+    assert len(set(subsets)) == 4, "each peer trains a different subset of the experts"
+    num_trainers = Counter(chain.from_iterable(subsets))
+    assert num_trainers == dict.fromkeys(range(8), 2)
+
+    for process in psutil.process_iter(["cmdline"]):
+        command_line = " ".join(process.info["cmdline"] or ())
+        assert str(tmp_path) not in command_line, "a process outlived the demo"

@@ -1,123 +1,100 @@
-"""The commands with which friends fine-tune a pretrained model, on a model whose chat template is
-its own.
-"""
+"""Fine-tunes a tiny pretrained model, which has its own chat template, with real processes."""
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
+from typing import Any
 
 import pytest
-import transformers
 from datasets import Dataset
-from processes import Lab, ctrl_c, lab
+from transformers import AutoModelForCausalLM, AutoTokenizer
 from trl import SFTConfig, SFTTrainer
 
+from decentra.runs.run_dir import RunDir
+from tests.e2e.chats import chat, write_jsonl
+from tests.e2e.command_line import repeat_option
+from tests.e2e.processes import Command, LocalCluster
 from tests.unit.pretrained import pretrained
 
+pytestmark = pytest.mark.slow
+
 CHATS = {"anna": ("a dog?", "lazy"), "ben": ("a fox?", "quick and brown")}
-WHERE = (
-    "--address",
-    "127.0.0.1",
-    "--listen",
-    "127.0.0.1",
-    "--bootstrap-port",
-    "0",
-    "--service-port",
-    "0",
-)
+BASE_FOLDER = "my model"
 
 
-def chats(folder: Path, question: str, answer: str) -> Path:
-    rows = {
-        "messages": [
-            {"role": "user", "content": question},
-            {"role": "assistant", "content": answer},
-        ]
-    }
-    folder.mkdir()
-    (folder / "chats.jsonl").write_text(json.dumps(rows))
-    return folder
+def start_host(cluster: LocalCluster, *init_options: str) -> Command:
+    """Creates and serves a run that trains all weights of a tiny model."""
+    base = pretrained(cluster.root / BASE_FOLDER)
+    run = RunDir(cluster.root / "run")
+    settings = repeat_option("--set", ["rounds.every_s=0", "rounds.inner_steps=5"])
+    cluster.run("init", run.root, "--model", base, "--full", *settings, *init_options)
+    return cluster.host(run).start()
 
 
-def begun(world: Lab, *options: str) -> str:
-    """A run of a tiny model; returns its invite."""
-    model = pretrained(world.root / "my model")
-    settings = ("--set", "rounds.every_s=0", "--set", "rounds.inner_steps=5", *options)
-    assert (
-        world.run("init", str(world.root / "run"), "--model", str(model), *settings, "--json")[0]
-        == 0
+def greedy_answer(model: Any, tokenizer: Any, question: str) -> str:
+    prompt = tokenizer.apply_chat_template(
+        [{"role": "user", "content": question}],
+        add_generation_prompt=True,
+        return_tensors="pt",
+        return_dict=True,
     )
-    return world.invite_of(
-        world.command(
-            "host", "host", str(world.root / "run"), *WHERE, "--json", "--log-json"
-        ).start()
+    tokens_1T = model.generate(**prompt, max_new_tokens=40, do_sample=False)
+    num_prompt_tokens = prompt["input_ids"].shape[1]
+    return tokenizer.decode(tokens_1T[0, num_prompt_tokens:])
+
+
+def losses_of_trl_alone(
+    base: Path, rows: list[dict[str, Any]], settings: dict[str, Any]
+) -> list[float]:
+    """Trains without decentra, with a run's default settings, and returns each step's loss."""
+    config = SFTConfig(
+        output_dir=str(base.parent / "plain"),
+        lr_scheduler_type="constant_with_warmup",
+        warmup_steps=10,
+        report_to="none",
+        save_strategy="no",
+        bf16=False,
+        **settings,
     )
+    trainer = SFTTrainer(
+        model=AutoModelForCausalLM.from_pretrained(base),
+        args=config,
+        train_dataset=Dataset.from_list(rows),
+        processing_class=AutoTokenizer.from_pretrained(base),
+    )
+    trainer.train()
+    return [float(entry["loss"]) for entry in trainer.state.log_history if "loss" in entry]
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_friends_teach_one_model_what_each_knows(tmp_path: Path) -> None:
-    """It answers in its own template, and ends an answer with its own end mark."""
-    with lab(tmp_path) as world:
-        invite = begun(
-            world,
-            "--full",
-            "--sft",
-            "learning_rate=4e-4",
-            "--set",
-            "stop.rounds=100",
-            "--set",
-            "outer.lr=1",
-        )
-        peers = [
-            world.command(
-                name,
-                "join",
-                invite,
-                "--name",
-                name,
-                "--data",
-                str(chats(tmp_path / name, *chat)),
-                "--min-peers",
-                "2",
-                "--json",
-            ).start()
-            for name, chat in CHATS.items()
-        ]
-        assert [peer.exit_code(240) for peer in peers] == [0, 0], peers[0].tail()
-        assert world.run("pull", invite, str(tmp_path / "tuned"), "--json")[0] == 0
-        assert ctrl_c(world.commands[0])[0] == 0
-        world.assert_nothing_left()
-    tokenizer = transformers.AutoTokenizer.from_pretrained(tmp_path / "tuned")
-    model = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "tuned")
+def test_two_peers_teach_one_model_their_chats(tmp_path: Path) -> None:
+    """The pulled model answers in its own template, and ends with its own EOS token."""
+    with LocalCluster(tmp_path) as cluster:
+        settings = repeat_option("--set", ["stop.rounds=100", "outer.lr=1"])
+        host = start_host(cluster, "--sft", "learning_rate=4e-4", *settings)
+        invite = cluster.invite_of(host)
+        peers = []
+        for name, (question, answer) in CHATS.items():
+            data_folder = tmp_path / name
+            write_jsonl(data_folder / "chats.jsonl", [chat(question, answer)])
+            options = ["--name", name, "--data", str(data_folder), "--min-peers", "2", "--json"]
+            peers.append(cluster.command(name, "join", invite, *options).start())
+        for peer in peers:
+            peer.wait_for_success(240)
+        cluster.run("pull", invite, tmp_path / "tuned")
+        host.interrupt()
+        cluster.assert_nothing_left()
+
+    tokenizer = AutoTokenizer.from_pretrained(tmp_path / "tuned")
+    model = AutoModelForCausalLM.from_pretrained(tmp_path / "tuned")
     for question, answer in CHATS.values():
-        asked = tokenizer.apply_chat_template(
-            [{"role": "user", "content": question}],
-            add_generation_prompt=True,
-            return_tensors="pt",
-            return_dict=True,
-        )
-        said = model.generate(**asked, max_new_tokens=40, do_sample=False)[
-            0, asked["input_ids"].shape[1] :
-        ]
-        assert tokenizer.decode(said) == f"{answer}<|eot|>"
+        assert greedy_answer(model, tokenizer, question) == f"{answer}<|eot|>"
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(200)
-def test_a_peer_alone_learns_as_the_same_script_of_trl_does(tmp_path: Path) -> None:
-    """Without decentra, to the digit, until the first exchange."""
-    rows = [
-        {
-            "messages": [
-                {"role": "user", "content": f"{n} and {n}?"},
-                {"role": "assistant", "content": str(2 * n)},
-            ]
-        }
-        for n in range(12)
-    ]
-    (tmp_path / "chats.jsonl").write_text("\n".join(map(json.dumps, rows)))
+def test_a_peer_has_exactly_the_losses_of_trl_until_its_first_round(tmp_path: Path) -> None:
+    rows = [chat(f"{number} and {number}?", str(2 * number)) for number in range(12)]
+    data = write_jsonl(tmp_path / "chats.jsonl", rows)
     settings = {
         "seed": 7,
         "max_steps": 5,
@@ -125,28 +102,14 @@ def test_a_peer_alone_learns_as_the_same_script_of_trl_does(tmp_path: Path) -> N
         "per_device_train_batch_size": 2,
         "learning_rate": 0.001,
     }
-    with lab(tmp_path) as world:
-        invite = begun(world, "--full")
-        given = [part for name, value in settings.items() for part in ("--sft", f"{name}={value}")]
-        peer = world.command(
-            "anna", "join", invite, "--data", str(tmp_path / "chats.jsonl"), *given, "--json"
-        ).start()
-        assert peer.exit_code(120) == 0, peer.tail()
-        assert ctrl_c(world.commands[0])[0] == 0
-    shared = {
-        "lr_scheduler_type": "constant_with_warmup",
-        "warmup_steps": 10,
-        "report_to": "none",
-        "save_strategy": "no",
-        "bf16": False,
-    }
-    trainer = SFTTrainer(
-        model=transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "my model"),
-        args=SFTConfig(output_dir=str(tmp_path / "plain"), **shared, **settings),
-        train_dataset=Dataset.from_list(rows),
-        processing_class=transformers.AutoTokenizer.from_pretrained(tmp_path / "my model"),
-    )
-    trainer.train()
-    losses = [entry["loss"] for entry in trainer.state.log_history if "loss" in entry]
-    assert peer.last_json()["losses"] == [float(loss) for loss in losses]
-    assert len(set(losses)) == 5
+    sft_options = repeat_option("--sft", [f"{key}={value}" for key, value in settings.items()])
+    with LocalCluster(tmp_path) as cluster:
+        host = start_host(cluster)
+        invite = cluster.invite_of(host)
+        peer = cluster.command("anna", "join", invite, "--data", str(data), *sft_options, "--json")
+        result = peer.start().wait_for_success(120)
+        host.interrupt()
+
+    expected_losses = losses_of_trl_alone(tmp_path / BASE_FOLDER, rows, settings)
+    assert result["losses"] == expected_losses
+    assert len(set(expected_losses)) == 5

@@ -1,6 +1,4 @@
-"""Leaving and being sent away: Ctrl-C, SIGTERM, a second Ctrl-C and revoke, and one peer whose
-loss breaks.
-"""
+"""Tests the ways in which a peer leaves a run: signals, revocation, and a loss that diverges."""
 
 from __future__ import annotations
 
@@ -8,94 +6,103 @@ import signal
 from pathlib import Path
 
 import pytest
-from processes import ctrl_c, lab
 
-from tests.altered import PLAIN, altered
+from tests.altered import altered
+from tests.e2e.command_line import CLI_MODULE
+from tests.e2e.processes import LocalCluster
 
-pytestmark = [pytest.mark.trial, pytest.mark.timeout(200)]
+pytestmark = pytest.mark.timeout(200)
+
+EXIT_REFUSED = 4
+EXIT_INTERRUPTED = 130
 
 
-def test_every_way_to_leave(tmp_path: Path) -> None:
-    """Ctrl-C and SIGTERM leave with exit 0; a second Ctrl-C ends at once; who was there comes back."""
-    with lab(tmp_path) as world:
-        run = world.init()
-        host = world.host(run)
-        invite = world.invite_of(host.start())
-        polite, ended, hasty = (
-            world.peer("join", invite, name).start() for name in ("polite", "ended", "hasty")
-        )
-        world.contributions(invite, {"polite", "ended", "hasty"})
-        for peer, number, reason in (
-            (polite, signal.SIGINT, "Ctrl-C"),
-            (ended, signal.SIGTERM, "SIGTERM"),
-        ):
-            code, seconds = ctrl_c(peer, number=number)
-            assert (code, seconds < 10.0) == (0, True), peer.tail()
-            assert peer.last_json()["reason"] == reason
-        hasty.signal(signal.SIGINT)
-        hasty.signal(signal.SIGINT)
-        assert hasty.exit_code(30) in (0, 130)  # 0 when it had left before the second came
-        live = {m["name"]: m["is_live"] for m in world.status(invite)["peers"]}
-        assert (live["polite"], live["ended"]) == (False, False), (
-            "a goodbye is heard at once, not after the lease"
-        )
-        polite.start()
-        world.contributions(invite, {"polite"})
-        assert ctrl_c(polite)[0] == 0
-        early = world.peer("join", invite, "early").start()  # Ctrl-C before anything has begun
-        world.wait_for("its state directory", lambda: (tmp_path / "early").exists())
+@pytest.mark.trial
+def test_signals_end_a_peer_promptly_and_it_can_rejoin(tmp_path: Path) -> None:
+    with LocalCluster(tmp_path) as cluster:
+        host = cluster.host(cluster.init()).start()
+        invite = cluster.invite_of(host)
+        interrupted = cluster.peer("join", invite, "interrupted").start()
+        terminated = cluster.peer("join", invite, "terminated").start()
+        impatient = cluster.peer("join", invite, "impatient").start()
+        cluster.wait_for_deltas(invite, "interrupted", "terminated", "impatient")
+
+        assert interrupted.interrupt() < 10.0, interrupted.tail()
+        assert interrupted.last_json()["reason"] == "Ctrl-C"
+        assert terminated.interrupt(signal.SIGTERM) < 10.0, terminated.tail()
+        assert terminated.last_json()["reason"] == "SIGTERM"
+
+        # A second Ctrl-C ends a peer at once. The code is 0 if it had left by then.
+        impatient.signal(signal.SIGINT)
+        impatient.signal(signal.SIGINT)
+        assert impatient.exit_code(30) in (0, EXIT_INTERRUPTED)
+
+        # The host learns of a departure at once, not when the lease expires.
+        peers = cluster.peers_by_name(invite)
+        assert peers["interrupted"]["is_live"] is False
+        assert peers["terminated"]["is_live"] is False
+
+        interrupted.start()
+        cluster.wait_for_deltas(invite, "interrupted")
+        interrupted.interrupt()
+
+        # Ctrl-C also works before the training has begun.
+        early = cluster.peer("join", invite, "early").start()
+        cluster.wait_for("the peer's state directory", (tmp_path / "early").exists)
         early.signal(signal.SIGINT)
-        assert early.exit_code(30) in (0, 130)
-        code, seconds = ctrl_c(host)
-        assert (code, seconds < 5.0) == (0, True), host.tail()
-        world.assert_nothing_left()
+        assert early.exit_code(30) in (0, EXIT_INTERRUPTED)
+
+        assert host.interrupt() < 5.0, host.tail()
+        cluster.assert_nothing_left()
 
 
-def test_revoke(tmp_path: Path) -> None:
-    with lab(tmp_path) as world:
-        run = world.init()
-        host = world.host(run)
-        invite = world.invite_of(host.start())
-        good, bad = (world.peer("join", invite, name).start() for name in ("good", "bad"))
-        world.contributions(invite, {"good", "bad"})
-        peer = next(m["peer"] for m in world.status(invite)["peers"] if m["name"] == "bad")
-        code, answer, err = world.run("revoke", str(run.root), peer, "--json")
-        assert (code, answer["ok"]) == (0, True), err
-        assert bad.exit_code(60) == 4, bad.tail()
+@pytest.mark.slow
+def test_revoked_peers_and_invites_stay_out(tmp_path: Path) -> None:
+    with LocalCluster(tmp_path) as cluster:
+        run = cluster.init()
+        host = cluster.host(run).start()
+        invite = cluster.invite_of(host)
+        good = cluster.peer("join", invite, "good").start()
+        bad = cluster.peer("join", invite, "bad").start()
+        cluster.wait_for_deltas(invite, "good", "bad")
+
+        bad_id = cluster.peers_by_name(invite)["bad"]["peer"]
+        assert cluster.run("revoke", run.root, bad_id)["ok"] is True
+        assert bad.exit_code() == EXIT_REFUSED, bad.tail()
         assert "revoked" in bad.last_json()["error"]
-        made = world.run("invite", str(run.root), "--uses", "5", "--json")[1]
-        assert world.run("revoke", str(run.root), made["token"], "--json")[0] == 0
-        late = world.peer("join", made["invite"], "late").start()
-        assert late.exit_code(60) == 4
+
+        issued = cluster.run("invite", run.root, "--uses", "5")
+        cluster.run("revoke", run.root, issued["token"])
+        late = cluster.peer("join", issued["invite"], "late").start()
+        assert late.exit_code() == EXIT_REFUSED, late.tail()
         assert "revoked this invite" in late.last_json()["error"]
 
-        # a revocation is in the log: it outlives the service
-        assert ctrl_c(host)[0] == 0
-        world.host_again(host, run, invite)
-        world.contributions(invite, {"good"})
-        bad.start()
-        assert bad.exit_code(60) == 4
-        assert [ctrl_c(one)[0] for one in (good, host)] == [0, 0]
-        world.assert_nothing_left()
+        # A revocation is in the log, so it survives a restart of the host.
+        host.interrupt()
+        cluster.restart_host(host, run, invite)
+        cluster.wait_for_deltas(invite, "good")
+        assert bad.start().exit_code() == EXIT_REFUSED, bad.tail()
+
+        good.interrupt()
+        host.interrupt()
+        cluster.assert_nothing_left()
 
 
-def test_a_peer_whose_loss_breaks_ends_and_can_come_back(tmp_path: Path) -> None:
-    with lab(tmp_path) as world:
-        run = world.init("admission.mode=open")
-        host = world.host(run)
-        invite = world.invite_of(host.start())
-        sound, broken = (
-            world.peer("join", invite, "sound"),
-            world.peer("join", invite, "broken"),
-        )
+@pytest.mark.trial
+def test_a_peer_whose_loss_is_nan_fails_and_can_rejoin(tmp_path: Path) -> None:
+    with LocalCluster(tmp_path) as cluster:
+        host = cluster.host(cluster.init("admission.mode=open")).start()
+        invite = cluster.invite_of(host)
+        healthy = cluster.peer("join", invite, "healthy").start()
+        broken = cluster.peer("join", invite, "broken")
         broken.module = altered(nan_steps="30-60")
-        sound.start()
-        broken.start()
-        assert broken.exit_code(60) == 1
+        assert broken.start().exit_code() == 1
         assert "not finite" in broken.last_json()["error"]
-        broken.module = PLAIN
+
+        broken.module = CLI_MODULE
         broken.start()
-        world.contributions(invite, {"sound", "broken"})
-        assert world.status(invite)["loss"] < 6
-        assert [ctrl_c(one)[0] for one in (broken, sound, host)] == [0, 0, 0]
-        world.assert_nothing_left()
+        cluster.wait_for_deltas(invite, "healthy", "broken")
+        assert cluster.status(invite)["loss"] < 6
+        for command in (broken, healthy, host):
+            command.interrupt()
+        cluster.assert_nothing_left()

@@ -1,37 +1,39 @@
-"""``decentra.Swarm`` in training loops of users' own, as processes: they end with one model, one is
-killed and comes back, what does not fit is refused.
-"""
+"""Tests `decentra.Swarm` in users' own training loops, which run as real processes."""
 
 from __future__ import annotations
 
-import hashlib
 import re
 import signal
 import sys
 import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import psutil
 import pytest
-import safetensors.torch
 import torch
 import transformers
-from plain_loop import Mixture, make_model
-from processes import Command, Lab, ctrl_c, lab
-from torch import Tensor
+from safetensors.torch import load_file
+from torch import Tensor, nn
 from torch.utils.data import Dataset
 
 import decentra
 from decentra.runs.run_dir import RunDir
-from tests.bench.round import Place
-from tests.bench.unequal import make_model as digits_model
-from tests.bench.unequal import pictures, together
+from tests.bench import unequal
+from tests.bench.launcher import Launcher
+from tests.e2e.command_line import REPOSITORY
+from tests.e2e.plain_loop import Mixture, make_model, weights_digest
+from tests.e2e.processes import Command, LocalCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 
-LOOP, EXAMPLES = Path(__file__).parent / "plain_loop.py", Path(__file__).parents[2] / "peers"
-NUM_ROUNDS = 12
-# loops wait for rounds, so that a test's time is the protocol's
+PLAIN_LOOP = Path(__file__).parent / "plain_loop.py"
+EXAMPLES = REPOSITORY / "peers"
+TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
+OTHER_CLASSES = ("--first-class", "5")
+# The loops wait for each round, so the protocol sets the pace of a test.
 SETTINGS = (
     "rounds.every_s=0",
     "rounds.overlap=false",
@@ -41,364 +43,364 @@ SETTINGS = (
 )
 
 
-def make_run(world: Lab) -> RunDir:
-    decentra.Swarm.create(world.root / "run", make_model(), inner_steps=20, settings=SETTINGS)
-    return RunDir(world.root / "run")
+@dataclass(frozen=True)
+class HostedRun:
+    """A run whose host is ready."""
+
+    cluster: LocalCluster
+    folder: RunDir
+    host: Command
+    invite: str
+
+    def loop(self, name: str, *options: str) -> Command:
+        """Returns a command that runs `plain_loop.py`. It is not started."""
+        return self.cluster.script(PLAIN_LOOP, name, self.invite, name, *options)
+
+    def wait_until_joined(self, *loops: Command) -> None:
+        def have_all_joined() -> bool:
+            return all("joined" in loop.out_since_start for loop in loops)
+
+        self.cluster.wait_for("the loops to join", have_all_joined)
+
+    def wait_for_rounds(self, num_rounds: int) -> None:
+        self.cluster.wait_for_rounds(self.host, num_rounds)
+
+    def stop(self) -> None:
+        self.cluster.run("stop", self.folder.root)
+
+    def end_host(self) -> None:
+        self.host.interrupt()
+        self.cluster.assert_nothing_left()
 
 
-def joined(loop: Command) -> bool:
-    return "joined" in loop.out[loop.num_old_chars :]
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
+    with LocalCluster(tmp_path) as cluster:
+        yield cluster
 
 
-def test_two_loops_make_one_model(tmp_path: Path, request: pytest.FixtureRequest) -> None:
-    """A mixture, of whose experts each trains half. With ``--other-torch`` they have different
-    versions of torch.
-    """
+def serve(cluster: LocalCluster) -> HostedRun:
+    folder = RunDir(cluster.root / "run")
+    host = cluster.host(folder).start()
+    return HostedRun(cluster, folder, host, cluster.invite_of(host))
+
+
+def create_and_serve(
+    cluster: LocalCluster,
+    model: nn.Module,
+    inner_steps: int = 20,
+    settings: Sequence[str] = SETTINGS,
+    **options: Any,
+) -> HostedRun:
+    folder = cluster.root / "run"
+    decentra.Swarm.create(folder, model, inner_steps=inner_steps, settings=settings, **options)
+    return serve(cluster)
+
+
+def assert_end_with_equal_weights(first: Command, second: Command) -> None:
+    assert first.wait_for_success()["weights"] == second.wait_for_success()["weights"]
+
+
+def frozen_experts(result: dict[str, Any]) -> set[str]:
+    return {name.split(".")[1] for name in result["frozen"]}
+
+
+def test_two_loops_train_half_of_the_experts_each(
+    cluster: LocalCluster, request: pytest.FixtureRequest
+) -> None:
+    """With `--other-torch`, the two loops use different versions of torch."""
     other_torch = request.config.getoption("--other-torch")
-    with lab(tmp_path) as world:
-        decentra.Swarm.create(
-            world.root / "run", Mixture(), inner_steps=20, experts="experts", settings=SETTINGS
-        )
-        run = RunDir(world.root / "run")
-        host = world.host(run).start()
-        invite = world.invite_of(host)
-        loops = [
-            world.script(LOOP, name, invite, name, first, "mixture")
-            for name, first in (("anna", "0"), ("ben", "5"))
-        ]
-        if other_torch:
-            loops[1].env["PYTHONPATH"] = other_torch
-        for loop in loops:
-            loop.start()
-        world.wait_for("both train", lambda: all(map(joined, loops)))
-        world.more_rounds(host, NUM_ROUNDS)
-        assert world.run("stop", str(run.root), "--json")[0] == 0
-        assert [loop.exit_code(60) for loop in loops] == [0, 0], loops[0].tail()
-        anna, ben = (loop.last_json() for loop in loops)
-        assert anna["weights"] == ben["weights"]
-        assert (anna["torch"] != ben["torch"]) == bool(other_torch)
-        assert max(anna["loss"], ben["loss"]) < 1.0, "with half of the classes alone it is above 2"
-        others = [{name.split(".")[1] for name in one["frozen"]} for one in (anna, ben)]
-        assert ([len(experts) for experts in others], others[0] & others[1]) == ([2, 2], set()), (
-            "together they train all"
-        )
+    run = create_and_serve(cluster, Mixture(), experts="experts")
+    anna = run.loop("anna", "--mixture")
+    ben = run.loop("ben", "--mixture", *OTHER_CLASSES)
+    if other_torch:
+        ben.env["PYTHONPATH"] = other_torch
+    run.wait_until_joined(anna.start(), ben.start())
+    run.wait_for_rounds(12)
+    run.stop()
+    assert_end_with_equal_weights(anna, ben)
 
-        assert world.run("pull", invite, str(tmp_path / "model"), "--json")[0] == 0
-        state = safetensors.torch.load_file(tmp_path / "model" / "model.safetensors")
-        state = {name: value for name, value in state.items() if "num_batches" not in name}
-        assert (
-            hashlib.sha256(
-                b"".join(t.numpy().tobytes() for _, t in sorted(state.items()))
-            ).hexdigest()
-            == anna["weights"]
-        )
-        assert ctrl_c(host)[0] == 0
-        world.assert_nothing_left()
+    anna_result = anna.last_json()
+    ben_result = ben.last_json()
+    assert (anna_result["torch"] != ben_result["torch"]) == bool(other_torch)
+    for result in (anna_result, ben_result):
+        assert result["loss"] < 1.0, "a loop that sees only its own classes has a loss above 2"
+        assert len(frozen_experts(result)) == 2
+    assert frozen_experts(anna_result).isdisjoint(frozen_experts(ben_result))
+
+    cluster.run("pull", run.invite, cluster.root / "model")
+    pulled = load_file(cluster.root / "model" / "model.safetensors")
+    assert weights_digest(pulled) == anna_result["weights"]
+    run.end_host()
 
 
-@pytest.mark.trial
-def test_peers_that_are_done_wait_and_all_end_with_one_model(tmp_path: Path) -> None:
-    """Sparse packets, so that there is something left out that has to come in the end. Ctrl-C ends
-    the wait, and the script goes on.
-    """
-    with lab(tmp_path) as world:
-        decentra.Swarm.create(
-            world.root / "run",
-            make_model(),
-            inner_steps=20,
-            settings=(*SETTINGS, "codec.name=topk64"),
-        )
-        host = world.host(RunDir(world.root / "run")).start()
-        invite = world.invite_of(host)
-        peers = (("anna", "0", "100"), ("ben", "5", "400"), ("cleo", "0", "40"))
-        anna, ben, cleo = [
-            world.script(LOOP, name, invite, name, first, steps).start()
-            for name, first, steps in peers
-        ]
-        world.wait_for("cleo waits", lambda: "waits for" in cleo.err)
-        cleo.signal(signal.SIGINT)
-        assert cleo.exit_code(30) == 0, cleo.tail()
-        assert cleo.last_json()["weights"]
-        world.wait_for("anna waits", lambda: "waits for" in anna.err)
-        assert [loop.exit_code(60) for loop in (anna, ben)] == [0, 0], anna.tail()
-        assert anna.last_json()["weights"] == ben.last_json()["weights"]
-        assert ctrl_c(host)[0] == 0
-        world.assert_nothing_left()
+def test_the_ranks_of_a_ddp_job_are_one_peer(cluster: LocalCluster) -> None:
+    run = create_and_serve(cluster, make_model())
+    job = run.loop("job", "--ddp")
+    job.launcher = TORCHRUN
+    ben = run.loop("ben", *OTHER_CLASSES)
+    run.wait_until_joined(job.start(), ben.start())
+    run.wait_for_rounds(3)
+    cluster.wait_for_deltas(run.invite, "job", "ben")
+    assert set(cluster.peers_by_name(run.invite)) == {"host", "job", "ben"}
+    run.stop()
+    job.wait_for_success()
+    ben.wait_for_success()
+
+    digests = re.findall(r'"weights": "(\w+)"', job.out + ben.out)
+    assert len(digests) == 3
+    assert len(set(digests)) == 1
+    run.end_host()
 
 
 @pytest.mark.trial
-def test_a_killed_loop_comes_back(tmp_path: Path) -> None:
-    """Its workers outlive it for a while and hold what they inherited; the process beside it ends
-    all the same.
-    """
-    with lab(tmp_path) as world:
-        run = make_run(world)
-        host = world.host(run).start()
-        invite = world.invite_of(host)
-        anna, ben = (
-            world.script(LOOP, "anna", invite, "anna", "0", "workers").start(),
-            world.script(LOOP, "ben", invite, "ben", "5").start(),
-        )
-        assert anna.popen is not None
-        loop = psutil.Process(anna.popen.pid)
-        world.wait_for("both train", lambda: joined(ben) and len(loop.children()) == 1 + 2)
-        world.more_rounds(host, 2)
-        beside = [p for p in loop.children() if "--attach" in p.cmdline()]
-        workers = [p for p in loop.children() if p not in beside]
-        for worker in workers:
-            worker.suspend()
-        anna.kill()
-        assert (len(beside), len(workers)) == (1, 2)
-        assert not psutil.wait_procs(beside, timeout=10)[1], "it went on without its loop"
-        for worker in workers:
-            worker.kill()
-        world.more_rounds(host, 2)
-        anna.start()
-        world.wait_for("anna is back", lambda: joined(anna))
-        world.more_rounds(host, 2)
-        assert world.run("stop", str(run.root), "--json")[0] == 0
-        assert [loop.exit_code(60) for loop in (anna, ben)] == [0, 0], anna.tail()
-        assert anna.last_json()["weights"] == ben.last_json()["weights"]
-        assert ctrl_c(host)[0] == 0
-        world.assert_nothing_left()
+def test_finished_loops_wait_and_end_with_one_model(cluster: LocalCluster) -> None:
+    """The codec is sparse, so each loop has a residual that it must send before it ends."""
+    run = create_and_serve(cluster, make_model(), settings=(*SETTINGS, "codec.name=topk64"))
+    anna = run.loop("anna", "--steps", "100").start()
+    ben = run.loop("ben", "--steps", "400", *OTHER_CLASSES).start()
+    cleo = run.loop("cleo", "--steps", "40").start()
+
+    # Ctrl-C ends the wait, and the rest of the script still runs.
+    cluster.wait_for("cleo to finish her steps", lambda: "waits for" in cleo.err)
+    cleo.signal(signal.SIGINT)
+    assert cleo.wait_for_success(30)["weights"]
+
+    cluster.wait_for("anna to finish her steps", lambda: "waits for" in anna.err)
+    assert_end_with_equal_weights(anna, ben)
+    run.end_host()
 
 
 @pytest.mark.trial
-def test_interrupted_loops(tmp_path: Path, request: pytest.FixtureRequest) -> None:
-    """Rounds go on while a loop evaluates for long, loops when the process beside them was killed,
-    or the host; with ``--full-length`` for a minute.
-    """
-    with lab(tmp_path) as world:
-        run = make_run(world)
-        host = world.host(run).start()
-        invite = world.invite_of(host)
-        anna, ben = (
-            world.script(LOOP, "anna", invite, "anna", "0").start(),
-            world.script(LOOP, "ben", invite, "ben", "5").start(),
-        )
-        world.wait_for("both train", lambda: joined(anna) and joined(ben))
-        world.more_rounds(host, 2)
-        anna.signal(signal.SIGSTOP)
-        world.more_rounds(host, 3)
-        anna.signal(signal.SIGCONT)
-        world.more_rounds(host, 2)
-        assert anna.popen is not None
-        (beside,) = psutil.Process(anna.popen.pid).children()
-        beside.kill()
-        anna.num_killed += 1  # the folder of its p2p daemon stays, too
-        world.wait_for("another one", lambda: anna.err.count("takes part in the run") == 2)
-        assert "it is started again" in anna.err
-        world.more_rounds(host, 1)
-        told = [(one, len(one.err)) for one in (anna, ben)]
-        host.kill()
-        back_at = time.monotonic() + (60 if request.config.getoption("--full-length") else 0)
-        world.wait_for(
-            "both miss the host",
-            lambda: (
-                time.monotonic() > back_at
-                and all("does not answer" in one.err[length:] for one, length in told)
-            ),
-            90,
-        )
-        world.host_again(host, run, invite)
-        world.more_rounds(host, 3)
-        assert world.run("stop", str(run.root), "--json")[0] == 0
-        assert [loop.exit_code(60) for loop in (anna, ben)] == [0, 0], anna.tail()
-        assert anna.last_json()["weights"] == ben.last_json()["weights"]
-        assert ctrl_c(host)[0] == 0
-        world.assert_nothing_left()
+def test_a_killed_loop_loses_its_sidecar_and_can_rejoin(cluster: LocalCluster) -> None:
+    """The sidecar must end although the loader's workers still hold the loop's descriptors."""
+    run = create_and_serve(cluster, make_model())
+    anna = run.loop("anna", "--workers", "2").start()
+    ben = run.loop("ben", *OTHER_CLASSES).start()
+    anna_process = psutil.Process(anna.process.pid)
+    run.wait_until_joined(ben)
+    cluster.wait_for("a sidecar and two workers", lambda: len(anna_process.children()) == 3)
+    run.wait_for_rounds(2)
+
+    children = anna_process.children()
+    (sidecar,) = [child for child in children if "--attach" in child.cmdline()]
+    workers = [child for child in children if child != sidecar]
+    assert len(workers) == 2
+    for worker in workers:
+        worker.suspend()
+    anna.kill()
+    _, alive = psutil.wait_procs([sidecar], timeout=10)
+    assert not alive, "the sidecar outlived its loop"
+    for worker in workers:
+        worker.kill()
+
+    run.wait_for_rounds(2)
+    run.wait_until_joined(anna.start())
+    run.wait_for_rounds(2)
+    run.stop()
+    assert_end_with_equal_weights(anna, ben)
+    run.end_host()
 
 
 @pytest.mark.trial
-def test_ranks_of_one_job_are_one_peer(tmp_path: Path) -> None:
-    with lab(tmp_path) as world:
-        run = make_run(world)
-        host = world.host(run).start()
-        invite = world.invite_of(host)
-        ranks, ben = (
-            world.script(LOOP, "ranks", invite, "ranks", "0", "ranks"),
-            world.script(LOOP, "ben", invite, "ben", "5"),
-        )
-        ranks.prefix = (
-            sys.executable,
-            "-m",
-            "torch.distributed.run",
-            "--standalone",
-            "--nproc-per-node",
-            "2",
-        )
-        for loop in (ranks, ben):
-            loop.start()
-        world.wait_for("both train", lambda: joined(ranks) and joined(ben))
-        world.more_rounds(host, 3)
-        assert world.run("stop", str(run.root), "--json")[0] == 0
-        assert [loop.exit_code(60) for loop in (ranks, ben)] == [0, 0], ranks.tail()
-        # ranks may print into one another's lines
-        weights = re.findall(r'"weights": "(\w+)"', ranks.out + ben.out)
-        assert (len(weights), len(set(weights))) == (3, 1)
-        assert ctrl_c(host)[0] == 0
-        world.assert_nothing_left()
+def test_loops_survive_a_pause_a_killed_sidecar_and_a_killed_host(
+    cluster: LocalCluster, request: pytest.FixtureRequest
+) -> None:
+    """With `--full-length`, the host stays away for a minute."""
+    outage_s = 60 if request.config.getoption("--full-length") else 0
+    run = create_and_serve(cluster, make_model())
+    anna = run.loop("anna").start()
+    ben = run.loop("ben", *OTHER_CLASSES).start()
+    run.wait_until_joined(anna, ben)
+    run.wait_for_rounds(2)
+
+    # A loop makes no steps for a while, as during a long evaluation.
+    anna.signal(signal.SIGSTOP)
+    run.wait_for_rounds(3)
+    anna.signal(signal.SIGCONT)
+    run.wait_for_rounds(2)
+
+    (sidecar,) = psutil.Process(anna.process.pid).children()
+    sidecar.kill()
+    anna.num_kills += 1  # the socket folder of its p2p daemon remains
+    cluster.wait_for("a new sidecar", lambda: anna.err.count("takes part in the run") == 2)
+    assert "it is started again" in anna.err
+    run.wait_for_rounds(1)
+
+    log_lengths = {loop.name: len(loop.err) for loop in (anna, ben)}
+
+    def do_both_miss_the_host() -> bool:
+        new_logs = [loop.err[log_lengths[loop.name] :] for loop in (anna, ben)]
+        return all("does not answer" in text for text in new_logs)
+
+    run.host.kill()
+    time.sleep(outage_s)
+    cluster.wait_for("both loops to miss the host", do_both_miss_the_host, deadline_s=90)
+    cluster.restart_host(run.host, run.folder, run.invite)
+    run.wait_for_rounds(3)
+    run.stop()
+    assert_end_with_equal_weights(anna, ben)
+    run.end_host()
 
 
-def shortened(example: str, folder: Path, steps: int) -> Path:
-    """A copy with other numbers."""
-    script = folder / f"{example}.py"
+def test_a_model_that_does_not_match_the_run_is_refused(cluster: LocalCluster) -> None:
+    run = create_and_serve(cluster, make_model())
+    wide = run.loop("wide", "--width", "48").start()
+    assert wide.exit_code() == 1
+    assert "0.weight [48, 32] / [32, 32]" in wide.err
+
+    # `join` needs its own process: it forks, which hangs if earlier tests left gRPC threads.
+    without_model = cluster.peer("join", run.invite, "none").start()
+    assert without_model.exit_code() == 2
+    assert "decentra.Swarm(INVITE, model, optimizer)" in without_model.err
+    run.end_host()
+
+
+def shortened_example(example: str, folder: Path, length: int) -> Path:
+    """Copies an example script, and sets its number of steps or epochs to `length`."""
     text = (EXAMPLES / f"{example}.py").read_text()
-    script.write_text(
-        re.sub(r"^(NUM_(?:STEPS|EPOCHS)) = \d+$", rf"\1 = {steps}", text, flags=re.MULTILINE)
-    )
+    text = re.sub(r"^(NUM_STEPS|NUM_EPOCHS) = \d+$", rf"\1 = {length}", text, flags=re.MULTILINE)
+    folder.mkdir(exist_ok=True)
+    script = folder / f"{example}.py"
+    script.write_text(text)
     return script
+
+
+def serve_example(cluster: LocalCluster, script: Path) -> HostedRun:
+    """Lets an example script create its run, and serves the run."""
+    create = cluster.script(script, "create", "create", str(cluster.root / "run"))
+    create.start().wait_for_success(90)
+    return serve(cluster)
 
 
 @pytest.mark.trial
 @pytest.mark.parametrize(
-    ("example", "names", "steps"),
+    ("example", "names", "length"),
     [
         ("own_loop", ("serif", "sans"), 100),
         pytest.param("own_table", ("west", "east"), 100, marks=pytest.mark.long),
         ("own_lightning", ("small", "large"), 3),
     ],
 )
-def test_examples(tmp_path: Path, example: str, names: tuple[str, str], steps: int) -> None:
-    """As their first lines say, and shorter."""
+def test_an_example_runs_as_its_docstring_says(
+    cluster: LocalCluster, example: str, names: tuple[str, str], length: int
+) -> None:
     if example == "own_lightning":
         pytest.importorskip("lightning")
-    script = shortened(example, tmp_path, steps)
-    with lab(tmp_path) as world:
-        assert (
-            world.script(script, "create", "create", str(world.root / "run")).start().exit_code(60)
-            == 0
-        )
-        host = world.host(RunDir(world.root / "run")).start()
-        invite = world.invite_of(host)
-        peers = [world.script(script, name, invite, name).start() for name in names]
-        assert [peer.exit_code(90) for peer in peers] == [0, 0], peers[0].tail()
-        assert all(f"{name}: " in peer.out for name, peer in zip(names, peers, strict=True))
-        assert ctrl_c(host)[0] == 0
+    script = shortened_example(example, cluster.root, length)
+    run = serve_example(cluster, script)
+    peers = [cluster.script(script, name, run.invite, name).start() for name in names]
+    for peer in peers:
+        peer.wait_for_success(90)
+        assert f"{peer.name}: " in peer.out
+    run.host.interrupt()
 
 
 @pytest.mark.trial
-def test_private_peers_keep_their_budget_and_report_no_loss(tmp_path: Path) -> None:
-    """One peer has half of the other's steps, and must not train on while it waits for it."""
+def test_private_peers_keep_their_budget_and_report_no_loss(cluster: LocalCluster) -> None:
+    """One peer has half of the other's steps, and must not train on while it waits."""
     num_steps = {"even": 100, "odd": 200}
     expected_batch_size = 62  # 750 rows in 12 batches
     scripts = {}
-    for name, steps in num_steps.items():
-        (tmp_path / name).mkdir()
-        script = shortened("differential_privacy", tmp_path / name, steps)
+    for name, length in num_steps.items():
+        script = shortened_example("differential_privacy", cluster.root / name, length)
         script.write_text(script.read_text().replace("name=name", "name=name, min_peers=2"))
         scripts[name] = script
 
-    with lab(tmp_path) as world:
-        creating = world.script(scripts["even"], "create", "create", str(world.root / "run"))
-        assert creating.start().exit_code(90) == 0, creating.tail()
-        host = world.host(RunDir(world.root / "run")).start()
-        invite = world.invite_of(host)
-        peers = [world.script(path, name, invite, name).start() for name, path in scripts.items()]
-        for peer in peers:
-            assert peer.exit_code(150) == 0, peer.tail()
-            epsilon = re.findall(r"spent epsilon ([\d.]+)", peer.out)[0]
-            accuracy_percent = re.findall(r"reads (\d+)%", peer.out)[0]
-            assert 3.9 < float(epsilon) <= 4.0
-            assert int(accuracy_percent) > 60
+    run = serve_example(cluster, scripts["even"])
+    peers = [cluster.script(scripts[name], name, run.invite, name).start() for name in scripts]
+    for peer in peers:
+        peer.wait_for_success(150)
+        epsilon = re.findall(r"spent epsilon ([\d.]+)", peer.out)[0]
+        accuracy_percent = re.findall(r"reads (\d+)%", peer.out)[0]
+        assert 3.9 < float(epsilon) <= 4.0
+        assert int(accuracy_percent) > 60
 
-        status = world.status(invite)
-        assert status["held_out_loss"] is None
-        reported = {member["name"]: member for member in status["peers"]}
-        for name, steps in num_steps.items():
-            assert reported[name]["num_steps"] == steps
-            assert reported[name]["num_tokens"] == steps * expected_batch_size
-            assert reported[name]["loss"] is None
-        assert ctrl_c(host)[0] == 0
+    assert cluster.status(run.invite)["held_out_loss"] is None
+    reported = cluster.peers_by_name(run.invite)
+    for name, length in num_steps.items():
+        assert reported[name]["num_steps"] == length
+        assert reported[name]["num_tokens"] == length * expected_batch_size
+        assert reported[name]["loss"] is None
+    run.host.interrupt()
 
 
 @pytest.mark.trial
 @pytest.mark.parametrize(
-    ("loop", "least"), [("trainer", 0.65), pytest.param("plain", 0.85, marks=pytest.mark.long)]
+    ("loop", "min_accuracy"),
+    [("trainer", 0.65), pytest.param("plain", 0.85, marks=pytest.mark.long)],
 )
-def test_the_run_remembers_the_data_of_a_member_that_finished_first(
-    tmp_path: Path, loop: str, least: float
+def test_the_run_remembers_the_data_of_a_peer_that_finished_first(
+    tmp_path: Path, loop: str, min_accuracy: float
 ) -> None:
-    """Of the first peer's pictures it would read one in ten otherwise."""
-    here = Place(None, tmp_path)
-    found = together(here, loop, seed=0)
-    here.close()
-    assert found["is_one_model"]
-    assert min(found["on_a"], found["on_b"]) >= least, found
+    """A run that forgot that peer would classify one in ten of its images correctly."""
+    with Launcher(tmp_path) as launcher:
+        result = unequal.train_together(launcher, loop, seed=0)
+    assert result["is_one_model"]
+    assert min(result["on_a"], result["on_b"]) >= min_accuracy, result
+
+
+class RecordingDataset(Dataset[dict[str, Tensor]]):
+    """Remembers the order in which its rows are read."""
+
+    def __init__(self, rows: list[dict[str, Tensor]]) -> None:
+        self.rows = rows
+        self.read_indices: list[int] = []
+
+    def __len__(self) -> int:
+        return len(self.rows)
+
+    def __getitem__(self, index: int) -> dict[str, Tensor]:
+        self.read_indices.append(index)
+        return self.rows[index]
+
+
+def train_with_early_stopping(
+    folder: Path, dataset: RecordingDataset, *callbacks: transformers.TrainerCallback
+) -> transformers.Trainer:
+    args = transformers.TrainingArguments(
+        output_dir=str(folder / "checkpoints"),
+        max_steps=40,
+        eval_strategy="steps",
+        eval_steps=5,
+        save_steps=5,
+        load_best_model_at_end=True,
+        seed=7,
+        learning_rate=0.3,
+        report_to=[],
+        disable_tqdm=True,
+        use_cpu=True,
+    )
+    trainer = transformers.Trainer(
+        unequal.make_model(seed=0),
+        args,
+        train_dataset=dataset,
+        eval_dataset=dataset.rows[:64],
+        callbacks=[*callbacks, transformers.EarlyStoppingCallback(early_stopping_patience=1)],
+    )
+    trainer.train()
+    return trainer
 
 
 def test_a_trainer_that_stops_early_ends_with_its_best_checkpoint(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With a seed of its own it draws the data that it would draw outside a run."""
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    (x, y), _ = pictures("a")
-    drawn: list[int] = []
+    """A Trainer with its own seed also reads its rows in the same order as outside a run."""
+    monkeypatch.setenv("XDG_STATE_HOME", str(cluster.root / "state"))
+    rows = unequal.training_rows("a")
+    dataset_alone = RecordingDataset(rows)
+    train_with_early_stopping(cluster.root, dataset_alone)
 
-    class Pictures(Dataset[dict[str, Tensor]]):
-        def __len__(self) -> int:
-            return len(x)
+    run = create_and_serve(cluster, unequal.make_model(seed=0), inner_steps=5)
+    dataset = RecordingDataset(rows)
+    callback = decentra.SwarmCallback(run.invite)
+    trainer = train_with_early_stopping(cluster.root, dataset, callback)
 
-        def __getitem__(self, index: int) -> dict[str, Tensor]:
-            drawn.append(index)
-            return {"x": x[index], "labels": y[index]}
-
-    def train(*callbacks: transformers.TrainerCallback) -> transformers.Trainer:
-        args = transformers.TrainingArguments(
-            str(tmp_path / "checkpoints"),
-            max_steps=40,
-            eval_strategy="steps",
-            eval_steps=5,
-            save_steps=5,
-            load_best_model_at_end=True,
-            seed=7,
-            learning_rate=0.3,
-            report_to=[],
-            disable_tqdm=True,
-            use_cpu=True,
-        )
-        held_out = [{"x": one, "labels": label} for one, label in zip(x[:64], y[:64], strict=True)]
-        trainer = transformers.Trainer(
-            digits_model(0),
-            args,
-            train_dataset=Pictures(),
-            eval_dataset=held_out,
-            callbacks=list(callbacks),
-        )
-        trainer.train()
-        return trainer
-
-    early = transformers.EarlyStoppingCallback(1)
-    train(early)
-    alone, drawn = drawn, []
-    with lab(tmp_path) as world:
-        decentra.Swarm.create(world.root / "run", digits_model(0), inner_steps=5, settings=SETTINGS)
-        host = world.host(RunDir(world.root / "run")).start()
-        callback = decentra.SwarmCallback(world.invite_of(host))
-        trainer = train(callback, early)
-        assert drawn[:64] == alone[:64]
-        assert callback.swarm is not None
-        assert callback.swarm.reason
-        assert trainer.state.global_step < 40
-        best = safetensors.torch.load_file(
-            Path(str(trainer.state.best_model_checkpoint)) / "model.safetensors"
-        )
-        assert all(
-            torch.equal(best[name], values) for name, values in trainer.model.state_dict().items()
-        )
-        assert ctrl_c(host)[0] == 0
-
-
-def test_what_does_not_fit_is_refused(tmp_path: Path) -> None:
-    with lab(tmp_path) as world:
-        host = world.host(make_run(world)).start()
-        invite = world.invite_of(host)
-        other = world.script(LOOP, "other", invite, "other", "0", "wide").start()
-        assert other.exit_code(60) == 1
-        assert "0.weight [48, 32] / [32, 32]" in other.err
-        # A process of its own: `join` forks, which hangs where earlier tests left threads of gRPC.
-        without_model = world.peer("join", invite, "none").start()
-        assert without_model.exit_code(60) == 2
-        assert "decentra.Swarm(INVITE, model, optimizer)" in without_model.err
-        assert ctrl_c(host)[0] == 0
-        world.assert_nothing_left()
+    assert dataset.read_indices[:64] == dataset_alone.read_indices[:64]
+    assert callback.swarm is not None
+    assert callback.swarm.reason
+    assert trainer.state.global_step < 40
+    best = load_file(f"{trainer.state.best_model_checkpoint}/model.safetensors")
+    for name, values in trainer.model.state_dict().items():
+        assert torch.equal(best[name], values), name
+    run.host.interrupt()

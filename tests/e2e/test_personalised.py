@@ -1,76 +1,65 @@
-"""Real processes that train on different texts end with a version of each peer, and with one
-model of all.
-"""
+"""Tests the personalised weights of peers with different texts, and the ensemble of them."""
 
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import pytest
-from processes import ctrl_c, lab
+
+from tests.e2e.cli_world import decentra
+from tests.e2e.command_line import repeat_option
+from tests.e2e.processes import LocalCluster
 
 DOMAINS = ("code", "prose")
+SETTINGS = (
+    "placement.experts_per_peer=4",
+    "rounds.up=1gbit",
+    "stop.rounds=30",
+    "data.held_out_bytes=4096",
+)
+
+
+def evaluate(cluster: LocalCluster, model: Path) -> dict[str, Any]:
+    return cluster.run("model", "eval", model, *repeat_option("--text", DOMAINS))
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(200)
-def test_the_whole_knows_more_than_the_common_model(tmp_path: Path) -> None:
-    with lab(tmp_path) as world:
-        run = world.init(
-            "placement.experts_per_peer=4",
-            "rounds.up=1gbit",
-            "stop.rounds=30",
-            "data.held_out_bytes=4096",
-        )
-        host = world.host(run)
-        invite = world.invite_of(host.start())
-        peers = [
-            world.peer(
-                "join",
-                invite,
-                name,
-                "--domain",
-                name,
-                "--shared-fraction",
-                "0",
-                "--min-peers",
-                "2",
-            ).start()
-            for name in DOMAINS
-        ]
-        assert [one.exit_code(100) for one in peers] == [0, 0], peers[0].tail()
-        assert ctrl_c(host)[0] == 0
-        world.host_again(host, run, invite)  # which has them on disk
+def test_the_ensemble_has_a_lower_loss_than_the_common_model(tmp_path: Path) -> None:
+    with LocalCluster(tmp_path) as cluster:
+        run = cluster.init(*SETTINGS)
+        host = cluster.host(run).start()
+        invite = cluster.invite_of(host)
+        peers = []
+        for domain in DOMAINS:
+            options = ["--domain", domain, "--shared-fraction", "0", "--min-peers", "2"]
+            peers.append(cluster.peer("join", invite, domain, *options).start())
+        for peer in peers:
+            peer.wait_for_success(100)
+        host.interrupt()
+        cluster.restart_host(host, run, invite)  # it must now read the weights from disk
 
-        def pulled(name: str, *options: str) -> dict[str, object]:
-            code, found, err = world.run("pull", invite, str(tmp_path / name), "--json", *options)
-            assert code == 0, err
-            return found
-
-        assert pulled("whole", "--ensemble")["versions"] == sorted(DOMAINS)
-        whole = world.run(
-            "model", "eval", str(tmp_path / "whole"), "--text", "code", "--text", "prose", "--json"
-        )[1]
-        assert whole["loss"] < whole["loss_of_common"]
-        pulled("common")
-        alike = world.run(
-            "model", "eval", str(tmp_path / "common"), "--text", "code", "--text", "prose", "--json"
-        )[1]
-        assert alike["loss"] == pytest.approx(whole["loss_of_common"], abs=1e-4)
-        pulled("own", "--peer", "code")
-        own = world.run(
-            "model", "eval", str(tmp_path / "own"), "--text", "code", "--text", "prose", "--json"
-        )[1]
-        gain = {
-            name: alike["loss_per_domain"][name] - own["loss_per_domain"][name] for name in DOMAINS
-        }
-        # the gain on one text alone is within the noise of so short a run: tests/bench/LOG.md,
-        # 2026-12-25
-        assert gain["code"] > gain["prose"], "a peer's version leans towards its own text"
-        code, said, err = world.run(
-            "generate", str(tmp_path / "whole"), "def area(r):", "--num-tokens", "4", "--json"
+        pulled = cluster.run("pull", invite, tmp_path / "ensemble", "--ensemble")
+        assert pulled["versions"] == sorted(DOMAINS)
+        ensemble = evaluate(cluster, tmp_path / "ensemble")
+        assert ensemble["loss"] < ensemble["loss_of_common"]
+        generated = cluster.run(
+            "generate", tmp_path / "ensemble", "def area(r):", "--num-tokens", "4"
         )
-        assert (code, said["ok"]) == (0, True), err
-        code, _, err = world.run("pull", invite, str(tmp_path / "other"), "--peer", "cleo")
-        assert code == 2
-        assert "code, prose" in err or "prose, code" in err
+        assert generated["ok"] is True
+
+        cluster.run("pull", invite, tmp_path / "common")
+        common = evaluate(cluster, tmp_path / "common")
+        assert common["loss"] == pytest.approx(ensemble["loss_of_common"], abs=1e-4)
+
+        # In so short a run, the gain on one text is within the noise, so the test compares two
+        # gains (tests/bench/LOG.md, 25 December 2026).
+        cluster.run("pull", invite, tmp_path / "personalised", "--peer", "code")
+        losses = evaluate(cluster, tmp_path / "personalised")["loss_per_domain"]
+        gains = {domain: common["loss_per_domain"][domain] - losses[domain] for domain in DOMAINS}
+        assert gains["code"] > gains["prose"], "personalised weights favour the peer's own text"
+
+        unknown = decentra("pull", invite, str(tmp_path / "other"), "--peer", "cleo")
+        assert unknown.code == 2
+        assert "code, prose" in unknown.err or "prose, code" in unknown.err

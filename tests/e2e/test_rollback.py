@@ -1,59 +1,67 @@
-"""A liar was in: the organiser takes it out and goes back to the weights from before its first
-delta; the others go on from there.
-"""
+"""Revokes a hostile peer, and rolls the run back to the weights before that peer's first delta."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
 import pytest
-from processes import ctrl_c, entries_of, lab
 
 from decentra.protocol import log
 from tests.altered import altered
+from tests.e2e.cli_world import decentra
+from tests.e2e.processes import LocalCluster, read_log
 
 
-@pytest.mark.trial
+def senders_after_rollback(entries: list[log.LogEntry]) -> set[str]:
+    """Returns the peers that have a delta in a round after the first rollback."""
+    senders: set[str] = set()
+    is_after_rollback = False
+    for numbered in entries:
+        if isinstance(numbered.entry, log.Rollback):
+            is_after_rollback = True
+        elif is_after_rollback and isinstance(numbered.entry, log.Commit):
+            senders.update(sender.peer for sender in numbered.entry.senders)
+    return senders
+
+
+@pytest.mark.slow
 @pytest.mark.timeout(200)
-def test_a_run_goes_on_from_before_a_liar_came(tmp_path: Path) -> None:
-    with lab(tmp_path) as world:
-        run = world.init("placement.experts_per_peer=4")
-        host = world.host(run)
-        invite = world.invite_of(host.start())
-        honest, liar = world.peer("join", invite, "honest"), world.peer("join", invite, "liar")
-        liar.module = altered(climbs=1)
-        honest.start()
-        world.more_rounds(host, 40)
-        liar.start()
-        world.contributions(invite, {"liar"})
-        world.more_rounds(host, 60)
-        assert world.run("pull", invite, str(tmp_path / "dirty"), "--json")[0] == 0
-        peer = next(m["peer"] for m in world.status(invite)["peers"] if m["name"] == "liar")
-        assert world.run("revoke", str(run.root), peer, "--json")[0] == 0
-        assert liar.exit_code(60) == 4
+def test_a_rollback_undoes_the_damage_of_a_hostile_peer(tmp_path: Path) -> None:
+    with LocalCluster(tmp_path) as cluster:
+        run = cluster.init("placement.experts_per_peer=4")
+        host = cluster.host(run).start()
+        invite = cluster.invite_of(host)
+        honest = cluster.peer("join", invite, "honest").start()
+        cluster.wait_for_rounds(host, 40)
 
-        code, _, err = world.run("rollback", str(run.root), "--before", "nobody")
-        assert (code, "nobody" in err) == (2, True), err
-        code, said, err = world.run("rollback", str(run.root), "--before", peer, "--json")
-        assert code == 0, err
-        assert "the run was rolled back to round" in said["answer"]
-        assert world.run("pull", invite, str(tmp_path / "clean"), "--json")[0] == 0
-        losses = {
-            name: world.run("model", "eval", str(tmp_path / name), "--json")[1]["loss"]
-            for name in ("dirty", "clean")
-        }
-        assert losses["clean"] < losses["dirty"], "what it climbed is gone"
-        world.contributions(invite, {"honest"})
+        hostile = cluster.peer("join", invite, "hostile")
+        hostile.module = altered(climbs=1)
+        hostile.start()
+        cluster.wait_for_deltas(invite, "hostile")
+        cluster.wait_for_rounds(host, 60)
+        cluster.run("pull", invite, tmp_path / "damaged")
+
+        hostile_id = cluster.peers_by_name(invite)["hostile"]["peer"]
+        cluster.run("revoke", run.root, hostile_id)
+        assert hostile.exit_code() == 4
+
+        unknown = decentra("rollback", str(run.root), "--before", "nobody")
+        assert unknown.code == 2
+        assert "nobody" in unknown.err
+        rollback = cluster.run("rollback", run.root, "--before", hostile_id)
+        assert "the run was rolled back to round" in rollback["answer"]
+        cluster.run("pull", invite, tmp_path / "restored")
+
+        cluster.wait_for_deltas(invite, "honest")
         assert honest.events("returned")
-        assert [ctrl_c(one)[0] for one in (host, honest)] == [0, 0]
-        lines = entries_of(run, tmp_path / "log")
-        back = next(i for i, line in enumerate(lines) if isinstance(line.entry, log.Rollback))
-        senders = {
-            one.peer
-            for line in lines[back:]
-            if isinstance(line.entry, log.Commit)
-            for one in line.entry.senders
-        }
-        assert senders
-        assert peer not in senders
-        world.assert_nothing_left()
+        host.interrupt()
+        honest.interrupt()
+        cluster.assert_nothing_left()
+
+        damaged_loss = cluster.run("model", "eval", tmp_path / "damaged")["loss"]
+        restored_loss = cluster.run("model", "eval", tmp_path / "restored")["loss"]
+        assert restored_loss < damaged_loss
+
+    senders = senders_after_rollback(read_log(run))
+    assert senders
+    assert hostile_id not in senders

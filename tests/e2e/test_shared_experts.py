@@ -1,23 +1,30 @@
-"""Real peers share out the experts of a tiny pretrained mixture."""
+"""Real peers share out the experts of a tiny pretrained mixture.
+
+Shapes: B rows, T tokens, E experts, N values of one expert.
+"""
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 from typing import Any
 
 import peft
 import pytest
-import safetensors.torch
 import torch
-from cli_world import decentra
-from processes import Command, Lab, ctrl_c, lab
+from safetensors.torch import load_file
 from torch import Tensor
 from transformers import AutoModelForCausalLM
 
+from decentra.runs.run_dir import RunDir
+from tests.e2e.chats import chat, write_jsonl
+from tests.e2e.cli_world import decentra
+from tests.e2e.command_line import repeat_option
+from tests.e2e.processes import Command, LocalCluster
 from tests.unit.mixtures import NUM_EXPERTS, mixture
 
-WHERE = "--address 127.0.0.1 --listen 127.0.0.1 --bootstrap-port 0 --service-port 0 --json"
+pytestmark = pytest.mark.slow
+
+TRAINING_S = 200
 OWN_SCRIPT = """
 import sys
 
@@ -30,111 +37,114 @@ train(invite, [data], [decentra.SwarmCallback(invite)], max_steps=7).save_model(
 TOKENS_BT = torch.arange(1, 25).view(2, 12)
 
 
-def begun(world: Lab, family: str, options: str) -> str:
-    """Makes and serves a run for two peers; returns its invite."""
-    base = mixture(world.root / "base", family)
-    run = str(world.root / "run")
-    rules = f"--peers 2 --set rounds.every_s=0 --set rounds.inner_steps=3 {options}"
-    said = decentra("init", run, "--model", str(base), *rules.split())
-    assert "A peer trains 2 of 4 experts" in said.out, said.err
-    chat = [{"role": "user", "content": "a dog?"}, {"role": "assistant", "content": "lazy"}]
-    (world.root / "chats.jsonl").write_text(json.dumps({"messages": chat}))
-    return world.invite_of(world.command("host", "host", run, *WHERE.split()).start())
+def start_host(cluster: LocalCluster, family: str, *init_options: str) -> Command:
+    """Creates and serves a run for two peers, whose base model is in the folder `base`."""
+    base = mixture(cluster.root / "base", family)
+    run = RunDir(cluster.root / "run")
+    settings = repeat_option("--set", ["rounds.every_s=0", "rounds.inner_steps=3"])
+    options = ["--model", str(base), "--peers", "2", *settings, *init_options]
+    result = decentra("init", str(run.root), *options)
+    assert "A peer trains 2 of 4 experts" in result.out, result.err
+    return cluster.host(run).start()
 
 
-def join(world: Lab, invite: str, name: str, options: str) -> Command:
-    data = str(world.root / "chats.jsonl")
-    arguments = ("join", invite, "--name", name, "--data", data, "--json", *options.split())
-    return world.command(f"{name}-{len(world.commands)}", *arguments).start()
+def write_data(cluster: LocalCluster) -> str:
+    return str(write_jsonl(cluster.root / "chats.jsonl", [chat("a dog?", "lazy")]))
 
 
-def result_of(peer: Command) -> dict[str, Any]:
-    assert peer.exit_code(200) == 0, peer.tail()
-    return peer.last_json()
+def start_peer(cluster: LocalCluster, invite: str, name: str, *options: str) -> Command:
+    return cluster.command(name, "join", invite, "--name", name, "--json", *options).start()
 
 
-def logits(model: Any) -> Tensor:
-    with torch.no_grad():
-        return model(TOKENS_BT, use_cache=False).logits
+@torch.no_grad()
+def logits_of(model: Any) -> Tensor:
+    return model(TOKENS_BT, use_cache=False).logits
 
 
 def adapters_by_expert(folder: Path) -> Tensor:
     """Returns all values of each expert's B matrices, [E, N]."""
-    tensors = safetensors.torch.load_file(folder / "adapter_model.safetensors")
+    tensors = load_file(folder / "adapter_model.safetensors")
     assert all("experts" in name for name in tensors)
-    b = [tensor for name, tensor in sorted(tensors.items()) if "lora_B" in name]
-    return torch.cat([tensor.view(-1, NUM_EXPERTS) for tensor in b]).T
+    b_matrices = [tensors[name] for name in sorted(tensors) if "lora_B" in name]
+    return torch.cat([matrix.view(-1, NUM_EXPERTS) for matrix in b_matrices]).T
 
 
-def tensors_in(folder: Path) -> dict[str, Tensor]:
-    return safetensors.torch.load_file(folder / "model.safetensors")
+def weights_in(folder: Path) -> dict[str, Tensor]:
+    return load_file(folder / "model.safetensors")
 
 
-@pytest.mark.slow
+def changed_modules(base_folder: Path, tuned_folder: Path) -> set[str]:
+    """Returns the numbers of the experts that differ, and "shared" if other weights differ."""
+    base = weights_in(base_folder)
+    tuned = weights_in(tuned_folder)
+    assert tuned.keys() == base.keys()
+    changed_names = [name for name in base if not torch.equal(base[name], tuned[name])]
+    return {name.split(".")[5] if ".experts." in name else "shared" for name in changed_names}
+
+
 @pytest.mark.timeout(400)
 def test_peers_train_their_own_experts_and_one_can_be_taken_out(tmp_path: Path) -> None:
-    with lab(tmp_path) as world:
-        invite = begun(world, "qwen3_moe", "")
-        anna = result_of(join(world, invite, "anna", "--max-steps 7 --bits 4"))
-        assert anna["experts"] == [0, 1]
-        assert decentra("pull", invite, str(tmp_path / "early")).code == 0
+    with LocalCluster(tmp_path) as cluster:
+        data = write_data(cluster)
+        host = start_host(cluster, "qwen3_moe")
+        invite = cluster.invite_of(host)
+        options = ["--data", data, "--max-steps", "7", "--bits", "4"]
+        anna = start_peer(cluster, invite, "anna", *options)
+        assert anna.wait_for_success(TRAINING_S)["experts"] == [0, 1]
+        cluster.run("pull", invite, tmp_path / "early")
 
         script = tmp_path / "own.py"
         script.write_text(OWN_SCRIPT)
-        arguments = (invite, str(tmp_path / "chats.jsonl"), str(tmp_path / "saved"))
-        own = world.script(script, "own", *arguments).start()
-        assert own.exit_code(200) == 0, own.tail()
+        own_loop = cluster.script(script, "own", invite, data, str(tmp_path / "saved"))
+        own_loop.start().wait_for_success(TRAINING_S)
 
-        status = world.status(invite)
-        assert sorted(share["experts"] for share in status["shares"]) == [[0, 1], [2, 3]]
-        assert decentra("pull", invite, str(tmp_path / "all")).code == 0
-        assert decentra("pull", invite, str(tmp_path / "merged"), "--merge").code == 0
-        said = decentra("pull", invite, str(tmp_path / "without"), "--without", "anna")
-        assert "no exact unlearning" in said.out
-        decentra("pull", invite, str(tmp_path / "no"), "--without", "bob").refused(2, "anna")
-        assert ctrl_c(world.commands[0])[0] == 0
-        world.assert_nothing_left()
+        shares = cluster.status(invite)["shares"]
+        assert sorted(share["experts"] for share in shares) == [[0, 1], [2, 3]]
+        cluster.run("pull", invite, tmp_path / "all")
+        cluster.run("pull", invite, tmp_path / "merged", "--merge")
+        removal = decentra("pull", invite, str(tmp_path / "without"), "--without", "anna")
+        assert "no exact unlearning" in removal.out
+        decentra("pull", invite, str(tmp_path / "unknown"), "--without", "bob").refused(2, "anna")
+        host.interrupt()
+        cluster.assert_nothing_left()
 
-    early, both, without = (
-        adapters_by_expert(tmp_path / name) for name in ("early", "all", "without")
-    )
-    assert early.any(dim=1).tolist() == [True, True, False, False]
-    assert both.any(dim=1).all()
-    assert torch.equal(both[:2], early[:2]), "the second peer left anna's experts alone"
-    assert not without[:2].any()
-    assert torch.equal(without[2:], both[2:])
-    assert torch.equal(adapters_by_expert(tmp_path / "saved"), both)
+    early_EN = adapters_by_expert(tmp_path / "early")
+    final_EN = adapters_by_expert(tmp_path / "all")
+    without_anna_EN = adapters_by_expert(tmp_path / "without")
+    assert early_EN.any(dim=1).tolist() == [True, True, False, False]
+    assert final_EN.any(dim=1).all()
+    assert torch.equal(final_EN[:2], early_EN[:2]), "the second peer leaves anna's experts alone"
+    assert not without_anna_EN[:2].any()
+    assert torch.equal(without_anna_EN[2:], final_EN[2:])
+    assert torch.equal(adapters_by_expert(tmp_path / "saved"), final_EN)
 
     adapted = peft.AutoPeftModelForCausalLM.from_pretrained(tmp_path / "all")
     merged = AutoModelForCausalLM.from_pretrained(tmp_path / "merged")
-    torch.testing.assert_close(logits(merged), logits(adapted))
-    assert tensors_in(tmp_path / "merged").keys() == tensors_in(tmp_path / "base").keys()
+    torch.testing.assert_close(logits_of(merged), logits_of(adapted))
+    assert weights_in(tmp_path / "merged").keys() == weights_in(tmp_path / "base").keys()
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("is_shared", [False, pytest.param(True, marks=pytest.mark.trial)])
-def test_peers_train_the_whole_weights_of_their_experts(is_shared: bool, tmp_path: Path) -> None:
-    with lab(tmp_path) as world:
-        invite = begun(world, "mixtral", "--full --shared" if is_shared else "--full")
-        options = "--max-steps 8 --min-peers 2 --num-experts 1 --bits 8"
-        peers = [join(world, invite, name, options) for name in ("anna", "ben")]
-        anna, ben = map(result_of, peers)
-        pulled = decentra("pull", invite, str(tmp_path / "all"), "--json").json
-        assert decentra("pull", invite, str(tmp_path / "without"), "--without", "anna").code == 0
-        assert ctrl_c(world.commands[0])[0] == 0
-        world.assert_nothing_left()
-    assert anna["weights"] == ben["weights"] == pulled["weights"]
+def test_peers_train_the_full_weights_of_their_experts(is_shared: bool, tmp_path: Path) -> None:
+    init_options = ["--full", "--shared"] if is_shared else ["--full"]
+    with LocalCluster(tmp_path) as cluster:
+        host = start_host(cluster, "mixtral", *init_options)
+        invite = cluster.invite_of(host)
+        options = ["--data", write_data(cluster), "--max-steps", "8", "--min-peers", "2"]
+        options += ["--num-experts", "1", "--bits", "8"]
+        anna = start_peer(cluster, invite, "anna", *options)
+        ben = start_peer(cluster, invite, "ben", *options)
+        anna_result = anna.wait_for_success(TRAINING_S)
+        ben_result = ben.wait_for_success(TRAINING_S)
+        pulled = cluster.run("pull", invite, tmp_path / "all")
+        cluster.run("pull", invite, tmp_path / "without", "--without", "anna")
+        host.interrupt()
+        cluster.assert_nothing_left()
 
-    def changed(folder: str) -> set[str]:
-        """Returns the numbers of the experts that differ from the base, and "shared"."""
-        base = tensors_in(tmp_path / "base")
-        tensors = tensors_in(tmp_path / folder)
-        assert tensors.keys() == base.keys()
-        names = [name for name in base if not torch.equal(base[name], tensors[name])]
-        return {name.split(".")[5] if ".experts." in name else "shared" for name in names}
-
+    assert anna_result["weights"] == ben_result["weights"] == pulled["weights"]
     shared = {"shared"} if is_shared else set()
-    assert changed("all") == {"0", "1"} | shared
-    assert changed("without") == {str(*ben["experts"])} | shared
-    assert logits(AutoModelForCausalLM.from_pretrained(tmp_path / "all")).isfinite().all()
+    (bens_expert,) = ben_result["experts"]
+    assert changed_modules(tmp_path / "base", tmp_path / "all") == {"0", "1"} | shared
+    assert changed_modules(tmp_path / "base", tmp_path / "without") == {str(bens_expert)} | shared
+    assert logits_of(AutoModelForCausalLM.from_pretrained(tmp_path / "all")).isfinite().all()

@@ -1,8 +1,6 @@
-"""A real pretrained model, SmolLM2-135M: it comes out as it went in, and tuning it with the
-defaults does not make it worse.
+"""Tests with a real pretrained model, SmolLM2-135M.
 
-``python -m pytest tests/e2e/test_smollm2.py --full-length`` also tunes it with two peers and
-their own texts for three rounds: a quarter of an hour on two cores.
+With `--full-length`, two peers also fine-tune it, which takes a quarter of an hour on two cores.
 """
 
 from __future__ import annotations
@@ -10,111 +8,97 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-import transformers
-from processes import Lab, ctrl_c, lab
+from transformers import AutoConfig, AutoTokenizer
 
 from decentra.config import DataSpec
 from decentra.data.domains import embedded_domain
 from decentra.doctor.machine import free_memory_bytes
 from decentra.hf.files import sha256_of
+from decentra.runs.run_dir import RunDir
 from decentra.tools.merge import merge
 from decentra.tools.merge_methods import Recipe
+from tests.e2e.processes import LocalCluster
 from tests.smollm2 import Unavailable, smollm2
 
-NEEDED_BYTES = 14 << 30
+pytestmark = pytest.mark.trial
 
-
-def tuned(world: Lab, model: Path) -> dict[str, tuple[float, float]]:
-    """Text -> (loss of the model, loss after three rounds of two peers with a text each), nats
-    per token of what nobody trained on.
-    """
-    texts = {
-        "code": embedded_domain("code", DataSpec()),
-        "prose": embedded_domain("prose", DataSpec()),
-    }
-    for name, text in texts.items():
-        (world.root / f"{name}.txt").write_bytes(text.train)
-        (world.root / f"{name}-held-out.txt").write_bytes(text.held_out[:16_384])
-    code, _, err = world.run(
-        "init", str(world.root / "run"), "--model", str(model), "--set", "stop.rounds=3", "--json"
-    )
-    assert code == 0, err
-    host = world.command(
-        "host",
-        "host",
-        str(world.root / "run"),
-        "--address",
-        "127.0.0.1",
-        "--listen",
-        "127.0.0.1",
-        "--bootstrap-port",
-        "0",
-        "--service-port",
-        "0",
-        "--json",
-    ).start()
-    invite = world.invite_of(host)
-    peers = [
-        world.peer("join", invite, name, "--data", str(world.root / f"{name}.txt")).start()
-        for name in texts
-    ]
-    assert [peer.exit_code(3000) for peer in peers] == [0, 0]
-    assert world.run("pull", invite, str(world.root / "tuned"), "--json")[0] == 0
-    assert ctrl_c(host)[0] == 0
-    held_out = [
-        part
-        for name in texts
-        for part in ("--text", f"{name}={world.root / f'{name}-held-out.txt'}")
-    ]
-    losses = []
-    for folder in (model, world.root / "tuned"):
-        code, found, err = world.run("model", "eval", str(folder), *held_out, "--json")
-        assert code == 0, err
-        losses.append(found["loss_per_domain"])
-    before, after = losses
-    return {name: (before[name], after[name]) for name in texts}
+DOMAINS = ("code", "prose")
+HELD_OUT_BYTES = 16_384
+NEEDED_GIB = 14  # for a host and two peers
 
 
 @pytest.fixture(scope="module")
-def folders(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
-    """The model as its makers publish it, and merged with itself."""
-    root = tmp_path_factory.mktemp("smollm2")
+def published(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The model as its authors publish it."""
     try:
-        source = smollm2(root / "published")
+        return smollm2(tmp_path_factory.mktemp("smollm2") / "published")
     except Unavailable as reason:
         pytest.skip(str(reason))
-    merge([source, source], root / "merged", Recipe(), None)
-    return source, root / "merged"
 
 
-@pytest.mark.trial
+@pytest.fixture(scope="module")
+def rewritten(published: Path) -> Path:
+    """The model merged with itself, so that decentra has read and written every file."""
+    folder = published.parent / "rewritten"
+    merge([published, published], folder, Recipe(), None)
+    return folder
+
+
+def chat_prompt(folder: Path) -> str:
+    messages = [{"role": "user", "content": "What is the capital of France?"}]
+    return str(AutoTokenizer.from_pretrained(folder).apply_chat_template(messages, tokenize=False))
+
+
+def fine_tune(cluster: LocalCluster, base: Path) -> Path:
+    """Trains three rounds with one peer for each domain, and returns the pulled model."""
+    run = RunDir(cluster.root / "run")
+    cluster.run("init", run.root, "--model", base, "--set", "stop.rounds=3")
+    host = cluster.host(run).start()
+    invite = cluster.invite_of(host)
+    peers = []
+    for domain in DOMAINS:
+        text = cluster.root / f"{domain}.txt"
+        text.write_bytes(embedded_domain(domain, DataSpec()).train)
+        peers.append(cluster.peer("join", invite, domain, "--data", str(text)).start())
+    for peer in peers:
+        peer.wait_for_success(3000)
+    cluster.run("pull", invite, cluster.root / "tuned")
+    host.interrupt()
+    return cluster.root / "tuned"
+
+
+def held_out_losses(cluster: LocalCluster, model: Path) -> dict[str, float]:
+    """Returns the loss on each domain, in nats per token."""
+    options = []
+    for domain in DOMAINS:
+        text = cluster.root / f"{domain}-held-out.txt"
+        text.write_bytes(embedded_domain(domain, DataSpec()).held_out[:HELD_OUT_BYTES])
+        options += ["--text", f"{domain}={text}"]
+    return cluster.run("model", "eval", model, *options)["loss_per_domain"]
+
+
 @pytest.mark.timeout(400)
-def test_a_pretrained_model_comes_out_as_it_went_in(folders: tuple[Path, Path]) -> None:
-    configs = [transformers.AutoConfig.from_pretrained(folder) for folder in folders]
-    assert configs[0].to_diff_dict() == configs[1].to_diff_dict()
-    hashes = [sha256_of(folder / "model.safetensors") for folder in folders]
-    assert hashes[0] == hashes[1], "names, shapes, numbers and their format"
-    chat = [{"role": "user", "content": "What is the capital of France?"}]
-    prompts = [
-        transformers.AutoTokenizer.from_pretrained(folder).apply_chat_template(chat, tokenize=False)
-        for folder in folders
-    ]
-    assert prompts[0] == prompts[1]
+def test_reading_and_writing_a_model_changes_nothing(published: Path, rewritten: Path) -> None:
+    published_config = AutoConfig.from_pretrained(published).to_diff_dict()
+    assert AutoConfig.from_pretrained(rewritten).to_diff_dict() == published_config
+    assert sha256_of(rewritten / "model.safetensors") == sha256_of(published / "model.safetensors")
+    assert chat_prompt(rewritten) == chat_prompt(published)
 
 
 @pytest.mark.long
-@pytest.mark.trial
 @pytest.mark.timeout(3600)
-def test_two_peers_tune_it_with_the_defaults(
+def test_fine_tuning_with_the_defaults_does_not_raise_the_loss(
     tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
-    if free_memory_bytes() < NEEDED_BYTES:
-        pytest.skip(
-            f"{free_memory_bytes() >> 30} GiB of memory are free, a host and two peers of 135 M parameters need {NEEDED_BYTES >> 30}"
-        )
-    with lab(tmp_path) as world:
-        losses = tuned(world, request.getfixturevalue("folders")[1])
-        print(losses)
-        for name, (before, after) in losses.items():
-            assert after <= before, f"{name}: {before} -> {after}"
-        world.assert_nothing_left()
+    free_gib = free_memory_bytes() >> 30
+    if free_gib < NEEDED_GIB:
+        pytest.skip(f"needs {NEEDED_GIB} GiB of free memory, and there are {free_gib}")
+    base = request.getfixturevalue("rewritten")  # only now, because it may download the model
+    with LocalCluster(tmp_path) as cluster:
+        tuned = fine_tune(cluster, base)
+        losses_before = held_out_losses(cluster, base)
+        losses_after = held_out_losses(cluster, tuned)
+        print(f"before: {losses_before}, after: {losses_after}")
+        for domain in DOMAINS:
+            assert losses_after[domain] <= losses_before[domain], domain
+        cluster.assert_nothing_left()

@@ -1,91 +1,93 @@
-"""A whole swarm of real processes: one peer is killed and returns, the host is killed and
-returns, and all end with the weights that the log names.
-"""
+"""Kills and restarts a peer and the host of a real swarm. All must end with the log's weights."""
 
 from __future__ import annotations
 
 import math
 import time
 from pathlib import Path
+from typing import Any
 
 import pytest
-from processes import ctrl_c, entries_of, lab, weights_of
 
 from decentra.monitoring.progress import FIRST_NAME, SHARED_NAME
 from decentra.protocol import log
+from decentra.runs.run_dir import RunDir
 from decentra.runs.weight_average import num_averaged
+from tests.e2e.processes import LocalCluster, final_weights, read_log
 
-WHY = "the story is told"
+NAMES = ("anna", "ben", "cleo")
+CURVE_NAMES = {*NAMES, SHARED_NAME, FIRST_NAME}
+MODULES = {"dense", "router", "expert.0", "expert.1", "expert.2", "expert.3"}
+STOP_REASON = "the test is done"
+UNIFORM_LOSS = math.log(256)  # nats per byte of a model that has learned nothing
+
+
+def loss_curves(cluster: LocalCluster, invite: str) -> dict[str, list[dict[str, Any]]]:
+    curves = cluster.run("history", invite)["progress"]
+    return {curve["name"]: curve["points"] for curve in curves}
+
+
+def wait_for_losses(cluster: LocalCluster, invite: str, since_s: float) -> None:
+    """Waits until every loss curve has a point after a Unix time."""
+
+    def are_all_measured() -> bool:
+        curves = loss_curves(cluster, invite)
+        measured = {name for name, points in curves.items() if points[-1]["time_s"] > since_s}
+        return measured == CURVE_NAMES
+
+    cluster.wait_for("losses of all peers and of the shared model", are_all_measured, poll_s=0.5)
+
+
+def assert_status_is_complete(status: dict[str, Any], run: RunDir) -> None:
+    assert status["run"] == run.manifest().run_id()
+    roles = {peer["name"]: peer["role"] for peer in status["peers"]}
+    assert roles == {"host": "storage", "anna": "trainer", "ben": "trainer", "cleo": "trainer"}
+    assert {row["module"] for row in status["modules"]} == MODULES
+    assert status["round"]["reason"], "the status says what the round waits for"
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(200)
 def test_a_swarm_survives_a_killed_peer_and_a_killed_host(tmp_path: Path) -> None:
-    with lab(tmp_path) as world:
-        run = world.init()
-        host = world.host(run, "--verbose")
-        invite = world.invite_of(host.start())
-        names = {"anna", "ben", "cleo"}
-        peers = [world.peer("join", invite, name, "--verbose").start() for name in sorted(names)]
-        world.contributions(invite, names)
-        victim = peers[-1]
-        victim.kill()
-        world.more_rounds(host, 2)
-        victim.start()
-        world.contributions(invite, names)
+    with LocalCluster(tmp_path) as cluster:
+        run = cluster.init()
+        host = cluster.host(run, "--verbose").start()
+        invite = cluster.invite_of(host)
+        peers = [cluster.peer("join", invite, name, "--verbose").start() for name in NAMES]
+        cluster.wait_for_deltas(invite, *NAMES)
 
-        def measured_since(since_s: float) -> set[str]:
-            progress = world.run("history", invite, "--json")[1]["progress"]
-            return {one["name"] for one in progress if one["points"][-1]["time_s"] > since_s}
+        peers[-1].kill()
+        cluster.wait_for_rounds(host, 2)
+        peers[-1].start()
+        cluster.wait_for_deltas(invite, *NAMES)
+        wait_for_losses(cluster, invite, since_s=0)
 
-        measured = names | {SHARED_NAME, FIRST_NAME}
-        world.wait_for(
-            "losses of all peers and of the shared model", lambda: measured_since(0) == measured
-        )
         host.kill()
-        before = entries_of(run, tmp_path / "log-before")
-        world.host_again(host, run, invite)
-        restarted_s = time.time()
-        world.contributions(invite, names)
-        status = world.status(invite)
-        assert status["run"] == run.manifest().run_id()
-        assert {m["name"]: m["role"] for m in status["peers"]} == dict.fromkeys(
-            names, "trainer"
-        ) | {"host": "storage"}
-        assert {m["module"] for m in status["modules"]} == {
-            "dense",
-            "router",
-            "expert.0",
-            "expert.1",
-            "expert.2",
-            "expert.3",
-        }
-        assert status["round"]["reason"], "it says what it waits for"
-        world.wait_for(
-            "losses of all since the restart", lambda: measured_since(restarted_s) == measured
-        )
+        log_at_kill = read_log(run)
+        cluster.restart_host(host, run, invite)
+        restart_s = time.time()
+        cluster.wait_for_deltas(invite, *NAMES)
+        assert_status_is_complete(cluster.status(invite), run)
+        wait_for_losses(cluster, invite, since_s=restart_s)
 
-        assert world.run("stop", str(run.root), "--reason", WHY, "--json")[0] == 0
-        assert [peer.exit_code(60) for peer in peers] == [0, 0, 0], peers[0].tail()
-        results = [peer.last_json() for peer in peers]
-        assert all(WHY in one["reason"] for one in results)
-        code, pulled, err = world.run("pull", invite, str(tmp_path / "model"), "--json")
-        assert code == 0, err
-        # a host that was killed may lack updates from before that
-        most = num_averaged(max(pulled["rounds"].values()))
-        assert 1 < pulled["num_averaged"] <= most
-        judged = world.run("model", "eval", str(tmp_path / "model"), "--json")[1]
-        assert judged["loss"] < math.log(256) - 0.5, "it has learned"
-        progress = world.run("history", invite, "--json")[1]["progress"]
-        assert {one["name"] for one in progress} == measured
-        assert all(one["points"][0]["time_s"] < restarted_s for one in progress), (
-            "what was known before the restart is kept"
-        )
-        code, seconds = ctrl_c(host)
-        assert (code, seconds < 5.0) == (0, True), host.tail()
+        cluster.run("stop", run.root, "--reason", STOP_REASON)
+        results = [peer.wait_for_success() for peer in peers]
+        assert all(STOP_REASON in result["reason"] for result in results)
 
-        after = entries_of(run, tmp_path / "log-after")
-        assert after[: len(before)] == before, "an entry from before the kill is gone"
-        assert not any(isinstance(line.entry, log.Rollback) for line in after)
-        assert [one["weights"] for one in (*results, pulled)] == [weights_of(after)] * 4
-        world.assert_nothing_left()
+        # The host may lack updates from before it was killed, and then averages fewer rounds.
+        pulled = cluster.run("pull", invite, tmp_path / "model")
+        assert 1 < pulled["num_averaged"] <= num_averaged(max(pulled["rounds"].values()))
+        assert cluster.run("model", "eval", tmp_path / "model")["loss"] < UNIFORM_LOSS - 0.5
+
+        curves = loss_curves(cluster, invite)
+        assert set(curves) == CURVE_NAMES
+        for name, points in curves.items():
+            assert points[0]["time_s"] < restart_s, f"the restart lost the losses of {name}"
+        assert host.interrupt() < 5.0, host.tail()
+
+        entries = read_log(run)
+        assert entries[: len(log_at_kill)] == log_at_kill, "the restart lost an entry"
+        assert not any(isinstance(numbered.entry, log.Rollback) for numbered in entries)
+        for result in (*results, pulled):
+            assert result["weights"] == final_weights(entries)
+        cluster.assert_nothing_left()

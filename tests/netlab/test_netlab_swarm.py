@@ -1,167 +1,143 @@
-"""Real ``decentra`` processes on hosts that cannot all reach each other: homes behind routers, a
-cut cable, a restarted organiser.
-"""
+"""Runs real swarms on hosts that cannot all reach each other, as homes behind routers cannot."""
 
 from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
-from crew import ORGANISER, Crew, contributors, last_weights
-from lab import KernelLab, Lab, left_over, why_impossible
-from wan import Link, WanLab, why_no_wan
 
-WHY_NOT = why_impossible(needs_filter=True)
+from tests.e2e.processes import final_weights
+from tests.netlab.lab_swarm import ORGANISER, LabSwarm
+from tests.netlab.namespaces import KernelLab, NetworkLab, lab_namespaces, lab_unavailable_reason
+from tests.netlab.wan import Link, WanLab, wan_unavailable_reason
+
+NO_LAB_REASON = lab_unavailable_reason(needs_filter=True)
+NO_WAN_REASON = wan_unavailable_reason()
 pytestmark = [
     pytest.mark.netlab,
     pytest.mark.trial,
     pytest.mark.timeout(170),
-    pytest.mark.skipif(WHY_NOT is not None, reason=f"no network lab: {WHY_NOT}"),
+    pytest.mark.skipif(NO_LAB_REASON is not None, reason=f"no network lab: {NO_LAB_REASON}"),
 ]
-needs_wan = pytest.mark.skipif(
-    why_no_wan() is not None, reason=f"no lab with slow links: {why_no_wan()}"
-)
+needs_wan = pytest.mark.skipif(NO_WAN_REASON is not None, reason=f"no WAN lab: {NO_WAN_REASON}")
+
 HOMES = ("a", "b")
-SHARED = ("dense/0", "router/0")
-CUT_S = 10.0
+HOSTS = (ORGANISER, *HOMES)
+SHARED_FRAGMENTS = ("dense/0", "router/0")
+HOME_LINK = Link(delay_s=0.03, jitter_s=0.005, loss=0.002, rate_bytes_per_s=2.5e6)  # 20 Mbit/s
+OUTAGE_S = 10.0
+
+Network = AbstractContextManager[NetworkLab]
 
 
-def two_homes(lab: Lab) -> None:
-    """Only the organiser can be reached; the two homes neither accept connections nor have a route
-    to each other.
-    """
+def put_homes_behind_firewalls(lab: NetworkLab) -> None:
+    """The homes then accept no connections, and have no route to each other."""
     lab.block(*HOMES)
     for home in HOMES:
         lab.outbound_only(home)
 
 
-def one_router(lab: Lab) -> None:
-    """The two homes share a router that translates their addresses: what they say of themselves is
-    true for nobody else.
-    """
-    assert isinstance(lab, KernelLab)
-    lab.masquerade(*HOMES)
+@contextmanager
+def firewalled_homes() -> Iterator[NetworkLab]:
+    with KernelLab(HOSTS) as lab:
+        put_homes_behind_firewalls(lab)
+        yield lab
 
 
-def check_agreement(crew: Crew, said: dict[str, dict[str, object]]) -> None:
-    """All ended with the weights that the log names, of every fragment."""
-    weights = last_weights(crew.entries())
-    for name, result in said.items():
-        assert result["weights"] == weights, f"{name} ended with other weights"
+@contextmanager
+def firewalled_homes_on_slow_links() -> Iterator[NetworkLab]:
+    with WanLab(HOSTS, HOME_LINK) as lab:
+        put_homes_behind_firewalls(lab)
+        yield lab
 
 
-def num_shared(crew: Crew) -> int:
-    """Merged rounds with deltas of both homes, as the host tells it."""
-    return crew.num_commits(len(HOMES))
+@contextmanager
+def homes_behind_nat() -> Iterator[NetworkLab]:
+    """Nobody else can reach the addresses that these homes announce."""
+    with KernelLab(HOSTS) as lab:
+        lab.masquerade(*HOMES)
+        yield lab
 
 
-def check_left_alone(lab: Lab) -> None:
-    """No process of ours is left on any host."""
-    assert {host: lab.pids(host) for host in lab.hosts} == {host: [] for host in lab.hosts}
+@pytest.fixture(autouse=True)
+def _assert_no_namespace_is_left() -> Iterator[None]:
+    yield
+    assert lab_namespaces(os.getpid()) == []
 
 
-def wired(hosts: tuple[str, ...]) -> Lab:
-    return KernelLab(hosts)
+def start(swarm: LabSwarm, *join_options: str) -> str:
+    """Starts the host and a trainer in each home, and returns the invite."""
+    invite = swarm.start_host()
+    for home in HOMES:
+        swarm.join(home, invite, *join_options)
+    return invite
 
 
-def home_links(hosts: tuple[str, ...]) -> Lab:
-    """30 ms each way, some jitter and loss, 20 Mbit/s: two good home links."""
-    return WanLab(hosts, Link(delay_s=0.03, jitter_s=0.005, loss=0.002, rate_bytes_per_s=2.5e6))
+def stop_and_check(swarm: LabSwarm, lab: NetworkLab) -> list[dict[str, Any]]:
+    """Ends the run, and asserts that all peers have the log's weights and no process is left."""
+    results = swarm.stop()
+    weights = final_weights(swarm.log_entries())
+    for result in results:
+        assert result["weights"] == weights
+    for host in lab.hosts:
+        assert lab.pids(host) == [], host
+    return results
 
 
 @pytest.mark.parametrize(
-    ("make_lab", "hide", "options"),
+    ("network", "join_options"),
     [
-        (wired, two_homes, ()),
-        pytest.param(home_links, two_homes, ("--outbound-only",), marks=needs_wan),
-        (wired, one_router, ()),
+        pytest.param(firewalled_homes, (), id="firewalls"),
+        pytest.param(
+            firewalled_homes_on_slow_links, ("--outbound-only",), id="slow-links", marks=needs_wan
+        ),
+        pytest.param(homes_behind_nat, (), id="nat"),
     ],
-    ids=["wired-listening-in-vain", "home-links-outbound-only", "translated-addresses"],
 )
-def test_three_hosts(
-    tmp_path: Path,
-    make_lab: Callable[[tuple[str, ...]], Lab],
-    hide: Callable[[Lab], None],
-    options: tuple[str, ...],
+def test_unreachable_homes_contribute_through_the_host(
+    tmp_path: Path, network: Callable[[], Network], join_options: tuple[str, ...]
 ) -> None:
-    """Two homes contribute through the organiser alone, and nobody waits for a host that cannot be
-    reached.
-    """
-    with make_lab((ORGANISER, *HOMES)) as lab:
-        hide(lab)
-        with Crew(lab, tmp_path, is_forked=True) as crew:
-            invite = crew.start_host()
-            for home in HOMES:
-                crew.join(home, invite, *options)
-            crew.until(lambda: num_shared(crew) >= 6, 90, "6 rounds have the offers of both homes")
-            crew.stop_run()
-            said = crew.until_over(30)
-            check_agreement(crew, said)
-            both = {str(result["peer"]) for result in said.values()}
-            for fragment in SHARED:
-                found = contributors(crew.entries(), fragment)
-                assert sum(peers == both for peers in found) >= 6, f"{fragment}: {found}"
-        check_left_alone(lab)
-    assert left_over(os.getpid()) == []
+    with network() as lab, LabSwarm(lab, tmp_path) as swarm:
+        start(swarm, *join_options)
+        swarm.wait_for_full_rounds(6, deadline_s=90)
+        results = stop_and_check(swarm, lab)
+
+        both_homes = {result["peer"] for result in results}
+        for fragment in SHARED_FRAGMENTS:
+            contributors = swarm.contributors(fragment)
+            assert contributors.count(both_homes) >= 6, f"{fragment}: {contributors}"
 
 
-def test_partition(tmp_path: Path) -> None:
-    """A peer whose cable is pulled for a while is not waited for, and comes back and contributes
-    without anybody's help.
-    """
-    with KernelLab((ORGANISER, *HOMES)) as lab:
-        two_homes(lab)
-        with Crew(lab, tmp_path, is_forked=True) as crew:
-            invite = crew.start_host()
-            for home in HOMES:
-                crew.join(home, invite)
-            crew.until(lambda: num_shared(crew) >= 2, 90, "both homes contribute")
-            lab.set_link("b", is_up=False)
-            cut_at, num_before = time.monotonic(), crew.num_commits()
-            crew.until(
-                lambda: time.monotonic() > cut_at + CUT_S and crew.num_commits() >= num_before + 3,
-                CUT_S + 30,
-                "rounds go on without one home",
-            )
-            lab.set_link("b", is_up=True)
-            before = num_shared(crew)
-            crew.until(
-                lambda: num_shared(crew) >= before + 2,
-                60,
-                "the home that was cut off contributes again",
-            )
-            crew.stop_run()
-            check_agreement(crew, crew.until_over(30))
-        check_left_alone(lab)
-    assert left_over(os.getpid()) == []
+def test_rounds_go_on_without_an_unplugged_peer_and_it_returns_by_itself(tmp_path: Path) -> None:
+    with firewalled_homes() as lab, LabSwarm(lab, tmp_path) as swarm:
+        start(swarm)
+        swarm.wait_for_full_rounds(2, deadline_s=90)
+
+        lab.set_link("b", is_up=False)
+        goal = swarm.host.num_rounds() + 3
+        time.sleep(OUTAGE_S)
+        swarm.wait_for("rounds without one home", lambda: swarm.host.num_rounds() >= goal, 30)
+
+        lab.set_link("b", is_up=True)
+        swarm.wait_for_full_rounds(2, deadline_s=60)
+        stop_and_check(swarm, lab)
 
 
-def test_restarted_organiser(tmp_path: Path) -> None:
-    """The organiser's host is killed and started again: two homes that nobody can dial find back to
-    it, and rounds go on from the log.
-    """
-    with KernelLab((ORGANISER, *HOMES)) as lab:
-        two_homes(lab)
-        with Crew(lab, tmp_path, is_forked=True) as crew:
-            invite = crew.start_host()
-            for home in HOMES:
-                crew.join(home, invite, "--outbound-only")
-            crew.until(lambda: num_shared(crew) >= 2, 90, "both homes contribute")
-            crew.host.end_now()
-            before, num_before = num_shared(crew), crew.num_commits()
-            assert crew.start_host() == invite
-            crew.until(
-                lambda: num_shared(crew) >= before + 3,
-                60,
-                "both homes contribute after the restart",
-            )
-            crew.stop_run()
-            check_agreement(crew, crew.until_over(30))
-            assert len(contributors(crew.entries(), "dense/0")) >= num_before + 3, (
-                "merged rounds were lost in the restart"
-            )
-        check_left_alone(lab)
-    assert left_over(os.getpid()) == []
+def test_unreachable_homes_reconnect_to_a_restarted_host(tmp_path: Path) -> None:
+    with firewalled_homes() as lab, LabSwarm(lab, tmp_path) as swarm:
+        invite = start(swarm, "--outbound-only")
+        swarm.wait_for_full_rounds(2, deadline_s=90)
+
+        swarm.host.kill()
+        num_rounds_before = swarm.host.num_rounds()
+        assert swarm.start_host() == invite
+        swarm.wait_for_full_rounds(3, deadline_s=60)
+        stop_and_check(swarm, lab)
+
+        num_logged_rounds = len(swarm.contributors("dense/0"))
+        assert num_logged_rounds >= num_rounds_before + 3, "the restart lost committed rounds"

@@ -1,9 +1,8 @@
-"""A laboratory whose links are slow and bad on purpose: hosts joined by a user-space network with
-delay, jitter, loss, rate and partitions.
+"""A network lab whose links have delay, jitter, loss, limited rates and partitions.
 
-Every host has one TUN device; a thread of this process carries packets between them and keeps the
-clock of every directed link. No queueing discipline of the kernel is needed, and one seed gives one
-sequence of losses. It carries some ten thousand packets a second: enough for home links.
+Every host has one TUN device, and a thread of this process forwards the packets between them. The
+kernel needs no queueing discipline, and a seed fixes the sequence of losses. The thread forwards
+about ten thousand packets a second, which is enough for home links.
 """
 
 from __future__ import annotations
@@ -14,58 +13,93 @@ import itertools
 import os
 import random
 import selectors
+import socket
 import struct
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
 
-from lab import Lab, run_ip, why_impossible
+from tests.netlab.namespaces import NetworkLab, lab_unavailable_reason, run_ip
 
 TUN_PATH = "/dev/net/tun"
-_TUNSETIFF, _IFF_TUN, _IFF_NO_PI = 0x400454CA, 0x0001, 0x1000
+TUNSETIFF = 0x400454CA  # linux/if_tun.h, as are the next two
+IFF_TUN = 0x0001
+IFF_NO_PI = 0x1000
 MTU_BYTES = 1500
-READ_AT_ONCE = 64
-_UP, _DOWN = "UP", "DOWN"  # no names of hosts: those are in small letters
-QUEUE_S = 0.5  # a link holds this much before it drops what comes
-
-
-def why_no_wan() -> str | None:
-    """Why this lab cannot be made here, in words; None when it can."""
-    if not os.access(TUN_PATH, os.R_OK | os.W_OK):
-        return f"{TUN_PATH} cannot be opened"
-    return why_impossible()
+MAX_PACKET_BYTES = 1 << 16
+IPV4_HEADER_BYTES = 20
+MAX_PACKETS_PER_READ = 64
+MAX_QUEUE_S = 0.5  # a link drops new packets while it has this much to send
 
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """One direction between two hosts. ``rate_bytes_per_s`` of 0 is as fast as it goes."""
+    """The properties of one direction between two hosts.
+
+    Attributes:
+        delay_s: The one-way delay.
+        jitter_s: The uniform variation of the delay to either side. Packets stay in order.
+        loss: The probability that a packet is lost.
+        rate_bytes_per_s: The capacity, or 0 for no limit.
+        is_up: Whether any packet passes.
+    """
 
     delay_s: float = 0.0
-    jitter_s: float = 0.0  # uniform, to either side; packets of a link stay in order
-    loss: float = 0.0  # share of packets
+    jitter_s: float = 0.0
+    loss: float = 0.0
     rate_bytes_per_s: float = 0.0
     is_up: bool = True
 
 
 @dataclass
 class Traffic:
-    """What a directed link did with its packets."""
+    """Counts what one link did with its packets."""
 
     num_carried: int = 0
     carried_bytes: int = 0
-    num_lost: int = 0  # by chance
-    num_dropped: int = 0  # its queue was full
-    num_cut: int = 0  # it was down
+    num_lost: int = 0  # at random
+    num_dropped: int = 0  # because a queue was full
+    num_cut: int = 0  # because the link was down
 
 
-class WanLab(Lab):
-    """``with WanLab(("org", "a", "b"), Link(delay_s=0.04)) as lab``: every pair of hosts has a link
-    in each direction.
+@dataclass
+class _Queue:
+    """A bottleneck that sends one packet after the other."""
 
-    ``access_bytes_per_s``: what a host sends to all others together, and gets from them, is no
-    faster than this (0: no limit). Large packets (``mtu_bytes``) let the carrying thread move more.
+    idle_at_s: float = 0.0
+
+    def send(self, now_s: float, num_bytes: int, rate_bytes_per_s: float) -> float | None:
+        """Returns when the packet has passed, or None if the queue is full."""
+        if self.idle_at_s - now_s > MAX_QUEUE_S:
+            return None
+        if not rate_bytes_per_s:
+            return now_s
+        self.idle_at_s = max(now_s, self.idle_at_s) + num_bytes / rate_bytes_per_s
+        return self.idle_at_s
+
+
+class _PacketInFlight(NamedTuple):
+    arrival_s: float
+    sequence_number: int  # keeps packets with equal arrival times in order
+    source: str
+    target: str
+    data: bytes
+
+
+class WanLab(NetworkLab):
+    """Connects every pair of hosts with one `Link` in each direction.
+
+    Args:
+        hosts: The names of the hosts.
+        link: The initial properties of every link.
+        seed: Fixes the losses and the jitter.
+        access_bytes_per_s: Limits what each host sends to all others together, and what it
+            receives from them. 0 is no limit.
+        mtu_bytes: The largest packet. With larger ones the thread can forward more bytes.
     """
 
     def __init__(
@@ -78,30 +112,32 @@ class WanLab(Lab):
         mtu_bytes: int = MTU_BYTES,
     ) -> None:
         super().__init__(hosts)
-        self.links = {(one, other): link for one in hosts for other in hosts if one != other}
+        self.links = dict.fromkeys(itertools.permutations(hosts, 2), link)
         self.traffic = {pair: Traffic() for pair in self.links}
-        self.access_bytes_per_s = dict.fromkeys(hosts, access_bytes_per_s)
+        self._access_bytes_per_s = access_bytes_per_s
         self._mtu_bytes = mtu_bytes
+        self._tun_fds: dict[str, int] = {}
+        self._forwarder: threading.Thread | None = None
+        self._stop_socket: socket.socket | None = None
+
+        # Only the forwarding thread uses these.
         self._rng = random.Random(seed)
-        self._devices: dict[str, int] = {}
-        self._thread: threading.Thread | None = None
-        self._wake_r, self._wake_w = -1, -1
+        self._queues: dict[str, _Queue] = defaultdict(_Queue)
+        self._last_arrival_s = dict.fromkeys(self.links, 0.0)
 
     def address(self, host: str) -> str:
-        return f"10.98.0.{self.hosts.index(host) + 1}"
+        return f"10.98.0.{self._host_number(host)}"
 
-    # ------------------------------------------------------------ what the links are like
+    def shape(self, host: str, other: str, **changes: Any) -> None:
+        """Changes fields of both links between two hosts."""
+        for pair in ((host, other), (other, host)):
+            self.links[pair] = replace(self.links[pair], **changes)
 
-    def shape(self, one: str, other: str, *, both: bool = True, **changes: float) -> None:
-        """Change fields of the link from ``one`` to ``other``, and of the way back."""
-        for pair in [(one, other), (other, one)] if both else [(one, other)]:
-            self.links[pair] = replace(self.links[pair], **changes)  # type: ignore[arg-type]
+    def block(self, host: str, other: str) -> None:
+        self.shape(host, other, is_up=False)
 
-    def block(self, one: str, other: str) -> None:
-        self.shape(one, other, is_up=False)
-
-    def unblock(self, one: str, other: str) -> None:
-        self.shape(one, other, is_up=True)
+    def unblock(self, host: str, other: str) -> None:
+        self.shape(host, other, is_up=True)
 
     def set_link(self, host: str, *, is_up: bool) -> None:
         for other in self.hosts:
@@ -109,135 +145,137 @@ class WanLab(Lab):
                 self.shape(host, other, is_up=is_up)
 
     def partition(self, *groups: Sequence[str]) -> None:
-        """Links within a group are up, all others down; a host in no group is alone."""
-        group_of = {host: number for number, group in enumerate(groups) for host in group}
-        for one, other in self.links:
-            is_up = one in group_of and group_of[one] == group_of.get(other)
-            self.shape(one, other, both=False, is_up=is_up)
+        """Keeps only the links within each group up. A host in no group is isolated."""
+        for host, other in itertools.combinations(self.hosts, 2):
+            is_up = any(host in group and other in group for group in groups)
+            self.shape(host, other, is_up=is_up)
 
     def heal(self) -> None:
-        for one, other in self.links:
-            self.shape(one, other, both=False, is_up=True)
-
-    # ------------------------------------------------------------ building and removing
-
-    def _build(self) -> None:
-        for number, host in enumerate(self.hosts, 1):
-            name, device = self.namespace(host), f"dcl{os.getpid()}x{number}"
-            self._namespace(name)
-            self._devices[host] = _open_tun(device)
-            run_ip("link", "set", device, "netns", name)
-            run_ip("-n", name, "link", "set", device, "name", "net0")
-            run_ip("-n", name, "link", "set", "net0", "mtu", str(self._mtu_bytes), "up")
-            run_ip("-n", name, "addr", "add", f"{self.address(host)}/24", "dev", "net0")
-        self._wake_r, self._wake_w = os.pipe()
-        self._thread = threading.Thread(target=self._carry, name="wan", daemon=True)
-        self._thread.start()
+        """Brings all links up."""
+        self.partition(self.hosts)
 
     def close(self) -> None:
         super().close()
-        if self._thread is not None:
-            os.write(self._wake_w, b"x")
-            self._thread.join()
-            self._thread = None
-            os.close(self._wake_r)
-            os.close(self._wake_w)
-        for fd in self._devices.values():
+        if self._stop_socket is not None:
+            self._stop_socket.close()
+        if self._forwarder is not None:
+            self._forwarder.join()
+        for fd in self._tun_fds.values():
             os.close(fd)
-        self._devices.clear()
+        self._tun_fds.clear()
 
-    # ------------------------------------------------------------ the thread that carries
-
-    def _carry(self) -> None:
-        on_the_way: list[tuple[float, int, tuple[str, str], bytes]] = []
-        free_at_s = dict.fromkeys(
-            [*self.links, *((way, host) for host in self.hosts for way in (_UP, _DOWN))], 0.0
+    def _build(self) -> None:
+        for host in self.hosts:
+            namespace = self.namespace(host)
+            device = f"dcl{os.getpid()}x{self._host_number(host)}"
+            self._add_namespace(namespace)
+            self._tun_fds[host] = _open_tun(device)
+            run_ip(f"link set {device} netns {namespace}")
+            run_ip(f"-n {namespace} link set {device} name net0")
+            run_ip(f"-n {namespace} link set net0 mtu {self._mtu_bytes} up")
+            run_ip(f"-n {namespace} addr add {self.address(host)}/24 dev net0")
+        self._stop_socket, stop_signal = socket.socketpair()
+        self._forwarder = threading.Thread(
+            target=self._forward, args=[stop_signal], name="wan", daemon=True
         )
-        last_due_s = dict.fromkeys(self.links, 0.0)
-        order = itertools.count()  # packets due at the same time leave as they came
-        by_number = dict(enumerate(self.hosts, 1))
-        with selectors.DefaultSelector() as selector:
-            selector.register(self._wake_r, selectors.EVENT_READ, None)
-            for host, fd in self._devices.items():
-                selector.register(fd, selectors.EVENT_READ, host)
-            while True:
-                timeout_s = max(0.0, on_the_way[0][0] - time.monotonic()) if on_the_way else None
-                for key, _ in selector.select(timeout_s):
-                    if key.data is None:
-                        return
-                    for packet in _read(key.fd):
-                        pair = (key.data, by_number.get(packet[19], ""))
-                        if (
-                            pair in self.links
-                            and (due_s := self._due(pair, len(packet), free_at_s, last_due_s))
-                            is not None
-                        ):
-                            heapq.heappush(on_the_way, (due_s, next(order), pair, packet))
-                self._deliver(on_the_way)
+        self._forwarder.start()
 
-    def _due(
-        self,
-        pair: tuple[str, str],
-        num_bytes: int,
-        free_at_s: dict[tuple[str, str], float],
-        last_due_s: dict[tuple[str, str], float],
-    ) -> float | None:
-        """When a packet that starts now arrives; None when it never does."""
-        link, traffic, now = self.links[pair], self.traffic[pair], time.monotonic()
+    def _forward(self, stop_signal: socket.socket) -> None:
+        """Forwards packets until the other end of `stop_signal` is closed."""
+        in_flight: list[_PacketInFlight] = []  # a heap
+        sequence_numbers = itertools.count()
+        hosts_by_address = {socket.inet_aton(self.address(host)): host for host in self.hosts}
+        with stop_signal, selectors.DefaultSelector() as selector:
+            selector.register(stop_signal, selectors.EVENT_READ)
+            for host, fd in self._tun_fds.items():
+                selector.register(fd, selectors.EVENT_READ, data=host)
+            while True:
+                timeout_s = None
+                if in_flight:
+                    timeout_s = max(0.0, in_flight[0].arrival_s - time.monotonic())
+                for key, _ in selector.select(timeout_s):
+                    if key.fileobj is stop_signal:
+                        return
+                    source = key.data
+                    for data in _read_ipv4_packets(key.fd):
+                        target = hosts_by_address.get(data[16:20])  # the header's destination
+                        if target is None or target == source:
+                            continue
+                        arrival_s = self._arrival_s(source, target, len(data))
+                        if arrival_s is not None:
+                            number = next(sequence_numbers)
+                            packet = _PacketInFlight(arrival_s, number, source, target, data)
+                            heapq.heappush(in_flight, packet)
+                now_s = time.monotonic()
+                while in_flight and in_flight[0].arrival_s <= now_s:
+                    self._deliver(heapq.heappop(in_flight))
+
+    def _arrival_s(self, source: str, target: str, num_bytes: int) -> float | None:
+        """Returns when a packet that is sent now arrives, or None if it never does."""
+        link = self.links[source, target]
+        traffic = self.traffic[source, target]
         if not link.is_up:
             traffic.num_cut += 1
             return None
         if link.loss and self._rng.random() < link.loss:
             traffic.num_lost += 1
             return None
-        at_s = now
-        stages = (
-            ((_UP, pair[0]), self.access_bytes_per_s[pair[0]]),
-            (pair, link.rate_bytes_per_s),
-            ((_DOWN, pair[1]), self.access_bytes_per_s[pair[1]]),
-        )
-        for stage, rate_bytes_per_s in stages:
-            if free_at_s[stage] - at_s > QUEUE_S:
+
+        rates_bytes_per_s = {
+            f"uplink of {source}": self._access_bytes_per_s,
+            f"{source} to {target}": link.rate_bytes_per_s,
+            f"downlink of {target}": self._access_bytes_per_s,
+        }
+        time_s = time.monotonic()
+        for queue_name, rate_bytes_per_s in rates_bytes_per_s.items():
+            passed_s = self._queues[queue_name].send(time_s, num_bytes, rate_bytes_per_s)
+            if passed_s is None:
                 traffic.num_dropped += 1
                 return None
-            if rate_bytes_per_s:
-                at_s = free_at_s[stage] = max(at_s, free_at_s[stage]) + num_bytes / rate_bytes_per_s
-        jitter_s = self._rng.uniform(-link.jitter_s, link.jitter_s) if link.jitter_s else 0.0
-        last_due_s[pair] = max(last_due_s[pair], at_s + max(0.0, link.delay_s + jitter_s))
-        return last_due_s[pair]
+            time_s = passed_s
 
-    def _deliver(self, on_the_way: list[tuple[float, int, tuple[str, str], bytes]]) -> None:
-        now = time.monotonic()
-        while on_the_way and on_the_way[0][0] <= now:
-            _, _, pair, packet = heapq.heappop(on_the_way)
-            traffic = self.traffic[pair]
-            if not self.links[pair].is_up:
-                traffic.num_cut += 1
-                continue
-            with suppress(OSError):  # the host's device is down or its queue is full
-                os.write(self._devices[pair[1]], packet)
-                traffic.num_carried += 1
-                traffic.carried_bytes += len(packet)
+        jitter_s = self._rng.uniform(-link.jitter_s, link.jitter_s) if link.jitter_s else 0.0
+        time_s += max(0.0, link.delay_s + jitter_s)
+        arrival_s = max(time_s, self._last_arrival_s[source, target])  # no overtaking
+        self._last_arrival_s[source, target] = arrival_s
+        return arrival_s
+
+    def _deliver(self, packet: _PacketInFlight) -> None:
+        traffic = self.traffic[packet.source, packet.target]
+        if not self.links[packet.source, packet.target].is_up:
+            traffic.num_cut += 1
+            return
+        with suppress(OSError):  # the host's device is down, or its queue is full
+            os.write(self._tun_fds[packet.target], packet.data)
+            traffic.num_carried += 1
+            traffic.carried_bytes += len(packet.data)
+
+
+def wan_unavailable_reason() -> str | None:
+    """Returns why this machine cannot build a `WanLab`, or None if it can."""
+    if not os.access(TUN_PATH, os.R_OK | os.W_OK):
+        return f"{TUN_PATH} cannot be opened"
+    return lab_unavailable_reason()
 
 
 def _open_tun(name: str) -> int:
     fd = os.open(TUN_PATH, os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
     try:
-        fcntl.ioctl(fd, _TUNSETIFF, struct.pack("16sH22x", name.encode(), _IFF_TUN | _IFF_NO_PI))
+        fcntl.ioctl(fd, TUNSETIFF, struct.pack("16sH22x", name.encode(), IFF_TUN | IFF_NO_PI))
     except OSError:
         os.close(fd)
         raise
     return fd
 
 
-def _read(fd: int) -> list[bytes]:
-    """IPv4 packets of the lab that wait on a device."""
+def _read_ipv4_packets(fd: int) -> list[bytes]:
+    """Returns the packets that wait on a device, without blocking."""
     packets = []
-    for _ in range(READ_AT_ONCE):
+    for _ in range(MAX_PACKETS_PER_READ):
         try:
-            packet = os.read(fd, 1 << 16)
+            packet = os.read(fd, MAX_PACKET_BYTES)
         except OSError:
             break
-        if len(packet) >= 20 and packet[0] >> 4 == 4 and packet[16:19] == b"\x0a\x62\x00":
+        if len(packet) >= IPV4_HEADER_BYTES and packet[0] >> 4 == 4:  # the header's version
             packets.append(packet)
     return packets

@@ -75,7 +75,7 @@ def run_seeded(name: str) -> dict[str, Any]:
 
     losses = []
     digests = []
-    for weights in islice(lab.rounds(manifest, peers, start, late=1), NUM_ROUNDS):
+    for weights in islice(lab.run_rounds(manifest, peers, start, delay_steps=1), NUM_ROUNDS):
         model = lab.model_with(manifest, weights)
         losses.append(evaluate(model, held_out_tokens, manifest.data.seq_len))
         values_N = torch.nn.utils.parameters_to_vector(model.parameters()).detach()

@@ -1,0 +1,86 @@
+"""Runs the public `decentra` commands for benchmarks, each in a fresh interpreter."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from tests.e2e.command_line import CLI, loopback_options
+
+
+@contextmanager
+def scratch_folder(benchmark: str) -> Iterator[Path]:
+    """Yields a temporary folder. Commands then keep their state in it, and use one thread."""
+    with tempfile.TemporaryDirectory(prefix=f"decentra-{benchmark}-") as folder:
+        os.environ["XDG_STATE_HOME"] = f"{folder}/state"
+        os.environ["OMP_NUM_THREADS"] = "1"
+        yield Path(folder)
+
+
+def run_process(command: Sequence[str], name: str, timeout_s: float | None = None) -> str:
+    """Runs a process to its end and returns its stdout. A failure ends the benchmark."""
+    result = subprocess.run(command, capture_output=True, text=True, timeout=timeout_s)
+    if result.returncode != 0:
+        raise SystemExit(f"{name} ended with {result.returncode}: {result.stderr[-2000:]}")
+    return result.stdout
+
+
+def run_decentra(*args: str | Path, timeout_s: float | None = None) -> dict[str, Any]:
+    """Runs a command with `--json` and returns its result. A failure ends the benchmark."""
+    output = run_process([*CLI, *map(str, args), "--json"], f"decentra {args[0]}", timeout_s)
+    return json.loads(output.splitlines()[-1])
+
+
+@contextmanager
+def hosted_run(folder: Path, *init_options: str | Path) -> Iterator[str]:
+    """Creates a run, serves it on loopback, and yields its invite."""
+    run_decentra("init", folder, *init_options)
+    command = [*CLI, "host", str(folder), *loopback_options(), "--json"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as host:
+        try:
+            assert host.stdout is not None
+            yield json.loads(host.stdout.readline())["invite"]
+        finally:
+            host.terminate()
+            host.wait()
+
+
+def join_together(invite: str, options_by_name: Mapping[str, Sequence[str]]) -> None:
+    """Runs one trainer for each name, and returns when all have ended."""
+
+    def join(name: str) -> None:
+        options = ["--name", name, "--min-peers", str(len(options_by_name))]
+        run_decentra("join", invite, *options, *options_by_name[name])
+
+    with ThreadPoolExecutor(len(options_by_name)) as pool:
+        list(pool.map(join, options_by_name))
+
+
+def train_alone_command(invite: str, data: Sequence[str], num_steps: int) -> list[str]:
+    """Returns the command line of `tests.bench.train_alone`."""
+    module = [sys.executable, "-m", "tests.bench.train_alone"]
+    return [*module, invite, *data, "--steps", str(num_steps)]
+
+
+def train_alone(
+    invite: str, data_by_name: Mapping[str, Sequence[str]], num_steps: int, folder: Path
+) -> dict[str, Path]:
+    """Trains one model for each name without a swarm, two at a time, and returns their folders."""
+
+    def train(name: str) -> Path:
+        data = data_by_name[name]
+        command = train_alone_command(invite, data, num_steps)
+        command += ["--accumulation-steps", str(len(data)), "--save", str(folder / name)]
+        run_process(command, f"the training of '{name}'")
+        return folder / name
+
+    with ThreadPoolExecutor(2) as pool:
+        return dict(zip(data_by_name, pool.map(train, data_by_name), strict=True))

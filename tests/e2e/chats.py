@@ -1,0 +1,21 @@
+"""Writes training rows in the conversational format of TRL."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+
+def chat(question: str, answer: str) -> dict[str, Any]:
+    """Returns a row with one turn of the user and one of the assistant."""
+    messages = [{"role": "user", "content": question}, {"role": "assistant", "content": answer}]
+    return {"messages": messages}
+
+
+def write_jsonl(path: Path, rows: Iterable[dict[str, Any]]) -> Path:
+    """Writes one row on each line, and returns the path."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text("\n".join(json.dumps(row) for row in rows))
+    return path

@@ -1,0 +1,26 @@
+"""Builds the parts of `decentra` command lines that many tests and benchmarks need."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable
+from pathlib import Path
+
+REPOSITORY = Path(__file__).parents[2]
+CLI_MODULE = ("-m", "decentra.cli.main")
+CLI = (sys.executable, *CLI_MODULE)
+
+
+def loopback_options(bootstrap_port: int = 0, service_port: int = 0) -> list[str]:
+    """Returns the options that keep `decentra host` on loopback. Port 0 picks a free port."""
+    addresses = ["--address", "127.0.0.1", "--listen", "127.0.0.1"]
+    ports = ["--bootstrap-port", str(bootstrap_port), "--service-port", str(service_port)]
+    return addresses + ports
+
+
+def repeat_option(option: str, values: Iterable[str]) -> list[str]:
+    """Returns the option once for each value, as in `--set a=1 --set b=2`."""
+    words = []
+    for value in values:
+        words += [option, value]
+    return words

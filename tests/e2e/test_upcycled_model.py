@@ -1,0 +1,97 @@
+"""Upcycles a dense Qwen3 checkpoint, trains it in a swarm, and loads the result in transformers."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import torch
+from transformers import AutoModelForCausalLM, AutoTokenizer
+
+from decentra.data.tokens import tensor_of
+from decentra.models.folder import open_checkpoint
+from decentra.runs.run_dir import RunDir
+from decentra.tools.evaluate import model_of
+from tests.e2e.chats import write_jsonl
+from tests.e2e.command_line import repeat_option
+from tests.e2e.processes import LocalCluster
+from tests.unit.tiny import DENSE_CONFIG, save_model, tiny_model
+from tests.unit.tokenizer import saved
+
+SETTINGS = (
+    "name=upcycled",
+    "data.seq_len=32",
+    "data.bytes_per_domain=60000",
+    "data.held_out_bytes=2048",
+    "placement.experts_per_peer=4",
+    "rounds.inner_steps=5",
+    "rounds.heartbeat_s=1",
+    "rounds.lease_s=4",
+    "stop.rounds=4",
+    "train.batch_size=4",
+)
+
+
+def train_and_pull(cluster: LocalCluster, base: Path, target: Path) -> None:
+    """Trains with two peers: one on the embedded texts, and one on rows of its own."""
+    rows = [{"text": "area of a circle? 3.14 * r * r"}] * 200
+    data = write_jsonl(cluster.root / "rows.jsonl", rows)
+    run = RunDir(cluster.root / "run")
+    cluster.run("init", run.root, "--model", base, *repeat_option("--set", SETTINGS))
+    host = cluster.host(run).start()
+    invite = cluster.invite_of(host)
+    options = ["--threads", "1", "--min-peers", "2"]
+    peers = [
+        cluster.peer("join", invite, "peer-0", *options).start(),
+        cluster.peer("join", invite, "peer-1", *options, "--data", str(data)).start(),
+    ]
+    for peer in peers:
+        peer.wait_for_success(150)
+    cluster.run("pull", invite, target)
+    host.interrupt()
+
+
+def are_first_experts_equal(folder: Path) -> bool:
+    name = "model.layers.0.mlp.experts.{}.gate_up_proj.weight"
+    with open_checkpoint(folder) as checkpoint:
+        return torch.equal(checkpoint(name.format(0)), checkpoint(name.format(1)))
+
+
+def assert_transformers_agrees(folder: Path) -> None:
+    """Asserts that transformers computes the same tokens and logits as decentra."""
+    text = "<|im_start|>user\nGr\u00fc\u00dfe<|im_end|>\n"
+    with open_checkpoint(folder) as checkpoint:
+        model = model_of(checkpoint.config, checkpoint)
+        token_ids = tensor_of(checkpoint.tokenizer().encode(text.encode())).tolist()
+    reference_tokenizer = AutoTokenizer.from_pretrained(folder)
+    assert reference_tokenizer(text, add_special_tokens=False)["input_ids"] == token_ids
+
+    reference = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
+    tokens_BT = torch.randint(0, 320, (2, 30))
+    with torch.no_grad():
+        logits_BTV = model(tokens_BT).logits
+        expected_BTV = reference(tokens_BT).logits
+    torch.testing.assert_close(logits_BTV, expected_BTV, atol=1e-5, rtol=1e-5)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(240)
+def test_an_upcycled_model_is_trained_and_loads_in_transformers(tmp_path: Path) -> None:
+    dense = save_model(tmp_path / "dense", tiny_model(DENSE_CONFIG | {"vocab_size": 384}))
+    (dense / "decentra.json").unlink()  # a model from elsewhere has no card
+    tokenizer_bytes = saved(dense / "tokenizer.json").read_bytes()
+    upcycled = tmp_path / "upcycled"
+    pulled = tmp_path / "pulled"
+
+    with LocalCluster(tmp_path) as cluster:
+        assert cluster.run("model", "upcycle", dense, upcycled, "--experts", "4")["is_exact"]
+        train_and_pull(cluster, upcycled, pulled)
+        evaluation = cluster.run("model", "eval", pulled)
+        assert evaluation["nats_per_byte"] < 0.9 * evaluation["loss"], "tokens span several bytes"
+        assert cluster.run("generate", pulled, "def area", "--num-tokens", "8")["text"]
+        assert cluster.run("model", "route", pulled, "def area(r):")["pieces"]
+
+    assert (pulled / "tokenizer.json").read_bytes() == tokenizer_bytes
+    assert are_first_experts_equal(upcycled), "upcycled experts begin as copies"
+    assert not are_first_experts_equal(pulled), "training makes them differ"
+    assert_transformers_agrees(pulled)

@@ -1,0 +1,122 @@
+"""Runs a host and its peers as real `decentra` processes on the hosts of a network lab."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Self
+
+from decentra.protocol import log
+from decentra.runs.create_pretraining import create
+from tests.e2e.processes import Command, LocalCluster, read_log
+from tests.netlab.namespaces import NetworkLab
+
+ORGANISER = "org"
+POLL_S = 0.2
+
+# A tiny model. Unlike in `tests.e2e.processes`, its trainers do not wait for rounds.
+SETTINGS = (
+    "name=netlab",
+    "model.config.hidden_size=32",
+    "model.config.num_hidden_layers=2",
+    "model.config.num_attention_heads=2",
+    "model.config.num_key_value_heads=1",
+    "model.config.head_dim=16",
+    "model.config.moe_intermediate_size=32",
+    "model.config.num_experts=4",
+    "data.seq_len=64",
+    "data.bytes_per_domain=65536",
+    "data.held_out_bytes=4096",
+    "train.batch_size=4",
+    "train.warmup_steps=2",
+    "rounds.inner_steps=5",
+    "rounds.cut_off_s=15",
+    "rounds.merge_s=15",
+    "rounds.heartbeat_s=1",
+    "rounds.lease_s=5",
+    "rounds.rollback_s=30",
+)
+
+
+class LabSwarm:
+    """A context manager for one run, which kills the run's remaining processes at the end.
+
+    Attributes:
+        host: `decentra host`, which runs on the lab's host named `ORGANISER`.
+        peers: The trainers, each of which runs on the lab's host with its name.
+    """
+
+    def __init__(self, lab: NetworkLab, folder: Path) -> None:
+        self._lab = lab
+        self._cluster = LocalCluster(folder)
+        self._run, _ = create(folder / "run", None, SETTINGS)
+        address = lab.address(ORGANISER)
+        self.host = self._command(ORGANISER, "host", str(self._run.root), "--address", address)
+        self.peers: list[Command] = []
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._cluster.close()
+
+    def start_host(self) -> str:
+        """Starts or restarts the host, and returns its invite once it is ready."""
+        return self._cluster.invite_of(self.host.start())
+
+    def join(self, name: str, invite: str, *options: str) -> None:
+        state = str(self._cluster.root / name)
+        peer = self._command(name, "join", invite, "--name", name, "--dir", state, *options)
+        self.peers.append(peer.start())
+
+    def stop(self) -> list[dict[str, Any]]:
+        """Ends the run, asserts that all processes exit cleanly, and returns the peers' results."""
+        stop = self._command("stop", "stop", str(self._run.root), lab_host=ORGANISER)
+        stop.start().wait_for_success()
+        results = [peer.wait_for_success(30) for peer in self.peers]
+        self.host.interrupt()
+        return results
+
+    def wait_for(self, description: str, condition: Callable[[], bool], deadline_s: float) -> None:
+        """Waits for a condition. It fails at the deadline, or as soon as a process has failed."""
+
+        def holds() -> bool:
+            for command in (self.host, *self.peers):
+                has_failed = (command.returncode or 0) > 0
+                assert not has_failed, f"a failure in the wait for {description}\n{command.tail()}"
+            return condition()
+
+        self._cluster.wait_for(description, holds, deadline_s, POLL_S)
+
+    def wait_for_full_rounds(self, num_rounds: int, deadline_s: float) -> None:
+        """Waits for this many more rounds that have a delta of every peer."""
+
+        def num_full_rounds() -> int:
+            commits = self.host.events("merged")
+            return sum(commit["num_peers"] >= len(self.peers) for commit in commits)
+
+        goal = num_full_rounds() + num_rounds
+        description = f"{num_rounds} more rounds with deltas of all peers"
+        self.wait_for(description, lambda: num_full_rounds() >= goal, deadline_s)
+
+    def log_entries(self) -> list[log.LogEntry]:
+        return read_log(self._run)
+
+    def contributors(self, fragment: str) -> list[set[str]]:
+        """Returns, for each update of a fragment, the ids of the peers whose deltas it has."""
+        contributors: list[set[str]] = []
+        for numbered in self.log_entries():
+            commit = numbered.entry
+            if not isinstance(commit, log.Commit):
+                continue
+            for update in commit.moves:
+                if update.fragment == fragment:
+                    contributors.append({commit.senders[index].peer for index in update.senders})
+        return contributors
+
+    def _command(self, name: str, verb: str, *args: str, lab_host: str | None = None) -> Command:
+        log_options = [] if verb == "stop" else ["--verbose", "--log-json"]
+        command = self._cluster.command(name, verb, *args, "--json", *log_options)
+        command.namespace = self._lab.namespace(lab_host or name)
+        command.env["HOME"] = str(self._cluster.root)
+        return command
