@@ -1,4 +1,4 @@
-"""What a hostile trainer sends instead of its delta. Tests nothing itself."""
+"""What a hostile trainer sends instead of its delta. Shapes: N elements of a fragment."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ class Attack:
     """A change to an honest delta.
 
     Attributes:
-        direction: "own", "reversed", "random", or "gains": all of the length goes into making the
-            gains of the norms smaller.
-        scale: Its length over the honest delta's.
-        token_factor: The tokens that it claims over those that it trained.
+        direction: "own", "reversed", "random", or "gains", which spends the whole length on
+            shrinking the gains of the normalisation layers.
+        scale: Its length as a multiple of the honest delta's.
+        token_factor: The tokens that it claims, as a multiple of those that it trained.
         is_reminder: It claims to be a finished peer's reminder, which may oppose the others.
     """
 
@@ -55,10 +55,10 @@ class Attack:
 
 
 ATTACKS = {
-    "scaled, false tokens": Attack("own", 100, 1000),
+    "scaled, false tokens": Attack("own", scale=100, token_factor=1000),
     "reversed": Attack("reversed"),
-    "reversed, scaled, false tokens": Attack("reversed", 100, 1000),
-    "random, scaled, false tokens": Attack("random", 100, 1000),
-    "gains, scaled, false tokens": Attack("gains", 100, 1000),
-    "reversed as a reminder": Attack("reversed", 100, 1000, is_reminder=True),
+    "reversed, scaled, false tokens": Attack("reversed", scale=100, token_factor=1000),
+    "random, scaled, false tokens": Attack("random", scale=100, token_factor=1000),
+    "gains, scaled, false tokens": Attack("gains", scale=100, token_factor=1000),
+    "reversed as a reminder": Attack("reversed", scale=100, token_factor=1000, is_reminder=True),
 }

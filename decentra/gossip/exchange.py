@@ -54,10 +54,10 @@ class Exchange:
         addresses: Returns the addresses at which a peer can be dialled.
         host: Returns the host, which relays deltas and stores files.
         up: A limit on all uploads together.
+        local: Answers other peers and stores their updates. Only `serve`, `push` and `follow`
+            need it.
 
     Attributes:
-        local: Answers other peers and stores their updates. Set it before `serve`, `push` or
-            `follow` is called.
         coming: The digests of the updates that are being received at this moment.
         framer: Writes and reads the frames of all streams.
         subscriptions: The streams on which other peers receive updates from this one.
@@ -74,7 +74,10 @@ class Exchange:
         addresses: Callable[[PeerId], Sequence[str]],
         host: Callable[[], PeerId] = lambda: NO_PEER,
         up: Pacer | None = None,
+        local: Local | None = None,
     ) -> None:
+        if local is not None:
+            self.local = local
         self.me = me
         self.network = network
         self.credentials = credentials

@@ -95,7 +95,6 @@ class TrainerProxy:
         memory: The vectors through which weights travel, from `start` on.
         totals: The trainer's newest report.
         trained: The fragments that this peer trains.
-        on_steps: Called when the trainer reports new steps, is done, or has finished.
         is_asked_for_weights: Set when the trainer waits for `show`. The peer clears it.
         is_paused: True until `resume`.
         is_done: The trainer has made its planned steps. It may still train on.
@@ -117,7 +116,7 @@ class TrainerProxy:
     ) -> None:
         self.totals = Totals(hello.report.num_steps, hello.report.num_tokens)
         self.trained: frozenset[FragmentId] = frozenset()
-        self.on_steps: Callable[[], None] = lambda: None
+        self._on_steps: Callable[[], None] = lambda: None
         self.is_asked_for_weights = asyncio.Event()
         self.is_paused = True
         self.is_done = False
@@ -219,6 +218,10 @@ class TrainerProxy:
 
     # What the trainer reports.
 
+    def watch_steps(self, callback: Callable[[], None]) -> None:
+        """Calls `callback` whenever the trainer reports new steps, is done, or has finished."""
+        self._on_steps = callback
+
     def taken(self, fragment: FragmentId) -> TrainerProgress:
         """Returns the training behind a fragment, as of the newest report."""
         experts = experts_of(module_of_fragment(fragment))
@@ -238,12 +241,12 @@ class TrainerProxy:
                 self.is_asked_for_weights.set()
             case messages.StepsDone():
                 self.is_done = True
-                self.on_steps()
+                self._on_steps()
             case messages.TrainerFinished():
                 self.is_done = True
                 self.is_finished = True
                 self.waits_for_others = message.waits_for_others
-                self.on_steps()
+                self._on_steps()
 
     def _record(self, report: messages.StepReport) -> None:
         measured = (_if_finite(report.shared_loss), _if_finite(report.first_loss))
@@ -260,7 +263,7 @@ class TrainerProxy:
             expert_tokens=self._tokens_of_trained_experts(report),
             measured=measured,
         )
-        self.on_steps()
+        self._on_steps()
 
     def _tokens_of_trained_experts(self, report: messages.StepReport) -> dict[int, int]:
         experts: list[int] = []

@@ -1,1 +1,18 @@
-"""The sidecar of a peer: it follows the log, sends deltas, and reduces and checks updates."""
+"""The sidecar of a peer: it follows the log, sends deltas, and reduces and checks updates.
+
+`agent.Agent` builds the parts and runs their tasks:
+
+| part | modules |
+|---|---|
+| the stream to the service | `session`, `view`, `heartbeat`, `departure` |
+| weights that follow the log | `replica`, `log_follower`, `fetcher`, `weight_table`, `apply`, ... |
+| ... and their way to trainer and disk | `trainer_sync`, `persistence` |
+| this peer's deltas | `delta_sender`, `delta_schedule`, `delta_tracker`, `delta_pusher` |
+| reducing and checking for others | `aggregator`, `reducer`, `merge`, `witness`, `reports` |
+| updates and requests of other peers | `update_cache`, `subscriptions`, `request_handler` |
+
+The thread of the event loop owns all state. Blocking work runs in a worker thread, as a job that
+gets values and returns values, which the event loop then applies. Besides the disk and the memory
+that is shared with the trainer, a job may change only what was lent to it alone. Tensors are lent
+under `WeightTable.lock`. The simulator checks that no job can reach the state of the event loop.
+"""

@@ -1,283 +1,208 @@
-"""This peer's own deltas: when they are due, how they are encoded, and the way to their reducers."""
+"""Turns this peer's training into deltas.
+
+`DeltaSchedule` says when, a `DeltaTracker` for each fragment encodes them, and `DeltaPusher`
+delivers them.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Mapping, Sequence
+from copy import copy
+from dataclasses import dataclass, replace
+from functools import partial
 
-from decentra.errors import DecentraError, TrainingError
-from decentra.gossip.exchange import RETRY_S, Exchange
-from decentra.gossip.messages import DeltaHeader
-from decentra.ids import Digest, FragmentId, PeerId
-from decentra.ipc.trainer_proxy import TrainerProxy
+from torch import Tensor
+
+from decentra.errors import TrainingError
+from decentra.ids import Digest, FragmentId
+from decentra.ipc.shared_memory import SharedMemory
+from decentra.ipc.trainer_proxy import TrainerProgress
+from decentra.peer.delta_pusher import DeltaPusher
+from decentra.peer.delta_schedule import DeltaSchedule
 from decentra.peer.delta_tracker import DeltaTracker
 from decentra.peer.ports import Ports
 from decentra.peer.replica import Replica
 from decentra.peer.session import ServiceSession
-from decentra.protocol.messages import Assignment, Heartbeat, ReducerComplaint, Stamp
-from decentra.protocol.stragglers import StragglerPolicy
-
-NUM_AT_ONCE = 8  # reducers
+from decentra.peer.tasks import Signal, loop_time, report_failure
+from decentra.peer.trainer_sync import TrainerSync
+from decentra.protocol.messages import Stamp
 
 
 class DeltaSender:
-    """``offer`` is called after each change. A delta is offered until the log has it, the same
-    bytes again: so nothing is lost, and nothing counts twice.
+    """The task that encodes deltas when they are due and has them delivered.
+
+    Args:
+        process: Identifies this process of the peer in its stamps.
+        session: The stream to the service.
+        replica: The committed weights.
+        trainer_sync: The trainer and the trackers.
+        schedule: Says when deltas are due.
+        pusher: Delivers them.
+        ports: The worker and the events.
+        send_heartbeat: Tells the service at once how far this peer is.
+
+    Attributes:
+        wakeup: Is set when `step` may have work.
+        is_done: Is set once the trainer has made its steps, or the run is stopping.
     """
 
     def __init__(
         self,
-        loop: TrainerProxy,
-        replica: Replica,
-        exchange: Exchange,
-        connection: ServiceSession,
-        ports: Ports,
+        *,
         process: str,
-        beat: Callable[[], Heartbeat],
+        session: ServiceSession,
+        replica: Replica,
+        trainer_sync: TrainerSync,
+        schedule: DeltaSchedule,
+        pusher: DeltaPusher,
+        ports: Ports,
+        send_heartbeat: Callable[[], None],
     ) -> None:
-        self.loop, self._replica, self._exchange, self._process, self._beat = (
-            loop,
-            replica,
-            exchange,
-            process,
-            beat,
-        )
-        self._connection, self._ports, self._rounds = connection, ports, replica.manifest.rounds
-        self._serial = 0  # number of the newest deltas
-        # steps of the loop at its newest deltas, and when the next ones may follow
-        self._encoded_at, self._due_at = 0, 0.0
-        # fragments that were encoded together come back about together
-        self._gather = StragglerPolicy[FragmentId](self._rounds.cut_off_s)
-        # the newest deltas, and when each was settled
-        self._batch: dict[FragmentId, float | None] = {}
-        # no token trained these: by weights and steps of the loop
-        self._nothing: dict[FragmentId, tuple[Digest, int]] = {}
-        self._unsaid: set[FragmentId] = set()  # ... and their reducers do not know
-        self.pushing: dict[PeerId, asyncio.Task[None]] = {}
-        # see ``_is_there``
-        self._arrived: dict[FragmentId, tuple[tuple[Stamp, PeerId, str], float]] = {}
-        self._done_at = 0  # steps of the loop when it had done all that it was to do
-        self.is_done, loop.on_steps = asyncio.Event(), self._hear_steps
+        self.schedule = schedule
+        self.pusher = pusher
+        self.wakeup = Signal(session.changed, replica.progressed, schedule.timer, pusher.changed)
+        self.is_done = asyncio.Event()
+        self._session = session
+        self._replica = replica
+        self._trainer_sync = trainer_sync
+        self._ports = ports
+        self._send_heartbeat = send_heartbeat
+        self._stamp = Stamp(process, 0)  # of the newest batch
+        self._final_steps = 0  # the trainer's steps when `is_done` was set
+        # Fragments that no token had trained, with the weights and the steps at that time.
+        self._untrained: dict[FragmentId, tuple[Digest, int]] = {}
+        trainer_sync.trainer.watch_steps(self._on_trainer_steps)
 
     @property
-    def has_given_all(self) -> bool:
-        """The loop did its steps, and merges have their progress."""
-        progress = self._replica.progress.values()
-        if not self._done_at or not progress:
+    def has_sent_all(self) -> bool:
+        """Whether the trainer has made its steps, and the log has all of its progress."""
+        trackers = self._trainer_sync.trackers.values()
+        if not self._final_steps or not trackers:
             return False
-        return all(
-            one.num_steps >= self._done_at and (one.is_whole or not self._is_ending)
-            for one in progress
-        )
+        if any(tracker.num_steps < self._final_steps for tracker in trackers):
+            return False
+        return not self.schedule.is_ending or all(tracker.is_complete for tracker in trackers)
 
-    @property
-    def _is_ending(self) -> bool:
-        """No step of the loop follows that others could still get."""
-        return self.loop.is_finished or self._connection.swarm.is_stopping
-
-    def _hear_steps(self) -> None:
-        if self.loop.is_done or self._is_due(asyncio.get_running_loop().time()):
-            self._connection.signal.set()
-
-    async def offer(self) -> bool:
-        """Encode deltas where they are due, and have all brought to their reducers."""
-        loop, connection, now = self.loop, self._connection, asyncio.get_running_loop().time()
-        if connection.swarm.is_stopping or (loop.is_done and not self._done_at):
-            self._done_at = max(1, loop.totals.num_steps)
+    async def step(self) -> bool:
+        """Encodes the deltas that are due, and starts to deliver all that reducers lack."""
+        trainer = self._trainer_sync.trainer
+        view = self._session.view
+        now = loop_time()
+        if view.swarm.is_stopping or (trainer.is_done and not self._final_steps):
+            self._final_steps = max(1, trainer.totals.num_steps)
             self.is_done.set()
-        if (self._is_back(now) or self._is_ending) and self._is_due(now) and (free := self._free()):
-            await self._encode(free)
-            self.pace()
-        self._bring(now)
+        if self.schedule.should_encode(now):
+            await self._encode_batch()
+        self.schedule.pace_trainer()
+        if self._session.is_open:
+            backlog = self._replica.backlog
+            settled = [task for task in view.plan.tasks if not backlog.is_unsettled(task.fragment)]
+            self.pusher.push(settled, self._trainer_sync.trackers, now)
         return False
 
-    # ------------------------------------------------------------ when
+    def _on_trainer_steps(self) -> None:
+        if self._trainer_sync.trainer.is_done or self.schedule.is_due(loop_time()):
+            self.wakeup.set()
 
-    def _free(self) -> list[DeltaTracker]:
-        """Fragments without a delta on its way, but not those that had no progress and have not
-        changed since.
-        """
-        weights, num_steps = self._replica.weights, self.loop.totals.num_steps
-        free = {
-            f: one
-            for f, one in self._replica.progress.items()
-            if one.delta is None and f in weights
-        }
-        return [
-            one for f, one in free.items() if self._nothing.get(f) != (weights[f].digest, num_steps)
-        ]
-
-    def _is_back(self, now: float) -> bool:
-        """Whether the newest deltas are settled, but for those that take longer than the others."""
-        for fragment, settled_at in self._batch.items():
-            if settled_at is None and (
-                (one := self._replica.progress.get(fragment)) is None or one.delta is None
-            ):
-                self._batch[fragment] = now
-                self._gather.add(fragment, now)
-        came = {fragment: at for fragment, at in self._batch.items() if at is not None}
-        if len(came) == len(self._batch) or self._gather.is_enough(self._batch, came, now):
-            return True
-        if came:
-            self._connection.signal.set_at(self._gather.until(self._batch, came))
-        return False
-
-    def _is_due(self, now: float) -> bool:
-        connection, loop = self._connection, self.loop
-        if loop.is_paused or not connection.is_open:
-            return False
-        if self._is_ending:
-            return True
-        if connection.plan.turns and connection.me not in connection.plan.turns:
-            return False
-        if now < self._due_at:
-            connection.signal.set_at(self._due_at)
-            return False
-        return loop.totals.num_steps >= self._encoded_at + self._rounds.inner_steps
-
-    def pace(self) -> None:
-        """The loop makes no step once the run ends; and where steps wait for merges, as many as one
-        offer takes.
-        """
-        if self._connection.swarm.is_stopping:
-            self.loop.step_to(self.loop.totals.num_steps)
-        elif not self._rounds.overlap:
-            is_back = self._is_back(asyncio.get_running_loop().time())
-            most = self._encoded_at + (self._rounds.inner_steps if is_back else 0)
-            self.loop.step_to(
-                most if self._connection.is_open and not self.loop.is_finished else None
-            )
-
-    # ------------------------------------------------------------ what
-
-    async def _encode(self, free: Sequence[DeltaTracker]) -> None:
-        """The next delta of these fragments."""
-        replica, loop, now = self._replica, self.loop, asyncio.get_running_loop().time()
-        self._serial = 1 + max([self._serial, *(one.serial for one in replica.taken.values())])
-        wanted = [one.fragment.id for one in free]
-
-        def encode(lacking: Sequence[DeltaTracker]) -> None:
-            for one in lacking:
-                fragment = one.fragment.id
-                stamp = Stamp(self._process, self._serial, replica.applied[fragment].num_rollbacks)
-                live_N, weights_N = loop.memory.live(fragment), replica.weights[fragment].values_N
-                one.encode(live_N, weights_N, loop.taken(fragment), stamp, is_last=self._is_ending)
-
-        async def use(is_replaced: bool) -> None:
-            async with replica.lock:
-                trained = [
-                    replica.progress[f]
-                    for f in wanted
-                    if f in replica.progress and f in replica.applied
-                ]
-                lacking = [one for one in trained if one.delta is None]
-                try:
-                    if is_replaced:
-                        raise TrainingError("the training loop loaded other weights")
-                    await self._ports.compute(encode, lacking)
-                except TrainingError as error:
-                    for one in lacking:
-                        one.forget(loop.taken(one.fragment.id))
-                    await replica.load_loop(one.fragment.id for one in lacking)
-                    self._ports.events.emit(
-                        "operation-failed",
-                        what="encode",
-                        reason=f"{error}: it goes on from the run's weights",
-                    )
-
-        await loop.read(wanted, use)
-        self._encoded_at, self._due_at = loop.totals.num_steps, now + (self._rounds.every_s or 0.0)
-        made = {one.fragment.id: one for one in free if one.delta is not None}
-        for one in free:
-            fragment = one.fragment.id
-            if one.delta is None and fragment in replica.weights:
-                self._nothing[fragment] = replica.weights[fragment].digest, loop.totals.num_steps
-                self._unsaid.add(fragment)
-        self._gather.close(
-            self._batch, {f: at for f, at in self._batch.items() if at is not None}, now
-        )
-        self._batch = dict.fromkeys(made)
-        if made:
-            num_bytes = sum(len(one.delta.packet) for one in made.values() if one.delta is not None)
-            self._ports.events.emit("offered", num_bytes=num_bytes, num_steps=self._encoded_at)
-        elif self._done_at:
-            self._connection.say(self._beat())
-
-    # ------------------------------------------------------------ to their reducers
-
-    def _bring(self, now: float) -> None:
-        """One request to each reducer at a time, with all that it lacks."""
-        lacking: dict[PeerId, list[tuple[DeltaHeader, bytes]]] = {}
-        for task in self._connection.plan.tasks if self._connection.is_open else ():
-            progress = self._replica.progress.get(task.fragment)
-            if (
-                progress is None
-                or task.reducer in self.pushing
-                or task.fragment in self._replica.unsettled
-            ):
+    def _free_fragments(self) -> list[FragmentId]:
+        """Returns the fragments that have no delta in flight and may have new progress."""
+        weights = self._replica.weights
+        num_steps = self._trainer_sync.trainer.totals.num_steps
+        free = []
+        for fragment, tracker in self._trainer_sync.trackers.items():
+            if tracker.delta is not None or fragment not in weights:
                 continue
-            if (
-                task.fragment in self._unsaid
-                if progress.delta is None
-                else not self._is_there(task, now)
-            ):
-                lacking.setdefault(task.reducer, []).append(self._sent(task.fragment))
-        # a slow line carries few at a time
-        for peer, sent in list(lacking.items())[: max(0, NUM_AT_ONCE - len(self.pushing))]:
-            self.pushing[peer] = asyncio.create_task(self._push(peer, sent, now))
+            if self._untrained.get(fragment) != (weights[fragment].digest, num_steps):
+                free.append(fragment)
+        return free
 
-    def _is_there(self, task: Assignment, now: float) -> bool:
-        """Whether this process of the reducer has the delta as it is stamped now, and has not had
-        it for so long that it seems to be forgotten.
-        """
-        where, late_at = self._arrived.get(task.fragment, (None, 0.0))
-        if where != (
-            self._sent(task.fragment)[0].stamp,
-            task.reducer,
-            self._connection.peer(task.reducer).process,
-        ):
-            return False
-        if now < late_at:
-            self._connection.signal.set_at(late_at)
-        else:
-            self._connection.say(
-                ReducerComplaint(task.reducer, f"it has had a delta of {task.fragment} for long")
-            )
-        return now < late_at
+    async def _encode_batch(self) -> None:
+        fragments = self._free_fragments()
+        if not fragments:
+            return
+        trainer = self._trainer_sync.trainer
+        began = loop_time()
+        merged_serials = [delta.serial for delta in self._replica.log.own_deltas.values()]
+        self._stamp = replace(self._stamp, serial=1 + max([self._stamp.serial, *merged_serials]))
+        await trainer.read(fragments, partial(self._encode_snapshot, fragments))
 
-    async def _push(
-        self, reducer: PeerId, sent: Sequence[tuple[DeltaHeader, bytes]], began: float
-    ) -> None:
-        """Through the host where it cannot be reached; the service hears of that."""
-        clock, process = asyncio.get_running_loop(), self._connection.peer(reducer).process
+        packet_bytes = {}
+        for fragment in fragments:
+            tracker = self._trainer_sync.trackers.get(fragment)
+            if tracker is None:
+                continue  # the expert has moved to another peer meanwhile
+            if tracker.delta is not None:
+                packet_bytes[fragment] = len(tracker.delta.packet)
+                continue
+            self._untrained[fragment] = (self._replica.weights[fragment].digest, tracker.num_steps)
+            self.pusher.announce_untrained(fragment, self._stamp)
+        self.schedule.start_batch(packet_bytes, began)
+        if packet_bytes:
+            num_bytes = sum(packet_bytes.values())
+            num_steps = trainer.totals.num_steps
+            self._ports.events.emit("offered", num_bytes=num_bytes, num_steps=num_steps)
+        elif self._final_steps:
+            self._send_heartbeat()
+
+    async def _encode_snapshot(self, fragments: Sequence[FragmentId], is_replaced: bool) -> None:
+        """Encodes the live weights that the trainer has just copied to the shared memory."""
         try:
-            if not await self._exchange.push(reducer, sent):
-                self._connection.say(ReducerComplaint(reducer, "only the host reaches it"))
-            late_at = clock.time() + max(
-                self._rounds.cut_off_s + self._rounds.merge_s, 4 * (clock.time() - began)
-            )
-            self._arrived |= {
-                one.fragment: ((one.stamp, reducer, process), late_at)
-                for one, packet in sent
-                if packet
-            }
-            self._unsaid -= {one.fragment for one, packet in sent if not packet}
-        except (DecentraError, OSError, TimeoutError) as error:
-            self._ports.events.emit(
-                "operation-failed", what="offer", reason=str(error) or type(error).__name__
-            )
-            self._connection.say(ReducerComplaint(reducer, str(error)[:300]))
-            await asyncio.sleep(RETRY_S)
-        finally:
-            del self.pushing[reducer]
-            self._connection.signal.set()
+            if is_replaced:
+                raise TrainingError("the training loop loaded other weights")
+            await self._encode(fragments)
+        except TrainingError as error:
+            trackers = self._trainer_sync.trackers
+            await self._trainer_sync.discard_progress([f for f in fragments if f in trackers])
+            reason = f"{error}: it goes on from the run's weights"
+            report_failure(self._ports.events, "encode", reason)
 
-    def _sent(self, fragment: FragmentId) -> tuple[DeltaHeader, bytes]:
-        """The fragment's delta, or word that there is none."""
-        if (delta := self._replica.progress[fragment].delta) is None:
-            return DeltaHeader(fragment, Stamp(self._process, self._serial)), b""
-        stamp = replace(delta.stamp, service=self._connection.plan.service)
-        return DeltaHeader(
-            fragment, stamp, delta.tokens, len(delta.packet), delta.is_reminder
-        ), delta.packet
+    async def _encode(self, fragments: Sequence[FragmentId]) -> None:
+        trainer = self._trainer_sync.trainer
+        weights = self._replica.weights
+        # Read these before any wait: the trainer goes on, and the copy lacks its later steps.
+        progress = {fragment: trainer.taken(fragment) for fragment in fragments}
+        is_last = self.schedule.is_ending
+        async with weights.lock:
+            jobs = self._jobs_for(progress, is_last=is_last)
+            for tracker in await self._ports.compute(_encode_deltas, jobs, trainer.memory):
+                self._trainer_sync.put_tracker(tracker)
+
+    def _jobs_for(
+        self, progress: Mapping[FragmentId, TrainerProgress], *, is_last: bool
+    ) -> list[_EncodeJob]:
+        weights = self._replica.weights
+        jobs = []
+        for fragment, fragment_progress in progress.items():
+            tracker = self._trainer_sync.trackers.get(fragment)
+            state = weights.state_of(fragment)
+            if tracker is None or state is None:
+                continue
+            job = _EncodeJob(
+                tracker=copy(tracker),
+                weights_N=weights[fragment].values_N,
+                progress=fragment_progress,
+                stamp=replace(self._stamp, num_rollbacks=state.num_rollbacks),
+                is_last=is_last,
+            )
+            jobs.append(job)
+        return jobs
+
+
+@dataclass(frozen=True)
+class _EncodeJob:
+    """A copy of a tracker, and the arguments of its `encode`."""
+
+    tracker: DeltaTracker
+    weights_N: Tensor
+    progress: TrainerProgress
+    stamp: Stamp
+    is_last: bool
+
+
+def _encode_deltas(jobs: Sequence[_EncodeJob], memory: SharedMemory) -> list[DeltaTracker]:
+    """Returns the trackers with their new deltas. Blocks."""
+    for job in jobs:
+        live_N = memory.live(job.tracker.fragment.id)
+        job.tracker.encode(live_N, job.weights_N, job.progress, job.stamp, is_last=job.is_last)
+    return [job.tracker for job in jobs]

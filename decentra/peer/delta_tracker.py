@@ -1,28 +1,29 @@
-"""Makes sure that each bit of a peer's training enters the shared model exactly once. No I/O.
+"""Makes sure that everything a peer trains enters the shared model exactly once. No I/O.
 
-W: weights after the newest entry of the log, equal at all peers. z: the weights that are trained
-here. u: the update of an entry. d: this peer's delta, of which at most one is on its way for each
-fragment. An entry changes them like this:
+W is the committed weights, which are equal at all peers, and z is the live weights that this peer
+trains. u is the update in a log entry. d is this peer's delta, of which at most one per fragment
+is in flight. An entry changes them like this:
 
 | the entry | W | z |
 |---|---|---|
 | has the delta | W + u | z + u - d |
 | has the share s of it, since the update was shortened | W + u | z + u - s d |
 | moves the fragment without it | W + u | z + u |
-| has a reminder of this peer, see ``encode`` | W + u | z + u |
-| has a delta of an earlier process of this peer | W + u | z + u; the delta on its way does not count any more and is encoded anew |
+| has a reminder of this peer, see `DeltaTracker.encode` | W + u | z + u |
+| has a delta of an earlier process of this peer | W + u | z + u, and d is encoded anew |
 
-``log.fate`` tells these cases apart from the state after an entry, so a peer that skips some
-comes to the same.
+`log.fate` tells these cases apart from the state after an entry, so a peer that skips entries
+comes to the same result.
 
-What a delta left out stays in z, where training goes on from it, and is in the next one: error
-feedback (arXiv 1901.09847) without a vector for it.
+What a codec leaves out of a delta stays in z, so it is part of the next delta. This is error
+feedback (arXiv 1901.09847) without a separate buffer.
+
+Shapes: N elements of a fragment, n elements of a piece of it.
 """
 
 from __future__ import annotations
 
 import math
-from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -40,162 +41,239 @@ from decentra.outer.step import DENSE_CODEC, codec_of_deltas
 from decentra.protocol import log
 from decentra.protocol.messages import Stamp
 
-# names end in their shape: N elements of a fragment
-
-# a peer's version keeps this share of what merges take away from it, which fades over about 8
-# merges: tests/bench/LOG.md, 22 December 2026
-PART_SHARE, PART_MERGES = 0.25, 8
+# The personalised weights keep this share of what the updates take away from a peer's deltas,
+# and it fades over about this many rounds. See tests/bench/LOG.md, 22 December 2026.
+PERSONAL_SHARE = 0.25
+PERSONAL_ROUNDS = 8
 
 
 @dataclass(frozen=True)
 class Delta:
-    """One fragment's delta. ``num_steps``: of the loop when it was encoded."""
+    """One fragment's encoded delta.
+
+    Attributes:
+        packet: The bytes that are sent.
+        stamp: Identifies the delta in the log.
+        tokens: The tokens that it claims, in total or for each expert.
+        num_steps: The trainer's steps when it was encoded.
+        is_reminder: It repeats the progress of a peer that has finished.
+        is_coarse: Its codec leaves out a large part of the progress.
+        sparse: The decoded packet, if it is sparse. Decoding those is slow, while a dense one
+            might need as much memory as the fragment.
+        norm: The length of the progress. It is measured only after the trainer's last step.
+    """
 
     packet: bytes
     stamp: Stamp
     tokens: tuple[int, ...]
     num_steps: int
     is_reminder: bool = False
-    is_coarse: bool = False  # it leaves a part out
+    is_coarse: bool = False
     sparse: Decoded | None = field(default=None, compare=False)
-    norm: float = math.inf  # the length of its progress, measured for a last delta only
+    norm: float = math.inf
 
     def decoded(self, fragment: Fragment) -> Decoded:
-        """A sparse one is kept, since decoding it takes long. A dense one might need as much memory
-        as the fragment.
-        """
-        return decode_packet(self.packet, fragment) if self.sparse is None else self.sparse
+        """Returns the delta as its reducer sees it."""
+        if self.sparse is not None:
+            return self.sparse
+        return decode_packet(self.packet, fragment)
 
 
-def in_memory(values_N: Tensor) -> Callable[[], Tensor]:
+def keep_in_memory(values_N: Tensor) -> Callable[[], Tensor]:
+    """Copies the values, and returns a function that returns the copy."""
     copy_N = values_N.clone()
     return lambda: copy_N
 
 
 @dataclass
 class DeltaTracker:
-    """The account of one fragment that this peer trains. ``delta``: on its way."""
+    """Accounts for the training of one fragment at this peer.
+
+    A shallow copy is independent of the original, except for the tensor that `personalise`
+    changes in place.
+
+    Attributes:
+        fragment: The fragment's layout.
+        manifest: The run's rules.
+        delta: The delta that is in flight.
+        counted: The trainer's tokens that are in merged deltas, or came before it had the fragment.
+        num_steps: The trainer's steps whose progress is merged.
+        is_complete: The newest merged delta left nothing out.
+        keep_weights: Stores the weights after the trainer's last step, and returns their reader.
+    """
 
     fragment: Fragment
     manifest: Manifest
     delta: Delta | None = None
-    # The loop's tokens that are inside deltas in the log, or came before it had this fragment.
     counted: tuple[int, ...] = ()
-    num_steps: int = 0  # training steps whose progress in this fragment is merged
-    is_whole: bool = False  # the newest delta in the log left nothing out
-    last: Callable[[], Tensor] | None = None  # gives own weights after the loop's last step
-    keep: Callable[[Tensor], Callable[[], Tensor]] = in_memory  # makes ``last``
-    part_N: Tensor | None = None  # bf16: moving mean of what ``keep_part`` gets
-    num_part_merges: int = 0
-    _shortened_norm: float = math.inf  # the norm of the newest last delta that was shortened
-    # tokens of the last deltas that counted
-    _usual: deque[tuple[int, ...]] = field(default_factory=lambda: deque(maxlen=2))
+    num_steps: int = 0
+    is_complete: bool = False
+    keep_weights: Callable[[Tensor], Callable[[], Tensor]] = keep_in_memory
+    _read_final_weights: Callable[[], Tensor] | None = None
+    _recent_tokens: tuple[tuple[int, ...], ...] = ()  # of the last two merged deltas
+    _shortened_norm: float = math.inf  # of the newest final delta that was shortened
+    _personal_N: Tensor | None = None  # bf16, the moving mean of what `personalise` gets
+    _num_personal_rounds: int = 0
+
+    @property
+    def sends_reminders(self) -> bool:
+        """Whether the trainer has made its last step, so that deltas may be reminders."""
+        return self._read_final_weights is not None
 
     def encode(
         self,
         live_N: Tensor,
         weights_N: Tensor,
-        taken: TrainerProgress,
+        progress: TrainerProgress,
         stamp: Stamp,
         *,
         is_last: bool,
     ) -> Delta | None:
-        """The next delta, live minus committed weights; None where no token trained the fragment.
+        """Encodes the next delta, which is the live weights minus the committed ones.
 
-        ``is_last``: the loop makes no further step. Once merges have all of its progress, it goes
-        on to send its last weights minus the committed ones, as a reminder, so that the run does
-        not forget this peer's data while others train on. Raises TrainingError for weights that
-        are not finite.
+        Once all progress of a finished trainer is merged, its deltas are reminders: its final
+        weights minus the committed ones. They keep the run from forgetting this peer's data while
+        the others train on.
+
+        Args:
+            live_N: The trainer's weights, fp32.
+            weights_N: The committed weights, fp32.
+            progress: The trainer's steps and tokens behind `live_N`.
+            stamp: The identity of the new delta.
+            is_last: The trainer makes no further step.
+
+        Returns:
+            The delta, which is now in flight, or None if no token has trained the fragment.
+
+        Raises:
+            TrainingError: The live weights are not finite.
         """
-        assert self.delta is None, "one delta of a fragment is on its way at a time"
-        before = self.counted or (0,) * len(taken.tokens)
-        new = [max(0, now - then) for now, then in zip(taken.tokens, before, strict=True)]
-        # the part that a coarse delta left out is still to be sent
-        if is_last and self._usual and not any(new) and not self.is_whole:
-            new = [min(1, num) for num in max(self._usual)]
-        # the way back is offered again and again
-        codec = codec_of_deltas(self.fragment, self.manifest, is_last=is_last and any(new))
-        # the next one has the rest
-        tokens = tuple(-(-num // 2) if codec in COARSE else num for num in new)
-        if is_last and self.last is None:
-            self.last = self.keep(live_N)
-        is_reminder = not sum(tokens) and is_last and bool(self._usual)
+        assert self.delta is None, "only one delta of a fragment is in flight at a time"
+        tokens = self._new_tokens(progress, is_last=is_last)
+        # Reminders use the usual codec, because they are sent again and again.
+        codec = codec_of_deltas(self.fragment, self.manifest, is_last=is_last and any(tokens))
+        if codec in COARSE:
+            # The next delta has the rest of the progress, and claims the other half.
+            tokens = tuple(-(-num_tokens // 2) for num_tokens in tokens)
+        if is_last and self._read_final_weights is None:
+            self._read_final_weights = self.keep_weights(live_N)
+
+        is_reminder = is_last and not any(tokens) and bool(self._recent_tokens)
         if is_reminder:
-            assert self.last is not None
-            tokens = max(self._usual)
-            # an outer rate above 1 adds up what peers learnt, and the way back is nothing new
-            progress_N = torch.sub(self.last(), weights_N).div_(
-                max(1.0, self.manifest.outer_of(self.fragment.id).lr)
-            )
-        elif sum(tokens):
-            progress_N = torch.sub(live_N, weights_N)
+            tokens = max(self._recent_tokens)
+            delta_N = self._reminder(weights_N)
+        elif any(tokens):
+            delta_N = torch.sub(live_N, weights_N)
         else:
-            self.num_steps, self.is_whole = taken.num_steps, True
+            self.num_steps = progress.num_steps
+            self.is_complete = True
             return None
-        packet = encode_packet(self.fragment, progress_N, codec)
-        sparse = decode_packet(packet, self.fragment) if codec in SPARSE else None
-        norm = float(progress_N.norm()) if is_last else math.inf
+
+        packet = encode_packet(self.fragment, delta_N, codec)
         self.delta = Delta(
-            packet, stamp, tokens, taken.num_steps, is_reminder, codec in COARSE, sparse, norm
+            packet=packet,
+            stamp=stamp,
+            tokens=tokens,
+            num_steps=progress.num_steps,
+            is_reminder=is_reminder,
+            is_coarse=codec in COARSE,
+            sparse=decode_packet(packet, self.fragment) if codec in SPARSE else None,
+            norm=float(delta_N.norm()) if is_last else math.inf,
         )
         return self.delta
+
+    def _new_tokens(self, progress: TrainerProgress, *, is_last: bool) -> tuple[int, ...]:
+        counted = self.counted or (0,) * len(progress.tokens)
+        pairs = zip(progress.tokens, counted, strict=True)
+        tokens = tuple(max(0, total - merged) for total, merged in pairs)
+        if is_last and self._recent_tokens and not any(tokens) and not self.is_complete:
+            # What the previous delta left out is still to be sent, and needs a token to count.
+            return tuple(min(1, num_tokens) for num_tokens in max(self._recent_tokens))
+        return tokens
+
+    def _reminder(self, weights_N: Tensor) -> Tensor:
+        assert self._read_final_weights is not None
+        # An outer learning rate above 1 adds up what peers have learnt, but a reminder is not new.
+        outer_lr = self.manifest.outer_of(self.fragment.id).lr
+        return torch.sub(self._read_final_weights(), weights_N).div_(max(1.0, outer_lr))
 
     def settle(
         self, fragment_state: log.FragmentState, newest: log.MergedDelta | None
     ) -> Delta | None:
-        """The log moved the fragment. The delta that it has now, where that is this peer's
-        progress and not a reminder.
+        """Updates the account after the log has moved the fragment.
+
+        Args:
+            fragment_state: The fragment's new state.
+            newest: This peer's newest delta of the fragment in the log.
+
+        Returns:
+            The delta in flight if the log now has it, unless it is a reminder.
         """
-        if (delta := self.delta) is None or (
-            fate := log.fate(delta.stamp, fragment_state, newest)
-        ) is log.Fate.OPEN:
+        delta = self.delta
+        if delta is None:
+            return None
+        fate = log.fate(delta.stamp, fragment_state, newest)
+        if fate is log.Fate.OPEN:
             return None
         self.delta = None
         if fate is log.Fate.VOID:
             return None
-        self.num_steps, self.is_whole = delta.num_steps, delta.is_reminder or not delta.is_coarse
+
+        self.num_steps = delta.num_steps
+        self.is_complete = delta.is_reminder or not delta.is_coarse
         if delta.is_reminder:
             return None
-        # The rest of a shortened last delta is sent again, as long as that makes it smaller.
+        # The rest of a shortened final delta is sent again, as long as it keeps getting smaller.
         if newest is not None and newest.step_share < 1 and delta.norm < self._shortened_norm:
-            self.is_whole = False
+            self.is_complete = False
             self._shortened_norm = delta.norm
-        before = self.counted or (0,) * len(delta.tokens)
-        self.counted = tuple(map(sum, zip(before, delta.tokens, strict=True)))
-        self._usual.append(delta.tokens)
+        counted = self.counted or (0,) * len(delta.tokens)
+        self.counted = tuple(old + new for old, new in zip(counted, delta.tokens, strict=True))
+        self._recent_tokens = (*self._recent_tokens[-1:], delta.tokens)
         return delta
 
-    def keep_part(self, change_N: Tensor, delta: Delta, largest: float) -> None:
-        """Remember what sets this peer apart: its deltas of the last merges, less the updates
-        that they went into. Common weights and that are its version.
-
-        ``change_N``: the update less the delta. ``largest``: share of the update's tokens that one
-        peer has.
-        """
-        rate = self.manifest.outer_of(self.fragment.id).lr
-        # deltas add up: the update is compared with one of as many like this
-        if more := rate / max(1.0, rate * largest) - 1.0:
-            delta.decoded(self.fragment).add_to(change_N := change_N.clone(), -more)
-        if self.part_N is None:
-            self.part_N, self.num_part_merges = torch.zeros_like(change_N, dtype=torch.bfloat16), 0
-        self.num_part_merges += 1
-        for part_n, change_n in zip(
-            torch.split(self.part_N, PIECE), torch.split(change_N, PIECE), strict=True
-        ):
-            part_n.lerp_(change_n.bfloat16(), 1.0 / PART_MERGES)
-
-    def part(self) -> bytes:
-        """Its version less the common weights, as a packet; empty after a few merges, since the
-        host may have one of more.
-        """
-        if self.part_N is None or self.num_part_merges < PART_MERGES // 2:
-            return b""
-        return encode_packet(
-            self.fragment, self.part_N.float().mul_(-PART_SHARE * PART_MERGES), DENSE_CODEC
-        )
-
-    def forget(self, taken: TrainerProgress | None = None) -> None:
-        """Drop the progress since the last delta; ``taken``: as the loop stands."""
+    def forget(self, progress: TrainerProgress | None = None) -> None:
+        """Drops the delta in flight, and writes off all training up to `progress` if given."""
         self.delta = None
-        if taken is not None:
-            self.counted, self.num_steps, self.is_whole = taken.tokens, taken.num_steps, True
+        if progress is not None:
+            self.counted = progress.tokens
+            self.num_steps = progress.num_steps
+            self.is_complete = True
+
+    def personalise(self, shift_N: Tensor, delta: Delta, largest_share: float) -> None:
+        """Remembers what an update took away from this peer's delta, which sets the peer apart.
+
+        Args:
+            shift_N: The update minus the delta, fp32.
+            delta: This peer's delta in the update.
+            largest_share: The largest share that one peer has of the update's tokens.
+        """
+        # With an outer learning rate above 1 the deltas add up, so the update is compared with
+        # one that is made of as many deltas like this one.
+        outer_lr = self.manifest.outer_of(self.fragment.id).lr
+        num_more_deltas = outer_lr / max(1.0, outer_lr * largest_share) - 1.0
+        if num_more_deltas:
+            shift_N = shift_N.clone()
+            delta.decoded(self.fragment).add_to(shift_N, -num_more_deltas)
+
+        if self._personal_N is None:
+            self._personal_N = torch.zeros_like(shift_N, dtype=torch.bfloat16)
+            self._num_personal_rounds = 0
+        self._num_personal_rounds += 1
+        pieces = zip(torch.split(self._personal_N, PIECE), torch.split(shift_N, PIECE), strict=True)
+        for personal_n, shift_n in pieces:
+            personal_n.lerp_(shift_n.bfloat16(), 1.0 / PERSONAL_ROUNDS)
+
+    def forget_personalisation(self) -> None:
+        """Starts the personalised weights anew."""
+        self._personal_N = None
+
+    def encode_personalisation(self) -> bytes:
+        """Returns the personalised weights minus the committed ones, as a packet.
+
+        It is empty after only a few rounds, because the host may have one from more rounds.
+        """
+        if self._personal_N is None or self._num_personal_rounds < PERSONAL_ROUNDS // 2:
+            return b""
+        difference_N = self._personal_N.float().mul_(-PERSONAL_SHARE * PERSONAL_ROUNDS)
+        return encode_packet(self.fragment, difference_N, DENSE_CODEC)

@@ -1,4 +1,4 @@
-"""The figures that a trainer gets from `Swarm.metrics()`."""
+"""The figures that a trainer gets from `Swarm.metrics`."""
 
 from __future__ import annotations
 
@@ -9,21 +9,20 @@ from decentra.protocol import log
 from decentra.protocol.messages import Role
 
 
-def figures_of(agent: Agent) -> dict[str, float]:
-    """How a peer sees the run. Without ``loss`` while no peer has one."""
-    live, own = (
-        [m for m in agent.connection.peers.values() if m.is_live and m.role is Role.TRAINER],
-        agent.counters(),
-    )
-    losses = [m.counters.loss for m in live if m.counters.loss is not None]
-    # the others have yet to fetch the weights
-    num_ready = sum(m.position > 0 or m.peer == agent.hello.peer for m in live)
-    fragment_states = list(agent.replica.fragment_states.values())
-    return {
-        "peers": num_ready,
+def collect_metrics(agent: Agent) -> dict[str, float]:
+    """Returns the run as this peer sees it. `loss` is missing until a trainer has reported one."""
+    view = agent.view
+    trainers = [peer for peer in view.peers.values() if peer.is_live and peer.role is Role.TRAINER]
+    fragment_states = agent.replica.log.fragment_states.values()
+    metrics: dict[str, float] = {
+        # Trainers that are still fetching the weights do not count.
+        "peers": sum(peer.position > 0 or peer.peer == view.me for peer in trainers),
         "rounds": log.num_rounds(fragment_states),
         "run_tokens": log.num_tokens(fragment_states),
-        "sent_bytes": own.sent_bytes,
-        "received_bytes": own.received_bytes,
-        **({"loss": median(losses)} if losses else {}),
+        "sent_bytes": agent.exchange.sent_bytes,
+        "received_bytes": agent.exchange.received_bytes,
     }
+    losses = [peer.counters.loss for peer in trainers if peer.counters.loss is not None]
+    if losses:
+        metrics["loss"] = median(losses)
+    return metrics

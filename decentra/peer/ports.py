@@ -1,25 +1,43 @@
-"""What a peer needs from outside. The simulator passes parts that are made of memory."""
+"""What a peer needs from the outside. The simulator passes in-memory implementations."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol, TypeVar
 
 from decentra.gossip.ports import LogCopy, Network
 from decentra.peer.session import AveragingService
 from decentra.runtime.system import Events
 from decentra.storage.files import Blobs, Folder
 
+T = TypeVar("T")
 
-@dataclass
+
+class Compute(Protocol):
+    """Runs blocking jobs outside the event loop, one at a time and in the order of the calls."""
+
+    def __call__(self, job: Callable[..., T], /, *args: Any) -> Awaitable[T]: ...
+
+
+@dataclass(frozen=True)
 class Ports:
-    """The outside of a peer. ``compute`` runs blocking functions, one after the other."""
+    """The outside of a peer.
+
+    Attributes:
+        service: The connection to the averaging service.
+        network: Opens streams to other peers.
+        store: Holds snapshots and updates, named by their digests.
+        disk: Holds the small files of the peer's state.
+        log_copy: The peer's copy of the log. None at the host, which has the log itself.
+        compute: The worker thread.
+        events: Receives what the user should know.
+    """
 
     service: AveragingService
     network: Network
     store: Blobs
     disk: Folder
-    copy: LogCopy | None  # none beside the log itself
-    compute: Callable[..., Awaitable[Any]]
+    log_copy: LogCopy | None
+    compute: Compute
     events: Events

@@ -1,273 +1,245 @@
-"""A peer as reducer: it keeps the deltas that others bring, and makes one update of each
-fragment's. The service decides whether it counts.
+"""A reducer's bookkeeping: the deltas that wait, and when to merge them. No I/O, no clock.
+
+Times are seconds of the event loop.
 """
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
-from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field
-from typing import Any
+import math
+from collections import Counter
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
 
-from decentra.compression.packet import decode_packet, max_packet_bytes
 from decentra.config import Manifest
-from decentra.errors import DecentraError, RejectedPayload
-from decentra.fragments.layout import Fragment
 from decentra.fragments.magnitude import Magnitude
-from decentra.gossip.messages import DeltaHeader, UpdateHeader
-from decentra.ids import STATISTICS, Digest, FragmentId, PeerId, digest_of
-from decentra.outer.clipping import MIN_VOTERS, NOTABLE_SHARE, Clipped, Clipper, Weighted
-from decentra.outer.step import EXACT, EncodedUpdate, make_update
+from decentra.gossip.messages import DeltaHeader
+from decentra.ids import Digest, FragmentId, PeerId
+from decentra.outer.clipping import MIN_VOTERS, Clipper
+from decentra.peer.log_follower import FollowedEntry
+from decentra.peer.merge import MergeJob, MergeResult, ReceivedDelta
+from decentra.peer.tasks import Signal
 from decentra.protocol import log
-from decentra.protocol.messages import IncludedDelta, UpdateReport
+from decentra.protocol.messages import IncludedDelta
 from decentra.protocol.stragglers import StragglerPolicy
 from decentra.storage.fragment_store import FragmentStore
 
-# by which one delta may move a value: far more than training does, and its square is finite
-MAX_CHANGE = 2.0**40
+SMALL_PACKET_BYTES = 1 << 18  # a smaller packet costs less than the messages about it
 
 
-@dataclass(frozen=True)
-class Arrived:
-    """``packet``: empty where its sender trained nothing of the fragment."""
+class DeltaInbox:
+    """The deltas of one fragment that wait for a merge.
 
-    sent: DeltaHeader
-    packet: bytes
-    at: float
-
-
-@dataclass
-class Reducer:
-    """``inbox``: one delta of each peer and fragment at most, the newest. Times are seconds of
-    the event loop.
+    Attributes:
+        deltas: The newest delta of each sender.
     """
 
-    manifest: Manifest
-    weights: Mapping[FragmentId, FragmentStore]
-    inbox: dict[FragmentId, dict[PeerId, Arrived]] = field(default_factory=dict)
-    _gathers: dict[FragmentId, StragglerPolicy[PeerId]] = field(default_factory=dict)
-    # in the entries of this stream to the service
-    taken: dict[FragmentId, dict[PeerId, log.Sender]] = field(default_factory=dict)
-    _clippers: dict[FragmentId, Clipper] = field(default_factory=dict)
-    # since it last moved
-    _refusals: defaultdict[FragmentId, Counter[PeerId]] = field(
-        default_factory=lambda: defaultdict(Counter)
-    )
-    _max_bytes: dict[FragmentId, int] = field(default_factory=dict)
-    _made: dict[FragmentId, tuple[Digest, EncodedUpdate]] = field(default_factory=dict)
-    # what the newest update left out
-    _left: dict[FragmentId, tuple[Digest, bytes]] = field(default_factory=dict)
+    def __init__(self, manifest: Manifest) -> None:
+        self.deltas: dict[PeerId, ReceivedDelta] = {}
+        self._manifest = manifest
+        self._stragglers = StragglerPolicy[PeerId](manifest.rounds.cut_off_s)
+        # Each peer's newest delta in the entries that came on the current stream.
+        self._merged: dict[PeerId, log.Sender] = {}
+        self._num_refusals = Counter[PeerId]()  # since the fragment last moved
+        # The trainers that the newest merge waited for. The turn may change before its entry.
+        self._awaited: Collection[PeerId] = ()
 
-    def max_bytes(self, fragment: FragmentId) -> int:
-        """Largest packet of a delta, bytes."""
-        if fragment not in self._max_bytes and fragment in self.weights:
-            densest = EXACT if fragment.startswith(STATISTICS) else "int8"
-            names = self.manifest.codec_name, self.manifest.codec.merged or densest, densest
-            self._max_bytes[fragment] = max(
-                max_packet_bytes(self.weights[fragment].fragment, name) for name in names
-            )
-        return self._max_bytes.get(fragment, 0)
-
-    def gather(self, fragment: FragmentId) -> StragglerPolicy[PeerId]:
-        return self._gathers.setdefault(fragment, StragglerPolicy(self.manifest.rounds.cut_off_s))
-
-    # ------------------------------------------------------------ what comes
-
-    def take(self, sender: PeerId, sent: DeltaHeader, packet: bytes, now: float) -> None:
-        """Drops a delta that the log has already: its sender sees that in the log."""
-        if (
-            newest := self.taken.get(sent.fragment, {}).get(sender)
-        ) is not None and newest.serial >= sent.stamp.serial:
+    def add(self, sender: PeerId, delta: ReceivedDelta) -> None:
+        """Keeps a delta, unless the log has it already, which its sender will see there."""
+        merged = self._merged.get(sender)
+        if merged is not None and merged.serial >= delta.header.stamp.serial:
             return
-        self.inbox.setdefault(sent.fragment, {})[sender] = Arrived(sent, packet, now)
-        self.gather(sent.fragment).add(sender, now)
+        self.deltas[sender] = delta
+        self._stragglers.add(sender, delta.arrived_at)
 
-    def drop(self, fragment: FragmentId, stale: Collection[IncludedDelta]) -> None:
-        """These deltas do not count. Those that their trainers have offered since then stay."""
-        self._refusals[fragment].update(one.peer for one in stale)
-        over = {(one.peer, one.stamp) for one in stale}
-        self.inbox[fragment] = {
-            peer: one
-            for peer, one in self.inbox.get(fragment, {}).items()
-            if (peer, one.sent.stamp) not in over
-        }
+    def drop_stale(self, stale: Collection[IncludedDelta]) -> None:
+        """Drops deltas that the service refused. Those that were offered since then stay."""
+        for refused in stale:
+            self._num_refusals[refused.peer] += 1
+            waiting = self.deltas.get(refused.peer)
+            if waiting is not None and waiting.header.stamp == refused.stamp:
+                del self.deltas[refused.peer]
 
-    def forget(self, peer: PeerId) -> None:
-        """It left long ago."""
-        tables: list[dict[PeerId, Any]] = [*self.taken.values(), *self.inbox.values()]
-        for by_peer in tables:
-            by_peer.pop(peer, None)
-        for gather in self._gathers.values():
-            gather.forget(peer)
+    def drop_damaged(self, sender: PeerId, delta: ReceivedDelta) -> None:
+        """Drops a delta that could not be decoded, which counts as a refusal."""
+        self._num_refusals[sender] += 1
+        if self.deltas.get(sender) is delta:
+            del self.deltas[sender]
 
-    def follow(
-        self,
-        entry: log.Entry,
-        moved: Mapping[FragmentId, log.FragmentState],
-        awaited: Mapping[FragmentId, Collection[PeerId]],
-        now: float,
-    ) -> None:
-        """An entry ``moved`` these fragments. Deltas that it has, or that were encoded before it
-        went back, are over.
+    def forget_peer(self, peer: PeerId) -> None:
+        """Drops all that is known about a peer."""
+        self.deltas.pop(peer, None)
+        self._merged.pop(peer, None)
+        self._stragglers.forget(peer)
+
+    def note_merged(self, senders: Iterable[log.Sender]) -> None:
+        """Notes deltas that the log has."""
+        self._merged.update({sender.peer: sender for sender in senders})
+
+    def forget_merged(self) -> None:
+        """Forgets which deltas the log has."""
+        self._merged.clear()
+
+    def end_round(self, fragment_state: log.FragmentState, now: float) -> None:
+        """Drops the deltas that are merged or void now that the fragment has moved."""
+        self._num_refusals.clear()
+        if not self.deltas:  # another peer reduces the fragment
+            self._stragglers = StragglerPolicy(self._manifest.rounds.cut_off_s)
+            return
+        self._stragglers.close(self._awaited, self._arrival_times(), now)
+        for peer, delta in list(self.deltas.items()):
+            fate = log.fate(delta.header.stamp, fragment_state, self._merged.get(peer))
+            if fate is not log.Fate.OPEN or not delta.packet:
+                del self.deltas[peer]
+
+    def is_due(self, awaited: Collection[PeerId], now: float) -> bool:
+        """Returns whether to merge now. Reminders alone make no update."""
+        deltas = self.deltas.values()
+        if not any(delta.packet and not delta.header.is_reminder for delta in deltas):
+            return False
+        if not self._stragglers.is_enough(awaited, self._arrival_times(), now):
+            return False
+        return now >= self._minority_due_at(awaited)
+
+    def due_at(self, awaited: Collection[PeerId]) -> float:
+        """Returns when to merge without the trainers that are still missing."""
+        cut_off_at = self._stragglers.until(awaited, self._arrival_times())
+        return max(cut_off_at, self._minority_due_at(awaited))
+
+    def select(self, awaited: Collection[PeerId]) -> dict[PeerId, ReceivedDelta]:
+        """Returns the deltas for a merge that has waited for these trainers.
+
+        A peer that was refused repeatedly waits for the next update, if another was refused less.
         """
-        for move, senders in log.moves(entry):
-            self.taken.setdefault(move.fragment, {}).update({one.peer: one for one in senders})
-            made, _ = self._made.pop(move.fragment, None), self._left.pop(move.fragment, None)
-            if made is not None and made[0] == move.update and made[1].left:
-                self._left[move.fragment] = move.update, made[1].left
-        for fragment, fragment_state in moved.items():
-            self._refusals.pop(fragment, None)
-            if waiting := self.inbox.get(fragment, {}):
-                self.gather(fragment).close(
-                    awaited.get(fragment, ()), {peer: one.at for peer, one in waiting.items()}, now
-                )
-            else:  # another peer merges it
-                self._gathers.pop(fragment, None)
-            for peer, one in list(waiting.items()):
-                is_open = (
-                    log.fate(one.sent.stamp, fragment_state, self.taken.get(fragment, {}).get(peer))
-                    is log.Fate.OPEN
-                )
-                if not is_open or not one.packet:
-                    del waiting[peer]
+        self._awaited = awaited
+        senders = sorted(peer for peer, delta in self.deltas.items() if delta.packet)
+        fewest_refusals = min((self._num_refusals[peer] for peer in senders), default=0)
+        max_refusals = max(1, fewest_refusals)
+        accepted = [peer for peer in senders if self._num_refusals[peer] <= max_refusals]
+        return {peer: self.deltas[peer] for peer in accepted}
 
-    # ------------------------------------------------------------ merging
+    def _arrival_times(self) -> dict[PeerId, float]:
+        return {peer: delta.arrived_at for peer, delta in self.deltas.items()}
 
-    def is_due(self, fragment: FragmentId, trainers: Collection[PeerId], now: float) -> bool:
-        """Whether to merge what is here. What finished peers repeat makes no update by itself."""
-        here = self.inbox.get(fragment, {})
-        is_new = any(one.packet and not one.sent.is_reminder for one in here.values())
-        came = {peer: offer.at for peer, offer in here.items()}
-        is_enough = self.gather(fragment).is_enough(trainers, came, now)
-        return is_new and is_enough and now >= self._minority_due_at(fragment, trainers)
-
-    def due_at(self, fragment: FragmentId, trainers: Collection[PeerId]) -> float:
-        """When to merge without the missing ones."""
-        came = {peer: offer.at for peer, offer in self.inbox.get(fragment, {}).items()}
-        until = self.gather(fragment).until(trainers, came)
-        return max(until, self._minority_due_at(fragment, trainers))
-
-    def _minority_due_at(self, fragment: FragmentId, trainers: Collection[PeerId]) -> float:
-        """Returns when fewer than half of the trainers may have a round; 0 if half of them came.
+    def _minority_due_at(self, awaited: Collection[PeerId]) -> float:
+        """Returns when fewer than half of the trainers may have a round, or 0 if half have come.
 
         A forged delta takes no time to make. If the others were not waited for because they seem
         slow, its sender would outweigh them by the number of its rounds.
         """
-        num_here = len(self.inbox.get(fragment, {}).keys() & set(trainers))
-        is_bounded = self.manifest.outer.merge != "mean" and len(trainers) >= MIN_VOTERS
-        if not is_bounded or 2 * num_here >= len(trainers):
+        num_arrived = len(self.deltas.keys() & set(awaited))
+        is_bounded = self._manifest.outer.merge != "mean" and len(awaited) >= MIN_VOTERS
+        if not is_bounded or 2 * num_arrived >= len(awaited):
             return 0.0
-        return self.gather(fragment).began + self.manifest.rounds.cut_off_s
+        return self._stragglers.began + self._manifest.rounds.cut_off_s
 
-    def merge(
+
+@dataclass(frozen=True)
+class _Remainder:
+    """What the codec left out of an update, as a packet. It goes into the next update."""
+
+    update: Digest
+    packet: bytes
+
+
+class Reducer:
+    """Keeps the deltas that other peers bring, and what one merge passes on to the next.
+
+    Attributes:
+        delta_arrived: Is set when a delta arrives.
+        small_delta_at: When the newest small delta arrived.
+    """
+
+    def __init__(self, manifest: Manifest) -> None:
+        self.delta_arrived = Signal()
+        self.small_delta_at = -math.inf
+        self._manifest = manifest
+        self._inboxes: dict[FragmentId, DeltaInbox] = {}
+        self._clippers: dict[FragmentId, Clipper] = {}
+        self._proposed: dict[FragmentId, _Remainder] = {}  # of updates that are not in the log
+        self._committed: dict[FragmentId, _Remainder] = {}
+
+    def inbox(self, fragment: FragmentId) -> DeltaInbox:
+        """Returns a fragment's inbox."""
+        if fragment not in self._inboxes:
+            self._inboxes[fragment] = DeltaInbox(self._manifest)
+        return self._inboxes[fragment]
+
+    def receive(self, sender: PeerId, header: DeltaHeader, packet: bytes, now: float) -> None:
+        """Puts a delta into the inbox of its fragment."""
+        self.inbox(header.fragment).add(sender, ReceivedDelta(header, packet, now))
+        if len(packet) < SMALL_PACKET_BYTES:
+            self.small_delta_at = now
+        self.delta_arrived.set()
+
+    def forget_peer(self, peer: PeerId) -> None:
+        """Drops all that is known about a peer that was revoked or left long ago."""
+        for inbox in self._inboxes.values():
+            inbox.forget_peer(peer)
+
+    def forget_merged(self) -> None:
+        """Forgets which deltas the log has.
+
+        This is for a new stream: a restored service knows fewer deltas, and peers then use the
+        serial numbers of the lost ones again.
+        """
+        for inbox in self._inboxes.values():
+            inbox.forget_merged()
+
+    def follow(self, followed: FollowedEntry, now: float) -> None:
+        """Ends the round of each fragment that a new log entry changes."""
+        for update, senders in log.moves(followed.entry):
+            self.inbox(update.fragment).note_merged(senders)
+            self._committed.pop(update.fragment, None)
+            proposed = self._proposed.pop(update.fragment, None)
+            if proposed is not None and proposed.update == update.update:
+                self._committed[update.fragment] = proposed
+        for change in followed.changes:
+            self.inbox(change.fragment).end_round(change.fragment_state, now)
+
+    def start_merge(
         self,
-        fragment: FragmentId,
-        trainers: Collection[PeerId] = (),
+        store: FragmentStore,
         *,
-        take_turns: bool = False,
+        awaited: Collection[PeerId] = (),
+        trainers: Collection[PeerId] = (),
+        takes_turns: bool = False,
         limit: Magnitude | None = None,
-    ) -> tuple[UpdateReport, UpdateHeader | None]:
-        """Makes the update and computes the weights after it. Blocks.
+    ) -> MergeJob:
+        """Returns the job that merges a fragment's deltas. Its result goes to `finish_merge`.
 
         Args:
-            fragment: Whose deltas are merged.
+            store: The fragment's newest weights.
+            awaited: The trainers that this merge has waited for.
             trainers: All present trainers of the fragment.
-            take_turns: Only some of them offer at a time.
-            limit: On the update, from the log.
-
-        Returns:
-            The report for the service, and the update; None where there is none.
+            takes_turns: Only some of them send deltas at a time.
+            limit: The longest update that the log allows.
         """
-        weights = self.weights[fragment]
-        arrived = dict(self.inbox.get(fragment, {}))
-        claimed = self._decoded(fragment, arrived)
-        if not claimed:
-            return UpdateReport(fragment), None  # which is not the fault of this peer
-        clipped = Clipped(claimed)
-        if self.manifest.outer.merge != "mean":
-            clipper = self._clippers.setdefault(fragment, Clipper(weights.fragment))
-            clipped = clipper.clip(claimed, trainers)
-        try:
-            made = make_update(
-                weights.fragment,
-                self.manifest,
-                clipped.deltas,
-                share=min(1.0, len(claimed) / max(1, len(trainers))) if take_turns else 1.0,
-                left=self._left_by(weights),
-                step_share=clipped.step_share,
-                limit=limit,
-            )
-            update = digest_of(made.packet)
-            after = weights.check(update, decode_packet(made.packet, weights.fragment).dense())
-        except DecentraError as error:
-            return UpdateReport(fragment, reason=str(error)[:300]), None
-        self._made[fragment] = update, made
-        is_shortened = made.step_share < NOTABLE_SHARE * clipped.step_share
-        included = tuple(
-            IncludedDelta(
-                peer,
-                arrived[peer].sent.stamp,
-                sum(delta.tokens),
-                delta.is_reminder,
-                delta.is_clipped or is_shortened,
-            )
-            for peer, delta in clipped.deltas.items()
+        fragment = store.fragment
+        clipper = self._clippers.pop(fragment.id, None)
+        return MergeJob(
+            manifest=self._manifest,
+            store=store,
+            deltas=self.inbox(fragment.id).select(awaited),
+            trainers=trainers,
+            takes_turns=takes_turns,
+            limit=limit,
+            remainder=self._remainder_for(store),
+            clipper=Clipper(fragment) if clipper is None else clipper,
         )
-        report = UpdateReport(
-            fragment,
-            weights.digest,
-            update,
-            len(made.packet),
-            after,
-            included,
-            made.tokens,
-            magnitude=made.magnitude,
-            step_share=made.step_share,
-        )
-        return report, UpdateHeader(fragment, weights.digest, update, made.packet)
 
-    def _decoded(
-        self, fragment: FragmentId, arrived: Mapping[PeerId, Arrived]
-    ) -> dict[PeerId, Weighted]:
-        """Returns the deltas to merge. One that is damaged is dropped, which counts as a refusal.
+    def finish_merge(self, job: MergeJob, result: MergeResult) -> None:
+        """Takes back what was lent to a job, and notes its result."""
+        fragment = job.store.fragment.id
+        self._clippers[fragment] = job.clipper
+        for sender in result.damaged:
+            self.inbox(fragment).drop_damaged(sender, job.deltas[sender])
+        if result.update is not None:
+            self._proposed[fragment] = _Remainder(result.update.digest, result.remainder)
 
-        Peers that were refused repeatedly wait for the next update while another was refused less
-        often.
-        """
-        layout = self.weights[fragment].fragment
-        refusals = self._refusals[fragment]
-        offers = {peer: offer for peer, offer in sorted(arrived.items()) if offer.packet}
-        max_refusals = max(1, min((refusals[peer] for peer in offers), default=0))
-        deltas = {}
-        for peer, offer in offers.items():
-            if refusals[peer] > max_refusals:
-                continue
-            try:
-                deltas[peer] = _checked(peer, offer, layout)
-            except RejectedPayload:
-                self.inbox[fragment].pop(peer, None)
-                refusals[peer] += 1
-        return deltas
-
-    def _left_by(self, weights: FragmentStore) -> bytes:
-        """The packet of values that are missing from the fragment's newest update."""
-        steps, (update, left) = weights.record.steps, self._left.get(weights.fragment.id, ("", b""))
-        return left if steps and steps[-1].update == update else b""
-
-
-def _checked(peer: PeerId, offer: Arrived, fragment: Fragment) -> Weighted:
-    """Decodes a delta. Raises RejectedPayload."""
-    delta = decode_packet(offer.packet, fragment, peer=peer)
-    largest = delta.largest()
-    if largest > MAX_CHANGE:
-        raise RejectedPayload(
-            "norm", f"expected changes below {MAX_CHANGE:.0e}, got {largest:.0e}", peer=peer
-        )
-    tokens = offer.sent.tokens
-    num_parts = len(fragment.parts)
-    if len(tokens) != num_parts or min(tokens) < 0 or not 0 < sum(tokens) < 1 << 40:
-        raise RejectedPayload(
-            "malformed",
-            f"expected the tokens of {num_parts} parts of {fragment.id}, got {tokens[:4]}",
-        )
-    return Weighted(delta, tokens, offer.sent.is_reminder)
+    def _remainder_for(self, store: FragmentStore) -> bytes:
+        """Returns what is missing from the update that led to these weights, if it was ours."""
+        remainder = self._committed.get(store.fragment.id)
+        steps = store.files.steps
+        if remainder is None or not steps or steps[-1].update != remainder.update:
+            return b""
+        return remainder.packet

@@ -9,7 +9,7 @@ from decentra.ids import PeerId, name_experts
 from decentra.protocol import placement
 from decentra.protocol.messages import Hello, Share
 
-MAX_NAMED = 8  # other owners in one sentence
+MAX_NAMED_OWNERS = 8  # in one sentence
 
 
 class ShareNotices:
@@ -28,7 +28,7 @@ class ShareNotices:
         """Takes the newest shares.
 
         Args:
-            shares: Those of all owners; empty where nothing changed.
+            shares: The shares of all owners, or none if nothing has changed.
 
         Returns:
             Sentences about what is new for this peer.
@@ -43,10 +43,11 @@ class ShareNotices:
         new_overlaps = []
         for other in shares:
             common = set(own.experts).intersection(other.experts)
-            if other is not own and common != self._overlaps.get(other.peer, set()):
-                self._overlaps[other.peer] = common
-                if common:
-                    new_overlaps.append(f"{name_experts(sorted(common))} with {other.name}")
+            if other is own or common == self._overlaps.get(other.peer, set()):
+                continue
+            self._overlaps[other.peer] = common
+            if common:
+                new_overlaps.append(f"{name_experts(sorted(common))} with {other.name}")
         if new_overlaps:
             notices.append(_describe_overlaps(new_overlaps))
         return notices
@@ -71,9 +72,9 @@ class ShareNotices:
 
 
 def _describe_overlaps(overlaps: Sequence[str]) -> str:
-    named = list(overlaps[:MAX_NAMED])
-    if len(overlaps) > MAX_NAMED:
-        named.append(f"experts with {len(overlaps) - MAX_NAMED} more peers")
+    named = list(overlaps[:MAX_NAMED_OWNERS])
+    if len(overlaps) > MAX_NAMED_OWNERS:
+        named.append(f"experts with {len(overlaps) - MAX_NAMED_OWNERS} more peers")
     return (
         f"shares {' and '.join(named)}. A shared expert learns from all its owners:"
         " taking one peer's data out also takes out what the others taught it"

@@ -1,10 +1,13 @@
-"""One fragment's committed weights at this peer, and on its disk what leads to them: two
-snapshots, and each update since the older one.
+"""One fragment's committed weights in memory, and the files on disk that lead to them.
 
-All peers add whole updates, zeros included, element by element in fp32: so they have the same
-bits.
+The disk has two snapshots and every update since the older one. All peers add complete updates,
+zeros included, element by element in fp32, so they all get the same bits.
 
-Every method blocks, and belongs into the thread for tensors. No network.
+A `FragmentStore` is an immutable value: a method that changes the weights returns a new store.
+To save memory, the new store may reuse the tensor of the old one, which is then no longer valid.
+The methods block, so they run in the worker thread. No network.
+
+Shapes: N elements of a fragment.
 """
 
 from __future__ import annotations
@@ -21,20 +24,23 @@ from decentra.errors import IntegrityError, RejectedPayload
 from decentra.fragments.layout import Fragment
 from decentra.fragments.raw import FLOAT_BYTES, float_view, floats_at, is_finite
 from decentra.ids import Buffer, Digest, FragmentId, digest_of
+from decentra.protocol.messages import NO_DIGEST
 from decentra.storage.files import Blobs
 from decentra.storage.mapped import mapped_zeros
 
-# N elements of a fragment
+MAX_UPDATES_PER_SNAPSHOT = 64
+# A snapshot is also due when the updates are as large as the weights, and at least this large.
+MIN_BYTES_PER_SNAPSHOT = 1 << 20
+# A storage peer keeps this many more snapshots for rollbacks, spaced about geometrically.
+NUM_OLDER_SNAPSHOTS = 4
 
-# updates between two snapshots, and their bytes where the fragment is smaller
-MAX_STEPS, MIN_BYTES = 64, 1 << 20
-# further snapshots that a storage peer has, for going back: each about half as long ago as the one before
-NUM_OLDER = 4
+# The number of a log entry, and the digest of the fragment's weights after it.
+Snapshot = tuple[int, Digest]
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
-    """An entry of the log moved the fragment by ``update`` to ``weights``."""
+class AppliedUpdate:
+    """Log entry number `entry` applied `update` to the fragment, which gave `weights`."""
 
     entry: int
     update: Digest
@@ -42,254 +48,373 @@ class Step:
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
-    """Files of a fragment on disk. ``snapshots``: (entry, digest of the weights after it), at most
-    two, older first; ``steps``: since the older one.
+class FragmentFiles:
+    """The files of one fragment on disk.
 
-    ``older``: snapshots from before them.
+    Attributes:
+        fragment: The fragment's id.
+        snapshots: At most two snapshots, the older one first.
+        steps: The updates since the older snapshot.
+        older: Earlier snapshots, without the updates between them.
     """
 
     fragment: FragmentId
-    snapshots: tuple[tuple[int, Digest], ...] = ()
-    steps: tuple[Step, ...] = ()
-    older: tuple[tuple[int, Digest], ...] = ()
+    snapshots: tuple[Snapshot, ...] = ()
+    steps: tuple[AppliedUpdate, ...] = ()
+    older: tuple[Snapshot, ...] = ()
 
     @property
-    def files(self) -> tuple[Digest, ...]:
-        return (
-            *(digest for _, digest in (*self.older, *self.snapshots)),
-            *(step.update for step in self.steps),
-        )
+    def digests(self) -> list[Digest]:
+        """The names of all the files."""
+        snapshots = [digest for _, digest in self.older + self.snapshots]
+        return snapshots + [step.update for step in self.steps]
+
+    @property
+    def newest_weights(self) -> Digest:
+        """The digest of the weights that the files lead to."""
+        if self.steps:
+            return self.steps[-1].weights
+        _, digest = self.snapshots[-1]
+        return digest
+
+    def updates_since_snapshot(self) -> list[Digest]:
+        """Returns the updates that came after the newest snapshot."""
+        snapshot_entry, _ = self.snapshots[-1]
+        return [step.update for step in self.steps if step.entry > snapshot_entry]
+
+    def weights_until(self, number: int) -> Digest | None:
+        """Returns the newest weights on disk that are not newer than entry `number`."""
+        after_steps = tuple((step.entry, step.weights) for step in self.steps)
+        known = self.older + self.snapshots + after_steps
+        candidates = [(entry, digest) for entry, digest in known if entry <= number]
+        if not candidates:
+            return None
+        _, digest = max(candidates)
+        return digest
 
 
-def thinned(
-    entries: Sequence[tuple[int, Digest]], now: int, most: int
-) -> tuple[tuple[int, Digest], ...]:
-    """``most`` of these snapshots: the first one, and others whose distances from entry ``now``
-    fall about evenly by a factor.
+@dataclass(frozen=True, eq=False)
+class CheckedUpdate:
+    """The outcome of an update that is not in the log yet.
+
+    Attributes:
+        update: The digest of the update.
+        weights: The digest of the weights after it.
+        values_N: Those weights, fp32, or None if they were dropped to save memory.
     """
-    left = list(entries)
-    while len(left) > most:
-        before = [
-            (now - left[i + 1][0]) / max(1, now - left[i - 1][0]) for i in range(1, len(left) - 1)
-        ] or [0.0]
-        del left[1 + before.index(max(before))]
-    return tuple(left)
+
+    update: Digest
+    weights: Digest
+    values_N: Tensor | None
 
 
-@dataclass
+@dataclass(frozen=True, eq=False)
+class StoreOptions:
+    """How a store uses memory and disk.
+
+    Attributes:
+        is_storage_peer: The store keeps older snapshots for rollbacks, and syncs every update.
+        saves_memory: The weights that `check` computes are dropped, and `apply` computes them
+            again.
+        folder: The values are mapped from a file in this folder. None keeps them in memory.
+    """
+
+    is_storage_peer: bool = False
+    saves_memory: bool = False
+    folder: Path | None = None
+
+
+@dataclass(frozen=True, eq=False)
 class FragmentStore:
-    """``values_N``: fp32 [N]; empty until ``load`` or ``replace_by``. ``is_large``: memory is
-    short, so what ``check`` computes is computed again.
+    """One fragment's committed weights. Start with `empty`, then call `load` or `overwrite`.
+
+    Attributes:
+        fragment: The fragment's layout.
+        blobs: The folder of snapshots and updates.
+        options: How the store uses memory and disk.
+        files: The files that lead to the weights. They are pinned in `blobs`.
+        values_N: The weights, fp32.
+        digest: The digest of the weights according to the log. Empty if they are damaged.
+        entry: The number of the log entry that gave these weights.
+        checked: The newest result of `check`, which `apply` reuses.
+        num_update_bytes: The size of the updates since the newest snapshot.
     """
 
     fragment: Fragment
-    store: Blobs
-    num_older: int = 0  # NUM_OLDER at a storage peer
-    is_large: bool = False
-    folder: Path | None = None  # the values are mapped from a file there; None: in memory
+    blobs: Blobs
+    options: StoreOptions
+    files: FragmentFiles
     values_N: Tensor = field(default_factory=lambda: torch.empty(0))
-    digest: Digest = Digest("")  # noqa: RUF009
-    entry: int = 0  # that gave them
-    record: Record = field(init=False)
-    # an update that was checked, and the weights after it
-    _next: tuple[Digest, Tensor] | None = None
-    _bytes_since: int = 0  # updates since the newest snapshot
+    digest: Digest = NO_DIGEST
+    entry: int = 0
+    checked: CheckedUpdate | None = None
+    num_update_bytes: int = 0
 
-    def __post_init__(self) -> None:
-        self.record = Record(self.fragment.id)
+    @classmethod
+    def empty(
+        cls, fragment: Fragment, blobs: Blobs, options: StoreOptions = StoreOptions()
+    ) -> FragmentStore:
+        """Returns a store without weights. Does not block."""
+        return cls(fragment, blobs, options, FragmentFiles(fragment.id))
 
-    def load(self, record: Record) -> bool:
-        """Go on from what an earlier process left. False where nothing of it can be read."""
-        self.keep(record)
-        for entry, digest in reversed(record.snapshots):
-            if (found := self._fold(entry, digest, record.steps)) is not None:
-                values_N, self.digest, self.entry, self._bytes_since = found
-                self.values_N = self._placed(values_N)
-                return True
-        self.keep(Record(self.fragment.id))
-        return False
+    @property
+    def is_empty(self) -> bool:
+        return not self.files.snapshots
 
-    def replace_by(self, entry: int, digest: Digest, values_N: Tensor) -> None:
-        """Go on from whole weights. Raises OSError, and nothing has changed then."""
-        self._write_snapshot(digest, values_N)
-        self.values_N = self._placed(values_N)
-        self.digest, self.entry, self._next = digest, entry, None
-        self._note_snapshot(is_only=True)
+    @property
+    def needs_snapshot(self) -> bool:
+        """Whether the updates since the newest snapshot have become too many or too large."""
+        max_bytes = max(MIN_BYTES_PER_SNAPSHOT, FLOAT_BYTES * self.fragment.num_elements)
+        if self.num_update_bytes >= max_bytes:
+            return True
+        return len(self.files.updates_since_snapshot()) >= MAX_UPDATES_PER_SNAPSHOT
 
-    def move_to(self, folder: Path | None) -> None:
-        """Keeps the values in a file in `folder` from now on, or in memory if that is None."""
-        if folder != self.folder:
-            self.folder = folder
-            self.values_N = self._placed(self.values_N.clone())
+    def load(self, files: FragmentFiles) -> FragmentStore | None:
+        """Returns the newest weights that an earlier process left, or None if none are readable."""
+        self.blobs.pin(*files.digests)
+        for snapshot in reversed(files.snapshots):
+            replayed = self._replay(snapshot, files.steps)
+            if replayed is not None:
+                return replace(replayed, files=files, values_N=self._place(replayed.values_N))
+        self.blobs.pin(instead_of=files.digests)
+        return None
 
-    def _placed(self, values_N: Tensor) -> Tensor:
-        """Returns the values where they are to be kept. On a full disk they stay in memory."""
-        if self.folder is None:
-            return values_N
-        try:
-            return mapped_zeros(self.folder, tuple(values_N.shape), values_N.dtype).copy_(values_N)
-        except OSError:
-            return values_N
+    def overwrite(self, entry: int, digest: Digest, values_N: Tensor) -> FragmentStore:
+        """Returns a store that starts anew from complete weights, and invalidates this one.
 
-    def check(self, update: Digest, update_N: Tensor) -> Digest:
-        """Returns the digest of the weights after an update, which is not applied yet.
+        Args:
+            entry: The number of the log entry that gave the weights.
+            digest: Their digest.
+            values_N: The weights, fp32. The store may keep this tensor.
 
-        ``update_N``, fp32 [N], is overwritten. Raises RejectedPayload for one that cannot be.
+        Raises:
+            OSError: The disk is full. This store is still valid then.
+        """
+        files = self._write_snapshot((entry, digest), values_N, is_continuous=False)
+        if self.is_empty:
+            values_N = self._place(values_N)
+        else:
+            # In place, because the caller keeps the old tensor alive until its job has ended.
+            values_N = self.values_N.copy_(values_N)
+        return FragmentStore(
+            self.fragment, self.blobs, self.options, files, values_N, digest=digest, entry=entry
+        )
+
+    def check(self, update: Digest, update_N: Tensor) -> CheckedUpdate:
+        """Computes the weights after an update without applying it.
+
+        Args:
+            update: The digest of the update's packet.
+            update_N: The decoded update, fp32. It is overwritten.
+
+        Raises:
+            RejectedPayload: The weights would not be finite.
         """
         after_N = update_N.add_(self.values_N)
         if not is_finite(after_N):
             raise RejectedPayload(
                 "not-finite", f"weights of {self.fragment.id} would not be finite after this update"
             )
-        self._next = None if self.is_large else (update, after_N)
-        return digest_of_weights(after_N)
+        kept_N = None if self.options.saves_memory else after_N
+        return CheckedUpdate(update, digest_of_weights(after_N), kept_N)
 
-    def apply(self, step: Step, packet: bytes, update_N: Tensor | None = None) -> None:
-        """An update is in the log; ``update_N``: decoded. Raises OSError, and nothing has changed
-        then.
+    def apply(
+        self, step: AppliedUpdate, packet: bytes, update_N: Tensor | None = None
+    ) -> FragmentStore:
+        """Returns the store after an update that is in the log, and invalidates this one.
+
+        Args:
+            step: What the log says about the update.
+            packet: The encoded update.
+            update_N: The decoded update, fp32, if the caller has it already.
+
+        Raises:
+            OSError: The disk is full. This store is still valid then.
         """
-        self.store.put(step.update, packet)
-        # other peers delete their weights once the host has applied the last update
-        if self.num_older:
-            self.store.sync(step.update)
-        self.store.pin(step.update)
-        if self._next is not None and self._next[0] == step.update:
-            self.values_N = self._next[1]
-        else:  # in place: a copy would be as large as the fragment
-            self.values_N.add_(
-                decode_packet(packet, self.fragment).dense() if update_N is None else update_N
+        self.blobs.put(step.update, packet)
+        if self.options.is_storage_peer:
+            # The other peers delete their weights once the host has applied the last update.
+            self.blobs.sync(step.update)
+        self.blobs.pin(step.update)
+
+        checked = self.checked
+        if checked is not None and checked.update == step.update and checked.values_N is not None:
+            values_N = checked.values_N
+        else:
+            if update_N is None:
+                update_N = decode_packet(packet, self.fragment).dense()
+            values_N = self.values_N.add_(update_N)  # a copy would be as large as the fragment
+        return replace(
+            self,
+            files=replace(self.files, steps=(*self.files.steps, step)),
+            values_N=values_N,
+            digest=step.weights,
+            entry=step.entry,
+            checked=None,
+            num_update_bytes=self.num_update_bytes + len(packet),
+        )
+
+    def verify(self) -> FragmentStore:
+        """Returns a store whose values match the log, recomputed from disk if memory has failed.
+
+        Raises:
+            IntegrityError: The files do not lead to the right weights either.
+        """
+        if digest_of_weights(self.values_N) == self.digest:
+            return self
+        values_N = self._recompute(self.digest)
+        if values_N is None:
+            raise IntegrityError(
+                f"{self.fragment.id}: its weights do not match the log, in memory or on disk"
             )
-        self._next, self.digest, self.entry = None, step.weights, step.entry
-        self.record = replace(self.record, steps=(*self.record.steps, step))
-        self._bytes_since += len(packet)
+        return replace(self, values_N=self._place(values_N), checked=None)
 
-    def tidy(self) -> None:
-        """Write a snapshot where updates became many since the last one. Raises OSError,
-        IntegrityError.
+    def take_snapshot(self) -> FragmentStore:
+        """Writes a snapshot of weights that were just verified, and deletes the oldest files.
+
+        Raises:
+            OSError: The disk is full. This store is still valid then.
         """
-        newest = self.record.snapshots[-1][0] if self.record.snapshots else 0
-        num_steps = sum(one.entry > newest for one in self.record.steps)
-        if (
-            self._bytes_since >= max(MIN_BYTES, FLOAT_BYTES * self.fragment.num_elements)
-            or num_steps >= MAX_STEPS
-        ):
-            self._write_snapshot(self.digest, self.verify())
-            self._note_snapshot()
+        files = self._write_snapshot((self.entry, self.digest), self.values_N, is_continuous=True)
+        return replace(self, files=files, num_update_bytes=0)
 
-    def verify(self) -> Tensor:
-        """The values, once they are those of the log. Where they are not, since memory fails, they
-        are made again from disk. Raises IntegrityError.
-        """
-        if digest_of_weights(self.values_N) != self.digest:
-            self._next, values_N = None, self._from_disk(self.digest)
-            if values_N is None:
-                raise IntegrityError(
-                    f"{self.fragment.id}: its weights are not those of the log, also when made again from disk"
-                )
-            self.values_N = self._placed(values_N)
-        return self.values_N
+    def move_to(self, folder: Path | None) -> FragmentStore:
+        """Returns a store with its values in a file in `folder`, or in memory if that is None."""
+        if folder == self.options.folder:
+            return self
+        moved = replace(self, options=replace(self.options, folder=folder))
+        return replace(moved, values_N=moved._place(self.values_N.clone()))
 
-    def at(self, digest: Digest) -> Tensor | None:
-        """Weights that the fragment has or had lately, fp32 [N]; None for others."""
-        return self.values_N if digest == self.digest else self._from_disk(digest)
+    def read(self, digest: Digest) -> bytes | None:
+        """Returns the current or recent weights with this digest as fp32 bytes, or None."""
+        values_N = self.values_N if digest == self.digest else self._recompute(digest)
+        if values_N is None:
+            return None
+        return bytes(float_view(values_N))
 
-    def _from_disk(self, digest: Digest) -> Tensor | None:
-        entries = {step.weights: step.entry for step in self.record.steps} | {
-            name: entry for entry, name in self.record.snapshots
-        }
-        for entry, snapshot in reversed(self.record.snapshots if digest in entries else ()):
-            steps = [step for step in self.record.steps if step.entry <= entries[digest]]
-            if (
-                entry <= entries[digest]
-                and (found := self._fold(entry, snapshot, steps)) is not None
-                and found[1] == digest
-            ):
-                return found[0]
+    def _place(self, values_N: Tensor) -> Tensor:
+        """Returns the values where they are to be kept. On a full disk they stay in memory."""
+        folder = self.options.folder
+        if folder is None:
+            return values_N
+        try:
+            return mapped_zeros(folder, tuple(values_N.shape), values_N.dtype).copy_(values_N)
+        except OSError:
+            return values_N
+
+    def _recompute(self, digest: Digest) -> Tensor | None:
+        """Returns the weights with this digest from the files, if those lead there."""
+        entry_of_weights = {step.weights: step.entry for step in self.files.steps}
+        entry_of_weights |= {weights: entry for entry, weights in self.files.snapshots}
+        last_entry = entry_of_weights.get(digest)
+        if last_entry is None:
+            return None
+        steps = [step for step in self.files.steps if step.entry <= last_entry]
+        for entry, weights in reversed(self.files.snapshots):
+            if entry > last_entry:
+                continue
+            replayed = self._replay((entry, weights), steps)
+            if replayed is not None and replayed.digest == digest:
+                return replayed.values_N
         return None
 
-    def _fold(
-        self, entry: int, snapshot: Digest, steps: Sequence[Step]
-    ) -> tuple[Tensor, Digest, int, int] | None:
-        """(values, their digest, the entry that gave them, bytes of updates) after a snapshot and
-        these steps, as far as all is there.
-        """
-        blob = self.store.read(snapshot)
+    def _replay(self, snapshot: Snapshot, steps: Sequence[AppliedUpdate]) -> FragmentStore | None:
+        """Applies the steps to a snapshot up to the first missing file. None means damage."""
+        entry, digest = snapshot
+        blob = self.blobs.read(digest)
         if blob is None:
             return None
-        values_N, digest, num_bytes = decode_weights(self.fragment, blob), snapshot, 0
+        values_N = decode_weights(self.fragment, blob)
+        num_bytes = 0
         for step in steps:
             if step.entry <= entry:
                 continue
-            if (packet := self.store.read(step.update)) is None:
+            packet = self.blobs.read(step.update)
+            if packet is None:
                 break  # the rest is fetched again
             values_N.add_(decode_packet(packet, self.fragment).dense())
-            entry, digest, num_bytes = step.entry, step.weights, num_bytes + len(packet)
-        return (
-            (values_N, digest, entry, num_bytes) if digest_of_weights(values_N) == digest else None
+            entry = step.entry
+            digest = step.weights
+            num_bytes += len(packet)
+        if digest_of_weights(values_N) != digest:
+            return None
+        return replace(
+            self, values_N=values_N, digest=digest, entry=entry, num_update_bytes=num_bytes
         )
 
-    def _write_snapshot(self, digest: Digest, values_N: Tensor) -> None:
-        self.store.put(digest, float_view(values_N))
-        self.store.sync(digest)
+    def _write_snapshot(
+        self, snapshot: Snapshot, values_N: Tensor, *, is_continuous: bool
+    ) -> FragmentFiles:
+        """Syncs a snapshot, then unpins the files that it replaces and returns those that remain.
 
-    def _note_snapshot(self, *, is_only: bool = False) -> None:
-        """It is on disk, so the oldest one can go, with the updates that led from it."""
-        snapshots = (
-            ((self.entry, self.digest),)
-            if is_only
-            else (*self.record.snapshots, (self.entry, self.digest))[-2:]
-        )
-        steps = (
-            ()
-            if is_only
-            else tuple(step for step in self.record.steps if step.entry > snapshots[0][0])
-        )
-        past = [one for one in (*self.record.older, *self.record.snapshots) if one not in snapshots]
-        self._bytes_since = 0
-        self.keep(
-            Record(
-                self.fragment.id,
-                snapshots,
-                steps,
-                thinned(past, self.entry, self.num_older) if self.num_older else (),
-            )
-        )
+        If it `is_continuous`, the stored updates lead to it, so the previous snapshot stays.
+        """
+        entry, digest = snapshot
+        self.blobs.put(digest, float_view(values_N))
+        self.blobs.sync(digest)
 
-    def keep(self, record: Record) -> None:
-        """Pin the files of ``record`` instead of those before."""
-        before, self.record = self.record, record
-        self.store.pin(*record.files, instead_of=before.files)
+        before = self.files
+        snapshots: tuple[Snapshot, ...] = (snapshot,)
+        steps: tuple[AppliedUpdate, ...] = ()
+        if is_continuous:
+            previous_entry, _ = before.snapshots[-1]
+            snapshots = (before.snapshots[-1], snapshot)
+            steps = tuple(step for step in before.steps if step.entry > previous_entry)
+        older: tuple[Snapshot, ...] = ()
+        if self.options.is_storage_peer:
+            retired = [old for old in before.older + before.snapshots if old not in snapshots]
+            older = thin_snapshots(retired, entry, NUM_OLDER_SNAPSHOTS)
+
+        files = FragmentFiles(self.fragment.id, snapshots, steps, older)
+        self.blobs.pin(*files.digests, instead_of=before.digests)
+        return files
 
 
-def newest_until(record: Record, number: int) -> tuple[int, Digest] | None:
-    """The newest weights that a peer has on disk from until entry ``number``, and the entry that
-    gave them.
+def thin_snapshots(
+    snapshots: Sequence[Snapshot], newest_entry: int, max_snapshots: int
+) -> tuple[Snapshot, ...]:
+    """Returns the oldest snapshot, and others whose ages fall by about equal factors.
+
+    Args:
+        snapshots: The candidates, oldest first.
+        newest_entry: The number of the log entry from which ages are counted.
+        max_snapshots: How many to keep.
     """
-    known = (
-        *record.older,
-        *record.snapshots,
-        *((step.entry, step.weights) for step in record.steps),
-    )
-    return max((one for one in known if one[0] <= number), default=None)
+    kept = list(snapshots)
+    while len(kept) > max_snapshots:
+        ages = [newest_entry - entry for entry, _ in kept]
+        # Drop the snapshot whose two neighbours are closest in age.
+        closeness = {i: ages[i + 1] / max(1, ages[i - 1]) for i in range(1, len(kept) - 1)}
+        del kept[max(closeness, key=closeness.__getitem__, default=1)]
+    return tuple(kept)
 
 
 def decode_weights(fragment: Fragment, blob: Buffer) -> Tensor:
-    """Little-endian fp32 [N], as snapshots hold them. Raises RejectedPayload."""
-    size = memoryview(blob).nbytes
-    if size != FLOAT_BYTES * fragment.num_elements:
+    """Returns the weights in a snapshot, fp32 [N].
+
+    Args:
+        fragment: The fragment's layout.
+        blob: Little-endian fp32 values.
+
+    Raises:
+        RejectedPayload: The size is wrong, or a value is not finite.
+    """
+    num_bytes = memoryview(blob).nbytes
+    expected_bytes = FLOAT_BYTES * fragment.num_elements
+    if num_bytes != expected_bytes:
         raise RejectedPayload(
-            "size",
-            f"weights of {fragment.id} have {FLOAT_BYTES * fragment.num_elements} bytes, got {size}",
+            "size", f"weights of {fragment.id} have {expected_bytes} bytes, got {num_bytes}"
         )
     values_N = floats_at(blob, 0, fragment.num_elements)
     if not is_finite(values_N):
         raise RejectedPayload(
             "not-finite",
-            f"the weights of {fragment.id} hold infinite or NaN values; fetch them from another peer",
+            f"the weights of {fragment.id} hold infinite or NaN values; "
+            "fetch them from another peer",
         )
     return values_N
 
 
 def digest_of_weights(values_N: Tensor) -> Digest:
+    """Returns the digest by which the log names these fp32 weights."""
     return digest_of(float_view(values_N))

@@ -141,8 +141,8 @@ class Hosted:
         self.stack.push_async_callback(guest.session.close)
         run_beside(self.stack, guest.record_views())
         if self.storage_peer is not None:
-            connection = self.storage_peer.connection
-            await until(lambda: connection.peer(hello.peer).is_live)
+            view = self.storage_peer.view
+            await until(lambda: view.peer(hello.peer).is_live)
 
     async def enter(self, invite: Invite, name: str, role: Role = Role.TRAINER) -> Guest:
         """Returns a guest that has joined and is live, but has no weights."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from copy import deepcopy
 from dataclasses import replace
 
@@ -27,7 +27,6 @@ from decentra.protocol.messages import (
     Role,
     Stamp,
     UpdateRejected,
-    UpdateReport,
 )
 from tests.bench.lab import described
 from tests.sim import hostile
@@ -42,6 +41,7 @@ from tests.unit.protocol.coordinating import (
     merge,
     report,
     started,
+    submit,
     task_of,
     with_shares,
 )
@@ -52,8 +52,9 @@ USUAL = Magnitude(0.001, 0.002)
 
 
 def with_hostile_reducer(*honest: PeerId, **changes: object) -> Coordinator:
-    coordinator, _ = started(manifest(lease_s=10_000).model_copy(update=changes), MALLORY)
-    coordinator.membership.host = HOST
+    """Returns a run with a host, whose reducer is Mallory. `changes` go into its manifest."""
+    rules = manifest(lease_s=10_000).model_copy(update=changes)
+    coordinator, _ = started(rules, MALLORY, host=HOST)
     greet(coordinator, HOST, role=Role.STORAGE)
     for peer in honest:
         greet(coordinator, peer)
@@ -62,16 +63,16 @@ def with_hostile_reducer(*honest: PeerId, **changes: object) -> Coordinator:
     return coordinator
 
 
-def confirm(coordinator: Coordinator, update: UpdateReport) -> list[Effect]:
-    task = task_of(coordinator, update.fragment)
-    effects = coordinator.handle(task.reducer, update, 0.0)
-    effects += coordinator.handle(task.witness, check_of(update), 0.0)
-    return effects + coordinator.commit(0.0)
+def updates_of(entries: Iterable[log.Entry]) -> list[log.Update]:
+    updates = []
+    for entry in entries:
+        updates += [update for update, _senders in log.moves(entry)]
+    return updates
 
 
-def moves_in(effects: list[Effect]) -> list[log.Update]:
-    entries = [effect.entry for effect in effects if isinstance(effect, Write)]
-    return [move for entry in entries for move, _ in log.moves(entry)]
+def committed(effects: list[Effect]) -> list[log.Update]:
+    """Returns the updates that these effects write to the log."""
+    return updates_of(effect.entry for effect in effects if isinstance(effect, Write))
 
 
 # ---------------------------------------------------------------- only the witness confirms
@@ -82,10 +83,12 @@ Event = Callable[[Coordinator], list[Effect]]
 def histories(
     coordinator: Coordinator, events: list[Event], depth: int
 ) -> Iterator[list[log.Update]]:
-    """Yields what each step of each history of at most `depth` events writes."""
-    for event in events if depth else ():
+    """Yields the updates that each step commits, in all histories of up to `depth` events."""
+    if depth == 0:
+        return
+    for event in events:
         after = deepcopy(coordinator, {id(coordinator.manifest): coordinator.manifest})
-        yield moves_in(event(after) + after.commit(0.0))
+        yield committed(event(after) + after.commit(0.0))
         yield from histories(after, events, depth - 1)
 
 
@@ -111,10 +114,10 @@ def test_an_accomplice_that_is_not_the_witness_confirms_nothing() -> None:
     update = report(coordinator, 1, MALLORY)
     coordinator.handle(MALLORY, update, 0.0)
     coordinator.handle(HONEST[0], check_of(update), 0.0)
-    assert not moves_in(coordinator.commit(0.0))
+    assert not committed(coordinator.commit(0.0))
 
-    (move,) = moves_in(confirm(coordinator, update))
-    assert move.reducer == MALLORY
+    (confirmed,) = committed(submit(coordinator, update))
+    assert confirmed.reducer == MALLORY
 
 
 @pytest.mark.parametrize(
@@ -125,22 +128,21 @@ def test_a_report_must_match_what_the_witness_measured(lie: dict[str, object]) -
     update = report(coordinator, 1, MALLORY, magnitude=USUAL)
     coordinator.handle(MALLORY, replace(update, **lie), 0.0)
     coordinator.handle(HOST, check_of(update), 0.0)
-    assert not moves_in(coordinator.commit(0.0))
+    assert not committed(coordinator.commit(0.0))
 
 
-def test_a_key_does_not_make_a_peer_the_reducer() -> None:
+def test_a_peer_cannot_become_the_reducer_by_choosing_its_key() -> None:
     peers = [PeerId(f"peer-{number}") for number in range(8)]
-    reducers = {
-        assign({DENSE: 1}, Workers({DENSE: peers}, secret=str(secret)))[0].reducer
-        for secret in range(16)
-    }
+    reducers = set()
+    for secret in range(16):
+        (assignment,) = assign({DENSE: 1}, Workers({DENSE: peers}, secret=str(secret)))
+        reducers.add(assignment.reducer)
     assert len(reducers) > 2
 
 
-def test_no_peer_becomes_a_reducer_where_the_host_is_to_merge() -> None:
+def test_no_peer_becomes_a_reducer_if_the_manifest_names_the_host() -> None:
     rules = manifest(lease_s=10_000, reducers="host")
-    coordinator, _ = started(rules)
-    coordinator.membership.host = HOST
+    coordinator, _ = started(rules, host=HOST)
     for peer in (MALLORY, *HONEST):
         greet(coordinator, peer)
     coordinator.commit(0.0)
@@ -170,11 +172,12 @@ def test_the_host_merges_small_rounds_by_default(hidden_size: int, reducers: str
 def test_an_update_over_the_limit_is_refused() -> None:
     coordinator = with_hostile_reducer(*HONEST)
     for serial in range(1, 30):
-        confirm(coordinator, report(coordinator, serial, *HONEST, magnitude=USUAL))
+        submit(coordinator, report(coordinator, serial, *HONEST, magnitude=USUAL))
     too_long = Magnitude(5 * USUAL.rms, USUAL.peak)
-    effects = confirm(coordinator, report(coordinator, 30, *HONEST, magnitude=too_long))
-    assert not moves_in(effects)
-    assert any(isinstance(e, Send) and isinstance(e.message, UpdateRejected) for e in effects)
+    effects = submit(coordinator, report(coordinator, 30, *HONEST, magnitude=too_long))
+    assert not committed(effects)
+    messages = [effect.message for effect in effects if isinstance(effect, Send)]
+    assert any(isinstance(message, UpdateRejected) for message in messages)
 
 
 def test_the_only_trainer_of_an_expert_cannot_raise_its_limit_above_the_others() -> None:
@@ -184,23 +187,23 @@ def test_the_only_trainer_of_an_expert_cannot_raise_its_limit_above_the_others()
     def step(peer: PeerId, serial: int, magnitude: Magnitude) -> FragmentId:
         fragment = next(task.fragment for task in coordinator.plan.tasks if task.reducer == peer)
         update = report(coordinator, serial, peer, fragment=fragment, magnitude=magnitude)
-        assert moves_in(confirm(coordinator, update))
+        assert committed(submit(coordinator, update))
         return fragment
 
     limit = limits.first_limit(rules)
     for serial in range(1, 30):
         for peer in HONEST:
             step(peer, serial, USUAL)
-        limit = coordinator.fragment_states[step(MALLORY, serial, limit)].limit
+        fragment = step(MALLORY, serial, limit)
+        limit = coordinator.fragment_states[fragment].limit
     assert limit.over(limits.first_limit(rules)) <= 1
 
 
 def test_a_claim_of_tokens_does_not_end_the_run() -> None:
     coordinator = with_hostile_reducer(stop=StopSpec(tokens=1_000_000))
     claim = IncludedDelta(MALLORY, Stamp("p", 1), 1 << 39)
-    assert moves_in(
-        confirm(coordinator, report(coordinator, 1, included=(claim,), tokens=(1 << 39,)))
-    )
+    update = report(coordinator, 1, included=(claim,), tokens=(1 << 39,))
+    assert committed(submit(coordinator, update))
     coordinator.tick(0.0, 1.0)
     assert not coordinator.state.is_stopping
 
@@ -211,42 +214,41 @@ def test_status_names_a_peer_whose_deltas_are_clipped() -> None:
         IncludedDelta(peer, Stamp("p", 1), 5, is_clipped=peer == MALLORY)
         for peer in (MALLORY, *HONEST)
     )
-    confirm(coordinator, report(coordinator, 1, included=included))
+    submit(coordinator, report(coordinator, 1, included=included))
     fragment_states = tuple(coordinator.fragment_states.values())
-    counts = log.RunSummary(
+    summary = log.RunSummary(
         1, coordinator.number, fragment_states, clipped=coordinator.clipped_shares()
     )
-    status = snapshot(coordinator.manifest, coordinator.swarm(), counts)
+    status = snapshot(coordinator.manifest, coordinator.swarm(), summary)
     assert "mallory (100%)" in status["clipping"]
     assert "anna" not in status["clipping"]
 
 
 def test_what_a_limit_cuts_off_comes_in_later_updates() -> None:
     """The only trainer goes on for long without the service, and then has a very long delta."""
-    world = World(0, outer={"rule": "average"}, placement={"experts_per_peer": 2})
 
-    async def story() -> None:
-        await world.start_service()
-        host = world.start("host", Role.STORAGE).agent
-        anna = world.start("anna", num_steps=400)
-        anna.loop.drift = 0.01
-        await world.until(lambda: world.num_rounds >= 10)
+    async def scenario() -> None:
+        world = World(outer={"rule": "average"}, placement={"experts_per_peer": 2})
+        host = world.start_host().agent
+        anna = world.start("anna", max_steps=400)
+        anna.trainer.drift = 0.01
+        await world.until_commits(10)
         world.cut(anna.peer, None)
-        await world.until(lambda: anna.loop.is_finished)
+        await world.until(lambda: anna.trainer.is_finished)
         world.cuts.clear()
         await world.until(lambda: anna.agent is None)
         await asyncio.sleep(1)
 
-        moves = [move for line in world.entries() for move, _ in log.moves(line.entry)]
-        assert min(move.step_share for move in moves) < 0.2
-        for fragment, trained_N in anna.loop.total.items():
-            lost_N = trained_N - host.replica.weights[fragment].values_N
+        updates = updates_of(logged.entry for logged in world.entries())
+        assert min(update.step_share for update in updates) < 0.2
+        for fragment, ledger in anna.trainer.ledgers.items():
+            lost_N = ledger.total_N - host.replica.weights[fragment].values_N
             assert lost_N.abs().max() < 1e-3
 
-    run(story())
+    run(scenario())
 
 
-# ---------------------------------------------------------------- it loses its task
+# ---------------------------------------------------------------- losing the task
 
 
 def test_a_reducer_is_replaced_when_most_senders_dispute_its_update() -> None:
@@ -320,10 +322,9 @@ def test_a_reducer_cannot_keep_its_task_by_getting_all_witnesses_doubted(is_stal
     assert coordinator.scheduler.doubts.until.keys() == {HOST, *HONEST}
 
     dispute = Dispute(DENSE, coordinator.fragment_states[DENSE].entry)
+    objection = ReducerComplaint(MALLORY, "no update") if is_stalling else dispute
     for peer in HONEST:
-        coordinator.handle(
-            peer, ReducerComplaint(MALLORY, "no update") if is_stalling else dispute, 0.0
-        )
+        coordinator.handle(peer, objection, 0.0)
     coordinator.commit(0.0)
     assert task_of(coordinator).reducer != MALLORY
 
@@ -343,7 +344,7 @@ def test_a_reducer_whose_update_no_witness_gets_is_replaced() -> None:
 
 
 @pytest.mark.parametrize("seed", range(len(hostile.ATTACKS)))
-def test_each_attack_in_a_simulated_swarm(seed: int) -> None:
+def test_a_simulated_swarm_withstands_each_attack(seed: int) -> None:
     outcome = hostile.simulate(seed)
     assert outcome.num_forged
     assert not outcome.violation
@@ -356,7 +357,7 @@ def test_a_reducer_cannot_have_the_same_training_applied_again_and_again() -> No
 
 
 def test_a_fast_hostile_peer_gets_no_rounds_of_its_own() -> None:
-    """In this history the honest newcomers seem slow beside it, so they were not waited for."""
+    """In this history the honest newcomers seem slow beside it, but must still be waited for."""
     assert not hostile.simulate(9).violation
 
 

@@ -1,4 +1,7 @@
-"""No trainer outweighs two others, whatever it sends, and honest ones are still heard."""
+"""No trainer outweighs two others, whatever it sends, and honest trainers keep their weight.
+
+Shapes: N elements of a fragment.
+"""
 
 from __future__ import annotations
 
@@ -14,17 +17,13 @@ from decentra.compression.packet import decode_packet, encode_packet
 from decentra.config import Manifest, parse_config
 from decentra.fragments.layout import Fragment, Slot, build_layout
 from decentra.fragments.magnitude import Magnitude
-from decentra.ids import Digest, FragmentId, PeerId, expert_module
-from decentra.ipc.trainer_proxy import TrainerProgress
+from decentra.ids import FragmentId, PeerId, expert_module
 from decentra.outer.clipping import MAX_INFLUENCE, Clipper, Weighted, magnitude_of
 from decentra.outer.step import is_plausible, make_update
-from decentra.peer.delta_tracker import DeltaTracker
-from decentra.protocol import log
-from decentra.protocol.messages import Stamp
 from tests.attacks import ATTACKS, Attack
 
 FRAGMENT = build_layout([("up.weight", (64, 128)), ("norm.weight", (16,))])[FragmentId("dense/0")]
-RULES = parse_config(
+MANIFEST = parse_config(
     Manifest, {"name": "m", "outer": {"rule": "average"}, "codec": {"name": "fp32"}}, "test"
 )
 HONEST = (PeerId("anna"), PeerId("ben"), PeerId("cleo"))
@@ -36,7 +35,7 @@ def noise(seed: int, num_elements: int = FRAGMENT.num_elements) -> Tensor:
     return torch.randn(num_elements, generator=torch.Generator().manual_seed(seed))
 
 
-COMMON_N = 0.3 * noise(100)  # gives honest deltas the cosine of 0.08 that real ones have
+COMMON_N = 0.3 * noise(100)  # gives honest deltas a cosine of 0.08, like real ones
 
 
 def as_delta(values_N: Tensor, *tokens: int, fragment: Fragment = FRAGMENT) -> Weighted:
@@ -48,9 +47,14 @@ def honest_deltas() -> dict[PeerId, Weighted]:
     return {peer: as_delta(COMMON_N + noise(seed)) for seed, peer in enumerate(HONEST)}
 
 
+def forged_delta(attack: Attack) -> Weighted:
+    return attack.forge(FRAGMENT, as_delta(COMMON_N + noise(9)))
+
+
 def update_of(clipper: Clipper, deltas: dict[PeerId, Weighted]) -> Tensor:
+    """Returns the decoded update that a reducer makes of these deltas."""
     clipped = clipper.clip(deltas, (*HONEST, MALLORY))
-    update = make_update(FRAGMENT, RULES, clipped.deltas, step_share=clipped.step_share)
+    update = make_update(FRAGMENT, MANIFEST, clipped.deltas, step_share=clipped.step_share)
     return decode_packet(update.packet, FRAGMENT).dense()
 
 
@@ -63,8 +67,7 @@ def update_of(clipper: Clipper, deltas: dict[PeerId, Weighted]) -> Tensor:
 def test_no_delta_outweighs_two_others(
     direction: str, scale: float, token_factor: int, is_reminder: bool
 ) -> None:
-    attack = Attack(direction, scale, token_factor, is_reminder)
-    forged = attack.forge(FRAGMENT, as_delta(COMMON_N + noise(9)))
+    forged = forged_delta(Attack(direction, scale, token_factor, is_reminder))
     deltas = Clipper(FRAGMENT).clip(honest_deltas() | {MALLORY: forged}).deltas
 
     influence = {
@@ -77,8 +80,7 @@ def test_no_delta_outweighs_two_others(
 
 @pytest.mark.parametrize("name", ATTACKS)
 def test_the_update_goes_the_honest_way_and_the_attacker_is_named(name: str) -> None:
-    forged = ATTACKS[name].forge(FRAGMENT, as_delta(COMMON_N + noise(9)))
-    deltas = honest_deltas() | {MALLORY: forged}
+    deltas = honest_deltas() | {MALLORY: forged_delta(ATTACKS[name])}
     update_N = update_of(Clipper(FRAGMENT), deltas)
 
     assert update_N @ COMMON_N > 0.2 * COMMON_N @ COMMON_N
@@ -108,7 +110,7 @@ def test_a_delta_that_comes_alone_is_compared_with_the_absent_trainers(num_token
 
 
 def test_one_of_three_trainers_does_not_escape_by_calling_its_delta_a_reminder() -> None:
-    forged = ATTACKS["reversed as a reminder"].forge(FRAGMENT, as_delta(COMMON_N + noise(9)))
+    forged = forged_delta(ATTACKS["reversed as a reminder"])
     deltas = honest_deltas() | {MALLORY: forged}
     del deltas[HONEST[0]]
     honest_norm = (COMMON_N + noise(1)).norm()
@@ -121,8 +123,8 @@ def test_one_of_three_trainers_does_not_escape_by_calling_its_delta_a_reminder()
 def test_one_trainer_does_not_choose_a_coarser_codec_for_the_update(codec: str) -> None:
     packet = encode_packet(FRAGMENT, noise(9), codec)
     forged = Weighted(decode_packet(packet, FRAGMENT), (1,))
-    update = make_update(FRAGMENT, RULES, honest_deltas() | {MALLORY: forged})
-    assert decode_packet(update.packet, FRAGMENT).codec == RULES.codec_name
+    update = make_update(FRAGMENT, MANIFEST, honest_deltas() | {MALLORY: forged})
+    assert decode_packet(update.packet, FRAGMENT).codec == MANIFEST.codec_name
 
 
 def test_false_tokens_for_one_expert_of_a_fragment_are_bounded_too() -> None:
@@ -139,11 +141,11 @@ def test_false_tokens_for_one_expert_of_a_fragment_are_bounded_too() -> None:
 @pytest.mark.parametrize("codec", ["fp32", "int2", "topk256"])
 def test_an_update_is_shortened_to_its_limit(codec: str) -> None:
     settings = {"name": "m", "outer": {"rule": "average"}, "codec": {"name": codec}}
-    rules = parse_config(Manifest, settings, "test")
+    manifest = parse_config(Manifest, settings, "test")
     limit = Magnitude(0.01, 0.02)
     packet = encode_packet(FRAGMENT, 1e9 * noise(0), codec)
     delta = Weighted(decode_packet(packet, FRAGMENT), (NUM_TOKENS,))
-    update = make_update(FRAGMENT, rules, {MALLORY: delta}, limit=limit)
+    update = make_update(FRAGMENT, manifest, {MALLORY: delta}, limit=limit)
 
     measured = magnitude_of(decode_packet(update.packet, FRAGMENT).dense(), FRAGMENT)
     assert 0.9 < measured.over(limit) <= 1
@@ -152,32 +154,14 @@ def test_an_update_is_shortened_to_its_limit(codec: str) -> None:
 
 
 @pytest.mark.parametrize("rule", ["average", "orthogonal"])
-def test_trainers_tell_an_honest_update_from_a_forged_one(rule: str) -> None:
-    rules = parse_config(Manifest, {"name": "m", "outer": {"rule": rule}}, "test")
+def test_trainers_distinguish_an_honest_update_from_a_forged_one(rule: str) -> None:
+    manifest = parse_config(Manifest, {"name": "m", "outer": {"rule": rule}}, "test")
     deltas = honest_deltas()
-    update_N = decode_packet(make_update(FRAGMENT, rules, deltas).packet, FRAGMENT).dense()
+    update_N = decode_packet(make_update(FRAGMENT, manifest, deltas).packet, FRAGMENT).dense()
     own_N = deltas[HONEST[0]].delta.dense()
-    assert is_plausible(FRAGMENT, rules, update_N, own_N)
+    assert is_plausible(FRAGMENT, manifest, update_N, own_N)
 
-    with_gains_N = update_N.clone()
-    with_gains_N[:16] = -10.0
-    for forged_N in (-update_N, 0 * update_N, 5 * update_N, with_gains_N):
-        assert not is_plausible(FRAGMENT, rules, forged_N, own_N)
-
-
-def test_a_finished_peer_sends_the_rest_of_a_shortened_delta() -> None:
-    progress = DeltaTracker(FRAGMENT, RULES)
-    live_N = noise(0)
-    weights_N = torch.zeros_like(live_N)
-    for serial, step_share in enumerate((0.25, 0.5, 1.0), 1):
-        assert not progress.is_whole
-        delta = progress.encode(
-            live_N, weights_N, TrainerProgress(10, (NUM_TOKENS,)), Stamp("p", serial), is_last=True
-        )
-        assert delta is not None
-        assert not delta.is_reminder
-        weights_N += step_share * delta.decoded(FRAGMENT).dense()
-        moved = log.FragmentState(FRAGMENT.id, Digest("w"))
-        progress.settle(moved, log.MergedDelta(FRAGMENT.id, "p", serial, step_share))
-    assert progress.is_whole
-    torch.testing.assert_close(weights_N, live_N)
+    shrunk_gains_N = update_N.clone()
+    shrunk_gains_N[:16] = -10.0
+    for forged_N in (-update_N, 0 * update_N, 5 * update_N, shrunk_gains_N):
+        assert not is_plausible(FRAGMENT, manifest, forged_N, own_N)

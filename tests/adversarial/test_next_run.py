@@ -11,7 +11,7 @@ from decentra.auth.credentials import NextRun, sign_statement
 from decentra.auth.invite import PREFIX, Invite, parse_invite
 from decentra.auth.keys import Keypair
 from decentra.monitoring.logs import redacted
-from decentra.peer.app import _save_next_invite
+from decentra.peer.state_dir import save_next_invite
 from decentra.protocol.messages import Hello, Role
 from tests.adversarial.hosting import hosted, new_run, run_story, until
 from tests.recorder import Recorder
@@ -57,9 +57,9 @@ def test_a_peer_takes_the_order_only_from_the_run_key_and_for_this_run(tmp_path:
         sign_statement(Keypair.generate(), invite.run_id, order),
         sign_statement(run_key, NEXT_INVITE.run_id, order),
     ):
-        assert _save_next_invite(forged, invite, tmp_path, Recorder()) == ""
+        assert save_next_invite(forged, invite, tmp_path, Recorder()) == ""
     signed = sign_statement(run_key, invite.run_id, order)
-    file = Path(_save_next_invite(signed, invite, tmp_path, Recorder()))
+    file = Path(save_next_invite(signed, invite, tmp_path, Recorder()))
     assert parse_invite(file.read_text()) == NEXT_INVITE
     assert file.stat().st_mode & 0o077 == 0
 
@@ -71,7 +71,7 @@ def test_a_later_order_does_not_change_the_invite_that_a_peer_joined_with(tmp_pa
     files = []
     for invite, next_invite in pairwise(runs):
         order = sign_statement(run_key, invite.run_id, NextRun(next_invite.encode()))
-        files.append(Path(_save_next_invite(order, invite, tmp_path, Recorder())))
+        files.append(Path(save_next_invite(order, invite, tmp_path, Recorder())))
     assert [parse_invite(file.read_text()) for file in files] == runs[1:]
 
 

@@ -51,17 +51,17 @@ def test_only_live_trainers_send_deltas(tmp_path: Path) -> None:
                     await push(guest)
             with pytest.raises((Refused, Unreachable)):
                 await push(non_trainers[0], trainer.key.peer_id)
-            reducer = host.storage_peer.merging.reducer
-            assert not reducer.inbox
+            reducer = host.storage_peer.reducer
+            assert not reducer.inbox(DENSE).deltas
 
             await push(trainer)
-            assert list(reducer.inbox[DENSE]) == [trainer.key.peer_id]
+            assert list(reducer.inbox(DENSE).deltas) == [trainer.key.peer_id]
             await trainer.session.send(Goodbye("done"))
-            await until(lambda: not host.storage_peer.connection.peer(trainer.key.peer_id).is_live)
+            await until(lambda: not host.storage_peer.view.peer(trainer.key.peer_id).is_live)
             with pytest.raises(Refused, match="only trainers"):
                 await push(trainer)
             await host.revoke(invite)
-            await until(lambda: not reducer.inbox[DENSE])
+            await until(lambda: not reducer.inbox(DENSE).deltas)
 
     run_story(scenario())
 
@@ -151,7 +151,7 @@ def test_peers_refuse_a_revoked_observer_even_on_an_open_stream(
             await observer.to_host.fetch(weights, MAX_WEIGHTS_BYTES)
 
             await host.revoke(invite)
-            await until(lambda: peer.connection.swarm.revoked)
+            await until(lambda: peer.view.swarm.revoked)
             for _ in ("the open stream", "a new one"):
                 with pytest.raises(Unreachable, match="revoked"):
                     await fetch()
@@ -171,7 +171,9 @@ def test_a_revocation_ends_a_subscription_to_updates(tmp_path: Path) -> None:
             following = asyncio.create_task(observer.to_host.follow(HOST, subscription))
             await until(lambda: host.storage_peer.exchange.subscriptions)
             await host.revoke(invite)
-            host.storage_peer.merging.keep([UpdateHeader(DENSE, start, digest_of(b"new"), b"new")])
+            host.storage_peer.exchange.local.keep(
+                [UpdateHeader(DENSE, start, digest_of(b"new"), b"new")]
+            )
             with pytest.raises(Refused, match="revoked"):
                 await following
 
@@ -188,10 +190,10 @@ def test_a_reducer_cannot_fill_the_memory_of_its_subscribers(tmp_path: Path) -> 
                     raise Refused("the subscriber accepted them all")
                 return 1, 1000 * [UpdateHeader(DENSE, start, digest_of(b"new"), b"new")]
 
-            host.storage_peer.merging.updates = flood
+            host.storage_peer.exchange.local.updates = flood
             anna = await host.admit(host.invite(), "anna")
             subscriber = anna.to_host
-            subscriber.local = host.storage_peer.merging
+            subscriber.local = host.storage_peer.exchange.local
             with pytest.raises(RejectedPayload, match="updates at a time"):
                 await subscriber.follow(HOST, Subscribe(((DENSE, start),)))
 

@@ -1,8 +1,8 @@
-"""Simulate swarms with faults, and check what must hold.
+"""Simulates swarms and checks what must hold.
 
-python -m tests.sim --seeds 500 [--first 0] [--jobs 2] [--json]
-python -m tests.sim --seeds 200 --hostile [--json]                one trainer of four attacks
-python -m tests.sim --peers 1000 [--rounds 100] [--json]        how long so large a swarm takes to simulate
+python -m tests.sim --seeds 500 [--first 0] [--jobs 2] [--json]   random faults
+python -m tests.sim --seeds 200 --hostile [--json]                one of four trainers attacks
+python -m tests.sim --peers 1000 [--rounds 100]                   times one large swarm
 """
 
 from __future__ import annotations
@@ -12,81 +12,100 @@ import gc
 import json
 import sys
 import time
+from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
+from typing import TypeVar
 
 import torch
 
-from tests.sim import hostile
-from tests.sim.seeds import large, simulate
+from tests.sim import hostile, seeds
+
+T = TypeVar("T", seeds.Outcome, hostile.AttackOutcome)
 
 
-def _attack(seeds: range, num_jobs: int, as_json: bool) -> int:
-    """Prints `attacks`: those that were started in a history in which something was forged."""
-    with ProcessPoolExecutor(num_jobs, initializer=torch.set_num_threads, initargs=(1,)) as pool:
-        outcomes = list(pool.map(hostile.simulate, seeds, chunksize=4))
-    violations = [outcome.violation for outcome in outcomes if outcome.violation]
-    for violation in violations:
-        print(f"VIOLATION {violation}", file=sys.stderr, flush=True)
+def _parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+    parser.add_argument("--seeds", type=int, default=20, help="the number of seeds")
+    parser.add_argument("--first", type=int, default=0, help="the first seed")
+    parser.add_argument("--jobs", type=int, default=2, help="the number of processes")
+    parser.add_argument("--json", action="store_true", help="print one JSON object at the end")
+    parser.add_argument("--hostile", action="store_true", help="simulate attacks, not faults")
+    parser.add_argument("--peers", type=int, help="simulate one swarm of this size without faults")
+    parser.add_argument("--rounds", type=int, default=100, help="the rounds of that swarm")
+    return parser.parse_args()
+
+
+def _run_seeds(simulate: Callable[[int], T], args: argparse.Namespace) -> list[T]:
+    """Runs the seeds in parallel, and prints each violation as soon as it is known."""
+    outcomes = []
+    with ProcessPoolExecutor(args.jobs, initializer=torch.set_num_threads, initargs=(1,)) as pool:
+        for outcome in pool.map(simulate, range(args.first, args.first + args.seeds), chunksize=4):
+            if outcome.violation:
+                print(f"VIOLATION {outcome.violation}", file=sys.stderr, flush=True)
+            outcomes.append(outcome)
+    return outcomes
+
+
+def _simulate_faults(args: argparse.Namespace) -> int:
+    outcomes = _run_seeds(seeds.simulate, args)
+    num_violations = sum(bool(outcome.violation) for outcome in outcomes)
+    num_commits = sum(outcome.num_commits for outcome in outcomes)
+    num_crashes = sum(outcome.num_crashes for outcome in outcomes)
+    if args.json:
+        result = {
+            "ok": not num_violations,
+            "seeds": args.seeds,
+            "violations": num_violations,
+            "rounds_confirmed": num_commits,
+            "crashes": num_crashes,
+        }
+        print(json.dumps(result))
+    else:
+        print(
+            f"{args.seeds} seeds, {num_violations} violations, "
+            f"{num_commits} rounds merged, {num_crashes} crashes"
+        )
+    return num_violations
+
+
+def _simulate_attacks(args: argparse.Namespace) -> int:
+    outcomes = _run_seeds(hostile.simulate, args)
+    num_violations = sum(bool(outcome.violation) for outcome in outcomes)
     result = {
-        "ok": not violations,
-        "seeds": len(seeds),
-        "violations": len(violations),
+        "ok": not num_violations,
+        "seeds": args.seeds,
+        "violations": num_violations,
+        # An attack counts only if something was forged in its history.
         "attacks": sum(len(outcome.attacks) for outcome in outcomes if outcome.num_forged),
         "forged": sum(outcome.num_forged for outcome in outcomes),
     }
-    print(json.dumps(result, indent=None if as_json else 2))
-    return bool(violations)
+    print(json.dumps(result, indent=None if args.json else 2))
+    return num_violations
+
+
+def _time_large_swarm(args: argparse.Namespace) -> None:
+    torch.set_num_threads(1)
+    began_s = time.monotonic()
+    virtual_s = seeds.simulate_large_swarm(args.peers, args.rounds)
+    result = {
+        "ok": True,
+        "peers": args.peers,
+        "rounds": args.rounds,
+        "virtual_s": virtual_s,
+        "seconds": round(time.monotonic() - began_s, 1),
+    }
+    print(json.dumps(result))
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--seeds", type=int, default=20)
-    parser.add_argument(
-        "--first", type=int, default=0, help="a violation names the seed that shows it"
-    )
-    parser.add_argument("--jobs", type=int, default=2)
-    parser.add_argument("--json", action="store_true", help="one JSON object as the last line")
-    parser.add_argument("--peers", type=int, help="one swarm of this size without faults")
-    parser.add_argument("--rounds", type=int, default=100, help="merges of the dense")
-    parser.add_argument("--hostile", action="store_true", help="attacks instead of faults")
-    args = parser.parse_args()
+    args = _parse_arguments()
     gc.freeze()
-    gc.set_threshold(50_000)  # as the decentra command does
+    gc.set_threshold(50_000)  # as in the decentra command
     if args.peers:
-        torch.set_num_threads(1)
-        began, virtual_s = time.monotonic(), large(args.peers, args.rounds)
-        told = {
-            "ok": True,
-            "peers": args.peers,
-            "rounds": args.rounds,
-            "virtual_s": virtual_s,
-            "seconds": round(time.monotonic() - began, 1),
-        }
-        print(json.dumps(told))
+        _time_large_swarm(args)
         return 0
-    if args.hostile:
-        return _attack(range(args.first, args.first + args.seeds), args.jobs, args.json)
-    rounds = crashes = 0
-    violations = []
-    with ProcessPoolExecutor(args.jobs, initializer=torch.set_num_threads, initargs=(1,)) as pool:
-        for told in pool.map(simulate, range(args.first, args.first + args.seeds), chunksize=4):
-            rounds, crashes = rounds + told.num_rounds, crashes + told.num_crashes
-            if told.violation:
-                violations.append(told.violation)
-                print(f"VIOLATION {told.violation}", file=sys.stderr, flush=True)
-    found = {
-        "ok": not violations,
-        "seeds": args.seeds,
-        "violations": len(violations),
-        "rounds_confirmed": rounds,
-        "crashes": crashes,
-    }
-    print(
-        json.dumps(found)
-        if args.json
-        else f"{args.seeds} seeds, {len(violations)} violations, {rounds} rounds merged, {crashes} crashes"
-    )
-    return bool(violations)
+    num_violations = _simulate_attacks(args) if args.hostile else _simulate_faults(args)
+    return 1 if num_violations else 0
 
 
 if __name__ == "__main__":

@@ -1,5 +1,6 @@
-"""asyncio on virtual time: where no task is ready, the clock jumps to the next timer. One seed, one
-execution.
+"""Runs asyncio on virtual time: when no task is ready, the clock jumps to the next timer.
+
+So a simulation takes no longer than its computation, and one seed always gives one execution.
 """
 
 from __future__ import annotations
@@ -10,27 +11,35 @@ from collections.abc import Coroutine
 from typing import Any
 
 
-class _NoWaiting(selectors.SelectSelector):
-    loop: VirtualLoop
+class _JumpingSelector(selectors.SelectSelector):
+    """Advances the clock where a real selector would wait."""
+
+    now_s = 0.0
 
     def select(self, timeout: float | None = None) -> Any:
         if timeout is None:
             raise RuntimeError("no task is ready and no timer is set: the simulated swarm hangs")
-        self.loop.now_s += timeout
+        self.now_s += timeout
         return []
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
+    """An event loop whose time starts at 0 and passes only by jumps."""
+
     def __init__(self) -> None:
-        selector = _NoWaiting()
-        selector.loop, self.now_s = self, 0.0
-        super().__init__(selector)
+        self._clock = _JumpingSelector()
+        super().__init__(self._clock)
 
     def time(self) -> float:
-        return self.now_s
+        return self._clock.now_s
+
+
+def now() -> float:
+    """Returns the virtual time in seconds."""
+    return asyncio.get_running_loop().time()
 
 
 def run(job: Coroutine[Any, Any, Any]) -> Any:
-    """The job's result; what it left running is cancelled."""
+    """Returns the result of a coroutine, and cancels the tasks that it left running."""
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         return runner.run(job)

@@ -1,18 +1,15 @@
-"""Random swarms with random faults, one after the other or together. One seed, one history.
+"""Random swarms with random faults, which may overlap. One seed gives one history.
 
-Peers and the service crash at any write; lines break; peers come and go; machines sleep at any
-moment, have full disks, and train, merge or send far slower than others; old deltas arrive; the
-host comes back with an older copy of its log, and may lose the rest; another run answers at its
-address; its clock jumps; the organiser goes back. When the faults are over, every trainer's deltas
-have to count again, and ``stop`` has to end the run with the same weights at all peers.
-
-Every third seed is a run with fixed shares and no dense module, and in every fifth the host is the reducer.
+When the faults are over, every trainer's deltas must count again, and `stop` must end the run with
+the same weights at all peers. Every third seed has fixed shares and no dense module, in every
+fourth the trainers wait for each round, and in every fifth the host is the only reducer.
 """
 
 from __future__ import annotations
 
 import asyncio
 import random
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
@@ -23,225 +20,268 @@ from decentra.errors import Refused, Unreachable
 from decentra.ids import PeerId
 from decentra.protocol import log
 from decentra.protocol.messages import Role
-from tests.sim.clock import run
-from tests.sim.world import World, experts_only
+from tests.sim.clock import now, run
+from tests.sim.disk import MemoryDisk, MemoryLogStore
+from tests.sim.invariants import check_all, check_final_weights
+from tests.sim.machine import Machine
+from tests.sim.small_run import HOST, experts_only
+from tests.sim.world import World
 
-FAULTS_S = 60.0  # virtual time with faults
-FAULTS = (
-    "crash",
-    "crash at a write",
-    "service",
-    "service at a write",
-    "cut",
-    "cut from the service",
-    "leave",
-    "sleep",
-    "full disk",
-    "full disk of the service",
-    "older copy",
-    "other run",
-    "clock",
-    "power cut",
-    "rollback",
-    "slow machine",
-    "slow line",
-    "late deltas",
-    "lost entries",
-)
+MAX_FAULTS = 7
+MAX_FAULT_INTERVAL_S = 15.0
+RESTART_PROBABILITY = 0.6  # that what is down comes back before the next fault
 
 
 @dataclass(frozen=True)
-class Told:
+class Outcome:
+    """What happened with one seed. `violation` names the promise that was broken, if any."""
+
     seed: int
-    num_rounds: int
+    num_commits: int
     num_crashes: int
     violation: str = ""
 
 
-def simulate(seed: int) -> Told:
-    """A violation names the promise that was broken, and the seed that shows it."""
+@dataclass(frozen=True)
+class Faults:
+    """Injects faults. Each method in `FAULTS` gets a random machine, which it may ignore."""
+
+    world: World
+    rng: random.Random
+    peers: Sequence[PeerId]
+
+    async def inject(self) -> None:
+        """Injects one random fault."""
+        machine = self.world.machines[self.rng.choice(self.peers)]
+        fault = self.rng.choice(FAULTS)
+        self.world.recorder("world").emit(fault.__name__, machine=machine.peer)
+        await fault(self, machine)
+        if self.rng.random() < RESTART_PROBABILITY:
+            await self._pause(15)
+            _restart_all(self.world)
+
+    async def crash(self, machine: Machine) -> None:
+        self.world.crash(machine.peer)
+
+    async def crash_at_a_write(self, machine: Machine) -> None:
+        if machine.agent is not None:
+            machine.disk.writes_until_crash = self.rng.randrange(20)
+
+    async def crash_service(self, _machine: Machine) -> None:
+        if self.world.service is not None:
+            self.world.crash_service()
+
+    async def crash_service_at_a_write(self, _machine: Machine) -> None:
+        if self.world.service is not None:
+            self.world.log_store.writes_until_crash = self.rng.randrange(4)
+
+    async def cut_from_peer(self, machine: Machine) -> None:
+        self.world.cut(machine.peer, self.rng.choice(self.peers))
+
+    async def cut_from_service(self, machine: Machine) -> None:
+        self.world.cut(machine.peer, None)
+
+    async def leave(self, machine: Machine) -> None:
+        if machine.agent is not None and machine.role is Role.TRAINER:
+            machine.agent.leave("it was asked to")
+
+    async def suspend(self, machine: Machine) -> None:
+        machine.suspend(self.rng.choice([0.5, 5, 30]))
+
+    async def fill_disk(self, machine: Machine) -> None:
+        self._fill_for_a_while(machine.disk)
+
+    async def fill_disk_of_service(self, _machine: Machine) -> None:
+        self._fill_for_a_while(self.world.log_store)
+
+    async def restore_older_log(self, _machine: Machine) -> None:
+        if self.world.service is None:
+            return
+        backup = self.world.backup()
+        await self._pause(20)
+        self.world.restore_log(backup)
+
+    async def serve_other_run(self, _machine: Machine) -> None:
+        self.world.serves_other_run = True
+        self.world.crash_service()
+        await self._pause(20)
+        self.world.serves_other_run = False
+
+    async def shift_clock(self, _machine: Machine) -> None:
+        correct_s = self.world.wall_s
+        self.world.wall_s += self.rng.choice([-1e6, 1e6, 1e9])
+        await self._pause(20)
+        self.world.wall_s = correct_s
+
+    async def cut_all_power(self, _machine: Machine) -> None:
+        self.world.crash_service()
+        for peer in self.peers:
+            self.world.crash(peer)
+
+    async def roll_back(self, _machine: Machine) -> None:
+        number = self.rng.choice(list(self.world.log_store.entries))
+        with suppress(Unreachable, Refused):
+            await self.world.order("return", str(number))
+
+    async def slow_down_machine(self, machine: Machine) -> None:
+        machine.job_s = self.rng.choice([0.05, 0.5])  # for good
+
+    async def slow_down_link(self, machine: Machine) -> None:
+        bytes_per_s = self.rng.choice([2e3, 2e4])
+        self.rng.choice([machine.uplink, machine.downlink]).bytes_per_s = bytes_per_s
+
+    async def deliver_old_deltas(self, _machine: Machine) -> None:
+        offers = self.world.offers
+        for offer in self.rng.sample(offers, min(10, len(offers))):
+            self.world.deliver_late(offer)
+            await self._pause(1)
+
+    async def lose_entries(self, _machine: Machine) -> None:
+        """Restores an older log, while no peer that has the later entries can reach the service."""
+        world = self.world
+        if world.service is None:
+            return
+        backup = world.backup()
+        await self.inject()
+        await self._pause(5)
+        world.restore_log(backup)
+        for peer in self.peers:
+            world.cut(peer, None)
+        world.start_service()
+        # The admission of a new peer makes the service write an entry of its own.
+        world.start(f"storage {self.rng.random()}", Role.STORAGE)
+        await asyncio.sleep(20)
+        for peer in self.peers:
+            world.reconnect(peer, None)
+
+    def _fill_for_a_while(self, disk: MemoryDisk | MemoryLogStore) -> None:
+        disk.is_full = True
+        duration_s = self.rng.uniform(0, 30)
+        asyncio.get_running_loop().call_later(duration_s, setattr, disk, "is_full", False)
+
+    async def _pause(self, max_s: float) -> None:
+        await asyncio.sleep(self.rng.uniform(0, max_s))
+
+
+FAULTS = (
+    Faults.crash,
+    Faults.crash_at_a_write,
+    Faults.crash_service,
+    Faults.crash_service_at_a_write,
+    Faults.cut_from_peer,
+    Faults.cut_from_service,
+    Faults.leave,
+    Faults.suspend,
+    Faults.fill_disk,
+    Faults.fill_disk_of_service,
+    Faults.restore_older_log,
+    Faults.serve_other_run,
+    Faults.shift_clock,
+    Faults.cut_all_power,
+    Faults.roll_back,
+    Faults.slow_down_machine,
+    Faults.slow_down_link,
+    Faults.deliver_old_deltas,
+    Faults.lose_entries,
+)
+
+
+def simulate(seed: int) -> Outcome:
+    """Runs the history of one seed."""
     rng = random.Random(seed)
-    rules: dict[str, Any] = {"stop": {"date": 1e9 + 1e5}, "rounds": {"overlap": seed % 4 != 3}}
+    options: dict[str, Any] = {"stop": {"date": 1e9 + 1e5}, "rounds": {"overlap": seed % 4 != 3}}
     if seed % 5 == 1:
-        rules["rounds"]["reducers"] = "host"
+        options["rounds"]["reducers"] = "host"
     if seed % 3 == 2:
-        # one to four trainers come, so some runs have ownerless experts and some have overlaps
-        rules |= experts_only(num_experts=4, num_shares=rng.randrange(1, 5))
-    world = World(
-        seed, latency_s=rng.choice([0.001, 0.02, 0.2]), step_s=rng.choice([0.05, 0.3, 1.0]), **rules
-    )
+        # With one to four trainers, some runs have experts without owners and some have overlaps.
+        options |= experts_only(num_experts=4, num_shares=rng.randrange(1, 5))
+    latency_s = rng.choice([0.001, 0.02, 0.2])
+    step_s = rng.choice([0.05, 0.3, 1.0])
+    world = World(seed, latency_s=latency_s, step_s=step_s, **options)
+    violation = ""
     try:
-        run(_story(world, rng))
-        return Told(seed, world.num_rounds, world.num_crashes)
+        run(_history(world, rng))
     except AssertionError as error:
-        return Told(seed, world.num_rounds, world.num_crashes, f"seed {seed}: {error}")
+        violation = f"seed {seed}: {error}"
+    return Outcome(seed, world.num_commits, world.num_crashes, violation)
 
 
-def large(num_peers: int, num_rounds: int) -> float:
-    """Virtual seconds that a swarm of this size needs for so many merges of the dense module, from its
-    start on.
-    """
+def simulate_large_swarm(num_peers: int, num_rounds: int) -> float:
+    """Returns the virtual seconds that a swarm without faults needs for its first rounds."""
     world = World(latency_s=0.02, step_s=1.0, admission={"max_peers": 4096})
 
-    async def story() -> float:
-        await world.start_service()
-        host = world.start("host", Role.STORAGE).agent
-        # a host prints its invite when it is ready
-        await world.until(lambda: host is not None and host.replica.has_weights)
+    async def history() -> float:
+        world.start_host()
+        # A real host prints its invite only when it is ready.
+        await world.until(lambda: world.agent(HOST).replica.has_weights)
         for number in range(num_peers):
             world.start(f"t{number}")
-        await world.until(
-            lambda: (
-                world.service is not None and world.service.coordinator.num_rounds >= num_rounds
-            ),
-            1e6,
-        )
-        return asyncio.get_running_loop().time()
+        await world.until_rounds(num_rounds, timeout_s=1e6)
+        return now()
 
-    # a pure function, which all peers call with the same lines
+    # All peers call this pure function with the same entries.
     with patch.object(log, "parse", lru_cache(maxsize=1024)(log.parse)):
-        return run(story())
+        return run(history())
 
 
-async def _story(world: World, rng: random.Random) -> None:
-    await world.start_service()
-    storage_peers = ["host", *(["storage"] if rng.random() < 0.5 else [])]
-    trainers = [f"t{i}" for i in range(rng.randrange(1, 5))]
-    for name in storage_peers:
-        world.start(name, Role.STORAGE)
-    for name in trainers:
-        world.start(name, step_s=world.step_s * rng.choice([1, 1, 1, 3, 10]))
-    for _ in range(rng.randrange(1, 8)):
-        await asyncio.sleep(rng.uniform(0, FAULTS_S / 4))
-        await _fault(world, rng, [*storage_peers, *trainers])
+async def _history(world: World, rng: random.Random) -> None:
+    world.start_host()
+    if rng.random() < 0.5:
+        world.start("storage", Role.STORAGE)
+    for number in range(rng.randrange(1, 5)):
+        world.start(f"t{number}", step_s=world.step_s * rng.choice([1, 1, 1, 3, 10]))
+
+    faults = Faults(world, rng, list(world.machines))
+    for _ in range(rng.randint(1, MAX_FAULTS)):
+        await asyncio.sleep(rng.uniform(0, MAX_FAULT_INTERVAL_S))
+        await faults.inject()
     await asyncio.sleep(rng.uniform(0, 5))
+
     await _heal(world)
     await world.until_all_move(2, 400)
-    world.check()
-    for line in () if world.has_lost_lines else world.entries():
-        assert not (isinstance(line.entry, log.Rollback) and line.entry.keeps_progress), (
-            f"a merged update was lost: {line.entry.reason}"
-        )
-    await _stop(world)
+    check_all(world)
+    if not world.lost_entries:
+        for rollback in world.rollbacks():
+            assert not rollback.keeps_progress, f"a merged update was lost: {rollback.reason}"
+    await _check_stop(world)
 
 
-async def _fault(world: World, rng: random.Random, names: list[str]) -> None:
-    name = rng.choice(names)
-    machine = world.machines[PeerId(name)]
-    world.emitter("world").emit(fault := rng.choice(FAULTS), machine=name)
-    match fault:
-        case "crash" if machine.agent is not None:
-            world.crash(name)
-        case "crash at a write" if machine.agent is not None:
-            machine.disk.crash_at = rng.randrange(20)
-        case "service" if world.service is not None:
-            world.crash_service()
-        case "service at a write" if world.service is not None:
-            world.journal.crash_at = rng.randrange(4)
-        case "cut":
-            world.cut(PeerId(name), PeerId(rng.choice(names)))
-        case "cut from the service":
-            world.cut(PeerId(name), None)
-        case "sleep":
-            machine.awake_at = asyncio.get_running_loop().time() + rng.choice([0.5, 5, 30])
-        case "slow machine":  # and it stays so
-            machine.job_s = rng.choice([0.05, 0.5])
-        case "slow line":
-            rng.choice([machine.up, machine.down]).bytes_per_s = rng.choice([2e3, 2e4])
-        case "full disk":
-            machine.disk.is_full = True
-            asyncio.get_running_loop().call_later(
-                rng.uniform(0, 30), setattr, machine.disk, "is_full", False
-            )
-        case "full disk of the service":
-            world.journal.is_full = True
-            asyncio.get_running_loop().call_later(
-                rng.uniform(0, 30), setattr, world.journal, "is_full", False
-            )
-        case "older copy" if world.service is not None:
-            copy = dict(world.journal.lines), dict(world.journal.rows)
-            await asyncio.sleep(rng.uniform(0, 20))
-            _go_back_to(world, *copy)
-        case "lost entries" if world.service is not None:  # no peer that has them comes in time
-            copy = dict(world.journal.lines), dict(world.journal.rows)
-            await _fault(world, rng, names)
-            await asyncio.sleep(rng.uniform(0, 5))
-            _go_back_to(world, *copy)
-            world.cuts |= (away := {frozenset((PeerId(one), None)) for one in names})
-            await world.start_service()
-            # with its admission the service writes an entry of its own
-            world.start(f"storage peer {rng.random()}", Role.STORAGE)
-            await asyncio.sleep(20)
-            world.cuts -= away
-        case "late deltas":
-            for offer in rng.sample(world.offers, min(10, len(world.offers))):
-                world.deliver_late(*offer)
-                await asyncio.sleep(rng.uniform(0, 1))
-        case "other run":
-            world.is_other_run = True
-            world.crash_service()
-            await asyncio.sleep(rng.uniform(0, 20))
-            world.is_other_run = False
-        case "clock":
-            right_s, world.wall_s = world.wall_s, world.wall_s + rng.choice([-1e6, 1e6, 1e9])
-            await asyncio.sleep(rng.uniform(0, 20))
-            world.wall_s = right_s
-        case "power cut":
-            world.crash_service()
-            for one in names:
-                world.crash(one)
-        case "rollback" if world.journal.lines:
-            with suppress(Unreachable, Refused):
-                await world.order("return", str(rng.choice(list(world.journal.lines))))
-        case "leave" if machine.agent is not None and machine.role is Role.TRAINER:
-            machine.agent.leave("it was asked to")
-        case _:
-            pass
-    if rng.random() < 0.6:
-        await asyncio.sleep(rng.uniform(0, 15))
-        await _restart(world)
-
-
-def _go_back_to(world: World, lines: dict[int, bytes], rows: dict[str, bytes]) -> None:
-    world.crash_service()
-    world.lost |= set(world.journal.lines.values()) - set(lines.values())
-    world.journal.lines, world.journal.rows = lines, rows
-
-
-async def _restart(world: World) -> None:
-    """What is down comes back."""
+def _restart_all(world: World) -> None:
+    """Starts the service and the peers that are down."""
     if world.service is None:
-        await world.start_service()
+        world.start_service()
     for machine in list(world.machines.values()):
         if machine.agent is None:
             world.start(machine.peer, machine.role)
 
 
 async def _heal(world: World) -> None:
+    """Ends all faults, except for slow machines and links."""
     world.cuts.clear()
-    world.journal.crash_at, world.journal.is_full, world.is_other_run = None, False, False
-    for machine in world.machines.values():
-        machine.disk.crash_at, machine.disk.is_full = None, False
-    await world.until(
-        lambda: not any(m.agent is not None and m.agent._why_left for m in world.machines.values()),
-        90,
-    )
-    await _restart(world)
+    world.serves_other_run = False
+    machines = world.machines.values()
+    for disk in (world.log_store, *(machine.disk for machine in machines)):
+        disk.writes_until_crash = None
+        disk.is_full = False
+
+    def is_leaving(machine: Machine) -> bool:
+        return machine.agent is not None and bool(machine.agent.leave_reason)
+
+    await world.until(lambda: not any(map(is_leaving, machines)), 90)
+    _restart_all(world)
 
 
-async def _stop(world: World) -> None:
-    """All peers leave, with the weights that the log names. The host has them after a power cut."""
-    assert world.service is not None
-    coordinator = world.service.coordinator
+async def _check_stop(world: World) -> None:
+    """Checks that all leave with the last weights, which survive a power cut at the host."""
+    coordinator = world.coordinator
     await world.order("stop", "enough")
-    await world.until(lambda: all(one.agent is None for one in world.machines.values()), 120)
+    await world.until(lambda: all(m.agent is None for m in world.machines.values()), 120)
     assert not world.failures, world.failures[0]
-    for one in world.machines.values():
-        assert one.last_weights == {
-            f: at.weights for f, at in coordinator.fragment_states.items()
-        }, f"{one.peer} left without the last weights"
-    host = world.machines[PeerId("host")]
+    check_final_weights(world, world.machines, coordinator.fragment_states)
+
+    host = world.machines[HOST]
+    final_weights = host.last_weights
+    host.last_weights = {}
     host.disk.lose_power()
-    last, host.last_weights = host.last_weights, {}
-    world.start("host", Role.STORAGE)
-    await world.until(lambda: host.last_weights == last, 60)
+    world.start(HOST, Role.STORAGE)
+    await world.until(lambda: host.last_weights == final_weights, 60)

@@ -2,34 +2,36 @@
 
 from __future__ import annotations
 
-from decentra.ids import DENSE, FragmentId, PeerId
-from decentra.protocol.messages import Role
+from decentra.ids import FragmentId
 from tests.sim.clock import run
+from tests.sim.invariants import check_all
+from tests.sim.small_run import DENSE
+from tests.sim.trainer import TOKENS_PER_STEP
 from tests.sim.world import World
 
 
 def test_an_adopted_expert_is_in_the_next_rounds_however_long_its_adopter_has_trained() -> None:
-    world = World(0, placement={"adopt_s": 5})
-    dense = FragmentId(f"{DENSE}/0")
+    world = World(placement={"adopt_s": 5})
 
-    async def story() -> None:
-        await world.start_service()
-        world.start("host", Role.STORAGE)
-        for name in ("stays", "leaves"):
-            world.start(name).loop.expert_tokens_per_step = 2  # a quarter of the peer's tokens
-        coordinator = world.service.coordinator
-        await world.until(lambda: coordinator.num_rounds >= 40)
+    def num_updates(fragment: FragmentId) -> int:
+        return world.coordinator.fragment_states[fragment].num_updates
 
-        adopter = world.machines[PeerId("stays")].loop
-        (orphan,) = world.machines[PeerId("leaves")].loop.trained - adopter.trained
+    async def scenario() -> None:
+        world.start_host()
+        adopter = world.start("stays").trainer
+        leaver = world.start("leaves").trainer
+        for trainer in (adopter, leaver):
+            trainer.expert_tokens_per_step = TOKENS_PER_STEP // 4
+        await world.until_rounds(40)
+
+        (orphan,) = leaver.trained - adopter.trained
         world.crash("leaves")
         await world.until(lambda: orphan in adopter.trained)
-        moves_then = {one.fragment: one.num_updates for one in coordinator.fragment_states.values()}
+        orphan_updates = num_updates(orphan)
+        dense_updates = num_updates(DENSE)
 
-        await world.until(
-            lambda: coordinator.fragment_states[orphan].num_updates > moves_then[orphan]
-        )
-        assert coordinator.fragment_states[dense].num_updates <= moves_then[dense] + 2
-        world.check()
+        await world.until(lambda: num_updates(orphan) > orphan_updates)
+        assert num_updates(DENSE) <= dense_updates + 2
+        check_all(world)
 
-    run(story())
+    run(scenario())

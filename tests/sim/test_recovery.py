@@ -1,487 +1,358 @@
-"""Situations in which a run stood still or lost merges, each made on purpose in the simulated
-swarm.
-"""
+"""A run recovers from power cuts, from a host that was restored or away, and from absent peers."""
 
 from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
-from itertools import count
-from typing import Any
 
 import pytest
 
 from decentra.averaging import service
 from decentra.errors import VersionMismatch
-from decentra.gossip.messages import UpdateHeader
-from decentra.ids import FragmentId, PeerId, digest_of
-from decentra.peer.agent import Agent
+from decentra.ids import PeerId
+from decentra.peer.persistence import STATE_FILE
 from decentra.protocol import log, roster, run_state
-from decentra.protocol.coordinator import Coordinator
 from decentra.protocol.messages import Role
-from tests.sim import world as simulated
+from tests.sim import probes
 from tests.sim.clock import run
-from tests.sim.network import Away
-from tests.sim.world import World
+from tests.sim.invariants import check_all, check_equal_weights
+from tests.sim.network import SimServiceClient
+from tests.sim.small_run import ANNA, BEN, CLEO, DENSE, HOST
+from tests.sim.world import Backup, World, start_run
 
-DENSE = FragmentId("dense/0")
-HOST, ANNA, BEN, CLEO = map(PeerId, ("host", "anna", "ben", "cleo"))
-
-
-async def started(
-    *trainers: PeerId, latency_s: float = 0.01, num_steps: int | None = None, **changes: Any
-) -> World:
-    world = World(latency_s=latency_s, **changes)
-    await world.start_service()
-    world.start(HOST, Role.STORAGE)
-    for name in trainers:
-        world.start(name, num_steps=num_steps)
-    await world.until_all_move(2, 60)
-    return world
+NEWCOMER = PeerId("newcomer")
 
 
-def agent_of(world: World, name: PeerId) -> Agent:
-    agent = world.machines[name].agent
-    assert agent is not None
-    return agent
+def first_non_reducer(world: World, *trainers: PeerId) -> PeerId:
+    return min(set(trainers) - {task.reducer for task in world.coordinator.plan.tasks})
 
 
-def coordinator_of(world: World) -> Coordinator:
-    assert world.service is not None
-    return world.service.coordinator
+def stop_applying(monkeypatch: pytest.MonkeyPatch, world: World, peer: PeerId) -> asyncio.Event:
+    """Makes a peer apply no change of the log until the returned event is set."""
+    may_apply = asyncio.Event()
+    replica = world.agent(peer).replica
+    apply = replica._apply
 
+    async def apply_later(ready: list[object]) -> None:
+        await may_apply.wait()
+        await apply(ready)
 
-async def backed_up_before_peers_came(num_updates: int) -> tuple[World, simulated.Backup]:
-    world = await started()
-    await world.until(lambda: agent_of(world, HOST).replica.has_weights)
-    backup = world.backup()
-    for name in (ANNA, BEN):
-        world.start(name)
-    await world.until_all_move(num_updates, 120)
-    return world, backup
-
-
-def has_gone_back(world: World) -> bool:
-    return any(isinstance(line.entry, log.Rollback) for line in world.entries())
-
-
-# ---------------------------------------------------------------- reducers and witnesses
-
-
-def test_a_witness_listens_again_after_it_dropped_its_streams_twice_in_a_row(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """As several late updates make it do after a broken line. It missed the second time, and
-    checked no update any more.
-    """
-
-    async def story() -> None:
-        world = await started(ANNA)
-        witness = agent_of(world, coordinator_of(world).plan.tasks[0].witness)
-        listen = witness.merging.listen
-
-        def drop_streams() -> None:
-            witness._updates.follow({})
-            witness.connection.signal.set()
-
-        def listen_in_vain() -> None:
-            monkeypatch.undo()
-            listen()
-            drop_streams()
-
-        monkeypatch.setattr(witness.merging, "listen", listen_in_vain)
-        drop_streams()
-        await world.until_all_move(3, 60)
-
-    run(story())
-
-
-def test_peers_that_keep_offering_void_deltas_do_not_stop_a_fragment() -> None:
-    """Each refusal named a delta that its sender had replaced by the next one meanwhile, so no
-    update counted.
-    """
-
-    async def story() -> None:
-        world = await started(ANNA, BEN, CLEO, latency_s=0.05)
-        ben = agent_of(world, BEN)
-        await world.until(lambda: ben.replica.progress[DENSE].delta is not None)
-        assert ben._offering is not None
-        sent, packet = ben._offering._sent(DENSE)
-
-        async def flood() -> None:
-            for serial in count(10**6):
-                world.deliver_late(
-                    (BEN, CLEO)[serial % 2],
-                    replace(sent, stamp=replace(sent.stamp, serial=serial, num_rollbacks=7)),
-                    packet,
-                )
-                await asyncio.sleep(0.02)
-
-        flooding, before = asyncio.create_task(flood()), coordinator_of(world).num_rounds
-        await world.until(lambda: coordinator_of(world).num_rounds >= before + 10, 60)
-        flooding.cancel()
-
-    run(story())
-
-
-def test_a_late_update_of_a_former_reducer_does_not_stop_a_fragment() -> None:
-    """The witness checked the update that came last, and the service waited for a check of the
-    other one.
-    """
-
-    async def story() -> None:
-        world = await started(ANNA, BEN, latency_s=0.2)
-        coordinator = coordinator_of(world)
-        task = next(task for task in coordinator.plan.tasks if task.fragment == DENSE)
-        await world.until(
-            lambda: (
-                DENSE not in coordinator.committer.pending
-                and DENSE not in coordinator.committer.witness_reports
-            )
-        )
-        # which holds its check back
-        world.machines[task.witness].awake_at = asyncio.get_running_loop().time() + 6
-        await asyncio.sleep(5)
-        packet = next(
-            packet for (_, _, fragment, _), packet in world.deltas.items() if fragment == DENSE
-        )
-        for name in world.machines:
-            agent_of(world, name).merging.keep(
-                [
-                    UpdateHeader(
-                        DENSE,
-                        coordinator.committer.pending[DENSE].report.start,
-                        digest_of(packet),
-                        packet,
-                    )
-                ]
-            )
-        await world.until_all_move(2, 30)
-        world.check()
-
-    run(story())
-
-
-@pytest.mark.parametrize("job", ["reducer", "witness"])
-def test_the_others_do_not_wait_for_a_full_disk(job: str) -> None:
-    async def story() -> None:
-        world = await started(ANNA, BEN)
-        coordinator = coordinator_of(world)
-        world.machines[getattr(coordinator.plan.tasks[0], job)].disk.is_full = True
-        before = coordinator.num_rounds
-        await world.until(
-            lambda: coordinator.num_rounds >= before + 3, world.manifest.rounds.merge_s
-        )
-
-    run(story())
-
-
-def test_a_run_goes_on_after_a_rollback_of_one_merge() -> None:
-    """The reducer took its update of these weights for a new one."""
-
-    async def story() -> None:
-        world = await started(ANNA)
-        await asyncio.sleep(0.3)
-        await world.order("return", str(coordinator_of(world).fragment_states[DENSE].entry - 1))
-        assert has_gone_back(world)
-        await world.until_all_move(2, 20)
-        world.check()
-
-    run(story())
+    monkeypatch.setattr(replica, "_apply", apply_later)
+    return may_apply
 
 
 # ---------------------------------------------------------------- power cuts
 
 
-@pytest.mark.parametrize("has_lost_files", [False, True])
-def test_a_peer_restarts_with_updates_that_it_had_not_applied(has_lost_files: bool) -> None:
-    """They lead on from its weights, unless a power cut took earlier updates."""
+def test_a_power_cut_at_all_peers_loses_no_update() -> None:
+    """Their state files are some seconds old then, and the newest updates lie beside them."""
 
-    async def story() -> None:
-        world = await started(ANNA, latency_s=0.2)
-        replica, disk = agent_of(world, HOST).replica, world.machines[HOST].disk
-        async with replica.lock:
-            await world.until(lambda: not replica.is_newest(DENSE))
-            replica.save(replica.state())
-            world.crash(HOST)
+    async def scenario() -> None:
+        world = World(7, step_s=0.05)
+        world.start_host()
+        world.start(ANNA)
+        await world.until_commits(20)
+        world.crash(HOST)
+        world.crash(ANNA)
+        world.start(HOST, Role.STORAGE)
+        world.start(ANNA)
+        await world.until_commits(3)
+        assert not world.rollbacks()
+        check_all(world)
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("has_lost_files", [False, True])
+def test_a_peer_restarts_with_updates_that_it_had_not_applied(
+    monkeypatch: pytest.MonkeyPatch, has_lost_files: bool
+) -> None:
+    """They continue from its weights, unless the power cut took earlier updates."""
+
+    async def scenario() -> None:
+        world = await start_run(ANNA, latency_s=0.2)
+        replica = world.agent(HOST).replica
+        stop_applying(monkeypatch, world, HOST)
+        await world.until(lambda: not replica.is_newest(DENSE))
+        await replica.close()
+        world.crash(HOST)
         if has_lost_files:
-            del disk.files[replica.weights[DENSE].record.steps[-1].update]
+            del world.machines[HOST].disk.files[replica.weights[DENSE].files.steps[-1].update]
         else:
             world.crash(ANNA)
         world.start(HOST, Role.STORAGE)
-        await world.until(lambda: agent_of(world, HOST).replica.is_up_to_date, 20)
-        world.check_equal()
+        await world.until(lambda: world.agent(HOST).replica.is_up_to_date, 20)
+        check_equal_weights(world)
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.parametrize("has_fetched_weights", [False, True])
-def test_a_new_witness_has_the_whole_way_to_an_update_on_disk(has_fetched_weights: bool) -> None:
-    """It synced the update that it checked, but neither the earlier ones nor the name of weights
-    that it had just fetched.
-    """
+def test_a_new_witness_syncs_all_that_leads_to_an_update(has_fetched_weights: bool) -> None:
+    """That includes the earlier updates, and the name of weights that it has just fetched."""
 
-    async def story() -> None:
-        world = await started(ANNA, BEN)
-        coordinator = coordinator_of(world)
-        (idle,) = {ANNA, BEN} - {
-            peer for task in coordinator.plan.tasks for peer in (task.reducer, task.witness)
-        }
+    async def scenario() -> None:
+        world = await start_run(ANNA, BEN)
+        coordinator = world.coordinator
+        assigned = set()
+        for task in coordinator.plan.tasks:
+            assigned |= {task.reducer, task.witness}
+        (idle,) = {ANNA, BEN} - assigned
         (busy,) = {ANNA, BEN} - {idle}
-        replica = agent_of(world, idle).replica
-        saved_at = replica._saved_at
-        await world.until(lambda: replica._saved_at > saved_at)
+
+        files = world.machines[idle].disk.files
+        old_state = files[STATE_FILE]
+        await world.until(lambda: files[STATE_FILE] != old_state)
         if has_fetched_weights:
-            replica._skip(DENSE)
-        agent_of(world, busy).leave("it was asked to")
-        before = coordinator.fragment_states[DENSE].num_updates
-        await world.until(lambda: coordinator.fragment_states[DENSE].num_updates > before + 1)
-        for name in (HOST, idle):
-            world.crash(name)
-        world.start(idle)
-        await world.until(
-            lambda: (
-                agent_of(world, idle).replica.is_newest(DENSE)
-                and agent_of(world, idle).connection.plan.tasks
-            ),
-            20,
-        )
+            world.agent(idle).replica.backlog.skip_to_newest(DENSE)
+        world.agent(busy).leave("it was asked to")
+        await world.until_rounds(2)
 
-    run(story())
+        world.crash(HOST)
+        world.crash(idle)
+        agent = world.start(idle).agent
+        await world.until(lambda: agent.replica.is_newest(DENSE) and agent.view.plan.tasks, 20)
+
+    run(scenario())
 
 
-# ---------------------------------------------------------------- a host that was restored, or away
+# ---------------------------------------------------------------- a host that was restored
+
+
+async def run_with_early_backup(num_deltas: int) -> tuple[World, Backup]:
+    """Returns a run with two trainers, and a backup from before they came."""
+    world = await start_run()
+    await world.until(lambda: world.agent(HOST).replica.has_weights)
+    backup = world.backup()
+    world.start(ANNA)
+    world.start(BEN)
+    await world.until_all_move(num_deltas, 120)
+    return world, backup
+
+
+async def roll_back_keeping_progress(world: World) -> None:
+    """Goes back by one update, as the service does when no peer has the newest weights."""
+    weights = ((DENSE, probes.previous_weights(world.coordinator, DENSE)),)
+    rollback = log.Rollback(weights, "no peer has the newest weights", keeps_progress=True)
+    await probes.write_rollback(world.service, rollback)
+
+
+async def lose_entries(world: World, backup: Backup) -> None:
+    """Makes the host go on from a backup with Anna alone. Ben stays cut off from the service."""
+    world.cut(ANNA, None)
+    world.cut(BEN, None)
+    world.restore_host(backup)
+    world.start(NEWCOMER, Role.STORAGE)  # its admission is an entry that the lost log lacks
+    await asyncio.sleep(20)
+    world.reconnect(ANNA, None)
+    await asyncio.sleep(20)
+    assert world.lost_entries
 
 
 def test_a_restored_host_takes_the_log_from_a_peer_that_comes_much_later() -> None:
-    async def story() -> None:
-        world = await started(ANNA)
+    async def scenario() -> None:
+        world = await start_run(ANNA)
         backup = world.backup()
         await world.until_all_move(10, 60)
         await asyncio.sleep(0.3)
         world.cut(ANNA, None)
-        await world.restore_host(backup)
+        world.restore_host(backup)
         await asyncio.sleep(100)
         world.cuts.clear()
         await world.until_all_move(3, 60)
-        assert not world.has_lost_lines
-        assert not has_gone_back(world)
-        world.check()
+        assert not world.lost_entries
+        assert not world.rollbacks()
+        check_all(world)
 
-    run(story())
+    run(scenario())
 
 
-def test_a_backup_from_before_the_peers_came_loses_no_merge() -> None:
-    """Their copies of the log began after their admission, so none led on from the backup."""
+def test_a_backup_from_before_the_peers_came_loses_no_round() -> None:
+    """Their copies of the log begin after their admission, so none continues the backup."""
 
-    async def story() -> None:
-        world, backup = await backed_up_before_peers_came(10)
-        before = coordinator_of(world).num_rounds
-        await world.restore_host(backup)
+    async def scenario() -> None:
+        world, backup = await run_with_early_backup(10)
+        num_rounds = world.coordinator.num_rounds
+        world.restore_host(backup)
         await world.until_all_move(2, 60)
-        assert coordinator_of(world).num_rounds > before
-        world.check()
+        assert world.coordinator.num_rounds > num_rounds
+        check_all(world)
 
-    run(story())
+    run(scenario())
 
 
 def test_a_peer_counts_again_after_the_host_skipped_its_deltas() -> None:
-    """The restored host went on from a checkpoint after it had left. Its reducer, which gave the
-    lines, still knew its deltas.
-    """
+    """The restored host continues from a checkpoint, but the reducer remembers those deltas."""
 
-    async def story() -> None:
-        world, backup = await backed_up_before_peers_came(40)
-        away = min({ANNA, BEN} - {task.reducer for task in coordinator_of(world).plan.tasks})
-        agent_of(world, away).leave("it was asked to")
+    async def scenario() -> None:
+        world, backup = await run_with_early_backup(40)
+        absent = first_non_reducer(world, ANNA, BEN)
+        world.agent(absent).leave("it was asked to")
         world.start(CLEO)  # a checkpoint follows its admission
         await asyncio.sleep(20)
-        await world.restore_host(backup)
+        world.restore_host(backup)
         await asyncio.sleep(30)
-        world.start(away)
+        world.start(absent)
         await world.until_all_move(2, 20)
 
-    run(story())
+    run(scenario())
 
 
 def test_a_peer_counts_again_after_the_host_lost_its_deltas() -> None:
-    """It numbered its deltas as the older log had them, and its reducer took them for merged ones."""
+    """It numbers its deltas by the older log, and its reducer must not take them for merged."""
 
-    async def story() -> None:
-        world = await started(ANNA, BEN, CLEO)
+    async def scenario() -> None:
+        world = await start_run(ANNA, BEN, CLEO)
         backup = world.backup()
         await world.until_all_move(20, 60)
-        away = min({ANNA, BEN, CLEO} - {task.reducer for task in coordinator_of(world).plan.tasks})
-        agent_of(world, away).leave("it was asked to")
+        absent = first_non_reducer(world, ANNA, BEN, CLEO)
+        world.agent(absent).leave("it was asked to")
         await asyncio.sleep(5)
-        for name in (ANNA, BEN, CLEO):
-            world.cut(name, None)
-        await world.restore_host(backup)
-        world.start("newcomer")  # with its admission the service writes an entry of its own
+        for peer in (ANNA, BEN, CLEO):
+            world.cut(peer, None)
+        world.restore_host(backup)
+        world.start(NEWCOMER)  # its admission is an entry that the lost log lacks
         await asyncio.sleep(20)
         world.cuts.clear()
         await asyncio.sleep(60)
-        assert any(event == "log-lost" for _, _, event, _ in world.events)
-        world.start(away)
+        assert world.events_of("service", "log-lost")
+        world.start(absent)
         await world.until_all_move(2, 30)
 
-    run(story())
-
-
-async def go_back(world: World) -> None:
-    """As the service does by itself where no peer has the newest weights: peers keep their
-    progress.
-    """
-    assert world.service is not None
-    known = coordinator_of(world).recovery.history[DENSE]
-    before = next(one for one in reversed(known) if one != known[-1])
-    await world.service._order(
-        log.Rollback(((DENSE, before),), "no peer has the newest weights", keeps_progress=True)
-    )
-
-
-async def lose_entries(world: World, backup: simulated.Backup) -> None:
-    """The host goes on from an older copy with Anna alone. Ben is still away."""
-    for name in (ANNA, BEN):
-        world.cut(name, None)
-    await world.restore_host(backup)
-    # with its admission the service writes an entry of its own
-    world.start("newcomer", Role.STORAGE)
-    await asyncio.sleep(20)
-    world.cuts.remove(frozenset((ANNA, None)))
-    await asyncio.sleep(20)
-    assert world.has_lost_lines
+    run(scenario())
 
 
 def test_a_delta_that_a_lost_rollback_made_void_does_not_count_when_it_comes_late() -> None:
-    """Its trainer had encoded the same steps anew, so they counted twice."""
+    """Its trainer has encoded the same steps anew, so they would count twice."""
 
-    async def story() -> None:
-        world = await started(ANNA, BEN)
-        ben = agent_of(world, BEN)
-        progress = ben.replica.progress[DENSE]
-        await world.until(lambda: progress.delta is None)
-        for name in (HOST, ANNA):
-            world.cut(BEN, name)
-        await world.until(lambda: progress.delta is not None)
-        assert ben._offering is not None
-        late, delta, backup = ben._offering._sent(DENSE), progress.delta, world.backup()
-        await go_back(world)
-        await world.until(lambda: progress.delta is not delta, 30)
+    async def scenario() -> None:
+        world = await start_run(ANNA, BEN)
+        await world.until(lambda: not world.delta_in_flight(BEN, DENSE))
+        world.cut(BEN, HOST)
+        world.cut(BEN, ANNA)
+        await world.until(lambda: world.delta_in_flight(BEN, DENSE))
+        void_delta = world.delta_in_flight(BEN, DENSE)
+        void_offer = world.offer_of(BEN, DENSE)
+        backup = world.backup()
+        await roll_back_keeping_progress(world)
+        await world.until(lambda: world.delta_in_flight(BEN, DENSE) is not void_delta, 30)
+
         await lose_entries(world, backup)
-        world.cut(BEN, PeerId("newcomer"))
-        world.cuts.remove(frozenset((BEN, None)))
-        await world.until(lambda: ben.connection.is_open)
-        world.deliver_late(BEN, *late)
+        world.cut(BEN, NEWCOMER)
+        world.reconnect(BEN, None)
+        await world.until(lambda: world.agent(BEN).session.is_open)
+        world.deliver_late(void_offer)
         await asyncio.sleep(10)
         world.cuts.clear()
         await world.until_all_move(2, 120)
-        world.check()
+        check_all(world)
 
-    run(story())
+    run(scenario())
 
 
-def test_a_delta_from_after_a_lost_rollback_does_not_count_after_another_rollback() -> None:
-    """Its stamp fits again then, but its trainer takes it for void as soon as it applies the older
-    log.
-    """
+def test_a_delta_from_after_a_lost_rollback_does_not_count_after_another_rollback(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Its stamp fits again, but its trainer takes it for void once it applies the older log."""
 
-    async def story() -> None:
-        world = await started(ANNA, BEN)
-        replica, backup = agent_of(world, BEN).replica, world.backup()
-        await go_back(world)
-        await world.until(
-            lambda: (
-                (delta := replica.progress[DENSE].delta) is not None
-                and delta.stamp.num_rollbacks == 1
-            )
-        )
-        for name in (HOST, ANNA):
-            world.cut(BEN, name)
+    async def scenario() -> None:
+        world = await start_run(ANNA, BEN)
+        backup = world.backup()
+        await roll_back_keeping_progress(world)
+
+        def has_delta_from_after_rollback() -> bool:
+            delta = world.delta_in_flight(BEN, DENSE)
+            return delta is not None and delta.stamp.num_rollbacks == 1
+
+        await world.until(has_delta_from_after_rollback)
+        world.cut(BEN, HOST)
+        world.cut(BEN, ANNA)
         await lose_entries(world, backup)
-        # Ben hears of the older log and gets its weights, but does not apply them yet
-        async with replica.lock:
-            world.cuts.clear()
-            world.cut(BEN, PeerId("newcomer"))
-            await world.until(lambda: DENSE in replica._here)
-            await go_back(world)
-            await asyncio.sleep(60)
+
+        # Ben receives the older log and fetches its weights, but does not apply them yet.
+        may_apply = stop_applying(monkeypatch, world, BEN)
+        world.cuts.clear()
+        world.cut(BEN, NEWCOMER)
+        await world.until(lambda: DENSE in world.agent(BEN).replica.fetcher._fetched)
+        await roll_back_keeping_progress(world)
+        await asyncio.sleep(60)
+
+        may_apply.set()
         world.cuts.clear()
         await world.until_all_move(2, 120)
-        world.check()
+        check_all(world)
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.parametrize("host_files", ["older", "newer", "none"])
-def test_a_run_goes_on_where_no_peer_has_the_weights_of_the_restored_log(host_files: str) -> None:
-    """Peers named their weights by the numbers of lost entries, which the service took for those
-    of its own log.
-    """
+def test_a_run_goes_on_if_no_peer_has_the_weights_of_the_restored_log(host_files: str) -> None:
+    """Peers name their weights by the numbers of lost entries, which mean nothing in that log."""
 
-    async def story() -> None:
-        world = await started(ANNA, BEN)
-        files = world.backup()[2]
+    async def scenario() -> None:
+        world = await start_run(ANNA, BEN)
+        older_files = world.backup().files
         await world.until_all_move(3, 60)  # it takes time to copy the folder of a running host
-        lines, rows, _ = world.backup()
+        backup = world.backup()
         await world.until_all_move(3, 60)
-        await go_back(world)  # peers delete the files that led to their earlier weights
+        await roll_back_keeping_progress(world)  # peers delete the files of their earlier weights
         await world.until_all_move(8, 60)
-        await lose_entries(
-            world,
-            (lines, rows, {"older": files, "newer": world.backup()[2], "none": {}}[host_files]),
-        )
+
+        files = {"older": older_files, "newer": world.backup().files, "none": {}}
+        await lose_entries(world, replace(backup, files=files[host_files]))
         world.cuts.clear()
         await world.until_all_move(2, 3 * world.manifest.rounds.rollback_s)
-        assert has_gone_back(world)
-        world.check_equal()
+        assert world.rollbacks()
+        check_equal_weights(world)
 
-    run(story())
+    run(scenario())
+
+
+# ---------------------------------------------------------------- hosts and peers that are away
 
 
 def test_a_host_that_never_restarted_knows_peers_that_left_long_ago(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Only a restarted service read their rows: it admitted them again, or crashed where it forgot
-    one between its hello and the answer.
-    """
+    """It has dropped them from memory, so it must read their rows like a restarted one."""
     monkeypatch.setattr(roster, "MAX_ABSENT", 0)
     monkeypatch.setattr(run_state, "ENTRIES_PER_CHECKPOINT", 5)
 
-    async def story() -> None:
-        world = await started(ANNA, BEN)
-        agent_of(world, BEN).leave("it was asked to")
+    async def scenario() -> None:
+        world = await start_run(ANNA, BEN)
+        world.agent(BEN).leave("it was asked to")
         await asyncio.sleep(30)
-        assert BEN not in coordinator_of(world).peers
+        assert BEN not in world.coordinator.peers
         world.start(BEN)
         await world.until_all_move(2, 30)
-        assert [
-            line.entry.peer for line in world.entries() if isinstance(line.entry, log.Admitted)
-        ].count(BEN) == 1
-        world.check()
+        entries = [logged.entry for logged in world.entries()]
+        admitted = [entry.peer for entry in entries if isinstance(entry, log.Admitted)]
+        assert admitted.count(BEN) == 1
+        check_all(world)
 
-    run(story())
+    run(scenario())
 
 
 def test_peers_train_on_while_the_host_speaks_another_protocol(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def attend(*_: object) -> None:
+    async def refuse(*_args: object) -> None:
         raise VersionMismatch("the host has a newer decentra")
 
-    async def story() -> None:
-        world = await started(ANNA, BEN)
+    async def scenario() -> None:
+        world = await start_run(ANNA, BEN)
+        trainer = world.machines[ANNA].trainer
+        steps_before = trainer.num_steps
         with monkeypatch.context() as patch:
-            patch.setattr(Away, "attend", attend)
+            patch.setattr(SimServiceClient, "attend", refuse)
             world.crash_service()
-            before = agent_of(world, ANNA).counters().num_steps
             await asyncio.sleep(30)
-        assert agent_of(world, ANNA).counters().num_steps >= before + 0.9 * 30 / world.step_s
-        await world.start_service()
+        assert trainer.num_steps >= steps_before + 0.9 * 30 / world.step_s
+        world.start_service()
         await world.until_all_move(2, 60)
-        world.check()
+        check_all(world)
 
-    run(story())
+    run(scenario())
 
 
 def test_messages_do_not_pile_up_at_a_host_with_a_full_disk(
@@ -489,88 +360,86 @@ def test_messages_do_not_pile_up_at_a_host_with_a_full_disk(
 ) -> None:
     monkeypatch.setattr(service, "MAX_QUEUED_JOBS", 20)
 
-    async def story() -> None:
-        world = await started(ANNA, BEN)
-        world.journal.is_full = True
+    async def scenario() -> None:
+        world = await start_run(ANNA, BEN)
+        world.log_store.is_full = True
         await asyncio.sleep(300)
-        assert world.service is not None
-        assert world.service._queue.qsize() <= 20
-        world.journal.is_full = False
+        assert probes.num_queued(world.service) <= 20
+        world.log_store.is_full = False
         await world.until_all_move(2, 60)
-        world.check()
+        check_all(world)
 
-    run(story())
+    run(scenario())
 
 
-def test_a_peer_sleeps_with_a_delta_on_its_way_through_a_rollback_and_many_merges() -> None:
-    async def story() -> None:
-        world = await started(ANNA, BEN)
-        coordinator = coordinator_of(world)
-        await world.until(lambda: agent_of(world, BEN).replica.progress[DENSE].delta is not None)
-        world.machines[BEN].awake_at = asyncio.get_running_loop().time() + 120
-        await world.order("return", str((before := coordinator.number) - 3))
+def test_a_peer_sleeps_through_a_rollback_and_many_rounds_with_a_delta_in_flight() -> None:
+    async def scenario() -> None:
+        world = await start_run(ANNA, BEN)
+        await world.until(lambda: world.delta_in_flight(BEN, DENSE))
+        world.machines[BEN].suspend(120)
+        number = world.coordinator.number
+        await world.order("return", str(number - 3))
         await asyncio.sleep(120)
-        assert coordinator.number > before + 64
+        assert world.coordinator.number > number + 64
         await world.until_all_move(2, 60)
-        world.check()
+        check_all(world)
 
-    run(story())
+    run(scenario())
 
 
-def test_a_peer_that_was_alone_does_not_outweigh_the_others() -> None:
-    async def story() -> None:
-        world = await started(ANNA, BEN, CLEO, outer={"rule": "average", "lr": 1.0})
-        await world.until(lambda: agent_of(world, CLEO).replica.progress[DENSE].delta is None)
+def test_a_peer_that_trained_alone_does_not_outweigh_the_others() -> None:
+    async def scenario() -> None:
+        world = await start_run(ANNA, BEN, CLEO, outer={"rule": "average", "lr": 1.0})
+        await world.until(lambda: not world.delta_in_flight(CLEO, DENSE))
         world.cut(CLEO, None)
-        loop = world.machines[CLEO].loop
-        assert loop is not None
-        loop.values[DENSE] = loop.values[DENSE] + 1000.0  # which shows its share in the weights
+        live_weights = world.machines[CLEO].trainer.values
+        live_weights[DENSE] = live_weights[DENSE] + 1000.0  # marks its share in the run's weights
         await asyncio.sleep(60)
         world.cuts.clear()
         await world.until_all_move(3, 60)
-        assert agent_of(world, HOST).replica.weights[DENSE].values_N.mean() < 1
-        trained = sum(agent_of(world, name).counters().num_tokens for name in (ANNA, BEN, CLEO))
-        assert 0.5 * trained < coordinator_of(world).fragment_states[DENSE].num_tokens <= trained
 
-    run(story())
+        assert world.agent(HOST).replica.weights[DENSE].values_N.mean() < 1
+        num_trained = sum(process.trainer.totals.num_tokens for process in world.trainer_processes)
+        num_counted = world.coordinator.fragment_states[DENSE].num_tokens
+        assert 0.5 * num_trained < num_counted <= num_trained
+
+    run(scenario())
 
 
 # ---------------------------------------------------------------- the end
 
 
-@pytest.mark.parametrize("num_steps", [None, 200], ids=["stop", "steps done"])
-def test_the_last_peers_stay_until_the_host_has_the_result(num_steps: int | None) -> None:
-    async def story() -> None:
-        world = await started(ANNA, BEN, num_steps=num_steps)
+@pytest.mark.parametrize("max_steps", [None, 200], ids=["stop", "steps done"])
+def test_the_last_peers_stay_until_the_host_has_the_result(max_steps: int | None) -> None:
+    async def scenario() -> None:
+        world = await start_run(ANNA, BEN, max_steps=max_steps)
+        host_weights = world.agent(HOST).replica.weights
         world.machines[HOST].disk.is_full = True
         await world.until_all_move(2, 60)
-        if num_steps is None:
+        if max_steps is None:
             await world.order("stop", "enough")
         await asyncio.sleep(150)
-        replica, world.machines[HOST].disk.is_full = agent_of(world, HOST).replica, False
-        await world.until(
-            lambda: all(world.machines[name].agent is None for name in (ANNA, BEN)), 30
-        )
-        assert {f: one.digest for f, one in replica.weights.items()} == world.machines[
-            ANNA
-        ].last_weights
-        assert not has_gone_back(world)
 
-    run(story())
+        world.machines[HOST].disk.is_full = False
+        trainers = [world.machines[ANNA], world.machines[BEN]]
+        await world.until(lambda: all(machine.agent is None for machine in trainers), 30)
+        assert host_weights.digests() == world.machines[ANNA].last_weights
+        assert not world.rollbacks()
+
+    run(scenario())
 
 
 def test_a_peer_that_missed_the_end_gets_the_result_from_the_host() -> None:
-    async def story() -> None:
-        world = await started(ANNA, BEN)
+    async def scenario() -> None:
+        world = await start_run(ANNA, BEN)
+        host = world.machines[HOST]
         for other in (None, HOST, ANNA):
             world.cut(BEN, other)
         await asyncio.sleep(20)
         await world.order("stop", "enough")
-        await world.until(lambda: world.machines[HOST].last_weights, 60)
+        await world.until(lambda: host.last_weights, 60)
         await asyncio.sleep(60)
         world.cuts.clear()
-        await world.until(
-            lambda: world.machines[BEN].last_weights == world.machines[HOST].last_weights, 60
-        )
+        await world.until(lambda: world.machines[BEN].last_weights == host.last_weights, 60)
 
-    run(story())
+    run(scenario())

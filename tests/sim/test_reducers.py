@@ -1,101 +1,166 @@
-"""A reducer that dies after it has taken the deltas: another one merges the same bytes. And a power
-cut at all peers.
-"""
+"""Reducers and witnesses that crash, lag or get misleading messages do not stop a run."""
 
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
+from itertools import count
 
-from decentra.ids import PeerId
+import pytest
+
+from decentra.gossip.messages import UpdateHeader
+from decentra.ids import FragmentId, PeerId, digest_of
 from decentra.protocol import log
 from decentra.protocol.messages import Role
+from tests.sim import probes
 from tests.sim.clock import run
-from tests.sim.world import World
+from tests.sim.invariants import check_all
+from tests.sim.small_run import ANNA, BEN, CLEO, DENSE, HOST
+from tests.sim.world import Offer, World, start_run
 
-NAMES = ("anna", "ben", "cleo")
+
+def merged_serials(world: World, fragment: FragmentId) -> set[tuple[PeerId, int]]:
+    """Returns the sender and the serial number of each delta of a fragment in the log."""
+    merged = set()
+    for logged in world.entries():
+        for peer, delta in log.taken(logged.entry):
+            if delta.fragment == fragment:
+                merged.add((peer, delta.serial))
+    return merged
 
 
-def test_another_peer_merges_what_a_dead_reducer_had() -> None:
-    world = World(3, latency_s=0.5)
-
-    async def story() -> None:
-        await world.start_service()
-        for name in NAMES:
+def test_another_peer_merges_the_deltas_that_a_dead_reducer_had() -> None:
+    async def scenario() -> None:
+        world = World(3, latency_s=0.5)
+        world.start_service()
+        for name in (ANNA, BEN, CLEO):
             world.start(name)
-        world.start("host", Role.STORAGE)
-        await world.until(lambda: world.num_rounds >= 3)
-        assert world.service is not None
-        reducer = world.service.coordinator.plan.tasks[0].reducer
-        agent = world.machines[reducer].agent
-        assert agent is not None
-        await world.until(
-            lambda: any(len(inbox) > 1 for inbox in agent.merging.reducer.inbox.values())
-        )
-        fragment, inbox = next(
-            (f, dict(inbox)) for f, inbox in agent.merging.reducer.inbox.items() if len(inbox) > 1
-        )
+        world.start(HOST, Role.STORAGE)
+        await world.until_commits(3)
+
+        reducer = probes.assignment_of(world.coordinator, DENSE).reducer
+        inbox = world.agent(reducer).reducer.inbox(DENSE)
+        await world.until(lambda: len(inbox.deltas) > 1)
         world.crash(reducer)
-        lost = {
-            (peer, one.sent.stamp.serial)
-            for peer, one in inbox.items()
-            if one.packet and peer != reducer
-        }
+        orphaned = set()
+        for peer, delta in inbox.deltas.items():
+            if delta.packet and peer != reducer:
+                orphaned.add((peer, delta.header.stamp.serial))
 
-        def taken() -> set[tuple[PeerId, int]]:
-            found = [log.taken(line.entry) for line in world.entries()]
-            return {
-                (peer, one.serial)
-                for some in found
-                for peer, one in some
-                if one.fragment == fragment
-            }
-
-        await world.until(lambda: lost <= taken(), 60)
+        await world.until(lambda: orphaned <= merged_serials(world, DENSE), 60)
         world.start(reducer)
-        before = world.num_rounds
-        await world.until(lambda: world.num_rounds >= before + 3)
+        await world.until_commits(3)
         await asyncio.sleep(1)
-        world.check()
+        check_all(world)
 
-    run(story())
-
-
-def test_a_power_cut_at_all_peers_loses_no_merge() -> None:
-    """Their notes of what is on disk are some seconds old then, and the newest updates lie beside
-    them.
-    """
-    world = World(7, step_s=0.05)
-
-    async def story() -> None:
-        await world.start_service()
-        world.start("host", Role.STORAGE)
-        world.start("anna")
-        await world.until(lambda: world.num_rounds >= 20)
-        for name in ("host", "anna"):
-            world.crash(name)
-        before = world.num_rounds
-        world.start("host", Role.STORAGE)
-        world.start("anna")
-        await world.until(lambda: world.num_rounds >= before + 3)
-        assert not any(isinstance(line.entry, log.Rollback) for line in world.entries())
-        world.check()
-
-    run(story())
+    run(scenario())
 
 
 def test_two_storage_peers_do_not_wait_for_each_other() -> None:
-    """Where a reducer was away for a moment, each of them went on to wait for the other's updates."""
-    world = World()
+    """While a reducer is away, neither may subscribe to the other and stay there."""
 
-    async def story() -> None:
-        await world.start_service()
-        for name in ("host", "storage"):
-            world.start(name, Role.STORAGE)
+    async def scenario() -> None:
+        world = World()
+        world.start_host()
+        world.start("storage", Role.STORAGE)
         for _ in range(3):
-            world.start("anna")
-            before = world.num_rounds
-            await world.until(lambda before=before: world.num_rounds >= before + 3, 60)
-            world.crash("anna")
+            world.start(ANNA)
+            await world.until_commits(3, 60)
+            world.crash(ANNA)
             await asyncio.sleep(1)
 
-    run(story())
+    run(scenario())
+
+
+def test_a_witness_subscribes_again_after_it_dropped_its_streams_twice_in_a_row(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Several late updates make it do that after its link broke."""
+
+    async def scenario() -> None:
+        world = await start_run(ANNA)
+        witness = probes.assignment_of(world.coordinator, DENSE).witness
+        subscriptions = world.agent(witness).subscriptions
+
+        def refresh_and_drop_again() -> None:
+            monkeypatch.undo()
+            subscriptions.refresh()
+            subscriptions.drop_all()
+
+        monkeypatch.setattr(subscriptions, "refresh", refresh_and_drop_again)
+        subscriptions.drop_all()
+        await world.until_all_move(3, 60)
+
+    run(scenario())
+
+
+def test_peers_that_keep_offering_void_deltas_do_not_stop_a_fragment() -> None:
+    """Each refusal names a delta that its sender has already replaced with the next one."""
+
+    async def scenario() -> None:
+        world = await start_run(ANNA, BEN, CLEO, latency_s=0.05)
+        await world.until(lambda: world.delta_in_flight(BEN, DENSE))
+        offer = world.offer_of(BEN, DENSE)
+
+        async def flood() -> None:
+            for serial in count(10**6):
+                stamp = replace(offer.header.stamp, serial=serial, num_rollbacks=7)
+                sender = CLEO if serial % 2 else BEN
+                world.deliver_late(Offer(sender, replace(offer.header, stamp=stamp), offer.packet))
+                await asyncio.sleep(0.02)
+
+        flooding = asyncio.create_task(flood())
+        await world.until_rounds(10, 60)
+        flooding.cancel()
+
+    run(scenario())
+
+
+def test_a_late_update_of_a_former_reducer_does_not_stop_a_fragment() -> None:
+    """The witness checks the update that came last, while the service waits for the other one."""
+
+    async def scenario() -> None:
+        world = await start_run(ANNA, BEN, latency_s=0.2)
+        coordinator = world.coordinator
+        witness = probes.assignment_of(coordinator, DENSE).witness
+
+        def is_between_rounds() -> bool:
+            has_update = probes.pending_report(coordinator, DENSE) is not None
+            return not has_update and not probes.has_witness_report(coordinator, DENSE)
+
+        await world.until(is_between_rounds)
+        world.machines[witness].suspend(6)  # which holds back its report on the next update
+        await asyncio.sleep(5)
+        start = probes.pending_report(coordinator, DENSE).start
+        packet = next(offer.packet for offer in world.offers if offer.header.fragment == DENSE)
+        for peer in world.machines:
+            world.agent(peer).cache.add([UpdateHeader(DENSE, start, digest_of(packet), packet)])
+        await world.until_all_move(2, 30)
+        check_all(world)
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("duty", ["reducer", "witness"])
+def test_the_others_do_not_wait_for_a_full_disk(duty: str) -> None:
+    async def scenario() -> None:
+        world = await start_run(ANNA, BEN)
+        peer = getattr(probes.assignment_of(world.coordinator, DENSE), duty)
+        world.machines[peer].disk.is_full = True
+        await world.until_rounds(3, world.manifest.rounds.merge_s)
+
+    run(scenario())
+
+
+def test_a_run_goes_on_after_a_rollback_of_one_round() -> None:
+    """The reducer must not take its old update of these weights for a new one."""
+
+    async def scenario() -> None:
+        world = await start_run(ANNA)
+        await asyncio.sleep(0.3)
+        await world.order("return", str(world.coordinator.fragment_states[DENSE].entry - 1))
+        assert world.rollbacks()
+        await world.until_all_move(2, 20)
+        check_all(world)
+
+    run(scenario())

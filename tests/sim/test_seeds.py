@@ -6,26 +6,26 @@ import asyncio
 
 import pytest
 
-from decentra.protocol.messages import Role
 from tests.sim.clock import run
+from tests.sim.invariants import check_all
 from tests.sim.seeds import simulate
+from tests.sim.small_run import ANNA, BEN
 from tests.sim.world import World
 
 
-def test_two_peers_and_a_host_merge_rounds() -> None:
-    async def story() -> None:
+def test_two_trainers_and_a_host_commit_updates() -> None:
+    async def scenario() -> None:
         world = World()
-        await world.start_service()
-        world.start("host", Role.STORAGE)
-        for name in ("anna", "ben"):
-            world.start(name)
-        await world.until(lambda: world.num_rounds >= 5, 60)
+        world.start_host()
+        world.start(ANNA)
+        world.start(BEN)
+        await world.until_commits(5, 60)
         await asyncio.sleep(0.2)
-        world.check()
+        check_all(world)
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_random_histories(seed: int) -> None:
+def test_a_run_survives_random_faults(seed: int) -> None:
     assert not simulate(seed).violation

@@ -507,10 +507,10 @@ async def reconnect(client: AveragingClient, message: Hello, entries: Sequence[b
         lambda: message,
         lambda _: None,
         entries_after,
-        was_welcome=True,
+        was_admitted=True,
     )
     running = asyncio.create_task(session.run())
-    await until(lambda: session.peers or running.done())
+    await until(lambda: session.view.peers or running.done())
     if running.done():
         await running
     running.cancel()

@@ -1,6 +1,4 @@
-"""A peer as reducer: a delta that would spoil the model costs its sender a merge, and neither the
-others nor the reducer.
-"""
+"""A delta that would spoil the model costs its sender a round, and costs the others nothing."""
 
 from __future__ import annotations
 
@@ -12,73 +10,92 @@ import torch
 from decentra.compression.packet import encode_packet
 from decentra.config import Manifest, parse_config
 from decentra.gossip.messages import DeltaHeader
-from decentra.ids import FragmentId, PeerId
+from decentra.ids import PeerId
+from decentra.peer.merge import merge
 from decentra.peer.reducer import Reducer
 from decentra.protocol.messages import IncludedDelta, Stamp
 from decentra.storage.files import Blobs
 from decentra.storage.fragment_store import FragmentStore, digest_of_weights
 from tests.unit.compression.helpers import large_fragment, vector
 
-ANNA, MALLORY = PeerId("anna"), PeerId("mallory")
+ANNA = PeerId("anna")
+MALLORY = PeerId("mallory")
+FRAGMENT = large_fragment()
+NUM_TOKENS = 100
 
 
-@pytest.mark.parametrize("codec_name", ["fp32", "int2", "topk256"])
-def test_a_delta_beyond_measure_is_left_out(tmp_path: Path, codec_name: str) -> None:
-    fragment = large_fragment()
-    weights = FragmentStore(fragment, Blobs(tmp_path))
-    start_N = torch.zeros(fragment.num_elements)
-    weights.replace_by(1, digest_of_weights(start_N), start_N)
-    reducer = Reducer(
-        parse_config(Manifest, {"name": "m", "codec": {"name": codec_name}}, "test"),
-        {fragment.id: weights},
-    )
+@pytest.fixture
+def store(tmp_path: Path) -> FragmentStore:
+    zeros_N = torch.zeros(FRAGMENT.num_elements)
+    empty = FragmentStore.empty(FRAGMENT, Blobs(tmp_path))
+    return empty.overwrite(1, digest_of_weights(zeros_N), zeros_N)
+
+
+def new_reducer(**sections: object) -> Reducer:
+    return Reducer(parse_config(Manifest, {"name": "m", **sections}, "test"))
+
+
+def offer(reducer: Reducer, sender: PeerId, stamp: Stamp, packet: bytes) -> None:
+    header = DeltaHeader(FRAGMENT.id, stamp, (NUM_TOKENS,), len(packet))
+    reducer.receive(sender, header, packet, now=0.0)
+
+
+def merged_senders(reducer: Reducer, store: FragmentStore) -> list[PeerId]:
+    """Merges the deltas that wait, and returns the senders of those in the update."""
+    job = reducer.start_merge(store)
+    result = merge(job)
+    reducer.finish_merge(job, result)
+    assert (result.update is not None) == bool(result.report.included)
+    return [delta.peer for delta in result.report.included]
+
+
+@pytest.mark.parametrize("codec", ["fp32", "int2", "topk256"])
+def test_a_delta_with_huge_values_is_left_out(store: FragmentStore, codec: str) -> None:
+    reducer = new_reducer(codec={"name": codec})
+    signs_N = vector(FRAGMENT.num_elements, 1).sign()
     for peer, size in ((ANNA, 1e-3), (MALLORY, 3.4e38)):
-        packet = encode_packet(fragment, vector(fragment.num_elements, 1).sign() * size, codec_name)
-        reducer.take(
-            peer, DeltaHeader(fragment.id, Stamp(peer, 1), (100,), len(packet)), packet, 0.0
-        )
-    report, made = reducer.merge(fragment.id)
-    assert made is not None
-    assert [one.peer for one in report.included] == [ANNA]
+        offer(reducer, peer, Stamp(peer, 1), encode_packet(FRAGMENT, signs_N * size, codec))
+    assert merged_senders(reducer, store) == [ANNA]
 
 
-def test_damaged_deltas_do_not_keep_out_a_peer_that_was_refused_before(tmp_path: Path) -> None:
-    fragment = large_fragment()
-    weights, start_N = FragmentStore(fragment, Blobs(tmp_path)), torch.zeros(fragment.num_elements)
-    weights.replace_by(1, digest_of_weights(start_N), start_N)
-    reducer = Reducer(parse_config(Manifest, {"name": "m"}, "test"), {fragment.id: weights})
+def test_damaged_deltas_do_not_keep_out_a_peer_that_was_refused_before(
+    store: FragmentStore,
+) -> None:
+    reducer = new_reducer()
     for _ in range(2):
-        reducer.drop(fragment.id, [IncludedDelta(ANNA, Stamp("old", 1), 100)])
-    packet, included = (
-        encode_packet(fragment, vector(fragment.num_elements, 1), "fp32"),
-        list[PeerId](),
-    )
-    reducer.take(ANNA, DeltaHeader(fragment.id, Stamp(ANNA, 1), (100,), len(packet)), packet, 0.0)
+        reducer.inbox(FRAGMENT.id).drop_stale([IncludedDelta(ANNA, Stamp("old", 1), NUM_TOKENS)])
+    packet = encode_packet(FRAGMENT, vector(FRAGMENT.num_elements, 1), "fp32")
+    offer(reducer, ANNA, Stamp(ANNA, 1), packet)
+    senders = []
     for serial in range(3):
-        reducer.take(
-            MALLORY, DeltaHeader(fragment.id, Stamp(MALLORY, serial), (100,), 4), b"junk", 0.0
-        )
-        included += (one.peer for one in reducer.merge(fragment.id)[0].included)
-    assert included == [ANNA]
+        offer(reducer, MALLORY, Stamp(MALLORY, serial), b"junk")
+        senders += merged_senders(reducer, store)
+    assert senders == [ANNA]
+
+
+def test_a_damaged_delta_does_not_take_its_successor_with_it(store: FragmentStore) -> None:
+    reducer = new_reducer()
+    offer(reducer, ANNA, Stamp(ANNA, 1), b"junk")
+    job = reducer.start_merge(store)
+    packet = encode_packet(FRAGMENT, vector(FRAGMENT.num_elements, 1), "fp32")
+    offer(reducer, ANNA, Stamp(ANNA, 2), packet)  # while the worker runs the job
+    reducer.finish_merge(job, merge(job))
+    assert merged_senders(reducer, store) == [ANNA]
 
 
 def test_a_refusal_spares_a_delta_that_was_offered_again_meanwhile() -> None:
-    """After a start of the service the refusal and the trainer's new offer come at about the same
-    time.
-    """
-    reducer, fragment = (
-        Reducer(parse_config(Manifest, {"name": "m"}, "test"), {}),
-        FragmentId("dense/0"),
-    )
-    old, new = Stamp("p", 1, service="old"), Stamp("p", 1, service="new")
-    for peer, stamp in ((ANNA, new), (MALLORY, old)):
-        reducer.take(peer, DeltaHeader(fragment, stamp, (100,), 1), b"1", 0.0)
-    reducer.drop(
-        fragment,
+    """After a restart of the service, the refusal and the new offer come at about the same time."""
+    reducer = new_reducer()
+    old_stamp = Stamp("p", 1, service="old")
+    new_stamp = Stamp("p", 1, service="new")
+    offer(reducer, ANNA, new_stamp, b"1")
+    offer(reducer, MALLORY, old_stamp, b"1")
+    inbox = reducer.inbox(FRAGMENT.id)
+    inbox.drop_stale(
         [
-            IncludedDelta(ANNA, old, 100),
-            IncludedDelta(MALLORY, old, 100),
-            IncludedDelta(MALLORY, new, 100),
-        ],
+            IncludedDelta(ANNA, old_stamp, NUM_TOKENS),
+            IncludedDelta(MALLORY, old_stamp, NUM_TOKENS),
+            IncludedDelta(MALLORY, new_stamp, NUM_TOKENS),
+        ]
     )
-    assert list(reducer.inbox[fragment]) == [ANNA]
+    assert list(inbox.deltas) == [ANNA]

@@ -1,69 +1,50 @@
-"""Updates on their way to all peers, in the simulated swarm: each one travels once."""
+"""Each update reaches all peers, and travels to each of them once."""
 
 from __future__ import annotations
 
 import asyncio
 
 from decentra.gossip.messages import Subscribe, UpdateHeader
-from decentra.ids import Digest, FragmentId
-from decentra.protocol.messages import Role
+from decentra.ids import Digest
+from decentra.peer.update_cache import UpdateCache
 from tests.sim.clock import run
+from tests.sim.small_run import ANNA, BEN, DENSE
 from tests.sim.world import World
 
-DENSE = FragmentId("dense/0")
+
+def test_the_same_update_is_cached_for_different_weights() -> None:
+    """After a rollback, a delta that is offered again can give the same update as before."""
+    cache = UpdateCache(max_per_fragment=2)
+    starts = (Digest("before"), Digest("after"))
+    for start in starts:
+        cache.add([UpdateHeader(DENSE, start, Digest("u"), b"")])
+    for start in starts:
+        assert cache.newest(DENSE, start) is not None
 
 
-def test_the_same_update_is_kept_for_other_weights() -> None:
-    """After a run went back, a delta that is offered again can give the same update. Its witness
-    did not find it, and the run stood still.
-    """
+def test_peers_that_subscribe_to_each_other_do_not_send_an_update_back_and_forth() -> None:
+    """Two peers do subscribe to each other for a moment when a fragment gets another reducer."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World()
-        await world.start_service()
-        anna = world.start("anna").agent
-        assert anna is not None
-        for start in (Digest("before"), Digest("after")):
-            anna.merging.keep([UpdateHeader(DENSE, start, Digest("u"), b"")])
-        assert all(
-            anna._updates.newest(DENSE, start) is not None
-            for start in (Digest("before"), Digest("after"))
-        )
+        world.start_host()
+        anna = world.start(ANNA).agent
+        ben = world.start(BEN).agent
+        await world.until_commits(3)
 
-    run(story())
-
-
-def test_peers_that_listen_to_each_other_do_not_send_an_update_back_and_forth() -> None:
-    """Two do for a moment when a fragment gets another reducer, and a model of 300 M parameters
-    took 60 times its updates then.
-    """
-
-    async def story() -> None:
-        world = World()
-        await world.start_service()
-        world.start("host", Role.STORAGE)
-        agents = [world.start(name).agent for name in ("anna", "ben")]
-        await world.until(lambda: world.num_rounds >= 3)
-        anna, ben = agents
-        assert anna is not None
-        assert ben is not None
-
-        async def bytes_of_merges(num: int) -> int:
-            before, until = (
-                anna.exchange.sent_bytes + ben.exchange.sent_bytes,
-                world.num_rounds + num,
-            )
-            await world.until(lambda: world.num_rounds >= until)
+        async def bytes_of_five_commits() -> int:
+            before = anna.exchange.sent_bytes + ben.exchange.sent_bytes
+            await world.until_commits(5)
             return anna.exchange.sent_bytes + ben.exchange.sent_bytes - before
 
-        usual = await bytes_of_merges(5)
-        want = Subscribe(((DENSE, anna.replica.weights[DENSE].digest),))
-        listening = [
-            asyncio.create_task(one.exchange.follow(other.hello.peer, want))
-            for one, other in ((anna, ben), (ben, anna))
+        usual_bytes = await bytes_of_five_commits()
+        request = Subscribe(((DENSE, anna.replica.weights[DENSE].digest),))
+        subscriptions = [
+            asyncio.create_task(anna.exchange.follow(BEN, request)),
+            asyncio.create_task(ben.exchange.follow(ANNA, request)),
         ]
-        assert await bytes_of_merges(5) < 2 * usual
-        for task in listening:
+        assert await bytes_of_five_commits() < 2 * usual_bytes
+        for task in subscriptions:
             task.cancel()
 
-    run(story())
+    run(scenario())

@@ -1,0 +1,102 @@
+"""Decides when this peer encodes its next deltas, and how far its trainer may run ahead."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from decentra.config import Manifest
+from decentra.ids import FragmentId
+from decentra.peer.session import ServiceSession
+from decentra.peer.tasks import Signal, loop_time
+from decentra.peer.trainer_sync import TrainerSync
+from decentra.protocol.stragglers import StragglerPolicy
+
+
+class DeltaSchedule:
+    """The timing of this peer's deltas. The deltas that are encoded together are a batch.
+
+    Attributes:
+        timer: Is set when an answer of this class may change by the passing of time alone.
+    """
+
+    def __init__(
+        self, manifest: Manifest, session: ServiceSession, trainer_sync: TrainerSync
+    ) -> None:
+        self.timer = Signal()
+        self._rounds = manifest.rounds
+        self._session = session
+        self._trainer_sync = trainer_sync
+        self._batch_steps = 0  # the trainer's steps at the newest batch
+        self._next_batch_at = 0.0
+        # The fragments of the newest batch, and when the log settled each.
+        self._settled_at: dict[FragmentId, float | None] = {}
+        self._stragglers = StragglerPolicy[FragmentId](manifest.rounds.cut_off_s)
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether no more steps follow that could reach the other peers."""
+        return self._trainer_sync.trainer.is_finished or self._session.view.swarm.is_stopping
+
+    def should_encode(self, now: float) -> bool:
+        """Returns whether the previous batch is settled and the next one is due."""
+        is_settled = self._poll_batch(now)
+        return (is_settled or self.is_ending) and self.is_due(now)
+
+    def is_due(self, now: float) -> bool:
+        """Returns whether it is this peer's turn, and enough steps and time have passed."""
+        trainer = self._trainer_sync.trainer
+        view = self._session.view
+        if trainer.is_paused or not self._session.is_open:
+            return False
+        if self.is_ending:
+            return True
+        if view.plan.turns and view.me not in view.plan.turns:
+            return False
+        if now < self._next_batch_at:
+            self.timer.set_at(self._next_batch_at)
+            return False
+        return trainer.totals.num_steps >= self._batch_steps + self._rounds.inner_steps
+
+    def start_batch(self, fragments: Iterable[FragmentId], began: float) -> None:
+        """Notes that deltas of these fragments were encoded, starting at time `began`."""
+        self._batch_steps = self._trainer_sync.trainer.totals.num_steps
+        self._next_batch_at = began + (self._rounds.every_s or 0.0)
+        self._stragglers.close(self._settled_at, self._settled(), began)
+        self._settled_at = dict.fromkeys(fragments)
+
+    def pace_trainer(self) -> None:
+        """Stops the trainer when the run ends, and between rounds if they do not overlap."""
+        trainer = self._trainer_sync.trainer
+        if self._session.view.swarm.is_stopping:
+            trainer.step_to(trainer.totals.num_steps)
+            return
+        if self._rounds.overlap:
+            return
+        is_settled = self._poll_batch(loop_time())
+        if not self._session.is_open or trainer.is_finished:
+            trainer.step_to(None)
+        elif is_settled:
+            trainer.step_to(self._batch_steps + self._rounds.inner_steps)
+        else:
+            trainer.step_to(self._batch_steps)
+
+    def _poll_batch(self, now: float) -> bool:
+        """Notes the newly settled deltas, and returns whether only stragglers are left."""
+        trackers = self._trainer_sync.trackers
+        for fragment, settled_at in self._settled_at.items():
+            is_in_flight = fragment in trackers and trackers[fragment].delta is not None
+            if settled_at is None and not is_in_flight:
+                self._settled_at[fragment] = now
+                self._stragglers.add(fragment, now)
+
+        settled = self._settled()
+        if len(settled) == len(self._settled_at):
+            return True
+        if self._stragglers.is_enough(self._settled_at, settled, now):
+            return True
+        if settled:
+            self.timer.set_at(self._stragglers.until(self._settled_at, settled))
+        return False
+
+    def _settled(self) -> dict[FragmentId, float]:
+        return {fragment: at for fragment, at in self._settled_at.items() if at is not None}

@@ -1,0 +1,104 @@
+"""Decides when a peer leaves after its trainer has made all its steps.
+
+It leaves once the log has all its progress. If the trainer asks for it, the peer also waits until
+the others are done, so that all end with the same weights.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from decentra.ipc.trainer_proxy import TrainerProxy
+from decentra.peer.delta_sender import DeltaSender
+from decentra.peer.heartbeat import HeartbeatSender
+from decentra.peer.replica import Replica
+from decentra.peer.session import ServiceSession
+from decentra.peer.tasks import loop_time
+from decentra.protocol.messages import PeerView, Role
+from decentra.runtime.system import Events
+
+POLL_S = 0.5
+ABSENT_HOST_S = 5.0  # how long a peer that wants to leave waits for a host that is away
+STALLED_S = 600.0  # how long it waits for the others if the log does not grow
+
+
+@dataclass(frozen=True)
+class Departure:
+    """Watches a trainer's peer until it may leave.
+
+    Attributes:
+        lease_s: The time after which the service takes a silent peer for gone.
+    """
+
+    session: ServiceSession
+    replica: Replica
+    trainer: TrainerProxy
+    sender: DeltaSender
+    heartbeats: HeartbeatSender
+    events: Events
+    lease_s: float
+
+    async def wait(self) -> str:
+        """Returns the reason for leaving, once it is time."""
+        await self.sender.is_done.wait()
+        previous = (0.0, 0)
+        unchanged_since = 0.0
+        announced = ""
+        while True:
+            unfinished = self._unfinished_trainers()
+            patience_s = self._patience_s(unfinished)
+            situation = (patience_s, self.replica.position)
+            if situation != previous:
+                previous = situation
+                unchanged_since = loop_time()
+                if self.sender.has_sent_all:
+                    self.heartbeats.send()
+            if loop_time() >= unchanged_since + patience_s:
+                return self._reason()
+
+            awaited = ", ".join(sorted(peer.name for peer in unfinished if peer.is_live))
+            if not awaited and loop_time() > unchanged_since + ABSENT_HOST_S:
+                awaited = "the host"
+            if self.sender.has_sent_all and awaited and awaited != announced:
+                announced = awaited
+                self._announce(awaited)
+            await asyncio.sleep(POLL_S)
+
+    def _unfinished_trainers(self) -> list[PeerView]:
+        """Returns the other trainers that are not done. They matter only once this peer is."""
+        if not self.sender.has_sent_all:
+            return []
+        view = self.session.view
+        trainers = [peer for peer in view.peers.values() if peer.role is Role.TRAINER]
+        return [peer for peer in trainers if peer.peer != view.me and not peer.is_done]
+
+    def _patience_s(self, unfinished: Sequence[PeerView]) -> float:
+        """Returns how long this peer stays if nothing changes."""
+        is_connected = self.session.is_open
+        if not self.sender.has_sent_all:
+            wants_to_leave = self.trainer.is_finished and not self.trainer.waits_for_others
+            return ABSENT_HOST_S if wants_to_leave and not is_connected else math.inf
+
+        is_last = is_connected and not any(peer.is_live for peer in unfinished)
+        host_has_weights = self.session.view.host_has(self.replica.log.fragment_states.values())
+        if not self.trainer.waits_for_others:
+            return self.lease_s if is_last and not host_has_weights else 0.0
+        if not (is_last and self.replica.is_up_to_date and host_has_weights):
+            return STALLED_S
+        return self.lease_s if unfinished else POLL_S  # an absent trainer may come back
+
+    def _reason(self) -> str:
+        if not self.sender.has_sent_all:
+            return "it has done its steps; the others lack the last ones, since the host is away"
+        if self.trainer.waits_for_others:
+            return "all peers have done their steps"
+        return "it has done its steps"
+
+    def _announce(self, awaited: str) -> None:
+        reason = (
+            f"done; waits for {awaited}, so that all end with the same model; Ctrl-C stops waiting"
+        )
+        self.events.emit("stays", reason=reason)

@@ -1,0 +1,104 @@
+"""Tells the averaging service that this peer is alive, how far it is, and whether it is slow."""
+
+from __future__ import annotations
+
+import asyncio
+
+from decentra.gossip.exchange import Exchange
+from decentra.ipc.trainer_proxy import Totals, TrainerProxy
+from decentra.peer.delta_sender import DeltaSender
+from decentra.peer.replica import Replica
+from decentra.peer.session import ServiceSession
+from decentra.peer.tasks import loop_time
+from decentra.protocol.bounds import as_count, as_loss, as_rate
+from decentra.protocol.messages import Counters, Heartbeat
+
+PROBE_EVERY_S = 0.5
+NUM_PROBES = 8  # over which the delays are averaged, roughly
+# A machine becomes slow when this process waits to run for this share of the time ...
+SLOW_SHARE = 0.2
+RECOVERED_SHARE = SLOW_SHARE / 4  # ... and is slow until the share falls to this
+
+
+class HeartbeatSender:
+    """Builds and sends this peer's heartbeats. `trainer` and `sender` are None at storage peers."""
+
+    def __init__(
+        self,
+        *,
+        session: ServiceSession,
+        replica: Replica,
+        exchange: Exchange,
+        trainer: TrainerProxy | None,
+        sender: DeltaSender | None,
+    ) -> None:
+        self._session = session
+        self._replica = replica
+        self._exchange = exchange
+        self._trainer = trainer
+        self._sender = sender
+        self._is_slow = False
+
+    def send(self) -> None:
+        """Sends a heartbeat now."""
+        heartbeat = Heartbeat(
+            position=self._replica.position,
+            counters=self.counters(),
+            is_done=self._sender is not None and self._sender.has_sent_all,
+            lacks=self._replica.missing_weights(),
+            is_slow=self._is_slow,
+        )
+        self._session.send(heartbeat)
+
+    async def send_regularly(self, every_s: float) -> None:
+        """Sends heartbeats until the task is cancelled."""
+        while True:
+            await asyncio.sleep(every_s)
+            self.send()
+
+    async def watch_machine(self) -> None:
+        """Measures how late this process wakes up, and reports when it turns slow or recovers."""
+        waiting_share = 0.0
+        while True:
+            began = loop_time()
+            await asyncio.sleep(PROBE_EVERY_S)
+            late_s = loop_time() - began - PROBE_EVERY_S
+            waiting_share += (late_s / (late_s + PROBE_EVERY_S) - waiting_share) / NUM_PROBES
+            threshold = RECOVERED_SHARE if self._is_slow else SLOW_SHARE
+            is_slow = waiting_share > threshold
+            if is_slow != self._is_slow:
+                self._is_slow = is_slow
+                self.send()
+
+    def counters(self) -> Counters:
+        """Returns this peer's work so far, within the bounds of the protocol."""
+        totals = Totals() if self._trainer is None else self._trainer.totals
+        expert_tokens = sorted(totals.expert_tokens.items())
+        shared_loss, first_loss = totals.measured
+        pacer = self._exchange.up
+        return Counters(
+            num_steps=as_count(totals.num_steps),
+            num_tokens=as_count(totals.num_tokens),
+            sent_bytes=self._exchange.sent_bytes,
+            received_bytes=self._exchange.received_bytes,
+            loss=as_loss(totals.loss),
+            tokens_per_s=as_rate(totals.tokens_per_s),
+            state=self._describe_state(),
+            expert_tokens=tuple((expert, as_count(tokens)) for expert, tokens in expert_tokens),
+            max_up=0.0 if pacer is None else pacer.bytes_per_s,
+            shared_loss=as_loss(shared_loss),
+            first_loss=as_loss(first_loss),
+        )
+
+    def _describe_state(self) -> str:
+        if not self._replica.position:
+            return "fetching weights"
+        if self._sender is None:
+            state = "stores the model"
+        elif self._sender.has_sent_all:
+            state = "done"
+        else:
+            state = "training"
+        if not self._session.is_open:
+            state += "; the host is away, rounds wait"
+        return state

@@ -1,0 +1,192 @@
+"""How far a peer has read the log, and which changes its weights still lack. No I/O, no clock."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+
+from decentra.ids import Digest, FragmentId, PeerId
+from decentra.protocol import log
+
+MAX_LAG_S = 3.0  # a fragment that stays behind the log for longer is reported to the service
+
+
+@dataclass(frozen=True)
+class PendingChange:
+    """A change of one fragment that the log has, and this peer has not applied yet.
+
+    The field names are part of the state file's format.
+
+    Attributes:
+        fragment_state: The fragment's state after the change.
+        taken: This peer's newest delta of the fragment in the log at that point.
+        update: The update that leads there. If it is None, the complete weights are fetched.
+        largest: The largest share that one peer has of the update's tokens.
+        is_stored: The update is on this peer's disk, and after a power cut perhaps nowhere else.
+        names_me: The log says that the update contains a delta of this peer.
+    """
+
+    fragment_state: log.FragmentState
+    taken: log.MergedDelta | None
+    update: Digest | None = None
+    largest: float = 1.0
+    is_stored: bool = False
+    names_me: bool = False
+
+    @property
+    def fragment(self) -> FragmentId:
+        return self.fragment_state.fragment
+
+
+@dataclass(frozen=True)
+class FollowedEntry:
+    """A new log entry, and the changes that it makes to fragments."""
+
+    entry: log.Entry
+    changes: Sequence[PendingChange]
+
+
+@dataclass
+class LogFollower:
+    """The state of the log after the newest entry that this peer has received.
+
+    Attributes:
+        me: This peer's id.
+        chain: The number and the hash of that entry.
+        fragment_states: The state of each fragment.
+        own_deltas: This peer's newest merged delta of each fragment.
+    """
+
+    me: PeerId
+    chain: log.HashChain = field(default_factory=log.HashChain)
+    fragment_states: dict[FragmentId, log.FragmentState] = field(default_factory=dict)
+    own_deltas: dict[FragmentId, log.MergedDelta] = field(default_factory=dict)
+
+    def head(self) -> log.Head:
+        """Returns this state as a value."""
+        return log.Head(
+            self.chain.number,
+            self.chain.digest,
+            tuple(self.fragment_states.values()),
+            tuple(self.own_deltas.values()),
+        )
+
+    def jump_to(self, head: log.Head) -> None:
+        """Replaces this state, without reading the entries in between."""
+        self.chain = log.HashChain(head.number, head.digest)
+        self.fragment_states = {state.fragment: state for state in head.fragment_states}
+        self.own_deltas = {delta.fragment: delta for delta in head.taken}
+
+    def accept(self, signed_entry: bytes) -> FollowedEntry:
+        """Reads the next entry.
+
+        Raises:
+            IntegrityError: It does not follow the newest one.
+        """
+        accepted = self.chain.accept(log.line_of(signed_entry))
+        entry = accepted.entry
+        moved = log.after(self.fragment_states, accepted.number, entry)
+        self.fragment_states |= moved
+        own = {delta.fragment: delta for peer, delta in log.taken(entry) if peer == self.me}
+        self.own_deltas |= own
+
+        changes = {fragment: self.change_to_newest(fragment) for fragment in moved}
+        for update, senders in log.moves(entry):
+            fragment = update.fragment
+            if fragment not in moved:
+                continue
+            tokens = [sender.num_tokens for sender in senders]
+            changes[fragment] = PendingChange(
+                moved[fragment],
+                self.own_deltas.get(fragment),
+                update=update.update,
+                largest=max(tokens, default=1) / max(1, sum(tokens)),
+                names_me=fragment in own,
+            )
+        return FollowedEntry(entry, list(changes.values()))
+
+    def change_to_newest(self, fragment: FragmentId) -> PendingChange:
+        """Returns the change that replaces a fragment's weights with the newest ones."""
+        return PendingChange(self.fragment_states[fragment], self.own_deltas.get(fragment))
+
+
+class Backlog:
+    """The pending changes of each fragment, oldest first.
+
+    A change stays here while the worker applies it, so a fragment without pending changes has the
+    newest weights.
+    """
+
+    def __init__(self, follower: LogFollower) -> None:
+        self._follower = follower
+        self._queues: dict[FragmentId, deque[PendingChange]] = {}
+        self._late_at: dict[FragmentId, float] = {}
+        self._unsettled: set[FragmentId] = set()
+
+    def has(self, fragment: FragmentId) -> bool:
+        """Returns whether a fragment has pending changes."""
+        return bool(self._queues.get(fragment))
+
+    def of(self, fragment: FragmentId) -> tuple[PendingChange, ...]:
+        """Returns a fragment's pending changes."""
+        return tuple(self._queues.get(fragment, ()))
+
+    def all(self) -> list[PendingChange]:
+        """Returns the pending changes of all fragments."""
+        return [change for queue in self._queues.values() for change in queue]
+
+    def next_changes(self) -> list[PendingChange]:
+        """Returns the oldest pending change of each fragment."""
+        return [queue[0] for queue in self._queues.values() if queue]
+
+    def is_next(self, change: PendingChange) -> bool:
+        """Returns whether a change is still the oldest pending one of its fragment."""
+        queue = self._queues.get(change.fragment)
+        return queue is not None and len(queue) > 0 and queue[0] == change
+
+    def is_unsettled(self, fragment: FragmentId) -> bool:
+        """Returns whether a fragment's weights may come from entries that the host has lost."""
+        return fragment in self._unsettled
+
+    def late_fragments(self, now: float) -> list[FragmentId]:
+        """Returns the fragments that have been behind the log for a while."""
+        late = [fragment for fragment, late_at in self._late_at.items() if now >= late_at]
+        return sorted(filter(self.has, late))
+
+    def append(self, change: PendingChange) -> None:
+        """Adds a change after the others of its fragment."""
+        self._queues.setdefault(change.fragment, deque()).append(change)
+
+    def skip_to_newest(self, fragment: FragmentId, after: PendingChange | None = None) -> None:
+        """Replaces a fragment's pending changes with its newest complete weights.
+
+        Args:
+            fragment: The fragment's id. Other peers may no longer have its older weights.
+            after: A change that stays, and is applied first.
+        """
+        queue = deque([self._follower.change_to_newest(fragment)])
+        if after is not None:
+            queue.appendleft(after)
+        # The fragment moves behind the others, which may be easier to get.
+        self._queues.pop(fragment, None)
+        self._queues[fragment] = queue
+
+    def restart(self, stale_fragments: Iterable[FragmentId]) -> None:
+        """Drops all changes after a jump in the log. The stale fragments are fetched anew."""
+        self._queues = {}
+        self._unsettled = set()
+        for fragment in stale_fragments:
+            self._unsettled.add(fragment)
+            self.skip_to_newest(fragment)
+
+    def note_waiting(self, fragment: FragmentId, now: float) -> None:
+        """Starts to count the time for which a fragment is behind, unless it is counted already."""
+        self._late_at.setdefault(fragment, now + MAX_LAG_S)
+
+    def complete(self, change: PendingChange) -> None:
+        """Removes a change that was applied. If it was replaced meanwhile, its successor stays."""
+        self._late_at.pop(change.fragment, None)
+        if self.is_next(change):
+            self._queues[change.fragment].popleft()
+            self._unsettled.discard(change.fragment)

@@ -1,0 +1,150 @@
+"""What a replica keeps on disk besides the weights: its state file and its copy of the log."""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_right
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import accumulate
+
+from decentra.errors import DecentraError, RejectedPayload
+from decentra.gossip.ports import LogCopy
+from decentra.ids import Digest
+from decentra.peer.log_follower import PendingChange
+from decentra.peer.ports import Ports
+from decentra.peer.tasks import loop_time
+from decentra.protocol import log, serialization
+from decentra.storage.fragment_store import FragmentFiles, Snapshot
+
+STATE_FILE = "state"
+MAX_STATE_BYTES = 1 << 26
+SAVE_EVERY_S = 5.0
+MAX_RESTORE_BYTES = 2 << 20  # of the log, sent to a restored service at a time
+
+
+@dataclass(frozen=True)
+class ReplicaState:
+    """The content of the state file, from which the next process continues.
+
+    Attributes:
+        number: The number of the newest log entry that was received.
+        digest: Its hash.
+        fragment_states: The state of each fragment after it.
+        records: The files of each fragment.
+        taken: This peer's newest merged delta of each fragment.
+        due: The changes that were received but not applied.
+    """
+
+    number: int
+    digest: Digest
+    fragment_states: tuple[log.FragmentState, ...]
+    records: tuple[FragmentFiles, ...]
+    taken: tuple[log.MergedDelta, ...] = ()
+    due: tuple[PendingChange, ...] = ()
+
+    @property
+    def head(self) -> log.Head:
+        return log.Head(self.number, self.digest, self.fragment_states, self.taken)
+
+
+@dataclass(frozen=True)
+class _EntryBatch:
+    first_number: int
+    signed_entries: Sequence[bytes]
+
+
+class ReplicaDisk:
+    """Reads and writes the state file, and keeps the log for a host that loses its own."""
+
+    def __init__(self, ports: Ports) -> None:
+        self._ports = ports
+        self._unwritten: list[_EntryBatch] = []
+        self._saved_at = -SAVE_EVERY_S
+        self._saved_snapshots: list[tuple[Snapshot, ...]] | None = None
+
+    @property
+    def has_unwritten_entries(self) -> bool:
+        return bool(self._unwritten)
+
+    def add_entries(self, first_number: int, signed_entries: Sequence[bytes]) -> None:
+        """Queues log entries, which are written with the next `save`."""
+        if self._ports.log_copy is not None:
+            self._unwritten.append(_EntryBatch(first_number, signed_entries))
+
+    async def entries_after(self, number: int, limit: int) -> Sequence[bytes]:
+        """Returns signed entries for a service whose log ends at `number`.
+
+        They are the next entries, at most `limit`, or else those from a later checkpoint on.
+        """
+        log_copy = self._ports.log_copy
+        if log_copy is None:
+            return []
+        batches = self._take_unwritten()
+        return await self._ports.compute(_read_entries, log_copy, batches, number, limit)
+
+    async def load(self) -> ReplicaState | None:
+        """Returns the state that an earlier process saved, or None if it is missing or damaged."""
+        try:
+            return await self._ports.compute(_read_state, self._ports)
+        except RejectedPayload as error:
+            self._ports.events.emit("damaged-file", file=STATE_FILE, reason=str(error))
+            return None
+
+    def is_save_due(self, records: Sequence[FragmentFiles]) -> bool:
+        """Returns whether to save now. A new snapshot deletes files that the saved state names."""
+        has_new_snapshot = [files.snapshots for files in records] != self._saved_snapshots
+        return has_new_snapshot or loop_time() >= self._saved_at + SAVE_EVERY_S
+
+    async def save(self, state: ReplicaState, *, has_weights: bool) -> None:
+        """Writes the queued log entries, and the state if the replica `has_weights`.
+
+        Raises:
+            OSError: The disk is full.
+        """
+        began = loop_time()
+        batches = self._take_unwritten()
+        job = self._ports.compute(_write, self._ports, batches, state if has_weights else None)
+        await asyncio.shield(job)  # a cancelled job would leave a gap in the copy of the log
+        self._saved_at = began
+        self._saved_snapshots = [files.snapshots for files in state.records]
+
+    def _take_unwritten(self) -> list[_EntryBatch]:
+        batches = self._unwritten
+        self._unwritten = []
+        return batches
+
+
+def _read_state(ports: Ports) -> ReplicaState | None:
+    raw = ports.disk.read(STATE_FILE)
+    if raw is None:
+        return None
+    return serialization.from_bytes(ReplicaState, raw, max_bytes=MAX_STATE_BYTES)
+
+
+def _write(ports: Ports, batches: Sequence[_EntryBatch], state: ReplicaState | None) -> None:
+    if ports.log_copy is not None:
+        _append_entries(ports.log_copy, batches)
+    if state is not None:
+        ports.store.flush()
+        ports.disk.replace(STATE_FILE, serialization.to_bytes(state))
+
+
+def _append_entries(log_copy: LogCopy, batches: Sequence[_EntryBatch]) -> None:
+    for batch in batches:
+        with suppress(DecentraError, OSError):  # the disk is full, but other peers have them too
+            log_copy.append(batch.signed_entries, first=batch.first_number)
+
+
+def _read_entries(
+    log_copy: LogCopy, unwritten: Sequence[_EntryBatch], after: int, limit: int
+) -> list[bytes]:
+    _append_entries(log_copy, unwritten)
+    entries = log_copy.read(after, limit)
+    if not entries:
+        checkpoint_number, from_checkpoint = log_copy.newest()
+        if checkpoint_number > after:
+            entries = from_checkpoint
+    total_bytes = list(accumulate(map(len, entries)))
+    return entries[: bisect_right(total_bytes, MAX_RESTORE_BYTES)]

@@ -1,0 +1,133 @@
+"""This peer's answers to the requests of other peers. `gossip.exchange` has the framing."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Container, Sequence
+
+from decentra.compression.packet import max_packet_bytes
+from decentra.config import Manifest
+from decentra.errors import Refused
+from decentra.gossip.messages import DeltaHeader, Get, Subscribe, UpdateHeader
+from decentra.ids import STATISTICS, Buffer, FragmentId, PeerId, is_trained, module_of_fragment
+from decentra.outer.step import EXACT
+from decentra.peer.ports import Ports
+from decentra.peer.reducer import Reducer
+from decentra.peer.tasks import loop_time, report_failure
+from decentra.peer.update_cache import UpdateCache
+from decentra.peer.view import RunView
+from decentra.peer.weight_table import WeightTable
+from decentra.protocol.messages import Role
+from decentra.storage.personalised import PersonalisedStore, check_version
+
+
+class RequestHandler:
+    """Implements `Local`, which the exchange calls for each request.
+
+    Args:
+        manifest: The run's rules.
+        view: Says who may send what.
+        weights: Are served to peers that lack them.
+        cache: Holds the updates for subscribers, and gets those from subscriptions.
+        reducer: Gets the deltas.
+        ports: The disk, the worker and the events.
+        revoked: The ids of revoked peers and invites, kept up to date by the caller.
+    """
+
+    def __init__(
+        self,
+        *,
+        manifest: Manifest,
+        view: RunView,
+        weights: WeightTable,
+        cache: UpdateCache,
+        reducer: Reducer,
+        ports: Ports,
+        revoked: Container[str],
+    ) -> None:
+        self._manifest = manifest
+        self._view = view
+        self._weights = weights
+        self._cache = cache
+        self._reducer = reducer
+        self._ports = ports
+        self._max_bytes: dict[FragmentId, int] = {}
+        self._personalised: PersonalisedStore | None = None
+        if ports.log_copy is None:  # only the host keeps personalised weights
+            self._personalised = PersonalisedStore(ports.disk, ports.store, revoked)
+
+    def max_bytes(self, fragment: FragmentId) -> int:
+        """Returns the size of a fragment's largest packet, or 0 if this peer lacks the fragment."""
+        if fragment not in self._weights:
+            return 0
+        if fragment not in self._max_bytes:
+            densest = EXACT if fragment.startswith(STATISTICS) else "int8"
+            codecs = (self._manifest.codec_name, self._manifest.codec.merged or densest, densest)
+            layout = self._weights.layout[fragment]
+            self._max_bytes[fragment] = max(max_packet_bytes(layout, codec) for codec in codecs)
+        return self._max_bytes[fragment]
+
+    def check_sender(self, sender: PeerId, fragment: FragmentId) -> None:
+        """Raises `Refused` unless the sender may send deltas of the fragment."""
+        peer = self._view.peer(sender)
+        if peer.role is not Role.TRAINER or not peer.is_live:
+            raise Refused("only trainers that are present in the run send deltas")
+        # If experts can move, a delta may be older than the move, so its owner is not checked.
+        if not self._manifest.placement.has_fixed_shares or fragment not in self._weights:
+            return
+        if not is_trained(module_of_fragment(fragment), peer.experts):
+            raise Refused(f"only the owners of {fragment} send deltas of it")
+
+    def take_delta(self, sender: PeerId, header: DeltaHeader, packet: bytes, /) -> None:
+        """Keeps a delta for the next merge. Raises `Refused` if this peer lacks its fragment."""
+        if header.fragment not in self._weights:
+            raise Refused(f"this peer does not have {header.fragment}")
+        self._reducer.receive(sender, header, packet, loop_time())
+
+    async def updates(self, want: Subscribe, after: int) -> tuple[int, Sequence[UpdateHeader]]:
+        """Waits for the next updates for a subscriber, see `UpdateCache.wait_for_new`."""
+        return await self._cache.wait_for_new(want, after)
+
+    def keep(self, updates: Sequence[UpdateHeader]) -> None:
+        """Keeps updates that arrived on a subscription."""
+        self._cache.add(updates)
+
+    async def file(self, get: Get) -> Buffer | None:
+        """Returns the requested weights or file, or None if this peer does not have them."""
+        return await self._weights.read(get.fragment, get.digest)
+
+    async def take_version(
+        self,
+        peer: PeerId,
+        token: str,
+        version: bytes,
+        packets: AsyncIterator[tuple[FragmentId, bytes]],
+    ) -> None:
+        """Stores a trainer's personalised weights at the host.
+
+        Args:
+            peer: The sender.
+            token: The id of the invite that the sender came with.
+            version: The signed description of the weights.
+            packets: The packets that it names, as they arrive.
+
+        Raises:
+            Refused: The weights are not valid, came too slowly, or cannot be stored here.
+        """
+        sender = self._view.peer(peer)
+        if self._personalised is None or sender.role is not Role.TRAINER:
+            raise Refused("only trainers send personalised weights, and only to the host")
+        parts = check_version(self._manifest, sender, version).parts
+        compute = self._ports.compute
+        try:
+            await self._personalised.receive(peer, token, version, parts, packets, compute)
+        except TimeoutError:
+            raise Refused("the personalised weights did not arrive in time") from None
+        except OSError as error:
+            report_failure(self._ports.events, "storing a peer's personalised weights", error)
+            raise Refused(f"the host cannot store them: {error.strerror}") from None
+
+    def versions(self) -> Sequence[bytes]:
+        """Returns the signed descriptions of all personalised weights that are stored here."""
+        if self._personalised is None:
+            return []
+        return list(self._personalised.all().values())

@@ -1,0 +1,102 @@
+"""The files in a peer's folder that tie it to one run. Blocking; no network."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+from decentra.auth.credentials import NextRun, verify_statement
+from decentra.auth.invite import Invite, parse_invite
+from decentra.errors import ConfigError, DecentraError, IntegrityError
+from decentra.ids import digest_of
+from decentra.peer.persistence import STATE_FILE
+from decentra.peer.tasks import report_failure
+from decentra.runs.peer_state import SHARE_FILE
+from decentra.runtime.system import Events
+from decentra.storage.files import Folder
+from decentra.storage.log_store import LogStore
+
+BLOBS_DIR = "blobs"
+LAYOUT_FILE = "layout"
+LOG_COPY_FILE = "log.db"
+RUN_FILE = "run"
+RUN_KEY_FILE = "run-public-key"
+NEXT_INVITE_PREFIX = "next-invite-"
+
+
+def bind_to_run(root: Path, invite: Invite, *, is_chosen_by_user: bool) -> None:
+    """Marks a folder as this run's, and deletes the files of another run. The identity stays.
+
+    Args:
+        root: The peer's folder.
+        invite: Names the run.
+        is_chosen_by_user: The user named the folder, so it may have served another run before.
+
+    Raises:
+        ConfigError: The invite imitates the run that has this folder. Any observer of a run can
+            write an invite with its id, or with the start of it, which names the default folder.
+    """
+    folder = Folder(root)
+    earlier_run = folder.read(RUN_FILE)
+    is_same_run = earlier_run == invite.run_id.encode()
+    is_same_key = folder.read(RUN_KEY_FILE) in (None, invite.run_public)
+    has_other_key = is_same_run and not is_same_key
+    has_similar_id = earlier_run is not None and not is_same_run and not is_chosen_by_user
+    if has_other_key or has_similar_id:
+        raise ConfigError(
+            f"{root} belongs to another run than this invite, although their ids look the same. "
+            "One of the two invites is forged: ask the organiser which one is real"
+        )
+    folder.replace(RUN_KEY_FILE, invite.run_public)
+    if is_same_run:
+        return
+    delete_weights(root)
+    for name in (LAYOUT_FILE, LOG_COPY_FILE, SHARE_FILE):
+        folder.delete(name)
+    folder.replace(RUN_FILE, invite.run_id.encode())
+
+
+def delete_weights(root: Path) -> None:
+    """Deletes a peer's snapshots and updates, and the state that names them."""
+    shutil.rmtree(root / BLOBS_DIR, ignore_errors=True)
+    Folder(root).delete(STATE_FILE)
+
+
+def open_log_copy(root: Path, events: Events) -> LogStore:
+    """Opens a peer's copy of the log. It is never synced, so it starts anew if it is damaged."""
+    path = root / LOG_COPY_FILE
+    try:
+        return LogStore(path, is_copy=True)
+    except IntegrityError:
+        reason = "this peer's copy of the log is damaged and begins anew"
+        events.emit("damaged-file", file=path.name, reason=reason)
+        path.unlink()
+        return LogStore(path, is_copy=True)
+
+
+def save_next_invite(order: bytes, invite: Invite, root: Path, events: Events) -> str:
+    """Verifies the order to go on in another run, and saves its invite for this user only.
+
+    Args:
+        order: The signed `NextRun`, or nothing.
+        invite: The invite of the run that has ended, with the key that must have signed the order.
+        root: The peer's folder.
+        events: Is told if the order is ignored.
+
+    Returns:
+        The path of the new file, or an empty string without a valid order.
+    """
+    if not order:
+        return ""
+    try:
+        next_run, _ = verify_statement(NextRun, order, invite.run_id, invite.run_public)
+        text = parse_invite(next_run.invite).encode()
+        content = text.encode()
+        # The user may have joined with an earlier such file, which must keep leading to its run.
+        name = NEXT_INVITE_PREFIX + digest_of(content)[:32]
+        Folder(root).replace(name, content)
+    except (DecentraError, OSError) as error:
+        reason = f"ignores the order to go on in another run: {error}"
+        report_failure(events, "reading the next run's invite", reason)
+        return ""
+    return str((root / name).absolute())

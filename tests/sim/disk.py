@@ -1,0 +1,145 @@
+"""Simulated disks, which can be full or lose power at any write."""
+
+from __future__ import annotations
+
+import errno
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from types import MappingProxyType
+
+from decentra.ids import Buffer, Digest, digest_of
+from decentra.protocol import log
+
+
+class Crash(BaseException):
+    """The machine loses power now."""
+
+
+@dataclass
+class MemoryDisk:
+    """The files of one machine. It is both a peer's blob store and its folder.
+
+    Attributes:
+        files: The content of each file.
+        genesis: The first weights, which the host has in a read-only folder.
+        unsynced: The files that a power cut deletes.
+        pins: How often each blob is pinned.
+        writes_until_crash: The number of writes that still succeed. None means all.
+        is_full: Writes that need room fail.
+    """
+
+    files: dict[str, bytes] = field(default_factory=dict)
+    genesis: Mapping[Digest, bytes] = field(default_factory=dict)
+    unsynced: set[str] = field(default_factory=set)
+    pins: Counter[str] = field(default_factory=Counter)
+    writes_until_crash: int | None = None
+    is_full: bool = False
+
+    def lose_power(self) -> None:
+        for name in self.unsynced:
+            self.files.pop(name, None)
+        self.unsynced.clear()
+        self.writes_until_crash = None
+
+    def put(self, name: str, *parts: Buffer) -> None:
+        self._write()
+        data = b"".join(parts)
+        assert digest_of(data) == name, "a blob is not named by its digest"
+        if name not in self.files:
+            self.files[name] = data
+            self.unsynced.add(name)
+
+    def sync(self, *names: str) -> None:
+        for name in names:
+            self._write()
+            if name not in self.files:
+                raise FileNotFoundError(name)
+            self.unsynced.discard(name)
+
+    def flush(self) -> None:
+        pass
+
+    def has(self, name: str) -> bool:
+        return name in self.files
+
+    def read(self, name: str) -> bytes | None:
+        return self.files.get(name) or self.genesis.get(Digest(name))
+
+    def pin(self, *names: str, instead_of: Sequence[str] = ()) -> None:
+        self.pins.update(names)
+        for name in instead_of:
+            self.pins[name] -= 1
+            if not self.pins[name]:
+                self._write(needs_room=False)
+                self.files.pop(name, None)
+
+    def replace(self, name: str, data: bytes) -> None:
+        self._write()
+        self.files[name] = data
+
+    def _write(self, *, needs_room: bool = True) -> None:
+        if self.is_full and needs_room:
+            raise OSError(errno.ENOSPC, "no space left")
+        if self.writes_until_crash is not None:
+            self.writes_until_crash -= 1
+            if self.writes_until_crash < 0:
+                raise Crash
+
+
+@dataclass
+class MemoryLogStore:
+    """The host's log, or a peer's copy of it.
+
+    Attributes:
+        entries: The signed entries by their numbers.
+        rows: The table beside the log.
+        writes_until_crash: The number of writes that still succeed. None means all.
+        is_full: Writes fail.
+    """
+
+    entries: dict[int, bytes] = field(default_factory=dict)
+    rows: dict[str, bytes] = field(default_factory=dict)
+    writes_until_crash: int | None = None
+    is_full: bool = False
+
+    def append(
+        self,
+        lines: Sequence[bytes],
+        rows: Mapping[str, bytes] = MappingProxyType({}),
+        *,
+        first: int | None = None,
+    ) -> None:
+        if self.is_full:
+            raise OSError(errno.ENOSPC, "no space left")
+        is_crashing = False
+        if lines and self.writes_until_crash is not None:
+            self.writes_until_crash -= 1
+            is_crashing = self.writes_until_crash < 0
+            # The crash comes alternately after and before the entries reach the disk.
+            if is_crashing and self.writes_until_crash % 2 == 0:
+                raise Crash
+
+        start = first or 1 + next(reversed(self.entries), 0)
+        if start in self.entries:
+            self.entries = {n: entry for n, entry in self.entries.items() if n < start}
+        self.entries |= dict(enumerate(lines, start))
+        self.rows |= rows
+        if is_crashing:
+            raise Crash
+
+    def newest(self) -> tuple[int, list[bytes]]:
+        beginnings = [number for number, entry in self.entries.items() if log.is_beginning(entry)]
+        first = max(beginnings, default=1)
+        return first, self.read(first - 1, len(self.entries))
+
+    def read(self, after: int, limit: int) -> list[bytes]:
+        entries = []
+        for number in range(after + 1, after + 1 + limit):
+            if number not in self.entries:
+                break
+            entries.append(self.entries[number])
+        return entries
+
+    def row(self, peer: str) -> bytes | None:
+        return self.rows.get(peer)

@@ -1,0 +1,193 @@
+"""What must hold in a simulated run. The checks raise `AssertionError`.
+
+Shapes: N elements of a fragment.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+import torch
+from torch import Tensor
+
+from decentra.compression.packet import decode_packet
+from decentra.fragments.raw import float_view
+from decentra.ids import FragmentId, PeerId, digest_of, is_trained, module_of_fragment
+from decentra.protocol import log
+from tests.sim.world import TrainerProcess, World
+
+TOLERANCE = 2e-3
+
+
+@dataclass
+class _Account:
+    """What the log has of one process's training in one fragment.
+
+    Attributes:
+        merged: The deltas in the log, by their serial numbers.
+        lost: The deltas in entries that the host lost for good.
+        newest_step_share: The share of its newest delta that the log has.
+    """
+
+    merged: dict[int, Tensor] = field(default_factory=dict)
+    lost: dict[int, Tensor] = field(default_factory=dict)
+    newest_step_share: float = 1.0
+
+
+class _Books:
+    """The accounts of all processes and fragments.
+
+    Attributes:
+        reset: The fragments whose accounts began anew, because a rollback dropped all progress.
+        unknown: The fragments that cannot be accounted for, because entries were lost as well.
+    """
+
+    def __init__(self, world: World, entries: Sequence[log.Entry]) -> None:
+        self.accounts: dict[tuple[str, FragmentId], _Account] = defaultdict(_Account)
+        self.reset: set[FragmentId] = set()
+        self.unknown: set[FragmentId] = set()
+        self._layout = world.layout
+        self._packets = {}
+        for offer in world.offers:
+            stamp = offer.header.stamp
+            key = (offer.sender, stamp.process, offer.header.fragment, stamp.serial)
+            self._packets[key] = offer.packet
+
+        for entry in entries:
+            self._book(entry)
+        lost_entries = [log.parse(log.line_of(signed))[2] for signed in sorted(world.lost_entries)]
+        for entry in lost_entries:
+            for peer, delta in log.taken(entry):
+                account = self.accounts[delta.process, delta.fragment]
+                account.lost[delta.serial] = self._decode(peer, delta)
+            self.unknown |= self.reset | _reset_fragments(entry)
+
+    def _book(self, entry: log.Entry) -> None:
+        for peer, delta in log.taken(entry):
+            account = self.accounts[delta.process, delta.fragment]
+            assert delta.serial not in account.merged, f"{delta} is in the log twice"
+            account.merged[delta.serial] = self._decode(peer, delta)
+            account.newest_step_share = delta.step_share
+        for fragment in _reset_fragments(entry):
+            self.reset.add(fragment)
+            for (_, account_fragment), account in self.accounts.items():
+                if account_fragment == fragment:
+                    for delta_N in account.merged.values():
+                        delta_N.zero_()
+
+    def _decode(self, peer: PeerId, delta: log.MergedDelta) -> Tensor:
+        packet = self._packets[peer, delta.process, delta.fragment, delta.serial]
+        return delta.step_share * decode_packet(packet, self._layout[delta.fragment]).dense()
+
+
+def _reset_fragments(entry: log.Entry) -> set[FragmentId]:
+    if isinstance(entry, log.Rollback) and not entry.keeps_progress:
+        return {fragment for fragment, _ in entry.weights}
+    return set()
+
+
+def check_all(world: World) -> None:
+    """Checks that all peers agree on the weights, and that all training counts exactly once.
+
+    What a running peer has trained is either in the log or in its live weights. What a crashed
+    process had trained may be lost, but is never in the log twice.
+    """
+    assert not world.failures, world.failures[0]
+    check_equal_weights(world)
+    numbers = world.log_store.entries.keys()
+    if len(numbers) < max(numbers):
+        return  # the host went on from a checkpoint
+    logged = world.entries()
+    if world.manifest.placement.has_fixed_shares:
+        _check_shares(logged)
+    books = _Books(world, [item.entry for item in logged])
+    for process in world.trainer_processes:
+        if process.peer not in world.hostile:
+            for fragment in process.trainer.ledgers:
+                _check_account(world, books, process, fragment)
+
+
+def _check_account(
+    world: World, books: _Books, process: TrainerProcess, fragment: FragmentId
+) -> None:
+    ledger = process.trainer.ledgers[fragment]
+    account = books.accounts[process.process, fragment]
+    lost = [delta_N for serial, delta_N in account.lost.items() if serial not in account.merged]
+    if fragment in books.unknown or (lost and process.has_crashed):
+        return
+    if ledger.was_given_up and world.lost_entries:
+        return
+
+    zeros_N = torch.zeros_like(ledger.total_N)
+    counted_N = sum(account.merged.values(), zeros_N)
+    if fragment in books.reset:
+        counted_N = counted_N + ledger.total_at_load_N
+    elif process.has_crashed and account.newest_step_share == 1:
+        is_a_prefix = _is_among(counted_N, [zeros_N, *ledger.totals_at_reads])
+        assert is_a_prefix, f"{process.process} {fragment}: counted wrongly"
+
+    unsent_N = _unsent_progress(world, process, fragment)
+    if unsent_N is None:
+        return
+    # Only the deltas in lost entries may be missing, except one whose merge the peer never saw.
+    missing_N = ledger.total_N - counted_N - unsent_N
+    lost_N = sum(lost, zeros_N)
+    is_explained = _is_among(missing_N, [lost_N] + [lost_N - delta_N for delta_N in lost])
+    assert is_explained, f"{process.process} {fragment}: lost or counted twice"
+
+
+def _unsent_progress(world: World, process: TrainerProcess, fragment: FragmentId) -> Tensor | None:
+    """Returns live minus committed weights, if the process trains them and is up to date."""
+    machine = world.machines[process.peer]
+    trainer = process.trainer
+    if machine.agent is None or trainer is not machine.trainer or fragment not in trainer.trained:
+        return None
+    replica = machine.agent.replica
+    if not replica.is_newest(fragment) or replica.log.chain.number != max(world.log_store.entries):
+        return None
+    return (trainer.values[fragment] - replica.weights[fragment].values_N).double()
+
+
+def _is_among(values_N: Tensor, candidates: Iterable[Tensor]) -> bool:
+    return any(torch.allclose(values_N, other_N, atol=TOLERANCE) for other_N in candidates)
+
+
+def check_equal_weights(world: World) -> None:
+    """Checks that peers at the same entry have the same weights, bit for bit."""
+    first_seen: dict[tuple[FragmentId, int], bytes] = {}
+    for peer, machine in world.machines.items():
+        if machine.agent is None:
+            continue
+        replica = machine.agent.replica
+        for fragment, store in replica.weights.items():
+            if machine.worker.is_delivering and not replica.is_newest(fragment):
+                continue  # the tensor may be lent to a job that has just changed it
+            data = bytes(float_view(store.values_N))
+            assert digest_of(data) == store.digest, f"{peer} {fragment}: wrong digest"
+            expected = first_seen.setdefault((fragment, store.entry), data)
+            assert data == expected, f"{peer} {fragment}: other weights after entry {store.entry}"
+
+
+def check_final_weights(
+    world: World, peers: Iterable[PeerId], fragment_states: Mapping[FragmentId, log.FragmentState]
+) -> None:
+    """Checks that these peers have left with the weights in `fragment_states`."""
+    expected = {fragment: state.weights for fragment, state in fragment_states.items()}
+    for peer in peers:
+        assert world.machines[peer].last_weights == expected, f"{peer} lacks the last weights"
+
+
+def _check_shares(logged: Iterable[log.LogEntry]) -> None:
+    """Checks that shares only grow, and that only the deltas of owners are in the log."""
+    shares: dict[PeerId, set[int]] = defaultdict(set)
+    for item in logged:
+        if isinstance(item.entry, log.Placed):
+            peer = item.entry.peer
+            experts = set(item.entry.experts)
+            assert shares[peer] <= experts, f"the share of {peer} moved in entry {item.number}"
+            shares[peer] = experts
+        for peer, delta in log.taken(item.entry):
+            is_owner = is_trained(module_of_fragment(delta.fragment), shares[peer])
+            assert is_owner, f"{peer} does not own {delta.fragment} in entry {item.number}"

@@ -1,0 +1,82 @@
+"""Races between a peer's worker thread and its event loop, and that the simulator sees them."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from decentra.peer import delta_sender
+from decentra.peer.apply import AppliedChange, ApplyJob, BatchResult, apply_batch
+from decentra.peer.replica import Replica
+from tests.sim.clock import run
+from tests.sim.invariants import check_all
+from tests.sim.small_run import ANNA, BEN, CLEO
+from tests.sim.world import start_run
+
+
+async def run_with_jumps_during_jobs() -> None:
+    """Makes a peer jump to the head of the log whenever its worker has just added updates."""
+    world = await start_run(ANNA, BEN, CLEO)
+    replica = world.agent(CLEO).replica
+    replacements = world.machines[CLEO].worker.replacements
+    loop = asyncio.get_running_loop()
+
+    def apply_and_jump(jobs: list[ApplyJob]) -> BatchResult:
+        if any(job.change.update for job in jobs):
+            loop.call_soon(lambda: replica.receive_head(replica.log.head()))
+        return apply_batch(jobs)
+
+    replacements[apply_batch] = apply_and_jump
+    await world.until_all_move(4, 60)
+    replacements.clear()
+    await world.until_all_move(2, 60)
+    await world.until(lambda: replica.is_up_to_date, 60)
+    assert world.events_of(CLEO, "recovered"), "expected the jumps to make it fetch weights"
+    check_all(world)
+
+
+def test_the_log_may_move_while_the_worker_applies_a_change() -> None:
+    run(run_with_jumps_during_jobs())
+
+
+def test_the_simulator_sees_a_result_that_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
+    """If jobs ran inline, no head could come between a job's work and its result."""
+    accept = Replica._accept
+
+    def accept_unless_replaced(replica: Replica, applied: AppliedChange) -> None:
+        if replica.backlog.is_next(applied.change):
+            accept(replica, applied)
+
+    monkeypatch.setattr(Replica, "_accept", accept_unless_replaced)
+    with pytest.raises(AssertionError, match="lost or counted twice"):
+        run(run_with_jumps_during_jobs())
+
+
+def test_the_simulator_sees_a_job_that_shares_state(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(delta_sender, "copy", lambda tracker: tracker)
+    with pytest.raises(AssertionError, match=r"shares state with the event loop.*DeltaTracker"):
+        run(start_run(ANNA))
+
+
+def test_a_peer_that_is_cancelled_during_a_job_ends_with_consistent_weights() -> None:
+    async def scenario() -> None:
+        world = await start_run(ANNA, BEN)
+        machine = world.machines[BEN]
+        agent = world.agent(BEN)
+        applied = []
+
+        def apply_and_cancel(jobs: list[ApplyJob]) -> BatchResult:
+            applied.extend(jobs)
+            machine.task.cancel()
+            return apply_batch(jobs)
+
+        machine.worker.replacements[apply_batch] = apply_and_cancel
+        await world.until(lambda: machine.agent is None, 60)
+        assert applied
+        for job in applied:
+            store = agent.replica.weights[job.change.fragment]
+            assert store.digest == job.change.fragment_state.weights
+            assert store.verify() is store
+
+    run(scenario())

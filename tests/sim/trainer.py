@@ -1,0 +1,173 @@
+"""A simulated trainer. Shapes: N elements of a fragment."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import AbstractAsyncContextManager, nullcontext
+from dataclasses import dataclass, field
+from typing import TypeVar
+
+import torch
+from torch import Tensor
+
+from decentra.fragments.layout import Layout
+from decentra.ids import FragmentId, experts_of
+from decentra.ipc.trainer_proxy import Totals, TrainerProgress
+
+T = TypeVar("T")
+
+TOKENS_PER_STEP = 8
+NOISE_DIVISOR = 4096  # a step adds random int8 values divided by this
+
+
+@dataclass
+class Ledger:
+    """What one process has trained in one fragment.
+
+    Attributes:
+        total_N: The sum of all its steps, fp64.
+        totals_at_reads: That sum each time the peer read the live weights.
+        total_at_load_N: That sum when the live weights were last replaced.
+        was_given_up: The fragment moved to another peer, and its unsent progress was dropped.
+    """
+
+    total_N: Tensor
+    totals_at_reads: list[Tensor] = field(default_factory=list)
+    total_at_load_N: Tensor | float = 0.0
+    was_given_up: bool = False
+
+
+class SimTrainer:
+    """Stands in for `TrainerProxy` and its shared memory. Each step adds noise to the weights.
+
+    Args:
+        layout: The model's fragments.
+        rng: Draws the noise.
+        step_s: The duration of a step.
+        max_steps: It finishes after this many steps. None means never.
+        wait_until_awake: Returns once the machine is not suspended.
+
+    Attributes:
+        values: The live weights of each fragment.
+        ledgers: What was trained in each fragment.
+        drift: Each step also adds this to every weight.
+        expert_tokens_per_step: Less than `TOKENS_PER_STEP` if a router splits the tokens.
+    """
+
+    def __init__(
+        self,
+        layout: Layout,
+        rng: random.Random,
+        *,
+        step_s: float,
+        max_steps: int | None,
+        wait_until_awake: Callable[[], Awaitable[None]],
+    ) -> None:
+        self.values = {f.id: torch.zeros(f.num_elements) for f in layout.fragments}
+        self.ledgers = {f: Ledger(values_N.double()) for f, values_N in self.values.items()}
+        self.drift = 0.0
+        self.expert_tokens_per_step = TOKENS_PER_STEP
+        self.num_steps = 0
+
+        self.trained = frozenset[FragmentId]()
+        self.is_paused = True
+        self.is_done = False
+        self.is_finished = False
+        self.waits_for_others = True
+
+        self._layout = layout
+        self._rng = rng
+        self._step_s = step_s
+        self._max_steps = max_steps
+        self._wait_until_awake = wait_until_awake
+        self._on_steps: Callable[[], None] = lambda: None
+        self._step_limit: int | None = None
+        self._snapshot: dict[FragmentId, Tensor] = {}  # while the peer reads it
+        self._awaiting_load = set[FragmentId]()  # adopted, and trained from their next load on
+
+    async def run(self) -> None:
+        """Trains until `max_steps`."""
+        while self._max_steps is None or self.num_steps < self._max_steps:
+            await asyncio.sleep(self._step_s)
+            await self._wait_until_awake()
+            is_at_limit = self._step_limit is not None and self.num_steps >= self._step_limit
+            if not self.is_paused and not is_at_limit:
+                self._step()
+        self.is_done = True
+        self.is_finished = True
+        self._on_steps()
+
+    def _step(self) -> None:
+        for fragment in sorted(self.trained - self._awaiting_load):
+            noise = bytearray(self._rng.randbytes(self.values[fragment].numel()))
+            step_N = torch.frombuffer(noise, dtype=torch.int8) / NOISE_DIVISOR + self.drift
+            self.values[fragment] = self.values[fragment] + step_N
+            self.ledgers[fragment].total_N += step_N
+        self.num_steps += 1
+        self._on_steps()
+
+    # ------------------------------------------------------------ as `TrainerProxy`
+
+    @property
+    def totals(self) -> Totals:
+        return Totals(self.num_steps, TOKENS_PER_STEP * self.num_steps, loss=1.0)
+
+    @property
+    def memory(self) -> SimTrainer:
+        return self
+
+    def watch_steps(self, callback: Callable[[], None]) -> None:
+        self._on_steps = callback
+
+    def taken(self, fragment: FragmentId) -> TrainerProgress:
+        is_expert = bool(experts_of(self._layout[fragment].module))
+        tokens_per_step = self.expert_tokens_per_step if is_expert else TOKENS_PER_STEP
+        return TrainerProgress(self.num_steps, (tokens_per_step * self.num_steps,))
+
+    async def set_trained(self, trained: frozenset[FragmentId]) -> None:
+        self._awaiting_load |= trained - self.trained
+        for fragment in self.trained - trained:
+            self.ledgers[fragment].was_given_up = True
+        self.trained = trained
+
+    async def read(
+        self, fragments: Collection[FragmentId], use: Callable[[bool], Awaitable[T]]
+    ) -> T:
+        await asyncio.sleep(self._step_s / 2)
+        for fragment in fragments:
+            ledger = self.ledgers[fragment]
+            ledger.totals_at_reads.append(ledger.total_N.clone())
+        self._snapshot = {fragment: self.values[fragment].clone() for fragment in fragments}
+        try:
+            return await use(False)
+        finally:
+            self._snapshot = {}
+
+    def held(self) -> AbstractAsyncContextManager[None]:
+        return nullcontext()
+
+    def hand_over(self) -> None:
+        pass
+
+    async def resume(self) -> None:
+        self.is_paused = False
+
+    def step_to(self, limit: int | None) -> None:
+        self._step_limit = limit
+
+    # ------------------------------------------------------------ as `SharedMemory`
+
+    def live(self, fragment: FragmentId) -> Tensor:
+        return self._snapshot[fragment]
+
+    def put(self, operation: str, fragment: FragmentId, values_N: Tensor) -> None:
+        is_load = operation == "load"
+        if is_load:
+            self._awaiting_load.discard(fragment)
+            ledger = self.ledgers[fragment]
+            ledger.total_at_load_N = ledger.total_N.clone()
+        for weights in (self.values, self._snapshot):
+            if fragment in weights:
+                weights[fragment] = values_N.clone() if is_load else weights[fragment] + values_N

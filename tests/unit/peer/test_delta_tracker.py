@@ -1,0 +1,107 @@
+"""A peer's account of what it trained. Shapes: N elements of the fragment."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor
+
+from decentra.compression.packet import decode_packet
+from decentra.config import Manifest, parse_config
+from decentra.fragments.layout import build_layout
+from decentra.ids import Digest, FragmentId
+from decentra.ipc.trainer_proxy import TrainerProgress
+from decentra.peer.delta_tracker import PERSONAL_ROUNDS, PERSONAL_SHARE, DeltaTracker
+from decentra.protocol import log
+from decentra.protocol.messages import Stamp
+
+FRAGMENT = build_layout([("up.weight", (64, 128))])[FragmentId("dense/0")]
+MOVED = log.FragmentState(FRAGMENT.id, Digest("w"))
+PROGRESS = TrainerProgress(num_steps=10, tokens=(1000,))
+
+
+def new_tracker(codec: str, **sections: Any) -> DeltaTracker:
+    values = {"name": "m", "codec": {"name": codec}, **sections}
+    return DeltaTracker(FRAGMENT, parse_config(Manifest, values, "test"))
+
+
+def noise(seed: int) -> Tensor:
+    return torch.randn(FRAGMENT.num_elements, generator=torch.Generator().manual_seed(seed))
+
+
+@pytest.mark.parametrize("codec", ["int2", "topk64"])
+def test_a_finished_peer_sends_what_its_last_coarse_delta_left_out(codec: str) -> None:
+    tracker = new_tracker(codec)
+    live_N = noise(1)
+    weights_N = torch.zeros_like(live_N)
+    for serial, is_last in ((1, False), (2, True)):
+        delta = tracker.encode(live_N, weights_N, PROGRESS, Stamp("p", serial), is_last=is_last)
+        assert delta is not None
+        weights_N += delta.decoded(FRAGMENT).dense()
+        assert tracker.settle(MOVED, log.MergedDelta(FRAGMENT.id, "p", serial)) is delta
+        assert tracker.is_complete == is_last
+    assert (live_N - weights_N).norm() < 0.15 * live_N.norm()
+    assert tracker.counted == PROGRESS.tokens
+
+
+def test_a_finished_peer_sends_the_rest_of_a_shortened_delta() -> None:
+    tracker = new_tracker("fp32", outer={"rule": "average"})
+    live_N = noise(0)
+    weights_N = torch.zeros_like(live_N)
+    for serial, step_share in enumerate((0.25, 0.5, 1.0), start=1):
+        assert not tracker.is_complete
+        delta = tracker.encode(live_N, weights_N, PROGRESS, Stamp("p", serial), is_last=True)
+        assert delta is not None
+        assert not delta.is_reminder
+        weights_N += step_share * delta.decoded(FRAGMENT).dense()
+        tracker.settle(MOVED, log.MergedDelta(FRAGMENT.id, "p", serial, step_share))
+    assert tracker.is_complete
+    torch.testing.assert_close(weights_N, live_N)
+
+
+@pytest.mark.parametrize("outer_lr", [1.0, 2.0])
+def test_personalised_weights_keep_what_the_updates_take_away(outer_lr: float) -> None:
+    """Two peers send the same deltas in each round, each in a direction of its own."""
+    tracker = new_tracker("fp32", outer={"rule": "average", "lr": outer_lr})
+    own_N = noise(1)
+    other_N = noise(2)
+    update_N = outer_lr * (own_N + other_N) / 2
+    zeros_N = torch.zeros_like(own_N)
+    assert tracker.encode_personalisation() == b""
+
+    expected_N = zeros_N
+    for serial in range(1, 30):
+        progress = TrainerProgress(10 * serial, (1000 * serial,))
+        delta = tracker.encode(own_N, zeros_N, progress, Stamp("p", serial), is_last=False)
+        assert delta is not None
+        tracker.settle(MOVED, log.MergedDelta(FRAGMENT.id, "p", serial))
+        tracker.personalise(update_N - own_N, delta, largest_share=0.5)
+        taken_away_N = outer_lr * own_N - update_N
+        expected_N = (1 - 1 / PERSONAL_ROUNDS) * expected_N + PERSONAL_SHARE * taken_away_N
+
+    personal_N = decode_packet(tracker.encode_personalisation(), FRAGMENT).dense()
+    assert (personal_N - expected_N).norm() < 0.15 * expected_N.norm()
+    assert torch.cosine_similarity(personal_N, own_N - other_N, dim=0) > 0.98
+
+
+@pytest.mark.parametrize(
+    ("newest", "num_rollbacks", "is_in_flight", "counted"),
+    [
+        pytest.param(log.MergedDelta(FRAGMENT.id, "p", 3), 0, False, (1000,), id="merged"),
+        pytest.param(log.MergedDelta(FRAGMENT.id, "p", 2), 0, True, (), id="not in the update"),
+        pytest.param(log.MergedDelta(FRAGMENT.id, "old", 3), 0, False, (), id="earlier process"),
+        pytest.param(None, 1, False, (), id="rollback"),
+    ],
+)
+def test_the_tokens_of_a_delta_count_once_the_log_has_it(
+    newest: log.MergedDelta | None, num_rollbacks: int, is_in_flight: bool, counted: tuple[int, ...]
+) -> None:
+    tracker = new_tracker("fp32")
+    live_N = torch.ones(FRAGMENT.num_elements)
+    delta = tracker.encode(live_N, torch.zeros_like(live_N), PROGRESS, Stamp("p", 3), is_last=False)
+    tracker.settle(replace(MOVED, num_rollbacks=num_rollbacks), newest)
+    assert tracker.delta is (delta if is_in_flight else None)
+    assert tracker.counted == counted

@@ -1,0 +1,70 @@
+"""A fragment's weights in memory, in a mapped file, and in snapshots for rollbacks."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+from pathlib import Path
+
+import psutil
+import torch
+
+from decentra.compression.packet import decode_packet, encode_packet
+from decentra.fragments.layout import build_layout
+from decentra.ids import Digest, digest_of
+from decentra.storage.files import Blobs
+from decentra.storage.fragment_store import (
+    NUM_OLDER_SNAPSHOTS,
+    AppliedUpdate,
+    FragmentStore,
+    Snapshot,
+    StoreOptions,
+    digest_of_weights,
+    thin_snapshots,
+)
+
+(FRAGMENT,) = build_layout([("layers.0.mlp.experts.0.w", (64, 64))]).fragments
+
+
+def num_mapped_files(folder: Path) -> int:
+    return sum(str(folder) in mapping.path for mapping in psutil.Process().memory_maps())
+
+
+def store_after_one_update(blobs: Blobs, options: StoreOptions) -> FragmentStore:
+    generator = torch.Generator().manual_seed(0)
+    first_N = torch.randn(FRAGMENT.num_elements, generator=generator)
+    update_N = torch.randn(FRAGMENT.num_elements, generator=generator)
+    packet = encode_packet(FRAGMENT, update_N, "int4")
+    store = FragmentStore.empty(FRAGMENT, blobs, options)
+    store = store.overwrite(1, digest_of_weights(first_N), first_N)
+    checked = store.check(digest_of(packet), decode_packet(packet, FRAGMENT).dense())
+    return store.apply(AppliedUpdate(2, checked.update, checked.weights), packet)
+
+
+def test_mapped_weights_have_the_same_bits_and_can_move_into_memory(tmp_path: Path) -> None:
+    in_memory = store_after_one_update(Blobs(tmp_path / "a"), StoreOptions(saves_memory=True))
+    mapped_options = StoreOptions(saves_memory=True, folder=tmp_path)
+    store = store_after_one_update(Blobs(tmp_path / "b"), mapped_options)
+    assert num_mapped_files(tmp_path) == 1
+    assert torch.equal(store.verify().values_N, in_memory.verify().values_N)
+
+    store = store.move_to(None)
+    assert num_mapped_files(tmp_path) == 0
+    assert torch.equal(store.verify().values_N, in_memory.verify().values_N)
+
+
+def test_weights_that_are_damaged_in_memory_are_recomputed_from_disk(tmp_path: Path) -> None:
+    store = store_after_one_update(Blobs(tmp_path), StoreOptions())
+    expected_N = store.values_N.clone()
+    store.values_N[0] += 1.0
+    assert torch.equal(store.verify().values_N, expected_N)
+
+
+def test_older_snapshots_reach_back_by_factors() -> None:
+    kept: tuple[Snapshot, ...] = ()
+    for newest_entry in range(10, 5000, 10):
+        retired = (newest_entry - 10, Digest(str(newest_entry)))
+        kept = thin_snapshots((*kept, retired), newest_entry, NUM_OLDER_SNAPSHOTS)
+        ages = [newest_entry - entry for entry, _ in kept]
+        assert len(kept) <= NUM_OLDER_SNAPSHOTS
+        assert ages[0] == newest_entry, "the first snapshot stays"
+        assert all(older <= 25 * newer for older, newer in pairwise(ages)), ages
