@@ -13,6 +13,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from signal import SIGINT
@@ -248,9 +249,16 @@ class LocalCluster:
         self.close()
 
     def close(self) -> None:
+        """Kills the commands that still run, and their children."""
         for command in self.commands:
-            if command.is_running:
-                command.kill()
+            if not command.is_running:
+                continue
+            # The ranks of torchrun have their own sessions, and would outlive it.
+            children = psutil.Process(command.process.pid).children()
+            command.kill()
+            for child in children:
+                with suppress(psutil.NoSuchProcess):
+                    child.kill()
 
     # Long-running commands
 
