@@ -12,7 +12,7 @@ demo: .venv/.run ; $(BIN)/decentra demo $(ARGS)
 demo-finetune: .venv/.dev ; $(BIN)/python -m tests.bench.facts $(ARGS)
 test: .venv/.dev ; $(BIN)/python -m pytest -n 2 --dist worksteal $(ARGS)
 trials: .venv/.dev ; $(BIN)/python -m pytest -n 2 --dist worksteal -m trial $(ARGS)
-check: .venv/.dev ; $(BIN)/ruff check . && $(BIN)/ruff format --check . && $(BIN)/mypy && $(BIN)/lint-imports
+check: .venv/.dev ; $(BIN)/ruff check . && $(BIN)/ruff format --check . && $(BIN)/mypy && $(BIN)/lint-imports && $(BIN)/mkdocs build -q -f docs/mkdocs.yml
 bench: .venv/.dev .venv-torchft/.ready ; $(BIN)/python -m tests.bench.all $(ARGS)
 acceptance: .venv/.dev ; $(BIN)/python -m tests.acceptance.modularity $(ARGS)
 chaos: .venv/.dev ; $(BIN)/python -m tests.chaos.all $(ARGS)

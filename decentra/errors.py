@@ -86,7 +86,7 @@ class NotAdmitted(Refused):
     """
 
 
-class AlreadyHere(Refused):
+class DuplicateProcess(Refused):
     """Another process with this identity is in the run.
 
     If that process was killed, the service forgets it within seconds.

@@ -1,7 +1,7 @@
 # Organiser, once:   docker compose -f deploy/compose.yaml run --rm init
 # Organiser:         DECENTRA_ADDRESS=my.public.name docker compose -f deploy/compose.yaml up -d host
 #                    docker compose -f deploy/compose.yaml logs host     shows the invite
-# Peer, elsewhere: put the invite line into deploy/secrets/invite (user 10001 has to be able to read it), then
+# Peer, elsewhere:   put the invite into deploy/secrets/invite (user 10001 has to be able to read it), then
 #                    docker compose -f deploy/compose.yaml up -d trainer
 # A second storage peer that others can reach (open port 7420 to it):
 #                    DECENTRA_ANNOUNCE=/dns4/my.other.name/tcp/7420 docker compose -f deploy/compose.yaml up -d storage

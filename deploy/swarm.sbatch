@@ -1,6 +1,6 @@
 #!/bin/bash
 # Ten peers of one run on a Slurm cluster, a GPU each:   sbatch deploy/swarm.sbatch INVITE_FILE TEXT_FOLDER
-# INVITE_FILE holds the organiser's line; each task has a state directory of its own, so a job that is requeued goes on where it stopped.
+# INVITE_FILE holds the invite; each task has a state directory of its own, so a job that is requeued goes on where it stopped.
 #SBATCH --job-name=decentra
 #SBATCH --ntasks=10
 #SBATCH --gpus-per-task=1
@@ -16,7 +16,7 @@ invite=${1:?usage: sbatch deploy/swarm.sbatch INVITE_FILE TEXT_FOLDER}
 text=${2:?usage: sbatch deploy/swarm.sbatch INVITE_FILE TEXT_FOLDER}
 state=${DECENTRA_STATE:-$HOME/decentra-state}
 
-# --signal reaches this shell: pass it on (srun takes a first SIGINT for a question, but for --disable-status), so that peers say goodbye and write their checkpoints
+# --signal reaches this shell: pass it on (srun takes a first SIGINT for a question, but for --disable-status), so that peers leave cleanly
 trap 'kill -INT "$step"; wait "$step"' INT TERM
 srun --disable-status --kill-on-bad-exit=0 bash -c '
     exec decentra join "$1" --name "peer-$SLURM_PROCID" --dir "$3/peer-$SLURM_PROCID" --data "$2" --threads "$SLURM_CPUS_PER_TASK" --log-json

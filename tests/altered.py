@@ -17,16 +17,16 @@ from torch import Tensor, nn
 
 from decentra.cli.main import main
 from decentra.config import TrainSpec
-from decentra.models.scratch import Loss, training_loss
+from decentra.models.scratch import TrainingLoss, training_loss
 from decentra.recipes import pretrain
 
-PLAIN = ("-m", "decentra.cli.main")
+UNALTERED = ("-m", "decentra.cli.main")
 
 
 def altered(**changes: object) -> tuple[str, ...]:
     """Returns the arguments of Python that start decentra with these changes, if there are any."""
     if not changes:
-        return PLAIN
+        return UNALTERED
     assignments = [f"{name}={value}" for name, value in changes.items()]
     return ("-m", "tests.altered", *assignments)
 
@@ -36,7 +36,7 @@ def alter(*, pad_s: str = "0", nan_steps: str = "", climbs: str = "") -> None:
     first_nan, last_nan = map(int, (nan_steps or "0-0").split("-"))
     num_steps = 0
 
-    def altered_loss(model: nn.Module, tokens_BT1: Tensor, train: TrainSpec) -> Loss:
+    def altered_loss(model: nn.Module, tokens_BT1: Tensor, train: TrainSpec) -> TrainingLoss:
         nonlocal num_steps
         total, cross_entropy = training_loss(model, tokens_BT1, train)
         num_steps += 1
@@ -44,8 +44,8 @@ def alter(*, pad_s: str = "0", nan_steps: str = "", climbs: str = "") -> None:
         if climbs:
             total = total - 2 * cross_entropy
         if first_nan <= num_steps <= last_nan:
-            return Loss(total * float("nan"), cross_entropy * float("nan"))
-        return Loss(total, cross_entropy)
+            return TrainingLoss(total * float("nan"), cross_entropy * float("nan"))
+        return TrainingLoss(total, cross_entropy)
 
     pretrain.training_loss = altered_loss
 

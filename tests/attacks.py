@@ -8,9 +8,9 @@ import torch
 from torch import Tensor
 
 from decentra.compression.packet import decode_packet, encode_packet
-from decentra.fragments.flatten import scatter
+from decentra.fragments.flatten import slot_views
 from decentra.fragments.layout import Fragment
-from decentra.outer.clipping import Weighted
+from decentra.outer.clipping import WeightedDelta
 
 
 @dataclass(frozen=True)
@@ -30,7 +30,7 @@ class Attack:
     token_factor: int = 1
     is_reminder: bool = False
 
-    def forge(self, fragment: Fragment, honest: Weighted) -> Weighted:
+    def forge(self, fragment: Fragment, honest: WeightedDelta) -> WeightedDelta:
         """Returns the hostile delta, as its reducer decodes it."""
         honest_N = honest.delta.dense()
         forged_N = self._direction(fragment, honest_N)
@@ -38,7 +38,7 @@ class Attack:
         codec = "int8" if self.direction == "random" else honest.delta.codec
         decoded = decode_packet(encode_packet(fragment, forged_N, codec), fragment)
         tokens = tuple(self.token_factor * num_tokens for num_tokens in honest.tokens)
-        return Weighted(decoded, tokens, self.is_reminder)
+        return WeightedDelta(decoded, tokens, self.is_reminder)
 
     def _direction(self, fragment: Fragment, honest_N: Tensor) -> Tensor:
         if self.direction == "own":
@@ -46,7 +46,7 @@ class Attack:
         if self.direction == "random":
             return torch.randn_like(honest_N)
         gains_N = torch.zeros_like(honest_N)
-        for slot, values in scatter(gains_N, fragment):
+        for slot, values in slot_views(gains_N, fragment):
             if len(slot.shape) == 1:
                 values.fill_(-1.0)
         if self.direction == "gains" and gains_N.any():

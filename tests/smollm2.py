@@ -7,7 +7,7 @@ from pathlib import Path
 NAME = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
 
-class Unavailable(Exception):
+class ModelUnavailable(Exception):
     """The model is not in the Hub's cache, and the Hub cannot be reached."""
 
 
@@ -23,7 +23,7 @@ def smollm2(folder: Path) -> Path:
         model = AutoModelForCausalLM.from_pretrained(NAME, dtype="auto", use_safetensors=True)
         tokenizer = AutoTokenizer.from_pretrained(NAME)
     except OSError as error:
-        raise Unavailable(f"{NAME} cannot be downloaded: {str(error).strip()[:300]}") from None
+        raise ModelUnavailable(f"{NAME} cannot be downloaded: {str(error).strip()[:300]}") from None
     model.save_pretrained(folder)
     tokenizer.save_pretrained(folder)
     return folder

@@ -7,7 +7,7 @@ from typing import Any
 import torch
 
 from decentra.config import TrainSpec
-from decentra.data.windows import WindowSource
+from decentra.data.windows import WindowSampler
 from decentra.models.experts import unfreeze_experts
 from decentra.models.optimizer import make_optimizer
 from decentra.models.scratch import training_loss
@@ -17,7 +17,7 @@ WARMUP_STEPS = 10
 
 def train(
     model: Any,
-    source: WindowSource,
+    source: WindowSampler,
     steps: int,
     *,
     lr: float = 1.4e-3,

@@ -2,7 +2,7 @@
 
     run key (may stay offline)  signs  manifest, `Certificate`, `Token`, `Command`, `NextRun`
     service key                 signs  `Admission`; the certificate names this key
-    a peer's key                signs  `Join`, its hello, `Reach`, `Ownership`
+    a peer's key                signs  `Join`, its hello, `TunnelRequest`, `Ownership`
 
 A peer's credentials are the certificate and its admission. With them, any peer can verify any
 other without asking the service.
@@ -100,7 +100,7 @@ class Join:
 
 
 @dataclass(frozen=True, slots=True)
-class Reach:
+class TunnelRequest:
     """A peer's request for a tunnel to the host."""
 
     TAG: ClassVar[str] = "reach"
@@ -189,7 +189,7 @@ def sign_bytes(
     return dump(statement)
 
 
-def verify_signed(data: bytes, kind: str, run: RunId, signer: Signer) -> pb.SignedStatement:
+def verify_bytes(data: bytes, kind: str, run: RunId, signer: Signer) -> pb.SignedStatement:
     """Verifies the result of `sign_bytes`, without checking its expiry.
 
     Args:
@@ -260,7 +260,7 @@ def verify_statement(
         Refused: It is malformed, forged, from another signer or expired.
     """
     kind = cls.TAG
-    statement = verify_signed(signed, kind, run, signer)
+    statement = verify_bytes(signed, kind, run, signer)
     if now_s is not None and not now_s <= statement.not_after_s <= now_s + limits.MAX_FRESH_S:
         raise Expired(
             f"a {kind} has to expire within {limits.MAX_FRESH_S:.0f} s, "
@@ -314,7 +314,7 @@ class TrustChain:
         self.revoked: set[str] = set()
         self._cached_admission = lru_cache(NUM_CACHED_ADMISSIONS)(self._verify_admission)
 
-    def open(
+    def verify(
         self, cls: type[T], signed: bytes, signer: Signer, now_s: float | None = None
     ) -> tuple[T, PeerId]:
         """Calls `verify_statement` for this run."""
@@ -322,7 +322,7 @@ class TrustChain:
 
     def check_certificate(self, signed: bytes) -> Certificate:
         """Returns a service's certificate if the run key has signed it."""
-        certificate, _ = self.open(Certificate, signed, self.run_public)
+        certificate, _ = self.verify(Certificate, signed, self.run_public)
         return certificate
 
     def check_credentials(self, credentials: bytes, peer: PeerId | None = None) -> Admission:
@@ -358,7 +358,7 @@ class TrustChain:
         except RejectedPayload as error:
             raise Refused(f"credentials: {error.detail}") from None
         certificate = self.check_certificate(parts.certificate)
-        admission, _ = self.open(Admission, parts.admission, certificate.service_public)
+        admission, _ = self.verify(Admission, parts.admission, certificate.service_public)
         return admission
 
     def check_token(self, signed: bytes, now_s: float) -> Token:
@@ -381,7 +381,7 @@ class TrustChain:
 
     def check_manifest(self, signed: bytes) -> Manifest:
         """Returns the manifest if the run key has signed it and its digest is the run id."""
-        body = verify_signed(signed, MANIFEST_KIND, self.run_id, self.run_public).body
+        body = verify_bytes(signed, MANIFEST_KIND, self.run_id, self.run_public).body
         digest = digest_of(body)
         if RunId(digest) != self.run_id:
             raise Refused(

@@ -90,7 +90,7 @@ class AccessControl:
             try:
                 admission = self._trust.check_credentials(credentials)
                 # A revoked peer has seen the credentials of all others.
-                self._trust.open(Ownership, metadata.get(rpc.OWNERSHIP_KEY, b""), admission.peer)
+                self._trust.verify(Ownership, metadata.get(rpc.OWNERSHIP_KEY, b""), admission.peer)
                 return admission.role
             except Refused:
                 if not self.is_open:

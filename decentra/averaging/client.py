@@ -15,8 +15,8 @@ from decentra.auth.credentials import (
     Command,
     Join,
     Ownership,
-    Reach,
     TrustChain,
+    TunnelRequest,
     pack_credentials,
     sign_statement,
 )
@@ -24,7 +24,7 @@ from decentra.auth.keys import Keypair
 from decentra.averaging import rpc
 from decentra.averaging.channel import UNARY_CALL_S, PinnedChannel, open_channel
 from decentra.averaging.error_mapping import client_errors, error_of_finished_call
-from decentra.averaging.frames import frames
+from decentra.averaging.frames import pack_frames
 from decentra.averaging.tunnel import Tunnel
 from decentra.config import Manifest
 from decentra.errors import (
@@ -90,7 +90,7 @@ class GrpcSession:
 
     async def send(self, *messages: PeerMessage) -> None:
         """Sends messages to the service, in as few frames as possible."""
-        for frame in frames(messages, max_bytes=limits.MAX_FRAME_BYTES // 2):
+        for frame in pack_frames(messages, max_bytes=limits.MAX_FRAME_BYTES // 2):
             await self._write(frame)
 
     async def messages(self) -> AsyncIterator[Any]:
@@ -263,13 +263,13 @@ class AveragingClient:
             data = await pinned.call("Restore", dump(pb.Frame(lines=lines)), self._metadata)
         return parse(pb.LogPosition, data).number
 
-    async def status(self, *, with_figures: bool = True) -> tuple[SwarmView, RunSummary]:
+    async def status(self, *, with_counters: bool = True) -> tuple[SwarmView, RunSummary]:
         """Returns the peers and a summary of the run, as the service sees them.
 
         Args:
             with_figures: Whether to include what peers report: losses, steps and addresses.
         """
-        request = pb.StatusRequest(without_figures=not with_figures)
+        request = pb.StatusRequest(without_figures=not with_counters)
         messages = await self._read("ReadStatus", request)
         views = [message for message in messages if isinstance(message, SwarmView)]
         if not views or not isinstance(messages[-1], RunSummary):
@@ -288,7 +288,7 @@ class AveragingClient:
         entries: list[bytes] = []
         for message in messages:
             if isinstance(message, SignedEntries):
-                entries.extend(message.lines)
+                entries.extend(message.entries)
         return entries
 
     async def command(self, run_key: Keypair, kind: str, argument: str = "") -> str:
@@ -307,7 +307,7 @@ class AveragingClient:
         """Opens a byte stream to the host's storage peer, through the service's port."""
         async with self._shared_channel() as pinned:
             call = rpc.multicallable(pinned.channel, "Tunnel")(metadata=self._metadata)
-            first_frame = pb.Frame(hello=pinned.sign_fresh(self._key, Reach()))
+            first_frame = pb.Frame(hello=pinned.sign_fresh(self._key, TunnelRequest()))
             try:
                 # The write waits while the channel has too many streams. `Unreachable` then
                 # closes the channel, and the next one has none.

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from decentra.ids import PeerId, short
 from decentra.protocol import log
-from decentra.runtime.system import Events
+from decentra.runtime.system import EventSink
 
 
 @dataclass
@@ -18,7 +18,7 @@ class EntryReporter:
         num_rounds: The number of rounds that have been reported.
     """
 
-    events: Events
+    events: EventSink
     num_rounds: int = 0
     _senders: set[PeerId] = field(default_factory=set)  # in the current round
     _num_updates: int = 0  # in the current round
@@ -39,10 +39,10 @@ class EntryReporter:
 
     def _report_commit(self, entry: log.Commit, num_rounds: int) -> None:
         self._senders.update(sender.peer for sender in entry.senders)
-        self._num_updates += len(entry.moves)
+        self._num_updates += len(entry.updates)
         if num_rounds > self.num_rounds:
             self.events.emit(
-                "merged",
+                "committed",
                 number=num_rounds,
                 num_peers=len(self._senders),
                 num_fragments=self._num_updates,

@@ -31,15 +31,15 @@ from decentra.transport import limits
 from decentra.transport.protobuf import dump, parse
 
 LOG_KIND = "log"
-_FROM_PEERS = serialization.classes_by_tag(
+PEER_MESSAGES_BY_TAG = serialization.classes_by_tag(
     UpdateReport, WitnessReport, Dispute, ReducerComplaint, Heartbeat, Goodbye
 )
-_FROM_SERVICE = serialization.classes_by_tag(
+SERVICE_MESSAGES_BY_TAG = serialization.classes_by_tag(
     log.Head, Plan, SwarmView, Rejected, UpdateRejected, log.RunSummary, PeerProgress
 )
 
 
-def frames(
+def pack_frames(
     messages: Iterable[Any], max_bytes: int = limits.MAX_MESSAGE_BYTES // 2
 ) -> Iterator[bytes]:
     """Packs messages into as few serialised frames as possible, and at least one.
@@ -51,7 +51,7 @@ def frames(
     frame = pb.Frame()
     num_bytes = 0
     for message in messages:
-        entries = message.lines if isinstance(message, log.SignedEntries) else ()
+        entries = message.entries if isinstance(message, log.SignedEntries) else ()
         parts = entries or (serialization.pack(message),)
         for part in parts:
             if num_bytes and num_bytes + len(part) > max_bytes:
@@ -75,7 +75,7 @@ def parse_peer_frame(data: bytes, peer: PeerId) -> list[Any]:
     frame = parse(pb.Frame, data, max_bytes=limits.MAX_FRAME_BYTES)
     if not frame.messages:
         raise RejectedPayload("malformed", "expected a message, got an empty frame", peer=peer)
-    return [serialization.unpack(packed, _FROM_PEERS) for packed in frame.messages]
+    return [serialization.unpack(packed, PEER_MESSAGES_BY_TAG) for packed in frame.messages]
 
 
 def parse_service_frame(data: bytes, run: RunId, service_public: bytes) -> list[Any]:
@@ -96,7 +96,9 @@ def parse_service_frame(data: bytes, run: RunId, service_public: bytes) -> list[
     frame = parse(pb.Frame, data)
     messages: list[Any] = []
     for packed in frame.messages:
-        message = serialization.unpack(packed, _FROM_SERVICE, max_bytes=limits.MAX_MESSAGE_BYTES)
+        message = serialization.unpack(
+            packed, SERVICE_MESSAGES_BY_TAG, max_bytes=limits.MAX_MESSAGE_BYTES
+        )
         messages.append(message)
     if frame.lines:
         # The last signature covers all entries, because each has the hash of the one before it.
@@ -118,7 +120,7 @@ def verify_entry(service_public: bytes, run: RunId, signed: bytes) -> bytes:
         IntegrityError: The run's service did not sign it.
     """
     signature = signed[: log.SIGNATURE_BYTES]
-    entry = log.line_of(signed)
+    entry = log.without_signature(signed)
     digest = digest_of(entry).encode()
     if not is_signed(service_public, purpose_of(LOG_KIND, run), digest, signature):
         raise IntegrityError(

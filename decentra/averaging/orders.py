@@ -13,7 +13,7 @@ from decentra.errors import ConfigError, Refused, Unreachable
 from decentra.ids import Digest, FragmentId, PeerId, digest_of, is_peer_id
 from decentra.protocol import log
 from decentra.protocol.coordinator import Order
-from decentra.protocol.names import Kind, Subject, is_invite_id
+from decentra.protocol.names import Subject, SubjectKind, is_invite_id
 from decentra.protocol.run_state import RunState
 
 REVOCATION_REASON = "the organiser revoked it"
@@ -46,11 +46,11 @@ class OrderHandler:
                 return await self._stop(argument)
             case "next":
                 return await self._go_on_as_next_run(argument)
-            case "return":
+            case "rollback":
                 return await self._roll_back(argument)
             case "revoke":
                 subject = Subject.parse(argument)
-                if subject.kind is Kind.INVITE:
+                if subject.kind is SubjectKind.INVITE:
                     return await self._revoke_invite(subject.value)
                 return await self._revoke_peer(self._find_peer(subject))
         raise Refused(f"this version knows no order {kind!r}")
@@ -118,7 +118,7 @@ class OrderHandler:
         return answer
 
     def _find_peer(self, subject: Subject) -> PeerId:
-        if subject.kind is Kind.ID and is_peer_id(subject.value):
+        if subject.kind is SubjectKind.ID and is_peer_id(subject.value):
             return PeerId(subject.value)  # it may be an observer, of which there is no record
         names = self.state.names_in_memory() | self.state.names_like(subject.value)
         try:

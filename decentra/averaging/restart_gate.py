@@ -47,7 +47,9 @@ class RestartGate:
         """Lets the service write."""
         self._opened.set()
 
-    def await_peers(self, state: RunState, entries: Sequence[log.LogEntry], now: float) -> None:
+    def await_peers(
+        self, state: RunState, entries: Sequence[log.NumberedEntry], now: float
+    ) -> None:
         """Closes the gate until the peers are back that are likeliest to have later entries.
 
         Args:

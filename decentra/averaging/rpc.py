@@ -20,7 +20,7 @@ Metadata = tuple[tuple[str, str | bytes], ...]
 SERVICE = averaging_pb2.DESCRIPTOR.services_by_name["Averaging"]
 _ARITY = {False: "unary", True: "stream"}
 # The kind of each method in gRPC's terms, such as "unary_stream".
-KINDS = {
+METHOD_KINDS = {
     method.name: f"{_ARITY[method.client_streaming]}_{_ARITY[method.server_streaming]}"
     for method in SERVICE.methods
 }
@@ -84,7 +84,7 @@ CLIENT_OPTIONS = [
 
 def multicallable(channel: grpc.aio.Channel, name: str) -> Any:
     """Returns the channel's callable for a method of the proto file, over raw bytes."""
-    return getattr(channel, KINDS[name])(f"/{SERVICE.full_name}/{name}")
+    return getattr(channel, METHOD_KINDS[name])(f"/{SERVICE.full_name}/{name}")
 
 
 class Handlers(grpc.GenericRpcHandler):  # type: ignore[misc]
@@ -99,8 +99,8 @@ class Handlers(grpc.GenericRpcHandler):  # type: ignore[misc]
     """
 
     def __init__(self, handlers: dict[str, Any], unknown: Any) -> None:
-        assert handlers.keys() == KINDS.keys(), (
-            f"the proto file has {sorted(KINDS)}, there are handlers for {sorted(handlers)}"
+        assert handlers.keys() == METHOD_KINDS.keys(), (
+            f"the proto file has {sorted(METHOD_KINDS)}, there are handlers for {sorted(handlers)}"
         )
         self._unknown = grpc.stream_stream_rpc_method_handler(unknown)
         self._by_path: dict[str, Any] = {}

@@ -13,12 +13,19 @@ from weakref import WeakSet
 import grpc
 from google.protobuf.message import Message
 
-from decentra.auth.credentials import Admission, Command, Join, Reach, TrustChain, sign_statement
+from decentra.auth.credentials import (
+    Admission,
+    Command,
+    Join,
+    TrustChain,
+    TunnelRequest,
+    sign_statement,
+)
 from decentra.auth.keys import Keypair
 from decentra.averaging import rpc
 from decentra.averaging.access_control import AccessControl, CallMetadata
 from decentra.averaging.error_mapping import server_errors
-from decentra.averaging.frames import frames, parse_peer_frame
+from decentra.averaging.frames import pack_frames, parse_peer_frame
 from decentra.averaging.mailbox import Mailbox
 from decentra.averaging.service import Service
 from decentra.averaging.ticket import TicketChecker
@@ -112,7 +119,7 @@ class AveragingServer:
         # Both share one set, so a revocation takes effect as soon as the log has it.
         self._trust.revoked = service.coordinator.revoked
         is_open = service.manifest.admission.mode == "open"
-        self._access = AccessControl(self._trust, lambda: service.wall(), is_open=is_open)
+        self._access = AccessControl(self._trust, lambda: service.wall_clock(), is_open=is_open)
         self._frame_cache = _FrameCache()
         self._num_tunnels = Counter[str]()
         self._grpc_servers: list[Any] = []
@@ -197,7 +204,7 @@ class AveragingServer:
                     async with asyncio.timeout(rpc.WRITE_S):
                         return dump(await handler(request, metadata, context))
                 except TimeoutError:
-                    reason = self.service.why_blocked or "it is busy"
+                    reason = self.service.blocked_reason or "it is busy"
                     raise Unreachable(
                         f"no result after {rpc.WRITE_S:.0f} s ({reason}); try again"
                     ) from None
@@ -234,7 +241,7 @@ class AveragingServer:
             protocol_version=limits.PROTOCOL_VERSION,
             run=self._trust.run_id,
             certificate=rpc.with_signer(self.identity.signed_certificate, b""),
-            server_time_s=self.service.wall(),
+            server_time_s=self.service.wall_clock(),
         )
         claims_access = rpc.CREDENTIALS_KEY in metadata or rpc.TOKEN_KEY in metadata
         if self._access.is_open or claims_access:
@@ -243,7 +250,7 @@ class AveragingServer:
         return reply
 
     async def _join(self, request: bytes, metadata: CallMetadata, context: Any) -> Message:
-        join, peer = self._trust.open(Join, request, signer=None, now_s=self.service.wall())
+        join, peer = self._trust.verify(Join, request, signer=None, now_s=self.service.wall_clock())
         credentials = metadata.get(rpc.CREDENTIALS_KEY, b"")
         earlier = self._trust.earlier_admission(credentials, peer)
         if earlier is not None and earlier.role is join.role:
@@ -251,7 +258,7 @@ class AveragingServer:
         else:
             invite_id = await self._join_with_invite(peer, join)
 
-        record = self.service.coordinator.known(peer)
+        record = self.service.coordinator.find_peer(peer)
         if record is not None:
             invite_id = record.token
         admission = Admission(peer, join.role, invite_id)
@@ -262,7 +269,7 @@ class AveragingServer:
     async def _join_with_credentials(self, peer: PeerId, join: Join, credentials: bytes) -> str:
         """Readmits a peer without a valid invite, and returns the id of its original invite."""
         invite_id = self._trust.check_credentials(credentials, peer).token
-        is_known = self.service.coordinator.known(peer) is not None
+        is_known = self.service.coordinator.find_peer(peer) is not None
         if is_known or not join.is_returning:
             await self._register(peer, join, invite_id, UNLIMITED_USES)
         return invite_id
@@ -272,7 +279,7 @@ class AveragingServer:
         if not join.token:
             await self._register(peer, join, None, UNLIMITED_USES)
             return ""
-        token = self._trust.check_token(join.token, self.service.wall())
+        token = self._trust.check_token(join.token, self.service.wall_clock())
         if token.role not in (None, join.role):
             raise Refused(
                 f"this invite is for {token.role.noun}; "
@@ -287,7 +294,9 @@ class AveragingServer:
         await self.service.join(peer, join.role, join.process, join.name, invite_id, max_uses)
 
     async def _command(self, request: bytes, _metadata: CallMetadata, context: Any) -> Message:
-        command, _ = self._trust.open(Command, request, self._trust.run_public, self.service.wall())
+        command, _ = self._trust.verify(
+            Command, request, self._trust.run_public, self.service.wall_clock()
+        )
         self._access.admit(context, "organiser")
         answer = await self.service.command(command.kind, command.argument)
         # The argument is not logged, because it may contain an invite.
@@ -315,7 +324,7 @@ class AveragingServer:
         position = request.after
         end = request.after + request.limit
         while position < end:
-            page = await self.service.lines(position, min(ENTRIES_PER_PAGE, end - position))
+            page = await self.service.read_entries(position, min(ENTRIES_PER_PAGE, end - position))
             if not page:
                 break
             await self._send(context, [log.SignedEntries(tuple(page))])
@@ -324,7 +333,7 @@ class AveragingServer:
     async def _read_status(self, metadata: CallMetadata, context: Any) -> None:
         self._access.check_reader(metadata)
         request = parse(pb.StatusRequest, await _read_request(context))
-        swarm, summary = await self.service.status(with_figures=not request.without_figures)
+        swarm, summary = await self.service.status(with_counters=not request.without_figures)
         await self._send(context, [*split_view(swarm), summary])
 
     async def _read_progress(self, metadata: CallMetadata, context: Any) -> None:
@@ -354,7 +363,9 @@ class AveragingServer:
         admission = self._trust.check_credentials(metadata.get(rpc.CREDENTIALS_KEY, b""))
         await context.send_initial_metadata(((rpc.OPEN_KEY, "1"),))
         signed_hello = await _read_first_statement(context)
-        hello, _ = self._trust.open(Hello, signed_hello, admission.peer, self.service.wall())
+        hello, _ = self._trust.verify(
+            Hello, signed_hello, admission.peer, self.service.wall_clock()
+        )
         if hello.peer != admission.peer or hello.role != admission.role:
             raise Refused(
                 f"{admission.peer} was admitted as {admission.role.noun}, "
@@ -383,7 +394,9 @@ class AveragingServer:
     async def _tunnel(self, metadata: CallMetadata, context: Any) -> None:
         # The caller also has to sign a request, because peers see each other's credentials.
         signed_request = await _read_first_statement(context)
-        _, peer = self._trust.open(Reach, signed_request, signer=None, now_s=self.service.wall())
+        _, peer = self._trust.verify(
+            TunnelRequest, signed_request, signer=None, now_s=self.service.wall_clock()
+        )
         admission = self._trust.check_credentials(metadata.get(rpc.CREDENTIALS_KEY, b""), peer)
         self._access.admit_peer(context, admission)
         if self.tunnel is None:
@@ -414,7 +427,7 @@ class _FrameCache:
 
     def frames_of(self, messages: list[Any]) -> list[bytes]:
         if messages != self._messages:
-            self._frames = list(frames(messages))
+            self._frames = list(pack_frames(messages))
             self._messages = messages
         return self._frames
 

@@ -40,7 +40,7 @@ from decentra.protocol.messages import (
     Role,
     SwarmView,
 )
-from decentra.runtime.system import Events, backoff
+from decentra.runtime.system import EventSink, backoff
 from decentra.storage.log_store import LogStore
 
 # The time between two ticks of the coordinator.
@@ -55,7 +55,7 @@ PAUSE_PER_PEER_S = 1e-4
 
 REVOKED = "the organiser revoked this peer"
 STARTING = "the host has just started; waits for peers to come back"
-DISK_FULL = "the host cannot write its log: merges wait until its disk has room"
+DISK_FULL = "the host cannot write its log: rounds wait until its disk has room"
 
 
 @dataclass
@@ -93,26 +93,26 @@ class Service:
 
     Attributes:
         manifest: The run's rules.
-        journal: Stores the log.
+        store: Stores the log.
         events: Receives events for people.
         compute: Runs a blocking function outside the event loop.
         key: Signs the log.
-        wall: Returns Unix time.
+        wall_clock: Returns Unix time.
         host: The storage peer beside the service, if there is one.
         weights_until: Finds the host's weights for a rollback.
         held_out: Returns `log.RunSummary.held_out`.
-        process: The id of this process, see `Plan.service`.
+        process: The id of this process, see `Plan.service_process`.
         coordinator: The state machine. Others may read it; only the service changes it.
         signed_log: The log.
         gate: Holds back writes after a restart.
     """
 
     manifest: Manifest
-    journal: LogStore
-    events: Events
+    store: LogStore
+    events: EventSink
     compute: Callable[..., Awaitable[Any]]
     key: Keypair
-    wall: Callable[[], float]
+    wall_clock: Callable[[], float]
     host: PeerId = NO_PEER
     weights_until: WeightsLookup = lambda _: None
     held_out: Callable[[], tuple[float, float, float] | None] = lambda: None
@@ -138,7 +138,7 @@ class Service:
             IntegrityError: The log is not this run's, or was edited.
         """
         run = self.manifest.run_id()
-        self.signed_log = SignedLog(self.journal, self.key, run)
+        self.signed_log = SignedLog(self.store, self.key, run)
         self.coordinator = Coordinator(
             self.manifest,
             now,
@@ -160,7 +160,7 @@ class Service:
         self._reporter = EntryReporter(self.events, self.coordinator.num_rounds)
 
     @property
-    def why_blocked(self) -> str:
+    def blocked_reason(self) -> str:
         """Why no entry can be written now, for people; empty if one can."""
         if not self.gate.is_open:
             return STARTING
@@ -213,7 +213,7 @@ class Service:
         now = _now()
         if not jobs or now >= self._ticked_at + MIN_TICK_S:
             self._ticked_at = now
-            jobs.append(_Job(partial(self.coordinator.tick, self.wall())))
+            jobs.append(_Job(partial(self.coordinator.tick, self.wall_clock())))
         return jobs
 
     def _decide(self, jobs: Sequence[_Job]) -> list[Effect]:
@@ -234,7 +234,7 @@ class Service:
                 await self.compute(self.signed_log.write, batch)
             except OSError as error:
                 self._summary_on_disk = summary_before
-                reason = f"the log cannot be written ({error}): merges wait; free some space"
+                reason = f"the log cannot be written ({error}): rounds wait; free some space"
                 self.events.emit("disk-full", reason=reason)
                 await asyncio.sleep(pause_s)
             else:
@@ -290,7 +290,7 @@ class Service:
             Refused: The peer may not join.
         """
         applicant = Applicant(peer, role, process, name, token, max_uses)
-        if role is Role.OBSERVER or self.coordinator.known(peer) is not None:
+        if role is Role.OBSERVER or self.coordinator.find_peer(peer) is not None:
             # Nothing has to be written, so neither a restart nor a full disk delays the answer.
             self.coordinator.admit(applicant, _now())
         else:
@@ -374,7 +374,7 @@ class Service:
         """Fills a new mailbox. This runs between two batches, so all of its content is on disk."""
         if hello.peer in self.coordinator.revoked:  # while its hello was queued
             mailbox.close(REVOKED)
-        missed = self.signed_log.entries_after(hello.position, hello.line)
+        missed = self.signed_log.entries_after(hello.position, hello.entry_hash)
         if missed is None:
             mailbox.put_entries(self.coordinator.head(hello.peer, self.signed_log.chain.digest))
         else:
@@ -387,7 +387,7 @@ class Service:
                 f"but the run goes on from entry {self._num_entries}"
             )
             self.events.emit("log-lost", reason=reason)
-        mailbox.put(self.coordinator.swarm())
+        mailbox.put(self.coordinator.swarm_view())
         mailbox.put(self.coordinator.plan)
         self._mailboxes[hello.peer] = mailbox
 
@@ -398,26 +398,26 @@ class Service:
 
     # ------------------------------------------------------------ readers
 
-    async def status(self, *, with_figures: bool = True) -> tuple[SwarmView, log.RunSummary]:
+    async def status(self, *, with_counters: bool = True) -> tuple[SwarmView, log.RunSummary]:
         """Returns the run's state. It names only weights that are on disk, and holds no invite.
 
         Args:
             with_figures: Include what peers report about themselves. `pull` leaves that out, so
                 that no peer can break it.
         """
-        if self.why_blocked:
+        if self.blocked_reason:
             swarm, summary = self._status()
         else:
             swarm, summary = await self._submit(lambda _: [], answer=self._status)
         swarm = replace(swarm, next_run=b"")
-        if with_figures:
+        if with_counters:
             return swarm, replace(summary, held_out=self.held_out())
         peers = tuple(replace(peer, counters=Counters(), addresses=()) for peer in swarm.peers)
         return replace(swarm, peers=peers), summary
 
-    async def lines(self, after: int, limit: int) -> list[bytes]:
+    async def read_entries(self, after: int, limit: int) -> list[bytes]:
         """Returns up to `limit` signed entries that follow the entry with the number `after`."""
-        return list(await self.compute(self.journal.read, after, limit))
+        return list(await self.compute(self.store.read, after, limit))
 
     def _status(self) -> tuple[SwarmView, log.RunSummary]:
         coordinator = self.coordinator
@@ -425,10 +425,10 @@ class Service:
         summary = replace(
             self._summary_on_disk or self._summary(),
             contributed=tuple((peer, number) for peer, number in sorted(contributed) if number),
-            reason=self.why_blocked or coordinator.waits_for(_now()),
-            clipped=coordinator.clipped_shares(),
+            reason=self.blocked_reason or coordinator.waits_for(_now()),
+            clipped=coordinator.clipped_fractions(),
         )
-        return coordinator.swarm(), summary
+        return coordinator.swarm_view(), summary
 
     def _summary(self) -> log.RunSummary:
         fragment_states = tuple(self.coordinator.fragment_states.values())
@@ -440,7 +440,7 @@ class Service:
         """Carries out an order of the organiser.
 
         Args:
-            kind: "stop", "revoke", "return" (a rollback) or "next" (go on in another run).
+            kind: "stop", "revoke", "rollback" or "next" (go on in another run).
             argument: For these kinds: the reason, a `names.Subject`, the number of an entry, or
                 the signed order in hex.
 

@@ -41,7 +41,7 @@ class SignedLog:
     run: RunId
     chain: log.HashChain = field(default_factory=log.HashChain)
 
-    def load(self) -> list[log.LogEntry]:
+    def load(self) -> list[log.NumberedEntry]:
         """Returns the stored entries from the newest checkpoint on; none for a new run.
 
         Raises:
@@ -72,7 +72,7 @@ class SignedLog:
         """
         self.store.append(batch.entries, batch.rows)
 
-    def extend(self, signed_entries: Sequence[bytes]) -> list[log.LogEntry]:
+    def extend(self, signed_entries: Sequence[bytes]) -> list[log.NumberedEntry]:
         """Stores entries that this service signed earlier, and lost with a restored disk.
 
         Args:
@@ -88,11 +88,11 @@ class SignedLog:
         """
         missing = []
         for signed in signed_entries:
-            number, _previous, _entry = log.parse(self._verify(signed))
+            number, _previous, _entry = log.parse_entry(self._verify(signed))
             if number > self.chain.number:
                 missing.append(signed)
         chain = replace(self.chain)
-        entries = _accept_all(chain, map(log.line_of, missing))
+        entries = _accept_all(chain, map(log.without_signature, missing))
         if entries:
             self.store.append(missing, first=entries[0].number)
             self.chain = chain
@@ -113,7 +113,7 @@ class SignedLog:
         if not 0 <= num_missed <= MAX_MISSED_ENTRIES:
             return None
         stored = self.store.read(number - 1, num_missed + 1)
-        if len(stored) != num_missed + 1 or digest_of(log.line_of(stored[0])) != digest:
+        if len(stored) != num_missed + 1 or digest_of(log.without_signature(stored[0])) != digest:
             return None
         return stored[1:]
 
@@ -121,12 +121,12 @@ class SignedLog:
         """Returns the row of a peer, by one of `PeerRow.keys`."""
         if key == NEXT_RUN_KEY:
             return None
-        data = self.store.row(key)
+        data = self.store.peer_row(key)
         return None if data is None else serialization.from_bytes(PeerRow, data)
 
     def load_next_run_order(self) -> bytes:
         """Returns the signed order to go on in another run; empty if there is none."""
-        return self.store.row(NEXT_RUN_KEY) or b""
+        return self.store.peer_row(NEXT_RUN_KEY) or b""
 
     def write_next_run_order(self, order: bytes) -> None:
         """Stores that order beside the log. It holds an invite, so readers must not get it."""
@@ -136,6 +136,6 @@ class SignedLog:
         return verify_entry(self.key.public, self.run, signed)
 
 
-def _accept_all(chain: log.HashChain, encoded: Iterable[bytes]) -> list[log.LogEntry]:
+def _accept_all(chain: log.HashChain, encoded: Iterable[bytes]) -> list[log.NumberedEntry]:
     """Moves a chain over entries, of which the first may be a later checkpoint."""
     return [chain.accept(data, may_skip=index == 0) for index, data in enumerate(encoded)]

@@ -83,7 +83,7 @@ def _global_options(
     pass
 
 
-def logging_to(verbose: bool = False, log_json: bool = False) -> None:
+def configure_logging(verbose: bool = False, log_json: bool = False) -> None:
     """Sets up logging as `--verbose` and `--log-json` ask."""
     from decentra.monitoring.logs import set_up_logging
 
@@ -97,7 +97,7 @@ def disable_progress_bars() -> None:
     logging.disable_progress_bar()  # type: ignore[no-untyped-call]
 
 
-def invite_of(text: str) -> Invite:
+def parse_invite_argument(text: str) -> Invite:
     """Parses the value of an `InviteArg`.
 
     Raises:
@@ -108,7 +108,7 @@ def invite_of(text: str) -> Invite:
     return read_invite(text)
 
 
-def sft_arguments(assignments: list[str] | None) -> dict[str, Any]:
+def parse_sft_arguments(assignments: list[str] | None) -> dict[str, Any]:
     """Parses the KEY=VALUE of `--sft`. A value is JSON, True, False, None, or else a string.
 
     Raises:
@@ -128,7 +128,7 @@ def sft_arguments(assignments: list[str] | None) -> dict[str, Any]:
     return arguments
 
 
-def numbers_of(text: str | None, option: str) -> tuple[int, ...]:
+def parse_integers(text: str | None, option: str) -> tuple[int, ...]:
     """Parses the value of `option`: integers separated by commas. None gives no integers.
 
     Raises:

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from decentra.cli.app import LogJsonOpt, VerboseOpt, app, logging_to
+from decentra.cli.app import LogJsonOpt, VerboseOpt, app, configure_logging
 from decentra.cli.host import BOOTSTRAP_PORT
 
 
@@ -31,7 +31,7 @@ def bootstrap(
     log_json: LogJsonOpt = False,
 ) -> None:
     """Run a bootstrap node on its own, and print its addresses for invites."""
-    logging_to(verbose, log_json)
+    configure_logging(verbose, log_json)
     import platformdirs
 
     from decentra.host.bootstrap import run_bootstrap_node

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from decentra.cli.app import JsonOpt, app, disable_progress_bars, logging_to
+from decentra.cli.app import JsonOpt, app, configure_logging, disable_progress_bars
 from decentra.cli.output import print_json, print_note, print_table
 from decentra.errors import ExitCode, without_escapes
 
@@ -44,7 +44,7 @@ def demo(
 
     One of the peers is killed on the way, and comes back.
     """
-    logging_to()
+    configure_logging()
     from decentra.runtime.event_loop import run_main
     from decentra.tools.demo import Demo
     from decentra.tools.inference import generate_text
@@ -69,19 +69,19 @@ def demo(
 
 
 def _print_result(result: DemoResult, sample: str) -> None:
-    from decentra.monitoring.terminal import size
+    from decentra.monitoring.terminal import format_bytes
 
     loss = f"{result.loss_end:.3f} at the end (shared model, mean over the domains)"
     if result.loss_start is not None:
         loss = f"{result.loss_start:.3f} at the start, {loss}"
-    first_round_s = result.seconds_to_first_confirmed
+    first_round_s = result.seconds_to_first_round
     print_table(
         {
             "held-out loss": loss,
-            "rounds": f"{result.num_rounds}, at least {result.rounds_least_expert} of each expert",
+            "rounds": f"{result.num_rounds}, at least {result.min_expert_rounds} of each expert",
             "time": f"{first_round_s} s to the first round, {result.seconds} s in total",
             "weights": "the same at every peer" if result.weights_equal else "NOT the same",
-            "sent per peer": size(result.sent_bytes_per_peer),
+            "sent per peer": format_bytes(result.sent_bytes_per_peer),
             "model": f"{result.dir}/model",
         }
     )

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from decentra.auth.invite import Invite
-from decentra.cli.app import JsonOpt, app, invite_of
+from decentra.cli.app import JsonOpt, app, parse_invite_argument
 from decentra.cli.output import print_json
 from decentra.doctor.finding import Finding, Level, exit_code, to_json
 from decentra.errors import ExitCode
@@ -49,7 +49,7 @@ def doctor(
     from decentra.doctor.examine import examine
     from decentra.runtime.event_loop import run_once
 
-    invite = None if invite_source is None else invite_of(invite_source)
+    invite = None if invite_source is None else parse_invite_argument(invite_source)
     state_dir = state_dir_to_check(invite, name, chosen_dir)
     findings = run_once(lambda: examine(state_dir, invite))
     if as_json:

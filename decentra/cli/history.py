@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from decentra.cli.app import InviteArg, JsonOpt, app, invite_of, logging_to
+from decentra.cli.app import InviteArg, JsonOpt, app, configure_logging, parse_invite_argument
 from decentra.cli.output import print_json
 
 
@@ -21,13 +21,13 @@ def history(
     as_json: JsonOpt = False,
 ) -> None:
     """Plot each peer's loss over time, and count rounds and tokens in the verified log."""
-    logging_to()
+    configure_logging()
     from decentra.monitoring import reader
     from decentra.runtime.event_loop import run_once
 
-    invite = invite_of(invite_source)
-    run_history = run_once(lambda: reader.read(invite))
-    totals = reader.summary(run_history, csv_file)
+    invite = parse_invite_argument(invite_source)
+    run_history = run_once(lambda: reader.fetch_history(invite))
+    totals = reader.summarise_history(run_history, csv_file)
     if as_json:
         print_json(totals)
     else:

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from decentra.cli.app import JsonOpt, LogJsonOpt, RunDirArg, VerboseOpt, app, logging_to
+from decentra.cli.app import JsonOpt, LogJsonOpt, RunDirArg, VerboseOpt, app, configure_logging
 from decentra.cli.output import how_to_join, print_json, print_note
-from decentra.runtime.system import shell
+from decentra.runtime.system import shell_command
 
 if TYPE_CHECKING:
     from decentra.host.app import HostAddresses
@@ -50,20 +50,20 @@ def host(
 
     One process runs the bootstrap node, the averaging service, a storage peer and a web page.
     """
-    logging_to(verbose, log_json)
+    configure_logging(verbose, log_json)
     from decentra.config import RunKind
     from decentra.host.app import HostOptions, run_host
     from decentra.host.interfaces import local_address, wildcard_address
     from decentra.monitoring.logs import LogEvents
     from decentra.runs.run_dir import RunDir
     from decentra.runtime.event_loop import run_main
-    from decentra.transport.hostnames import host_name
+    from decentra.transport.hostnames import normalise_host
 
     run = RunDir(run_dir)
-    public_host = host_name(address or local_address())
+    public_host = normalise_host(address or local_address())
     options = HostOptions(
         public_host=public_host,
-        listen_host=host_name(listen or wildcard_address(public_host)),
+        listen_host=normalise_host(listen or wildcard_address(public_host)),
         bootstrap_port=bootstrap_port,
         service_port=service_port,
         invite_uses=uses,
@@ -112,8 +112,8 @@ def _print_as_text(
     if addresses.invite is None:
         paragraphs.append("run.key is not here: make invites where it is, with 'decentra invite'")
     else:
-        invite_command = shell("decentra", "invite", run_dir)
-        show_command = shell("decentra", "show", run_dir)
+        invite_command = shell_command("decentra", "invite", run_dir)
+        show_command = shell_command("decentra", "show", run_dir)
         paragraphs.append(
             f"Anyone who has this invite can take all its {uses} places. "
             f"For people that you hardly know, make one each: {invite_command}\n"

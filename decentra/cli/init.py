@@ -8,10 +8,17 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from decentra.cli.app import JsonOpt, RunDirArg, SftOpt, app, disable_progress_bars, sft_arguments
+from decentra.cli.app import (
+    JsonOpt,
+    RunDirArg,
+    SftOpt,
+    app,
+    disable_progress_bars,
+    parse_sft_arguments,
+)
 from decentra.cli.output import print_json, print_note
 from decentra.errors import ConfigError
-from decentra.runtime.system import shell
+from decentra.runtime.system import shell_command
 
 if TYPE_CHECKING:
     from decentra.config import Manifest
@@ -93,8 +100,8 @@ def init(
 ) -> None:
     """Create a run: run.toml, run.key (keep it safe), manifest.json and the initial weights."""
     from decentra.models.folder import continues_pretraining
-    from decentra.runs.create_mixture import DEFAULT_NUM_PEERS, Sharing
-    from decentra.runs.create_pretraining import create
+    from decentra.runs.kinds.finetune_experts import DEFAULT_NUM_PEERS, Sharing
+    from decentra.runs.kinds.pretrain import create_pretraining_run
 
     defaults = [] if upload is None else [f'rounds.up="{upload}"']
     settings = settings or []
@@ -114,7 +121,7 @@ def init(
             is_full=full,
             sharing=sharing,
             settings=defaults + settings,
-            arguments=sft_arguments(sft),
+            arguments=parse_sft_arguments(sft),
         )
     else:
         if full or shared or sft or chat_template:
@@ -127,7 +134,9 @@ def init(
         if num_experts is not None:
             defaults.append(f"placement.experts_per_peer={num_experts}")
         start = None if model is None else Path(model).expanduser()
-        _, manifest = create(run_dir, source, defaults + settings, start, tokenizer, config)
+        _, manifest = create_pretraining_run(
+            run_dir, source, defaults + settings, start, tokenizer, config
+        )
 
     if num_experts is not None and num_experts > manifest.model.num_experts:
         warnings.warn(
@@ -148,7 +157,7 @@ def _batch_size_for(num_peers: int) -> int:
 def _create_finetuning(
     run_dir: Path, model: str, chat_template: Path | None, **options: Any
 ) -> Manifest:
-    from decentra.runs.create_finetuning import create_run
+    from decentra.runs.kinds.finetune import create_run
 
     disable_progress_bars()
     template = None if chat_template is None else _read_chat_template(chat_template)
@@ -163,7 +172,7 @@ def _read_chat_template(path: Path) -> str:
 
 
 def _to_json(run_dir: Path, manifest: Manifest) -> dict[str, Any]:
-    from decentra.doctor.forecast import needs
+    from decentra.doctor.forecast import forecast_resources
 
     size = manifest.model.size
     return {
@@ -173,14 +182,14 @@ def _to_json(run_dir: Path, manifest: Manifest) -> dict[str, Any]:
         "num_parameters": size.logged_dense + size.logged_experts,
         "num_experts": manifest.model.num_experts,
         "experts_per_peer": manifest.experts_per_peer,
-        **needs(manifest),
+        **forecast_resources(manifest),
     }
 
 
 def _print_summary(run_dir: Path, manifest: Manifest, model: str | None) -> None:
     from decentra.cli.needs import describe_model, describe_needs
     from decentra.config import RunKind
-    from decentra.doctor.forecast import rate_warning
+    from decentra.doctor.forecast import lr_warning
     from decentra.runs.run_dir import RunDir
 
     print(f"run {manifest.run_id()[:12]} '{manifest.name}' in {run_dir}")
@@ -189,8 +198,8 @@ def _print_summary(run_dir: Path, manifest: Manifest, model: str | None) -> None
         print(f"{topic}: {text}")
     if manifest.kind is RunKind.PRETRAIN:
         print(f"a step reads {manifest.train.batch_size} windows of text (--peers)")
-    warning = rate_warning(manifest)
+    warning = lr_warning(manifest)
     if warning:
         print_note(warning)
     print(f"keep {RunDir(run_dir).run_key_file} safe: it is the only proof that this run is yours")
-    print(f"next: {shell('decentra', 'host', run_dir, '--address', 'YOUR_PUBLIC_NAME')}")
+    print(f"next: {shell_command('decentra', 'host', run_dir, '--address', 'YOUR_PUBLIC_NAME')}")

@@ -9,7 +9,7 @@ import typer
 from decentra.cli.app import JsonOpt, RunDirArg, ServiceOpt, app
 from decentra.cli.output import print_json, print_note
 from decentra.errors import ConfigError
-from decentra.runtime.system import shell
+from decentra.runtime.system import shell_command
 
 ROLES = ("trainer", "storage", "observer")
 
@@ -59,5 +59,5 @@ def invite(
         return
     print(encoded)
     peers = "1 peer" if uses == 1 else f"{uses} peers"
-    revoke_command = shell("decentra", "revoke", run_dir, f"invite:{token_id}")
+    revoke_command = shell_command("decentra", "revoke", run_dir, f"invite:{token_id}")
     print_note(f"valid for {peers} and {days:g} days; revoke it with: {revoke_command}")

@@ -23,10 +23,10 @@ from decentra.cli.app import (
     SftOpt,
     VerboseOpt,
     app,
-    invite_of,
-    logging_to,
-    numbers_of,
-    sft_arguments,
+    configure_logging,
+    parse_integers,
+    parse_invite_argument,
+    parse_sft_arguments,
 )
 from decentra.cli.output import print_json
 from decentra.cli.privacy import JOIN_NOTICE
@@ -137,7 +137,7 @@ class _PeerOptions:
     """The options of the process that talks to the run: a sidecar or a storage peer."""
 
     config: PeerConfig
-    patience_s: float
+    retry_for_s: float
     verbose: bool
     log_json: bool
     outbound_only: bool = False
@@ -162,7 +162,7 @@ def join(
     through_host: ThroughHostOpt = False,
     max_steps: MaxStepsOpt = None,
     up: UpOpt = None,
-    patience_s: WaitOpt = FIRST_CONTACT_S,
+    retry_for_s: WaitOpt = FIRST_CONTACT_S,
     sft: SftOpt = None,
     bits: BitsOpt = None,
     trust_tokenizer: TrustTokenizerOpt = False,
@@ -181,7 +181,7 @@ def join(
     overrides = {
         "name": name,
         "dir": state,
-        "experts": None if experts is None else numbers_of(experts, "--experts"),
+        "experts": None if experts is None else parse_integers(experts, "--experts"),
         "num_experts": num_experts,
         "data": [str(path) for path in data or ()],
         "domain": domain,
@@ -193,20 +193,20 @@ def join(
         "through_host": through_host or None,
         "max_steps": max_steps,
         "up": up,
-        "sft": sft_arguments(sft),
+        "sft": parse_sft_arguments(sft),
         "bits": bits,
         "trust_tokenizer": trust_tokenizer or None,
         "min_peers": min_peers,
     }
     options = _PeerOptions(
         config=_peer_config(config, overrides),
-        patience_s=patience_s,
+        retry_for_s=retry_for_s,
         verbose=verbose,
         log_json=log_json,
         outbound_only=outbound_only,
     )
     if attach is not None:
-        _run_attached_sidecar(invite, options, numbers_of(attach, "--attach"))
+        _run_attached_sidecar(invite, options, parse_integers(attach, "--attach"))
         return
 
     began_at = time.monotonic()
@@ -227,7 +227,7 @@ def store(
     state: DirOpt = None,
     listen: ListenOpt = None,
     announce: AnnounceOpt = None,
-    patience_s: WaitOpt = FIRST_CONTACT_S,
+    retry_for_s: WaitOpt = FIRST_CONTACT_S,
     as_json: JsonOpt = False,
     verbose: VerboseOpt = False,
     log_json: LogJsonOpt = False,
@@ -236,7 +236,7 @@ def store(
 
     A storage peer also acts as a reducer. With one, a run survives the loss of the host's disk.
     """
-    logging_to(verbose, log_json)
+    configure_logging(verbose, log_json)
     overrides = {
         "name": name or "storage",
         "dir": state,
@@ -244,8 +244,8 @@ def store(
         "announce": announce,
         "role": "storage",
     }
-    parsed_invite = invite_of(invite)
-    options = _PeerOptions(_peer_config(config, overrides), patience_s, verbose, log_json)
+    parsed_invite = parse_invite_argument(invite)
+    options = _PeerOptions(_peer_config(config, overrides), retry_for_s, verbose, log_json)
     result = _run_peer(parsed_invite, options)
     if as_json:
         print_json(result)
@@ -328,11 +328,11 @@ def _options_of_this_command(invite: str) -> list[str]:
 
 def _train(invite: str, options: _PeerOptions) -> TrainingOutcome:
     config = options.config
-    parsed_invite = invite_of(invite)
+    parsed_invite = parse_invite_argument(invite)
     _print_data_files(config.data)
 
     from decentra.ipc.sidecar import ABORT_TIMEOUT_S, DEFAULT_NAME, fork_sidecar
-    from decentra.runs.cache import fetched_model
+    from decentra.runs.cache import cached_manifest
 
     sidecar = fork_sidecar(
         invite,
@@ -341,7 +341,7 @@ def _train(invite: str, options: _PeerOptions) -> TrainingOutcome:
     )
     try:
         sidecar.wait_for_files()
-        manifest = fetched_model(parsed_invite.run_id)
+        manifest = cached_manifest(parsed_invite.run_id)
         assert manifest is not None
         _check_options(manifest, config)
         if config.data:
@@ -380,19 +380,21 @@ def _run_attached_sidecar(invite: str, options: _PeerOptions, descriptors: Seque
     from decentra.ipc.sidecar import forward_errors
 
     with forward_errors(descriptors[0]):
-        parsed_invite = invite_of(invite)  # it may be a pipe, which can be read only once
+        parsed_invite = parse_invite_argument(
+            invite
+        )  # it may be a pipe, which can be read only once
         _set_up_sidecar_logging(parsed_invite, options)
         _run_peer(parsed_invite, options, descriptors)
 
 
 def _set_up_sidecar_logging(invite: Invite, options: _PeerOptions) -> None:
     """By default the terminal gets only a few lines, and a file gets all."""
-    from decentra.monitoring.logs import LOG_FILE, log_few_lines
+    from decentra.monitoring.logs import LOG_FILE, set_up_trainer_logging
     from decentra.runs.peer_state import claim_state_dir
 
-    logging_to(options.verbose, options.log_json)
+    configure_logging(options.verbose, options.log_json)
     if not options.verbose and not options.log_json:
-        log_few_lines(claim_state_dir(invite.run_id, options.config) / LOG_FILE)
+        set_up_trainer_logging(claim_state_dir(invite.run_id, options.config) / LOG_FILE)
 
 
 def _run_peer(
@@ -412,10 +414,10 @@ def _run_peer(
 
     async def main(stop: StopRequest) -> dict[str, Any]:
         if fetches_files:
-            from decentra.runs.fetch import bring_files
+            from decentra.runs.fetch import fetch_for_trainer
 
-            await bring_files(invite, descriptors[0], options.patience_s)
-        return await run_peer(invite, config, stop, descriptors, options.patience_s)
+            await fetch_for_trainer(invite, descriptors[0], options.retry_for_s)
+        return await run_peer(invite, config, stop, descriptors, options.retry_for_s)
 
     return run_main(main)
 
@@ -428,17 +430,19 @@ def _print(line: str) -> None:
 
 
 def _print_data_files(sources: Sequence[str]) -> None:
-    from decentra.data.files import find_files, is_hub_name, path_of
+    from decentra.data.files import expand_path, find_files, is_hub_name
 
-    local = [source for source in sources if path_of(source).exists() or not is_hub_name(source)]
+    local = [
+        source for source in sources if expand_path(source).exists() or not is_hub_name(source)
+    ]
     if local:
         _print(f"{', '.join(local)}: {find_files(local)}")
 
 
 def _print_next_run(next_invite_file: str) -> None:
-    from decentra.runtime.system import shell
+    from decentra.runtime.system import shell_command
 
-    show_command = shell("decentra", "show", next_invite_file)
+    show_command = shell_command("decentra", "show", next_invite_file)
     _print(
         "the run goes on as another one, which may have other rules and peers. "
         f"Your data goes there only with --follow. Look at it with {show_command}, "
@@ -456,15 +460,15 @@ def _print_outcome(outcome: TrainingOutcome, *, seconds: float, as_json: bool) -
             "num_steps": outcome.num_steps,
             "losses": outcome.losses,
             "seconds": seconds,
-            "shared_loss": swarm.shared_loss,
-            "first_loss": swarm.first_loss,
+            "held_out_loss": swarm.held_out_loss,
+            "initial_held_out_loss": swarm.initial_held_out_loss,
         }
         print_json(swarm.result | summary | swarm.metrics())
         return
-    if swarm.shared_loss is not None and swarm.first_loss is not None:
+    if swarm.held_out_loss is not None and swarm.initial_held_out_loss is not None:
         _print(
             "the shared model's loss on text that you did not train on: "
-            f"{swarm.shared_loss:.3f}, {swarm.first_loss:.3f} at first"
+            f"{swarm.held_out_loss:.3f}, {swarm.initial_held_out_loss:.3f} at first"
         )
     _print(
         f"left after {outcome.num_steps} steps in {seconds:.0f} s: {reason}. "

@@ -32,7 +32,7 @@ def main() -> None:
     # A library may have swallowed the interrupt, or turned it into another error.
     if interrupts.came or exit_code == interrupts.EXIT_CODE:
         interrupts.end()
-    interrupts.listen_no_more()
+    interrupts.restore_default_handlers()
     # Otherwise the collector walks all of torch and sympy at exit, which takes a second.
     gc.freeze()
     sys.exit(exit_code)

@@ -64,8 +64,8 @@ def evaluate(checkpoint: CheckpointArg, texts: TextOpt = None, as_json: JsonOpt 
         return
     rows = {name: f"{loss:.4f}" for name, loss in result["loss_per_domain"].items()}
     rows["mean"] = f"{result['loss']:.4f} nats per token, {result['nats_per_byte']:.4f} per byte"
-    if "loss_of_common" in result:
-        rows["shared model alone"] = f"{result['loss_of_common']:.4f}"
+    if "common_loss" in result:
+        rows["shared model alone"] = f"{result['common_loss']:.4f}"
     print_table(rows)
 
 
@@ -95,10 +95,10 @@ def upcycle(
     """
     from decentra.tools import convert
 
-    result = convert.upcycled(
+    result = convert.upcycle_model(
         source,
         target,
-        experts=experts,
+        num_experts=experts,
         top_k=top_k,
         others=others or (),
         noise=noise,
@@ -144,9 +144,11 @@ def merge_models(
     Example: decentra model merge both one two --method ties --base my-dense --density 0.2
     """
     from decentra.tools.merge import merge
-    from decentra.tools.merge_methods import Recipe
+    from decentra.tools.merge_methods import MergeConfig
 
-    recipe = Recipe(method, _parse_weights(weights), density, t, scale, seed, tuple(only or ()))
+    recipe = MergeConfig(
+        method, _parse_weights(weights), density, t, scale, seed, tuple(only or ())
+    )
     result = merge(models, target, recipe, base)
     _print_result(result, ("dir", "method", "num_models", "kind"), as_json=as_json)
 
@@ -168,9 +170,9 @@ def soup(
     Example: decentra model soup best one two three --text code
     """
     from decentra.tools.checkpoint_loss import default_texts
-    from decentra.tools.merge import greedy_soup
+    from decentra.tools.merge import write_greedy_soup
 
-    result = greedy_soup(models, target, texts or default_texts(models[0]), print_note)
+    result = write_greedy_soup(models, target, texts or default_texts(models[0]), print_note)
     _print_result(result, ("dir", "ingredients", "loss"), as_json=as_json)
 
 
@@ -208,7 +210,7 @@ def add_expert(
     from decentra.runs.loading import load_for_inference
     from decentra.tools import adapter_routing
 
-    result = adapter_routing.add(base, target, adapters, texts, load_for_inference)
+    result = adapter_routing.combine_adapters(base, target, adapters, texts, load_for_inference)
     _print_result(result, ("dir", "base", "parts"), as_json=as_json)
 
 
@@ -224,17 +226,17 @@ def route(
     """
     from rich.console import Console
 
+    from decentra.cli.expert_colours import colour_by_expert
     from decentra.runs.loading import load_for_inference
     from decentra.tools import adapter_routing, inspection
-    from decentra.tools.colours import coloured
 
-    if adapter_routing.is_parts(source):
-        result = adapter_routing.routed(source, text, load_for_inference)
+    if adapter_routing.has_routed_adapters(source):
+        result = adapter_routing.route_question(source, text, load_for_inference)
         _print_result(result, ("part", "above_threshold"), as_json=as_json)
         return
-    result = inspection.routed(source, text)
+    result = inspection.route_text(source, text)
     if not as_json:
-        Console(markup=False).print(coloured(result["pieces"]))
+        Console(markup=False).print(colour_by_expert(result["pieces"]))
     _print_result(result, ("loss", "share_per_expert"), as_json=as_json)
 
 
@@ -251,7 +253,7 @@ def slice_model(
     """
     from decentra.tools import convert
 
-    result = convert.sliced(source, target, layers)
+    result = convert.slice_model(source, target, layers)
     _print_result(result, ("dir", "kind", "layers"), as_json=as_json)
 
 
@@ -268,7 +270,7 @@ def forget(
     """
     from decentra.tools import adapter_routing
 
-    result = adapter_routing.forget(source, target, owner)
+    result = adapter_routing.remove_adapter(source, target, owner)
     _print_result(result, ("dir", "forgotten", "parts"), as_json=as_json)
 
 
@@ -282,10 +284,10 @@ def inspect(source: SourceArg, texts: TextOpt = None, as_json: JsonOpt = False) 
     """
     from rich.console import Console
 
+    from decentra.cli.expert_colours import heat_map
     from decentra.tools import adapter_routing, inspection
-    from decentra.tools.colours import heat_map
 
-    if adapter_routing.is_parts(source):
+    if adapter_routing.has_routed_adapters(source):
         _print_result(adapter_routing.inspect(source), ("dir", "base", "parts"), as_json=as_json)
         return
     result = inspection.inspect(source, texts or ())

@@ -4,11 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from decentra.compression.codec import SPARSE
+from decentra.compression.codec import SPARSE_CODECS
 from decentra.config import Manifest, RunKind
-from decentra.doctor.finding import gib
-from decentra.doctor.forecast import describe_memory, needs, peer_memory, usual_workload
-from decentra.monitoring.terminal import count, size
+from decentra.doctor.finding import format_gib
+from decentra.doctor.forecast import (
+    default_workload,
+    describe_memory,
+    forecast_resources,
+    peer_memory,
+)
+from decentra.monitoring.terminal import format_bytes, format_count
 
 
 def base_model_name(manifest: Manifest) -> str:
@@ -26,14 +31,14 @@ def describe_model(manifest: Manifest, base: str | None = None) -> str:
     sizes = manifest.model.size
     num_trained = sizes.logged_dense + sizes.logged_experts
     task = _describe_task(manifest, base or base_model_name(manifest))
-    text = f"{task}: {count(num_trained)} parameters are trained"
+    text = f"{task}: {format_count(num_trained)} parameters are trained"
     num_experts = manifest.model.num_experts
     if num_experts == 1:
         return text
 
     num_own = sizes.logged_dense + sizes.logged_experts * manifest.experts_per_peer // num_experts
     text += f". A peer trains {manifest.experts_per_peer} of {num_experts} experts"
-    text += f", {count(num_own)} parameters"
+    text += f", {format_count(num_own)} parameters"
     if manifest.placement.has_fixed_shares:
         text += f", and keeps them; the run expects {manifest.placement.num_shares} peers"
     return text
@@ -41,7 +46,7 @@ def describe_model(manifest: Manifest, base: str | None = None) -> str:
 
 def describe_needs(manifest: Manifest) -> dict[str, str]:
     """Returns what a peer and the host need, by topic."""
-    forecast = needs(manifest)
+    forecast = forecast_resources(manifest)
     topics = {}
     if manifest.kind is not RunKind.CUSTOM:
         topics["memory"] = _describe_memory(manifest)
@@ -68,14 +73,14 @@ def _describe_task(manifest: Manifest, base: str) -> str:
 
 
 def _describe_memory(manifest: Manifest) -> str:
-    text = describe_memory(manifest, usual_workload(manifest))
+    text = describe_memory(manifest, default_workload(manifest))
     if not manifest.kind.is_finetuning:
         return text
 
     alternatives = []
     for bits in _lower_precisions(manifest):
-        memory = peer_memory(manifest, usual_workload(manifest, bits))
-        alternatives.append(f"{gib(memory.total_bytes)} in {bits} bits")
+        memory = peer_memory(manifest, default_workload(manifest, bits))
+        alternatives.append(f"{format_gib(memory.total_bytes)} in {bits} bits")
     if alternatives:
         text += f"; {', '.join(alternatives)}"
     return f"{text}. That is on a CPU with rows of full length; 'join' computes it for its machine"
@@ -90,22 +95,23 @@ def _lower_precisions(manifest: Manifest) -> list[int]:
 
 def _describe_traffic(manifest: Manifest, forecast: Mapping[str, float]) -> str:
     rounds = manifest.rounds
-    sent = size(forecast["up_bytes_per_round"])
-    received = size(forecast["down_bytes_per_round"])
+    sent = format_bytes(forecast["up_bytes_per_round"])
+    received = format_bytes(forecast["down_bytes_per_round"])
     text = f"every {rounds.inner_steps} steps a peer sends about {sent} and receives {received}"
-    if rounds.every_s:
+    if rounds.min_interval_s:
         text += (
-            f". Rounds are at least {rounds.every_s:g} s apart for an uplink of {rounds.up} "
+            f". Rounds are at least {rounds.min_interval_s:g} s apart for an uplink of {rounds.up} "
             f"(--upload): at most {forecast['up_mb_per_hour']:.0f} MB an hour"
         )
-    if manifest.codec_name in SPARSE:
+    if manifest.codec_name in SPARSE_CODECS:
         text += ". The largest changes are sent first"
     return text
 
 
 def _describe_disk(manifest: Manifest, forecast: Mapping[str, float]) -> str:
-    download = size(forecast["first_download_bytes"])
-    text = f"a peer downloads {download} at first and keeps up to {size(forecast['disk_bytes'])}"
+    download = format_bytes(forecast["first_download_bytes"])
+    disk = format_bytes(forecast["disk_bytes"])
+    text = f"a peer downloads {download} at first and keeps up to {disk}"
     if manifest.hub is not None:
         text += ", plus the base model from the Hub"
     return text
@@ -113,8 +119,8 @@ def _describe_disk(manifest: Manifest, forecast: Mapping[str, float]) -> str:
 
 def _describe_host(forecast: Mapping[str, float]) -> str:
     return (
-        f"{gib(forecast['host_memory_bytes'])} of memory "
-        f"and up to {size(forecast['host_disk_bytes'])} of disk; "
-        f"it receives {size(forecast['host_down_bytes_per_round'])} a round, "
-        f"and sends {size(forecast['first_download_bytes'])} to a new peer"
+        f"{format_gib(forecast['host_memory_bytes'])} of memory "
+        f"and up to {format_bytes(forecast['host_disk_bytes'])} of disk; "
+        f"it receives {format_bytes(forecast['host_down_bytes_per_round'])} a round, "
+        f"and sends {format_bytes(forecast['first_download_bytes'])} to a new peer"
     )

@@ -8,7 +8,14 @@ from typing import Annotated, Any
 
 import typer
 
-from decentra.cli.app import InviteArg, JsonOpt, VerboseOpt, app, invite_of, logging_to
+from decentra.cli.app import (
+    InviteArg,
+    JsonOpt,
+    VerboseOpt,
+    app,
+    configure_logging,
+    parse_invite_argument,
+)
 from decentra.cli.output import print_json
 
 
@@ -49,12 +56,12 @@ def pull(
     verbose: VerboseOpt = False,
 ) -> None:
     """Download and verify the model, as a folder that transformers or PEFT can load."""
-    logging_to(verbose)
+    configure_logging(verbose)
     from decentra.protocol.removal import Removal
     from decentra.runs import export
     from decentra.runtime.event_loop import run_once
 
-    invite = invite_of(invite_source)
+    invite = parse_invite_argument(invite_source)
     result = run_once(
         lambda: export.pull(
             invite,
@@ -62,7 +69,7 @@ def pull(
             is_merged=merge,
             is_last=last,
             peer=peer,
-            is_whole=ensemble,
+            is_ensemble=ensemble,
             without=without or (),
         )
     )
@@ -71,7 +78,7 @@ def pull(
         return
 
     print(_describe_download(result, target, peer=peer, is_ensemble=ensemble))
-    if ensemble and result["versions"]:
+    if ensemble and result["personalised"]:
         print(_how_to_use_ensemble(result, target))
     if without:
         print(Removal(**result["without"]).describe())
@@ -91,11 +98,11 @@ def fetch_model(
 
     `decentra.recipes.fetch_run` calls this, so that a trainer's process needs no network code.
     """
-    logging_to()
+    configure_logging()
     from decentra.runs import fetch
     from decentra.runtime.event_loop import run_once
 
-    invite = invite_of(invite_source)
+    invite = parse_invite_argument(invite_source)
     print(run_once(lambda: fetch.fetch_model(invite, with_weights=with_weights)))
 
 
@@ -106,15 +113,15 @@ def _describe_download(
     peer: str | None,
     is_ensemble: bool,
 ) -> str:
-    from decentra.monitoring.terminal import count
+    from decentra.monitoring.terminal import format_count
 
     num_rounds = result["num_rounds"]
     rounds = "1 round" if num_rounds == 1 else f"{num_rounds} rounds"
-    text = f"{count(result['num_parameters'])} parameters in {target}, after {rounds}"
+    text = f"{format_count(result['num_parameters'])} parameters in {target}, after {rounds}"
     if result["num_averaged"] > 1:
         text += f", the mean over the last {result['num_averaged']}"
     if is_ensemble:
-        peers = ", ".join(result["versions"]) or "no peer, since none has left yet"
+        peers = ", ".join(result["personalised"]) or "no peer, since none has left yet"
         return f"the shared model and the personalised weights of {peers}, {text}"
     if peer:
         return f"{peer}'s personalised weights, {text}"
@@ -122,9 +129,9 @@ def _describe_download(
 
 
 def _how_to_use_ensemble(result: Mapping[str, Any], target: Path) -> str:
-    from decentra.models.ensemble import PEERS
+    from decentra.models.ensemble import PERSONALISED_FOLDER
 
-    example = target / PEERS / result["versions"][0]
+    example = target / PERSONALISED_FOLDER / result["personalised"][0]
     if result["is_adapter"]:
         code = f"model.load_adapter({str(example)!r}, {example.name!r})"
         return f"each peer's weights are an adapter, which PEFT loads with {code}"

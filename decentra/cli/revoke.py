@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from decentra.auth.invite import is_invite
-from decentra.cli.app import JsonOpt, RunDirArg, ServiceOpt, app, invite_of
+from decentra.cli.app import JsonOpt, RunDirArg, ServiceOpt, app, parse_invite_argument
 from decentra.cli.output import print_answer
 
 if TYPE_CHECKING:
@@ -41,10 +41,10 @@ def revoke(
 
 def _parse_subject(text: str) -> Subject:
     from decentra.auth.credentials import token_of
-    from decentra.protocol.names import Kind, Subject
+    from decentra.protocol.names import Subject, SubjectKind
 
     subject = Subject.parse(text)
-    is_bare_name = subject.kind is Kind.NAME and not text.startswith("name:")
+    is_bare_name = subject.kind is SubjectKind.NAME and not text.startswith("name:")
     if is_bare_name and (is_invite(text) or os.path.isfile(text)):
-        return Subject(Kind.INVITE, token_of(invite_of(text)).id)
+        return Subject(SubjectKind.INVITE, token_of(parse_invite_argument(text)).id)
     return subject

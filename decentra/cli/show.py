@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from decentra.cli import privacy
-from decentra.cli.app import InviteArg, JsonOpt, app, invite_of, logging_to
+from decentra.cli.app import InviteArg, JsonOpt, app, configure_logging, parse_invite_argument
 from decentra.cli.output import how_to_join, print_json, print_table
 
 if TYPE_CHECKING:
@@ -20,10 +20,10 @@ def show(invite_source: InviteArg, as_json: JsonOpt = False) -> None:
     This shows its model, data, licence, sizes and organiser, and what others can learn about your
     data.
     """
-    logging_to()
+    configure_logging()
     from decentra.runtime.event_loop import run_once
 
-    invite = invite_of(invite_source)
+    invite = parse_invite_argument(invite_source)
     manifest, clock_offset_s = run_once(lambda: _fetch_manifest(invite))
     if as_json:
         print_json(_to_json(invite, manifest, clock_offset_s))
@@ -42,7 +42,7 @@ async def _fetch_manifest(invite: Invite) -> tuple[Manifest, float]:
 
 def _to_json(invite: Invite, manifest: Manifest, clock_offset_s: float) -> dict[str, Any]:
     from decentra.cli.needs import base_model_name, describe_model, describe_needs
-    from decentra.doctor.forecast import needs
+    from decentra.doctor.forecast import forecast_resources
 
     size = manifest.model.size
     expert_fraction = manifest.experts_per_peer / manifest.model.num_experts
@@ -63,7 +63,7 @@ def _to_json(invite: Invite, manifest: Manifest, clock_offset_s: float) -> dict[
         "data": manifest.data.model_dump(mode="json", exclude={"held_out"}),
         "inner_steps": manifest.rounds.inner_steps,
         "codec": manifest.codec_name,
-        **needs(manifest),
+        **forecast_resources(manifest),
         "needs": describe_needs(manifest),
         "admission": manifest.admission.mode,
         "fine_tunes": base_model_name(manifest) if manifest.kind.is_finetuning else None,

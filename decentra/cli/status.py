@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from decentra.cli.app import InviteArg, JsonOpt, app, invite_of, logging_to
+from decentra.cli.app import InviteArg, JsonOpt, app, configure_logging, parse_invite_argument
 from decentra.cli.output import print_json
 from decentra.errors import Unreachable
 
@@ -35,13 +35,13 @@ def status(
     as_json: JsonOpt = False,
 ) -> None:
     """Show a run's loss, its peers, and what it waits for."""
-    logging_to()
+    configure_logging()
     from rich.console import Console
 
-    from decentra.monitoring.terminal import render
+    from decentra.monitoring.terminal import render_status
     from decentra.runtime.event_loop import run_main, run_once
 
-    invite = invite_of(invite_source)
+    invite = parse_invite_argument(invite_source)
     if watch and not as_json:
         run_main(lambda stop: _watch(invite, stop, interval_s, with_modules=details))
         return
@@ -49,7 +49,7 @@ def status(
     if as_json:
         print_json(snapshot)
     else:
-        Console(markup=False).print(render(snapshot, with_modules=details))
+        Console(markup=False).print(render_status(snapshot, with_modules=details))
 
 
 async def _fetch_snapshot(invite: Invite) -> RunSnapshot:
@@ -73,7 +73,7 @@ async def _watch(
     from rich.text import Text
 
     from decentra.monitoring.reader import fetch_status, read_only_client
-    from decentra.monitoring.terminal import render
+    from decentra.monitoring.terminal import render_status
 
     manifest = None
     async with read_only_client(invite) as client:
@@ -84,7 +84,7 @@ async def _watch(
                 except Unreachable as error:
                     display(Text(f"{error}; trying again", "yellow"))
                 else:
-                    display(render(snapshot, with_modules=with_modules))
+                    display(render_status(snapshot, with_modules=with_modules))
                     if snapshot["is_over"]:
                         return
                 with suppress(TimeoutError):

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from decentra.cli.app import JsonOpt, RunDirArg, ServiceOpt, app, invite_of
+from decentra.cli.app import JsonOpt, RunDirArg, ServiceOpt, app, parse_invite_argument
 from decentra.cli.output import print_answer
 
 
@@ -37,6 +37,6 @@ def stop(
     if next_run is None:
         answer = run_once(lambda: organiser.stop(reason))
     else:
-        next_invite = invite_of(next_run)
+        next_invite = parse_invite_argument(next_run)
         answer = run_once(lambda: organiser.continue_as(next_invite))
     print_answer(answer, as_json=as_json)

@@ -25,7 +25,7 @@ def no_sparse_values() -> SparseValues:
 
 
 @dataclass(frozen=True, eq=False)
-class Decoded:
+class DecodedPacket:
     """A delta or an update of one fragment. Elements that it does not mention are zero.
 
     Attributes:
@@ -62,14 +62,14 @@ class Decoded:
         dense_N.numpy()[self.sparse.positions_K] = self.sparse.values_K
         return dense_N
 
-    def largest(self) -> float:
+    def max_abs(self) -> float:
         """Returns an upper bound on the absolute values."""
         largest = float(np.abs(self.sparse.values_K).max(initial=0.0))
         for _, values in self.segments:
             if not values.numel():
                 continue
             if isinstance(values, QuantizedValues):
-                largest = max(largest, values.largest())
+                largest = max(largest, values.max_abs())
             else:
                 largest = max(largest, float(values.abs().max()))
         return largest
@@ -86,7 +86,7 @@ class Decoded:
         if len(positions_K):
             total_N.numpy()[positions_K] += values_K * np.float32(weight)
 
-    def cut(self, spans: Sequence[tuple[int, int]]) -> list[Decoded]:
+    def split(self, spans: Sequence[tuple[int, int]]) -> list[DecodedPacket]:
         """Returns the part in each span of (start, length), with indices from the span's start."""
         order_K = np.argsort(self.sparse.positions_K)
         sorted_K = self.sparse.positions_K[order_K]
@@ -97,7 +97,9 @@ class Decoded:
                 positions_K=sorted_K[first:end] - start,
                 values_K=self.sparse.values_K[order_K[first:end]],
             )
-            parts.append(Decoded(length, self.codec, self._segments_in(start, length), sparse))
+            parts.append(
+                DecodedPacket(length, self.codec, self._segments_in(start, length), sparse)
+            )
         return parts
 
     def _segments_in(self, start: int, length: int) -> tuple[Segment, ...]:

@@ -24,13 +24,13 @@ from functools import lru_cache
 
 from torch import Tensor
 
-from decentra.compression.codec import CODECS, SPARSE, Codec, codec_by_code
+from decentra.compression.codec import CODECS, SPARSE_CODECS, Codec, codec_by_code
 from decentra.compression.codec.block import QuantizedValues
 from decentra.compression.codec.topk import SparseValues
-from decentra.compression.decoded import Decoded, Segment, no_sparse_values
+from decentra.compression.decoded import DecodedPacket, Segment, no_sparse_values
 from decentra.errors import RejectedPayload, TrainingError
 from decentra.fragments.layout import Fragment, Slot
-from decentra.fragments.raw import (
+from decentra.fragments.vectors import (
     Spans,
     assert_fits,
     fingerprint,
@@ -89,7 +89,7 @@ def max_packet_bytes(fragment: Fragment, codec_name: str) -> int:
     return _HEADER.size + sum(section.max_bytes for section in _sections(fragment, codec_name))
 
 
-def decode_packet(data: Buffer, fragment: Fragment, *, peer: str = "?") -> Decoded:
+def decode_packet(data: Buffer, fragment: Fragment, *, peer: str = "?") -> DecodedPacket:
     """Parses a packet. Equal bytes give equal bits on every machine.
 
     The length of a section is checked against the fragment before memory is allocated for it.
@@ -119,7 +119,7 @@ def _sections(fragment: Fragment, codec_name: str) -> tuple[_Section, _Section]:
             small_spans.append((slot.offset, slot.size))
         else:
             large_spans.append((slot.offset, slot.size))
-    small_codec = CODECS["int8" if codec_name in SPARSE else "fp32"]
+    small_codec = CODECS["int8" if codec_name in SPARSE_CODECS else "fp32"]
     # A sparse codec cannot describe an empty section.
     large_codec = CODECS[codec_name] if large_spans else small_codec
     return _Section(large_codec, tuple(large_spans)), _Section(small_codec, tuple(small_spans))
@@ -131,10 +131,10 @@ def _is_small(slot: Slot, codec_name: str) -> bool:
     # Norms and biases are few and sensitive: compressing them saves least and costs most.
     if len(slot.shape) < 2:
         return True
-    return codec_name in SPARSE and slot.size < MIN_SPARSE_ELEMENTS
+    return codec_name in SPARSE_CODECS and slot.size < MIN_SPARSE_ELEMENTS
 
 
-def _decode(packet: memoryview, fragment: Fragment) -> Decoded:
+def _decode(packet: memoryview, fragment: Fragment) -> DecodedPacket:
     codec_name, lengths = _parse_header(packet, fragment)
     segments: list[Segment] = []
     sparse = no_sparse_values()
@@ -149,7 +149,7 @@ def _decode(packet: memoryview, fragment: Fragment) -> Decoded:
             sparse = values
         else:
             segments += _as_segments(values, section.spans)
-    return Decoded(fragment.num_elements, codec_name, tuple(segments), sparse)
+    return DecodedPacket(fragment.num_elements, codec_name, tuple(segments), sparse)
 
 
 def _parse_header(packet: memoryview, fragment: Fragment) -> tuple[str, list[int]]:
@@ -178,7 +178,7 @@ def _parse_header(packet: memoryview, fragment: Fragment) -> tuple[str, list[int
 
 def _check_length(section: _Section, length: int, fragment: Fragment) -> None:
     max_bytes = section.max_bytes
-    min_bytes = 0 if section.codec.name in SPARSE else max_bytes
+    min_bytes = 0 if section.codec.name in SPARSE_CODECS else max_bytes
     if not min_bytes <= length <= max_bytes:
         num_values = total_length(section.spans)
         raise RejectedPayload(

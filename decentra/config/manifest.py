@@ -208,7 +208,7 @@ class Manifest(FrozenConfig):
             return lr
         return None
 
-    def outer_of(self, fragment: FragmentId) -> OuterSpec:
+    def outer_optimizer_of(self, fragment: FragmentId) -> OuterSpec:
         """Returns the outer optimizer of a fragment.
 
         Running statistics always get the plain mean, since a variance must not become negative.
@@ -217,7 +217,7 @@ class Manifest(FrozenConfig):
             return OuterSpec(rule="average")
         return self.outer
 
-    def has_own_part(self, fragment: FragmentId) -> bool:
+    def is_personalised(self, fragment: FragmentId) -> bool:
         """Returns whether peers personalise a fragment, which they do for experts and adapters."""
         module = module_of_fragment(fragment)
         if module == STATISTICS:

@@ -156,7 +156,7 @@ class RoundSpec(FrozenConfig):
         description="inner steps between two outer steps of a fragment (H in DiLoCo)",
     )
     up: str = Field("10mbit", description="a typical peer's uplink; packets use at most half of it")
-    every_s: float | None = Field(
+    min_interval_s: float | None = Field(
         None,
         ge=0,
         description="minimum time between two rounds; default: computed from the uplink",
@@ -168,7 +168,7 @@ class RoundSpec(FrozenConfig):
             "updates; default: the host if rounds are small"
         ),
     )
-    cut_off_s: float = Field(
+    straggler_timeout_s: float = Field(
         60.0,
         gt=0,
         description="maximum time that a reducer waits for missing deltas",
@@ -179,12 +179,12 @@ class RoundSpec(FrozenConfig):
         gt=0,
         description="a peer that has been silent for this long counts as absent",
     )
-    merge_s: float = Field(
+    witness_timeout_s: float = Field(
         20.0,
         gt=0,
         description="a witness that has not checked an update within this time is replaced",
     )
-    rollback_s: float = Field(
+    rollback_timeout_s: float = Field(
         60.0,
         gt=0,
         description="the run rolls back if no connected peer has had its weights for this long",
@@ -248,7 +248,7 @@ class CodecSpec(FrozenConfig):
         None,
         description="codec of deltas; default: chosen from the uplink",
     )
-    merged: CodecName | None = Field(
+    updates: CodecName | None = Field(
         None,
         description="codec of updates; default: the sparsest codec among an update's deltas",
     )
@@ -269,7 +269,7 @@ class PlacementSpec(FrozenConfig):
         le=MAX_EXPERTS,
         description="default: one share if shares are fixed, else 4",
     )
-    adopt_s: float = Field(
+    adoption_timeout_s: float = Field(
         120.0,
         gt=0,
         description="an expert that no peer has trained for this long moves to another peer",

@@ -36,16 +36,16 @@ class DomainText:
     held_out: bytes = field(repr=False)
 
 
-def embedded_domains() -> tuple[str, ...]:
+def embedded_domain_names() -> tuple[str, ...]:
     """Returns the names of the embedded domains."""
     return tuple(_DOCUMENT_READERS)
 
 
-def embedded_domain(name: str, spec: DataSpec) -> DomainText:
+def read_embedded_domain(name: str, spec: DataSpec) -> DomainText:
     """Returns the text of an embedded domain.
 
     Args:
-        name: One of `embedded_domains`.
+        name: One of `embedded_domain_names`.
         spec: Gives the domain's size, `bytes_per_domain`, of which `held_out_bytes` are held out.
 
     Raises:
@@ -58,19 +58,19 @@ def held_out_digests(spec: DataSpec) -> dict[str, Digest]:
     """Returns the digest of the held-out text of each embedded domain in `spec`.
 
     Raises:
-        DataError: A domain cannot be read, see `embedded_domain`.
+        DataError: A domain cannot be read, see `read_embedded_domain`.
     """
     names = [name for name in spec.domains if name in _DOCUMENT_READERS]
-    return {name: digest_of(embedded_domain(name, spec).held_out) for name in names}
+    return {name: digest_of(read_embedded_domain(name, spec).held_out) for name in names}
 
 
-def differing_held_out(spec: DataSpec) -> tuple[str, ...]:
+def find_differing_domains(spec: DataSpec) -> tuple[str, ...]:
     """Returns the domains whose held-out text on this machine differs from the run's.
 
     That happens with another version of Python, torch or sympy.
 
     Raises:
-        DataError: A domain cannot be read, see `embedded_domain`.
+        DataError: A domain cannot be read, see `read_embedded_domain`.
     """
     digests = held_out_digests(spec)
     comparable = [name for name in digests if name in spec.held_out]

@@ -61,7 +61,7 @@ class DataFiles:
         return summary
 
 
-def path_of(location: str | Path) -> Path:
+def expand_path(location: str | Path) -> Path:
     """Returns the path with `~` expanded, unless a file has exactly this name."""
     if os.path.lexists(location):
         return Path(location)
@@ -78,7 +78,7 @@ def is_listed(location: str, locations: Sequence[str | Path]) -> bool:
 
     Such a file is never skipped: it is an error if it cannot be used.
     """
-    return any(location in (str(listed), str(path_of(listed))) for listed in locations)
+    return any(location in (str(listed), str(expand_path(listed))) for listed in locations)
 
 
 def find_files(locations: Sequence[str | Path]) -> DataFiles:
@@ -95,7 +95,7 @@ def find_files(locations: Sequence[str | Path]) -> DataFiles:
     """
     files = DataFiles()
     seen: set[Path] = set()  # the user may name both a file and its folder
-    for root in map(path_of, locations):
+    for root in map(expand_path, locations):
         if not root.exists():
             raise DataError(f"{root}: no such file or folder; check the path")
         for path in _walk(root):

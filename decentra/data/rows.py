@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any
 from decentra.data.files import (
     PLAIN_TEXT,
     DataFiles,
+    expand_path,
     find_files,
     is_listed,
-    path_of,
     read_passages,
 )
 from decentra.data.normalize import (
@@ -140,7 +140,7 @@ def _find_sources(locations: Sequence[str | Path]) -> tuple[DataFiles, list[RowS
     paths = []
     data_sets = []
     for location in locations:
-        path = path_of(location)
+        path = expand_path(location)
         if not path.exists():
             data_sets.append(str(location))
         elif is_saved_data_set(path):

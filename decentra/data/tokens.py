@@ -36,7 +36,7 @@ def tokens_to_array(tokens: Tokens) -> np.ndarray:
     return tokens
 
 
-def tensor_of(tokens: Tokens) -> Tensor:
+def tokens_to_tensor(tokens: Tokens) -> Tensor:
     """Returns the token ids as a model reads them, int64 [N]."""
     return torch.from_numpy(tokens_to_array(tokens).astype(np.int64))
 
@@ -57,7 +57,7 @@ class ByteTokenizer:
         return data.decode(errors="replace")
 
 
-BYTES = ByteTokenizer()
+BYTE_TOKENIZER = ByteTokenizer()
 
 
 class FileTokenizer:

@@ -17,9 +17,15 @@ import torch
 from torch import Tensor
 
 from decentra.config import Manifest, PeerConfig
-from decentra.data.domains import embedded_domain, embedded_domains
+from decentra.data.domains import embedded_domain_names, read_embedded_domain
 from decentra.data.rows import read_text
-from decentra.data.tokens import BYTES, Tokenizer, Tokens, check_vocabulary, tokens_to_array
+from decentra.data.tokens import (
+    BYTE_TOKENIZER,
+    Tokenizer,
+    Tokens,
+    check_vocabulary,
+    tokens_to_array,
+)
 from decentra.errors import ConfigError, DataError
 from decentra.ids import PeerId
 
@@ -45,7 +51,7 @@ class _WindowPool:
         return self._texts[text_number][start : start + self._window_size]
 
 
-class WindowSource:
+class WindowSampler:
     """An endless sequence of random windows. It is not thread-safe.
 
     The generator is counter-based: a keyed BLAKE2b of a window's index decides where the window
@@ -108,12 +114,12 @@ class WindowSource:
         return pool.select(window_draw)
 
 
-def source_for(
+def make_window_sampler(
     manifest: Manifest,
     config: PeerConfig,
     peer_id: PeerId,
-    tokenizer: Tokenizer = BYTES,
-) -> WindowSource:
+    tokenizer: Tokenizer = BYTE_TOKENIZER,
+) -> WindowSampler:
     """Returns the training windows of one peer.
 
     The peer's own text is its files, one embedded domain, or by default all of them. It is mixed
@@ -155,7 +161,7 @@ def source_for(
         own_tokens = list(shared_tokens.values())
 
     fraction = spec.shared_fraction if config.shared_fraction is None else config.shared_fraction
-    return WindowSource(
+    return WindowSampler(
         own_tokens,
         seq_len=spec.seq_len,
         seed=manifest.seed,
@@ -167,9 +173,9 @@ def source_for(
 
 def _read_shared_texts(manifest: Manifest) -> dict[str, bytes]:
     names = manifest.data.domains
-    if any(name not in embedded_domains() for name in names):
+    if any(name not in embedded_domain_names() for name in names):
         return {}
-    return {name: embedded_domain(name, manifest.data).train for name in names}
+    return {name: read_embedded_domain(name, manifest.data).train for name in names}
 
 
 def _check_choice_of_text(

@@ -42,12 +42,12 @@ async def examine(state_dir: Path, invite: Invite | None) -> list[Finding]:
 
 
 def _check_run(manifest: Manifest) -> list[Finding]:
-    from decentra.doctor.forecast import rate_warning
+    from decentra.doctor.forecast import lr_warning
 
     findings = []
     if manifest.kind is not RunKind.CUSTOM:
         findings.append(_check_memory_for_run(manifest))
-    warning = rate_warning(manifest)
+    warning = lr_warning(manifest)
     if warning:
         fix = "ask the organiser for a run with a lower train.lr"
         findings.append(Finding("learning rate", Level.WARN, warning, fix))
@@ -57,21 +57,21 @@ def _check_run(manifest: Manifest) -> list[Finding]:
 
 
 def _check_memory_for_run(manifest: Manifest) -> Finding:
-    from decentra.doctor.forecast import needs, usual_workload
+    from decentra.doctor.forecast import default_workload, forecast_resources
 
-    smallest_workload = replace(usual_workload(manifest, bits=4), num_experts=1, place="disk")
+    smallest_workload = replace(default_workload(manifest, bits=4), num_experts=1, place="disk")
     return machine.check_memory_for_run(
-        min_bytes=int(needs(manifest, smallest_workload)["memory_bytes"]),
-        recommended_bytes=int(needs(manifest)["memory_bytes"]),
+        min_bytes=int(forecast_resources(manifest, smallest_workload)["memory_bytes"]),
+        recommended_bytes=int(forecast_resources(manifest)["memory_bytes"]),
     )
 
 
 def _check_embedded_text(manifest: Manifest) -> Finding:
-    from decentra.data.domains import differing_held_out
+    from decentra.data.domains import find_differing_domains
 
     check = "embedded text"
     try:
-        differing = differing_held_out(manifest.data)
+        differing = find_differing_domains(manifest.data)
     except DecentraError as error:
         return failure(check, error, "join with text of your own: --data FOLDER")
     if differing:

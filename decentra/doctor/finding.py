@@ -64,6 +64,6 @@ def to_json(findings: Sequence[Finding]) -> dict[str, Any]:
     }
 
 
-def gib(num_bytes: float) -> str:
+def format_gib(num_bytes: float) -> str:
     """Formats a size in GiB, with one decimal."""
     return f"{num_bytes / GIB:.1f} GiB"

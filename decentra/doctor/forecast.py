@@ -8,12 +8,12 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from decentra.compression.codec import CODECS, SPARSE
+from decentra.compression.codec import CODECS, SPARSE_CODECS
 from decentra.compression.packet import max_packet_bytes
 from decentra.config import CodecSpec, Manifest, ModelSize, RunKind, bytes_per_s
-from decentra.doctor.finding import gib
+from decentra.doctor.finding import format_gib
 from decentra.errors import ConfigError
-from decentra.fragments.layout import LARGE_ELEMENTS, Fragment, Layout
+from decentra.fragments.layout import LARGE_MODEL_ELEMENTS, Fragment, Layout
 from decentra.ids import experts_of
 from decentra.outer.step import DENSE_CODEC, codec_of_deltas
 
@@ -78,7 +78,7 @@ class Memory:
         return self.device_bytes + self.host_bytes
 
 
-def usual_workload(manifest: Manifest, bits: int = 32) -> Workload:
+def default_workload(manifest: Manifest, bits: int = 32) -> Workload:
     """Returns the workload of a peer on a CPU with default settings and rows of full length."""
     if not manifest.kind.is_finetuning:
         step_tokens = manifest.train.batch_size * manifest.data.seq_len
@@ -153,10 +153,12 @@ def _frozen_dense_bytes(size: ModelSize, workload: Workload) -> float:
 
 def _is_large(size: ModelSize) -> bool:
     """Mirrors `Layout.is_large`: a process then maps the experts of others from disk."""
-    return size.logged_dense + size.logged_experts > LARGE_ELEMENTS
+    return size.logged_dense + size.logged_experts > LARGE_MODEL_ELEMENTS
 
 
-def fit(manifest: Manifest, workload: Workload, free: Memory, bits: int | None) -> Workload:
+def fit_to_memory(
+    manifest: Manifest, workload: Workload, free: Memory, bits: int | None
+) -> Workload:
     """Chooses the bits and the place of frozen weights.
 
     It takes the device with the most bits that fit, then host memory, then mapped files.
@@ -221,15 +223,15 @@ def describe_memory(manifest: Manifest, workload: Workload, free: Memory | None 
         place = {"device": "", "host": " in host memory", "disk": " on disk"}[workload.place]
         conditions.append(f"frozen weights in {workload.bits} bits{place}")
     need = peer_memory(manifest, workload)
-    amount = f"{gib(need.host_bytes)} of memory"
+    amount = f"{format_gib(need.host_bytes)} of memory"
     if workload.has_accelerator:
-        amount = f"{gib(need.device_bytes)} on the GPU and {amount}"
+        amount = f"{format_gib(need.device_bytes)} on the GPU and {amount}"
     sentence = f"with {', '.join(conditions)}, a peer needs {amount}"
     if free is None:
         return sentence
-    available = gib(free.host_bytes)
+    available = format_gib(free.host_bytes)
     if workload.has_accelerator:
-        available = f"{gib(free.device_bytes)} and {available}"
+        available = f"{format_gib(free.device_bytes)} and {available}"
     return f"{sentence}; {available} are free"
 
 
@@ -254,14 +256,14 @@ def with_log_sizes(manifest: Manifest, layout: Layout) -> Manifest:
 def _delta_bytes(manifest: Manifest, fragment: Fragment) -> int:
     codec = codec_of_deltas(fragment, manifest)
     max_bytes = max_packet_bytes(fragment, codec)
-    return round(max_bytes * SPARSE_SHARE) if codec in SPARSE else max_bytes
+    return round(max_bytes * SPARSE_SHARE) if codec in SPARSE_CODECS else max_bytes
 
 
 def _update_over_delta(manifest: Manifest) -> float:
     """Returns how many times larger an update is than a delta of the same tensors."""
     spans = ((0, 1 << 20),)
     delta_codec = CODECS[manifest.codec_name]
-    update_codec = CODECS[manifest.codec.merged or manifest.codec_name]
+    update_codec = CODECS[manifest.codec.updates or manifest.codec_name]
     return update_codec.max_size(spans) / delta_codec.max_size(spans)
 
 
@@ -289,13 +291,13 @@ def up_bytes_per_round(manifest: Manifest, num_experts: int | None = None) -> fl
     return dense_bytes + expert_factor * share * size.expert_delta_bytes
 
 
-def needs(manifest: Manifest, workload: Workload | None = None) -> dict[str, float]:
+def forecast_resources(manifest: Manifest, workload: Workload | None = None) -> dict[str, float]:
     """Returns the bytes of memory, disk and traffic of a peer and of the host.
 
     Disk does not include a base model in the Hub's cache. `up_mb_per_hour` is there only where
     rounds have a minimum interval.
     """
-    workload = workload or usual_workload(manifest)
+    workload = workload or default_workload(manifest)
     size = manifest.model.size
     num_logged = size.logged_dense + size.logged_experts
     num_mapped = size.logged_experts if _is_large(size) else 0
@@ -316,8 +318,8 @@ def needs(manifest: Manifest, workload: Workload | None = None) -> dict[str, flo
         "host_disk_bytes": FLOAT_BYTES * num_on_host_disk + manifest.file_bytes,
         "host_down_bytes_per_round": update_bytes,
     }
-    if manifest.rounds.every_s:
-        figures["up_mb_per_hour"] = up_bytes / manifest.rounds.every_s * HOUR_S / 1e6
+    if manifest.rounds.min_interval_s:
+        figures["up_mb_per_hour"] = up_bytes / manifest.rounds.min_interval_s * HOUR_S / 1e6
     return figures
 
 
@@ -340,30 +342,30 @@ def _with_rounds(manifest: Manifest, **changes: float | str) -> Manifest:
     return manifest.model_copy(update={"rounds": rounds})
 
 
-def for_home_lines(manifest: Manifest, layout: Layout) -> Manifest:
+def with_round_defaults(manifest: Manifest, layout: Layout) -> Manifest:
     """Returns the manifest with its sizes, and with default reducers and times for home links.
 
     Rounds are so far apart that packets take half of a peer's uplink.
     """
     manifest = _with_reducers(with_log_sizes(manifest, layout))
     rounds = manifest.rounds
-    if rounds.every_s is not None or not rounds.overlap:
+    if rounds.min_interval_s is not None or not rounds.overlap:
         return manifest
     up_bytes_per_s = bytes_per_s(rounds.up)
-    every_s = round(up_bytes_per_round(manifest) / (up_bytes_per_s / 2), 1)
+    min_interval_s = round(up_bytes_per_round(manifest) / (up_bytes_per_s / 2), 1)
     # The last deltas leave nothing out, so they are larger.
     with_dense_codec = manifest.model_copy(update={"codec": CodecSpec(name=DENSE_CODEC)})
     last_round_bytes = up_bytes_per_round(with_log_sizes(with_dense_codec, layout))
-    longest_round_s = max(every_s, round(last_round_bytes / up_bytes_per_s, 1))
+    longest_round_s = max(min_interval_s, round(last_round_bytes / up_bytes_per_s, 1))
     return _with_rounds(
         manifest,
-        every_s=every_s,
-        cut_off_s=max(rounds.cut_off_s, longest_round_s),
-        merge_s=max(rounds.merge_s, longest_round_s),
+        min_interval_s=min_interval_s,
+        straggler_timeout_s=max(rounds.straggler_timeout_s, longest_round_s),
+        witness_timeout_s=max(rounds.witness_timeout_s, longest_round_s),
     )
 
 
-def rate_warning(manifest: Manifest) -> str:
+def lr_warning(manifest: Manifest) -> str:
     """Returns a warning if the learning rate would undo what a large model knows, else ""."""
     is_continued = manifest.kind is RunKind.PRETRAIN and manifest.model.is_pretrained
     is_large = manifest.model.size.hidden_size >= LARGE_HIDDEN_SIZE

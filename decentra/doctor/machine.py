@@ -17,9 +17,9 @@ from pathlib import Path
 import psutil
 
 from decentra.config import Manifest
-from decentra.doctor.finding import GIB, Finding, Level, failure, gib
+from decentra.doctor.finding import GIB, Finding, Level, failure, format_gib
 from decentra.errors import ConfigError, DecentraError, PortTaken
-from decentra.runtime.system import shell
+from decentra.runtime.system import shell_command
 from decentra.storage.files import check_free_disk
 
 CGROUP_ROOT = Path("/sys/fs/cgroup")
@@ -31,7 +31,7 @@ RECOMMENDED_MEMORY_BYTES = 2 * GIB
 MAX_LISTED_RUNS = 4
 
 
-def check_room(manifest: Manifest, folder: Path, disk_bytes: int, memory_bytes: int) -> None:
+def check_resources(manifest: Manifest, folder: Path, disk_bytes: int, memory_bytes: int) -> None:
     """Compares the least that a run needs with what this machine has, before the run is fetched.
 
     Args:
@@ -48,7 +48,8 @@ def check_room(manifest: Manifest, folder: Path, disk_bytes: int, memory_bytes: 
     free_bytes = free_memory_bytes()
     if memory_bytes > free_bytes:
         raise ConfigError(
-            f"{run} needs {gib(memory_bytes)} of memory or more, and {gib(free_bytes)} are free. "
+            f"{run} needs {format_gib(memory_bytes)} of memory or more, "
+            f"and {format_gib(free_bytes)} are free. "
             "Close other programs, or take a machine with more memory"
         )
 
@@ -62,11 +63,13 @@ def _check_capacity(
     recommended_bytes: int,
     fix: str,
 ) -> Finding:
-    detail = f"{gib(free_bytes)} {label}"
+    detail = f"{format_gib(free_bytes)} {label}"
     if free_bytes < min_bytes:
-        return Finding(check, Level.FAIL, f"{detail}, at least {gib(min_bytes)} are needed", fix)
+        return Finding(
+            check, Level.FAIL, f"{detail}, at least {format_gib(min_bytes)} are needed", fix
+        )
     if free_bytes < recommended_bytes:
-        detail += f", {gib(recommended_bytes)} are recommended"
+        detail += f", {format_gib(recommended_bytes)} are recommended"
         return Finding(check, Level.WARN, detail, fix)
     return Finding(check, Level.OK, detail)
 
@@ -109,9 +112,9 @@ def _report_disk_usage(state_dir: Path) -> list[Finding]:
         return []
 
     largest = bytes_per_child.most_common(MAX_LISTED_RUNS)
-    sizes = ", ".join(f"{name} {gib(num_bytes)}" for name, num_bytes in largest)
+    sizes = ", ".join(f"{name} {format_gib(num_bytes)}" for name, num_bytes in largest)
     detail = (
-        f"{gib(bytes_per_child.total())} in {state_dir}: {sizes}; "
+        f"{format_gib(bytes_per_child.total())} in {state_dir}: {sizes}; "
         "you can delete the folder of a run that you will not join again"
     )
     return [Finding("state", Level.OK, detail)]
@@ -263,5 +266,7 @@ def check_keys(state_dir: Path) -> list[Finding]:
         mode = path.stat().st_mode & 0o777
         if mode & 0o077:
             detail = f"{path} has mode {mode:04o}, so others on this machine can use it"
-            problems.append(Finding("key file", Level.FAIL, detail, shell("chmod", "600", path)))
+            problems.append(
+                Finding("key file", Level.FAIL, detail, shell_command("chmod", "600", path))
+            )
     return problems or [Finding("key file", Level.OK, f"{len(key_files)} in {state_dir}")]

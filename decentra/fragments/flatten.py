@@ -12,17 +12,17 @@ from torch import Tensor
 
 from decentra.errors import ConfigError
 from decentra.fragments.layout import Fragment, Slot
-from decentra.fragments.raw import assert_fits
+from decentra.fragments.vectors import assert_fits
 
 
-def view_of(parameter: Tensor, slot: Slot) -> Tensor:
+def rows_of_slot(parameter: Tensor, slot: Slot) -> Tensor:
     """Returns the rows of a parameter that are in this slot, as a view."""
     if slot.rows is None:
         return parameter
     return parameter.narrow(0, slot.first_row, slot.shape[0])
 
 
-def gather(params: Mapping[str, Tensor], fragment: Fragment) -> Tensor:
+def flatten(params: Mapping[str, Tensor], fragment: Fragment) -> Tensor:
     """Copies a fragment's parameters into a new vector.
 
     Args:
@@ -38,7 +38,7 @@ def gather(params: Mapping[str, Tensor], fragment: Fragment) -> Tensor:
     # The vector is assembled on the device, and then copied to the host in one piece.
     device = next((parameter.device for parameter in params.values()), None)
     flat_N = torch.empty(fragment.num_elements, dtype=torch.float32, device=device)
-    for slot, values in scatter(flat_N, fragment):
+    for slot, values in slot_views(flat_N, fragment):
         parameter = params.get(slot.name)
         if parameter is None:
             raise ConfigError(
@@ -50,11 +50,11 @@ def gather(params: Mapping[str, Tensor], fragment: Fragment) -> Tensor:
                 f"{fragment.id} expects {slot.name} of shape {slot.whole_shape}, "
                 f"the model's has {tuple(parameter.shape)}"
             )
-        values.copy_(view_of(parameter.detach(), slot))
+        values.copy_(rows_of_slot(parameter.detach(), slot))
     return flat_N.cpu()
 
 
-def scatter(flat_N: Tensor, fragment: Fragment) -> list[tuple[Slot, Tensor]]:
+def slot_views(flat_N: Tensor, fragment: Fragment) -> list[tuple[Slot, Tensor]]:
     """Returns each slot with its values in the slot's shape, as a view of `flat_N`, fp32 [N]."""
     assert_fits(flat_N, fragment)
     views = []

@@ -30,7 +30,7 @@ MIN_ELEMENTS = 1 << 19
 # Approximate. Some messages name all fragments, so this overrides `MAX_ELEMENTS`.
 MAX_FRAGMENTS = 256
 
-LARGE_ELEMENTS = 1 << 26  # see `Layout.is_large`
+LARGE_MODEL_ELEMENTS = 1 << 26  # see `Layout.is_large`
 
 # Bounds on a layout that comes from an organiser.
 MAX_DIMENSIONS = 8
@@ -138,7 +138,7 @@ class Layout:
     Attributes:
         fragments: In a fixed order.
         frozen: The names and samples of some matrices that are not trained, by which the sidecar
-            recognises the base model. See `models.shared.frozen_values`.
+            recognises the base model. See `models.shared.frozen_samples`.
     """
 
     fragments: tuple[Fragment, ...]
@@ -158,7 +158,7 @@ class Layout:
     @property
     def is_large(self) -> bool:
         """Whether the model is so large that a peer has little memory for copies of it."""
-        return self.num_elements > LARGE_ELEMENTS
+        return self.num_elements > LARGE_MODEL_ELEMENTS
 
     @property
     def shapes(self) -> dict[str, tuple[int, ...]]:
@@ -173,7 +173,7 @@ class Layout:
 # Names.
 
 
-def plain_name(name: str) -> str:
+def unwrapped_name(name: str) -> str:
     """Returns a tensor's name without what wrappers of the model have added to it."""
     return _WRAPPER_NAMES.sub("", name)
 
@@ -186,7 +186,7 @@ def module_of_parameter(name: str) -> ModuleId:
     return ROUTER if _ROUTER_NAME.search(name) else DENSE
 
 
-def module_among(name: str, experts: str) -> ModuleId:
+def module_of_custom_parameter(name: str, experts: str) -> ModuleId:
     """Returns the module of a parameter of a user's own model.
 
     Args:

@@ -28,7 +28,7 @@ class Magnitude:
     rms: Rms = 0.0
     peak: Rms = 0.0
 
-    def over(self, limit: Magnitude | None) -> float:
+    def ratio_to(self, limit: Magnitude | None) -> float:
         """Returns the ratio to a limit: above 1 if this exceeds it, and 0 without a limit."""
         if limit is None:
             return 0.0

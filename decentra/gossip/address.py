@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from decentra.errors import ConfigError, PortTaken
 from decentra.ids import PeerId, is_peer_id
-from decentra.transport.hostnames import MAX_PORT, host_name, multiaddress
+from decentra.transport.hostnames import MAX_PORT, multiaddress, normalise_host
 
 MAX_ADDRESS_CHARS = 300
 MAX_ADDRESSES = 16  # per peer, so that a hostile one cannot make others dial many machines
@@ -75,7 +75,7 @@ def parse_multiaddr(text: str) -> Address:
 
 def _address_of(match: re.Match[str]) -> Address:
     kind = match["kind"]
-    host = host_name(match["host"])
+    host = normalise_host(match["host"])
     port = int(match["port"])
     peer = match["peer"]
     if kind.startswith("ip") and not multiaddress(host, 0).startswith(f"/{kind}/"):

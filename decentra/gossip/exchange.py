@@ -15,21 +15,21 @@ from dataclasses import replace
 from decentra.errors import DecentraError, Refused, RejectedPayload, Unreachable
 from decentra.gossip.framing import IDLE_S, Framer
 from decentra.gossip.messages import (
+    MAX_CACHED_UPDATES,
     MAX_HEADER_BYTES,
-    MAX_KEPT,
     Blob,
     DeltaHeader,
-    Get,
-    HandIn,
+    FetchRequest,
     Introduction,
-    ListVersions,
+    ListPersonalised,
     Push,
     Reply,
     Subscribe,
-    UpdateHeader,
+    UpdatePacket,
+    UploadPersonalised,
 )
 from decentra.gossip.pacer import Pacer
-from decentra.gossip.ports import Local, Network, PeerStream
+from decentra.gossip.ports import LocalPeer, Network, PeerStream
 from decentra.gossip.responder import Responder, Subscriptions
 from decentra.ids import Buffer, Digest, FragmentId, PeerId, digest_of, short
 from decentra.protocol.messages import NO_PEER
@@ -54,16 +54,16 @@ class Exchange:
         addresses: Returns the addresses at which a peer can be dialled.
         host: Returns the host, which relays deltas and stores files.
         up: A limit on all uploads together.
-        local: Answers other peers and stores their updates. Only `serve`, `push` and `follow`
+        local: Answers other peers and stores their updates. Only `serve`, `push` and `subscribe`
             need it.
 
     Attributes:
-        coming: The digests of the updates that are being received at this moment.
+        incoming_digests: The digests of the updates that are being received at this moment.
         framer: Writes and reads the frames of all streams.
         subscriptions: The streams on which other peers receive updates from this one.
     """
 
-    local: Local
+    local: LocalPeer
 
     def __init__(
         self,
@@ -74,7 +74,7 @@ class Exchange:
         addresses: Callable[[PeerId], Sequence[str]],
         host: Callable[[], PeerId] = lambda: NO_PEER,
         up: Pacer | None = None,
-        local: Local | None = None,
+        local: LocalPeer | None = None,
     ) -> None:
         if local is not None:
             self.local = local
@@ -84,7 +84,7 @@ class Exchange:
         self.check = check
         self.addresses = addresses
         self.host = host
-        self.coming: set[Digest] = set()
+        self.incoming_digests: set[Digest] = set()
         self.framer = Framer(up)
         self.subscriptions: Subscriptions = {}
         self._redial_at_s: dict[PeerId, float] = {}
@@ -120,7 +120,7 @@ class Exchange:
         """
         if peer == self.me:
             for header, packet in deltas:
-                self.local.take_delta(peer, header, packet)
+                self.local.accept_delta(peer, header, packet)
             return True
 
         push = Push(self.me, tuple(header for header, _ in deltas))
@@ -142,7 +142,7 @@ class Exchange:
             await self.framer.send(stream, push, *packets)
             await self._receive_reply(stream, UPLOAD_REPLY_S)
 
-    async def follow(self, peer: PeerId, want: Subscribe) -> None:
+    async def subscribe(self, peer: PeerId, want: Subscribe) -> None:
         """Subscribes to updates at `peer` and passes them to `local`. It only ends by raising."""
         fragments = {fragment for fragment, _ in want.fragments}
         async with self._request_stream(peer) as stream:
@@ -150,19 +150,19 @@ class Exchange:
             while True:
                 reply = await self._receive_reply(stream, timeout_s=None)
                 updates = await self._receive_updates(peer, stream, reply.blobs, fragments)
-                self.local.keep(updates)
+                self.local.store_updates(updates)
 
     async def _receive_updates(
         self, peer: PeerId, stream: PeerStream, blobs: Sequence[Blob], fragments: set[FragmentId]
-    ) -> list[UpdateHeader]:
-        max_updates = MAX_KEPT * len(fragments)
+    ) -> list[UpdatePacket]:
+        max_updates = MAX_CACHED_UPDATES * len(fragments)
         if len(blobs) > max_updates:
             detail = f"expected at most {max_updates} updates at a time, got {len(blobs)}"
             raise RejectedPayload("size", detail, peer=peer)
 
         updates = []
         digests = {blob.digest for blob in blobs}
-        self.coming |= digests
+        self.incoming_digests |= digests
         try:
             for blob in blobs:
                 max_bytes = self.local.max_bytes(blob.fragment)
@@ -170,12 +170,12 @@ class Exchange:
                 if blob.fragment not in fragments or digest_of(packet) != blob.digest:
                     detail = f"{short(peer)} sent a different update than it announced"
                     raise RejectedPayload("digest", detail, peer=peer)
-                updates.append(UpdateHeader(blob.fragment, blob.start, blob.digest, packet))
+                updates.append(UpdatePacket(blob.fragment, blob.start, blob.digest, packet))
         finally:
-            self.coming -= digests
+            self.incoming_digests -= digests
         return updates
 
-    async def hand_in(
+    async def upload_personalised(
         self, host: PeerId, statement: bytes, packets: Mapping[FragmentId, bytes]
     ) -> None:
         """Uploads this peer's personalised weights.
@@ -187,21 +187,23 @@ class Exchange:
         """
         sizes = tuple((fragment, len(packet)) for fragment, packet in packets.items())
         async with self._request_stream(host) as stream:
-            await self.framer.send(stream, HandIn(statement, sizes), *packets.values())
+            await self.framer.send(stream, UploadPersonalised(statement, sizes), *packets.values())
             await self._receive_reply(stream, UPLOAD_REPLY_S)
 
-    async def list_versions(self, host: PeerId) -> list[bytes]:
+    async def list_personalised(self, host: PeerId) -> list[bytes]:
         """Returns the signed descriptions of all personalised weights that `host` stores."""
         statements = []
         async with self._request_stream(host) as stream:
-            await self.framer.send(stream, ListVersions())
+            await self.framer.send(stream, ListPersonalised())
             reply = await self._receive_reply(stream, IDLE_S)
             for blob in reply.blobs:
                 statement = await self.framer.receive_body(stream, blob.num_bytes, MAX_HEADER_BYTES)
                 statements.append(statement)
         return statements
 
-    async def fetch(self, get: Get, max_bytes: int, sources: Sequence[PeerId] = ()) -> bytes:
+    async def fetch(
+        self, get: FetchRequest, max_bytes: int, sources: Sequence[PeerId] = ()
+    ) -> bytes:
         """Downloads a file or a fragment's weights from the first peer that has them.
 
         Args:
@@ -227,7 +229,7 @@ class Exchange:
         details = "; ".join(reasons) or "no source is known"
         raise Unreachable(f"no peer gave {wanted}: {details}")
 
-    async def _fetch_from(self, peer: PeerId, get: Get, max_bytes: int) -> bytes:
+    async def _fetch_from(self, peer: PeerId, get: FetchRequest, max_bytes: int) -> bytes:
         body = None
         async with self._request_stream(peer) as stream:
             await self.framer.send(stream, get)
@@ -263,7 +265,7 @@ class Exchange:
         stream = await self.open_stream(peer)
         with _aborted_on_error(peer, stream):
             yield stream
-        self.network.give_back(peer, stream)
+        self.network.release(peer, stream)
 
     async def _receive_reply(self, stream: PeerStream, timeout_s: float | None) -> Reply:
         reply = await self.framer.receive_header(stream, timeout_s)

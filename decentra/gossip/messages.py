@@ -17,7 +17,9 @@ from decentra.protocol.bounds import Count, Many, PerExpert, PerFragment, Signed
 from decentra.protocol.messages import NO_DIGEST, NO_PEER, Stamp
 
 MAX_HEADER_BYTES = 256 << 10
-MAX_KEPT = 2  # updates of each fragment that a peer keeps in memory, and sends in one reply
+MAX_CACHED_UPDATES = (
+    2  # updates of each fragment that a peer keeps in memory, and sends in one reply
+)
 NO_FRAGMENT = FragmentId("")
 
 
@@ -81,7 +83,7 @@ class Subscribe:
 
 
 @dataclass(frozen=True, slots=True)
-class HandIn:
+class UploadPersonalised:
     """Uploads a peer's personalised weights to the host. Their packets follow as bodies.
 
     Attributes:
@@ -96,14 +98,14 @@ class HandIn:
 
 
 @dataclass(frozen=True, slots=True)
-class ListVersions:
+class ListPersonalised:
     """Asks the host for the signed statements that describe all peers' personalised weights."""
 
     TAG: ClassVar[str] = "list-versions"
 
 
 @dataclass(frozen=True, slots=True)
-class Get:
+class FetchRequest:
     """Asks for a file, or for the current or recent weights of a fragment.
 
     Attributes:
@@ -152,7 +154,7 @@ class Reply:
 
 
 @dataclass(frozen=True, slots=True)
-class UpdateHeader:
+class UpdatePacket:
     """An update of a fragment in memory. On the wire it is a `Blob` and a body.
 
     Attributes:
@@ -169,5 +171,5 @@ class UpdateHeader:
 
 
 MESSAGES_BY_TAG = serialization.classes_by_tag(
-    Introduction, Push, Subscribe, HandIn, ListVersions, Get, Reply
+    Introduction, Push, Subscribe, UploadPersonalised, ListPersonalised, FetchRequest, Reply
 )

@@ -46,7 +46,7 @@ class GossipNetwork:
         stream = await self.node.daemon.open_stream(peer, self._protocol, CONNECT_S)
         return stream, True
 
-    def give_back(self, peer: PeerId, stream: Stream) -> None:
+    def release(self, peer: PeerId, stream: Stream) -> None:
         """Takes back a stream whose request is answered, so that `open` can reuse it."""
         idle_streams = self._idle.setdefault(peer, [])
         if len(idle_streams) >= MAX_IDLE_STREAMS_PER_PEER or not stream.is_open:

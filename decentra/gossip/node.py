@@ -28,7 +28,7 @@ from decentra.gossip.daemon import Daemon, Stream, StreamHandler
 from decentra.gossip.dht import start_dht
 from decentra.gossip.guard import RecordValidator
 from decentra.ids import PeerId
-from decentra.runtime.system import Events, backoff
+from decentra.runtime.system import EventSink, backoff
 
 MAX_CLOCK_SKEW_S = 3.0  # DHT nodes refuse a peer whose clock differs more
 MIN_WELL_CONNECTED_PEERS = 2
@@ -85,7 +85,7 @@ class GossipNode:
         announce: Sequence[str],
         initial_peers: Sequence[str],
         known_peers: Sequence[str],
-        events: Events,
+        events: EventSink,
         timing: Timing,
     ) -> None:
         self.peer_id = load_or_create_key(key_file).peer_id
@@ -117,7 +117,7 @@ class GossipNode:
         announce: Sequence[str] = (),
         initial_peers: Sequence[str] = (),
         known_peers: Sequence[str] = (),
-        events: Events,
+        events: EventSink,
         timing: Timing = Timing(),
     ) -> GossipNode:
         """Starts p2pd and the DHT node. If no peer answers, it starts anyway and keeps trying.
@@ -437,7 +437,7 @@ class GossipNode:
 class _StreamHandlers:
     """A node's handlers of inbound streams, and the tasks in which they run."""
 
-    def __init__(self, events: Events) -> None:
+    def __init__(self, events: EventSink) -> None:
         self.by_protocol: dict[str, StreamHandler] = {}
         self._events = events
         self._running: set[asyncio.Task[None]] = set()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Sequence
 from typing import Any, Protocol
 
-from decentra.gossip.messages import DeltaHeader, Get, Subscribe, UpdateHeader
+from decentra.gossip.messages import DeltaHeader, FetchRequest, Subscribe, UpdatePacket
 from decentra.ids import Buffer, FragmentId, PeerId
 
 
@@ -31,7 +31,7 @@ class Network(Protocol):
         """
         ...
 
-    def give_back(self, peer: PeerId, stream: PeerStream, /) -> None:
+    def release(self, peer: PeerId, stream: PeerStream, /) -> None:
         """Takes back a stream whose request is answered, so that `open` can reuse it."""
         ...
 
@@ -44,7 +44,7 @@ class LogCopy(Protocol):
     def read(self, after: int, limit: int) -> list[bytes]: ...
 
 
-class Local(Protocol):
+class LocalPeer(Protocol):
     """The part of this peer that answers other peers' requests."""
 
     def max_bytes(self, fragment: FragmentId) -> int:
@@ -55,11 +55,13 @@ class Local(Protocol):
         """Raises `Refused` unless `sender` may send a delta of the fragment."""
         ...
 
-    def take_delta(self, sender: PeerId, header: DeltaHeader, packet: bytes, /) -> None:
+    def accept_delta(self, sender: PeerId, header: DeltaHeader, packet: bytes, /) -> None:
         """Accepts a delta for the next outer step, or raises `Refused`."""
         ...
 
-    async def updates(self, want: Subscribe, after: int, /) -> tuple[int, Sequence[UpdateHeader]]:
+    async def wait_for_updates(
+        self, want: Subscribe, after: int, /
+    ) -> tuple[int, Sequence[UpdatePacket]]:
         """Waits for updates that a subscriber has not received yet.
 
         Args:
@@ -71,15 +73,15 @@ class Local(Protocol):
         """
         ...
 
-    def keep(self, updates: Sequence[UpdateHeader]) -> None:
+    def store_updates(self, updates: Sequence[UpdatePacket]) -> None:
         """Stores updates that arrived through a subscription."""
         ...
 
-    async def file(self, request: Get, /) -> Buffer | None:
+    async def read_file(self, request: FetchRequest, /) -> Buffer | None:
         """Returns the requested file or weights, or None if this peer does not have them."""
         ...
 
-    async def take_version(
+    async def accept_personalised(
         self,
         peer: PeerId,
         token: str,
@@ -100,6 +102,6 @@ class Local(Protocol):
         """
         ...
 
-    def versions(self) -> Sequence[bytes]:
+    def personalised_statements(self) -> Sequence[bytes]:
         """Returns the signed descriptions of all personalised weights that this peer stores."""
         ...

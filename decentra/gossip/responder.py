@@ -13,15 +13,15 @@ from decentra.gossip.framing import IDLE_S, Framer
 from decentra.gossip.messages import (
     Blob,
     DeltaHeader,
-    Get,
-    HandIn,
+    FetchRequest,
     Introduction,
-    ListVersions,
+    ListPersonalised,
     Push,
     Reply,
     Subscribe,
+    UploadPersonalised,
 )
-from decentra.gossip.ports import Local, PeerStream
+from decentra.gossip.ports import LocalPeer, PeerStream
 from decentra.ids import Buffer, FragmentId, PeerId, digest_of, short
 from decentra.protocol.messages import NO_PEER
 
@@ -36,7 +36,7 @@ class ResponderContext(Protocol):
     """The state that all responders of one peer share. `Exchange` provides and documents it."""
 
     me: PeerId
-    local: Local
+    local: LocalPeer
     framer: Framer
     subscriptions: Subscriptions
 
@@ -99,11 +99,11 @@ class Responder:
                 await self._answer_push(request)
             case Subscribe():
                 await self._answer_subscribe(request)
-            case HandIn():
+            case UploadPersonalised():
                 await self._answer_upload(request, invite_id)
-            case ListVersions():
+            case ListPersonalised():
                 await self._answer_list()
-            case Get():
+            case FetchRequest():
                 await self._answer_get(request)
             case _:
                 raise RejectedPayload("malformed", "expected a request", peer=self._caller)
@@ -125,7 +125,7 @@ class Responder:
             try:
                 local.check_sender(push.sender, header.fragment)
                 if is_for_me:
-                    local.take_delta(push.sender, header, packet)
+                    local.accept_delta(push.sender, header, packet)
                 else:
                     await self._relay(push, header, packet)
             except (DecentraError, TimeoutError) as error:
@@ -148,7 +148,7 @@ class Responder:
         cursor = 0
         try:
             while subscriptions.get(key) is self._stream and not self._stream.reader.at_eof():
-                cursor, updates = await self._exchange.local.updates(request, cursor)
+                cursor, updates = await self._exchange.local.wait_for_updates(request, cursor)
                 self._check_credentials()
                 blobs = tuple(
                     Blob(update.digest, len(update.packet), update.fragment, update.start)
@@ -160,12 +160,12 @@ class Responder:
             if subscriptions.get(key) is self._stream:
                 del subscriptions[key]
 
-    async def _answer_upload(self, request: HandIn, invite_id: str) -> None:
+    async def _answer_upload(self, request: UploadPersonalised, invite_id: str) -> None:
         local = self._exchange.local
         packets = self._receive_packets(request)
         reply = Reply()
         try:
-            await local.take_version(self._caller, invite_id, request.version, packets)
+            await local.accept_personalised(self._caller, invite_id, request.version, packets)
         except Refused as error:
             # The caller reads the reply only after it has written all packets.
             async for _ in packets:
@@ -174,19 +174,21 @@ class Responder:
         await self._send(reply)
 
     async def _answer_list(self) -> None:
-        statements = self._exchange.local.versions()
+        statements = self._exchange.local.personalised_statements()
         blobs = tuple(Blob(digest_of(statement), len(statement)) for statement in statements)
         await self._send(Reply(blobs=blobs), *statements)
 
-    async def _answer_get(self, request: Get) -> None:
-        content = await self._exchange.local.file(request)
+    async def _answer_get(self, request: FetchRequest) -> None:
+        content = await self._exchange.local.read_file(request)
         if content is None:
             await self._send(Reply(reason=f"{short(self._exchange.me)} does not have it"))
             return
         blob = Blob(request.digest, len(content))
         await self._send(Reply(blobs=(blob,)), content)
 
-    async def _receive_packets(self, request: HandIn) -> AsyncIterator[tuple[FragmentId, bytes]]:
+    async def _receive_packets(
+        self, request: UploadPersonalised
+    ) -> AsyncIterator[tuple[FragmentId, bytes]]:
         for fragment, num_bytes in request.packets:
             yield fragment, await self._receive_packet(fragment, num_bytes)
 

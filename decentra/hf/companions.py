@@ -20,7 +20,9 @@ from decentra.ids import Digest, digest_of
 PART_BYTES = 64 << 20
 
 
-def pack(files: Mapping[str, bytes]) -> tuple[dict[str, tuple[Digest, ...]], dict[Digest, bytes]]:
+def split_into_blobs(
+    files: Mapping[str, bytes],
+) -> tuple[dict[str, tuple[Digest, ...]], dict[Digest, bytes]]:
     """Splits files into the blobs of a run.
 
     Args:

@@ -21,10 +21,10 @@ from torch import Tensor
 
 from decentra.errors import ConfigError, IntegrityError
 
-CONFIG = "config.json"
-INDEX = "model.safetensors.index.json"
+CONFIG_FILE = "config.json"
+INDEX_FILE = "model.safetensors.index.json"
 WEIGHTS_FILE = "model.safetensors"
-README = "README.md"
+README_FILE = "README.md"
 SHARD_BYTES = 2 << 30
 MAX_JSON_BYTES = 64 << 20
 
@@ -36,7 +36,7 @@ def is_weights_name(name: object) -> bool:
     return isinstance(name, str) and _WEIGHTS_NAME.fullmatch(name) is not None
 
 
-def sha256_of(path: Path) -> str:
+def hash_file(path: Path) -> str:
     """Returns the SHA-256 of a file in hexadecimal digits."""
     with open(path, "rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
@@ -142,12 +142,12 @@ class TensorFiles:
 
 def _read_weight_map(folder: Path) -> dict[str, str]:
     """Returns the file of each tensor. The result is empty for a folder without an index."""
-    if not (folder / INDEX).is_file():
+    if not (folder / INDEX_FILE).is_file():
         return {}
-    weight_map = read_json(folder / INDEX).get("weight_map")
+    weight_map = read_json(folder / INDEX_FILE).get("weight_map")
     if not isinstance(weight_map, dict) or not all(map(is_weights_name, weight_map.values())):
         raise IntegrityError(
-            f"{folder / INDEX} has no weight_map of file names that end in .safetensors"
+            f"{folder / INDEX_FILE} has no weight_map of file names that end in .safetensors"
         )
     return weight_map
 
@@ -167,7 +167,7 @@ def _missing_shard_error(path: Path) -> ConfigError:
     folder = path.parent
     if (folder / "adapter_config.json").is_file():
         return ConfigError(f"{folder} is an adapter; 'decentra pull --merge' writes a whole model")
-    expected = f"expected {WEIGHTS_FILE} or {INDEX} with all its parts"
+    expected = f"expected {WEIGHTS_FILE} or {INDEX_FILE} with all its parts"
     if path.name == WEIGHTS_FILE:
         return ConfigError(f"{folder} has no finished model; {expected}")
     return ConfigError(f"{folder} has half a download: {path.name} is missing; {expected}")
@@ -205,7 +205,7 @@ def write_weights(folder: Path, tensors: Iterable[tuple[str, Tensor]]) -> dict[s
         sizes_by_file[file_name] = sizes
     if num_shards > 1:
         _write_index(folder, sizes_by_file)
-    return {file_name: sha256_of(folder / file_name) for file_name in sizes_by_file}
+    return {file_name: hash_file(folder / file_name) for file_name in sizes_by_file}
 
 
 def _split_into_shards(tensors: Iterable[tuple[str, Tensor]]) -> Iterator[dict[str, Tensor]]:
@@ -235,4 +235,4 @@ def _write_index(folder: Path, sizes_by_file: Mapping[str, Mapping[str, int]]) -
         weight_map |= dict.fromkeys(sizes, file_name)
         total_bytes += sum(sizes.values())
     index = {"metadata": {"total_size": total_bytes}, "weight_map": weight_map}
-    (folder / INDEX).write_text(json.dumps(index, indent=1))
+    (folder / INDEX_FILE).write_text(json.dumps(index, indent=1))

@@ -3,7 +3,7 @@
 The lists cover file names, and the keys and values in each JSON file. What they lack is dropped
 with a warning. A file is refused if dropping would change what the model computes.
 
-Files pass `admit` before decentra writes them. transformers and PEFT never see a folder itself,
+Files pass `sanitize` before decentra writes them. transformers and PEFT never see a folder itself,
 only its `view`, so they cannot find a file or a key that did not pass.
 """
 
@@ -23,7 +23,7 @@ from decentra.config import ADAPTER
 from decentra.data.tokens import MAX_TOKENIZER_BYTES, TOKENIZER_FILE
 from decentra.errors import IntegrityError
 from decentra.hf.config_keys import Json, all_text_matches, filter_config, filter_plain_entries
-from decentra.hf.files import CONFIG, INDEX, is_weights_name, parse_json
+from decentra.hf.files import CONFIG_FILE, INDEX_FILE, is_weights_name, parse_json
 
 ADAPTER_CONFIG = "adapter_config.json"
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
@@ -31,8 +31,12 @@ GENERATION_CONFIG = "generation_config.json"
 TOKENIZER_CONFIG = "tokenizer_config.json"
 TEMPLATE_FILE = "chat_template.jinja"
 TEMPLATES_FOLDER = "additional_chat_templates"
-NAMES = "names.json"  # a `result.ExportedTensor` for each tensor of the exported model
-CHECKPOINT_FORMAT = "checkpoint_format.json"  # the tensor names and the dtype of the base's files
+EXPORTED_TENSORS_FILE = (
+    "names.json"  # a `result.ExportedTensor` for each tensor of the exported model
+)
+CHECKPOINT_FORMAT_FILE = (
+    "checkpoint_format.json"  # the tensor names and the dtype of the base's files
+)
 
 MAX_FILE_BYTES = MAX_TOKENIZER_BYTES  # applies to every file but weights
 MAX_SETTINGS_BYTES = 16 << 20  # applies to JSON files other than vocabularies
@@ -103,13 +107,13 @@ def is_tokenizer_file(name: str) -> bool:
 
 def is_companion(name: str) -> bool:
     """Returns whether a file of this name may accompany a model's weights."""
-    is_settings = name in _FILTERS and name not in (INDEX, ADAPTER_CONFIG, *_ONLY_IN_RUNS)
+    is_settings = name in _FILTERS and name not in (INDEX_FILE, ADAPTER_CONFIG, *_ONLY_IN_RUNS)
     return is_settings or is_tokenizer_file(name) or _LICENCE.fullmatch(name) is not None
 
 
 def is_run_file(name: str) -> bool:
     """Returns whether a peer fetches a file of this name from a run."""
-    return is_companion(name) or is_weights_name(name) or name in (INDEX, *_ONLY_IN_RUNS)
+    return is_companion(name) or is_weights_name(name) or name in (INDEX_FILE, *_ONLY_IN_RUNS)
 
 
 def warn_of_dropped(message: str, names: Iterable[str]) -> None:
@@ -131,7 +135,7 @@ def warn_of_dropped(message: str, names: Iterable[str]) -> None:
 # ---------------------------------------------------------------- contents
 
 
-def admit(name: str, data: bytes) -> bytes:
+def sanitize(name: str, data: bytes) -> bytes:
     """Returns a small file as it may be written or loaded. Settings are parsed and written anew.
 
     Args:
@@ -171,21 +175,21 @@ def _encode(name: str, values: Json) -> bytes:
 
 
 def read(folder: Path, name: str) -> bytes:
-    """Returns a file of a folder after `admit`.
+    """Returns a file of a folder after `sanitize`.
 
     Raises:
         IntegrityError: The file does not pass.
         OSError: The file cannot be read.
     """
     _check_size(name, (folder / name).stat().st_size)
-    return admit(name, (folder / name).read_bytes())
+    return sanitize(name, (folder / name).read_bytes())
 
 
 def read_companions(
     folder: Path,
     is_wanted: Callable[[str], bool] = is_companion,
 ) -> dict[str, bytes]:
-    """Returns the files that accompany the weights in a folder, by name, after `admit`.
+    """Returns the files that accompany the weights in a folder, by name, after `sanitize`.
 
     Args:
         folder: A model's folder.
@@ -200,7 +204,7 @@ def read_companions(
 
 
 def write(folder: Path, files: Mapping[str, bytes]) -> None:
-    """Writes files that have passed `admit` into a folder, which it creates if necessary."""
+    """Writes files that have passed `sanitize` into a folder, which it creates if necessary."""
     for name, data in files.items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_bytes(data)
@@ -217,7 +221,11 @@ def view(files: Mapping[str, bytes], weights: Iterable[Path] = ()) -> Iterator[P
 
 
 def _max_bytes(name: str) -> int:
-    is_settings = name in _FILTERS and name not in (INDEX, NAMES, CHECKPOINT_FORMAT)
+    is_settings = name in _FILTERS and name not in (
+        INDEX_FILE,
+        EXPORTED_TENSORS_FILE,
+        CHECKPOINT_FORMAT_FILE,
+    )
     return MAX_SETTINGS_BYTES if is_settings else MAX_FILE_BYTES
 
 
@@ -495,7 +503,7 @@ def _filter_index(values: Json, _dropped: list[str]) -> Json:
     shards = values.get("weight_map")
     if not isinstance(shards, dict) or not all(map(is_weights_name, shards.values())):
         raise IntegrityError(
-            f"the model's {INDEX} has no weight_map of file names that end in .safetensors"
+            f"the model's {INDEX_FILE} has no weight_map of file names that end in .safetensors"
         )
     metadata = values.get("metadata")
     numbers = filter_plain_entries(metadata, (), []) if isinstance(metadata, dict) else {}
@@ -505,7 +513,9 @@ def _filter_index(values: Json, _dropped: list[str]) -> Json:
 def _filter_exported_tensors(values: Json, _dropped: list[str]) -> Json:
     for key, entry in values.items():
         if not _is_exported_tensor(entry):
-            raise IntegrityError(f"the run's {NAMES} has no name, dtype and shape for {key!r:.80}")
+            raise IntegrityError(
+                f"the run's {EXPORTED_TENSORS_FILE} has no name, dtype and shape for {key!r:.80}"
+            )
     return values
 
 
@@ -522,13 +532,13 @@ def _filter_checkpoint_format(values: Json, _dropped: list[str]) -> Json:
         case {"names": list(names), "dtype": str(dtype)}:
             if all(isinstance(name, str) for name in names):
                 return {"names": names, "dtype": dtype}
-    raise IntegrityError(f"the run's {CHECKPOINT_FORMAT} has no tensor names and dtype")
+    raise IntegrityError(f"the run's {CHECKPOINT_FORMAT_FILE} has no tensor names and dtype")
 
 
-_ONLY_IN_RUNS = (ADAPTER, NAMES, CHECKPOINT_FORMAT)
+_ONLY_IN_RUNS = (ADAPTER, EXPORTED_TENSORS_FILE, CHECKPOINT_FORMAT_FILE)
 # Each filter returns the entries that pass, and appends the paths of the others to its list.
 _FILTERS: dict[str, Callable[[Json, list[str]], Json]] = {
-    CONFIG: filter_config,
+    CONFIG_FILE: filter_config,
     GENERATION_CONFIG: _filter_generation_config,
     TOKENIZER_CONFIG: _filter_tokenizer_config,
     "special_tokens_map.json": _filter_tokenizer_config,  # transformers takes any key there too
@@ -539,7 +549,7 @@ _FILTERS: dict[str, Callable[[Json, list[str]], Json]] = {
     "video_preprocessor_config.json": _filter_processor_config,
     ADAPTER_CONFIG: _filter_adapter_config,
     ADAPTER: _filter_run_adapter_config,
-    INDEX: _filter_index,
-    NAMES: _filter_exported_tensors,
-    CHECKPOINT_FORMAT: _filter_checkpoint_format,
+    INDEX_FILE: _filter_index,
+    EXPORTED_TENSORS_FILE: _filter_exported_tensors,
+    CHECKPOINT_FORMAT_FILE: _filter_checkpoint_format,
 }

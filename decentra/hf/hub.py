@@ -14,14 +14,14 @@ from pathlib import Path
 from decentra.config import is_pinned_hub_name
 from decentra.errors import ConfigError, DecentraError, IntegrityError
 from decentra.hf import gate
-from decentra.hf.files import CONFIG, INDEX, README, WEIGHTS_FILE
+from decentra.hf.files import CONFIG_FILE, INDEX_FILE, README_FILE, WEIGHTS_FILE
 from decentra.storage.files import check_free_disk
 
 MAX_COMPANIONS = 64
 LISTING_TIMEOUT_S = 60.0
 
 
-def folder_of(model: str, *, with_weights: bool) -> tuple[Path, str | None]:
+def resolve_model(model: str, *, with_weights: bool) -> tuple[Path, str | None]:
     """Returns a model's folder with its small files, and `owner/name@commit` if it is on the Hub.
 
     Args:
@@ -37,20 +37,20 @@ def folder_of(model: str, *, with_weights: bool) -> tuple[Path, str | None]:
         return local, None
     with _map_hub_errors(f"{model}: no such folder, and the Hugging Face Hub gives no model"):
         name, _, revision = model.partition("@")
-        folder = _download(name, revision or None, [CONFIG])
+        folder = _download(name, revision or None, [CONFIG_FILE])
         full_name, file_names = _list_files(name, folder)
         if full_name != name:  # older models also have a name without an owner
-            folder = _download(full_name, folder.name, [CONFIG])
+            folder = _download(full_name, folder.name, [CONFIG_FILE])
         companions = sorted(filter(gate.is_companion, file_names))[:MAX_COMPANIONS]
-        index = [INDEX] if INDEX in file_names else []
-        _download(full_name, folder.name, [CONFIG, *companions, *index])
+        index = [INDEX_FILE] if INDEX_FILE in file_names else []
+        _download(full_name, folder.name, [CONFIG_FILE, *companions, *index])
     pinned = f"{full_name}@{folder.name}"
     if with_weights:
-        folder = weights_folder(pinned)
+        folder = download_weights(pinned)
     return folder, pinned
 
 
-def config_folder(source: Path | str) -> Path:
+def download_config(source: Path | str) -> Path:
     """Returns the folder with a model's config.json, and downloads only that file.
 
     Args:
@@ -65,10 +65,10 @@ def config_folder(source: Path | str) -> Path:
         return local
     name, _, revision = str(source).partition("@")
     with _map_hub_errors(f"{source}: no such folder, and the Hugging Face Hub gives no model"):
-        return _download(name, revision or None, [CONFIG])
+        return _download(name, revision or None, [CONFIG_FILE])
 
 
-def weights_folder(source: Path | str, max_bytes: int | None = None) -> Path:
+def download_weights(source: Path | str, max_bytes: int | None = None) -> Path:
     """Returns the folder with a model's weights, and downloads those that the cache lacks.
 
     Args:
@@ -83,17 +83,17 @@ def weights_folder(source: Path | str, max_bytes: int | None = None) -> Path:
     if local is not None:
         return local
     name = str(source).partition("@")[0]
-    folder = config_folder(source)
+    folder = download_config(source)
     with _map_hub_errors(f"{source}: the Hugging Face Hub gives no weights"):
         if not (folder / WEIGHTS_FILE).is_file():
-            _download_if_listed(name, folder, [INDEX, gate.GENERATION_CONFIG])
+            _download_if_listed(name, folder, [INDEX_FILE, gate.GENERATION_CONFIG])
         shards = {WEIGHTS_FILE}
-        if (folder / INDEX).is_file():
-            shards = set(json.loads(gate.read(folder, INDEX))["weight_map"].values())
+        if (folder / INDEX_FILE).is_file():
+            shards = set(json.loads(gate.read(folder, INDEX_FILE))["weight_map"].values())
         return _download(name, folder.name, sorted(shards), max_bytes)
 
 
-def adapter_folder(source: str) -> Path:
+def download_adapter(source: str) -> Path:
     """Returns the folder with an adapter and its model card, and downloads them if necessary.
 
     Args:
@@ -110,7 +110,7 @@ def adapter_folder(source: str) -> Path:
     with _map_hub_errors(f"{source}: no such folder, and no adapter on the Hugging Face Hub"):
         folder = _download(name, revision or None, [gate.ADAPTER_CONFIG])
         gate.read(folder, gate.ADAPTER_CONFIG)  # refuses an adapter before its weights are fetched
-        _download_if_listed(name, folder, [README])
+        _download_if_listed(name, folder, [README_FILE])
         return _download(name, folder.name, [gate.ADAPTER_WEIGHTS])
 
 

@@ -21,10 +21,10 @@ import torch
 from torch import Tensor
 
 from decentra.errors import ConfigError, IntegrityError
-from decentra.fragments.layout import plain_name
+from decentra.fragments.layout import unwrapped_name
 from decentra.hf import gate
-from decentra.hf.files import CONFIG, INDEX, WEIGHTS_FILE, TensorFiles, read_json
-from decentra.hf.hub import config_folder, weights_folder
+from decentra.hf.files import CONFIG_FILE, INDEX_FILE, WEIGHTS_FILE, TensorFiles, read_json
+from decentra.hf.hub import download_config, download_weights
 from decentra.hf.limits import run_with_limits
 
 MAX_LAYERS = 2048
@@ -51,7 +51,7 @@ _SAFETENSORS_DTYPES = {
 # ---------------------------------------------------------------- samples of weights
 
 
-def found_as(name: str, saved_names: Collection[str]) -> str | None:
+def find_saved_name(name: str, saved_names: Collection[str]) -> str | None:
     """Returns the name that a model's tensor has in a checkpoint, or None if it is not there.
 
     Args:
@@ -65,7 +65,7 @@ def found_as(name: str, saved_names: Collection[str]) -> str | None:
     return None
 
 
-def first_rows(
+def read_first_rows(
     folder: Path,
     hub: str | None,
     names: Sequence[str],
@@ -95,7 +95,7 @@ def first_rows(
             header = json.loads(file.read(header_bytes))
             data_start = _HEADER_LENGTH_BYTES + header_bytes
             for name in names_in_file:
-                entry = header.get(found_as(name, header), {})
+                entry = header.get(find_saved_name(name, header), {})
                 rows = _read_rows(file, entry, data_start, num_rows)
                 if rows is not None:
                     rows_by_name[name] = rows
@@ -104,14 +104,14 @@ def first_rows(
 
 def _group_by_file(folder: Path, names: Sequence[str]) -> dict[str, list[str]]:
     weight_map = {}
-    if (folder / INDEX).is_file():
-        weight_map = json.loads(gate.read(folder, INDEX))["weight_map"]
+    if (folder / INDEX_FILE).is_file():
+        weight_map = json.loads(gate.read(folder, INDEX_FILE))["weight_map"]
     if not weight_map:
         weight_map = dict.fromkeys(names, WEIGHTS_FILE)
 
     names_by_file: dict[str, list[str]] = {}
     for name in names:
-        saved_name = found_as(name, weight_map)
+        saved_name = find_saved_name(name, weight_map)
         if saved_name is not None:
             names_by_file.setdefault(weight_map[saved_name], []).append(name)
     return names_by_file
@@ -156,7 +156,7 @@ def _read_rows(
 # ---------------------------------------------------------------- configurations and skeletons
 
 
-def check_generates(config: Any) -> None:
+def check_is_causal_lm(config: Any) -> None:
     """Raises ConfigError unless this is the configuration of a causal language model."""
     from transformers.models.auto.modeling_auto import MODEL_FOR_MASKED_LM_MAPPING_NAMES
 
@@ -190,7 +190,7 @@ def _model_class(config: Any) -> Any:
     return transformers.AutoModelForCausalLM
 
 
-def without_values(config: Any, **arguments: Any) -> Any:
+def build_skeleton(config: Any, **arguments: Any) -> Any:
     """Returns the skeleton of a configuration: its model on the meta device.
 
     Args:
@@ -204,7 +204,7 @@ def without_values(config: Any, **arguments: Any) -> Any:
         return _build(config, **arguments)
 
 
-def with_random_values(config: Any) -> Any:
+def build_random_model(config: Any) -> Any:
     """Returns the model of a configuration, randomly initialised in fp32.
 
     Raises:
@@ -224,17 +224,17 @@ def _build(config: Any, **arguments: Any) -> Any:
         raise ConfigError(f"transformers cannot make this model: {reason}") from None
 
 
-def config_of(source: Path | str) -> Any:
+def load_model_config(source: Path | str) -> Any:
     """Returns the configuration of the model in a folder, or `owner/name@commit` on the Hub.
 
     Raises:
         ConfigError: There is none, or transformers refuses it.
         IntegrityError: It does not pass the gate, or building its model exceeds the limits.
     """
-    folder = config_folder(source)
-    read_json(folder / CONFIG)  # for its errors, which name the folder
+    folder = download_config(source)
+    read_json(folder / CONFIG_FILE)  # for its errors, which name the folder
     try:
-        config = config_from_bytes((folder / CONFIG).read_bytes())
+        config = config_from_bytes((folder / CONFIG_FILE).read_bytes())
     except ConfigError as error:
         raise ConfigError(f"{source}: {error}") from None
     config.name_or_path = _display_name(source)
@@ -255,7 +255,7 @@ def config_from_bytes(data: bytes) -> Any:
         ConfigError: transformers refuses it.
         IntegrityError: It does not pass the gate, or building its model exceeds the limits.
     """
-    allowed = gate.admit(CONFIG, data)
+    allowed = gate.sanitize(CONFIG_FILE, data)
     _check_build_limits(allowed)
     return _parse_config(allowed)
 
@@ -263,7 +263,7 @@ def config_from_bytes(data: bytes) -> Any:
 def _parse_config(allowed: bytes) -> Any:
     from transformers import AutoConfig
 
-    with gate.view({CONFIG: allowed}) as folder:
+    with gate.view({CONFIG_FILE: allowed}) as folder:
         try:
             config = AutoConfig.from_pretrained(folder, trust_remote_code=False)
         except Exception as error:  # configuration classes raise errors of many types
@@ -282,19 +282,19 @@ def _check_build_limits(allowed: bytes) -> None:
         raise IntegrityError(f"expected a model of {MAX_LAYERS} layers at most, got {num_layers}")
     if _names_backbone(values):
         raise IntegrityError(
-            f"this {CONFIG} names another model as its backbone, which transformers would load; "
-            "ask whoever gave you this model"
+            f"this {CONFIG_FILE} names another model as its backbone, "
+            "which transformers would load; ask whoever gave you this model"
         )
     _import_model_code(values)  # otherwise both the child and this process would import it
 
     def has_large_buffers() -> bool:
-        skeleton = without_values(_parse_config(allowed))
+        skeleton = build_skeleton(_parse_config(allowed))
         buffer_bytes = sum(buffer.nbytes for buffer in skeleton.buffers())
         return bool(buffer_bytes > count_parameters(skeleton) + SPARE_BUFFER_BYTES)
 
-    if _build_with_limits(f"building the model of this {CONFIG}", has_large_buffers):
+    if _build_with_limits(f"building the model of this {CONFIG_FILE}", has_large_buffers):
         raise IntegrityError(
-            f"the model of this {CONFIG} has far larger masks or tables than weights; "
+            f"the model of this {CONFIG_FILE} has far larger masks or tables than weights; "
             "ask whoever gave you this model"
         )
 
@@ -329,9 +329,9 @@ def max_checkpoint_bytes(num_parameters: int) -> int:
     return MAX_BYTES_PER_PARAMETER * num_parameters + SPARE_CHECKPOINT_BYTES
 
 
-def weights_folder_for(source: Path | str, skeleton: Any) -> Path:
-    """Calls `weights_folder`, and limits the download to the size of a model like `skeleton`."""
-    return weights_folder(source, max_checkpoint_bytes(count_parameters(skeleton)))
+def download_weights_for(source: Path | str, skeleton: Any) -> Path:
+    """Calls `download_weights`, and limits the download to the size of a model like `skeleton`."""
+    return download_weights(source, max_checkpoint_bytes(count_parameters(skeleton)))
 
 
 def count_parameters(model: Any) -> int:
@@ -345,12 +345,12 @@ def check_fits_weights(skeleton: Any, weights: TensorFiles) -> None:
     num_parameters = count_parameters(skeleton)
     if num_parameters > MAX_PARAMETERS_PER_BYTE * num_bytes + SPARE_PARAMETERS:
         raise IntegrityError(
-            f"{weights.folder}: its {CONFIG} has {num_parameters} parameters, and its weights "
+            f"{weights.folder}: its {CONFIG_FILE} has {num_parameters} parameters, and its weights "
             f"have only {num_bytes} bytes; it is that of another model"
         )
 
 
-def generation_config_of(folder: Path) -> Any:
+def load_generation_config(folder: Path) -> Any:
     """Returns a folder's settings for generating text; None if it has none.
 
     Raises:
@@ -367,7 +367,7 @@ def generation_config_of(folder: Path) -> Any:
         raise ConfigError(f"{folder / gate.GENERATION_CONFIG}: {str(error)[:500]}") from None
 
 
-def precision(bits: int) -> dict[str, Any]:
+def precision_arguments(bits: int) -> dict[str, Any]:
     """Returns the arguments of `from_pretrained` for weights of this size.
 
     Args:
@@ -402,19 +402,23 @@ def load_model(source: Path | str, **arguments: Any) -> Any:
 
     Args:
         source: The folder or the name.
-        **arguments: For `from_pretrained`, such as those of `precision`.
+        **arguments: For `from_pretrained`, such as those of `precision_arguments`.
 
     Raises:
         ConfigError: transformers cannot load it.
         IntegrityError: Its files do not pass the gate, or config.json is of a larger model.
     """
-    config = config_of(source)
-    skeleton = without_values(config)
-    folder = weights_folder_for(source, skeleton)
+    config = load_model_config(source)
+    skeleton = build_skeleton(config)
+    folder = download_weights_for(source, skeleton)
     with TensorFiles(folder) as weights:
         shards = [folder / name for name in weights.files]
     check_fits_weights(skeleton, weights)
-    names = [name for name in (CONFIG, INDEX, gate.GENERATION_CONFIG) if (folder / name).is_file()]
+    names = [
+        name
+        for name in (CONFIG_FILE, INDEX_FILE, gate.GENERATION_CONFIG)
+        if (folder / name).is_file()
+    ]
     small_files = {name: gate.read(folder, name) for name in names}
     with gate.view(small_files, shards) as view:
         try:
@@ -436,7 +440,7 @@ def load_model(source: Path | str, **arguments: Any) -> Any:
 # ---------------------------------------------------------------- adapters
 
 
-def adapter_config_of(folder: Path) -> Any:
+def load_adapter_config(folder: Path) -> Any:
     """Returns the PEFT configuration in an adapter's folder.
 
     Raises:
@@ -451,12 +455,12 @@ def adapter_config_of(folder: Path) -> Any:
         raise ConfigError(f"{folder}: PEFT cannot load it: {str(error).strip()[:500]}") from None
 
 
-def try_adapter(config: Any, adapter: Any, max_parameters: int) -> None:
+def check_adapter_limits(config: Any, adapter: Any, max_parameters: int) -> None:
     """Checks the size of an adapter by building it on a skeleton, under limits.
 
     Args:
         config: The base model's configuration.
-        adapter: From `adapter_config_of`.
+        adapter: From `load_adapter_config`.
         max_parameters: The most that the adapter may add to the model.
 
     Raises:
@@ -466,7 +470,7 @@ def try_adapter(config: Any, adapter: Any, max_parameters: int) -> None:
     from peft import get_peft_model
 
     def count_added() -> int:
-        skeleton = without_values(config)
+        skeleton = build_skeleton(config)
         num_before = count_parameters(skeleton)
         with torch.device("meta"):
             adapted = get_peft_model(skeleton, deepcopy(adapter))
@@ -511,13 +515,13 @@ def adapter_view(folder: Path, config: Any) -> Iterator[str]:
         raise ConfigError(
             f"{folder} has no {weights.name}; convert its weights, other formats can hold code"
         )
-    try_adapter(config, adapter_config_of(folder), weights.stat().st_size)
+    check_adapter_limits(config, load_adapter_config(folder), weights.stat().st_size)
     files = {gate.ADAPTER_CONFIG: gate.read(folder, gate.ADAPTER_CONFIG)}
     with gate.view(files, [weights]) as view:
         yield str(view)
 
 
-def with_adapter(model: Any, config: Any) -> Any:
+def add_ffa_lora(model: Any, config: Any) -> Any:
     """Returns the model with a LoRA adapter of which only B is trained (arXiv 2403.12313).
 
     A is the same fixed random matrix at all peers. So the mean of two adapters is the mean of what
@@ -536,7 +540,7 @@ def with_adapter(model: Any, config: Any) -> Any:
                 continue
             parameter.requires_grad_(False)
             if not parameter.is_meta:
-                parameter.copy_(draw_lora_a(plain_name(name), parameter.shape))
+                parameter.copy_(draw_lora_a(unwrapped_name(name), parameter.shape))
     return adapted
 
 
@@ -574,7 +578,9 @@ def peft_loader_settings(config: Mapping[str, Any]) -> dict[str, Any]:
     return {"task_type": None, "auto_mapping": auto_mapping}
 
 
-def adapter_json(config: Any, base: str | None = None, revision: str | None = None) -> bytes:
+def serialize_adapter_config(
+    config: Any, base: str | None = None, revision: str | None = None
+) -> bytes:
     """Returns the JSON file in which a run stores an adapter's configuration.
 
     Args:

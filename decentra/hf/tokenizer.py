@@ -15,7 +15,7 @@ from typing import Any
 
 from decentra.errors import ConfigError, IntegrityError
 from decentra.hf import gate
-from decentra.hf.files import CONFIG
+from decentra.hf.files import CONFIG_FILE
 from decentra.hf.limits import is_out_of_memory, run_with_limits
 from decentra.hf.pretrained import config_from_bytes
 
@@ -57,7 +57,9 @@ def load_tokenizer(folder: Path) -> Any:
     from transformers import AutoTokenizer, PreTrainedConfig
 
     files = gate.read_companions(folder, _is_needed_by_tokenizer)
-    config = config_from_bytes(files.pop(CONFIG)) if CONFIG in files else PreTrainedConfig()
+    config = (
+        config_from_bytes(files.pop(CONFIG_FILE)) if CONFIG_FILE in files else PreTrainedConfig()
+    )
     with ExitStack() as stack:
         view = stack.enter_context(gate.view(files))
 
@@ -77,15 +79,15 @@ def load_tokenizer(folder: Path) -> Any:
         # Some tokenizers copy their vocabulary's file when they are saved.
         weakref.finalize(tokenizer, stack.pop_all().close)
     tokenizer.name_or_path = str(folder)
-    try_template(tokenizer)
+    check_chat_template(tokenizer)
     return tokenizer
 
 
 def _is_needed_by_tokenizer(name: str) -> bool:
-    return name == CONFIG or gate.is_tokenizer_file(name)
+    return name == CONFIG_FILE or gate.is_tokenizer_file(name)
 
 
-def try_tokenizer_file(data: bytes) -> None:
+def check_tokenizer_file(data: bytes) -> None:
     """Raises IntegrityError if a tokenizer.json exceeds the limits."""
     from tokenizers import Tokenizer
 
@@ -114,7 +116,7 @@ def _check_encoding_limits(encode: Callable[[str], list[int]]) -> None:
         )
 
 
-def try_template(
+def check_chat_template(
     tokenizer: Any,
     chats: Iterable[Chat] = _SAMPLE_CHATS,
     num_chats: int = 0,
@@ -134,7 +136,7 @@ def try_template(
     _check_template_limits(texts, chats, tokenizer.special_tokens_map, num_chats)
 
 
-def try_template_files(files: Mapping[str, bytes]) -> None:
+def check_chat_template_files(files: Mapping[str, bytes]) -> None:
     """Renders sample chats with each template in a model's files, under limits.
 
     Args:
@@ -202,7 +204,7 @@ def _check_template_limits(
         )
 
 
-def differences(folder: Path, original: Path) -> list[str]:
+def find_tokenizer_differences(folder: Path, original: Path) -> list[str]:
     """Returns the files in which a run's tokenizer differs from that of the original model.
 
     Files that the run lacks do not count, nor does what `init` adds: the name of the class, and

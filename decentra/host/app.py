@@ -17,15 +17,20 @@ from decentra.auth.keys import load_or_create_key
 from decentra.averaging.client import AveragingClient
 from decentra.config import PeerConfig
 from decentra.errors import DecentraError, PortTaken
-from decentra.host.service import IDENTITY_KEY_FILE, Running, averaging_service
+from decentra.host.service import IDENTITY_KEY_FILE, RunningService, averaging_service
 from decentra.ids import RunId
 from decentra.protocol.messages import Role
 from decentra.protocol.names import HOST_NAME
 from decentra.runs.run_dir import INVITE_FILE, RunDir, check_genesis
 from decentra.runtime import interrupts
-from decentra.runtime.event_loop import StopRequest, locked_dir, run_beside, run_chore
-from decentra.runtime.system import Events, shell
-from decentra.storage.files import Blobs, Folder
+from decentra.runtime.event_loop import (
+    StopRequest,
+    locked_dir,
+    run_in_background,
+    run_optional_task,
+)
+from decentra.runtime.system import EventSink, shell_command
+from decentra.storage.files import BlobStore, Folder
 from decentra.transport.hostnames import join_address, listen_multiaddresses, multiaddress
 
 if TYPE_CHECKING:
@@ -83,7 +88,7 @@ async def run_host(
     options: HostOptions,
     *,
     stop: StopRequest,
-    events: Events,
+    events: EventSink,
     on_ready: Callable[[HostAddresses], None],
 ) -> str:
     """Hosts a run until `stop` is set, and returns the reason for stopping.
@@ -104,7 +109,7 @@ async def run_host(
         IntegrityError: The log or the initial weights are damaged.
     """
     manifest = run.manifest()
-    show_command = shell("decentra", "show", run.root)
+    show_command = shell_command("decentra", "show", run.root)
     already_hosted = f"this run is already hosted here; to see its invite, run {show_command}"
     listen = join_address(options.listen_host, options.service_port)
 
@@ -112,7 +117,7 @@ async def run_host(
         stack.enter_context(locked_dir(run.host, already_hosted))
         running = await stack.enter_async_context(averaging_service(run, manifest, listen, events))
         await _import_slow_modules(stop)
-        agent = await _storage_peer(
+        agent = await open_storage_peer(
             stack, running, run, options.listen_host, options.bootstrap_port, events
         )
         addresses = await _open_to_peers(stack, running, agent, run, options)
@@ -120,10 +125,12 @@ async def run_host(
 
         network: Any = agent.ports.network  # a storage peer always has a p2p node
         node = network.gossip.node
-        run_chore(stack, _advertise_service(node, manifest.run_id(), addresses.service), events)
+        run_optional_task(
+            stack, _advertise_service(node, manifest.run_id(), addresses.service), events
+        )
         stop.on_stop(agent.leave)
-        storage_task = run_beside(stack, _serve_weights(agent, stop, events))
-        tasks = (storage_task, running.pump)
+        storage_task = run_in_background(stack, _serve_weights(agent, stop, events))
+        tasks = (storage_task, running.service_task)
         finished, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         for task in finished:
             task.result()
@@ -168,13 +175,13 @@ async def _import_slow_modules(stop: StopRequest) -> None:
 
 async def _open_to_peers(
     stack: AsyncExitStack,
-    running: Running,
+    running: RunningService,
     agent: Agent,
     run: RunDir,
     options: HostOptions,
 ) -> HostAddresses:
     """Makes the invite and starts the web page."""
-    from decentra.monitoring.page import pages_of_host
+    from decentra.monitoring.page import serve_host_page
 
     bootstrap = _public_multiaddress(agent.hello.addresses, options.public_host)
     service = join_address(options.public_host, running.port)
@@ -184,7 +191,7 @@ async def _open_to_peers(
         invite = current_invite(run, options.invite_uses, bootstrap, service, revoked)
 
     folder = Folder(run.host)
-    pages = pages_of_host(
+    pages = serve_host_page(
         running.service,
         running.progress,
         folder,
@@ -196,13 +203,13 @@ async def _open_to_peers(
     return HostAddresses(invite, bootstrap, service, page_url, organiser_page_url)
 
 
-async def _storage_peer(
+async def open_storage_peer(
     stack: AsyncExitStack,
-    running: Running,
+    running: RunningService,
     run: RunDir,
     listen_host: str,
     port: int,
-    events: Events,
+    events: EventSink,
 ) -> Agent:
     """Opens the host's own peer, which serves all weights, updates and files of the run.
 
@@ -215,7 +222,7 @@ async def _storage_peer(
     stack.push_async_callback(access.client.close)
     listen = listen_multiaddresses(listen_host, port)
     config = PeerConfig(name=HOST_NAME, role="storage", listen=listen)
-    blobs = Blobs(run.host / "blobs", also=(run.genesis,))
+    blobs = BlobStore(run.host / "blobs", also=(run.genesis,))
     try:
         agent = await open_peer(stack, access, config, run.host, events, host_blobs=blobs)
     except PortTaken:
@@ -228,7 +235,7 @@ async def _storage_peer(
     return agent
 
 
-async def _admit_storage_peer(running: Running, run: RunDir, listen_host: str) -> RunAccess:
+async def _admit_storage_peer(running: RunningService, run: RunDir, listen_host: str) -> RunAccess:
     """Admits the host's own peer to its service, which needs no invite."""
     from decentra.runs.access import RunAccess
 
@@ -254,7 +261,7 @@ async def _admit_storage_peer(running: Running, run: RunDir, listen_host: str) -
     return RunAccess(invite, manifest, layout, key, chain, client, process)
 
 
-async def _serve_weights(agent: Agent, stop: StopRequest, events: Events) -> None:
+async def _serve_weights(agent: Agent, stop: StopRequest, events: EventSink) -> None:
     # This also runs if the run is over: a host that was killed at the end lacks the last updates.
     await agent.run()
     if not stop.event.is_set():
@@ -262,7 +269,7 @@ async def _serve_weights(agent: Agent, stop: StopRequest, events: Events) -> Non
             "the run is over and the host still serves its model; "
             "press Ctrl-C when all peers have pulled it"
         )
-        events.emit("stays", reason=reason)
+        events.emit("still-serving", reason=reason)
     await stop.event.wait()
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from decentra.runtime.event_loop import StopRequest, locked_dir
-from decentra.runtime.system import Events
+from decentra.runtime.system import EventSink
 
 
 async def run_bootstrap_node(
@@ -16,7 +16,7 @@ async def run_bootstrap_node(
     announce: Sequence[str],
     peers: Sequence[str],
     stop: StopRequest,
-    events: Events,
+    events: EventSink,
     on_ready: Callable[[Sequence[str]], None],
 ) -> None:
     """Runs a node until `stop` is set.

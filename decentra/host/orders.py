@@ -71,12 +71,12 @@ class Organiser:
         from decentra.monitoring import history, reader
 
         invite = self._run.invite()
-        before = await reader.read(invite)
-        target = history.entry_then(before.entries, to_round, before_peer)
-        await self._send("return", str(target))
+        before = await reader.fetch_history(invite)
+        target = history.rollback_target(before.entries, to_round, before_peer)
+        await self._send("rollback", str(target))
 
-        after = await reader.read(invite, before)
-        rollbacks = history.rollbacks(after.entries)
+        after = await reader.fetch_history(invite, before)
+        rollbacks = history.rollback_records(after.entries)
         if rollbacks and rollbacks[-1].entry > before.entries[-1].number:
             return rollbacks[-1]
         return None

@@ -21,8 +21,8 @@ from decentra.errors import ConfigError, ManifestMismatch
 from decentra.ids import digest_of
 from decentra.monitoring.progress import ProgressLog
 from decentra.runs.run_dir import RunDir
-from decentra.runtime.event_loop import run_beside, run_chore
-from decentra.runtime.system import Events, Worker, shell
+from decentra.runtime.event_loop import run_in_background, run_optional_task
+from decentra.runtime.system import EventSink, Worker, shell_command
 from decentra.storage.files import Folder
 from decentra.storage.log_store import LogStore
 
@@ -37,21 +37,21 @@ RUN_PUBLIC_KEY_FILE = "run.public"
 
 
 @dataclass
-class Running:
+class RunningService:
     """An averaging service that listens.
 
     Attributes:
         service: The coordinator and its log.
         server: The gRPC server in front of it.
         port: Where that listens.
-        pump: The task that runs `service`. It ends only with an error, such as a full disk.
+        service_task: The task that runs `service`. It ends only with an error, such as a full disk.
         progress: The peers' losses over time.
     """
 
     service: Service
     server: AveragingServer
     port: int
-    pump: asyncio.Task[None]
+    service_task: asyncio.Task[None]
     progress: ProgressLog
 
 
@@ -60,8 +60,8 @@ async def averaging_service(
     run: RunDir,
     manifest: Manifest,
     listen: str,
-    events: Events,
-) -> AsyncIterator[Running]:
+    events: EventSink,
+) -> AsyncIterator[RunningService]:
     """Recovers a run from its log, and serves it until the context ends.
 
     Args:
@@ -99,9 +99,11 @@ async def averaging_service(
         server = AveragingServer(identity, service, progress.read)
         port = await server.start(listen)
         stack.push_async_callback(server.close)
-        pump = run_beside(stack, service.run())
-        run_chore(stack, progress.run(), events)
-        yield Running(service=service, server=server, port=port, pump=pump, progress=progress)
+        pump = run_in_background(stack, service.run())
+        run_optional_task(stack, progress.run(), events)
+        yield RunningService(
+            service=service, server=server, port=port, service_task=pump, progress=progress
+        )
 
 
 def service_identity(run: RunDir, manifest: Manifest) -> ServiceIdentity:
@@ -153,7 +155,7 @@ def _check_manifest_unchanged(run: RunDir, manifest: Manifest) -> None:
         folder.replace(MANIFEST_FILE, current)
     elif original != current:
         path = run.root / MANIFEST_FILE
-        restore_command = shell("cp", run.host / MANIFEST_FILE, path)
+        restore_command = shell_command("cp", run.host / MANIFEST_FILE, path)
         advice = f"put it back: {restore_command}; or make a new run with 'decentra init'"
         raise ManifestMismatch(
             digest_of(current)[:12],

@@ -80,8 +80,8 @@ class StepReport:
     num_tokens: int
     expert_tokens: dict[int, int]
     loss: float | None
-    shared_loss: float | None
-    first_loss: float | None
+    held_out_loss: float | None
+    initial_held_out_loss: float | None
 
 
 @dataclass(frozen=True)
@@ -90,7 +90,7 @@ class TrainerHello:
 
     Attributes:
         shapes: The shape of each shared tensor, by name.
-        frozen: Samples of some frozen matrices, from `models.shared.frozen_values`.
+        frozen: Samples of some frozen matrices, from `models.shared.frozen_samples`.
         report: What the trainer has trained beside earlier sidecars.
     """
 

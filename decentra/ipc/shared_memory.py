@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from decentra.fragments.layout import Layout, Transfer
-from decentra.fragments.raw import FLOAT_BYTES
+from decentra.fragments.vectors import FLOAT_BYTES
 from decentra.ids import FragmentId
 
 

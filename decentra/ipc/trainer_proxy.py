@@ -34,7 +34,7 @@ MAX_LINE_BYTES = 64 << 20
 
 
 @dataclass(frozen=True)
-class Totals:
+class TrainerTotals:
     """What a trainer has done since it began.
 
     Attributes:
@@ -43,7 +43,7 @@ class Totals:
         tokens_per_s: Its recent throughput.
         loss: Its newest training loss, if that is finite.
         expert_tokens: The tokens of each expert that it trains.
-        measured: The held-out losses of the run's weights: the newest and the first.
+        held_out_losses: The held-out losses of the run's weights: the newest and the first.
     """
 
     num_steps: int = 0
@@ -51,7 +51,7 @@ class Totals:
     tokens_per_s: float = 0.0
     loss: float | None = None
     expert_tokens: Mapping[int, int] = field(default_factory=dict)
-    measured: tuple[float | None, float | None] = (None, None)
+    held_out_losses: tuple[float | None, float | None] = (None, None)
 
 
 @dataclass(frozen=True)
@@ -95,8 +95,8 @@ class TrainerProxy:
         memory: The vectors through which weights travel, from `start` on.
         totals: The trainer's newest report.
         trained: The fragments that this peer trains.
-        is_asked_for_weights: Set when the trainer waits for `show`. The peer clears it.
-        is_paused: True until `resume`.
+        is_asked_for_weights: Set when the trainer waits for `serve_evaluation`. The peer clears it.
+        is_paused: True until `start_training`.
         is_done: The trainer has made its planned steps. It may still train on.
         is_finished: The trainer makes no further step.
         waits_for_others: The trainer wants to stay until all peers are done.
@@ -114,10 +114,10 @@ class TrainerProxy:
         hello: messages.TrainerHello,
         on_gone: Callable[[str], None],
     ) -> None:
-        self.totals = Totals(hello.report.num_steps, hello.report.num_tokens)
+        self.totals = TrainerTotals(hello.report.num_steps, hello.report.num_tokens)
         self.trained: frozenset[FragmentId] = frozenset()
         self._on_steps: Callable[[], None] = lambda: None
-        self.is_asked_for_weights = asyncio.Event()
+        self.evaluation_wanted = asyncio.Event()
         self.is_paused = True
         self.is_done = False
         self.is_finished = False
@@ -134,7 +134,7 @@ class TrainerProxy:
         self._changing: list[FragmentId] = []
         self._reserve_lock = asyncio.Lock()
         self._hold_lock = asyncio.Lock()
-        self._hand_overs: set[asyncio.Task[None]] = set()
+        self._pending_requests: set[asyncio.Task[None]] = set()
 
     # Life cycle.
 
@@ -175,9 +175,9 @@ class TrainerProxy:
         self.memory = SharedMemory(self._memory_fd, layout)
         self._channel.send(messages.MemoryLayout(layout.fragments))
 
-    async def resume(self) -> None:
+    async def start_training(self) -> None:
         """Lets the trainer start, once it has applied all that was put."""
-        await self.settled()
+        await self.wait_until_applied()
         self.is_paused = False
         self._throughput.begin_window(self.totals.num_tokens)
         self._channel.send(messages.StartTraining(self._seed))
@@ -205,7 +205,7 @@ class TrainerProxy:
             self._channel.send(messages.FinalWeights(fragments))
             for fragment in fragments:
                 await asyncio.to_thread(self.memory.put, "load", fragment, weights[fragment])
-            await self.settled()
+            await self.wait_until_applied()
 
     @property
     def has_crashed(self) -> bool:
@@ -222,7 +222,7 @@ class TrainerProxy:
         """Calls `callback` whenever the trainer reports new steps, is done, or has finished."""
         self._on_steps = callback
 
-    def taken(self, fragment: FragmentId) -> TrainerProgress:
+    def progress_of(self, fragment: FragmentId) -> TrainerProgress:
         """Returns the training behind a fragment, as of the newest report."""
         experts = experts_of(module_of_fragment(fragment))
         if experts and self._routed_tokens:
@@ -238,7 +238,7 @@ class TrainerProxy:
             case messages.RequestServed():
                 self._record(message.report)
             case messages.EvaluationWanted():
-                self.is_asked_for_weights.set()
+                self.evaluation_wanted.set()
             case messages.StepsDone():
                 self.is_done = True
                 self._on_steps()
@@ -249,19 +249,19 @@ class TrainerProxy:
                 self._on_steps()
 
     def _record(self, report: messages.StepReport) -> None:
-        measured = (_if_finite(report.shared_loss), _if_finite(report.first_loss))
+        measured = (_if_finite(report.held_out_loss), _if_finite(report.initial_held_out_loss))
         if report.num_steps == self.totals.num_steps:
-            self.totals = replace(self.totals, measured=measured)
+            self.totals = replace(self.totals, held_out_losses=measured)
             return
         self._throughput.update(report.num_tokens)
         self._routed_tokens = report.expert_tokens
-        self.totals = Totals(
+        self.totals = TrainerTotals(
             num_steps=report.num_steps,
             num_tokens=report.num_tokens,
             tokens_per_s=self._throughput.tokens_per_s,
             loss=_if_finite(report.loss),
             expert_tokens=self._tokens_of_trained_experts(report),
-            measured=measured,
+            held_out_losses=measured,
         )
         self._on_steps()
 
@@ -276,13 +276,13 @@ class TrainerProxy:
 
     # Instructions for the trainer.
 
-    def step_to(self, limit: int | None) -> None:
+    def set_step_limit(self, limit: int | None) -> None:
         """Makes the trainer wait once it has made `limit` steps in all. None lifts the limit."""
         if limit != self._step_limit:
             self._step_limit = limit
             self._channel.send(messages.StepLimit(limit))
 
-    def tell_metrics(self, metrics: Mapping[str, float]) -> None:
+    def send_metrics(self, metrics: Mapping[str, float]) -> None:
         """Sends metrics, unless they would pile up behind a trainer that does not read."""
         if not self._channel.is_congested:
             self._channel.send(messages.RunMetrics(dict(metrics)))
@@ -331,11 +331,13 @@ class TrainerProxy:
     async def _read(
         self, fragments: frozenset[FragmentId], use: Callable[[bool], Awaitable[T]]
     ) -> T:
-        async with self._reserve_lock, self.held(), self._reserved(fragments):
+        async with self._reserve_lock, self.hold_steps(), self._reserved(fragments):
             answer = await self._channel.request_transfers(dict.fromkeys(fragments, "snapshot"))
             return await use(answer.is_replaced)
 
-    async def show(self, fill: Callable[[Collection[FragmentId]], Awaitable[None]]) -> None:
+    async def serve_evaluation(
+        self, fill: Callable[[Collection[FragmentId]], Awaitable[None]]
+    ) -> None:
         """Lets the trainer evaluate the run's weights, and returns when it has its own again.
 
         Args:
@@ -352,15 +354,15 @@ class TrainerProxy:
     @asynccontextmanager
     async def _reserved(self, fragments: Collection[FragmentId]) -> AsyncIterator[None]:
         while not self.memory.try_reserve(fragments):
-            await self.settled()
+            await self.wait_until_applied()
         try:
             yield
         finally:
             self.memory.take_back(fragments)
-            self.hand_over()
+            self.send_pending()
 
     @asynccontextmanager
-    async def held(self) -> AsyncIterator[None]:
+    async def hold_steps(self) -> AsyncIterator[None]:
         """Keeps the trainer of a large model between two steps, where it has no gradients.
 
         If the trainer does not stop within `HOLD_TIMEOUT_S`, as in a long evaluation, the block
@@ -376,7 +378,7 @@ class TrainerProxy:
                 is_holding = await self._wait_for_end_of_step()
                 yield
                 if is_holding:
-                    await self.settled()
+                    await self.wait_until_applied()
             finally:
                 self._channel.send(messages.ReleaseSteps())
 
@@ -388,7 +390,7 @@ class TrainerProxy:
             return False
         return True
 
-    def hand_over(self) -> None:
+    def send_pending(self) -> None:
         """Asks the trainer to apply all that was put into `memory`.
 
         It does not wait, so rounds go on while the trainer evaluates.
@@ -397,23 +399,23 @@ class TrainerProxy:
         if not transfers:
             return
         answer = self._channel.request_transfers(transfers)
-        task = asyncio.create_task(self._complete_hand_over(transfers.keys(), answer))
-        self._hand_overs.add(task)
-        task.add_done_callback(self._hand_overs.discard)
+        task = asyncio.create_task(self._take_back_after(transfers.keys(), answer))
+        self._pending_requests.add(task)
+        task.add_done_callback(self._pending_requests.discard)
 
-    async def settled(self) -> None:
+    async def wait_until_applied(self) -> None:
         """Waits until the trainer has applied all that was put, or is gone."""
-        self.hand_over()
-        while self._hand_overs:
-            await asyncio.wait(self._hand_overs)
+        self.send_pending()
+        while self._pending_requests:
+            await asyncio.wait(self._pending_requests)
 
-    async def _complete_hand_over(
+    async def _take_back_after(
         self, fragments: Collection[FragmentId], answer: Awaitable[object]
     ) -> None:
         with suppress(TrainingError):  # `on_gone` reports it
             await answer
         self.memory.take_back(fragments)
-        self.hand_over()
+        self.send_pending()
 
 
 def _if_finite(value: float | None) -> float | None:

@@ -24,16 +24,16 @@ from decentra.errors import ConfigError
 from decentra.hf.files import save_tensors
 from decentra.hf.gate import ADAPTER_WEIGHTS, MAX_RANK
 from decentra.hf.pretrained import (
+    build_skeleton,
     check_adapter_size,
     draw_lora_a,
     peft_loader_settings,
-    without_values,
 )
 from decentra.models.checkpoints import ReadTensor
-from decentra.models.experts import LoRA, fused_modules, projection_names, projections_of
+from decentra.models.experts import LoRA, fused_modules, named_projections, projection_names
 
 
-def adapter_config(skeleton: Any, rank: int, *, with_attention: bool = False) -> Any:
+def make_lora_config(skeleton: Any, rank: int, *, with_attention: bool = False) -> Any:
     """Returns the `peft.LoraConfig` for adapters on all experts of a model with fused ones.
 
     Args:
@@ -75,7 +75,7 @@ def add_adapters(model: Any, config: Any, max_parameters: int | None = None) -> 
 
     Args:
         model: From `building.build_empty` or `building.replace_experts`.
-        config: From `adapter_config`.
+        config: From `make_lora_config`.
         max_parameters: The most that the adapters may have, if others wrote the configuration.
 
     Raises:
@@ -84,7 +84,7 @@ def add_adapters(model: Any, config: Any, max_parameters: int | None = None) -> 
     """
     if not isinstance(config.r, int) or not 1 <= config.r <= MAX_RANK:
         raise ConfigError(f"expected an adapter of rank 1 to {MAX_RANK}, got {config.r!r:.40}")
-    projections = projections_of(model)
+    projections = named_projections(model)
     linears = _linear_layers(model, config.target_modules or ())
     if max_parameters is not None:
         widths = [sum(projection.shape) for projection in projections.values()]
@@ -163,7 +163,7 @@ def write_adapter(
     Args:
         folder: An existing folder.
         model_config: The configuration of the base model.
-        config: From `adapter_config`.
+        config: From `make_lora_config`.
         b_matrices: Each B, [O, R], by its name in a model with `add_adapters`.
     """
     tensors = {}
@@ -182,7 +182,7 @@ def load_adapter(model: Any, config: Any, folder: Path) -> None:
 
     Args:
         model: A model that has been through `add_adapters`.
-        config: From `adapter_config`.
+        config: From `make_lora_config`.
         folder: The adapter's folder.
     """
     tensors = safetensors.torch.load_file(folder / ADAPTER_WEIGHTS)
@@ -217,7 +217,7 @@ def _peft_layers(model_config: Any, config: Any) -> Iterator[_PeftLayer]:
     from peft.tuners.lora.layer import LoraLayer, ParamWrapper
 
     with torch.device("meta"):
-        adapted = get_peft_model(without_values(model_config), deepcopy(config))
+        adapted = get_peft_model(build_skeleton(model_config), deepcopy(config))
     for name, layer in adapted.named_modules():
         if not isinstance(layer, LoraLayer):
             continue
@@ -229,7 +229,7 @@ def _peft_layers(model_config: Any, config: Any) -> Iterator[_PeftLayer]:
         yield _PeftLayer(name, paths, layer.in_features or 0)
 
 
-def merged_reader(read_base: ReadTensor, b_matrices: Mapping[str, Tensor]) -> ReadTensor:
+def make_lora_merging_reader(read_base: ReadTensor, b_matrices: Mapping[str, Tensor]) -> ReadTensor:
     """Returns a function that reads `W + B @ A` in the dtype of W, for `write_model`.
 
     Args:

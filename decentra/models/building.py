@@ -16,25 +16,25 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from decentra.hf.pretrained import without_values
+from decentra.hf.pretrained import build_skeleton
 from decentra.models.checkpoints import ReadTensor, write_model
 from decentra.models.experts import (
     Experts,
     Projection,
     fused_modules,
     fused_tensors,
-    projections_of,
+    named_projections,
 )
-from decentra.models.frozen import Storage
+from decentra.models.frozen import FrozenStorage
 
-EXACT = Storage(bits=32)  # frozen experts without rounding
+EXACT = FrozenStorage(bits=32)  # frozen experts without rounding
 CPU = torch.device("cpu")
 META = torch.device("meta")
 
 
 def build_empty(
     config: Any,
-    storage: Storage = EXACT,
+    storage: FrozenStorage = EXACT,
     *,
     device: torch.device = CPU,
     dtype: torch.dtype = torch.float32,
@@ -54,7 +54,7 @@ def build_empty(
     Raises:
         ConfigError: transformers cannot build this model.
     """
-    model = without_values(config, dtype=dtype, **arguments)
+    model = build_skeleton(config, dtype=dtype, **arguments)
     for path, fused in fused_modules(model).items():
         model.set_submodule(path, Experts(fused, storage, device))
     if device != META:
@@ -63,7 +63,7 @@ def build_empty(
     return model
 
 
-def replace_experts(model: Any, storage: Storage = EXACT) -> None:
+def replace_experts(model: Any, storage: FrozenStorage = EXACT) -> None:
     """Puts `Experts` with the same values in the place of a loaded model's fused experts."""
     tensors = list(fused_tensors(model))
     stacks = {fused.name: model.get_parameter(fused.name) for fused in tensors}
@@ -113,7 +113,7 @@ def _save_pretrained(model: Any, save_directory: str | Path, **_ignored: Any) ->
 
     Frozen experts are written with the rounding of their format. `decentra pull` gives exact ones.
     """
-    matrices = projections_of(model).values()
+    matrices = named_projections(model).values()
     if any(matrix.frozen is not None and matrix.storage.bits < 32 for matrix in matrices):
         warnings.warn(
             "other peers' experts are saved with the rounding of their frozen copies; "

@@ -31,7 +31,7 @@ from transformers.core_model_loading import (
 
 from decentra.errors import IntegrityError
 from decentra.hf.files import TensorFiles, write_weights
-from decentra.hf.pretrained import check_fits_weights, config_of, without_values
+from decentra.hf.pretrained import build_skeleton, check_fits_weights, load_model_config
 from decentra.models.experts import FusedTensor, fused_tensors
 
 ReadTensor = Callable[[str], Tensor]
@@ -60,7 +60,7 @@ def tensor_shapes(skeleton: Any) -> Shapes:
     return shapes
 
 
-class ModelFiles:
+class CheckpointReader:
     """The weights in a folder. Calling it with a name reads that tensor in the file's dtype.
 
     Args:
@@ -80,8 +80,8 @@ class ModelFiles:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.weights = TensorFiles(folder)
-        self.config = config_of(folder)
-        self._skeleton = without_values(self.config)
+        self.config = load_model_config(folder)
+        self._skeleton = build_skeleton(self.config)
         self._sources = _find_sources(self._skeleton, self.weights)
         self._converted: dict[str, Tensor] = {}  # the result of the newest conversion
         self._slices: dict[str, tuple[FusedTensor, int]] = {}  # by the name of an expert's tensor
@@ -157,7 +157,7 @@ class ModelFiles:
             self._sources.setdefault(original, self._sources[copy])
             if not torch.equal(self._read(copy), self._read(original)):
                 self.config.tie_word_embeddings = False
-                self._skeleton = without_values(self.config)
+                self._skeleton = build_skeleton(self.config)
 
 
 def write_model(
@@ -181,7 +181,7 @@ def write_model(
     Returns:
         The sha256 of each file, by name.
     """
-    skeleton = without_values(config)
+    skeleton = build_skeleton(config)
     if named_like is not None:
         _find_sources(skeleton, named_like)
     return write_weights(folder, chain(_file_tensors(skeleton, read), extra))

@@ -18,16 +18,16 @@ from decentra.models.evaluate import evenly_spaced_indices, split_into_windows, 
 
 CONTEXT_TOKENS = 512  # the loss on this many preceding tokens selects the weights
 COMMON = ""  # stands for the common weights; no peer has this name
-PEERS = "decentra-peers"  # the folder beside a model that holds a file for each peer
+PERSONALISED_FOLDER = "decentra-peers"  # the folder beside a model that holds a file for each peer
 BATCH_SIZE = 16
 
 
-def peer_files(folder: Path) -> list[Path]:
+def find_personalised_files(folder: Path) -> list[Path]:
     """Returns the files with personalised weights that `pull --ensemble` wrote into a folder."""
-    return sorted((folder / PEERS).glob("*.safetensors"))
+    return sorted((folder / PERSONALISED_FOLDER).glob("*.safetensors"))
 
 
-def whole_in(folder: Path, model: nn.Module, seq_len: int) -> Ensemble | None:
+def load_ensemble(folder: Path, model: nn.Module, seq_len: int) -> Ensemble | None:
     """Returns the ensemble in a folder, or None if the folder has no personalised weights.
 
     Args:
@@ -35,7 +35,9 @@ def whole_in(folder: Path, model: nn.Module, seq_len: int) -> Ensemble | None:
         model: The model from that folder, already loaded.
         seq_len: The tokens that the model reads at a time.
     """
-    differences = {path.stem: safetensors.torch.load_file(path) for path in peer_files(folder)}
+    differences = {
+        path.stem: safetensors.torch.load_file(path) for path in find_personalised_files(folder)
+    }
     return Ensemble(model, seq_len, differences) if differences else None
 
 

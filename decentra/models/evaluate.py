@@ -11,7 +11,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from decentra.data.tokens import Tokens, tensor_of
+from decentra.data.tokens import Tokens, tokens_to_tensor
 from decentra.errors import ConfigError, DataError
 
 
@@ -77,7 +77,7 @@ def split_into_windows(tokens_N: Tensor | Tokens, seq_len: int) -> Tensor:
         DataError: The text is shorter than one window.
     """
     if not isinstance(tokens_N, Tensor):
-        tokens_N = tensor_of(tokens_N)
+        tokens_N = tokens_to_tensor(tokens_N)
     if len(tokens_N) <= seq_len:
         raise DataError(
             f"evaluation needs more than {seq_len} tokens (one window), got {len(tokens_N)}; "

@@ -19,7 +19,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from decentra.models.frozen import FrozenMatrix, Storage
+from decentra.models.frozen import FrozenMatrix, FrozenStorage
 
 
 class LoRA(nn.Module):
@@ -61,7 +61,7 @@ class Projection(nn.Module):
         self,
         shape: tuple[int, int],
         has_bias: bool,
-        storage: Storage,
+        storage: FrozenStorage,
         device: torch.device,
     ) -> None:
         super().__init__()
@@ -138,7 +138,7 @@ class Experts(nn.Module):
         num_tokens_E: The tokens that each expert has received in training mode.
     """
 
-    def __init__(self, fused: Any, storage: Storage, device: torch.device) -> None:
+    def __init__(self, fused: Any, storage: FrozenStorage, device: torch.device) -> None:
         super().__init__()
         self.num_experts = len(fused.down_proj)
         self.num_tokens_E = [0] * self.num_experts
@@ -243,7 +243,7 @@ def count_experts(model: nn.Module) -> int:
     return max(fused + replaced, default=0)
 
 
-def projections_of(model: nn.Module) -> dict[str, Projection]:
+def named_projections(model: nn.Module) -> dict[str, Projection]:
     """Returns the matrices of all experts, by the name of their module."""
     modules = model.named_modules()
     return {name: module for name, module in modules if isinstance(module, Projection)}
@@ -251,7 +251,7 @@ def projections_of(model: nn.Module) -> dict[str, Projection]:
 
 def unfreeze_experts(model: nn.Module) -> None:
     """Gives all experts fp32 weights, for a model that is trained outside a run."""
-    for projection in projections_of(model).values():
+    for projection in named_projections(model).values():
         projection.unfreeze()
 
 

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from decentra.config import DataSpec, Manifest, RunKind, TrainSpec, manifest_from_bytes
 from decentra.data.tokens import (
-    BYTES,
+    BYTE_TOKENIZER,
     MAX_BYTE_VOCAB,
     TOKENIZER_FILE,
     FileTokenizer,
@@ -29,12 +29,12 @@ from decentra.data.tokens import (
 from decentra.errors import ConfigError, IntegrityError
 from decentra.hf import gate
 from decentra.hf.companions import add_tokenizer_files
-from decentra.hf.files import CONFIG, README, TensorFiles, read_json, sha256_of
-from decentra.hf.pretrained import check_generates, config_of, without_values
+from decentra.hf.files import CONFIG_FILE, README_FILE, TensorFiles, hash_file, read_json
+from decentra.hf.pretrained import build_skeleton, check_is_causal_lm, load_model_config
+from decentra.hf.tokenizer import check_tokenizer_file
 from decentra.hf.tokenizer import load_tokenizer as load_hf_tokenizer
-from decentra.hf.tokenizer import try_tokenizer_file
 from decentra.models.checkpoints import (
-    ModelFiles,
+    CheckpointReader,
     ReadTensor,
     StateDict,
     tensor_shapes,
@@ -42,13 +42,13 @@ from decentra.models.checkpoints import (
 )
 from decentra.models.experts import count_experts
 
-CARD = "decentra.json"
+CARD_FILE = "decentra.json"
 LEGACY_TOKENIZER_FILES = ("tokenizer.model", "vocab.json", "vocab.txt")
 # AdamW's rate for a model that others trained. At the rate of a run from scratch it would forget.
 FINETUNING_LR = 2e-5
 
 
-class ModelFolder(ModelFiles):
+class ModelFolder(CheckpointReader):
     """An opened folder, see `open_checkpoint`. Calling it with a name reads that tensor.
 
     Attributes:
@@ -58,10 +58,10 @@ class ModelFolder(ModelFiles):
     """
 
     def __init__(self, folder: Path) -> None:
-        has_card = (folder / CARD).is_file()
-        card = read_json(folder / CARD) if has_card else {}
+        has_card = (folder / CARD_FILE).is_file()
+        card = read_json(folder / CARD_FILE) if has_card else {}
         super().__init__(folder)
-        check_generates(self.config)
+        check_is_causal_lm(self.config)
         if getattr(self.config, "quantization_config", None):
             raise ConfigError(
                 f"{folder} has quantised weights (quantization_config in its config.json); "
@@ -98,12 +98,14 @@ class ModelFolder(ModelFiles):
         """
         digest = self.manifest.data.tokenizer
         if digest is None:
-            check_vocabulary(BYTES, self.config.get_text_config().vocab_size, str(self.folder))
-            return BYTES
+            check_vocabulary(
+                BYTE_TOKENIZER, self.config.get_text_config().vocab_size, str(self.folder)
+            )
+            return BYTE_TOKENIZER
         path = self.folder / TOKENIZER_FILE
         converted = None if path.is_file() else _find_tokenizer(self.folder)
         tokenizer = converted or load_tokenizer(path, digest)
-        try_tokenizer_file(tokenizer.data)
+        check_tokenizer_file(tokenizer.data)
         return tokenizer
 
     def files(self) -> dict[str, bytes]:
@@ -140,11 +142,11 @@ def continues_pretraining(folder: str | Path) -> bool:
         IntegrityError: The card is damaged.
     """
     path = Path(folder).expanduser()
-    if not (path / CARD).is_file():
+    if not (path / CARD_FILE).is_file():
         return False
-    if _parse_manifest(read_json(path / CARD), path).kind is not RunKind.PRETRAIN:
+    if _parse_manifest(read_json(path / CARD_FILE), path).kind is not RunKind.PRETRAIN:
         return False
-    return count_experts(without_values(config_of(path))) > 1
+    return count_experts(build_skeleton(load_model_config(path))) > 1
 
 
 def verify(folder: Path) -> dict[str, str]:
@@ -157,22 +159,22 @@ def verify(folder: Path) -> dict[str, str]:
         ConfigError: The folder has no card.
         IntegrityError: A file is missing, was changed, or was added.
     """
-    hashes = _parse_hashes(read_json(folder / CARD))
+    hashes = _parse_hashes(read_json(folder / CARD_FILE))
     for name, expected in hashes.items():
         if not (folder / name).is_file():
-            raise IntegrityError(f"{folder / name} is missing, {CARD} names it")
-        digest = sha256_of(folder / name)
+            raise IntegrityError(f"{folder / name} is missing, {CARD_FILE} names it")
+        digest = hash_file(folder / name)
         if digest != expected:
             raise IntegrityError(
-                f"{folder / name} has sha256 {digest[:12]}, {CARD} says {expected[:12]}: "
+                f"{folder / name} has sha256 {digest[:12]}, {CARD_FILE} says {expected[:12]}: "
                 "it was changed or damaged; pull the model again"
             )
     with TensorFiles(folder) as weights:
         unnamed = sorted(weights.files - hashes.keys())
     if unnamed:
         raise IntegrityError(
-            f"{folder}: its tensors would be read from {unnamed[0]}, which {CARD} does not name; "
-            "it was put there later"
+            f"{folder}: its tensors would be read from {unnamed[0]}, "
+            f"which {CARD_FILE} does not name; it was put there later"
         )
     return hashes
 
@@ -205,7 +207,7 @@ def save_checkpoint(
         ConfigError: The folder is not empty, or a tensor has the wrong shape.
     """
     check_target(folder)
-    shapes = tensor_shapes(without_values(config))
+    shapes = tensor_shapes(build_skeleton(config))
 
     def read_checked(name: str) -> Tensor:
         tensor = read(name).detach()
@@ -216,8 +218,8 @@ def save_checkpoint(
     vocab_size = config.get_text_config().vocab_size
     reads_bytes = manifest.data.tokenizer is None and vocab_size <= MAX_BYTE_VOCAB
     small_files = add_tokenizer_files(files, reads_bytes=reads_bytes)
-    small_files[CONFIG] = gate.admit(CONFIG, config.to_json_string().encode())
-    small_files[README] = _make_readme(manifest, config, lineage).encode()
+    small_files[CONFIG_FILE] = gate.sanitize(CONFIG_FILE, config.to_json_string().encode())
+    small_files[README_FILE] = _make_readme(manifest, config, lineage).encode()
 
     with atomic_folder(folder) as draft:
         card = {
@@ -225,7 +227,7 @@ def save_checkpoint(
             "files": write_model(draft, config, read_checked, named_like=named_like),
             "lineage": dict(lineage),
         }
-        small_files[CARD] = json.dumps(card, indent=1).encode()
+        small_files[CARD_FILE] = json.dumps(card, indent=1).encode()
         gate.write(draft, small_files)
     return card
 
@@ -258,7 +260,7 @@ def check_target(folder: Path) -> None:
 
 
 def _parse_manifest(card: Mapping[str, Any], folder: Path) -> Manifest:
-    return manifest_from_bytes(json.dumps(card.get("manifest")).encode(), str(folder / CARD))
+    return manifest_from_bytes(json.dumps(card.get("manifest")).encode(), str(folder / CARD_FILE))
 
 
 def _default_manifest(folder: Path, config: Any) -> Manifest:
@@ -297,7 +299,9 @@ def _parse_hashes(card: Mapping[str, Any]) -> dict[str, str]:
         return {}
     outside = [name for name in files if Path(name).name != name]
     if outside:
-        raise IntegrityError(f"{CARD} names {outside[0][:60]!r}, which is no file of its folder")
+        raise IntegrityError(
+            f"{CARD_FILE} names {outside[0][:60]!r}, which is no file of its folder"
+        )
     return {name: str(digest) for name, digest in files.items()}
 
 
@@ -319,7 +323,7 @@ def _make_readme(manifest: Manifest, config: Any, lineage: Mapping[str, Any]) ->
         "",
         f"A model of type `{config.model_type}`; `config.json` has its shape.",
         "",
-        f"How it was made, in order: {history}. `{CARD}` has the details.",
+        f"How it was made, in order: {history}. `{CARD_FILE}` has the details.",
         "",
     ]
     return "\n".join(lines)

@@ -23,7 +23,7 @@ _DTYPES = {32: torch.float32, 16: torch.bfloat16, 8: torch.int8, 4: torch.uint8}
 
 
 @dataclass(frozen=True)
-class Storage:
+class FrozenStorage:
     """How and where frozen matrices are kept.
 
     Attributes:
@@ -52,7 +52,9 @@ class FrozenMatrix(nn.Module):
         device: Where the model computes.
     """
 
-    def __init__(self, shape: tuple[int, int], storage: Storage, device: torch.device) -> None:
+    def __init__(
+        self, shape: tuple[int, int], storage: FrozenStorage, device: torch.device
+    ) -> None:
         super().__init__()
         self.shape = shape
         self.storage = storage

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from decentra.config import TrainSpec
-from decentra.outer.aggregation import is_hidden, orthogonalised
+from decentra.outer.aggregation import is_hidden_matrix, orthogonalise
 
 # These three were chosen in trials: tests/bench/LOG.md, 22 December 2026.
 PERIOD_STEPS = 4
@@ -78,7 +78,7 @@ class BlockOrthogonalizer:
         blocks_by_shape = defaultdict[torch.Size, list[_RowBlock]](list)
         turn = self._num_steps % PERIOD_STEPS
         for name, matrix in self._matrices[turn::PERIOD_STEPS]:
-            if matrix.grad is not None and is_hidden(name, matrix.shape):
+            if matrix.grad is not None and is_hidden_matrix(name, matrix.shape):
                 for block in _split_into_blocks(matrix, optimizer.state[matrix]):
                     blocks_by_shape[block.weights_RN.shape].append(block)
 
@@ -104,7 +104,7 @@ def _orthogonalize(blocks: list[_RowBlock], group: dict[str, Any]) -> None:
     exp_avg_sq_BRN = torch.stack([block.exp_avg_sq_RN for block in blocks])
     denominator_BRN = exp_avg_sq_BRN.sqrt_().add_(group["eps"])
     step_BRN = exp_avg_BRN.mul_(bias_correction_B11).div_(denominator_BRN)
-    orthogonal_BRN = orthogonalised(step_BRN, NEWTON_SCHULZ_STEPS).mul_(STEP_LENGTH_FACTOR)
+    orthogonal_BRN = orthogonalise(step_BRN, NEWTON_SCHULZ_STEPS).mul_(STEP_LENGTH_FACTOR)
     change_BRN = orthogonal_BRN.sub_(step_BRN)  # AdamW has already made its own steps
     for block, change_RN in zip(blocks, change_BRN, strict=True):
         block.weights_RN.sub_(change_RN, alpha=group["lr"] * PERIOD_STEPS)

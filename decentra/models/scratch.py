@@ -18,12 +18,12 @@ from torch import Tensor, nn
 
 from decentra.config import TrainSpec
 from decentra.errors import ConfigError
-from decentra.hf.pretrained import check_generates, config_from_bytes, without_values
+from decentra.hf.pretrained import build_skeleton, check_is_causal_lm, config_from_bytes
 from decentra.models.building import CPU, EXACT, build_empty, write_tensor
 from decentra.models.checkpoints import tensor_shapes
-from decentra.models.frozen import Storage
+from decentra.models.frozen import FrozenStorage
 from decentra.models.seeding import make_generator
-from decentra.outer.aggregation import is_hidden, is_router
+from decentra.outer.aggregation import is_hidden_matrix, is_router
 
 # A Qwen3-MoE of 1.45 M parameters that reads bytes.
 DEFAULT_CONFIG: Mapping[str, Any] = {
@@ -68,8 +68,8 @@ def make_config(values: Mapping[str, Any]) -> Any:
     config = config_from_bytes(json.dumps(values).encode())
     if not getattr(config, "is_encoder_decoder", False):
         config = config.get_text_config()  # text trains no other part of a multimodal model
-    check_generates(config)
-    config.architectures = [type(without_values(config)).__name__]
+    check_is_causal_lm(config)
+    config.architectures = [type(build_skeleton(config)).__name__]
     config.dtype = torch.float32
     return config
 
@@ -92,7 +92,7 @@ def check_keys(config: Mapping[str, Any], changes: Iterable[str]) -> None:
 def build_model(
     config: Any,
     seed: int,
-    storage: Storage = EXACT,
+    storage: FrozenStorage = EXACT,
     device: torch.device = CPU,
 ) -> Any:
     """Returns a model with its initial weights, which follow from `seed`. Its experts are frozen.
@@ -113,7 +113,7 @@ def build_model(
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
         model.initialize_weights()  # for norms, biases and whatever else a family has
-    for name, shape in tensor_shapes(without_values(config)).items():
+    for name, shape in tensor_shapes(build_skeleton(config)).items():
         std = _init_std(model, name, shape)
         if std is not None:
             values = torch.empty(shape).normal_(0.0, std, generator=make_generator(seed, name))
@@ -136,14 +136,14 @@ def _init_std(model: Any, name: str, shape: tuple[int, ...]) -> float | None:
         return sqrt(num_inputs) / EMBEDDING_STD_DIVISOR
     if owner is model.get_output_embeddings() or is_router(name):
         return 1.0 / sqrt(num_inputs)
-    if not is_hidden(name, shape):
+    if not is_hidden_matrix(name, shape):
         return None
     writes_residual_stream = path.endswith(("o_proj", "down_proj"))
     depth = 2 * config.num_hidden_layers if writes_residual_stream else 1
     return HIDDEN_SCALE / sqrt(num_inputs * depth)
 
 
-class Loss(NamedTuple):
+class TrainingLoss(NamedTuple):
     """The loss of one batch.
 
     Attributes:
@@ -160,7 +160,7 @@ def has_router_losses(config: Any) -> bool:
     return hasattr(config.get_text_config(), "output_router_logits")
 
 
-def training_loss(model: Any, tokens_BT1: Tensor, train: TrainSpec) -> Loss:
+def training_loss(model: Any, tokens_BT1: Tensor, train: TrainSpec) -> TrainingLoss:
     """Returns the next-token loss and the total with the weighted auxiliary losses.
 
     These are the balancing loss (arXiv 2101.03961, eq. 4-6) with the configuration's
@@ -193,7 +193,7 @@ def training_loss(model: Any, tokens_BT1: Tensor, train: TrainSpec) -> Loss:
         logits_NE = torch.cat([layer.flatten(0, -2) for layer in output.router_logits])
         z_loss = logits_NE.float().logsumexp(-1).square().mean()
         total = total + train.z_loss_weight * z_loss
-    return Loss(total, cross_entropy)
+    return TrainingLoss(total, cross_entropy)
 
 
 @contextmanager

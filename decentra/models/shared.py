@@ -17,14 +17,14 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
 from decentra.errors import ConfigError
-from decentra.fragments.layout import APPROXIMATE_MARK, Fragment, Slot, Transfer, plain_name
+from decentra.fragments.layout import APPROXIMATE_MARK, Fragment, Slot, Transfer, unwrapped_name
 from decentra.ids import DENSE, STATISTICS, FragmentId, ModuleId
 from decentra.models.experts import Projection
 from decentra.models.frozen import FrozenMatrix
 
 # Samples of frozen matrices reveal a trainer with another base model.
 NUM_SAMPLED_MATRICES = 16
-NUM_ROWS = 16  # sampled of each
+NUM_SAMPLED_ROWS = 16  # sampled of each
 
 # Samples of trained tensors reveal a loaded checkpoint.
 NUM_WATCHED_TENSORS = 8
@@ -206,7 +206,7 @@ def _has_shared_statistics(layer: nn.Module, chosen_ids: Collection[int]) -> boo
 
 
 def _tensor_name(module_path: str, key: str) -> str:
-    return plain_name(f"{module_path}.{key}".removeprefix("."))
+    return unwrapped_name(f"{module_path}.{key}".removeprefix("."))
 
 
 def _check_shareable(name: str, tensor: Tensor, *, may_be_empty: bool) -> None:
@@ -246,8 +246,8 @@ def frozen_matrices(
 
 
 @torch.no_grad()
-def frozen_values(model: nn.Module, shared: Mapping[str, SharedTensor]) -> dict[str, str]:
-    """Returns a sample of each of the `frozen_matrices`, in the format of `as_text`.
+def frozen_samples(model: nn.Module, shared: Mapping[str, SharedTensor]) -> dict[str, str]:
+    """Returns a sample of each of the `frozen_matrices`, in the format of `sample_matrix`.
 
     A quantized layer is sampled through its outputs for unit vectors. Such a sample begins with
     `APPROXIMATE_MARK`.
@@ -256,20 +256,20 @@ def frozen_values(model: nn.Module, shared: Mapping[str, SharedTensor]) -> dict[
     for name, (layer, parameter) in frozen_matrices(model, shared).items():
         width = getattr(layer, "in_features", None)
         if parameter.dtype in _FLOAT_DTYPES:
-            samples[name] = as_text(parameter)
+            samples[name] = sample_matrix(parameter)
         elif isinstance(width, int):
-            unit_vectors = torch.eye(min(NUM_ROWS, width), width, device=parameter.device)
+            unit_vectors = torch.eye(min(NUM_SAMPLED_ROWS, width), width, device=parameter.device)
             bias = 0.0 if layer.bias is None else layer.bias
-            samples[name] = APPROXIMATE_MARK + as_text(layer(unit_vectors) - bias)
+            samples[name] = APPROXIMATE_MARK + sample_matrix(layer(unit_vectors) - bias)
     return samples
 
 
-def as_text(matrix: Tensor) -> str:
+def sample_matrix(matrix: Tensor) -> str:
     """Returns the start of a matrix's diagonal as bf16 in hexadecimal.
 
     The diagonal is the same for a layer that stores the matrix transposed.
     """
-    diagonal = matrix.detach().flatten(1)[:NUM_ROWS, :NUM_ROWS].diagonal()
+    diagonal = matrix.detach().flatten(1)[:NUM_SAMPLED_ROWS, :NUM_SAMPLED_ROWS].diagonal()
     bits = diagonal.to("cpu", torch.bfloat16).contiguous().view(torch.int16)
     return bits.numpy().tobytes().hex()
 

@@ -19,7 +19,7 @@ FALLBACK_TOP_K = 8
 NORM_COPIES = 4
 
 
-def size_of(skeleton: Any, *, with_experts: bool = True) -> ModelSize:
+def measure_model_size(skeleton: Any, *, with_experts: bool = True) -> ModelSize:
     """Returns the size of a model of transformers.
 
     Args:
@@ -67,7 +67,7 @@ def _count_own_parameters(module: nn.Module) -> int:
     return sum(parameter.numel() for parameter in module.parameters(recurse=False))
 
 
-def modules_of(skeleton: Any, names: Iterable[str]) -> dict[str, ModuleId]:
+def assign_modules(skeleton: Any, names: Iterable[str]) -> dict[str, ModuleId]:
     """Returns the module of each tensor: its expert, or the dense module.
 
     Args:

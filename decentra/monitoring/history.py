@@ -13,7 +13,7 @@ from decentra.errors import ConfigError
 from decentra.ids import DENSE, Digest, FragmentId, PeerId, experts_of, module_of_fragment, short
 from decentra.protocol import log
 from decentra.protocol.messages import PeerProgress
-from decentra.protocol.names import Kind, Subject
+from decentra.protocol.names import Subject, SubjectKind
 
 Curve = Sequence[tuple[float, float]]  # points of (Unix time, loss in nats per token)
 
@@ -40,14 +40,14 @@ class CommitRecord:
     num_peers: int
 
 
-def merges(entries: Iterable[log.Entry]) -> list[CommitRecord]:
+def commit_records(entries: Iterable[log.Entry]) -> list[CommitRecord]:
     """Returns a record for each commit, oldest first."""
     return [
         CommitRecord(
             number=number,
-            num_fragments=len(commit.moves),
+            num_fragments=len(commit.updates),
             num_tokens=_num_tokens(commit),
-            num_bytes=sum(update.num_bytes for update in commit.moves),
+            num_bytes=sum(update.num_bytes for update in commit.updates),
             num_peers=len({sender.peer for sender in commit.senders}),
         )
         for number, commit in enumerate(_commits(entries), start=1)
@@ -76,7 +76,7 @@ def tokens_per_expert(entries: Iterable[log.Entry], num_experts: int) -> list[in
     for commit in _commits(entries):
         # One expert can be split over several fragments, and its tokens count once.
         in_commit: Counter[int] = Counter()
-        for update in commit.moves:
+        for update in commit.updates:
             experts = experts_of(module_of_fragment(update.fragment))
             for expert, num_tokens in zip(experts, update.tokens, strict=False):
                 in_commit[expert] = max(in_commit[expert], num_tokens)
@@ -90,10 +90,10 @@ def _commits(entries: Iterable[log.Entry]) -> Iterator[log.Commit]:
 
 
 def _num_tokens(commit: log.Commit) -> int:
-    dense = [update for update in commit.moves if module_of_fragment(update.fragment) == DENSE]
+    dense = [update for update in commit.updates if module_of_fragment(update.fragment) == DENSE]
     if dense:
         return max(sum(update.tokens) for update in dense)
-    return sum(update.num_credited_tokens for update in commit.moves)
+    return sum(update.num_credited_tokens for update in commit.updates)
 
 
 # ---------------------------------------------------------------- rounds and rollbacks
@@ -135,10 +135,10 @@ class _ReplayStep:
     changed: list[log.FragmentState]
 
 
-def _replay(entries: Iterable[log.LogEntry]) -> Iterator[_ReplayStep]:
+def _replay(entries: Iterable[log.NumberedEntry]) -> Iterator[_ReplayStep]:
     states: dict[FragmentId, log.FragmentState] = {}
     for logged in entries:
-        changed = log.after(states, logged.number, logged.entry)
+        changed = log.fragment_states_after(states, logged.number, logged.entry)
         if isinstance(logged.entry, log.Checkpoint):
             # A restored log may lack the entries before its checkpoint.
             changed = {state.fragment: state for state in logged.entry.fragment_states}
@@ -147,12 +147,14 @@ def _replay(entries: Iterable[log.LogEntry]) -> Iterator[_ReplayStep]:
         yield _ReplayStep(logged.number, logged.entry, num_rounds, list(changed.values()))
 
 
-def count_rounds(entries: Iterable[log.LogEntry]) -> int:
+def count_rounds(entries: Iterable[log.NumberedEntry]) -> int:
     """Returns the number of rounds that these entries complete."""
     return max((step.num_rounds for step in _replay(entries)), default=0)
 
 
-def entry_then(entries: Iterable[log.LogEntry], to: int | None, before: str | None) -> int:
+def rollback_target(
+    entries: Iterable[log.NumberedEntry], to: int | None, before: str | None
+) -> int:
     """Returns the number of the entry whose weights a rollback should restore.
 
     Args:
@@ -169,11 +171,11 @@ def entry_then(entries: Iterable[log.LogEntry], to: int | None, before: str | No
     return _last_entry_of_round(entries, to)
 
 
-def _entry_before_peer(entries: Sequence[log.LogEntry], name_or_id: str) -> int:
+def _entry_before_peer(entries: Sequence[log.NumberedEntry], name_or_id: str) -> int:
     admissions = [logged.entry for logged in entries if isinstance(logged.entry, log.Admitted)]
     subject = Subject.parse(name_or_id)
     peer: str | None = subject.find({admitted.peer: admitted.name for admitted in admissions})
-    if not peer and subject.kind is Kind.ID:
+    if not peer and subject.kind is SubjectKind.ID:
         peer = subject.value  # a restored log may lack the admission
 
     for logged in entries:
@@ -184,7 +186,7 @@ def _entry_before_peer(entries: Sequence[log.LogEntry], name_or_id: str) -> int:
     raise ConfigError(f"no delta of {name_or_id!r} is in the log; 'decentra status' shows names")
 
 
-def _last_entry_of_round(entries: Iterable[log.LogEntry], target_round: int) -> int:
+def _last_entry_of_round(entries: Iterable[log.NumberedEntry], target_round: int) -> int:
     num_rounds = 0
     has_dense_module = False
     for step in _replay(entries):
@@ -201,7 +203,7 @@ def _last_entry_of_round(entries: Iterable[log.LogEntry], target_round: int) -> 
     )
 
 
-def rollbacks(entries: Iterable[log.LogEntry]) -> list[RollbackRecord]:
+def rollback_records(entries: Iterable[log.NumberedEntry]) -> list[RollbackRecord]:
     """Returns a record for each rollback, oldest first.
 
     Weights that the log never named, as after a host was restored, count as those of the newest

@@ -35,21 +35,21 @@ _INFO_EVENTS = frozenset(
         "damaged-weights",
         "disk-full",
         "fetching-model",
-        "hands-in",
+        "uploading",
         "leaving",
         "log-lost",
         "log-restored",
-        "merged",
+        "committed",
         "operation-failed",
         "p2p-crowded",
         "p2p-died",
         "p2p-restarted",
         "placed",
         "progress-not-saved",
-        "recovered",
+        "weights-fetched",
         "rejected",
         "renamed",
-        "returned",
+        "rolled-back",
         "run-over",
         "run-stopping",
         "service-away",
@@ -58,7 +58,7 @@ _INFO_EVENTS = frozenset(
         "service-resumed",
         "service-started",
         "share",
-        "stays",
+        "still-serving",
         "through-host",
         "training",
         "waiting",
@@ -68,10 +68,10 @@ _INFO_EVENTS = frozenset(
 _RESOLVES = {
     "service-connected": "service-away",
     "bootstrap-attached": "bootstrap-waiting",
-    "merged": "disk-full",
+    "committed": "disk-full",
 }
 # Every one of these events is news, even with the same reason as the last.
-_NEVER_REPEATS = ("returned", "share")
+_NEVER_REPEATS = ("rolled-back", "share")
 # The user of a training loop sees only these events.
 _TRAINER_MESSAGES = {
     "training": TRAINING_MESSAGE,
@@ -79,14 +79,14 @@ _TRAINER_MESSAGES = {
         "the run's host does not answer; training continues, and rounds resume when it is back"
     ),
     "service-connected": "the run's host answers again",
-    "returned": "the run was rolled back to other weights: {reason}",
+    "rolled-back": "the run was rolled back to other weights: {reason}",
     "clock-skew": "{reason}",
     "doubt": "{reason}",
-    "hands-in": "{reason}",
+    "uploading": "{reason}",
     "operation-failed": "{reason}",
     "renamed": "{reason}",
     "share": "{reason}",
-    "stays": "{reason}",
+    "still-serving": "{reason}",
     "through-host": "{reason}",
     "waiting": "{reason}",
 }
@@ -141,7 +141,7 @@ def set_up_logging(*, is_verbose: bool, is_json: bool) -> None:
     )
 
 
-def log_few_lines(file: Path) -> None:
+def set_up_trainer_logging(file: Path) -> None:
     """Prints only what the user of a training loop should know, and logs the events to `file`."""
     structlog.configure(
         processors=[LogFile(file), TrainerLogRenderer()],
@@ -208,7 +208,7 @@ class _RecoveryFilter:
         self._first_fragment: str | None = None
 
     def __call__(self, _logger: object, _level: str, fields: EventDict) -> EventDict:
-        if fields["event"] != "recovered":
+        if fields["event"] != "weights-fetched":
             return fields
         if self._first_fragment is None:
             self._first_fragment = fields["fragment"]
@@ -228,7 +228,7 @@ class TrainerLogRenderer:
         event = str(fields["event"])
         message = _TRAINER_MESSAGES.get(event, "").format(reason=_reason_of(fields))
         topic = "service" if event in ("service-away", "service-connected") else event
-        is_repeat = self._last_messages.get(topic) == message and event != "returned"
+        is_repeat = self._last_messages.get(topic) == message and event != "rolled-back"
         if not message or is_repeat:
             raise structlog.DropEvent
         self._last_messages[topic] = message

@@ -51,7 +51,7 @@ PEER_METRICS = (
 )
 
 
-def metrics(status: RunSnapshot) -> str:
+def format_metrics(status: RunSnapshot) -> str:
     """Returns the response to a scrape. Values that are not known yet have no sample."""
     run_labels = f'run="{_escape(status["name"])}"'
     peers = {}

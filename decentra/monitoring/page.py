@@ -29,9 +29,9 @@ from starlette.routing import Route
 
 from decentra.averaging.service import Service
 from decentra.monitoring.history import Curve, loss_curves
-from decentra.monitoring.metrics import metrics
-from decentra.monitoring.progress import SHARED_NAME, ProgressLog
-from decentra.monitoring.snapshot import RunSnapshot, describe_shares, snapshot
+from decentra.monitoring.metrics import format_metrics
+from decentra.monitoring.progress import SHARED_MODEL_LABEL, ProgressLog
+from decentra.monitoring.snapshot import RunSnapshot, build_snapshot, describe_shares
 from decentra.storage.files import Folder
 from decentra.transport.hostnames import LOOPBACK, join_address
 from decentra.transport.listener import Listener, bind
@@ -83,7 +83,7 @@ _Endpoint = Callable[[Request], Awaitable[Response]]
 
 
 @asynccontextmanager
-async def pages_of_host(
+async def serve_host_page(
     service: Service,
     progress: ProgressLog,
     folder: Folder,
@@ -107,10 +107,10 @@ async def pages_of_host(
 
     async def get_snapshot() -> RunSnapshot:
         swarm, summary = await service.status()
-        return snapshot(service.manifest, swarm, summary)
+        return build_snapshot(service.manifest, swarm, summary)
 
     secret, organiser_secret = _load_or_create_secrets(folder)
-    server = page(
+    server = serve_page(
         get_snapshot,
         lambda: loss_curves(progress.read()),
         secret,
@@ -129,7 +129,7 @@ async def pages_of_host(
 
 
 @asynccontextmanager
-async def page(
+async def serve_page(
     get_snapshot: GetSnapshot,
     get_curves: GetCurves,
     secret: str,
@@ -191,7 +191,7 @@ async def page(
         loopback_socket.close()
 
 
-def shown(status: RunSnapshot) -> dict[str, Any]:
+def public_status(status: RunSnapshot) -> dict[str, Any]:
     """Returns the part of a snapshot that browsers get. It has no addresses and no peer ids."""
     live_first = sorted(status["peers"], key=lambda peer: not peer["is_live"])
     peers = []
@@ -228,7 +228,7 @@ class _SnapshotCache:
         async with self._lock:
             start_s = time.monotonic()
             if start_s > self._expires_s:
-                self._json = json.dumps(shown(await self._get_snapshot()))
+                self._json = json.dumps(public_status(await self._get_snapshot()))
                 end_s = time.monotonic()
                 pause_s = (end_s - start_s) / MAX_TIME_FRACTION
                 self._expires_s = max(start_s + REFRESH_INTERVAL_S / 2, end_s + pause_s)
@@ -306,10 +306,12 @@ class _PageEndpoints:
     async def _losses(self, _request: Request) -> Response:
         curves = self._get_curves()
         # The shared model comes first, then the peers that trained longest.
-        labels = sorted(curves, key=lambda label: (label != SHARED_NAME, -len(curves[label])))
+        labels = sorted(
+            curves, key=lambda label: (label != SHARED_MODEL_LABEL, -len(curves[label]))
+        )
         body = {
             "curves": {label: _downsample(curves[label]) for label in labels[:MAX_CURVES]},
-            "shared": SHARED_NAME,
+            "shared": SHARED_MODEL_LABEL,
         }
         return Response(json.dumps(body), media_type="application/json")
 
@@ -326,7 +328,7 @@ class _PageEndpoints:
 
     async def _metrics(self, _request: Request) -> Response:
         status = await self._get_snapshot()
-        return Response(metrics(status), media_type="text/plain; version=0.0.4")
+        return Response(format_metrics(status), media_type="text/plain; version=0.0.4")
 
     async def _events(self, _request: Request) -> Response:
         if self._num_streams >= MAX_BROWSERS:

@@ -16,16 +16,16 @@ from statistics import median
 from decentra.ids import PeerId
 from decentra.protocol.messages import PeerProgress, ProgressPoint
 from decentra.protocol.roster import PeerRecord
-from decentra.runtime.system import Events
+from decentra.runtime.system import EventSink
 from decentra.storage.files import Folder
 
 PROGRESS_FILE = "progress.log"
 
 # The held-out losses of the shared model and of the initial weights are stored like two more peers.
 SHARED_MODEL = PeerId("shared")
-SHARED_NAME = "shared model, held-out text"
+SHARED_MODEL_LABEL = "shared model, held-out text"
 INITIAL_MODEL = PeerId("first")
-FIRST_NAME = "initial weights, held-out text"
+INITIAL_MODEL_LABEL = "initial weights, held-out text"
 
 RECENT_FRACTION = 0.2  # an evaluation counts if it is in this last part of the time since the first
 CLOCK_JUMP_S = 3600.0  # see `ProgressLog._repair_clock_jump`
@@ -39,7 +39,7 @@ class _HeldOutReport:
     """The held-out losses that a peer measured, and when they first appeared."""
 
     time_s: float
-    shared_loss: float
+    held_out_loss: float
     initial_loss: float
 
 
@@ -60,7 +60,7 @@ class ProgressLog:
         self,
         peers: Callable[[], Iterable[PeerRecord]],
         folder: Folder,
-        events: Events,
+        events: EventSink,
         heartbeat_s: float,
         wall: Callable[[], float] = time.time,
     ) -> None:
@@ -102,9 +102,9 @@ class ProgressLog:
         while True:
             until_due_s = self._newest_s + self._interval_s - self._wall()
             await asyncio.sleep(min(max(until_due_s, self._heartbeat_s), self._interval_s))
-            self.note()
+            self.sample()
 
-    def note(self) -> None:
+    def sample(self) -> None:
         """Takes one sample of all peers."""
         now_s = self._now_s()
         self._record(self._sample_held_out() + self._sample_trainers(now_s))
@@ -148,13 +148,17 @@ class ProgressLog:
         if recorded:
             since_s = newest_s - RECENT_FRACTION * (newest_s - recorded[0].time_s)
         recent = [report for report in self._reports.values() if report.time_s >= since_s]
-        shared_loss = round(median(report.shared_loss for report in recent), 4)
+        held_out_loss = round(median(report.held_out_loss for report in recent), 4)
         initial_loss = round(median(report.initial_loss for report in recent), 4)
-        if recorded and recorded[-1].loss == shared_loss:
+        if recorded and recorded[-1].loss == held_out_loss:
             return []
         return [
-            PeerProgress(SHARED_MODEL, SHARED_NAME, (ProgressPoint(newest_s, 0, 0, shared_loss),)),
-            PeerProgress(INITIAL_MODEL, FIRST_NAME, (ProgressPoint(newest_s, 0, 0, initial_loss),)),
+            PeerProgress(
+                SHARED_MODEL, SHARED_MODEL_LABEL, (ProgressPoint(newest_s, 0, 0, held_out_loss),)
+            ),
+            PeerProgress(
+                INITIAL_MODEL, INITIAL_MODEL_LABEL, (ProgressPoint(newest_s, 0, 0, initial_loss),)
+            ),
         ]
 
     def _update_reports(self) -> None:
@@ -163,11 +167,11 @@ class ProgressLog:
         # The report of a revoked peer no longer counts.
         self._reports = {peer: report for peer, report in self._reports.items() if peer in admitted}
         for peer, counters in admitted.items():
-            if counters.shared_loss is None or counters.first_loss is None:
+            if counters.held_out_loss is None or counters.initial_held_out_loss is None:
                 continue
-            losses = (counters.shared_loss, counters.first_loss)
+            losses = (counters.held_out_loss, counters.initial_held_out_loss)
             previous = self._reports.get(peer)
-            if previous is None or (previous.shared_loss, previous.initial_loss) != losses:
+            if previous is None or (previous.held_out_loss, previous.initial_loss) != losses:
                 self._reports[peer] = _HeldOutReport(now_s, *losses)
 
     # ------------------------------------------------------------ time

@@ -15,19 +15,19 @@ from decentra.config import Manifest
 from decentra.ids import PeerId, short
 from decentra.monitoring.history import (
     RollbackRecord,
+    commit_records,
     count_rounds,
     loss_curves,
-    merges,
     peer_labels,
-    rollbacks,
+    rollback_records,
     to_csv,
     tokens_per_expert,
     tokens_per_peer,
 )
 from decentra.monitoring.plot import plot_losses
 from decentra.monitoring.progress import INITIAL_MODEL, SHARED_MODEL
-from decentra.monitoring.snapshot import RunSnapshot, describe_held_out_loss, snapshot
-from decentra.monitoring.terminal import count
+from decentra.monitoring.snapshot import RunSnapshot, build_snapshot, describe_held_out_loss
+from decentra.monitoring.terminal import format_count
 from decentra.protocol import log
 from decentra.protocol.messages import PeerProgress
 
@@ -47,7 +47,7 @@ class History:
     """
 
     manifest: Manifest
-    entries: list[log.LogEntry]
+    entries: list[log.NumberedEntry]
     progress: list[PeerProgress]
 
 
@@ -70,10 +70,10 @@ async def fetch_status(
     if manifest is None:
         manifest, _ = await client.describe()
     swarm, run_summary = await client.status()
-    return manifest, snapshot(manifest, swarm, run_summary)
+    return manifest, build_snapshot(manifest, swarm, run_summary)
 
 
-async def read(invite: Invite, earlier: History | None = None) -> History:
+async def fetch_history(invite: Invite, earlier: History | None = None) -> History:
     """Downloads and verifies a run's history.
 
     Args:
@@ -92,17 +92,17 @@ async def read(invite: Invite, earlier: History | None = None) -> History:
         manifest, _ = await client.describe()
         while batch := await client.log(chain.number, ENTRIES_PER_REQUEST):
             for signed in batch:
-                entries.append(chain.accept(log.line_of(signed), may_skip=True))
+                entries.append(chain.accept(log.without_signature(signed), may_skip=True))
         progress = await client.progress()
     return History(manifest, entries, progress)
 
 
-def summary(history: History, csv_file: Path | None) -> dict[str, Any]:
+def summarise_history(history: History, csv_file: Path | None) -> dict[str, Any]:
     """Returns what `decentra history --json` prints, and writes the losses to `csv_file` if set."""
     if csv_file is not None:
         csv_file.write_text(to_csv(history.progress))
     entries = [logged.entry for logged in history.entries]
-    commits = merges(entries)
+    commits = commit_records(entries)
     return {
         "ok": True,
         "run": history.manifest.run_id(),
@@ -116,14 +116,14 @@ def summary(history: History, csv_file: Path | None) -> dict[str, Any]:
         "csv": None if csv_file is None else str(csv_file),
         "commits": [asdict(commit) for commit in commits],
         "progress": [asdict(series) for series in history.progress],
-        "rollbacks": [asdict(rollback) for rollback in rollbacks(history.entries)],
+        "rollbacks": [asdict(rollback) for rollback in rollback_records(history.entries)],
     }
 
 
 def describe_history(history: History, totals: Mapping[str, Any]) -> str:
-    """Returns what `decentra history` prints: a plot of the losses, and `totals` from `summary`."""
+    """Returns what `decentra history` prints: a plot of the losses, and the run's totals."""
     experts = [
-        f"{expert}: {count(num_tokens)}"
+        f"{expert}: {format_count(num_tokens)}"
         for expert, num_tokens in enumerate(totals["tokens_per_expert"])
     ]
     lines = [
@@ -146,4 +146,6 @@ def describe_history(history: History, totals: Mapping[str, Any]) -> str:
 def _describe_contributors(history: History, tokens: Mapping[PeerId, int]) -> str:
     labels = peer_labels(history.progress)
     largest = sorted(tokens, key=lambda peer: -tokens[peer])[:MAX_LISTED_PEERS]
-    return ", ".join(f"{labels.get(peer, short(peer))} {count(tokens[peer])}" for peer in largest)
+    return ", ".join(
+        f"{labels.get(peer, short(peer))} {format_count(tokens[peer])}" for peer in largest
+    )

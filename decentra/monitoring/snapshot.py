@@ -111,10 +111,10 @@ class RunSnapshot(TypedDict):
     experts_without_owner: list[int]
     tokens_per_expert: list[int]
     num_rounds: int
-    rounds_least_expert: int  # the rounds of the expert that has the fewest
+    min_expert_rounds: int  # the rounds of the expert that has the fewest
     loss: float | None  # the median training loss of the connected trainers
     held_out_loss: float | None  # the shared model's loss
-    held_out_first_loss: float | None  # the loss of the initial weights
+    initial_held_out_loss: float | None  # the loss of the initial weights
     held_out_at: float | None  # the Unix time of the last evaluation
     num_tokens: int
     sent_bytes: int
@@ -124,7 +124,7 @@ class RunSnapshot(TypedDict):
     clipping: str  # see `describe_clipping`
 
 
-def snapshot(manifest: Manifest, swarm: SwarmView, summary: RunSummary) -> RunSnapshot:
+def build_snapshot(manifest: Manifest, swarm: SwarmView, summary: RunSummary) -> RunSnapshot:
     """Combines the averaging service's views of the peers and of the log into a snapshot."""
     states = summary.fragment_states
     names = {peer.peer: peer.name or peer.peer for peer in swarm.peers}
@@ -158,10 +158,10 @@ def snapshot(manifest: Manifest, swarm: SwarmView, summary: RunSummary) -> RunSn
         experts_without_owner=_without_owner(experts, swarm) if has_fixed_shares else [],
         tokens_per_expert=_tokens_per_expert(manifest, states),
         num_rounds=log.num_rounds(states),
-        rounds_least_expert=_min_rounds(experts, states),
+        min_expert_rounds=_min_rounds(experts, states),
         loss=round(median(losses), 4) if losses else None,
         held_out_loss=held_out_loss,
-        held_out_first_loss=initial_loss,
+        initial_held_out_loss=initial_loss,
         held_out_at=evaluated_at_s,
         num_tokens=num_tokens,
         sent_bytes=sum(peer["sent_bytes"] for peer in peers),
@@ -194,7 +194,7 @@ def _peer_snapshots(swarm: SwarmView, summary: RunSummary) -> list[PeerSnapshot]
             loss=peer.counters.loss,
             sent_bytes=peer.counters.sent_bytes,
             received_bytes=peer.counters.received_bytes,
-            max_up=peer.counters.max_up,
+            max_up=peer.counters.max_upload_bytes_per_s,
             position=peer.position,
             addresses=list(peer.addresses),
             clipped_share=clipped.get(peer.peer, 0.0),
@@ -304,7 +304,7 @@ def headline(status: RunSnapshot) -> str:
 
 def _with_held_out_loss(text: str, status: RunSnapshot) -> str:
     loss = status["held_out_loss"]
-    initial_loss = status["held_out_first_loss"]
+    initial_loss = status["initial_held_out_loss"]
     time_s = status["held_out_at"]
     if loss is None or initial_loss is None or time_s is None:
         return text

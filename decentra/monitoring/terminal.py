@@ -15,7 +15,7 @@ from decentra.monitoring.snapshot import (
 )
 
 
-def render(status: RunSnapshot, *, with_modules: bool = False) -> RenderableType:
+def render_status(status: RunSnapshot, *, with_modules: bool = False) -> RenderableType:
     """Returns the run's state and a table of its peers, and optionally a table of its modules."""
     sections: list[RenderableType] = [_header(status), Text(), _peers_table(status)]
     if with_modules:
@@ -23,7 +23,7 @@ def render(status: RunSnapshot, *, with_modules: bool = False) -> RenderableType
     return Group(*sections)
 
 
-def count(number: int) -> str:
+def format_count(number: int) -> str:
     """Formats a count with three digits from 10,000 on: 1234567 becomes "1.23M"."""
     if number >= 1e9:
         return f"{number / 1e9:.3g}G"
@@ -34,7 +34,7 @@ def count(number: int) -> str:
     return str(number)
 
 
-def size(num_bytes: float) -> str:
+def format_bytes(num_bytes: float) -> str:
     """Formats a size in decimal units: 1500 becomes "1.5 kB"."""
     for unit, unit_bytes in (("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
         if num_bytes >= unit_bytes:
@@ -49,7 +49,7 @@ def _header(status: RunSnapshot) -> Text:
     if not status["is_over"]:
         waits_for = status["round"]["reason"]
         text.append(f"\n{waits_for[:1].upper()}{waits_for[1:]}", "dim")
-    text.append(f"\nrun {status['run'][:12]}: {count(status['num_tokens'])} tokens", "dim")
+    text.append(f"\nrun {status['run'][:12]}: {format_count(status['num_tokens'])} tokens", "dim")
 
     if status["has_fixed_shares"]:
         text.append(f"\n{describe_shares(status)}")
@@ -92,11 +92,11 @@ def _peer_cells(peer: PeerSnapshot) -> dict[str, RenderableType]:
         "peer": Text(peer["name"] or short(peer["peer"]), "bold" if is_live else "dim"),
         "state": state if is_live else "away",
         "experts": format_experts(peer["experts"]),
-        "steps": count(peer["num_steps"]) if is_trainer else "",
+        "steps": format_count(peer["num_steps"]) if is_trainer else "",
         "tokens/s": f"{peer['tokens_per_s']:.0f}" if is_trainer and is_live else "",
         "loss": "" if peer["loss"] is None else f"{peer['loss']:.3f}",
-        "sent": size(peer["sent_bytes"]),
-        "received": size(peer["received_bytes"]),
+        "sent": format_bytes(peer["sent_bytes"]),
+        "received": format_bytes(peer["received_bytes"]),
     }
 
 
@@ -111,7 +111,9 @@ def _modules_table(status: RunSnapshot) -> Table:
         is_split = len(module["fragments"]) > 1
         for fragment in module["fragments"]:
             label = fragment["fragment"] if is_split else module["module"]
-            table.add_row(label, trained_by, str(fragment["rounds"]), count(fragment["num_tokens"]))
+            table.add_row(
+                label, trained_by, str(fragment["rounds"]), format_count(fragment["num_tokens"])
+            )
     return table
 
 

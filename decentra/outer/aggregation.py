@@ -12,8 +12,8 @@ from math import sqrt
 import torch
 from torch import Tensor
 
-from decentra.compression.decoded import Decoded
-from decentra.fragments.flatten import scatter
+from decentra.compression.decoded import DecodedPacket
+from decentra.fragments.flatten import slot_views
 from decentra.fragments.layout import Fragment
 from decentra.ids import PeerId
 
@@ -33,7 +33,7 @@ _ROUTER_NAME = re.compile(r"\b(gate|router)\.(\w+\.)?weight$")
 
 def add_weighted_mean(
     total_N: Tensor,
-    deltas: Mapping[PeerId, Decoded],
+    deltas: Mapping[PeerId, DecodedPacket],
     weights: Mapping[PeerId, float],
     *,
     hostile_fraction: float | None = None,
@@ -68,19 +68,19 @@ def stretch(fragment: Fragment, mean_N: Tensor, num_peers: float) -> None:
         num_peers: The effective number of deltas in the mean.
     """
     gain = min(num_peers, MAX_EFFECTIVE_PEERS)
-    for slot, values in scatter(mean_N, fragment):
+    for slot, values in slot_views(mean_N, fragment):
         matrix_RC = values.flatten(0, -2) if values.ndim > 1 else values[None]
-        if not is_hidden(slot.name, matrix_RC.shape):
+        if not is_hidden_matrix(slot.name, matrix_RC.shape):
             values.mul_(gain)
             continue
         blocks = []
         for block_1RC in torch.split(matrix_RC[None], MAX_ORTHOGONAL_ROWS, dim=1):
-            blocks.append(orthogonalised(block_1RC, NUM_NEWTON_SCHULZ_STEPS))
+            blocks.append(orthogonalise(block_1RC, NUM_NEWTON_SCHULZ_STEPS))
         orthogonal_RC = torch.cat(blocks, dim=1)[0]
         matrix_RC.copy_(orthogonal_RC.mul_(HIDDEN_STEP * sqrt(gain)))
 
 
-def is_hidden(name: str, shape: Sequence[int]) -> bool:
+def is_hidden_matrix(name: str, shape: Sequence[int]) -> bool:
     """Returns whether a tensor is a matrix inside a layer, whose steps are orthogonalised.
 
     Embeddings, the output head and routers are not: each of their rows belongs to one token or
@@ -95,7 +95,7 @@ def is_router(name: str) -> bool:
     return _ROUTER_NAME.search(name) is not None
 
 
-def orthogonalised(matrices_BRC: Tensor, num_steps: int) -> Tensor:
+def orthogonalise(matrices_BRC: Tensor, num_steps: int) -> Tensor:
     """Returns about U V^T for each matrix U S V^T, times its mean singular value.
 
     This is the Newton-Schulz iteration of Muon (kellerjordan.github.io/posts/muon):
@@ -108,7 +108,7 @@ def orthogonalised(matrices_BRC: Tensor, num_steps: int) -> Tensor:
     """
     num_rows, num_columns = matrices_BRC.shape[1:]
     if num_rows > num_columns:  # G is smaller for the transpose
-        return orthogonalised(matrices_BRC.mT, num_steps).transpose(1, 2)
+        return orthogonalise(matrices_BRC.mT, num_steps).transpose(1, 2)
 
     a, b, c = MUON_COEFFICIENTS
     norms_B11 = matrices_BRC.norm(dim=(1, 2), keepdim=True)
@@ -125,7 +125,7 @@ def orthogonalised(matrices_BRC: Tensor, num_steps: int) -> Tensor:
 
 
 def _robust_weights(
-    deltas: Mapping[PeerId, Decoded], weights: Mapping[PeerId, float], hostile_fraction: float
+    deltas: Mapping[PeerId, DecodedPacket], weights: Mapping[PeerId, float], hostile_fraction: float
 ) -> dict[PeerId, float]:
     """Weighs each delta by its agreement with the tightest group of all but the hostile peers.
 
@@ -148,12 +148,12 @@ def _robust_weights(
     return dict.fromkeys(deltas, 0.0) | dict(zip(peers, weights_P.tolist(), strict=True))
 
 
-def _gram_matrix(deltas: Sequence[Decoded], num_elements: int) -> Tensor:
+def _gram_matrix(deltas: Sequence[DecodedPacket], num_elements: int) -> Tensor:
     """Returns all dot products, [P, P], in float64, which no fp32 delta can overflow."""
     spans = []
     for start in range(0, num_elements, _GRAM_PIECE_ELEMENTS):
         spans.append((start, min(_GRAM_PIECE_ELEMENTS, num_elements - start)))
-    pieces_by_peer = [delta.cut(spans) for delta in deltas]
+    pieces_by_peer = [delta.split(spans) for delta in deltas]
 
     gram_PP = torch.zeros(len(deltas), len(deltas), dtype=torch.float64)
     for pieces in zip(*pieces_by_peer, strict=True):

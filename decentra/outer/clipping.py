@@ -29,7 +29,7 @@ from statistics import median_high, median_low
 import torch
 from torch import Tensor
 
-from decentra.compression.decoded import Decoded
+from decentra.compression.decoded import DecodedPacket
 from decentra.fragments.layout import Fragment
 from decentra.fragments.magnitude import MAX_RMS, Magnitude
 from decentra.ids import PeerId
@@ -42,12 +42,12 @@ TENSOR_SLACK = 1.5
 COSINE_NOISE = 0.02
 NUM_REMEMBERED = 3  # deltas of each trainer
 # A delta that keeps more of its weight than this is not reported as clipped.
-NOTABLE_SHARE = 0.6
+NOTABLE_FRACTION = 0.6
 TINY = 1e-30
 
 
 @dataclass(frozen=True)
-class Weighted:
+class WeightedDelta:
     """One peer's delta in an outer step.
 
     Attributes:
@@ -58,7 +58,7 @@ class Weighted:
         is_clipped: Whether it weighs notably less than the tokens that the peer claims.
     """
 
-    delta: Decoded
+    delta: DecodedPacket
     tokens: tuple[int, ...]
     is_reminder: bool = False
     weights: tuple[float, ...] = ()
@@ -70,7 +70,7 @@ class Weighted:
 
 
 @dataclass(frozen=True)
-class Clipped:
+class ClippedDeltas:
     """The deltas of a round with their bounded weights.
 
     Attributes:
@@ -79,8 +79,8 @@ class Clipped:
             Weights are relative, so only a shorter step can bound those.
     """
 
-    deltas: dict[PeerId, Weighted]
-    step_share: float = 1.0
+    deltas: dict[PeerId, WeightedDelta]
+    step_fraction: float = 1.0
 
 
 @dataclass(frozen=True)
@@ -102,12 +102,12 @@ class _PartWeights:
     Attributes:
         tokens: The tokens that count for each peer.
         weights: Each peer's weight in the mean, in tokens.
-        step_share: See `Clipped`.
+        step_share: See `ClippedDeltas`.
     """
 
     tokens: dict[PeerId, int]
     weights: dict[PeerId, float]
-    step_share: float = 1.0
+    step_fraction: float = 1.0
 
 
 def tensor_norms(values_N: Tensor, fragment: Fragment) -> Tensor:
@@ -140,7 +140,9 @@ class Clipper:
     # The parts of each trainer's last deltas, newest last.
     _history: dict[PeerId, deque[list[_Measured]]] = field(default_factory=dict)
 
-    def clip(self, deltas: Mapping[PeerId, Weighted], trainers: Collection[PeerId] = ()) -> Clipped:
+    def clip(
+        self, deltas: Mapping[PeerId, WeightedDelta], trainers: Collection[PeerId] = ()
+    ) -> ClippedDeltas:
         """Returns the deltas with bounded weights and tokens.
 
         Args:
@@ -163,14 +165,14 @@ class Clipper:
                 delta,
                 tokens=tuple(part.tokens[peer] for part in parts),
                 weights=weights,
-                is_clipped=sum(weights) < NOTABLE_SHARE * sum(delta.tokens),
+                is_clipped=sum(weights) < NOTABLE_FRACTION * sum(delta.tokens),
             )
-        return Clipped(clipped, step_share=min(part.step_share for part in parts))
+        return ClippedDeltas(clipped, step_fraction=min(part.step_fraction for part in parts))
 
     def _weigh_part(
         self,
         index: int,
-        deltas: Mapping[PeerId, Weighted],
+        deltas: Mapping[PeerId, WeightedDelta],
         measured: Mapping[PeerId, _Measured],
         cosine_sums: Mapping[PeerId, float],
     ) -> _PartWeights:
@@ -188,10 +190,10 @@ class Clipper:
         reminders = _clip_reminders(part, deltas, measured, votes)
         for peer, max_weight in reminders.weights.items():
             weights[peer] = min(weights[peer], max_weight)
-        return _PartWeights(tokens, weights, reminders.step_share)
+        return _PartWeights(tokens, weights, reminders.step_fraction)
 
     def _measure(
-        self, deltas: Mapping[PeerId, Weighted]
+        self, deltas: Mapping[PeerId, WeightedDelta]
     ) -> tuple[dict[PeerId, list[_Measured]], Tensor]:
         """Returns each delta's parts, and the sum of their directions, fp32 [N].
 
@@ -212,7 +214,7 @@ class Clipper:
 
     def _cosine_sums(
         self,
-        deltas: Mapping[PeerId, Weighted],
+        deltas: Mapping[PeerId, WeightedDelta],
         measured: Mapping[PeerId, list[_Measured]],
         directions_N: Tensor,
     ) -> list[dict[PeerId, float]]:
@@ -234,7 +236,7 @@ class Clipper:
 
     def _remember(
         self,
-        deltas: Mapping[PeerId, Weighted],
+        deltas: Mapping[PeerId, WeightedDelta],
         measured: Mapping[PeerId, list[_Measured]],
         trainers: Collection[PeerId],
     ) -> None:
@@ -255,13 +257,13 @@ class Clipper:
         return median_high(counts) if counts else math.inf
 
 
-def _has_direction(delta: Weighted, part: _Measured) -> bool:
+def _has_direction(delta: WeightedDelta, part: _Measured) -> bool:
     """A reminder pulls back to its sender's weights, so it opposes the others by design."""
     return not delta.is_reminder and part.num_tokens > 0 and part.norm > TINY
 
 
 def _influence_caps(
-    deltas: Mapping[PeerId, Weighted], cosine_sums: Mapping[PeerId, float]
+    deltas: Mapping[PeerId, WeightedDelta], cosine_sums: Mapping[PeerId, float]
 ) -> dict[PeerId, float]:
     """Returns the largest influence that each delta may have, by its agreement with the others."""
     caps = {peer: 1.0 if delta.is_reminder else MAX_INFLUENCE for peer, delta in deltas.items()}
@@ -281,7 +283,7 @@ def _influence_caps(
 
 def _clip_reminders(
     part: Fragment,
-    deltas: Mapping[PeerId, Weighted],
+    deltas: Mapping[PeerId, WeightedDelta],
     measured: Mapping[PeerId, _Measured],
     votes: Collection[_Measured],
 ) -> _PartWeights:
@@ -297,7 +299,7 @@ def _clip_reminders(
     caps = dict.fromkeys(reminders, MAX_INFLUENCE)
     clipped = _clip_part(part, reminders, [longest], caps)
     has_others = any(measured[peer].num_tokens for peer in deltas.keys() - reminders.keys())
-    return replace(clipped, step_share=1.0) if has_others else clipped
+    return replace(clipped, step_fraction=1.0) if has_others else clipped
 
 
 def _clip_part(
@@ -328,5 +330,5 @@ def _clip_part(
     min_weight: float = min(usual_tokens, sum(counted.values()))
     # A claim of very few tokens must not make room for a very long delta.
     min_weight = max(min_weight, total_influence / (MAX_INFLUENCE * len(deltas)))
-    step_share = min(1.0, sum(weights.values()) / min_weight) if min_weight else 1.0
-    return _PartWeights(counted, weights, step_share)
+    step_fraction = min(1.0, sum(weights.values()) / min_weight) if min_weight else 1.0
+    return _PartWeights(counted, weights, step_fraction)

@@ -23,19 +23,19 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from decentra.compression.codec import COARSE, CODECS
+from decentra.compression.codec import COARSE_CODECS, CODECS
 from decentra.compression.codec.block import BLOCK_ELEMENTS
-from decentra.compression.decoded import Decoded
+from decentra.compression.decoded import DecodedPacket
 from decentra.compression.packet import decode_packet, encode_packet
 from decentra.config import Manifest, RunKind
 from decentra.fragments.layout import Fragment
 from decentra.fragments.magnitude import TOLERANCE, Magnitude
 from decentra.ids import DENSE, STATISTICS, PeerId
 from decentra.outer.aggregation import add_weighted_mean, stretch
-from decentra.outer.clipping import Weighted, magnitude_of
+from decentra.outer.clipping import WeightedDelta, magnitude_of
 
 # For running statistics: a variance that rounding makes negative would ruin the model.
-EXACT = "fp32"
+EXACT_CODEC = "fp32"
 # Replaces a coarse codec where little may be lost, as in the last packets of a run.
 DENSE_CODEC = "int4"
 
@@ -54,24 +54,24 @@ class EncodedUpdate:
         tokens: The tokens of all its deltas, for each of the fragment's parts.
         magnitude: The magnitude of the decoded packet.
         step_share: The fraction of each delta that it applies; below 1 if it was shortened.
-        left: The residual for error feedback: what a coarse codec has lost, as a packet.
+        residual: The residual for error feedback: what a coarse codec has lost, as a packet.
     """
 
     packet: bytes
     tokens: tuple[int, ...]
     magnitude: Magnitude
-    step_share: float = 1.0
-    left: bytes = b""
+    step_fraction: float = 1.0
+    residual: bytes = b""
 
 
 def make_update(
     fragment: Fragment,
     manifest: Manifest,
-    sent: Mapping[PeerId, Weighted],
+    deltas: Mapping[PeerId, WeightedDelta],
     *,
-    share: float = 1.0,
-    left: bytes = b"",
-    step_share: float = 1.0,
+    active_fraction: float = 1.0,
+    residual: bytes = b"",
+    step_fraction: float = 1.0,
     limit: Magnitude | None = None,
 ) -> EncodedUpdate:
     """Makes the outer step along the mean of the deltas, and encodes it.
@@ -79,21 +79,21 @@ def make_update(
     Args:
         fragment: The fragment that the deltas belong to.
         manifest: The run, with its outer learning rate and codecs.
-        sent: Each peer's delta and weight.
-        share: If trainers take turns, the fraction of them whose turn it is.
-        left: The residual of the previous update, which is added to this one.
+        deltas: Each peer's delta and weight.
+        active_fraction: If trainers take turns, the fraction of them whose turn it is.
+        residual: The residual of the previous update, which is added to this one.
         step_share: The factor by which `Clipper` shortens the step.
         limit: The step is shortened further until the decoded update is within this.
 
     Raises:
         TrainingError: The step is not finite.
     """
-    update_N = _outer_step(fragment, manifest, sent, share)
-    if step_share != 1:
-        update_N.mul_(step_share)
-    if left:
-        decode_packet(left, fragment).add_to(update_N, 1.0)
-    delta_codecs = [sent[peer].delta.codec for peer in sorted(sent)]
+    update_N = _outer_step(fragment, manifest, deltas, active_fraction)
+    if step_fraction != 1:
+        update_N.mul_(step_fraction)
+    if residual:
+        decode_packet(residual, fragment).add_to(update_N, 1.0)
+    delta_codecs = [deltas[peer].delta.codec for peer in sorted(deltas)]
     codec = _codec_of_update(fragment, manifest, delta_codecs)
 
     # A codec changes the length, so it is the decoded update that is measured.
@@ -101,26 +101,26 @@ def make_update(
         packet = encode_packet(fragment, update_N, codec)
         decoded_N = decode_packet(packet, fragment).dense()
         magnitude = magnitude_of(decoded_N, fragment)
-        excess = magnitude.over(limit)
+        excess = magnitude.ratio_to(limit)
         if excess <= 1 - TOLERANCE:
             break
         shortening = (1 - 5 * TOLERANCE) / excess
         update_N.mul_(shortening)
-        step_share *= shortening
+        step_fraction *= shortening
 
     residual = b""
-    if codec in COARSE:
+    if codec in COARSE_CODECS:
         residual = encode_packet(fragment, update_N.sub_(decoded_N), DENSE_CODEC)
-    tokens_by_part = zip(*(delta.tokens for delta in sent.values()), strict=True)
+    tokens_by_part = zip(*(delta.tokens for delta in deltas.values()), strict=True)
     tokens = tuple(sum(part_tokens) for part_tokens in tokens_by_part)
-    return EncodedUpdate(packet, tokens, magnitude, step_share, left=residual)
+    return EncodedUpdate(packet, tokens, magnitude, step_fraction, residual=residual)
 
 
 def _outer_step(
-    fragment: Fragment, manifest: Manifest, sent: Mapping[PeerId, Weighted], share: float
+    fragment: Fragment, manifest: Manifest, sent: Mapping[PeerId, WeightedDelta], share: float
 ) -> Tensor:
     """Returns the step, fp32 [N]. Each expert of the fragment has weights of its own."""
-    outer = manifest.outer_of(fragment.id)
+    outer = manifest.outer_optimizer_of(fragment.id)
     hostile_fraction = outer.hostile if outer.merge == "robust" else None
     has_reminder = any(delta.is_reminder for delta in sent.values())
     is_pretraining = manifest.kind is RunKind.PRETRAIN
@@ -146,8 +146,8 @@ def _outer_step(
     return step_N
 
 
-def _parts_of(delta: Decoded, fragment: Fragment) -> list[Decoded]:
-    return delta.cut(fragment.spans) if len(fragment.parts) > 1 else [delta]
+def _parts_of(delta: DecodedPacket, fragment: Fragment) -> list[DecodedPacket]:
+    return delta.split(fragment.spans) if len(fragment.parts) > 1 else [delta]
 
 
 def is_plausible(
@@ -155,7 +155,7 @@ def is_plausible(
     manifest: Manifest,
     update_N: Tensor,
     delta_N: Tensor,
-    step_share: float = 1.0,
+    step_fraction: float = 1.0,
 ) -> bool:
     """Returns whether an update can be the outer step along this delta and others like it.
 
@@ -173,9 +173,9 @@ def is_plausible(
     delta = magnitude_of(delta_N, fragment)
     if not delta.rms:
         return True
-    outer = manifest.outer_of(fragment.id)
+    outer = manifest.outer_optimizer_of(fragment.id)
     gain = ORTHOGONAL_GAIN if outer.rule == "orthogonal" else max(1.0, outer.lr)
-    if update.over(delta) > LENGTH_SLACK * gain * step_share:
+    if update.ratio_to(delta) > LENGTH_SLACK * gain * step_fraction:
         return False
     mean_product = float(update_N @ delta_N) / fragment.num_elements
     return mean_product > MIN_COSINE * update.rms * delta.rms
@@ -190,9 +190,9 @@ def codec_of_deltas(fragment: Fragment, manifest: Manifest, *, is_last: bool = F
         is_last: No delta follows that could bring what a coarse codec loses.
     """
     if fragment.module == STATISTICS:
-        return EXACT
+        return EXACT_CODEC
     codec = manifest.codec_name
-    if is_last and codec in COARSE:
+    if is_last and codec in COARSE_CODECS:
         return DENSE_CODEC
     # int2 has no zero. In a block that spans two rows, it would move embeddings of unseen tokens.
     if codec == "int2" and fragment.module == DENSE and _has_blocks_across_rows(fragment):
@@ -208,16 +208,16 @@ def _has_blocks_across_rows(fragment: Fragment) -> bool:
 def _codec_of_update(fragment: Fragment, manifest: Manifest, delta_codecs: Sequence[str]) -> str:
     """Returns the manifest's codec for updates, or else the smallest codec among the deltas."""
     if fragment.module == STATISTICS:
-        return EXACT
+        return EXACT_CODEC
     smallest = min(delta_codecs, key=_relative_size)
     # One trainer must not make everybody's updates coarser than the run's deltas are.
     smallest = max(smallest, manifest.codec_name, key=_relative_size)
-    codec: str = manifest.codec.merged or smallest
+    codec: str = manifest.codec.updates or smallest
 
     # In a run with a coarse codec, a finer delta is its trainer's last one.
-    num_fine = sum(name not in COARSE for name in delta_codecs)
-    is_run_ending = manifest.codec_name in COARSE and 2 * num_fine >= len(delta_codecs)
-    if codec in COARSE and is_run_ending:
+    num_fine = sum(name not in COARSE_CODECS for name in delta_codecs)
+    is_run_ending = manifest.codec_name in COARSE_CODECS and 2 * num_fine >= len(delta_codecs)
+    if codec in COARSE_CODECS and is_run_ending:
         return DENSE_CODEC
     return codec
 

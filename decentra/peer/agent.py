@@ -16,7 +16,7 @@ from decentra.config import Manifest
 from decentra.errors import DecentraError
 from decentra.fragments.layout import Layout
 from decentra.gossip.exchange import Exchange
-from decentra.gossip.messages import MAX_KEPT
+from decentra.gossip.messages import MAX_CACHED_UPDATES
 from decentra.gossip.pacer import Pacer
 from decentra.ids import PeerId
 from decentra.ipc.trainer_proxy import TrainerProxy
@@ -105,7 +105,7 @@ class Agent:
         )
         self.view = self.session.view
         weights = WeightTable(layout, ports, is_storage_peer=trainer is None)
-        self.cache = UpdateCache(max_per_fragment=1 if layout.is_large else MAX_KEPT)
+        self.cache = UpdateCache(max_per_fragment=1 if layout.is_large else MAX_CACHED_UPDATES)
         self.reducer = Reducer(manifest)
         self.exchange = self._build_exchange(weights, credentials, check_credentials, pacer)
         self.subscriptions = UpdateSubscriptions(
@@ -300,9 +300,9 @@ class Agent:
         return replace(
             self.hello,
             position=chain.number,
-            line=chain.digest if chain.number else "",
+            entry_hash=chain.digest if chain.number else "",
             has_weights=self.replica.has_weights,
-            lacks=self.replica.missing_weights(),
+            missing_weights=self.replica.missing_weights(),
             # A restored host may have lost the entry with this peer's fixed share.
             experts=self._share_notices.experts or self.hello.experts,
         )
@@ -323,14 +323,14 @@ class Agent:
                 self.ports.events.emit("rejected", reason=message.reason, detail=message.detail)
 
     def _on_entries(self, message: log.SignedEntries) -> None:
-        for followed in self.replica.receive_entries(message.lines):
+        for followed in self.replica.receive_entries(message.entries):
             self._reports.follow(followed)
             self.reducer.follow(followed, loop_time())
             if isinstance(followed.entry, log.Rollback):
-                self.ports.events.emit("returned", reason=followed.entry.reason)
+                self.ports.events.emit("rolled-back", reason=followed.entry.reason)
 
     def _on_swarm_view(self, message: SwarmView) -> None:
-        is_new_stream = not message.is_change
+        is_new_stream = not message.is_incremental
         if is_new_stream:
             self.reducer.forget_merged()
             self.heartbeats.send()
@@ -351,7 +351,7 @@ class Agent:
                 self.ports.events.emit("renamed", reason=reason)
 
     def _on_plan(self, plan: Plan) -> None:
-        if any(self.hello.peer in (task.reducer, task.witness) for task in plan.tasks):
+        if any(self.hello.peer in (task.reducer, task.witness) for task in plan.assignments):
             self._is_in_plan.set()
         else:
             self._is_in_plan.clear()
@@ -362,4 +362,4 @@ class Agent:
         self.reducer.inbox(fragment).drop_stale(message.stale)
         self._reports.forget(fragment)
         self.replica.request_verification(fragment)
-        self.ports.events.emit("merged-in-vain", fragment=fragment, reason=message.reason)
+        self.ports.events.emit("update-rejected", fragment=fragment, reason=message.reason)

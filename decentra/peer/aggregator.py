@@ -92,11 +92,11 @@ class Aggregator:
     def _awaited_trainers(self) -> AwaitedTrainers:
         """Returns the fragments that need an update from this peer, and whose deltas to expect."""
         plan = self._view.plan
-        assigned = [task.fragment for task in plan.tasks if task.reducer == self._view.me]
+        assigned = [task.fragment for task in plan.assignments if task.reducer == self._view.me]
         awaited = {}
         for fragment in workable(self._replica, assigned):
             if not self._is_reported(fragment):
-                awaited[fragment] = self._view.trainers(fragment, among=plan.turns)
+                awaited[fragment] = self._view.trainers(fragment, among=plan.current_trainers)
         return awaited
 
     def _is_reported(self, fragment: FragmentId) -> bool:
@@ -133,7 +133,7 @@ class Aggregator:
     def _linger_until(self, due: Sequence[FragmentId]) -> float:
         """Returns the time until which complete fragments wait for the incomplete ones."""
         until = self._reducer.small_delta_at + LINGER_S
-        if not due or not self._view.plan.turns:
+        if not due or not self._view.plan.current_trainers:
             return until
         completed_at = []
         for fragment in due:
@@ -148,7 +148,7 @@ class Aggregator:
             self._replica.weights[fragment],
             awaited=awaited,
             trainers=self._view.trainers(fragment),
-            takes_turns=bool(self._view.plan.turns),
+            takes_turns=bool(self._view.plan.current_trainers),
             limit=limits.limit_of(self._manifest, self._replica.log.fragment_states[fragment]),
         )
 

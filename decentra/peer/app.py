@@ -24,21 +24,21 @@ from decentra.peer.metrics import collect_metrics
 from decentra.peer.ports import Ports
 from decentra.peer.tasks import TRANSIENT_ERRORS, report_failure
 from decentra.peer.trainer_sync import TrainerSync
-from decentra.protocol.bounds import as_addresses
+from decentra.protocol.bounds import valid_addresses
 from decentra.protocol.messages import NO_PEER, Hello, Role
 from decentra.runs.access import (
     PeerNetwork,
     RunAccess,
-    follow_service,
+    default_peer_name,
     gossip_network,
     open_access,
-    own_name,
+    track_service_address,
 )
-from decentra.runs.peer_state import claim_state_dir, note_share_size
-from decentra.runtime.event_loop import StopRequest, locked_dir, run_chore
-from decentra.runtime.system import Events, Worker
-from decentra.storage.files import Blobs, Folder
-from decentra.storage.personalised import Part, PersonalisedWeights
+from decentra.runs.peer_state import claim_state_dir, save_share_size
+from decentra.runtime.event_loop import StopRequest, locked_dir, run_optional_task
+from decentra.runtime.system import EventSink, Worker
+from decentra.storage.files import BlobStore, Folder
+from decentra.storage.personalised import FragmentOffset, PersonalisedWeights
 
 if TYPE_CHECKING:
     from decentra.gossip.network import GossipNetwork
@@ -57,7 +57,7 @@ async def run_peer(
     config: PeerConfig,
     stop: StopRequest,
     inherited: Sequence[int],
-    patience_s: float,
+    retry_for_s: float,
 ) -> dict[str, Any]:
     """Takes part in a run until it is over, the trainer is done, or a stop is requested.
 
@@ -78,13 +78,13 @@ async def run_peer(
             trainer = await TrainerProxy.connect(inherited, stop.set)
             stack.push_async_callback(trainer.close)
         root = claim_state_dir(invite.run_id, config)
-        config = config.model_copy(update={"name": config.name or own_name()})
+        config = config.model_copy(update={"name": config.name or default_peer_name()})
         events = LogEvents(run=invite.run_id[:8], peer=config.name)
         began_s = time.monotonic()
         stack.enter_context(locked_dir(root, FOLDER_IN_USE))
         state_dir.bind_to_run(root, invite, is_chosen_by_user=config.dir is not None)
 
-        access = await open_access(stack, invite, config, root, events, patience_s)
+        access = await open_access(stack, invite, config, root, events, retry_for_s)
         if trainer is not None:
             trainer.start(access.layout, access.key.peer_id)
         agent = await open_peer(stack, access, config, root, events, trainer)
@@ -110,9 +110,9 @@ async def open_peer(
     access: RunAccess,
     config: PeerConfig,
     root: Path,
-    events: Events,
+    events: EventSink,
     trainer: TrainerProxy | None = None,
-    host_blobs: Blobs | None = None,
+    host_blobs: BlobStore | None = None,
 ) -> Agent:
     """Builds an agent, which already serves other peers. The caller runs it.
 
@@ -139,7 +139,7 @@ async def open_peer(
     ports = Ports(
         service=access.client,
         network=PeerNetwork(gossip, access.client, lambda: agent.view.swarm.host),
-        store=host_blobs or Blobs(root / state_dir.BLOBS_DIR),
+        blobs=host_blobs or BlobStore(root / state_dir.BLOBS_DIR),
         disk=Folder(root),
         log_copy=log_copy,
         compute=worker,
@@ -164,23 +164,23 @@ async def open_peer(
         check_credentials=check_credentials,
         pacer=None if config.up is None else Pacer(bytes_per_s(config.up)),
         revoked=access.trust.revoked,
-        was_admitted=access.was_peer,
+        was_admitted=access.is_returning,
     )
-    run_chore(stack, _sweep_blobs(ports), events)
+    run_optional_task(stack, _sweep_blobs(ports), events)
     if gossip is not None:
         await gossip.serve(agent.exchange.serve)
         stack.callback(gossip.close)
-        run_chore(stack, follow_service(access, gossip.node, events), events)
+        run_optional_task(stack, track_service_address(access, gossip.node, events), events)
     if agent.trainer_sync is not None:
-        run_chore(stack, _send_metrics(agent, agent.trainer_sync.trainer), events)
-        run_chore(stack, _serve_evaluations(agent.trainer_sync), events)
+        run_optional_task(stack, _send_metrics(agent, agent.trainer_sync.trainer), events)
+        run_optional_task(stack, _serve_evaluations(agent.trainer_sync), events)
         if access.manifest.placement.has_fixed_shares:
-            run_chore(stack, _save_share_size(agent, root), events)
+            run_optional_task(stack, _save_share_size(agent, root), events)
     return agent
 
 
 async def _open_gossip(
-    stack: AsyncExitStack, access: RunAccess, config: PeerConfig, root: Path, events: Events
+    stack: AsyncExitStack, access: RunAccess, config: PeerConfig, root: Path, events: EventSink
 ) -> GossipNetwork | None:
     """Starts p2p, or returns None if the host is to relay all traffic."""
     if config.through_host:
@@ -200,7 +200,7 @@ async def _open_gossip(
 
 
 def _hello_for(access: RunAccess, config: PeerConfig, gossip: GossipNetwork | None) -> Hello:
-    addresses = () if gossip is None else as_addresses(gossip.node.addresses)
+    addresses = () if gossip is None else valid_addresses(gossip.node.addresses)
     return Hello(
         peer=access.key.peer_id,
         process=access.process,
@@ -220,7 +220,7 @@ async def _sweep_blobs(ports: Ports) -> None:
     while True:
         await asyncio.sleep(SWEEP_EVERY_S)
         try:
-            await ports.compute(ports.store.sweep)
+            await ports.compute(ports.blobs.sweep)
         except OSError as error:
             report_failure(ports.events, "deleting old weights", error)
 
@@ -230,12 +230,12 @@ async def _send_metrics(agent: Agent, trainer: TrainerProxy) -> None:
     while True:
         await asyncio.sleep(METRICS_EVERY_S)
         if agent.session.is_open:
-            trainer.tell_metrics(collect_metrics(agent))
+            trainer.send_metrics(collect_metrics(agent))
 
 
 async def _serve_evaluations(trainer_sync: TrainerSync) -> None:
     """Shows the committed weights to the trainer whenever it wants to evaluate them."""
-    is_requested = trainer_sync.trainer.is_asked_for_weights
+    is_requested = trainer_sync.trainer.evaluation_wanted
     while True:
         await is_requested.wait()
         is_requested.clear()
@@ -251,7 +251,7 @@ async def _save_share_size(agent: Agent, root: Path) -> None:
         if num_experts > num_saved:
             num_saved = num_experts
             try:
-                await agent.ports.compute(note_share_size, root, num_experts)
+                await agent.ports.compute(save_share_size, root, num_experts)
             except OSError as error:
                 report_failure(agent.ports.events, "saving the size of its share", error)
         await changed.wait()
@@ -310,12 +310,12 @@ async def _upload_personalised(agent: Agent, trainer_sync: TrainerSync, access: 
             for fragment, packet in packets.items():
                 state = agent.replica.weights.state_of(fragment)
                 assert state is not None, "only applied updates personalise a fragment"
-                parts.append(Part(fragment, digest_of(packet), state.num_resets))
+                parts.append(FragmentOffset(fragment, digest_of(packet), state.num_resets))
             statement = PersonalisedWeights(agent.name, tuple(parts))
             signed = sign_statement(access.key, access.invite.run_id, statement, 0)
             size_mb = sum(map(len, packets.values())) / 1e6
-            events.emit("hands-in", reason=f"uploads its personalised weights, {size_mb:.2f} MB")
-            await agent.exchange.hand_in(agent.view.swarm.host, signed, packets)
+            events.emit("uploading", reason=f"uploads its personalised weights, {size_mb:.2f} MB")
+            await agent.exchange.upload_personalised(agent.view.swarm.host, signed, packets)
     except TRANSIENT_ERRORS as error:
         report_failure(events, "uploading this peer's personalised weights", error)
 

@@ -170,7 +170,7 @@ def _reload_live(
 ) -> None:
     """Replaces the live weights with the committed ones."""
     if live.tracker is not None:
-        live.tracker.settle(change.fragment_state, change.taken)
+        live.tracker.settle(change.fragment_state, change.own_delta)
         live.tracker.forget(live.progress if drops_progress else None)
         live.tracker.forget_personalisation()
     if live.memory is not None:
@@ -184,19 +184,19 @@ def _shift_live(live: LiveFragment, change: PendingChange, difference_N: Tensor)
     """
     tracker = live.tracker
     assert tracker is not None, "only trained fragments have a difference"
-    own_delta = tracker.settle(change.fragment_state, change.taken)
-    if own_delta is None or change.taken is None:
+    own_delta = tracker.settle(change.fragment_state, change.own_delta)
+    if own_delta is None or change.own_delta is None:
         # Unless the update contains a reminder, the reducer made up the delta that it names.
-        is_disputed = change.names_me and not tracker.sends_reminders
+        is_disputed = change.includes_own_delta and not tracker.sends_reminders
     else:
         own_N = own_delta.decoded(tracker.fragment).dense()
-        step_share = change.taken.step_share
-        is_disputed = change.names_me and not is_plausible(
-            tracker.fragment, tracker.manifest, difference_N, own_N, step_share
+        step_fraction = change.own_delta.step_fraction
+        is_disputed = change.includes_own_delta and not is_plausible(
+            tracker.fragment, tracker.manifest, difference_N, own_N, step_fraction
         )
-        difference_N.sub_(own_N, alpha=step_share)
-        if change.update is not None and tracker.manifest.has_own_part(change.fragment):
-            tracker.personalise(difference_N, own_delta, change.largest)
+        difference_N.sub_(own_N, alpha=step_fraction)
+        if change.update is not None and tracker.manifest.is_personalised(change.fragment):
+            tracker.personalise(difference_N, own_delta, change.largest_share)
     if live.memory is not None:
         live.memory.put("shift", change.fragment, difference_N)
     return is_disputed

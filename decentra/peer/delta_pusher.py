@@ -25,7 +25,7 @@ from decentra.peer.tasks import (
     report_failure,
 )
 from decentra.protocol.messages import Assignment, ReducerComplaint, Stamp
-from decentra.runtime.system import Events
+from decentra.runtime.system import EventSink
 
 MAX_CONCURRENT_PUSHES = 8  # a slow link carries only a few at a time
 PATIENCE_PER_UPLOAD = 4  # a reducer gets at least this many times as long as the upload took
@@ -56,10 +56,12 @@ class DeltaPusher:
     """
 
     def __init__(
-        self, manifest: Manifest, session: ServiceSession, exchange: Exchange, events: Events
+        self, manifest: Manifest, session: ServiceSession, exchange: Exchange, events: EventSink
     ) -> None:
         self.changed = Signal()
-        self._min_patience_s = manifest.rounds.cut_off_s + manifest.rounds.merge_s
+        self._min_patience_s = (
+            manifest.rounds.straggler_timeout_s + manifest.rounds.witness_timeout_s
+        )
         self._session = session
         self._exchange = exchange
         self._events = events
@@ -92,7 +94,7 @@ class DeltaPusher:
 
     def outgoing(self, fragment: FragmentId, delta: Delta) -> OutgoingDelta:
         """Returns a delta as it is offered to the service's current process."""
-        stamp = replace(delta.stamp, service=self._session.view.plan.service)
+        stamp = replace(delta.stamp, service_process=self._session.view.plan.service_process)
         header = DeltaHeader(fragment, stamp, delta.tokens, len(delta.packet), delta.is_reminder)
         return OutgoingDelta(header, delta.packet)
 

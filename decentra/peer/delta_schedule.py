@@ -30,7 +30,7 @@ class DeltaSchedule:
         self._next_batch_at = 0.0
         # The fragments of the newest batch, and when the log settled each.
         self._settled_at: dict[FragmentId, float | None] = {}
-        self._stragglers = StragglerPolicy[FragmentId](manifest.rounds.cut_off_s)
+        self._stragglers = StragglerPolicy[FragmentId](manifest.rounds.straggler_timeout_s)
 
     @property
     def is_ending(self) -> bool:
@@ -50,7 +50,7 @@ class DeltaSchedule:
             return False
         if self.is_ending:
             return True
-        if view.plan.turns and view.me not in view.plan.turns:
+        if view.plan.current_trainers and view.me not in view.plan.current_trainers:
             return False
         if now < self._next_batch_at:
             self.timer.set_at(self._next_batch_at)
@@ -60,25 +60,25 @@ class DeltaSchedule:
     def start_batch(self, fragments: Iterable[FragmentId], began: float) -> None:
         """Notes that deltas of these fragments were encoded, starting at time `began`."""
         self._batch_steps = self._trainer_sync.trainer.totals.num_steps
-        self._next_batch_at = began + (self._rounds.every_s or 0.0)
-        self._stragglers.close(self._settled_at, self._settled(), began)
+        self._next_batch_at = began + (self._rounds.min_interval_s or 0.0)
+        self._stragglers.close_round(self._settled_at, self._settled(), began)
         self._settled_at = dict.fromkeys(fragments)
 
     def pace_trainer(self) -> None:
         """Stops the trainer when the run ends, and between rounds if they do not overlap."""
         trainer = self._trainer_sync.trainer
         if self._session.view.swarm.is_stopping:
-            trainer.step_to(trainer.totals.num_steps)
+            trainer.set_step_limit(trainer.totals.num_steps)
             return
         if self._rounds.overlap:
             return
         is_settled = self._poll_batch(loop_time())
         if not self._session.is_open or trainer.is_finished:
-            trainer.step_to(None)
+            trainer.set_step_limit(None)
         elif is_settled:
-            trainer.step_to(self._batch_steps + self._rounds.inner_steps)
+            trainer.set_step_limit(self._batch_steps + self._rounds.inner_steps)
         else:
-            trainer.step_to(self._batch_steps)
+            trainer.set_step_limit(self._batch_steps)
 
     def _poll_batch(self, now: float) -> bool:
         """Notes the newly settled deltas, and returns whether only stragglers are left."""
@@ -87,7 +87,7 @@ class DeltaSchedule:
             is_in_flight = fragment in trackers and trackers[fragment].delta is not None
             if settled_at is None and not is_in_flight:
                 self._settled_at[fragment] = now
-                self._stragglers.add(fragment, now)
+                self._stragglers.record_arrival(fragment, now)
 
         settled = self._settled()
         if len(settled) == len(self._settled_at):
@@ -95,7 +95,7 @@ class DeltaSchedule:
         if self._stragglers.is_enough(self._settled_at, settled, now):
             return True
         if settled:
-            self.timer.set_at(self._stragglers.until(self._settled_at, settled))
+            self.timer.set_at(self._stragglers.deadline(self._settled_at, settled))
         return False
 
     def _settled(self) -> dict[FragmentId, float]:

@@ -97,7 +97,9 @@ class DeltaSender:
         self.schedule.pace_trainer()
         if self._session.is_open:
             backlog = self._replica.backlog
-            settled = [task for task in view.plan.tasks if not backlog.is_unsettled(task.fragment)]
+            settled = [
+                task for task in view.plan.assignments if not backlog.is_unsettled(task.fragment)
+            ]
             self.pusher.push(settled, self._trainer_sync.trackers, now)
         return False
 
@@ -141,7 +143,7 @@ class DeltaSender:
         if packet_bytes:
             num_bytes = sum(packet_bytes.values())
             num_steps = trainer.totals.num_steps
-            self._ports.events.emit("offered", num_bytes=num_bytes, num_steps=num_steps)
+            self._ports.events.emit("deltas-encoded", num_bytes=num_bytes, num_steps=num_steps)
         elif self._final_steps:
             self._send_heartbeat()
 
@@ -161,7 +163,7 @@ class DeltaSender:
         trainer = self._trainer_sync.trainer
         weights = self._replica.weights
         # Read these before any wait: the trainer goes on, and the copy lacks its later steps.
-        progress = {fragment: trainer.taken(fragment) for fragment in fragments}
+        progress = {fragment: trainer.progress_of(fragment) for fragment in fragments}
         is_last = self.schedule.is_ending
         async with weights.lock:
             jobs = self._jobs_for(progress, is_last=is_last)

@@ -30,12 +30,12 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from decentra.compression.codec import COARSE, SPARSE
-from decentra.compression.decoded import Decoded
+from decentra.compression.codec import COARSE_CODECS, SPARSE_CODECS
+from decentra.compression.decoded import DecodedPacket
 from decentra.compression.packet import decode_packet, encode_packet
 from decentra.config import Manifest
 from decentra.fragments.layout import Fragment
-from decentra.fragments.raw import PIECE
+from decentra.fragments.vectors import PIECE_ELEMENTS
 from decentra.ipc.trainer_proxy import TrainerProgress
 from decentra.outer.step import DENSE_CODEC, codec_of_deltas
 from decentra.protocol import log
@@ -69,10 +69,10 @@ class Delta:
     num_steps: int
     is_reminder: bool = False
     is_coarse: bool = False
-    sparse: Decoded | None = field(default=None, compare=False)
+    sparse: DecodedPacket | None = field(default=None, compare=False)
     norm: float = math.inf
 
-    def decoded(self, fragment: Fragment) -> Decoded:
+    def decoded(self, fragment: Fragment) -> DecodedPacket:
         """Returns the delta as its reducer sees it."""
         if self.sparse is not None:
             return self.sparse
@@ -96,16 +96,17 @@ class DeltaTracker:
         fragment: The fragment's layout.
         manifest: The run's rules.
         delta: The delta that is in flight.
-        counted: The trainer's tokens that are in merged deltas, or came before it had the fragment.
+        counted_tokens: The trainer's tokens that are in merged deltas, or came before it had the
+            fragment.
         num_steps: The trainer's steps whose progress is merged.
-        is_complete: The newest merged delta left nothing out.
+        is_complete: The newest roundd delta left nothing out.
         keep_weights: Stores the weights after the trainer's last step, and returns their reader.
     """
 
     fragment: Fragment
     manifest: Manifest
     delta: Delta | None = None
-    counted: tuple[int, ...] = ()
+    counted_tokens: tuple[int, ...] = ()
     num_steps: int = 0
     is_complete: bool = False
     keep_weights: Callable[[Tensor], Callable[[], Tensor]] = keep_in_memory
@@ -152,7 +153,7 @@ class DeltaTracker:
         tokens = self._new_tokens(progress, is_last=is_last)
         # Reminders use the usual codec, because they are sent again and again.
         codec = codec_of_deltas(self.fragment, self.manifest, is_last=is_last and any(tokens))
-        if codec in COARSE:
+        if codec in COARSE_CODECS:
             # The next delta has the rest of the progress, and claims the other half.
             tokens = tuple(-(-num_tokens // 2) for num_tokens in tokens)
         if is_last and self._read_final_weights is None:
@@ -176,14 +177,14 @@ class DeltaTracker:
             tokens=tokens,
             num_steps=progress.num_steps,
             is_reminder=is_reminder,
-            is_coarse=codec in COARSE,
-            sparse=decode_packet(packet, self.fragment) if codec in SPARSE else None,
+            is_coarse=codec in COARSE_CODECS,
+            sparse=decode_packet(packet, self.fragment) if codec in SPARSE_CODECS else None,
             norm=float(delta_N.norm()) if is_last else math.inf,
         )
         return self.delta
 
     def _new_tokens(self, progress: TrainerProgress, *, is_last: bool) -> tuple[int, ...]:
-        counted = self.counted or (0,) * len(progress.tokens)
+        counted = self.counted_tokens or (0,) * len(progress.tokens)
         pairs = zip(progress.tokens, counted, strict=True)
         tokens = tuple(max(0, total - merged) for total, merged in pairs)
         if is_last and self._recent_tokens and not any(tokens) and not self.is_complete:
@@ -194,7 +195,7 @@ class DeltaTracker:
     def _reminder(self, weights_N: Tensor) -> Tensor:
         assert self._read_final_weights is not None
         # An outer learning rate above 1 adds up what peers have learnt, but a reminder is not new.
-        outer_lr = self.manifest.outer_of(self.fragment.id).lr
+        outer_lr = self.manifest.outer_optimizer_of(self.fragment.id).lr
         return torch.sub(self._read_final_weights(), weights_N).div_(max(1.0, outer_lr))
 
     def settle(
@@ -224,11 +225,13 @@ class DeltaTracker:
         if delta.is_reminder:
             return None
         # The rest of a shortened final delta is sent again, as long as it keeps getting smaller.
-        if newest is not None and newest.step_share < 1 and delta.norm < self._shortened_norm:
+        if newest is not None and newest.step_fraction < 1 and delta.norm < self._shortened_norm:
             self.is_complete = False
             self._shortened_norm = delta.norm
-        counted = self.counted or (0,) * len(delta.tokens)
-        self.counted = tuple(old + new for old, new in zip(counted, delta.tokens, strict=True))
+        counted = self.counted_tokens or (0,) * len(delta.tokens)
+        self.counted_tokens = tuple(
+            old + new for old, new in zip(counted, delta.tokens, strict=True)
+        )
         self._recent_tokens = (*self._recent_tokens[-1:], delta.tokens)
         return delta
 
@@ -236,7 +239,7 @@ class DeltaTracker:
         """Drops the delta in flight, and writes off all training up to `progress` if given."""
         self.delta = None
         if progress is not None:
-            self.counted = progress.tokens
+            self.counted_tokens = progress.tokens
             self.num_steps = progress.num_steps
             self.is_complete = True
 
@@ -250,7 +253,7 @@ class DeltaTracker:
         """
         # With an outer learning rate above 1 the deltas add up, so the update is compared with
         # one that is made of as many deltas like this one.
-        outer_lr = self.manifest.outer_of(self.fragment.id).lr
+        outer_lr = self.manifest.outer_optimizer_of(self.fragment.id).lr
         num_more_deltas = outer_lr / max(1.0, outer_lr * largest_share) - 1.0
         if num_more_deltas:
             shift_N = shift_N.clone()
@@ -260,7 +263,11 @@ class DeltaTracker:
             self._personal_N = torch.zeros_like(shift_N, dtype=torch.bfloat16)
             self._num_personal_rounds = 0
         self._num_personal_rounds += 1
-        pieces = zip(torch.split(self._personal_N, PIECE), torch.split(shift_N, PIECE), strict=True)
+        pieces = zip(
+            torch.split(self._personal_N, PIECE_ELEMENTS),
+            torch.split(shift_N, PIECE_ELEMENTS),
+            strict=True,
+        )
         for personal_n, shift_n in pieces:
             personal_n.lerp_(shift_n.bfloat16(), 1.0 / PERSONAL_ROUNDS)
 

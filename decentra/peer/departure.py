@@ -18,7 +18,7 @@ from decentra.peer.replica import Replica
 from decentra.peer.session import ServiceSession
 from decentra.peer.tasks import loop_time
 from decentra.protocol.messages import PeerView, Role
-from decentra.runtime.system import Events
+from decentra.runtime.system import EventSink
 
 POLL_S = 0.5
 ABSENT_HOST_S = 5.0  # how long a peer that wants to leave waits for a host that is away
@@ -38,7 +38,7 @@ class Departure:
     trainer: TrainerProxy
     sender: DeltaSender
     heartbeats: HeartbeatSender
-    events: Events
+    events: EventSink
     lease_s: float
 
     async def wait(self) -> str:
@@ -49,14 +49,14 @@ class Departure:
         announced = ""
         while True:
             unfinished = self._unfinished_trainers()
-            patience_s = self._patience_s(unfinished)
-            situation = (patience_s, self.replica.position)
+            retry_for_s = self._patience_s(unfinished)
+            situation = (retry_for_s, self.replica.position)
             if situation != previous:
                 previous = situation
                 unchanged_since = loop_time()
                 if self.sender.has_sent_all:
                     self.heartbeats.send()
-            if loop_time() >= unchanged_since + patience_s:
+            if loop_time() >= unchanged_since + retry_for_s:
                 return self._reason()
 
             awaited = ", ".join(sorted(peer.name for peer in unfinished if peer.is_live))
@@ -101,4 +101,4 @@ class Departure:
         reason = (
             f"done; waits for {awaited}, so that all end with the same model; Ctrl-C stops waiting"
         )
-        self.events.emit("stays", reason=reason)
+        self.events.emit("still-serving", reason=reason)

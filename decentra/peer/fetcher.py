@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass
 
-from decentra.fragments.raw import FLOAT_BYTES
+from decentra.fragments.vectors import FLOAT_BYTES
 from decentra.gossip.exchange import RETRY_S, Exchange
-from decentra.gossip.messages import Get
+from decentra.gossip.messages import FetchRequest
 from decentra.ids import Digest, FragmentId
 from decentra.peer.log_follower import Backlog, LogFollower, PendingChange
 from decentra.peer.ports import Ports
@@ -16,7 +16,7 @@ from decentra.peer.tasks import TRANSIENT_ERRORS, Signal, describe_error, loop_t
 from decentra.peer.update_cache import UpdateCache
 from decentra.peer.view import RunView
 from decentra.peer.weight_table import WeightTable
-from decentra.runtime.system import Events
+from decentra.runtime.system import EventSink
 
 MAX_CONCURRENT_FETCHES = 3
 REDUCER_TIMEOUT_S = 2.0  # after this, a committed update is requested from other peers
@@ -63,14 +63,16 @@ class PayloadSources:
             await self._wait_for_reducer(change.fragment, change.update)
         packet = self.cached(change)
         if packet is None:
-            packet = await self.ports.compute(self.ports.store.read, change.update)
+            packet = await self.ports.compute(self.ports.blobs.read, change.update)
         if packet is not None:
             return packet
         # A silent stream may be dead. A busy one stays, or a slow link would never finish.
-        if is_newest and not self.exchange.coming:
+        if is_newest and not self.exchange.incoming_digests:
             self.subscriptions.drop_all()
         max_bytes = change.fragment_state.num_bytes
-        return await self.exchange.fetch(Get(change.update), max_bytes, self.view.sources())
+        return await self.exchange.fetch(
+            FetchRequest(change.update), max_bytes, self.view.sources()
+        )
 
     async def _wait_for_reducer(self, fragment: FragmentId, update: Digest) -> None:
         """Waits for an update to reach the cache, and keeps waiting while it is arriving."""
@@ -80,7 +82,7 @@ class PayloadSources:
                 async with asyncio.timeout_at(deadline):
                     await self.cache.arrived.next().wait()
             except TimeoutError:
-                if update not in self.exchange.coming:
+                if update not in self.exchange.incoming_digests:
                     return
                 deadline += REDUCER_TIMEOUT_S
 
@@ -90,7 +92,7 @@ class PayloadSources:
         if local is not None:
             return local
         num_bytes = FLOAT_BYTES * self.weights.layout[change.fragment].num_elements
-        request = Get(digest, change.fragment)
+        request = FetchRequest(digest, change.fragment)
         return await self.exchange.fetch(request, num_bytes, self.view.sources())
 
 
@@ -102,7 +104,7 @@ class Fetcher:
     """
 
     def __init__(
-        self, sources: PayloadSources, follower: LogFollower, backlog: Backlog, events: Events
+        self, sources: PayloadSources, follower: LogFollower, backlog: Backlog, events: EventSink
     ) -> None:
         self.changed = Signal(sources.cache.arrived)
         self._sources = sources

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 
 from decentra.gossip.exchange import Exchange
-from decentra.ipc.trainer_proxy import Totals, TrainerProxy
+from decentra.ipc.trainer_proxy import TrainerProxy, TrainerTotals
 from decentra.peer.delta_sender import DeltaSender
 from decentra.peer.replica import Replica
 from decentra.peer.session import ServiceSession
 from decentra.peer.tasks import loop_time
-from decentra.protocol.bounds import as_count, as_loss, as_rate
+from decentra.protocol.bounds import clamp_count, clamp_rate, loss_or_none
 from decentra.protocol.messages import Counters, Heartbeat
 
 PROBE_EVERY_S = 0.5
@@ -45,15 +45,15 @@ class HeartbeatSender:
             position=self._replica.position,
             counters=self.counters(),
             is_done=self._sender is not None and self._sender.has_sent_all,
-            lacks=self._replica.missing_weights(),
+            missing_weights=self._replica.missing_weights(),
             is_slow=self._is_slow,
         )
         self._session.send(heartbeat)
 
-    async def send_regularly(self, every_s: float) -> None:
+    async def send_regularly(self, interval_s: float) -> None:
         """Sends heartbeats until the task is cancelled."""
         while True:
-            await asyncio.sleep(every_s)
+            await asyncio.sleep(interval_s)
             self.send()
 
     async def watch_machine(self) -> None:
@@ -72,22 +72,22 @@ class HeartbeatSender:
 
     def counters(self) -> Counters:
         """Returns this peer's work so far, within the bounds of the protocol."""
-        totals = Totals() if self._trainer is None else self._trainer.totals
+        totals = TrainerTotals() if self._trainer is None else self._trainer.totals
         expert_tokens = sorted(totals.expert_tokens.items())
-        shared_loss, first_loss = totals.measured
+        held_out_loss, initial_held_out_loss = totals.held_out_losses
         pacer = self._exchange.up
         return Counters(
-            num_steps=as_count(totals.num_steps),
-            num_tokens=as_count(totals.num_tokens),
+            num_steps=clamp_count(totals.num_steps),
+            num_tokens=clamp_count(totals.num_tokens),
             sent_bytes=self._exchange.sent_bytes,
             received_bytes=self._exchange.received_bytes,
-            loss=as_loss(totals.loss),
-            tokens_per_s=as_rate(totals.tokens_per_s),
+            loss=loss_or_none(totals.loss),
+            tokens_per_s=clamp_rate(totals.tokens_per_s),
             state=self._describe_state(),
-            expert_tokens=tuple((expert, as_count(tokens)) for expert, tokens in expert_tokens),
-            max_up=0.0 if pacer is None else pacer.bytes_per_s,
-            shared_loss=as_loss(shared_loss),
-            first_loss=as_loss(first_loss),
+            expert_tokens=tuple((expert, clamp_count(tokens)) for expert, tokens in expert_tokens),
+            max_upload_bytes_per_s=0.0 if pacer is None else pacer.bytes_per_s,
+            held_out_loss=loss_or_none(held_out_loss),
+            initial_held_out_loss=loss_or_none(initial_held_out_loss),
         )
 
     def _describe_state(self) -> str:

@@ -20,19 +20,19 @@ class PendingChange:
 
     Attributes:
         fragment_state: The fragment's state after the change.
-        taken: This peer's newest delta of the fragment in the log at that point.
+        own_delta: This peer's newest delta of the fragment in the log at that point.
         update: The update that leads there. If it is None, the complete weights are fetched.
-        largest: The largest share that one peer has of the update's tokens.
+        largest_share: The largest share that one peer has of the update's tokens.
         is_stored: The update is on this peer's disk, and after a power cut perhaps nowhere else.
         names_me: The log says that the update contains a delta of this peer.
     """
 
     fragment_state: log.FragmentState
-    taken: log.MergedDelta | None
+    own_delta: log.MergedDelta | None
     update: Digest | None = None
-    largest: float = 1.0
+    largest_share: float = 1.0
     is_stored: bool = False
-    names_me: bool = False
+    includes_own_delta: bool = False
 
     @property
     def fragment(self) -> FragmentId:
@@ -55,7 +55,7 @@ class LogFollower:
         me: This peer's id.
         chain: The number and the hash of that entry.
         fragment_states: The state of each fragment.
-        own_deltas: This peer's newest merged delta of each fragment.
+        own_deltas: This peer's newest roundd delta of each fragment.
     """
 
     me: PeerId
@@ -76,7 +76,7 @@ class LogFollower:
         """Replaces this state, without reading the entries in between."""
         self.chain = log.HashChain(head.number, head.digest)
         self.fragment_states = {state.fragment: state for state in head.fragment_states}
-        self.own_deltas = {delta.fragment: delta for delta in head.taken}
+        self.own_deltas = {delta.fragment: delta for delta in head.merged_deltas}
 
     def accept(self, signed_entry: bytes) -> FollowedEntry:
         """Reads the next entry.
@@ -84,15 +84,17 @@ class LogFollower:
         Raises:
             IntegrityError: It does not follow the newest one.
         """
-        accepted = self.chain.accept(log.line_of(signed_entry))
+        accepted = self.chain.accept(log.without_signature(signed_entry))
         entry = accepted.entry
-        moved = log.after(self.fragment_states, accepted.number, entry)
+        moved = log.fragment_states_after(self.fragment_states, accepted.number, entry)
         self.fragment_states |= moved
-        own = {delta.fragment: delta for peer, delta in log.taken(entry) if peer == self.me}
+        own = {
+            delta.fragment: delta for peer, delta in log.merged_deltas_in(entry) if peer == self.me
+        }
         self.own_deltas |= own
 
         changes = {fragment: self.change_to_newest(fragment) for fragment in moved}
-        for update, senders in log.moves(entry):
+        for update, senders in log.updates_in(entry):
             fragment = update.fragment
             if fragment not in moved:
                 continue
@@ -101,8 +103,8 @@ class LogFollower:
                 moved[fragment],
                 self.own_deltas.get(fragment),
                 update=update.update,
-                largest=max(tokens, default=1) / max(1, sum(tokens)),
-                names_me=fragment in own,
+                largest_share=max(tokens, default=1) / max(1, sum(tokens)),
+                includes_own_delta=fragment in own,
             )
         return FollowedEntry(entry, list(changes.values()))
 

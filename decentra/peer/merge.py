@@ -10,9 +10,9 @@ from decentra.config import Manifest
 from decentra.errors import DecentraError, RejectedPayload
 from decentra.fragments.layout import Fragment
 from decentra.fragments.magnitude import Magnitude
-from decentra.gossip.messages import DeltaHeader, UpdateHeader
+from decentra.gossip.messages import DeltaHeader, UpdatePacket
 from decentra.ids import PeerId, digest_of
-from decentra.outer.clipping import NOTABLE_SHARE, Clipped, Clipper, Weighted
+from decentra.outer.clipping import NOTABLE_FRACTION, ClippedDeltas, Clipper, WeightedDelta
 from decentra.outer.step import make_update
 from decentra.peer.tasks import MAX_REASON_CHARS
 from decentra.protocol.messages import IncludedDelta, UpdateReport
@@ -71,7 +71,7 @@ class MergeResult:
 
     report: UpdateReport
     damaged: Sequence[PeerId]
-    update: UpdateHeader | None = None
+    update: UpdatePacket | None = None
     checked: CheckedUpdate | None = None
     remainder: bytes = b""
 
@@ -95,17 +95,17 @@ def merge(job: MergeJob) -> MergeResult:
         # The report gives no reason, because this is not the reducer's fault.
         return MergeResult(UpdateReport(fragment.id), damaged)
 
-    clipped = Clipped(deltas)
+    clipped = ClippedDeltas(deltas)
     if job.manifest.outer.merge != "mean":
         clipped = job.clipper.clip(deltas, job.trainers)
     try:
         return _outer_step(job, clipped, damaged)
     except DecentraError as error:
-        report = UpdateReport(fragment.id, reason=str(error)[:MAX_REASON_CHARS])
+        report = UpdateReport(fragment.id, error=str(error)[:MAX_REASON_CHARS])
         return MergeResult(report, damaged)
 
 
-def _outer_step(job: MergeJob, clipped: Clipped, damaged: Sequence[PeerId]) -> MergeResult:
+def _outer_step(job: MergeJob, clipped: ClippedDeltas, damaged: Sequence[PeerId]) -> MergeResult:
     fragment = job.store.fragment
     share_of_trainers = 1.0
     if job.takes_turns:
@@ -114,15 +114,15 @@ def _outer_step(job: MergeJob, clipped: Clipped, damaged: Sequence[PeerId]) -> M
         fragment,
         job.manifest,
         clipped.deltas,
-        share=share_of_trainers,
-        left=job.remainder,
-        step_share=clipped.step_share,
+        active_fraction=share_of_trainers,
+        residual=job.remainder,
+        step_fraction=clipped.step_fraction,
         limit=job.limit,
     )
     digest = digest_of(encoded.packet)
     checked = job.store.check(digest, decode_packet(encoded.packet, fragment).dense())
 
-    is_shortened = encoded.step_share < NOTABLE_SHARE * clipped.step_share
+    is_shortened = encoded.step_fraction < NOTABLE_FRACTION * clipped.step_fraction
     included = tuple(
         IncludedDelta(
             peer=peer,
@@ -142,16 +142,16 @@ def _outer_step(job: MergeJob, clipped: Clipped, damaged: Sequence[PeerId]) -> M
         included=included,
         tokens=encoded.tokens,
         magnitude=encoded.magnitude,
-        step_share=encoded.step_share,
+        step_fraction=encoded.step_fraction,
     )
-    update = UpdateHeader(fragment.id, job.store.digest, digest, encoded.packet)
-    return MergeResult(report, damaged, update, checked, encoded.left)
+    update = UpdatePacket(fragment.id, job.store.digest, digest, encoded.packet)
+    return MergeResult(report, damaged, update, checked, encoded.residual)
 
 
-def _decode(peer: PeerId, received: ReceivedDelta, fragment: Fragment) -> Weighted:
+def _decode(peer: PeerId, received: ReceivedDelta, fragment: Fragment) -> WeightedDelta:
     """Decodes a delta and checks its bounds. Raises `RejectedPayload`."""
     delta = decode_packet(received.packet, fragment, peer=peer)
-    largest = delta.largest()
+    largest = delta.max_abs()
     if largest > MAX_CHANGE:
         raise RejectedPayload(
             "norm", f"expected changes below {MAX_CHANGE:.0e}, got {largest:.0e}", peer=peer
@@ -163,4 +163,4 @@ def _decode(peer: PeerId, received: ReceivedDelta, fragment: Fragment) -> Weight
             "malformed",
             f"expected the tokens of {num_parts} parts of {fragment.id}, got {tokens[:4]}",
         )
-    return Weighted(delta, tokens, received.header.is_reminder)
+    return WeightedDelta(delta, tokens, received.header.is_reminder)

@@ -32,21 +32,21 @@ class ReplicaState:
         number: The number of the newest log entry that was received.
         digest: Its hash.
         fragment_states: The state of each fragment after it.
-        records: The files of each fragment.
-        taken: This peer's newest merged delta of each fragment.
-        due: The changes that were received but not applied.
+        files: The files of each fragment.
+        own_deltas: This peer's newest roundd delta of each fragment.
+        pending: The changes that were received but not applied.
     """
 
     number: int
     digest: Digest
     fragment_states: tuple[log.FragmentState, ...]
-    records: tuple[FragmentFiles, ...]
-    taken: tuple[log.MergedDelta, ...] = ()
-    due: tuple[PendingChange, ...] = ()
+    files: tuple[FragmentFiles, ...]
+    own_deltas: tuple[log.MergedDelta, ...] = ()
+    pending: tuple[PendingChange, ...] = ()
 
     @property
     def head(self) -> log.Head:
-        return log.Head(self.number, self.digest, self.fragment_states, self.taken)
+        return log.Head(self.number, self.digest, self.fragment_states, self.own_deltas)
 
 
 @dataclass(frozen=True)
@@ -108,7 +108,7 @@ class ReplicaDisk:
         job = self._ports.compute(_write, self._ports, batches, state if has_weights else None)
         await asyncio.shield(job)  # a cancelled job would leave a gap in the copy of the log
         self._saved_at = began
-        self._saved_snapshots = [files.snapshots for files in state.records]
+        self._saved_snapshots = [files.snapshots for files in state.files]
 
     def _take_unwritten(self) -> list[_EntryBatch]:
         batches = self._unwritten
@@ -127,7 +127,7 @@ def _write(ports: Ports, batches: Sequence[_EntryBatch], state: ReplicaState | N
     if ports.log_copy is not None:
         _append_entries(ports.log_copy, batches)
     if state is not None:
-        ports.store.flush()
+        ports.blobs.flush()
         ports.disk.replace(STATE_FILE, serialization.to_bytes(state))
 
 

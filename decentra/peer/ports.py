@@ -8,8 +8,8 @@ from typing import Any, Protocol, TypeVar
 
 from decentra.gossip.ports import LogCopy, Network
 from decentra.peer.session import AveragingService
-from decentra.runtime.system import Events
-from decentra.storage.files import Blobs, Folder
+from decentra.runtime.system import EventSink
+from decentra.storage.files import BlobStore, Folder
 
 T = TypeVar("T")
 
@@ -27,7 +27,7 @@ class Ports:
     Attributes:
         service: The connection to the averaging service.
         network: Opens streams to other peers.
-        store: Holds snapshots and updates, named by their digests.
+        blobs: Holds snapshots and updates, named by their digests.
         disk: Holds the small files of the peer's state.
         log_copy: The peer's copy of the log. None at the host, which has the log itself.
         compute: The worker thread.
@@ -36,8 +36,8 @@ class Ports:
 
     service: AveragingService
     network: Network
-    store: Blobs
+    blobs: BlobStore
     disk: Folder
     log_copy: LogCopy | None
     compute: Compute
-    events: Events
+    events: EventSink

@@ -36,11 +36,11 @@ class DeltaInbox:
     def __init__(self, manifest: Manifest) -> None:
         self.deltas: dict[PeerId, ReceivedDelta] = {}
         self._manifest = manifest
-        self._stragglers = StragglerPolicy[PeerId](manifest.rounds.cut_off_s)
+        self._stragglers = StragglerPolicy[PeerId](manifest.rounds.straggler_timeout_s)
         # Each peer's newest delta in the entries that came on the current stream.
-        self._merged: dict[PeerId, log.Sender] = {}
+        self._merged: dict[PeerId, log.CommittedDelta] = {}
         self._num_refusals = Counter[PeerId]()  # since the fragment last moved
-        # The trainers that the newest merge waited for. The turn may change before its entry.
+        # The trainers that the newest round waited for. The turn may change before its entry.
         self._awaited: Collection[PeerId] = ()
 
     def add(self, sender: PeerId, delta: ReceivedDelta) -> None:
@@ -49,7 +49,7 @@ class DeltaInbox:
         if merged is not None and merged.serial >= delta.header.stamp.serial:
             return
         self.deltas[sender] = delta
-        self._stragglers.add(sender, delta.arrived_at)
+        self._stragglers.record_arrival(sender, delta.arrived_at)
 
     def drop_stale(self, stale: Collection[IncludedDelta]) -> None:
         """Drops deltas that the service refused. Those that were offered since then stay."""
@@ -71,7 +71,7 @@ class DeltaInbox:
         self._merged.pop(peer, None)
         self._stragglers.forget(peer)
 
-    def note_merged(self, senders: Iterable[log.Sender]) -> None:
+    def note_merged(self, senders: Iterable[log.CommittedDelta]) -> None:
         """Notes deltas that the log has."""
         self._merged.update({sender.peer: sender for sender in senders})
 
@@ -83,9 +83,9 @@ class DeltaInbox:
         """Drops the deltas that are merged or void now that the fragment has moved."""
         self._num_refusals.clear()
         if not self.deltas:  # another peer reduces the fragment
-            self._stragglers = StragglerPolicy(self._manifest.rounds.cut_off_s)
+            self._stragglers = StragglerPolicy(self._manifest.rounds.straggler_timeout_s)
             return
-        self._stragglers.close(self._awaited, self._arrival_times(), now)
+        self._stragglers.close_round(self._awaited, self._arrival_times(), now)
         for peer, delta in list(self.deltas.items()):
             fate = log.fate(delta.header.stamp, fragment_state, self._merged.get(peer))
             if fate is not log.Fate.OPEN or not delta.packet:
@@ -102,7 +102,7 @@ class DeltaInbox:
 
     def due_at(self, awaited: Collection[PeerId]) -> float:
         """Returns when to merge without the trainers that are still missing."""
-        cut_off_at = self._stragglers.until(awaited, self._arrival_times())
+        cut_off_at = self._stragglers.deadline(awaited, self._arrival_times())
         return max(cut_off_at, self._minority_due_at(awaited))
 
     def select(self, awaited: Collection[PeerId]) -> dict[PeerId, ReceivedDelta]:
@@ -130,7 +130,7 @@ class DeltaInbox:
         is_bounded = self._manifest.outer.merge != "mean" and len(awaited) >= MIN_VOTERS
         if not is_bounded or 2 * num_arrived >= len(awaited):
             return 0.0
-        return self._stragglers.began + self._manifest.rounds.cut_off_s
+        return self._stragglers.round_began_at + self._manifest.rounds.straggler_timeout_s
 
 
 @dataclass(frozen=True)
@@ -187,7 +187,7 @@ class Reducer:
 
     def follow(self, followed: FollowedEntry, now: float) -> None:
         """Ends the round of each fragment that a new log entry changes."""
-        for update, senders in log.moves(followed.entry):
+        for update, senders in log.updates_in(followed.entry):
             self.inbox(update.fragment).note_merged(senders)
             self._committed.pop(update.fragment, None)
             proposed = self._proposed.pop(update.fragment, None)

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from decentra.errors import IntegrityError
-from decentra.fragments.raw import FLOAT_BYTES
+from decentra.fragments.vectors import FLOAT_BYTES
 from decentra.ids import Digest, FragmentId
 from decentra.peer.apply import AppliedChange, ApplyJob, apply_batch
 from decentra.peer.fetcher import Fetcher, PayloadSources, ReadyChange
@@ -140,7 +140,7 @@ class Replica:
 
     def _enqueue(self, change: PendingChange) -> None:
         """Adds a change to the backlog, or skips to the complete weights if that is faster."""
-        if change.update is not None and self._ports.store.has(change.update):
+        if change.update is not None and self._ports.blobs.has(change.update):
             change = replace(change, is_stored=True)
         self.backlog.append(change)
 
@@ -217,7 +217,7 @@ class Replica:
             return
         by_fragment = {item.change.fragment: item for item in ready}
         # Hold the trainer first and take the lock second, as the delta sender does.
-        async with self._trainer_sync.trainer.held():
+        async with self._trainer_sync.trainer.hold_steps():
             async for fragments in self._trainer_sync.batches(by_fragment):
                 batch = [by_fragment[fragment] for fragment in fragments]
                 await asyncio.shield(self._apply_batch(batch))
@@ -230,7 +230,7 @@ class Replica:
             for applied in result.applied:
                 self._accept(applied)
             if self._trainer_sync is not None:
-                self._trainer_sync.trainer.hand_over()
+                self._trainer_sync.trainer.send_pending()
         for fragment, reason in result.unreadable.items():
             report_failure(self._ports.events, f"reading weights of {fragment}", reason)
             self.fetcher.discard(fragment)
@@ -256,7 +256,7 @@ class Replica:
         if self._trainer_sync is not None and applied.tracker is not None:
             self._trainer_sync.put_tracker(applied.tracker)
         if applied.is_recovery:
-            self._ports.events.emit("recovered", fragment=state.fragment, entry=state.entry)
+            self._ports.events.emit("weights-fetched", fragment=state.fragment, entry=state.entry)
         if applied.is_disputed:
             self._session.send(Dispute(state.fragment, state.entry))
         if applied.is_damaged:
@@ -270,9 +270,9 @@ class Replica:
         if state is None:
             return
         self.log.jump_to(state.head)
-        for files in state.records:
+        for files in state.files:
             if files.fragment in self.log.fragment_states:
-                pending = [change for change in state.due if change.fragment == files.fragment]
+                pending = [change for change in state.pending if change.fragment == files.fragment]
                 await self._load_fragment(files, pending)
         self.has_weights = self._has_all_fragments()
 
@@ -315,8 +315,8 @@ class Replica:
             number=head.number,
             digest=head.digest,
             fragment_states=head.fragment_states,
-            records=self._files(),
-            taken=head.taken,
-            due=tuple(self.backlog.all()),
+            files=self._files(),
+            own_deltas=head.merged_deltas,
+            pending=tuple(self.backlog.all()),
         )
         await self._disk.save(state, has_weights=self.has_weights)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from decentra.gossip.messages import UpdateHeader
+from decentra.gossip.messages import UpdatePacket
 from decentra.ids import Digest, FragmentId
 from decentra.peer.log_follower import FollowedEntry
 from decentra.peer.ports import Ports
@@ -12,7 +12,7 @@ from decentra.peer.replica import Replica
 from decentra.peer.session import ServiceSession
 from decentra.peer.tasks import MAX_REASON_CHARS
 from decentra.protocol.messages import UpdateReport, WitnessReport
-from decentra.storage.files import Blobs
+from decentra.storage.files import BlobStore
 
 MAX_BATCH_ELEMENTS = 1 << 22  # fragments are merged or checked together up to this size
 
@@ -49,14 +49,14 @@ class ReportSender:
         self._ports = ports
         self._sent: dict[FragmentId, Report] = {}
 
-    def has_sent(self, kind: type[Report], update: UpdateHeader) -> bool:
+    def has_sent(self, kind: type[Report], update: UpdatePacket) -> bool:
         """Returns whether the fragment's newest report is of this kind and about this update."""
         report = self._sent.get(update.fragment)
         if not isinstance(report, kind):
             return False
         return report.start == update.start and report.update == update.digest
 
-    async def sync(self, updates: Sequence[UpdateHeader]) -> None:
+    async def sync(self, updates: Sequence[UpdatePacket]) -> None:
         """Makes updates survive a power cut, as a report promises. Needs the lock of the weights.
 
         The earlier updates since each fragment's snapshot are synced too, because the new ones are
@@ -71,10 +71,10 @@ class ReportSender:
         for update in updates:
             earlier += self._replica.weights[update.fragment].files.updates_since_snapshot()
         try:
-            await self._ports.compute(_sync, self._ports.store, updates, earlier)
+            await self._ports.compute(_sync, self._ports.blobs, updates, earlier)
         except OSError as error:
             reason = str(error)[:MAX_REASON_CHARS]
-            self._session.send(UpdateReport(updates[0].fragment, reason=reason))
+            self._session.send(UpdateReport(updates[0].fragment, error=reason))
             raise
 
     def send(self, report: Report) -> None:
@@ -99,7 +99,7 @@ class ReportSender:
             self.forget(change.fragment)
 
 
-def _sync(blobs: Blobs, updates: Sequence[UpdateHeader], earlier: Sequence[Digest]) -> None:
+def _sync(blobs: BlobStore, updates: Sequence[UpdatePacket], earlier: Sequence[Digest]) -> None:
     for update in updates:
         blobs.put(update.digest, update.packet)
     blobs.sync(*earlier, *(update.digest for update in updates))

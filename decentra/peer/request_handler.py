@@ -7,9 +7,9 @@ from collections.abc import AsyncIterator, Container, Sequence
 from decentra.compression.packet import max_packet_bytes
 from decentra.config import Manifest
 from decentra.errors import Refused
-from decentra.gossip.messages import DeltaHeader, Get, Subscribe, UpdateHeader
+from decentra.gossip.messages import DeltaHeader, FetchRequest, Subscribe, UpdatePacket
 from decentra.ids import STATISTICS, Buffer, FragmentId, PeerId, is_trained, module_of_fragment
-from decentra.outer.step import EXACT
+from decentra.outer.step import EXACT_CODEC
 from decentra.peer.ports import Ports
 from decentra.peer.reducer import Reducer
 from decentra.peer.tasks import loop_time, report_failure
@@ -17,7 +17,7 @@ from decentra.peer.update_cache import UpdateCache
 from decentra.peer.view import RunView
 from decentra.peer.weight_table import WeightTable
 from decentra.protocol.messages import Role
-from decentra.storage.personalised import PersonalisedStore, check_version
+from decentra.storage.personalised import PersonalisedStore, verify_personalised
 
 
 class RequestHandler:
@@ -53,15 +53,15 @@ class RequestHandler:
         self._max_bytes: dict[FragmentId, int] = {}
         self._personalised: PersonalisedStore | None = None
         if ports.log_copy is None:  # only the host keeps personalised weights
-            self._personalised = PersonalisedStore(ports.disk, ports.store, revoked)
+            self._personalised = PersonalisedStore(ports.disk, ports.blobs, revoked)
 
     def max_bytes(self, fragment: FragmentId) -> int:
         """Returns the size of a fragment's largest packet, or 0 if this peer lacks the fragment."""
         if fragment not in self._weights:
             return 0
         if fragment not in self._max_bytes:
-            densest = EXACT if fragment.startswith(STATISTICS) else "int8"
-            codecs = (self._manifest.codec_name, self._manifest.codec.merged or densest, densest)
+            densest = EXACT_CODEC if fragment.startswith(STATISTICS) else "int8"
+            codecs = (self._manifest.codec_name, self._manifest.codec.updates or densest, densest)
             layout = self._weights.layout[fragment]
             self._max_bytes[fragment] = max(max_packet_bytes(layout, codec) for codec in codecs)
         return self._max_bytes[fragment]
@@ -77,25 +77,27 @@ class RequestHandler:
         if not is_trained(module_of_fragment(fragment), peer.experts):
             raise Refused(f"only the owners of {fragment} send deltas of it")
 
-    def take_delta(self, sender: PeerId, header: DeltaHeader, packet: bytes, /) -> None:
+    def accept_delta(self, sender: PeerId, header: DeltaHeader, packet: bytes, /) -> None:
         """Keeps a delta for the next merge. Raises `Refused` if this peer lacks its fragment."""
         if header.fragment not in self._weights:
             raise Refused(f"this peer does not have {header.fragment}")
         self._reducer.receive(sender, header, packet, loop_time())
 
-    async def updates(self, want: Subscribe, after: int) -> tuple[int, Sequence[UpdateHeader]]:
+    async def wait_for_updates(
+        self, want: Subscribe, after: int
+    ) -> tuple[int, Sequence[UpdatePacket]]:
         """Waits for the next updates for a subscriber, see `UpdateCache.wait_for_new`."""
         return await self._cache.wait_for_new(want, after)
 
-    def keep(self, updates: Sequence[UpdateHeader]) -> None:
+    def store_updates(self, updates: Sequence[UpdatePacket]) -> None:
         """Keeps updates that arrived on a subscription."""
         self._cache.add(updates)
 
-    async def file(self, get: Get) -> Buffer | None:
+    async def read_file(self, get: FetchRequest) -> Buffer | None:
         """Returns the requested weights or file, or None if this peer does not have them."""
         return await self._weights.read(get.fragment, get.digest)
 
-    async def take_version(
+    async def accept_personalised(
         self,
         peer: PeerId,
         token: str,
@@ -116,7 +118,7 @@ class RequestHandler:
         sender = self._view.peer(peer)
         if self._personalised is None or sender.role is not Role.TRAINER:
             raise Refused("only trainers send personalised weights, and only to the host")
-        parts = check_version(self._manifest, sender, version).parts
+        parts = verify_personalised(self._manifest, sender, version).offsets
         compute = self._ports.compute
         try:
             await self._personalised.receive(peer, token, version, parts, packets, compute)
@@ -126,8 +128,8 @@ class RequestHandler:
             report_failure(self._ports.events, "storing a peer's personalised weights", error)
             raise Refused(f"the host cannot store them: {error.strerror}") from None
 
-    def versions(self) -> Sequence[bytes]:
+    def personalised_statements(self) -> Sequence[bytes]:
         """Returns the signed descriptions of all personalised weights that are stored here."""
         if self._personalised is None:
             return []
-        return list(self._personalised.all().values())
+        return list(self._personalised.statements().values())

@@ -25,7 +25,7 @@ from decentra.ids import PeerId
 from decentra.peer.tasks import Signal
 from decentra.peer.view import RunView
 from decentra.protocol.messages import Hello, PeerMessage, Plan, SwarmView
-from decentra.runtime.system import Events, backoff
+from decentra.runtime.system import EventSink, backoff
 
 FIRST_PAUSE_S = 1.0
 MAX_PAUSE_S = 8.0  # short, because a restarted service waits only a moment for its peers
@@ -90,7 +90,7 @@ class ServiceSession:
         self,
         me: PeerId,
         service: AveragingService,
-        events: Events,
+        events: EventSink,
         make_hello: Callable[[], Hello],
         dispatch: Callable[[Any], None],
         read_entries: Callable[[int], Awaitable[Sequence[bytes]]],

@@ -12,7 +12,7 @@ from decentra.ids import digest_of
 from decentra.peer.persistence import STATE_FILE
 from decentra.peer.tasks import report_failure
 from decentra.runs.peer_state import SHARE_FILE
-from decentra.runtime.system import Events
+from decentra.runtime.system import EventSink
 from decentra.storage.files import Folder
 from decentra.storage.log_store import LogStore
 
@@ -62,7 +62,7 @@ def delete_weights(root: Path) -> None:
     Folder(root).delete(STATE_FILE)
 
 
-def open_log_copy(root: Path, events: Events) -> LogStore:
+def open_log_copy(root: Path, events: EventSink) -> LogStore:
     """Opens a peer's copy of the log. It is never synced, so it starts anew if it is damaged."""
     path = root / LOG_COPY_FILE
     try:
@@ -74,7 +74,7 @@ def open_log_copy(root: Path, events: Events) -> LogStore:
         return LogStore(path, is_copy=True)
 
 
-def save_next_invite(order: bytes, invite: Invite, root: Path, events: Events) -> str:
+def save_next_invite(order: bytes, invite: Invite, root: Path, events: EventSink) -> str:
     """Verifies the order to go on in another run, and saves its invite for this user only.
 
     Args:

@@ -14,7 +14,7 @@ from decentra.peer.update_cache import UpdateCache
 from decentra.peer.view import RunView
 from decentra.peer.weight_table import WeightTable
 from decentra.protocol.messages import Assignment
-from decentra.runtime.system import Events
+from decentra.runtime.system import EventSink
 
 
 @dataclass(frozen=True)
@@ -36,7 +36,7 @@ class UpdateSubscriptions:
         weights: WeightTable,
         cache: UpdateCache,
         exchange: Exchange,
-        events: Events,
+        events: EventSink,
     ) -> None:
         self.dropped = Signal()
         self._view = view
@@ -50,7 +50,7 @@ class UpdateSubscriptions:
 
     def refresh(self) -> None:
         """Opens and closes streams to match the plan and the fragments that this peer has."""
-        situation = (self._view.plan.tasks, len(self._weights))
+        situation = (self._view.plan.assignments, len(self._weights))
         if self._open and situation == self._refreshed_for:
             return
         self._refreshed_for = situation
@@ -75,7 +75,7 @@ class UpdateSubscriptions:
     def _wanted(self) -> dict[PeerId, dict[FragmentId, Digest]]:
         """Returns each reducer's fragments, with the newest weights or update that are here."""
         wanted: dict[PeerId, dict[FragmentId, Digest]] = {}
-        for assignment in self._view.plan.tasks:
+        for assignment in self._view.plan.assignments:
             fragment = assignment.fragment
             if assignment.reducer == self._view.me or fragment not in self._weights:
                 continue
@@ -89,7 +89,7 @@ class UpdateSubscriptions:
         while True:
             for source in self._sources(reducer):
                 try:
-                    await self._exchange.follow(source, request)
+                    await self._exchange.subscribe(source, request)
                 except (DecentraError, TimeoutError) as error:
                     self._events.emit("updates-late", peer=short(source), reason=str(error))
             await asyncio.sleep(RETRY_S)

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 
 from decentra.errors import DecentraError
 from decentra.gossip.exchange import RETRY_S
-from decentra.runtime.system import Events
+from decentra.runtime.system import EventSink
 
 # Failures of other peers, the network or the disk. They may pass, so the work is tried again.
 TRANSIENT_ERRORS = (DecentraError, OSError, TimeoutError)
@@ -68,7 +68,7 @@ async def run_steps(
     name: str,
     step: Callable[[], Awaitable[bool]],
     wakeup: Signal,
-    events: Events,
+    events: EventSink,
     is_enabled: asyncio.Event | None = None,
 ) -> None:
     """Calls `step` whenever there may be work for it, until the task is cancelled.
@@ -96,7 +96,7 @@ async def run_steps(
             await changed.wait()
 
 
-def report_failure(events: Events, what: str, error: BaseException | str) -> None:
+def report_failure(events: EventSink, what: str, error: BaseException | str) -> None:
     """Tells the user that an operation failed, while the peer goes on."""
     events.emit("operation-failed", what=what, reason=describe_error(error))
 

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from decentra.config import Manifest
 from decentra.errors import DecentraError
-from decentra.fragments.raw import float_view, floats_at
+from decentra.fragments.vectors import as_bytes, read_floats
 from decentra.ids import FragmentId, is_trained
 from decentra.ipc.shared_memory import SharedMemory
 from decentra.ipc.trainer_proxy import TrainerProxy
@@ -19,7 +19,7 @@ from decentra.peer.apply import LiveFragment
 from decentra.peer.delta_tracker import DeltaTracker, keep_in_memory
 from decentra.peer.ports import Ports
 from decentra.peer.weight_table import WeightTable
-from decentra.storage.files import Blobs
+from decentra.storage.files import BlobStore
 from decentra.storage.fragment_store import digest_of_weights
 
 MAX_IN_FLIGHT_ELEMENTS = 1 << 25  # about the most that the trainer is handed at a time
@@ -59,7 +59,7 @@ class TrainerSync:
         return LiveFragment(
             memory=None if self.trainer.is_paused else self.trainer.memory,
             tracker=copy(self._trackers.get(fragment)),
-            progress=self.trainer.taken(fragment),
+            progress=self.trainer.progress_of(fragment),
         )
 
     async def follow_placement(self, experts: tuple[int, ...]) -> None:
@@ -92,26 +92,26 @@ class TrainerSync:
         if not self.trainer.is_paused or not trained or not trained <= self._weights.keys():
             return
         await self.load(self._weights)
-        await self.trainer.resume()
+        await self.trainer.start_training()
         self._ports.events.emit("training")
 
     async def load(self, fragments: Iterable[FragmentId]) -> None:
         """Replaces the live weights of these fragments with the committed ones."""
         async for batch in self.batches(fragments):
             await self._copy_weights(_load_weights, batch)
-            self.trainer.hand_over()
+            self.trainer.send_pending()
 
     async def discard_progress(self, fragments: Collection[FragmentId]) -> None:
         """Drops what was trained since the last merged delta, and reloads the weights."""
         async with self._weights.lock:
             for fragment in self._trackers.keys() & fragments:
-                self._trackers[fragment].forget(self.trainer.taken(fragment))
+                self._trackers[fragment].forget(self.trainer.progress_of(fragment))
         await self.load(fragments)
 
     async def show_weights(self) -> None:
         """Lends the committed weights to the trainer, which evaluates them."""
         with suppress(DecentraError):  # the trainer is gone
-            await self.trainer.show(partial(self._copy_weights, _fill_weights))
+            await self.trainer.serve_evaluation(partial(self._copy_weights, _fill_weights))
 
     async def batches(self, fragments: Iterable[FragmentId]) -> AsyncIterator[list[FragmentId]]:
         """Yields a few fragments at a time, each time the trainer has taken in the previous ones.
@@ -123,7 +123,7 @@ class TrainerSync:
         for fragment in list(fragments):
             if num_elements >= MAX_IN_FLIGHT_ELEMENTS:
                 yield batch
-                await self.trainer.settled()
+                await self.trainer.wait_until_applied()
                 batch = []
                 num_elements = 0
             batch.append(fragment)
@@ -141,11 +141,11 @@ class TrainerSync:
             await self._ports.compute(job, self.trainer.memory, values)
 
     def _new_tracker(self, fragment: FragmentId) -> DeltaTracker:
-        keep_on_disk = partial(_keep_on_disk, self._ports.store)
+        keep_on_disk = partial(_keep_on_disk, self._ports.blobs)
         return DeltaTracker(
             self._weights.layout[fragment],
             self._manifest,
-            counted=self.trainer.taken(fragment).tokens,
+            counted_tokens=self.trainer.progress_of(fragment).tokens,
             keep_weights=keep_on_disk if self._weights.saves_memory else keep_in_memory,
         )
 
@@ -160,10 +160,10 @@ def _fill_weights(memory: SharedMemory, values: Mapping[FragmentId, Tensor]) -> 
         memory.fill(fragment, values_N)
 
 
-def _keep_on_disk(blobs: Blobs, values_N: Tensor) -> Callable[[], Tensor]:
+def _keep_on_disk(blobs: BlobStore, values_N: Tensor) -> Callable[[], Tensor]:
     """Writes the values to a file, and returns a function that reads them."""
     digest = digest_of_weights(values_N)
     num_elements = values_N.numel()
-    blobs.put(digest, float_view(values_N))
+    blobs.put(digest, as_bytes(values_N))
     blobs.pin(digest)
-    return lambda: floats_at(blobs.read(digest) or b"", 0, num_elements)
+    return lambda: read_floats(blobs.read(digest) or b"", 0, num_elements)

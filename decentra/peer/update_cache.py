@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from decentra.gossip.messages import Subscribe, UpdateHeader
+from decentra.gossip.messages import Subscribe, UpdatePacket
 from decentra.ids import Digest, FragmentId
 from decentra.peer.tasks import Signal
 
@@ -14,7 +14,7 @@ from decentra.peer.tasks import Signal
 @dataclass(frozen=True)
 class _CachedUpdate:
     number: int  # counts the arrivals of all fragments
-    update: UpdateHeader
+    update: UpdatePacket
 
 
 class UpdateCache:
@@ -33,7 +33,7 @@ class UpdateCache:
         self._cached: dict[FragmentId, deque[_CachedUpdate]] = {}
         self._last_number = 0
 
-    def add(self, updates: Sequence[UpdateHeader], *, is_own: bool = False) -> None:
+    def add(self, updates: Sequence[UpdatePacket], *, is_own: bool = False) -> None:
         """Makes each update the newest of its fragment, which is the one that a witness checks.
 
         An update that arrives a second time keeps its number, so subscribers do not get it again.
@@ -55,7 +55,7 @@ class UpdateCache:
             queue.append(_CachedUpdate(number, update))
         self.arrived.set()
 
-    def newest(self, fragment: FragmentId, start: Digest) -> UpdateHeader | None:
+    def newest(self, fragment: FragmentId, start: Digest) -> UpdatePacket | None:
         """Returns the newest update that applies to the weights `start`."""
         for cached in reversed(self._cached.get(fragment, ())):
             if cached.update.start == start:
@@ -71,7 +71,7 @@ class UpdateCache:
 
     async def wait_for_new(
         self, subscription: Subscribe, after: int
-    ) -> tuple[int, Sequence[UpdateHeader]]:
+    ) -> tuple[int, Sequence[UpdatePacket]]:
         """Waits for the next updates for a subscriber.
 
         Args:

@@ -34,7 +34,7 @@ class RunView:
         if isinstance(message, Plan):
             self.plan = message
             return
-        if not message.is_change:
+        if not message.is_incremental:
             self.peers = {}
         self.peers |= {peer.peer: peer for peer in message.peers}
         for peer_id in message.gone:

@@ -13,7 +13,7 @@ from decentra.ids import Digest, FragmentId, experts_of
 from decentra.peer.ports import Ports
 from decentra.protocol import log
 from decentra.protocol.messages import NO_DIGEST
-from decentra.storage.files import Blobs
+from decentra.storage.files import BlobStore
 from decentra.storage.fragment_store import CheckedUpdate, FragmentStore, StoreOptions
 
 
@@ -66,7 +66,7 @@ class WeightTable(Mapping[FragmentId, FragmentStore]):
             saves_memory=self.saves_memory,
             folder=self._folder_for(fragment, is_trained=is_trained),
         )
-        return FragmentStore.empty(self.layout[fragment], self._ports.store, options)
+        return FragmentStore.empty(self.layout[fragment], self._ports.blobs, options)
 
     def put(self, store: FragmentStore, state: log.FragmentState | None = None) -> None:
         """Takes the store that a job returned, and its state in the log if that has changed."""
@@ -103,17 +103,17 @@ class WeightTable(Mapping[FragmentId, FragmentStore]):
     async def read(self, fragment: FragmentId, digest: Digest) -> bytes | None:
         """Returns current or recent weights of a fragment, or else the file with this digest."""
         if fragment not in self:
-            return await self._ports.compute(self._ports.store.read, digest)
+            return await self._ports.compute(self._ports.blobs.read, digest)
         async with self.lock:
-            return await self._ports.compute(_read, self[fragment], self._ports.store, digest)
+            return await self._ports.compute(_read, self[fragment], self._ports.blobs, digest)
 
     def _folder_for(self, fragment: FragmentId, *, is_trained: bool) -> Path | None:
         """Returns the folder for a large model's experts that this peer does not train."""
         is_expert = bool(experts_of(self.layout[fragment].module))
         if self.layout.is_large and is_expert and not is_trained:
-            return self._ports.store.root
+            return self._ports.blobs.root
         return None
 
 
-def _read(store: FragmentStore, blobs: Blobs, digest: Digest) -> bytes | None:
+def _read(store: FragmentStore, blobs: BlobStore, digest: Digest) -> bytes | None:
     return store.read(digest) or blobs.read(digest)

@@ -9,7 +9,7 @@ from decentra.compression.packet import decode_packet
 from decentra.config import Manifest
 from decentra.errors import RejectedPayload
 from decentra.fragments.magnitude import Magnitude
-from decentra.gossip.messages import UpdateHeader
+from decentra.gossip.messages import UpdatePacket
 from decentra.ids import FragmentId
 from decentra.outer.clipping import magnitude_of
 from decentra.peer.ports import Ports
@@ -26,7 +26,7 @@ from decentra.storage.fragment_store import CheckedUpdate, FragmentStore
 @dataclass(frozen=True)
 class _CheckJob:
     store: FragmentStore
-    update: UpdateHeader
+    update: UpdatePacket
     limit: Magnitude | None
 
 
@@ -87,8 +87,8 @@ class Witness:
             self._reports.send(result.report)
         return True
 
-    def _unchecked_updates(self) -> dict[FragmentId, UpdateHeader]:
-        tasks = self._view.plan.tasks
+    def _unchecked_updates(self) -> dict[FragmentId, UpdatePacket]:
+        tasks = self._view.plan.assignments
         assigned = [task.fragment for task in tasks if task.witness == self._view.me]
         unchecked = {}
         for fragment in workable(self._replica, assigned):
@@ -97,7 +97,7 @@ class Witness:
                 unchecked[fragment] = update
         return unchecked
 
-    def _job_for(self, update: UpdateHeader) -> _CheckJob:
+    def _job_for(self, update: UpdatePacket) -> _CheckJob:
         limit = limits.limit_of(self._manifest, self._replica.log.fragment_states[update.fragment])
         return _CheckJob(self._replica.weights[update.fragment], update, limit)
 
@@ -120,7 +120,7 @@ def _confirm(job: _CheckJob) -> _CheckResult:
     update = job.update
     update_N = decode_packet(update.packet, job.store.fragment).dense()
     magnitude = magnitude_of(update_N, job.store.fragment)
-    times_limit = magnitude.over(job.limit)
+    times_limit = magnitude.ratio_to(job.limit)
     if times_limit > 1:
         raise RejectedPayload("norm", f"the update is {times_limit:.3g} times as long as its limit")
     checked = job.store.check(update.digest, update_N)

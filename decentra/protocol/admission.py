@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from decentra.errors import AlreadyHere, ConfigError, NotAdmitted, Refused, Revoked, RunOver
+from decentra.errors import ConfigError, DuplicateProcess, NotAdmitted, Refused, Revoked, RunOver
 from decentra.ids import PeerId, short
 from decentra.protocol import log, names, placement
 from decentra.protocol.membership import Membership
@@ -161,11 +161,11 @@ def _check_role(record: PeerRecord, role: Role) -> None:
 
 
 def _check_single_process(state: RunState, record: PeerRecord, process: str, now: float) -> None:
-    """Raises `AlreadyHere` while another process with the same identity sends messages."""
+    """Raises `DuplicateProcess` while another process with the same identity sends messages."""
     timeout_s = 2 * state.manifest.rounds.heartbeat_s
     has_other_process = record.is_live and record.process not in ("", process)
     if has_other_process and now - record.last_seen_at < timeout_s:
-        raise AlreadyHere(
+        raise DuplicateProcess(
             f"identity {short(record.peer)} is in use by a running process ({record.name}); "
             "every machine needs a state directory of its own (a copied key file shows like "
             f"this). If the old process was killed, this clears by itself in {timeout_s:g} s"

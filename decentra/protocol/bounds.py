@@ -57,24 +57,24 @@ PerFragment = Annotated[tuple[T, ...], Field(max_length=MAX_FRAGMENTS)]
 Many = Annotated[tuple[T, ...], Field(max_length=MAX_ITEMS)]
 
 
-def as_count(value: int) -> int:
+def clamp_count(value: int) -> int:
     """Returns the nearest value that a `Count` can have."""
     return min(max(value, 0), MAX_COUNT)
 
 
-def as_rate(value: float) -> float:
+def clamp_rate(value: float) -> float:
     """Returns the nearest value that a `Rate` can have."""
     return min(max(0.0, value), MAX_RATE)
 
 
-def as_loss(value: float | None) -> float | None:
+def loss_or_none(value: float | None) -> float | None:
     """Returns the loss, or None for one that no message can carry, as after a divergence."""
     if value is None or not -MAX_LOSS <= value <= MAX_LOSS:
         return None
     return value
 
 
-def as_addresses(addresses: tuple[str, ...]) -> tuple[str, ...]:
+def valid_addresses(addresses: tuple[str, ...]) -> tuple[str, ...]:
     """Returns those of a peer's own addresses that a message can carry."""
     valid = [address for address in addresses if _is_valid_address(address)]
     return tuple(valid[:MAX_ADDRESSES])

@@ -43,7 +43,7 @@ def build_commit(state: RunState, plan: Plan, reports: Sequence[UpdateReport]) -
 
     senders = _senders_of(reports)
     index_of = {key: index for index, key in enumerate(senders)}
-    reducers = {assignment.fragment: assignment.reducer for assignment in plan.tasks}
+    reducers = {assignment.fragment: assignment.reducer for assignment in plan.assignments}
     updates = []
     for report in reports:
         update = log.Update(
@@ -55,21 +55,21 @@ def build_commit(state: RunState, plan: Plan, reports: Sequence[UpdateReport]) -
             tokens=report.tokens,
             num_credited_tokens=0 if has_dense_module else _credited_tokens(state, report),
             reducer=reducers[report.fragment],
-            step_share=report.step_share,
+            step_fraction=report.step_fraction,
             limit=_next_limit(state, plan, report),
         )
         updates.append(update)
     return log.Commit(tuple(senders.values()), tuple(updates))
 
 
-def _senders_of(reports: Sequence[UpdateReport]) -> dict[_DeltaKey, log.Sender]:
+def _senders_of(reports: Sequence[UpdateReport]) -> dict[_DeltaKey, log.CommittedDelta]:
     deltas_by_key: dict[_DeltaKey, list[IncludedDelta]] = {}
     for report in reports:
         for delta in report.included:
             deltas_by_key.setdefault(_DeltaKey.of(delta), []).append(delta)
     senders = {}
     for key, deltas in sorted(deltas_by_key.items()):
-        senders[key] = log.Sender(
+        senders[key] = log.CommittedDelta(
             peer=key.peer,
             process=key.process,
             serial=key.serial,
@@ -150,7 +150,7 @@ def _limits_of_other_experts(state: RunState, plan: Plan, report: UpdateReport) 
         if sender is not None:
             experts_of_senders.update(sender.experts)
     other_limits = []
-    for assignment in plan.tasks:
+    for assignment in plan.assignments:
         experts = experts_of(module_of_fragment(assignment.fragment))
         limit = state.fragment_states[assignment.fragment].limit
         if experts and limit is not None and experts[0] not in experts_of_senders:

@@ -67,7 +67,7 @@ class Committer:
         fragment = report.fragment
         if fragment not in self.state.fragment_states:
             return [Send(peer, Rejected("malformed", "this run has no such fragment"))]
-        if report.reason:  # the peer could not make the update
+        if report.error:  # the peer could not make the update
             self.scheduler.doubt(peer, now)
             return []
 
@@ -103,9 +103,9 @@ class Committer:
             self.pending.pop(fragment, None)
 
     def check_deadlines(self, now: float) -> None:
-        """Reports the updates that have waited for their witness for `rounds.merge_s`."""
+        """Reports the updates that have waited for their witness for `rounds.witness_timeout_s`."""
         for fragment, pending in self.pending.items():
-            if now < pending.since + self.state.manifest.rounds.merge_s:
+            if now < pending.since + self.state.manifest.rounds.witness_timeout_s:
                 continue
             assignment = self.scheduler.assignment_of(fragment)
             if assignment is not None and assignment.witness:
@@ -147,7 +147,7 @@ class Committer:
         defect = validation.find_defect(self.state, report)
         if defect is not None:
             return UpdateRejected(report.fragment, defect)
-        service = self.scheduler.plan.service
+        service = self.scheduler.plan.service_process
         stale = []
         for delta in report.included:
             if not validation.delta_counts(self.state, service, report.fragment, delta):

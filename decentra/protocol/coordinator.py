@@ -223,7 +223,7 @@ class Coordinator:
         return effects
 
     def _on_hello(self, hello: Hello, now: float) -> list[Effect]:
-        record = self.known(hello.peer)
+        record = self.find_peer(hello.peer)
         assert record is not None, "`check_hello` lets only admitted peers through"
         admission.check_invite_not_revoked(self.state, record)
         effects = []
@@ -348,7 +348,7 @@ class Coordinator:
     def plan(self) -> Plan:
         return self.scheduler.plan
 
-    def known(self, peer: PeerId) -> PeerRecord | None:
+    def find_peer(self, peer: PeerId) -> PeerRecord | None:
         """Returns a peer's record, present or not; None if it was never admitted."""
         return self.state.roster.find(peer)
 
@@ -357,11 +357,11 @@ class Coordinator:
         trainers = [record for record in self.peers.values() if record.role is Role.TRAINER]
         return [trainer for trainer in trainers if trainer.peer not in self.revoked]
 
-    def swarm(self) -> SwarmView:
+    def swarm_view(self) -> SwarmView:
         """Returns the complete view of the swarm."""
         return self.views.complete()
 
-    def clipped_shares(self) -> tuple[tuple[PeerId, float], ...]:
+    def clipped_fractions(self) -> tuple[tuple[PeerId, float], ...]:
         """See `ClippingHistory.fractions`."""
         return self.clipping.fractions()
 

@@ -71,7 +71,7 @@ def describe_wait(committer: Committer, recovery: Recovery, committed_at: float,
     if witnesses:
         return f"waits for {_list_peers(witnesses)} to check an update"
     if any(fragment_state.num_updates for fragment_state in state.fragment_states.values()):
-        return f"peers train; the newest merge was {max(0.0, now - committed_at):.0f} s ago"
+        return f"peers train; the newest round was {max(0.0, now - committed_at):.0f} s ago"
     return "peers train"
 
 
@@ -80,7 +80,7 @@ def _late_witnesses(committer: Committer, now: float) -> set[PeerId]:
     if not any(now > pending.since + LATE_WITNESS_S for pending in committer.pending.values()):
         return set()
     witnesses = set()
-    for assignment in committer.scheduler.plan.tasks:
+    for assignment in committer.scheduler.plan.assignments:
         if assignment.witness and assignment.fragment in committer.pending:
             witnesses.add(assignment.witness)
     return witnesses

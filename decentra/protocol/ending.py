@@ -45,7 +45,7 @@ class Ending:
             self._past_date_since = now
 
         if stop.rounds is not None and state.num_rounds >= stop.rounds:
-            return log.Stopping(f"it was made for {stop.rounds} merges")
+            return log.Stopping(f"it was made for {stop.rounds} rounds")
         if stop.tokens is not None and state.num_tokens >= stop.tokens:
             return log.Stopping(f"{state.num_tokens} tokens are trained")
         if self._past_date_since is not None and now >= self._past_date_since + DATE_GRACE_S:
@@ -64,7 +64,7 @@ class Ending:
         if self._stopping_since is None:
             self._stopping_since = now
         idle_s = now - max(self.committed_at, self._stopping_since)
-        timeout_s = max(state.manifest.rounds.merge_s, state.manifest.rounds.lease_s)
+        timeout_s = max(state.manifest.rounds.witness_timeout_s, state.manifest.rounds.lease_s)
         are_all_done = all(trainer.is_done for trainer in self.membership.present_trainers())
         if not are_all_done and idle_s < timeout_s:
             return None

@@ -42,7 +42,7 @@ class ExpertPlacer:
         Args:
             now: The time.
             abandoned: The experts of a peer that has left for good. Other orphans wait for
-                `placement.adopt_s`, in case their trainer comes back.
+                `placement.adoption_timeout_s`, in case their trainer comes back.
 
         Returns:
             The entries for the trainers whose experts change.
@@ -55,7 +55,7 @@ class ExpertPlacer:
         self._track_orphans(trainers, now)
         due = set()
         for expert, since in self.orphaned_since.items():
-            if expert in abandoned or now >= since + manifest.placement.adopt_s:
+            if expert in abandoned or now >= since + manifest.placement.adoption_timeout_s:
                 due.add(expert)
 
         groups = manifest.expert_groups()
@@ -113,7 +113,7 @@ class ExpertPlacer:
 
     def _held_experts(self, now: float) -> placement.Placement:
         """Returns the experts of the peers that are present or expected back in a moment."""
-        recently = now - self.membership.state.manifest.placement.adopt_s
+        recently = now - self.membership.state.manifest.placement.adoption_timeout_s
         held = {}
         for record in self.membership.roster.peers.values():
             # A newcomer that has just got its experts is away while it builds its model.

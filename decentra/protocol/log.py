@@ -94,7 +94,7 @@ class Revocation:
 
 
 @dataclass(frozen=True, slots=True)
-class Sender:
+class CommittedDelta:
     """A trainer's delta in a commit. It can cover several fragments.
 
     Attributes:
@@ -138,7 +138,7 @@ class Update:
     tokens: PerExpert[Count] = ()
     num_credited_tokens: Total = 0
     reducer: PeerId = NO_PEER
-    step_share: Fraction = 1.0
+    step_fraction: Fraction = 1.0
     limit: Magnitude | None = None
 
 
@@ -148,8 +148,8 @@ class Commit:
 
     TAG: ClassVar[str] = "commit"
 
-    senders: Many[Sender]
-    moves: PerFragment[Update]
+    senders: Many[CommittedDelta]
+    updates: PerFragment[Update]
 
 
 @dataclass(frozen=True, slots=True)
@@ -240,9 +240,9 @@ class Checkpoint:
         run: The run's id.
         fragment_states: The states of all fragments.
         num_commits: The number of commits so far.
-        uses: How many peers came with each invite.
+        invite_uses: How many peers came with each invite.
         revoked: The ids of revoked peers and invites.
-        stopping: Why the run is ending; None if it is not.
+        stop_reason: Why the run is ending; None if it is not.
         shares: The fixed shares, oldest first.
     """
 
@@ -251,9 +251,9 @@ class Checkpoint:
     run: RunId
     fragment_states: PerFragment[FragmentState]
     num_commits: Count
-    uses: Many[tuple[Label, Count]] = ()
+    invite_uses: Many[tuple[Label, Count]] = ()
     revoked: Many[Label] = ()
-    stopping: Text | None = None
+    stop_reason: Text | None = None
     shares: Many[Share] = ()
 
 
@@ -265,7 +265,7 @@ _ENTRY_CLASSES = serialization.classes_by_tag(*get_args(Entry))
 
 
 @dataclass(frozen=True, slots=True)
-class LogEntry:
+class NumberedEntry:
     """An entry with its number in the log and the hash of its encoding."""
 
     number: int
@@ -287,7 +287,7 @@ class HashChain:
         self.digest = digest_of(encoded)
         return encoded
 
-    def accept(self, encoded: bytes, *, may_skip: bool = False) -> LogEntry:
+    def accept(self, encoded: bytes, *, may_skip: bool = False) -> NumberedEntry:
         """Checks that an entry is the next one, and moves the chain on to it.
 
         Args:
@@ -298,7 +298,7 @@ class HashChain:
             IntegrityError: It is not the next entry.
             RejectedPayload: Its fields are malformed.
         """
-        number, previous_hash, entry = parse(encoded)
+        number, previous_hash, entry = parse_entry(encoded)
         is_next = number == self.number + 1 and previous_hash == self.digest
         is_later_checkpoint = isinstance(entry, Checkpoint) and number > self.number
         if not is_next and not (may_skip and is_later_checkpoint):
@@ -309,10 +309,10 @@ class HashChain:
             )
         self.number = number
         self.digest = digest_of(encoded)
-        return LogEntry(number, entry, self.digest)
+        return NumberedEntry(number, entry, self.digest)
 
 
-def parse(encoded: bytes) -> tuple[int, str, Entry]:
+def parse_entry(encoded: bytes) -> tuple[int, str, Entry]:
     """Returns the number of an encoded entry, the hash of the entry before it, and the entry.
 
     Raises:
@@ -326,14 +326,14 @@ def parse(encoded: bytes) -> tuple[int, str, Entry]:
     return int(number), previous_hash[:80].decode(errors="replace"), entry
 
 
-def is_beginning(signed: bytes) -> bool:
+def is_start_or_checkpoint(signed: bytes) -> bool:
     """Returns whether a log can be read from this signed entry on, without the earlier ones."""
-    _number, _previous_hash, packed = _split(line_of(signed[:MAX_HEADER_BYTES]))
+    _number, _previous_hash, packed = _split(without_signature(signed[:MAX_HEADER_BYTES]))
     tag, _, _fields = packed.partition(b" ")
     return tag in (Started.TAG.encode(), Checkpoint.TAG.encode())
 
 
-def line_of(signed: bytes) -> bytes:
+def without_signature(signed: bytes) -> bytes:
     """Returns the encoding of a signed entry, without the signature. It verifies nothing."""
     return signed[SIGNATURE_BYTES:]
 
@@ -347,7 +347,7 @@ def _split(encoded: bytes) -> tuple[bytes, bytes, bytes]:
 # ---------------------------------------------------------------- the fold
 
 
-def after(
+def fragment_states_after(
     fragment_states: Mapping[FragmentId, FragmentState], number: int, entry: Entry
 ) -> dict[FragmentId, FragmentState]:
     """Returns the new states of the fragments that an entry moves.
@@ -367,7 +367,7 @@ def after(
             run_round = None
             if not has_dense_module(fragment_states):
                 run_round = num_rounds(fragment_states.values())
-            for update in entry.moves:
+            for update in entry.updates:
                 before = fragment_states.get(update.fragment)
                 if before is not None:
                     moved[update.fragment] = _updated(before, number, update, run_round)
@@ -471,25 +471,27 @@ class MergedDelta:
     fragment: FragmentId
     process: Label
     serial: Count
-    step_share: Fraction = 1.0
+    step_fraction: Fraction = 1.0
 
 
-def moves(entry: Entry) -> list[tuple[Update, list[Sender]]]:
+def updates_in(entry: Entry) -> list[tuple[Update, list[CommittedDelta]]]:
     """Returns the updates in an entry, each with its deltas. Only a commit has any."""
     if not isinstance(entry, Commit):
         return []
     updates = []
-    for update in entry.moves:
+    for update in entry.updates:
         senders = [entry.senders[index] for index in update.senders]
         updates.append((update, senders))
     return updates
 
 
-def taken(entry: Entry) -> Iterator[tuple[PeerId, MergedDelta]]:
+def merged_deltas_in(entry: Entry) -> Iterator[tuple[PeerId, MergedDelta]]:
     """Yields the deltas in an entry with their senders, once for each fragment."""
-    for update, senders in moves(entry):
+    for update, senders in updates_in(entry):
         for sender in senders:
-            delta = MergedDelta(update.fragment, sender.process, sender.serial, update.step_share)
+            delta = MergedDelta(
+                update.fragment, sender.process, sender.serial, update.step_fraction
+            )
             yield sender.peer, delta
 
 
@@ -501,7 +503,9 @@ class Fate(Enum):
     VOID = "void"  # it can never be merged, so its trainer encodes that progress again
 
 
-def fate(delta: Stamp, fragment_state: FragmentState, newest: MergedDelta | Sender | None) -> Fate:
+def fate(
+    delta: Stamp, fragment_state: FragmentState, newest: MergedDelta | CommittedDelta | None
+) -> Fate:
     """Returns what has become of a delta.
 
     The fate follows from the state after an entry alone. So peers that read every entry, and those
@@ -529,7 +533,7 @@ class Head:
         number: The number of the newest entry.
         digest: Its hash.
         fragment_states: The states of all fragments.
-        taken: For each fragment, the receiver's newest delta in the log.
+        merged_deltas: For each fragment, the receiver's newest delta in the log.
     """
 
     TAG: ClassVar[str] = "head"
@@ -537,14 +541,14 @@ class Head:
     number: Count
     digest: Digest
     fragment_states: PerFragment[FragmentState]
-    taken: PerFragment[MergedDelta] = ()
+    merged_deltas: PerFragment[MergedDelta] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class SignedEntries:
     """Consecutive encoded entries, each preceded by the service's signature."""
 
-    lines: tuple[bytes, ...]
+    entries: tuple[bytes, ...]
 
 
 @dataclass(frozen=True, slots=True)

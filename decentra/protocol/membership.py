@@ -61,7 +61,7 @@ class Membership:
             chose_experts=hello.experts is not None or hello.num_experts is not None,
             last_seen_at=now,
             newest_process=hello.process,
-            missing_weights=hello.lacks,
+            missing_weights=hello.missing_weights,
             is_slow=False,
         )
         self.roster.put(record)
@@ -90,7 +90,7 @@ class Membership:
             counters=replace(heartbeat.counters, expert_tokens=expert_tokens),
             position=heartbeat.position,
             is_done=heartbeat.is_done,
-            missing_weights=heartbeat.lacks,
+            missing_weights=heartbeat.missing_weights,
             is_slow=heartbeat.is_slow,
         )
         affects_plan = _affects_plan(before, after)

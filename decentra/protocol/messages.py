@@ -61,13 +61,13 @@ class Stamp:
         process: The id of the trainer's process, which differs each time the peer starts.
         serial: Grows with each delta that the trainer encodes, also across restarts.
         num_rollbacks: `log.FragmentState.num_rollbacks` when the delta was encoded.
-        service: `Plan.service` when the delta was offered. It is set anew with each offer.
+        service_process: `Plan.service_process` at the newest offer of the delta.
     """
 
     process: Label
     serial: Count
     num_rollbacks: Count = 0
-    service: Label = ""
+    service_process: Label = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,11 +99,11 @@ class Hello:
         name: The name that it asks for, in case it has to be admitted again.
         addresses: Where other peers can reach it.
         position: The number of the newest entry that it has received; 0 if there is none.
-        line: The hash of that entry.
+        entry_hash: The hash of that entry.
         experts: The experts that it insists on.
         num_experts: The number of experts that it wants.
         may_reduce: False if others cannot connect to it, or its owner limits its upload.
-        lacks: The fragments whose newest weights it does not have.
+        missing_weights: The fragments whose newest weights it does not have.
         has_weights: It has some weights of the run.
     """
 
@@ -115,11 +115,11 @@ class Hello:
     name: Label
     addresses: Addresses = ()
     position: Count = 0
-    line: Label = ""
+    entry_hash: Label = ""
     experts: PerExpert[Expert] | None = None
     num_experts: Count | None = None
     may_reduce: bool = True
-    lacks: PerFragment[MissingWeights] = ()
+    missing_weights: PerFragment[MissingWeights] = ()
     has_weights: bool = False
 
 
@@ -154,7 +154,7 @@ class UpdateReport:
         weights: The digest of the weights after the update.
         included: The deltas that went into it.
         tokens: Their tokens: one count for each expert of the fragment, or one in all.
-        reason: If it is not empty, the peer could not do its work, and says why.
+        error: If it is not empty, the peer could not do its work, and says why.
         took_s: The time that it took to make the update and sync it to disk.
         magnitude: The length of the update.
         step_share: See `log.Update`.
@@ -169,10 +169,10 @@ class UpdateReport:
     weights: Digest = NO_DIGEST
     included: Many[IncludedDelta] = ()
     tokens: PerExpert[Count] = ()
-    reason: Text = ""
+    error: Text = ""
     took_s: Seconds = 0.0
     magnitude: Magnitude = NO_CHANGE
-    step_share: Fraction = 1.0
+    step_fraction: Fraction = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -226,7 +226,7 @@ class Counters:
         tokens_per_s: Its recent training speed.
         state: For people, such as "training" or "fetching weights".
         expert_tokens: Experts, each with the number of tokens that were routed to it.
-        max_up: The limit on its upload in bytes per second; 0 if there is none.
+        max_upload_bytes_per_s: The limit on its upload in bytes per second; 0 if there is none.
         shared_loss: The loss of the run's weights on its held-out data.
         first_loss: The loss of its initial weights on the same data.
     """
@@ -239,9 +239,9 @@ class Counters:
     tokens_per_s: Rate = 0.0
     state: ShortText = ""
     expert_tokens: PerExpert[tuple[Expert, Count]] = ()
-    max_up: Rate = 0.0
-    shared_loss: Loss | None = None
-    first_loss: Loss | None = None
+    max_upload_bytes_per_s: Rate = 0.0
+    held_out_loss: Loss | None = None
+    initial_held_out_loss: Loss | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -252,7 +252,7 @@ class Heartbeat:
         position: The number of the newest entry whose weights it has; 0 if it has none yet.
         counters: Its work so far.
         is_done: It has made all its steps, and the log has their progress.
-        lacks: The fragments whose newest weights it does not have.
+        missing_weights: The fragments whose newest weights it does not have.
         is_slow: Its machine sleeps now and then, or is too busy to reduce for others.
     """
 
@@ -261,7 +261,7 @@ class Heartbeat:
     position: Count
     counters: Counters
     is_done: bool = False
-    lacks: PerFragment[MissingWeights] = ()
+    missing_weights: PerFragment[MissingWeights] = ()
     is_slow: bool = False
 
 
@@ -272,7 +272,7 @@ class Goodbye:
     Attributes:
         reason: For people.
         is_crash: Its training loop died. It may be started again, so its experts wait for
-            `placement.adopt_s`, as those of a silent peer do.
+            `placement.adoption_timeout_s`, as those of a silent peer do.
     """
 
     TAG: ClassVar[str] = "goodbye"
@@ -310,16 +310,16 @@ class Plan:
     """Who does what at the moment.
 
     Attributes:
-        service: The id of the service's process, which differs each time the service starts.
-        tasks: The assignments of the fragments that are being trained.
-        turns: The trainers that offer deltas now, if there are very many; empty if all do.
+        service_process: The id of the service's process, which differs with each start.
+        assignments: The assignments of the fragments that are being trained.
+        current_trainers: The trainers that offer deltas now, if they take turns; else empty.
     """
 
     TAG: ClassVar[str] = "plan"
 
-    service: Label = ""
-    tasks: PerFragment[Assignment] = ()
-    turns: Many[PeerId] = ()
+    service_process: Label = ""
+    assignments: PerFragment[Assignment] = ()
+    current_trainers: Many[PeerId] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -374,7 +374,7 @@ class SwarmView:
 
     peers: Many[PeerView] = ()
     gone: Many[PeerId] = ()
-    is_change: bool = False
+    is_incremental: bool = False
     is_stopping: bool = False
     is_over: bool = False
     reason: Text = ""

@@ -86,11 +86,11 @@ def candidates(wanted: str, peer: PeerId) -> Iterator[str]:
     numbers = [f"-{number}" for number in range(2, MAX_SUFFIX_NUMBER + 1)]
     for suffix in ["", *numbers, f"-{short(peer)}"]:
         name = clean(wanted, suffix)
-        if Subject.parse(name).kind is Kind.NAME:
+        if Subject.parse(name).kind is SubjectKind.NAME:
             yield name
 
 
-class Kind(StrEnum):
+class SubjectKind(StrEnum):
     """The ways in which an order can name its subject."""
 
     INVITE = "invite"
@@ -102,7 +102,7 @@ class Kind(StrEnum):
 class Subject:
     """The subject of an order: an invite by its id, or a peer by its id or its name."""
 
-    kind: Kind
+    kind: SubjectKind
     value: str
 
     def __str__(self) -> str:
@@ -115,13 +115,13 @@ class Subject:
         Without a prefix, a complete id means that peer or invite, and anything else is a name.
         """
         prefix, _, value = text.partition(":")
-        if value and prefix in list(Kind):
-            return Subject(Kind(prefix), unicodedata.normalize("NFC", value))
+        if value and prefix in list(SubjectKind):
+            return Subject(SubjectKind(prefix), unicodedata.normalize("NFC", value))
         if is_invite_id(text):
-            return Subject(Kind.INVITE, text)
+            return Subject(SubjectKind.INVITE, text)
         if is_peer_id(text):
-            return Subject(Kind.ID, text)
-        return Subject(Kind.NAME, unicodedata.normalize("NFC", text))
+            return Subject(SubjectKind.ID, text)
+        return Subject(SubjectKind.NAME, unicodedata.normalize("NFC", text))
 
     def find(self, names: Mapping[PeerId, str]) -> PeerId | None:
         """Finds the peer that is meant. After `id:`, the end of an id is enough, see `short`.
@@ -136,9 +136,9 @@ class Subject:
             ConfigError: This is an invite, or several peers fit. A host that was restored from an
                 older copy can have given a name twice.
         """
-        if self.kind is Kind.INVITE:
+        if self.kind is SubjectKind.INVITE:
             raise ConfigError(f"expected a peer's name or id, got the id of an invite: {self}")
-        if self.kind is Kind.ID:
+        if self.kind is SubjectKind.ID:
             peers = [peer for peer in names if self.value in (peer, short(peer))]
         else:
             peers = [peer for peer, name in names.items() if name == self.value]

@@ -52,12 +52,12 @@ class Recovery:
         return replace(rollback, weights=tuple(changed))
 
     def due_rollback(self, now: float) -> log.Rollback | None:
-        """Returns the rollback for weights that have been lost for `rounds.rollback_s`, if any."""
+        """Returns a rollback if weights have been lost for `rounds.rollback_timeout_s`."""
         self._track_lost(now)
-        rollback_s = self.membership.state.manifest.rounds.rollback_s
+        rollback_timeout_s = self.membership.state.manifest.rounds.rollback_timeout_s
         fallbacks = {}
         for fragment, since in self.lost_since.items():
-            if now < since + rollback_s:
+            if now < since + rollback_timeout_s:
                 continue
             weights = self._fallback(fragment)
             if weights:

@@ -19,13 +19,13 @@ class Removal:
         peers: The names of these peers.
         experts: Their experts.
         also_lost: The other peers that trained some of these experts, and which ones.
-        has_shared_weights: The peers also trained dense parameters, which stay as they are.
+        has_dense_parameters: The peers also trained dense parameters, which stay as they are.
     """
 
     peers: tuple[str, ...]
     experts: tuple[int, ...]
     also_lost: dict[str, tuple[int, ...]]
-    has_shared_weights: bool
+    has_dense_parameters: bool
 
     def describe(self) -> str:
         """Returns a text for people: what the model has lost, and what it may still know."""
@@ -34,7 +34,7 @@ class Removal:
         lines = [f"without {names}: the base model's weights are back in {reset}"]
         for name, experts in self.also_lost.items():
             lines.append(f"what {name} trained in {name_experts(experts)} is lost as well")
-        if self.has_shared_weights:
+        if self.has_dense_parameters:
             lines.append(f"the weights that all peers trained still hold data of {names}")
         lines.append(
             "this is no exact unlearning: the other peers trained beside those experts, "
@@ -44,14 +44,14 @@ class Removal:
 
 
 def plan_removal(
-    shares: Sequence[Share], names: Sequence[str], *, has_shared_weights: bool
+    shares: Sequence[Share], names: Sequence[str], *, has_dense_parameters: bool
 ) -> Removal:
     """Returns what has to be reset to remove these peers from a model.
 
     Args:
         shares: The shares of all owners in the run.
         names: Each is a peer's name or id, see `Subject.parse`.
-        has_shared_weights: Whether the run also trains weights outside the experts.
+        has_dense_parameters: Whether the run also trains weights outside the experts.
 
     Raises:
         ConfigError: A name matches no owner, or several.
@@ -73,7 +73,7 @@ def plan_removal(
         peers=tuple(_label(shares, share) for share in removed),
         experts=tuple(sorted(experts)),
         also_lost=also_lost,
-        has_shared_weights=has_shared_weights,
+        has_dense_parameters=has_dense_parameters,
     )
 
 

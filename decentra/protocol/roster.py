@@ -57,7 +57,7 @@ class PeerRow:
     """A peer as it is stored on disk.
 
     Attributes:
-        taken: For each fragment, the peer's newest delta in the log.
+        merged_deltas: For each fragment, the peer's newest delta in the log.
         contributed: See `PeerRecord`.
     """
 
@@ -66,7 +66,7 @@ class PeerRow:
     name: str
     token: str = ""
     experts: tuple[int, ...] = ()
-    taken: tuple[log.MergedDelta, ...] = ()
+    merged_deltas: tuple[log.MergedDelta, ...] = ()
     contributed: int = 0
 
     @property
@@ -112,7 +112,7 @@ class Roster:
         row = self._recent_rows.get(peer) or self.load_row(peer)
         if row is None:
             return None
-        self.merged_deltas[peer] = {delta.fragment: delta for delta in row.taken}
+        self.merged_deltas[peer] = {delta.fragment: delta for delta in row.merged_deltas}
         self.peers[peer] = PeerRecord(
             peer,
             row.name,
@@ -156,7 +156,7 @@ class Roster:
             if record is not None:
                 self.put(replace(record, contributed=num_commits), announce=False)
                 self._unsaved.add(sender.peer)
-        for peer, delta in log.taken(entry):
+        for peer, delta in log.merged_deltas_in(entry):
             self.merged_deltas.setdefault(peer, {})[delta.fragment] = delta
 
     # ------------------------------------------------------------ rows
@@ -169,7 +169,7 @@ class Roster:
             name=record.name,
             token=record.token,
             experts=record.experts,
-            taken=tuple(self.merged_deltas.get(record.peer, {}).values()),
+            merged_deltas=tuple(self.merged_deltas.get(record.peer, {}).values()),
             contributed=record.contributed,
         )
 

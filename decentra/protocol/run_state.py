@@ -88,7 +88,7 @@ class RunState:
                     "use the run's own directory"
                 )
         if isinstance(entry, log.Commit):
-            for update in entry.moves:
+            for update in entry.updates:
                 if update.fragment not in self.fragment_states:
                     raise IntegrityError(
                         f"the log names a fragment that is not in this run: {update.fragment[:60]}"
@@ -118,7 +118,7 @@ class RunState:
                 self.next_run = entry.next_run
             case log.Checkpoint():
                 self._load(entry)
-        moved = log.after(self.fragment_states, self.number, entry)
+        moved = log.fragment_states_after(self.fragment_states, self.number, entry)
         self.fragment_states.update(moved)
         return moved
 
@@ -142,9 +142,9 @@ class RunState:
             run=self.manifest.run_id(),
             fragment_states=tuple(state for _, state in sorted(self.fragment_states.items())),
             num_commits=self.num_commits,
-            uses=tuple(sorted(self.invite_uses.items())),
+            invite_uses=tuple(sorted(self.invite_uses.items())),
             revoked=tuple(sorted(self.revoked)),
-            stopping=self.stop_reason,
+            stop_reason=self.stop_reason,
             shares=tuple(self.shares.values()),
         )
 
@@ -160,10 +160,10 @@ class RunState:
     def _load(self, checkpoint: log.Checkpoint) -> None:
         self.fragment_states = {state.fragment: state for state in checkpoint.fragment_states}
         self.num_commits = checkpoint.num_commits
-        self.invite_uses = Counter(dict(checkpoint.uses))
+        self.invite_uses = Counter(dict(checkpoint.invite_uses))
         self.revoked.update(checkpoint.revoked)
         self.shares = {share.peer: share for share in checkpoint.shares}
-        self.stop_reason = checkpoint.stopping
+        self.stop_reason = checkpoint.stop_reason
         self.checkpoint_at = self.number + ENTRIES_PER_CHECKPOINT
 
     # ------------------------------------------------------------ names

@@ -47,7 +47,7 @@ class Scheduler:
 
     def assignment_of(self, fragment: FragmentId) -> Assignment | None:
         """Returns the fragment's reducer and witness; None if it has no reducer."""
-        for assignment in self.plan.tasks:
+        for assignment in self.plan.assignments:
             if assignment.fragment == fragment:
                 return assignment
         return None
@@ -66,16 +66,20 @@ class Scheduler:
         previous = self.plan
         assignments = tuple(self._assign())
         turn = self._choose_turn(may_continue=True)
-        if assignments == previous.tasks and turn == previous.turns:
+        if assignments == previous.assignments and turn == previous.current_trainers:
             return []
-        self.plan = replace(previous, tasks=assignments, turns=turn)
+        self.plan = replace(previous, assignments=assignments, current_trainers=turn)
         reducers = {assignment.fragment: assignment.reducer for assignment in assignments}
-        return [old.fragment for old in previous.tasks if reducers.get(old.fragment) != old.reducer]
+        return [
+            old.fragment
+            for old in previous.assignments
+            if reducers.get(old.fragment) != old.reducer
+        ]
 
     def on_round_end(self) -> None:
         """Gives the turn to other trainers, if they take turns."""
-        if self.plan.turns:
-            self.plan = replace(self.plan, turns=self._choose_turn(may_continue=False))
+        if self.plan.current_trainers:
+            self.plan = replace(self.plan, current_trainers=self._choose_turn(may_continue=False))
 
     def on_entry(self, entry: log.Entry, moved: Mapping[FragmentId, log.FragmentState]) -> None:
         """Notes an entry that the state has applied, and the fragments that it `moved`."""
@@ -88,7 +92,9 @@ class Scheduler:
             self._invalidate()
         # Work is spread by the sizes of updates, which are known once each fragment has had one.
         if any(fragment_state.num_updates == 1 for fragment_state in moved.values()):
-            planned = [state.fragment_states[assignment.fragment] for assignment in self.plan.tasks]
+            planned = [
+                state.fragment_states[assignment.fragment] for assignment in self.plan.assignments
+            ]
             if all(fragment_state.num_updates for fragment_state in planned):
                 self._invalidate()
 
@@ -122,7 +128,7 @@ class Scheduler:
         )
         if self._is_host_the_reducer:
             return assign_to_host(update_bytes, workers, self.membership.host)
-        return assign(update_bytes, workers, previous=self.plan.tasks)
+        return assign(update_bytes, workers, previous=self.plan.assignments)
 
     def _able_peers(self, peers: Sequence[PeerRecord]) -> dict[FragmentId, list[PeerId]]:
         missing = {record.peer: record.missing_fragments for record in peers if record.may_reduce}
@@ -151,7 +157,7 @@ class Scheduler:
         size = turn_size(len(self.membership.state.fragment_states))
         if len(trainers) <= size:
             return ()
-        remaining = set(self.plan.turns).intersection(trainers)
+        remaining = set(self.plan.current_trainers).intersection(trainers)
         if may_continue and 2 * len(remaining) > size:
             return tuple(sorted(remaining))
         self._turns.keep_only(self.membership.roster.peers)
@@ -212,7 +218,7 @@ class Scheduler:
             now: The time.
         """
         active = self.membership.active_trainers()
-        for update, senders in log.moves(entry):
+        for update, senders in log.updates_in(entry):
             module = module_of_fragment(update.fragment)
             suspect = self._disputes.add_update(
                 update.fragment,
@@ -230,7 +236,7 @@ class Scheduler:
     def largest_assignments(self) -> list[Assignment]:
         """Returns each reducer's assignment with the largest updates. Its speed is taken there."""
         states = self.membership.state.fragment_states
-        by_size = sorted(self.plan.tasks, key=lambda task: states[task.fragment].num_bytes)
+        by_size = sorted(self.plan.assignments, key=lambda task: states[task.fragment].num_bytes)
         return list({assignment.reducer: assignment for assignment in by_size}.values())
 
     def on_delay(

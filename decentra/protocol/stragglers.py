@@ -43,11 +43,11 @@ class StragglerPolicy(Generic[Source]):
 
     Attributes:
         max_wait_s: The longest wait.
-        began: When the previous round was closed, or else when the first source arrived.
+        round_began_at: When the previous round was closed, or else when the first source arrived.
     """
 
     max_wait_s: float
-    began: float = 0.0
+    round_began_at: float = 0.0
     # How often in a row each straggler was on time. This is kept while it is not its turn.
     _stragglers: dict[Source, int] = field(default_factory=dict)
     _started_at: dict[Source, float] = field(default_factory=dict)  # its last round's end
@@ -59,12 +59,12 @@ class StragglerPolicy(Generic[Source]):
         """Returns whether the round should go on with the sources that have arrived."""
         if not arrived:
             return False
-        return not self._awaited(expected, arrived) or now >= self.until(expected, arrived)
+        return not self._awaited(expected, arrived) or now >= self.deadline(expected, arrived)
 
-    def until(self, expected: Collection[Source], arrived: Mapping[Source, float]) -> float:
+    def deadline(self, expected: Collection[Source], arrived: Mapping[Source, float]) -> float:
         """Returns the time at which the round goes on without the missing sources."""
         awaited = self._awaited(expected, arrived)
-        since = max((self._start_of(source) for source in awaited), default=self.began)
+        since = max((self._start_of(source) for source in awaited), default=self.round_began_at)
         present = [source for source in expected if source in arrived]
         usual_s = sorted(map(self._usual_s, present))
         half = (len(expected) + 1) // 2
@@ -75,9 +75,9 @@ class StragglerPolicy(Generic[Source]):
             wait_s = max(wait_s, self._min_wait_s(awaited[0]))
         return since + min(self.max_wait_s, wait_s)
 
-    def add(self, source: Source, now: float) -> None:
+    def record_arrival(self, source: Source, now: float) -> None:
         """Records that a source has arrived, and whether it was on time."""
-        self.began = self.began or now
+        self.round_began_at = self.round_began_at or now
         duration_s = now - self._start_of(source)
         durations_s = self._durations_s.setdefault(source, [])
         durations_s.append(duration_s)
@@ -94,7 +94,7 @@ class StragglerPolicy(Generic[Source]):
             if self._stragglers[source] >= NUM_ON_TIME_TO_RECOVER:
                 del self._stragglers[source]
 
-    def close(
+    def close_round(
         self, expected: Collection[Source], arrived: Mapping[Source, float], now: float
     ) -> None:
         """Ends a round. The sources that were awaited in vain become stragglers."""
@@ -104,7 +104,7 @@ class StragglerPolicy(Generic[Source]):
             del self._started_at[source]
         for source in arrived:
             self._started_at[source] = now
-        self.began = now
+        self.round_began_at = now
 
     def forget(self, source: Source) -> None:
         """Drops what is known about a source that has left.
@@ -117,7 +117,7 @@ class StragglerPolicy(Generic[Source]):
         self._durations_s.pop(source, None)
 
     def _start_of(self, source: Source) -> float:
-        return self._started_at.get(source, self.began)
+        return self._started_at.get(source, self.round_began_at)
 
     def _min_wait_s(self, source: Source) -> float:
         """Returns how long one of two sources is awaited while the other's pace is unknown."""

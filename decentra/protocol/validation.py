@@ -41,11 +41,11 @@ def find_defect(state: RunState, report: UpdateReport) -> str | None:
     if len(report.tokens) != num_expected or not are_in_range:
         return f"expected the tokens of {num_expected} parts, got {len(report.tokens)}"
 
-    if not 0 <= report.step_share <= 1:
-        return f"expected a share of the step from 0 to 1, got {report.step_share}"
+    if not 0 <= report.step_fraction <= 1:
+        return f"expected a share of the step from 0 to 1, got {report.step_fraction}"
 
     limit = limits.limit_of(state.manifest, state.fragment_states[report.fragment])
-    excess = report.magnitude.over(limit)
+    excess = report.magnitude.ratio_to(limit)
     if excess > 1:
         return f"it is {excess:.3g} times as long as its limit"
 
@@ -104,7 +104,7 @@ def is_for_this_service(service: str, delta: IncludedDelta) -> bool:
 
     A host that was restored from an older copy may have lost the entry that made the delta void.
     """
-    return delta.stamp.service == service
+    return delta.stamp.service_process == service
 
 
 def is_open(state: RunState, fragment: FragmentId, delta: IncludedDelta) -> bool:

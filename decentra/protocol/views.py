@@ -62,7 +62,7 @@ class ViewFeed:
             return None
         change = replace(
             self._without_peers(),
-            is_change=True,
+            is_incremental=True,
             peers=tuple(records[peer] for peer in changed if peer in records),
             gone=tuple(peer for peer in changed if peer not in records),
             revoked=tuple(sorted(state.revoked)) if self._has_run_changed else (),
@@ -95,7 +95,7 @@ def merge_views(views: Sequence[SwarmView]) -> SwarmView:
         return views[0]
     newest: dict[PeerId, PeerView | None] = {}  # None: the peer is gone
     for view in views:
-        if not view.is_change:
+        if not view.is_incremental:
             newest.clear()
         newest.update({record.peer: record for record in view.peers})
         newest.update(dict.fromkeys(view.gone))
@@ -103,7 +103,7 @@ def merge_views(views: Sequence[SwarmView]) -> SwarmView:
         views[-1],
         peers=tuple(record for record in newest.values() if record is not None),
         gone=tuple(peer for peer, record in newest.items() if record is None),
-        is_change=all(view.is_change for view in views),
+        is_incremental=all(view.is_incremental for view in views),
         revoked=max((view.revoked for view in views), key=len),  # the list only grows
         shares=next((view.shares for view in reversed(views) if view.shares), ()),
     )
@@ -114,4 +114,4 @@ def split_view(view: SwarmView) -> Iterator[SwarmView]:
     yield replace(view, peers=view.peers[:PEERS_PER_MESSAGE])
     for first in range(PEERS_PER_MESSAGE, len(view.peers), PEERS_PER_MESSAGE):
         peers = view.peers[first : first + PEERS_PER_MESSAGE]
-        yield replace(view, peers=peers, gone=(), is_change=True, shares=())
+        yield replace(view, peers=peers, gone=(), is_incremental=True, shares=())

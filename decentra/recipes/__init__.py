@@ -7,8 +7,8 @@ and joins the run with a `decentra.SwarmCallback`. `finetune.py` is a complete e
 from decentra.data.rows import read_rows
 from decentra.recipes.finetuning_run import Run, fetch_run
 from decentra.recipes.rows import hold_out, warn_of_long_rows
-from decentra.runs.create_finetuning import create_run
-from decentra.runs.create_mixture import Sharing
+from decentra.runs.kinds.finetune import create_run
+from decentra.runs.kinds.finetune_experts import Sharing
 
 __all__ = [
     "Run",

@@ -20,18 +20,23 @@ from decentra.doctor.forecast import (
     SFT_MAX_LENGTH,
     Workload,
     activation_bytes,
-    usual_workload,
+    default_workload,
 )
 from decentra.doctor.machine import free_memory_bytes
 from decentra.errors import ConfigError
-from decentra.hf.hub import folder_of, weights_folder
-from decentra.hf.pretrained import config_of
-from decentra.hf.tokenizer import PLAIN_TEMPLATE, differences, load_tokenizer, try_template
+from decentra.hf.hub import download_weights, resolve_model
+from decentra.hf.pretrained import load_model_config
+from decentra.hf.tokenizer import (
+    PLAIN_TEMPLATE,
+    check_chat_template,
+    find_tokenizer_differences,
+    load_tokenizer,
+)
 from decentra.recipes.rows import chats_in, estimate_max_tokens, is_plain_text
-from decentra.runs.cache import fetched_model, missing_files, model_folder
-from decentra.runs.create_finetuning import DenseLoader
-from decentra.runs.create_mixture import ExpertsLoader
-from decentra.runs.export_experts import FinetuningLoader
+from decentra.runs.cache import cached_manifest, missing_files, model_folder
+from decentra.runs.kinds.base import FinetuningLoader
+from decentra.runs.kinds.finetune import DenseLoader
+from decentra.runs.kinds.finetune_experts import ExpertsLoader
 from decentra.runs.run_dir import read_invite
 from decentra.runs.sft_arguments import check_arguments
 from decentra.runs.size_check import check_size, max_weights_bytes
@@ -83,7 +88,7 @@ class Run:
             ConfigError: The model does not fit this machine. No weights were fetched then.
             IntegrityError: The model is not the one that the run announces.
         """
-        check_size(self.manifest, config_of(self._loader.source))
+        check_size(self.manifest, load_model_config(self._loader.source))
         if workload is None:
             workload = self.workload(None, self.arguments(None, {}))
         return self._loader.load(workload, bits, arguments)
@@ -107,7 +112,7 @@ class Run:
         """Fetches the model's frozen weights from the host or the Hub."""
         if missing_files(self.manifest, self.folder):
             _fetch_in_subprocess(self.invite, "--weights")
-        weights_folder(self._loader.source, max_weights_bytes(self.manifest))
+        download_weights(self._loader.source, max_weights_bytes(self.manifest))
 
     # ------------------------------------------------------------ the tokenizer
 
@@ -122,14 +127,14 @@ class Run:
             IntegrityError: The tokenizer or the template exceeds the limits.
         """
         if rows is not None and not is_plain_text(rows):
-            try_template(self._tokenizer, chats_in(rows), len(rows))
+            check_chat_template(self._tokenizer, chats_in(rows), len(rows))
         return self._tokenizer
 
     def tokenizer_warning(self) -> str:
         """Returns a warning if the run's tokenizer differs from the one on the Hub, else ""."""
         if self._hub_folder is None:
             return ""
-        names = differences(self.folder, self._hub_folder)
+        names = find_tokenizer_differences(self.folder, self._hub_folder)
         if not names:
             return ""
         return (
@@ -142,7 +147,7 @@ class Run:
     def _hub_folder(self) -> Path | None:
         if self.manifest.hub is None:
             return None
-        folder, _ = folder_of(self.manifest.hub, with_weights=False)
+        folder, _ = resolve_model(self.manifest.hub, with_weights=False)
         return folder
 
     @cached_property
@@ -226,7 +231,7 @@ class Run:
             length = min(length or max_row_tokens, max_row_tokens)
         batch_size = arguments.get("per_device_train_batch_size", SFT_BATCH_SIZE)
         return replace(
-            usual_workload(self.manifest),
+            default_workload(self.manifest),
             num_experts=num_experts or self.manifest.experts_per_peer,
             step_tokens=batch_size * (length or SFT_MAX_LENGTH),
             is_checkpointed=any(arguments.get(key) for key in _CHECKPOINTING_KEYS),
@@ -247,10 +252,10 @@ def fetch_run(invite: str | Path, *, trust_tokenizer: bool = False) -> Run:
     """
     invite = os.fspath(invite)
     run_id = read_invite(invite).run_id
-    manifest = fetched_model(run_id)
+    manifest = cached_manifest(run_id)
     if manifest is None:
         _fetch_in_subprocess(invite)
-        manifest = fetched_model(run_id)
+        manifest = cached_manifest(run_id)
     assert manifest is not None
     if not manifest.kind.is_finetuning:
         raise ConfigError(

@@ -14,18 +14,18 @@ import torch
 from torch import Tensor, nn
 
 from decentra.config import DataSpec, Manifest, PeerConfig, TrainSpec
-from decentra.data.domains import embedded_domain, embedded_domains
-from decentra.data.tokens import BYTES, TOKENIZER_FILE, Tokenizer, load_tokenizer
-from decentra.data.windows import source_for
+from decentra.data.domains import embedded_domain_names, read_embedded_domain
+from decentra.data.tokens import BYTE_TOKENIZER, TOKENIZER_FILE, Tokenizer, load_tokenizer
+from decentra.data.windows import make_window_sampler
 from decentra.errors import ConfigError, TrainingError
-from decentra.hf.tokenizer import try_tokenizer_file
+from decentra.hf.tokenizer import check_tokenizer_file
 from decentra.ids import PeerId
 from decentra.models.evaluate import evaluate
 from decentra.models.experts import tokens_per_expert
 from decentra.models.optimizer import make_optimizer
 from decentra.models.scratch import training_loss
 from decentra.runs.cache import model_folder
-from decentra.runs.create_pretraining import load_pretraining_model
+from decentra.runs.kinds.pretrain import load_pretraining_model
 from decentra.runs.loading import default_device
 from decentra.swarm.swarm import Swarm
 
@@ -38,9 +38,9 @@ MIN_LR_FACTOR = 0.1  # at the end of the decay
 def _load_run_tokenizer(manifest: Manifest) -> Tokenizer:
     digest = manifest.data.tokenizer
     if digest is None:
-        return BYTES
+        return BYTE_TOKENIZER
     tokenizer = load_tokenizer(model_folder(manifest.run_id()) / TOKENIZER_FILE, digest)
-    try_tokenizer_file(tokenizer.data)
+    check_tokenizer_file(tokenizer.data)
     return tokenizer
 
 
@@ -116,7 +116,7 @@ def backward(model: nn.Module, tokens_BT1: Tensor, train: TrainSpec) -> float | 
     return None
 
 
-def update(optimizer: torch.optim.Optimizer, lr: float) -> None:
+def optimizer_step(optimizer: torch.optim.Optimizer, lr: float) -> None:
     """Makes an optimizer step with this learning rate."""
     for group in optimizer.param_groups:
         group["lr"] = lr
@@ -129,8 +129,10 @@ class _HeldOutLoss:
     def __init__(self, model: nn.Module, data: DataSpec, tokenizer: Tokenizer) -> None:
         self._model = model
         self._seq_len = data.seq_len
-        names = [name for name in data.domains if name in embedded_domains()]
-        self._texts = [tokenizer.encode(embedded_domain(name, data).held_out) for name in names]
+        names = [name for name in data.domains if name in embedded_domain_names()]
+        self._texts = [
+            tokenizer.encode(read_embedded_domain(name, data).held_out) for name in names
+        ]
 
     @property
     def has_texts(self) -> bool:
@@ -191,17 +193,17 @@ def train(
     device = resolve_device(config.device)
     tokenizer = _load_run_tokenizer(manifest)
     # Each process draws its own order, so a restart does not read the same text first again.
-    source = source_for(manifest, config, PeerId(os.urandom(8).hex()), tokenizer)
+    source = make_window_sampler(manifest, config, PeerId(os.urandom(8).hex()), tokenizer)
     model = load_pretraining_model(manifest, config, device).train()
     optimizer = optimizer_for(model, manifest)
     held_out_loss = _HeldOutLoss(model, manifest.data, tokenizer)
-    first_loss = None
+    initial_held_out_loss = None
     if held_out_loss.has_texts and not manifest.model.is_pretrained:
-        first_loss = held_out_loss()
+        initial_held_out_loss = held_out_loss()
 
     tracker = _LossTracker()
     with join(model, optimizer) as swarm:
-        swarm.first_loss = first_loss
+        swarm.initial_held_out_loss = initial_held_out_loss
         batches = map(source.next_batch, repeat(manifest.train.batch_size))
         for batch_BT1 in swarm.batches(batches, config.max_steps):
             metrics = swarm.metrics()
@@ -215,10 +217,10 @@ def train(
             tracker.add(loss)
             swarm.loss = tracker.mean_loss
             swarm.expert_tokens = dict(enumerate(tokens_per_expert(model)))
-            update(optimizer, lr)  # the swarm exchanges weights in a hook after the step
+            optimizer_step(optimizer, lr)  # the swarm exchanges weights in a hook after the step
             on_step(tracker.num_steps, tracker.mean_loss)
             if held_out_loss.has_texts:
-                swarm.measure(held_out_loss)
+                swarm.evaluate(held_out_loss)
     if held_out_loss.has_texts:
-        swarm.measure(held_out_loss)
+        swarm.evaluate(held_out_loss)
     return swarm

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from decentra.config import Manifest, PeerConfig
 from decentra.errors import ConfigError, DecentraError, is_raised_by_decentra
 from decentra.ipc.sidecar import ABORT_TIMEOUT_S, DEFAULT_NAME, SidecarProcess
-from decentra.monitoring.terminal import size
+from decentra.monitoring.terminal import format_bytes
 from decentra.recipes.finetuning_run import fetch_run
 from decentra.runs.peer_state import expected_share_size
 from decentra.runtime import interrupts
@@ -78,7 +78,7 @@ class _ProgressPrinter:
         metrics = {} if swarm is None else swarm.metrics()
         if "swarm/rounds" in metrics:
             line += f"; rounds {metrics['swarm/rounds']:.0f}, peers {metrics['swarm/peers']:.0f}"
-            line += f", {size(metrics['swarm/sent_bytes'])} sent"
+            line += f", {format_bytes(metrics['swarm/sent_bytes'])} sent"
         _print(line)
 
 
@@ -191,7 +191,7 @@ def _finetune(
             swarm = callback.swarm
             assert swarm is not None
             if trainer.eval_dataset is not None:
-                swarm.measure(lambda: float(trainer.evaluate()["eval_loss"]))
+                swarm.evaluate(lambda: float(trainer.evaluate()["eval_loss"]))
     except (ValueError, TypeError, LookupError, AttributeError) as error:
         if is_raised_by_decentra(error):
             raise  # a bug of ours, not arguments or rows that TRL cannot use

@@ -23,15 +23,22 @@ from decentra.averaging.client import AveragingClient
 from decentra.config import Manifest, PeerConfig, manifest_from_bytes
 from decentra.config.peer import MAX_NAME_CHARS
 from decentra.doctor.forecast import FLOAT_BYTES
-from decentra.doctor.machine import check_room
-from decentra.errors import AlreadyHere, ConfigError, DecentraError, Revoked, RunOver, Unreachable
+from decentra.doctor.machine import check_resources
+from decentra.errors import (
+    ConfigError,
+    DecentraError,
+    DuplicateProcess,
+    Revoked,
+    RunOver,
+    Unreachable,
+)
 from decentra.fragments.layout import Layout, unpack_layout
 from decentra.gossip.exchange import Exchange
-from decentra.gossip.messages import Get
+from decentra.gossip.messages import FetchRequest
 from decentra.ids import PeerId, RunId, digest_of
 from decentra.protocol.messages import Role
 from decentra.runs.peer_state import KEY_FILE
-from decentra.runtime.system import Events, backoff
+from decentra.runtime.system import EventSink, backoff
 from decentra.storage.files import Folder
 from decentra.transport.hostnames import split_address
 
@@ -60,7 +67,7 @@ HOST = PeerId("the host")  # stands for the host's storage peer, when reached th
 T = TypeVar("T")
 
 
-def own_name() -> str:
+def default_peer_name() -> str:
     """Returns a peer's default name: its user's, or its machine's if the user's is generic."""
     with suppress(OSError, KeyError, ImportError):  # a container's user may have no name
         user = getpass.getuser()
@@ -70,7 +77,7 @@ def own_name() -> str:
     return PeerConfig(name=machine[:MAX_NAME_CHARS] or None).peer_name
 
 
-async def retry(request: Callable[[], Awaitable[T]], patience_s: float, events: Events) -> T:
+async def retry(request: Callable[[], Awaitable[T]], retry_for_s: float, events: EventSink) -> T:
     """Repeats a request to the host, with backoff, and returns its result.
 
     Args:
@@ -82,12 +89,12 @@ async def retry(request: Callable[[], Awaitable[T]], patience_s: float, events: 
         Unreachable: The host still does not answer.
         AlreadyHere: The host still takes an earlier process of this peer for a running one.
     """
-    deadline = time.monotonic() + patience_s
+    deadline = time.monotonic() + retry_for_s
     pauses_s = backoff(MIN_RETRY_PAUSE_S, MAX_RETRY_PAUSE_S)
     while True:
         try:
             return await request()
-        except (Unreachable, AlreadyHere) as error:
+        except (Unreachable, DuplicateProcess) as error:
             if time.monotonic() > deadline:
                 raise
             events.emit("waiting", reason=f"{error}; trying again")
@@ -119,7 +126,7 @@ class RunAccess:
     trust: TrustChain
     client: AveragingClient
     process: str
-    was_peer: bool = False
+    is_returning: bool = False
 
 
 async def open_access(
@@ -127,8 +134,8 @@ async def open_access(
     invite: Invite,
     config: PeerConfig,
     root: Path,
-    events: Events,
-    patience_s: float,
+    events: EventSink,
+    retry_for_s: float,
 ) -> RunAccess:
     """Fetches and verifies a run's manifest, and gets this peer admitted.
 
@@ -143,7 +150,7 @@ async def open_access(
         patience_s: How long to retry.
 
     Raises:
-        Refused: The service does not admit this peer. Only `AlreadyHere` is retried.
+        Refused: The service does not admit this peer. Only `DuplicateProcess` is retried.
         Unreachable: The service does not answer.
         ConfigError: The run does not fit this machine.
     """
@@ -169,7 +176,7 @@ async def open_access(
             await client.join(
                 Role(config.role), process, config.peer_name, is_returning=is_returning
             )
-        except (Revoked, RunOver, AlreadyHere):
+        except (Revoked, RunOver, DuplicateProcess):
             raise
         except DecentraError as error:
             if stored_manifest is None or not is_returning:
@@ -180,12 +187,12 @@ async def open_access(
         folder.replace(CREDENTIALS_FILE, client.credentials)
         return manifest
 
-    manifest = await retry(join, patience_s, events)
+    manifest = await retry(join, retry_for_s, events)
     if stored_manifest is None:  # a returning peer has its weights on disk already
         size = manifest.model.size
-        check_room(manifest, root, size.logged_bytes, FLOAT_BYTES * size.logged_dense)
+        check_resources(manifest, root, size.logged_bytes, FLOAT_BYTES * size.logged_dense)
     fetch_layout = partial(_fetch_layout, manifest, client, folder)
-    layout = await retry(fetch_layout, patience_s, events)
+    layout = await retry(fetch_layout, retry_for_s, events)
     return RunAccess(
         invite=invite,
         manifest=manifest,
@@ -194,7 +201,7 @@ async def open_access(
         trust=trust,
         client=client,
         process=process,
-        was_peer=is_returning,
+        is_returning=is_returning,
     )
 
 
@@ -210,7 +217,9 @@ async def _fetch_layout(manifest: Manifest, client: AveragingClient, folder: Fol
     """Returns the layout from the peer's folder, or else from the host."""
     data = folder.read(LAYOUT_FILE) or b""
     if digest_of(data) != manifest.layout_digest:
-        data = await files_of_host(client).fetch(Get(manifest.layout_digest), MAX_LAYOUT_BYTES)
+        data = await host_exchange(client).fetch(
+            FetchRequest(manifest.layout_digest), MAX_LAYOUT_BYTES
+        )
         folder.replace(LAYOUT_FILE, data)
     return unpack_layout(data, manifest)
 
@@ -255,16 +264,16 @@ class PeerNetwork:
             raise Unreachable("this peer reaches the host only")
         return await self._client.open_tunnel(), True
 
-    def give_back(self, peer: PeerId, stream: Any) -> None:
+    def release(self, peer: PeerId, stream: Any) -> None:
         """Keeps a p2p stream for reuse, and closes a tunnel."""
         is_p2p = hasattr(stream, "is_open")
         if self.gossip is not None and is_p2p:
-            self.gossip.give_back(peer, stream)
+            self.gossip.release(peer, stream)
         else:
             stream.abort()
 
 
-def files_of_host(client: AveragingClient) -> Exchange:
+def host_exchange(client: AveragingClient) -> Exchange:
     """Returns an exchange that only fetches from the host, through the tunnel."""
     return Exchange(
         me=PeerId("reader"),
@@ -281,7 +290,7 @@ async def gossip_network(
     root: Path,
     invite: Invite,
     config: PeerConfig,
-    events: Events,
+    events: EventSink,
 ) -> AsyncIterator[GossipNetwork]:
     """Runs this peer's p2p node, and saves the peers that it knows for its next start.
 
@@ -324,7 +333,7 @@ def _read_known_peers(folder: Folder) -> list[str]:
     return [address for address in addresses if isinstance(address, str)]
 
 
-async def follow_service(access: RunAccess, node: GossipNode, events: Events) -> None:
+async def track_service_address(access: RunAccess, node: GossipNode, events: EventSink) -> None:
     """Keeps the client's addresses of the averaging service current, until it is cancelled.
 
     The service may have moved since the invite was made, so its address is looked up in the DHT.

@@ -32,7 +32,7 @@ def missing_files(manifest: Manifest, folder: Path) -> list[str]:
     return [name for name in files_to_fetch(manifest) if not (folder / name).is_file()]
 
 
-def fetched_model(run: RunId) -> Manifest | None:
+def cached_manifest(run: RunId) -> Manifest | None:
     """Returns the run's manifest if all small files of its model are cached, else None."""
     folder = model_folder(run)
     try:

@@ -1,7 +1,7 @@
 """Creates the folder of a run, in the steps that all kinds of run share. No network.
 
 Each kind calls `new_run`, combines the user's rules with its own into a draft manifest
-(`draft_of`), and passes the draft and the initial weights to `write_run`.
+(`draft_manifest`), and passes the draft and the initial weights to `write_run`.
 """
 
 from __future__ import annotations
@@ -24,17 +24,17 @@ from torch import Tensor
 
 from decentra.auth.keys import Keypair, save_key
 from decentra.config import Manifest, ModelSize, RunKind, load_toml, parse_config
-from decentra.doctor.forecast import for_home_lines, with_log_sizes
+from decentra.doctor.forecast import with_log_sizes, with_round_defaults
 from decentra.errors import ConfigError
-from decentra.fragments.flatten import scatter, view_of
+from decentra.fragments.flatten import rows_of_slot, slot_views
 from decentra.fragments.layout import Fragment, Layout, pack_layout, unpack_layout
-from decentra.fragments.raw import float_view
+from decentra.fragments.vectors import as_bytes
 from decentra.hf import gate
-from decentra.hf.companions import PART_BYTES, pack
-from decentra.hf.result import FROZEN
+from decentra.hf.companions import PART_BYTES, split_into_blobs
+from decentra.hf.export import FROZEN_WEIGHTS_FILE
 from decentra.ids import EXPERTS, Buffer, Digest, ModuleId, digest_of, experts_of
 from decentra.runs.run_dir import MANIFEST_FILE, RunDir
-from decentra.storage.files import Blobs, Folder
+from decentra.storage.files import BlobStore, Folder
 
 NONCE_BITS = 53  # a JSON number holds this many exactly
 
@@ -83,7 +83,7 @@ def read_rules(run: RunDir, source: Path | None = None) -> Manifest:
     return Manifest(name=run.root.resolve().name[:64] or "run")
 
 
-def draft_of(rules: Manifest, derived: Sequence[str], settings: Sequence[str]) -> Manifest:
+def draft_manifest(rules: Manifest, derived: Sequence[str], settings: Sequence[str]) -> Manifest:
     """Applies settings to the rules. The result still lacks its digests and sizes.
 
     Args:
@@ -156,7 +156,7 @@ def _without_nulls(table: dict[str, Any]) -> dict[str, Any]:
 
 
 @dataclass(frozen=True)
-class FirstWeights:
+class InitialWeights:
     """The tensors with which a run begins.
 
     Attributes:
@@ -170,7 +170,7 @@ class FirstWeights:
     shapes: Mapping[str, tuple[int, ...]]
     modules: Mapping[str, ModuleId]
     vector: Callable[[Fragment], Tensor]
-    frozen_values: Mapping[str, str] = field(default_factory=dict)
+    frozen_samples: Mapping[str, str] = field(default_factory=dict)
     others: Mapping[str, Tensor] = field(default_factory=dict)
 
     @property
@@ -203,8 +203,8 @@ class FirstWeights:
 def read_fragment(read: Callable[[str], Tensor], fragment: Fragment) -> Tensor:
     """Returns a fragment's values, fp32 [N]. `read` returns one complete tensor by name."""
     flat_N = torch.empty(fragment.num_elements)
-    for slot, values in scatter(flat_N, fragment):
-        values.copy_(view_of(read(slot.name), slot))
+    for slot, values in slot_views(flat_N, fragment):
+        values.copy_(rows_of_slot(read(slot.name), slot))
     return flat_N
 
 
@@ -213,9 +213,9 @@ def zero_fragment(fragment: Fragment) -> Tensor:
     return torch.zeros(fragment.num_elements)
 
 
-def describe(
+def add_layout(
     draft: Manifest,
-    weights: FirstWeights,
+    weights: InitialWeights,
     size: ModelSize,
 ) -> tuple[Manifest, Layout, bytes]:
     """Adds the layout and the sizes of a model to a draft. It writes nothing.
@@ -229,7 +229,7 @@ def describe(
     if draft.kind is not RunKind.PRETRAIN and draft.model.config:
         raise ConfigError("init: model.config is for runs from scratch; this model has its shape")
     tensors = [(name, shape, weights.modules[name]) for name, shape in weights.shapes.items()]
-    layout_file = pack_layout(tensors, weights.frozen_values)
+    layout_file = pack_layout(tensors, weights.frozen_samples)
 
     raw = draft.model_dump()
     raw["model"]["layout"] = digest_of(layout_file)
@@ -249,7 +249,7 @@ class _GenesisWriter:
 
     def __init__(self, run: RunDir) -> None:
         self._run = run
-        self._blobs = Blobs(run.genesis)
+        self._blobs = BlobStore(run.genesis)
         self.file_parts: dict[str, tuple[Digest, ...]] = {}
         self.file_sizes: dict[str, int] = {}
 
@@ -260,7 +260,7 @@ class _GenesisWriter:
         return digest
 
     def add_small_files(self, files: Mapping[str, bytes]) -> None:
-        digests, parts = pack(files)
+        digests, parts = split_into_blobs(files)
         for part in parts.values():
             self.add_blob(part)
         self.file_parts |= digests
@@ -278,15 +278,15 @@ class _GenesisWriter:
     def add_frozen_tensors(self, tensors: Mapping[str, Tensor]) -> None:
         copies = {name: tensor.cpu().contiguous().clone() for name, tensor in tensors.items()}
         with tempfile.TemporaryDirectory(dir=self._run.root) as scratch:
-            path = Path(scratch) / FROZEN
+            path = Path(scratch) / FROZEN_WEIGHTS_FILE
             safetensors.torch.save_file(copies, path)
-            self.add_large_file(FROZEN, path)
+            self.add_large_file(FROZEN_WEIGHTS_FILE, path)
 
 
 def write_run(
     run: RunDir,
     draft: Manifest,
-    weights: FirstWeights,
+    weights: InitialWeights,
     size: ModelSize,
     files: Mapping[str, bytes | Path],
     *,
@@ -296,7 +296,7 @@ def write_run(
 
     Args:
         run: The run's folder, from `new_run`.
-        draft: Its rules, from `draft_of`.
+        draft: Its rules, from `draft_manifest`.
         weights: Its initial weights.
         size: The size of its model.
         files: The files that peers get with the model, by name: their contents or their path.
@@ -312,10 +312,10 @@ def write_run(
     large_files = {}
     for name, file in files.items():
         if isinstance(file, bytes):
-            small_files[name] = gate.admit(name, file)
+            small_files[name] = gate.sanitize(name, file)
         else:
             large_files[name] = file
-    manifest, layout, layout_file = describe(draft, weights, size)
+    manifest, layout, layout_file = add_layout(draft, weights, size)
 
     run.root.mkdir(parents=True, exist_ok=True)
     if not run.toml.exists():
@@ -323,7 +323,7 @@ def write_run(
     writer = _GenesisWriter(run)
     genesis = {}
     for fragment in _with_progress_bar(layout):
-        genesis[fragment.id] = writer.add_blob(float_view(weights.vector(fragment)))
+        genesis[fragment.id] = writer.add_blob(as_bytes(weights.vector(fragment)))
     for data in (layout_file, *blobs):
         writer.add_blob(data)
     writer.add_small_files(small_files)
@@ -332,7 +332,7 @@ def write_run(
     if weights.others:
         writer.add_frozen_tensors(weights.others)
 
-    raw = for_home_lines(manifest, layout).model_dump()
+    raw = with_round_defaults(manifest, layout).model_dump()
     raw["nonce"] = secrets.randbits(NONCE_BITS)
     raw["genesis"] = genesis
     raw["files"] = writer.file_parts

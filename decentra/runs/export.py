@@ -12,20 +12,15 @@ from typing import Any
 from decentra.auth.invite import Invite
 from decentra.config import Manifest, RunKind
 from decentra.doctor.forecast import FLOAT_BYTES
-from decentra.doctor.machine import check_room
+from decentra.doctor.machine import check_resources
 from decentra.errors import ConfigError, RejectedPayload, Unreachable
-from decentra.hf.pretrained import config_of
-from decentra.hf.result import FROZEN, copy_model
-from decentra.hf.tokenizer import try_template_files
-from decentra.models.ensemble import PEERS
+from decentra.hf.export import FROZEN_WEIGHTS_FILE, copy_model
+from decentra.hf.pretrained import load_model_config
+from decentra.hf.tokenizer import check_chat_template_files
+from decentra.models.ensemble import PERSONALISED_FOLDER
 from decentra.protocol import log
 from decentra.protocol.messages import Role
 from decentra.protocol.names import Subject
-from decentra.runs.create_custom import ModuleExporter
-from decentra.runs.create_finetuning import DenseExporter
-from decentra.runs.create_mixture import ExpertsExporter
-from decentra.runs.create_pretraining import PretrainingExporter
-from decentra.runs.export_experts import Exporter, MergingExporter, Personalisation, Trained
 from decentra.runs.fetch import fetch_model
 from decentra.runs.fetch_weights import (
     FetchedWeights,
@@ -34,9 +29,14 @@ from decentra.runs.fetch_weights import (
     fetch_offsets,
     reset_experts,
 )
+from decentra.runs.kinds.base import Exporter, MergingExporter, Personalisation, TrainedModel
+from decentra.runs.kinds.custom import ModuleExporter
+from decentra.runs.kinds.finetune import DenseExporter
+from decentra.runs.kinds.finetune_experts import ExpertsExporter
+from decentra.runs.kinds.pretrain import PretrainingExporter
 from decentra.runs.reader import RunReader, open_reader
 from decentra.runs.size_check import check_size
-from decentra.runs.weight_average import state_of
+from decentra.runs.weight_average import to_state_dict
 from decentra.storage.output_folder import OutputFolder
 from decentra.storage.personalised import PersonalisedWeights
 
@@ -72,7 +72,7 @@ async def pull(
     is_merged: bool = False,
     is_last: bool = False,
     peer: str | None = None,
-    is_whole: bool = False,
+    is_ensemble: bool = False,
     without: Sequence[str] = (),
 ) -> dict[str, Any]:
     """Writes a run's model as a folder. Every download is verified against its digest.
@@ -83,7 +83,7 @@ async def pull(
         is_merged: Merge the adapter into its base model.
         is_last: Take the newest weights. A pretraining run otherwise gives the mean of the last.
         peer: Take the personalised weights of this peer, given by its name or id.
-        is_whole: Also write the personalised weights of all peers, as an ensemble.
+        is_ensemble: Also write the personalised weights of all peers, as an ensemble.
         without: Peers whose experts are reset to those of the base model.
 
     Returns:
@@ -100,7 +100,7 @@ async def pull(
         is_merged=is_merged,
         is_last=is_last,
         peer=peer,
-        is_ensemble=is_whole,
+        is_ensemble=is_ensemble,
         without=without,
     )
     async with open_reader(invite) as reader:
@@ -111,13 +111,13 @@ async def pull(
         weights_bytes = manifest.model.size.logged_bytes
         num_models = 1 + len(personalised) if options.is_ensemble else 1
         disk_bytes = num_models * (weights_bytes + manifest.file_bytes)
-        check_room(manifest, target, disk_bytes, weights_bytes)
+        check_resources(manifest, target, disk_bytes, weights_bytes)
         with output.replacing() as folder:
             details = await _export(reader, options, personalised, folder)
     return {
         "ok": True,
         "dir": str(target),
-        "versions": sorted(personalised),
+        "personalised": sorted(personalised),
         "run": manifest.run_id(),
         "is_adapter": manifest.is_adapter and not is_merged,
         **details,
@@ -152,7 +152,7 @@ async def _export(
         trained = replace(trained, lineage=await _lineage(reader, details))
     # The exporter writes in this thread, because that is where Ctrl-C arrives.
     if options.is_merged:
-        await _write_merged(options.invite, folder, trained)
+        await export_merged(options.invite, folder, trained)
         details["base"] = None
     else:
         base = await _provide_base_model(reader.manifest, options, folder)
@@ -226,7 +226,7 @@ async def _wait_for_last_rounds(reader: RunReader) -> None:
     deadline = time.monotonic() + LAST_ROUNDS_TIMEOUT_S
     has_notified = False
     while time.monotonic() < deadline:
-        swarm, _ = await reader.client.status(with_figures=False)
+        swarm, _ = await reader.client.status(with_counters=False)
         if not swarm.is_stopping or swarm.is_over:
             return
         if not has_notified:
@@ -250,20 +250,22 @@ def _position_in_log(weights: FetchedWeights) -> dict[str, Any]:
     }
 
 
-async def _fetch_companions(reader: RunReader, weights: FetchedWeights, folder: Path) -> Trained:
+async def _fetch_companions(
+    reader: RunReader, weights: FetchedWeights, folder: Path
+) -> TrainedModel:
     """Fetches the files that go with the weights. Frozen tensors are saved beside `folder`."""
-    state = state_of(weights.layout, weights.vectors)
+    state = to_state_dict(weights.layout, weights.vectors)
     files = await reader.small_files()
-    try_template_files(files)
+    check_chat_template_files(files)
     frozen = None
-    if FROZEN in reader.manifest.files:
-        frozen = folder.with_name(FROZEN)
-        await reader.save_large_file(FROZEN, frozen)
-    return Trained(reader.manifest, files, state, frozen)
+    if FROZEN_WEIGHTS_FILE in reader.manifest.files:
+        frozen = folder.with_name(FROZEN_WEIGHTS_FILE)
+        await reader.save_large_file(FROZEN_WEIGHTS_FILE, frozen)
+    return TrainedModel(reader.manifest, files, state, frozen)
 
 
 async def _lineage(reader: RunReader, details: Mapping[str, Any]) -> dict[str, Any]:
-    swarm, counts = await reader.client.status(with_figures=False)
+    swarm, counts = await reader.client.status(with_counters=False)
     run = {
         "id": reader.manifest.run_id(),
         "name": reader.manifest.name,
@@ -286,7 +288,7 @@ async def _provide_base_model(
     return str(options.target / BASE_FOLDER)
 
 
-async def _write_merged(invite: Invite, folder: Path, trained: Trained) -> None:
+async def export_merged(invite: Invite, folder: Path, trained: TrainedModel) -> None:
     """Checks the size of the base model before it is downloaded, and merges the adapter into it."""
     manifest = trained.manifest
     exporter = EXPORTERS[manifest.kind]
@@ -294,19 +296,19 @@ async def _write_merged(invite: Invite, folder: Path, trained: Trained) -> None:
     size = manifest.model.size
     model_bytes = 2 * (size.dense_parameters + size.expert_parameters)  # in 16 bits
     memory_bytes = model_bytes if exporter.merges_in_memory else 0
-    check_room(manifest, folder, model_bytes, memory_bytes)
+    check_resources(manifest, folder, model_bytes, memory_bytes)
 
     base = manifest.hub
     if base is None:
         base = str(await fetch_model(invite, with_weights=True))
-    check_size(manifest, config_of(base))
+    check_size(manifest, load_model_config(base))
     exporter.write_merged(folder, trained, base)
 
 
 async def _write_ensemble(
     reader: RunReader,
     folder: Path,
-    trained: Trained,
+    trained: TrainedModel,
     weights: FetchedWeights,
     personalised: Mapping[str, PersonalisedWeights],
     *,
@@ -321,6 +323,6 @@ async def _write_ensemble(
             what = f"reading the personalised weights of {name}, which are left out"
             reader.events.emit("operation-failed", what=what, reason=str(error))
             continue
-        (folder / PEERS).mkdir(exist_ok=True)
+        (folder / PERSONALISED_FOLDER).mkdir(exist_ok=True)
         personalisation = Personalisation(name, weights.layout, weights.vectors, offsets)
-        exporter.write_personalised(folder / PEERS, trained, personalisation, base)
+        exporter.write_personalised(folder / PERSONALISED_FOLDER, trained, personalisation, base)

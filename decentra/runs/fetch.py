@@ -17,14 +17,14 @@ from filelock import FileLock, Timeout
 from decentra.auth.invite import Invite
 from decentra.config import RunKind
 from decentra.doctor.forecast import FLOAT_BYTES
-from decentra.doctor.machine import check_room
+from decentra.doctor.machine import check_resources
 from decentra.errors import ConfigError
 from decentra.hf import gate
-from decentra.hf.files import INDEX
+from decentra.hf.files import INDEX_FILE
 from decentra.ipc.messages import FilesFetched, send_to_trainer
 from decentra.monitoring.logs import LogEvents
 from decentra.runs.access import retry
-from decentra.runs.cache import MODEL_MANIFEST, fetched_model, missing_files, model_folder
+from decentra.runs.cache import MODEL_MANIFEST, cached_manifest, missing_files, model_folder
 from decentra.runs.reader import RunReader, open_reader
 from decentra.storage.files import Folder
 
@@ -33,7 +33,7 @@ LOCK_POLL_S = 0.2
 
 
 async def fetch_model(
-    invite: Invite, patience_s: float = 0.0, *, with_weights: bool = False
+    invite: Invite, retry_for_s: float = 0.0, *, with_weights: bool = False
 ) -> Path:
     """Fetches the files of a run's model, unless they are cached.
 
@@ -51,30 +51,30 @@ async def fetch_model(
         IntegrityError: A file contradicts the manifest.
     """
     events = LogEvents(run=invite.run_id[:8])
-    return await retry(partial(_fill_cache, invite, with_weights=with_weights), patience_s, events)
+    return await retry(partial(_fill_cache, invite, with_weights=with_weights), retry_for_s, events)
 
 
-async def bring_files(invite: Invite, line: int, patience_s: float) -> None:
+async def fetch_for_trainer(invite: Invite, socket_fd: int, retry_for_s: float) -> None:
     """Fetches what the trainer needs to start, and then notifies the trainer.
 
     Args:
         invite: Leads to the run.
-        line: The file descriptor of the sidecar's channel to the trainer.
+        socket_fd: The file descriptor of the sidecar's channel to the trainer.
         patience_s: How long to retry while the host does not answer.
     """
-    await fetch_model(invite, patience_s)
-    manifest = fetched_model(invite.run_id)
+    await fetch_model(invite, retry_for_s)
+    manifest = cached_manifest(invite.run_id)
     if manifest is not None and manifest.kind is RunKind.PRETRAIN:
         # The frozen weights of such a run are a few buffers at most.
-        await fetch_model(invite, patience_s, with_weights=True)
-    send_to_trainer(line, FilesFetched())
+        await fetch_model(invite, retry_for_s, with_weights=True)
+    send_to_trainer(socket_fd, FilesFetched())
 
 
 async def _fill_cache(invite: Invite, *, with_weights: bool) -> Path:
     folder = model_folder(invite.run_id)
     folder.mkdir(parents=True, exist_ok=True)
     async with _locked(folder.with_suffix(".lock")):
-        manifest = fetched_model(invite.run_id)
+        manifest = cached_manifest(invite.run_id)
         if manifest is None or (with_weights and missing_files(manifest, folder)):
             async with open_reader(invite) as reader:
                 await _download(reader, folder, with_weights=with_weights)
@@ -86,14 +86,14 @@ async def _download(reader: RunReader, folder: Path, *, with_weights: bool) -> N
     missing = missing_files(manifest, folder)
     disk_bytes = sum(manifest.file_sizes.get(name, 0) for name in missing)
     memory_bytes = FLOAT_BYTES * manifest.model.size.logged_dense
-    check_room(manifest, folder, disk_bytes, memory_bytes)
+    check_resources(manifest, folder, disk_bytes, memory_bytes)
 
     gate.write(folder, await reader.small_files())
     Folder(folder.parent).replace(MODEL_MANIFEST, manifest.canonical_bytes())
     if not with_weights:
         return
-    if INDEX in missing:
-        Folder(folder).replace(INDEX, await reader.small_file(INDEX))
+    if INDEX_FILE in missing:
+        Folder(folder).replace(INDEX_FILE, await reader.small_file(INDEX_FILE))
     for name in missing_files(manifest, folder):
         await reader.save_large_file(name, folder / name)
 

@@ -16,7 +16,7 @@ from decentra.compression.packet import decode_packet, max_packet_bytes
 from decentra.doctor.forecast import FLOAT_BYTES
 from decentra.errors import Unreachable
 from decentra.fragments.layout import Fragment, Layout, unpack_layout
-from decentra.gossip.messages import Get
+from decentra.gossip.messages import FetchRequest
 from decentra.ids import FragmentId, experts_of
 from decentra.protocol import log
 from decentra.protocol.log import FragmentState
@@ -57,9 +57,9 @@ async def fetch_newest_weights(reader: RunReader) -> FetchedWeights:
 
 async def _fetch_fragment(reader: RunReader, fragment: Fragment) -> tuple[bytes, FragmentState]:
     # Each attempt asks for the digest again, because a running swarm moves on meanwhile.
-    _, counts = await reader.client.status(with_figures=False)
+    _, counts = await reader.client.status(with_counters=False)
     state = next(state for state in counts.fragment_states if state.fragment == fragment.id)
-    request = Get(state.weights, fragment.id)
+    request = FetchRequest(state.weights, fragment.id)
     blob = await reader.host.fetch(request, FLOAT_BYTES * fragment.num_elements)
     return blob, state
 
@@ -74,14 +74,14 @@ async def average_last_rounds(reader: RunReader, weights: FetchedWeights) -> int
     """
     newest_entry = max(state.entry for state in weights.states.values())
     signed_entries = await reader.client.log(max(0, newest_entry - NUM_ENTRIES), NUM_ENTRIES)
-    entries = [log.parse(log.line_of(signed)) for signed in signed_entries]
+    entries = [log.parse_entry(log.without_signature(signed)) for signed in signed_entries]
     num_averaged = 1
     for fragment in weights.layout.fragments:
         max_bytes = max_packet_bytes(fragment, "fp32")
         packets = []
         with suppress(Unreachable):
             for digest in updates_before(weights.states[fragment.id], entries):
-                packets.append(await reader.host.fetch(Get(digest), max_bytes))
+                packets.append(await reader.host.fetch(FetchRequest(digest), max_bytes))
         mean_of_last(weights.vectors[fragment.id], packets, fragment)
         num_averaged = max(num_averaged, len(packets) + 1)
     return num_averaged
@@ -96,9 +96,9 @@ async def reset_experts(
         What was removed, and what could not be.
     """
     manifest = reader.manifest
-    swarm, _ = await reader.client.status(with_figures=False)
-    has_shared_weights = manifest.model.size.logged_dense > 0
-    removal = plan_removal(swarm.shares, peers, has_shared_weights=has_shared_weights)
+    swarm, _ = await reader.client.status(with_counters=False)
+    has_dense_parameters = manifest.model.size.logged_dense > 0
+    removal = plan_removal(swarm.shares, peers, has_dense_parameters=has_dense_parameters)
     for fragment in weights.layout.fragments:
         if set(experts_of(fragment.module)) & set(removal.experts):
             num_bytes = FLOAT_BYTES * fragment.num_elements
@@ -122,11 +122,13 @@ async def fetch_offsets(
         Unreachable: The host does not deliver a packet.
     """
     offsets = {}
-    for offset in personalised.parts:
+    for offset in personalised.offsets:
         state = weights.states.get(offset.fragment)
         if state is None or state.num_resets != offset.num_resets:
             continue
         fragment = weights.layout[offset.fragment]
-        packet = await reader.host.fetch(Get(offset.packet), max_packet_bytes(fragment, "int8"))
+        packet = await reader.host.fetch(
+            FetchRequest(offset.packet), max_packet_bytes(fragment, "int8")
+        )
         offsets[fragment.id] = decode_packet(packet, fragment).dense()
     return offsets

@@ -15,30 +15,37 @@ from rich.progress import track
 from safetensors import safe_open
 
 from decentra.config import Manifest, ModelSpec
-from decentra.doctor.finding import gib
-from decentra.doctor.forecast import Memory, Workload, describe_memory, fit, needs, peer_memory
+from decentra.doctor.finding import format_gib
+from decentra.doctor.forecast import (
+    Memory,
+    Workload,
+    describe_memory,
+    fit_to_memory,
+    forecast_resources,
+    peer_memory,
+)
 from decentra.doctor.machine import free_memory_bytes
 from decentra.errors import ConfigError, IntegrityError
-from decentra.fragments.layout import LARGE_ELEMENTS
+from decentra.fragments.layout import LARGE_MODEL_ELEMENTS
+from decentra.hf.export import FROZEN_WEIGHTS_FILE
 from decentra.hf.gate import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from decentra.hf.pretrained import (
-    adapter_config_of,
     adapter_view,
-    config_of,
-    generation_config_of,
+    build_skeleton,
+    download_weights_for,
+    load_adapter_config,
+    load_generation_config,
     load_model,
-    precision,
-    weights_folder_for,
-    without_values,
+    load_model_config,
+    precision_arguments,
 )
-from decentra.hf.result import FROZEN
 from decentra.models.adapters import add_adapters, load_adapter
 from decentra.models.building import build_empty, load_tensors
-from decentra.models.checkpoints import ModelFiles
-from decentra.models.experts import count_experts, projections_of
-from decentra.models.frozen import Storage
-from decentra.models.size import size_of
-from decentra.monitoring.terminal import size
+from decentra.models.checkpoints import CheckpointReader
+from decentra.models.experts import count_experts, named_projections
+from decentra.models.frozen import FrozenStorage
+from decentra.models.size import measure_model_size
+from decentra.monitoring.terminal import format_bytes
 
 NOTABLE_GROWTH = 1.1  # users are not warned if their memory grows by a smaller factor
 
@@ -74,12 +81,13 @@ def plan(
     """
     free = _free_memory(device)
     workload = replace(workload, has_accelerator=device.type != "cpu")
-    workload = fit(manifest, workload, free, bits)
-    need = needs(manifest, workload)
+    workload = fit_to_memory(manifest, workload, free, bits)
+    need = forecast_resources(manifest, workload)
     print(describe_memory(manifest, workload, free), file=sys.stderr)
     print(
-        f"it keeps up to {size(need['disk_bytes'])} on disk; a round sends about "
-        f"{size(need['up_bytes_per_round'])} and receives {size(need['down_bytes_per_round'])}",
+        f"it keeps up to {format_bytes(need['disk_bytes'])} on disk; a round sends about "
+        f"{format_bytes(need['up_bytes_per_round'])} "
+        f"and receives {format_bytes(need['down_bytes_per_round'])}",
         file=sys.stderr,
         flush=True,
     )
@@ -95,16 +103,17 @@ def print_adoption_notice(manifest: Manifest, workload: Workload) -> None:
     max_bytes = peer_memory(manifest, with_all_experts).total_bytes
     if max_bytes > NOTABLE_GROWTH * usual_bytes:
         print(
-            f"it adopts experts that no other peer trains, and then needs up to {gib(max_bytes)}; "
+            f"it adopts experts that no other peer trains, "
+            f"and then needs up to {format_gib(max_bytes)}; "
             f"--num-experts {workload.num_experts} prevents that",
             file=sys.stderr,
             flush=True,
         )
 
 
-def storage_of(workload: Workload, folder: Path) -> Storage:
+def storage_of(workload: Workload, folder: Path) -> FrozenStorage:
     """Returns how frozen experts are kept. `folder` is for those that are mapped from disk."""
-    return Storage(
+    return FrozenStorage(
         workload.bits,
         is_offloaded=workload.place == "host",
         folder=folder if workload.place == "disk" else None,
@@ -117,7 +126,7 @@ def compute_dtype(device: torch.device) -> torch.dtype:
     return torch.bfloat16 if has_bf16 else torch.float32
 
 
-def load_base(folder: Path, storage: Storage, **arguments: Any) -> Any:
+def load_base(folder: Path, storage: FrozenStorage, **arguments: Any) -> Any:
     """Loads a model with all of its experts frozen.
 
     Args:
@@ -129,14 +138,14 @@ def load_base(folder: Path, storage: Storage, **arguments: Any) -> Any:
         ConfigError: transformers does not know the model.
         IntegrityError: Its files are damaged.
     """
-    with ModelFiles(folder) as files:
+    with CheckpointReader(folder) as files:
         model = build_empty(files.config, storage, **arguments)
         num_elements = sum(prod(shape) for shape in files.shapes.values())
         names = track(
             files.shapes,
             "loading the model",
             console=Console(stderr=True),
-            disable=num_elements < LARGE_ELEMENTS,
+            disable=num_elements < LARGE_MODEL_ELEMENTS,
         )
         load_tensors(model, names, files)
     return model
@@ -152,20 +161,22 @@ def _load_frozen_tensors(model: Any, folder: Path) -> None:
     Raises:
         IntegrityError: They are not tensors of this model.
     """
-    if not (folder / FROZEN).is_file():
+    if not (folder / FROZEN_WEIGHTS_FILE).is_file():
         return
     parameters = dict(model.named_parameters())
-    with safe_open(folder / FROZEN, framework="pt") as file:
+    with safe_open(folder / FROZEN_WEIGHTS_FILE, framework="pt") as file:
         names = list(file.keys())
         try:
             load_tensors(model, names, file.get_tensor)
         except (AttributeError, RuntimeError) as error:
-            raise IntegrityError(f"the run's {FROZEN} does not fit its model: {error}") from None
+            raise IntegrityError(
+                f"the run's {FROZEN_WEIGHTS_FILE} does not fit its model: {error}"
+            ) from None
     for name in parameters.keys() & names:
         parameters[name].requires_grad_(False)
 
 
-def build_untrained(folder: Path, storage: Storage, **arguments: Any) -> Any:
+def build_untrained(folder: Path, storage: FrozenStorage, **arguments: Any) -> Any:
     """Builds a run's model with its frozen tensors. `Swarm` later loads the trained ones.
 
     Args:
@@ -173,7 +184,7 @@ def build_untrained(folder: Path, storage: Storage, **arguments: Any) -> Any:
         storage: How the experts of other peers are kept.
         **arguments: Arguments of `build_empty`.
     """
-    model = build_empty(config_of(folder), storage, **arguments)
+    model = build_empty(load_model_config(folder), storage, **arguments)
     _load_frozen_tensors(model, folder)
     return model
 
@@ -192,14 +203,14 @@ def load_for_inference(source: Path | str) -> Any:
         model = _load_adapted(folder)
     else:
         model = _load_fitting(source)
-    model.generation_config = generation_config_of(folder) or model.generation_config
+    model.generation_config = load_generation_config(folder) or model.generation_config
     return model.eval()
 
 
 def _load_adapted(folder: Path) -> Any:
     from peft import PeftModel
 
-    adapter = adapter_config_of(folder)
+    adapter = load_adapter_config(folder)
     base = adapter.base_model_name_or_path
     if not isinstance(base, str) or not base:
         raise ConfigError(f"{folder} is an adapter that does not name its base model")
@@ -207,9 +218,9 @@ def _load_adapted(folder: Path) -> Any:
         base = f"{base}@{adapter.revision}"
     adapts_experts = bool(getattr(adapter, "target_parameters", None))
 
-    with adapter_view(folder, config_of(base)) as view:
+    with adapter_view(folder, load_model_config(base)) as view:
         model = _load_fitting(base)
-        if adapts_experts and projections_of(model):  # its experts are packed
+        if adapts_experts and named_projections(model):  # its experts are packed
             add_adapters(model, adapter, (folder / ADAPTER_WEIGHTS).stat().st_size)
             load_adapter(model, adapter, Path(view))
             return model
@@ -225,22 +236,22 @@ def _load_adapted(folder: Path) -> Any:
 def _load_fitting(source: Path | str) -> Any:
     device = default_device()
     dtype = compute_dtype(device)
-    config = config_of(source)
+    config = load_model_config(source)
     workload = _fit_for_inference(config, device)
     fits_unpacked = workload.bits >= 8 * dtype.itemsize and workload.place == "device"
     if fits_unpacked or not workload.num_experts:
-        return load_model(source, **precision(workload.bits))
+        return load_model(source, **precision_arguments(workload.bits))
     storage = storage_of(workload, Path(tempfile.gettempdir()))
-    folder = weights_folder_for(source, without_values(config))
+    folder = download_weights_for(source, build_skeleton(config))
     return load_base(folder, storage, device=device, dtype=dtype)
 
 
 def _fit_for_inference(config: Any, device: torch.device) -> Workload:
     """Fits the model as a peer that trains nothing. Its `num_experts` is 0 for a dense model."""
-    skeleton = without_values(config)
+    skeleton = build_skeleton(config)
     is_quantized = getattr(config, "quantization_config", None) is not None
-    model = ModelSpec(size=size_of(skeleton, with_experts=not is_quantized))
+    model = ModelSpec(size=measure_model_size(skeleton, with_experts=not is_quantized))
     idle = Workload(num_experts=0, step_tokens=1, has_accelerator=device.type != "cpu")
     manifest = Manifest(name="inference", model=model)
-    workload = fit(manifest, idle, _free_memory(device), None)
+    workload = fit_to_memory(manifest, idle, _free_memory(device), None)
     return replace(workload, num_experts=0 if is_quantized else count_experts(skeleton))

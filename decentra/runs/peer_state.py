@@ -45,7 +45,7 @@ def claim_state_dir(run: RunId, config: PeerConfig) -> Path:
     return root
 
 
-def note_share_size(root: Path, num_experts: int) -> None:
+def save_share_size(root: Path, num_experts: int) -> None:
     """Saves the size of the peer's fixed share for its next process.
 
     Raises:

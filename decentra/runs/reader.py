@@ -18,14 +18,14 @@ from decentra.config import Manifest
 from decentra.data.tokens import TOKENIZER_FILE
 from decentra.errors import IntegrityError, Refused
 from decentra.gossip.exchange import Exchange
-from decentra.gossip.messages import Get
+from decentra.gossip.messages import FetchRequest
 from decentra.hf import gate
 from decentra.hf.companions import PART_BYTES, check_part, files_to_fetch, small_files_to_fetch
 from decentra.ids import Digest, PeerId, short
 from decentra.monitoring.logs import LogEvents
 from decentra.protocol import names
 from decentra.protocol.messages import Role
-from decentra.runs.access import HOST, files_of_host, retry
+from decentra.runs.access import HOST, host_exchange, retry
 from decentra.storage.personalised import PersonalisedWeights
 
 RETRY_S = 120.0  # for one request to the host
@@ -60,7 +60,7 @@ class RunReader:
 
     async def blob(self, digest: Digest, max_bytes: int = PART_BYTES) -> bytes:
         """Returns a blob that the manifest names."""
-        return await self.retry(lambda: self.host.fetch(Get(digest), max_bytes))
+        return await self.retry(lambda: self.host.fetch(FetchRequest(digest), max_bytes))
 
     async def small_file(self, name: str) -> bytes:
         """Returns a file that holds no weights, after it has passed the gate."""
@@ -68,7 +68,7 @@ class RunReader:
             raise IntegrityError(
                 f"{name} of run '{self.manifest.name}': expected {PART_BYTES} bytes at most"
             )
-        return gate.admit(name, await self._file_part(name, 0))
+        return gate.sanitize(name, await self._file_part(name, 0))
 
     async def small_files(self) -> dict[str, bytes]:
         """Returns all files of the model that hold no weights, by name."""
@@ -79,7 +79,7 @@ class RunReader:
             files[name] = await self.small_file(name)
         if self.manifest.data.tokenizer is not None:
             tokenizer = await self.blob(self.manifest.data.tokenizer)
-            files[TOKENIZER_FILE] = gate.admit(TOKENIZER_FILE, tokenizer)
+            files[TOKENIZER_FILE] = gate.sanitize(TOKENIZER_FILE, tokenizer)
         return files
 
     async def save_large_file(self, name: str, path: Path) -> None:
@@ -105,9 +105,9 @@ class RunReader:
         Their names are changed where necessary, so that each is unique and safe as a file name.
         """
         statements = {}
-        for signed in await self.retry(lambda: self.host.list_versions(HOST)):
+        for signed in await self.retry(lambda: self.host.list_personalised(HOST)):
             try:
-                statement, peer = self.trust.open(PersonalisedWeights, signed, None)
+                statement, peer = self.trust.verify(PersonalisedWeights, signed, None)
             except Refused:
                 continue
             statements[peer] = replace(statement, name=names.clean(statement.name))
@@ -135,6 +135,6 @@ async def open_reader(invite: Invite) -> AsyncIterator[RunReader]:
     try:
         manifest, _ = await client.describe()
         await client.join(Role.OBSERVER, os.urandom(8).hex(), "pull")
-        yield RunReader(manifest, client, files_of_host(client), events, trust)
+        yield RunReader(manifest, client, host_exchange(client), events, trust)
     finally:
         await client.close()

@@ -15,7 +15,7 @@ from decentra.config import Manifest, manifest_from_bytes
 from decentra.errors import ConfigError, IntegrityError, InviteError, Refused
 from decentra.fragments.layout import Layout, unpack_layout
 from decentra.ids import Digest, digest_of
-from decentra.runtime.system import shell
+from decentra.runtime.system import shell_command
 from decentra.storage.files import Folder
 from decentra.transport.hostnames import LOOPBACK, join_address, split_address
 
@@ -92,7 +92,7 @@ class RunDir:
             self.manifest()  # raises the better error if this is not a run at all
             raise ConfigError(
                 f"no host has run in {self.root} yet; "
-                f"give addresses, or start it: {shell('decentra', 'host', self.root)}"
+                f"give addresses, or start it: {shell_command('decentra', 'host', self.root)}"
             )
         bootstrap = [_loopback_multiaddress(address) for address in saved.bootstrap]
         bootstrap += saved.bootstrap

@@ -10,10 +10,10 @@ from typing import Any
 
 from decentra.config import Manifest, RunKind
 from decentra.errors import IntegrityError
-from decentra.hf.pretrained import check_generates, max_checkpoint_bytes, without_values
-from decentra.hf.result import MAX_RESULT_FACTOR
+from decentra.hf.export import MAX_EXPORT_FACTOR
+from decentra.hf.pretrained import build_skeleton, check_is_causal_lm, max_checkpoint_bytes
 from decentra.models.experts import count_experts
-from decentra.models.size import size_of
+from decentra.models.size import measure_model_size
 
 TOLERANCE = 0.01  # versions of transformers may differ in a few small tensors
 EXACT_COUNTS = ("dense_parameters", "expert_parameters", "num_layers", "hidden_size", "vocab_size")
@@ -30,11 +30,11 @@ def check_size(manifest: Manifest, config: Any) -> None:
     Raises:
         IntegrityError: A count differs in a way that makes the memory forecast wrong.
     """
-    check_generates(config)
+    check_is_causal_lm(config)
     announced = manifest.model.size
     has_experts = announced.expert_parameters > 0
-    skeleton = without_values(config)
-    real = size_of(skeleton, with_experts=has_experts)
+    skeleton = build_skeleton(config)
+    real = measure_model_size(skeleton, with_experts=has_experts)
 
     def mismatch(name: str, count: int, claim: int) -> IntegrityError:
         return IntegrityError(
@@ -75,4 +75,4 @@ def max_weights_bytes(manifest: Manifest) -> int:
 def max_adapter_parameters(manifest: Manifest) -> int:
     """Returns the maximum number of parameters of a run's adapter, including frozen ones."""
     size = manifest.model.size
-    return MAX_RESULT_FACTOR * (size.logged_dense + size.logged_experts)
+    return MAX_EXPORT_FACTOR * (size.logged_dense + size.logged_experts)

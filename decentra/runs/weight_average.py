@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from decentra.compression.packet import decode_packet
-from decentra.fragments.flatten import scatter, view_of
+from decentra.fragments.flatten import rows_of_slot, slot_views
 from decentra.fragments.layout import Fragment, Layout
 from decentra.ids import Digest, FragmentId
 from decentra.protocol import log
@@ -22,7 +22,7 @@ MAX_AVERAGED_ROUNDS = 16  # a host keeps about this many updates
 NUM_ENTRIES = 10 * MAX_AVERAGED_ROUNDS  # read from the log, where not every entry is a commit
 
 
-def num_averaged(num_rounds: int) -> int:
+def num_averaged_rounds(num_rounds: int) -> int:
     """Returns the number of rounds that the mean covers in a run of `num_rounds` rounds."""
     return max(1, min(MAX_AVERAGED_ROUNDS, num_rounds // ROUNDS_PER_AVERAGED_ROUND))
 
@@ -35,7 +35,7 @@ def updates_before(
 
     Args:
         fragment_state: The state of the fragment with its newest weights.
-        entries: The newest entries of the log, oldest first, as `log.parse` returns them.
+        entries: The newest entries of the log, oldest first, as `log.parse_entry` returns them.
     """
     updates = []
     for number, _, entry in reversed(entries):
@@ -43,10 +43,10 @@ def updates_before(
             break
         if not isinstance(entry, log.Commit) or number > fragment_state.entry:
             continue
-        for committed in entry.moves:
+        for committed in entry.updates:
             if committed.fragment == fragment_state.fragment:
                 updates.append(committed.update)
-    return updates[: num_averaged(fragment_state.num_updates) - 1]
+    return updates[: num_averaged_rounds(fragment_state.num_updates) - 1]
 
 
 def mean_of_last(newest_N: Tensor, packets: Sequence[bytes], fragment: Fragment) -> Tensor:
@@ -67,18 +67,18 @@ def mean_of_last(newest_N: Tensor, packets: Sequence[bytes], fragment: Fragment)
     return newest_N
 
 
-def state_of(layout: Layout, vectors: Mapping[FragmentId, Tensor]) -> dict[str, Tensor]:
+def to_state_dict(layout: Layout, vectors: Mapping[FragmentId, Tensor]) -> dict[str, Tensor]:
     """Converts the fp32 [N] vector of each fragment into tensors by parameter name.
 
     A tensor that lies completely in one fragment is a view of that fragment's vector.
     """
     state: dict[str, Tensor] = {}
     for fragment in layout.fragments:
-        for slot, values in scatter(vectors[fragment.id], fragment):
+        for slot, values in slot_views(vectors[fragment.id], fragment):
             if slot.rows is None:
                 state[slot.name] = values
                 continue
             if slot.name not in state:
                 state[slot.name] = torch.empty(slot.whole_shape)
-            view_of(state[slot.name], slot).copy_(values)
+            rows_of_slot(state[slot.name], slot).copy_(values)
     return state

@@ -19,7 +19,7 @@ from filelock import FileLock, Timeout
 
 from decentra.errors import ConfigError, DecentraError
 from decentra.runtime import interrupts
-from decentra.runtime.system import Events
+from decentra.runtime.system import EventSink
 
 T = TypeVar("T")
 
@@ -119,7 +119,7 @@ def _error_for_user(group: BaseExceptionGroup[BaseException]) -> BaseException:
     return error
 
 
-def run_beside(stack: AsyncExitStack, job: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+def run_in_background(stack: AsyncExitStack, job: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
     """Runs a job in the background until the stack is closed. The caller must check its result."""
     task = asyncio.create_task(job)
     stack.push_async_callback(lambda: asyncio.gather(task, return_exceptions=True))
@@ -127,8 +127,8 @@ def run_beside(stack: AsyncExitStack, job: Coroutine[Any, Any, None]) -> asyncio
     return task
 
 
-def run_chore(
-    stack: AsyncExitStack, job: Coroutine[Any, Any, None], events: Events
+def run_optional_task(
+    stack: AsyncExitStack, job: Coroutine[Any, Any, None], events: EventSink
 ) -> asyncio.Task[None]:
     """Runs a background job that the process can do without. `events` gets its failure."""
 
@@ -141,7 +141,7 @@ def run_chore(
             events.emit("operation-failed", what=name, reason=reason)
 
     stack.callback(job.close)  # in case the task is cancelled before it has begun
-    return run_beside(stack, run_and_report())
+    return run_in_background(stack, run_and_report())
 
 
 def die_with_parent() -> None:
@@ -155,13 +155,13 @@ def die_with_parent() -> None:
 
 @contextmanager
 def locked_dir(
-    path: Path, taken: str = "another process works here; give this one another --dir"
+    path: Path, in_use_message: str = "another process works here; give this one another --dir"
 ) -> Iterator[None]:
     """Creates a state directory, and locks it for this process.
 
     Args:
         path: The directory.
-        taken: The message for the user if another process holds the lock.
+        in_use_message: The message for the user if another process holds the lock.
 
     Raises:
         ConfigError: The directory is in use or cannot be written.
@@ -172,7 +172,7 @@ def locked_dir(
         lock.acquire(blocking=False)
     except Timeout:
         raise ConfigError(
-            f"{taken} (state directory {path} is in use by another process)"
+            f"{in_use_message} (state directory {path} is in use by another process)"
         ) from None
     except OSError as error:
         # Some network disks have no locks. The service still refuses a second peer of this key.

@@ -32,7 +32,7 @@ def listen() -> None:
         signal.signal(number, _on_signal)
 
 
-def listen_no_more() -> None:
+def restore_default_handlers() -> None:
     """Restores the default actions, so that a signal can cut Python's own shutdown short."""
     for number in handled_signals():
         signal.signal(number, signal.SIG_DFL)

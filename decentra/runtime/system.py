@@ -31,14 +31,14 @@ _M_MMAP_THRESHOLD = -3
 _M_ARENA_MAX = -8
 
 
-class Events(Protocol):
+class EventSink(Protocol):
     """Receives the events that a process reports to people, as logs or progress."""
 
     def emit(self, event: str, **fields: Any) -> None:
         """Reports one event."""
 
 
-def sync(file: int) -> None:
+def sync_file(file: int) -> None:
     """Makes what was written to this descriptor survive a power cut."""
     if sys.platform == "darwin":  # there, fsync leaves the data in the disk's cache
         with suppress(OSError):  # network disks do not support it
@@ -51,7 +51,7 @@ def sync_dir(path: Path) -> None:
     """Makes the names of the files in this folder survive a power cut."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        sync(descriptor)
+        sync_file(descriptor)
     finally:
         os.close(descriptor)
 
@@ -69,7 +69,7 @@ def raise_file_limit() -> int:
     return wanted
 
 
-def shell(*words: object) -> str:
+def shell_command(*words: object) -> str:
     """Returns a command line for people to copy, with quotes where a shell needs them."""
     return shlex.join(map(str, words))
 
@@ -115,11 +115,11 @@ class Worker:
             return job(*args)
         finally:
             if time.monotonic() > self._trimmed_at + self._trim_interval_s:
-                give_back_memory()
+                trim_memory()
                 self._trimmed_at = time.monotonic()
 
 
-def give_back_memory() -> None:
+def trim_memory() -> None:
     """Returns all free pages to the system. By itself, glibc returns only the end of its heap."""
     malloc_trim = _glibc_function("malloc_trim")
     if malloc_trim is not None:

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from decentra.errors import ConfigError, RejectedPayload
 from decentra.ids import Buffer, Digest, digest_of, is_digest
-from decentra.runtime.system import sync, sync_dir
+from decentra.runtime.system import sync_dir, sync_file
 
 WRITE_BUFFER_BYTES = 1 << 20  # smaller blobs wait in memory, and many are deleted there
 UNPINNED_LIFETIME_S = 600.0  # a blob that is not pinned this long after its write never will be
@@ -64,7 +64,7 @@ class Folder:
         (self.root / name).unlink(missing_ok=True)
 
 
-class Blobs:
+class BlobStore:
     """A store of files that are named by their digest.
 
     Pins count references: a blob is deleted when its last pin is released. Methods that write
@@ -111,7 +111,7 @@ class Blobs:
         self.flush(unsynced)
         for digest in unsynced:
             with (self.root / digest).open("rb") as file:
-                sync(file.fileno())
+                sync_file(file.fileno())
         if unsynced:
             sync_dir(self.root)
         self._synced.update(digests)
@@ -207,7 +207,7 @@ def _write_atomically(path: Path, parts: Sequence[Buffer], *, is_synced: bool = 
             file.writelines(parts)
             if is_synced:
                 file.flush()
-                sync(file.fileno())
+                sync_file(file.fileno())
         os.replace(temporary, path)
     except BaseException:
         temporary.unlink(missing_ok=True)

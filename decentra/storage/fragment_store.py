@@ -22,10 +22,10 @@ from torch import Tensor
 from decentra.compression.packet import decode_packet
 from decentra.errors import IntegrityError, RejectedPayload
 from decentra.fragments.layout import Fragment
-from decentra.fragments.raw import FLOAT_BYTES, float_view, floats_at, is_finite
+from decentra.fragments.vectors import FLOAT_BYTES, as_bytes, is_finite, read_floats
 from decentra.ids import Buffer, Digest, FragmentId, digest_of
 from decentra.protocol.messages import NO_DIGEST
-from decentra.storage.files import Blobs
+from decentra.storage.files import BlobStore
 from decentra.storage.mapped import mapped_zeros
 
 MAX_UPDATES_PER_SNAPSHOT = 64
@@ -141,7 +141,7 @@ class FragmentStore:
     """
 
     fragment: Fragment
-    blobs: Blobs
+    blobs: BlobStore
     options: StoreOptions
     files: FragmentFiles
     values_N: Tensor = field(default_factory=lambda: torch.empty(0))
@@ -152,7 +152,7 @@ class FragmentStore:
 
     @classmethod
     def empty(
-        cls, fragment: Fragment, blobs: Blobs, options: StoreOptions = StoreOptions()
+        cls, fragment: Fragment, blobs: BlobStore, options: StoreOptions = StoreOptions()
     ) -> FragmentStore:
         """Returns a store without weights. Does not block."""
         return cls(fragment, blobs, options, FragmentFiles(fragment.id))
@@ -290,7 +290,7 @@ class FragmentStore:
         values_N = self.values_N if digest == self.digest else self._recompute(digest)
         if values_N is None:
             return None
-        return bytes(float_view(values_N))
+        return bytes(as_bytes(values_N))
 
     def _place(self, values_N: Tensor) -> Tensor:
         """Returns the values where they are to be kept. On a full disk they stay in memory."""
@@ -350,7 +350,7 @@ class FragmentStore:
         If it `is_continuous`, the stored updates lead to it, so the previous snapshot stays.
         """
         entry, digest = snapshot
-        self.blobs.put(digest, float_view(values_N))
+        self.blobs.put(digest, as_bytes(values_N))
         self.blobs.sync(digest)
 
         before = self.files
@@ -405,7 +405,7 @@ def decode_weights(fragment: Fragment, blob: Buffer) -> Tensor:
         raise RejectedPayload(
             "size", f"weights of {fragment.id} have {expected_bytes} bytes, got {num_bytes}"
         )
-    values_N = floats_at(blob, 0, fragment.num_elements)
+    values_N = read_floats(blob, 0, fragment.num_elements)
     if not is_finite(values_N):
         raise RejectedPayload(
             "not-finite",
@@ -417,4 +417,4 @@ def decode_weights(fragment: Fragment, blob: Buffer) -> Tensor:
 
 def digest_of_weights(values_N: Tensor) -> Digest:
     """Returns the digest by which the log names these fp32 weights."""
-    return digest_of(float_view(values_N))
+    return digest_of(as_bytes(values_N))

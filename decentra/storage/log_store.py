@@ -16,7 +16,7 @@ from types import MappingProxyType
 from typing import Any
 
 from decentra.errors import ConfigError, IntegrityError, VersionMismatch
-from decentra.protocol.log import is_beginning
+from decentra.protocol.log import is_start_or_checkpoint
 from decentra.runtime.system import sync_dir
 
 # A larger file is only checked as it is read, so that a host starts within seconds.
@@ -25,7 +25,7 @@ MAX_COPIED_ENTRIES = 100_000  # in a peer's copy
 
 _APPLICATION_ID = 0x44454354  # "DECT"
 _FORMAT = 8
-# A row of `line` is a log entry. `is_beginning` marks those from which a service can start.
+# A row of `line` is a log entry. `is_start_or_checkpoint` marks those that a service can start at.
 _SCHEMA = (
     "CREATE TABLE IF NOT EXISTS line("
     "number INTEGER PRIMARY KEY, body BLOB NOT NULL, is_beginning INTEGER NOT NULL) STRICT",
@@ -89,7 +89,7 @@ class LogStore:
             if first <= newest:
                 self._db.execute("DELETE FROM line WHERE number >= ?", (first,))
             entry_rows = [
-                (number, zlib.compress(entry), is_beginning(entry))
+                (number, zlib.compress(entry), is_start_or_checkpoint(entry))
                 for number, entry in enumerate(lines, start=first)
             ]
             self._db.executemany(
@@ -125,7 +125,7 @@ class LogStore:
                     entries.append(zlib.decompress(body))
         return entries
 
-    def row(self, peer: str) -> bytes | None:
+    def peer_row(self, peer: str) -> bytes | None:
         """Returns the state that was last stored for a peer, or None."""
         with self._lock, self._translated_errors():
             row = self._db.execute("SELECT body FROM peer WHERE peer = ?", (peer,)).fetchone()

@@ -2,7 +2,7 @@
 
 Personalised weights are the run's weights plus an offset for each of a peer's fragments. The host
 keeps the offsets beside the log, where they do not affect training. Its disk holds those of at
-most `MOST` peers, plus the uploads in progress.
+most `MAX_STORED_PEERS` peers, plus the uploads in progress.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from decentra.errors import Refused
 from decentra.ids import Digest, FragmentId, PeerId, digest_of
 from decentra.protocol.bounds import Count, Label, PerFragment
 from decentra.protocol.messages import PeerView
-from decentra.storage.files import Blobs, Folder
+from decentra.storage.files import BlobStore, Folder
 
-FILE = "versions"  # the index of the stored uploads
-MOST = 64  # peers whose personalised weights a host keeps
+INDEX_FILE = "personalised.json"  # the index of the stored uploads
+MAX_STORED_PEERS = 64  # peers whose personalised weights a host keeps
 RECEIVE_S = 120.0  # for all packets of an upload; its sender gives up earlier
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class FragmentOffset:
     """A peer's offset for one fragment.
 
     Attributes:
@@ -49,16 +49,16 @@ class PersonalisedWeights:
 
     Attributes:
         name: The name under which the peer was admitted.
-        parts: Its offsets.
+        offsets: Its offsets.
     """
 
     TAG: ClassVar[str] = "personalised-weights"
 
     name: Label
-    parts: PerFragment[Part]
+    offsets: PerFragment[FragmentOffset]
 
 
-def check_version(manifest: Manifest, sender: PeerView, signed: bytes) -> PersonalisedWeights:
+def verify_personalised(manifest: Manifest, sender: PeerView, signed: bytes) -> PersonalisedWeights:
     """Verifies the statement of an upload, before any of its packets is read.
 
     Args:
@@ -77,11 +77,11 @@ def check_version(manifest: Manifest, sender: PeerView, signed: bytes) -> Person
         raise Refused(
             f"expected personalised weights of {sender.name!r}, got those of {weights.name!r}"
         )
-    fragments = {offset.fragment for offset in weights.parts}
-    if not fragments or len(fragments) < len(weights.parts):
+    fragments = {offset.fragment for offset in weights.offsets}
+    if not fragments or len(fragments) < len(weights.offsets):
         raise Refused("expected personalised weights with at least one fragment, and each once")
     for fragment in fragments:
-        if fragment not in manifest.genesis or not manifest.has_own_part(fragment):
+        if fragment not in manifest.genesis or not manifest.is_personalised(fragment):
             raise Refused(f"peers have no personalised weights for {fragment}")
     return weights
 
@@ -103,18 +103,18 @@ class PersonalisedStore:
         revoked: The ids of revoked peers and invites. The caller keeps it current.
     """
 
-    def __init__(self, disk: Folder, store: Blobs, revoked: Container[str] = ()) -> None:
+    def __init__(self, disk: Folder, store: BlobStore, revoked: Container[str] = ()) -> None:
         self._disk = disk
         self._blobs = store
         self._revoked = revoked
         self._uploading: set[PeerId] = set()
         self._uploads: dict[PeerId, _Upload] = {}  # oldest first
         with suppress(ValueError, TypeError):  # a damaged index counts as empty
-            index = json.loads(disk.read(FILE) or b"{}")
+            index = json.loads(disk.read(INDEX_FILE) or b"{}")
             self._uploads = {PeerId(peer): _Upload(*fields) for peer, fields in index.items()}
         store.pin(*self._packet_digests())
 
-    def all(self) -> dict[PeerId, bytes]:
+    def statements(self) -> dict[PeerId, bytes]:
         """Returns the signed statement of each peer that is not revoked."""
         statements = {}
         for peer, upload in self._uploads.items():
@@ -127,7 +127,7 @@ class PersonalisedStore:
         peer: PeerId,
         token: str,
         signed: bytes,
-        parts: Sequence[Part],
+        parts: Sequence[FragmentOffset],
         packets: AsyncIterator[tuple[FragmentId, bytes]],
         compute: Callable[..., Awaitable[Any]],
     ) -> None:
@@ -136,7 +136,7 @@ class PersonalisedStore:
         Args:
             peer: The sender.
             token: The id of the invite that the sender joined with.
-            signed: The signed statement, which has passed `check_version`.
+            signed: The signed statement, which has passed `verify_personalised`.
             parts: The offsets that the statement names.
             packets: One packet for each offset, as they arrive.
             compute: Runs blocking functions, one after the other.
@@ -158,7 +158,7 @@ class PersonalisedStore:
             self._blobs.put(digest, packet)
 
         def release_packets() -> None:
-            """Deletes the packets, unless `take` has also pinned them."""
+            """Deletes the packets, unless `replace` has also pinned them."""
             self._blobs.pin(instead_of=pinned)
 
         try:
@@ -171,14 +171,14 @@ class PersonalisedStore:
                     await compute(store_packet, digest, packet)
             if missing:
                 raise Refused(f"the packet of {min(missing)} is missing")
-            await compute(self.take, peer, token, signed, pinned)
+            await compute(self.replace, peer, token, signed, pinned)
         finally:
             self._uploading.remove(peer)
             # When a sender breaks off its tunnel, the stream ends first and this task is cancelled
             # afterwards. That must not drop the job.
             await asyncio.shield(compute(release_packets))
 
-    def take(self, peer: PeerId, token: str, signed: bytes, digests: Sequence[Digest]) -> None:
+    def replace(self, peer: PeerId, token: str, signed: bytes, digests: Sequence[Digest]) -> None:
         """Replaces a peer's earlier upload with a complete new one. It blocks.
 
         A full store evicts the oldest upload of the invite that has the most. So the holder of
@@ -197,11 +197,11 @@ class PersonalisedStore:
         uploads = dict(self._uploads)
         uploads.pop(peer, None)  # so that the new entry comes last
         uploads[peer] = _Upload(signed.hex(), list(digests), invite_id=token)
-        if len(uploads) > MOST:
+        if len(uploads) > MAX_STORED_PEERS:
             num_by_invite = Counter(upload.invite_id for upload in uploads.values())
             evicted = max(uploads, key=lambda other: num_by_invite[uploads[other].invite_id])
             del uploads[evicted]
-        self._disk.replace(FILE, json.dumps(uploads).encode())
+        self._disk.replace(INDEX_FILE, json.dumps(uploads).encode())
 
         old_digests = self._packet_digests()
         self._uploads = uploads

@@ -64,7 +64,7 @@ class SwarmCallback(TrainerCallback):
         control.should_training_stop |= swarm.is_over
         is_last_step = control.should_training_stop and not swarm.is_over
         schedules_evaluations = args.do_eval and args.eval_strategy == "no"
-        if schedules_evaluations and (is_last_step or swarm.is_to_measure):
+        if schedules_evaluations and (is_last_step or swarm.is_evaluation_due):
             self._prepare_evaluation(swarm, kwargs["model"])
         if self._evaluated_weights is not None:
             control.should_evaluate = True  # `on_evaluate` finishes, if this step is the last
@@ -78,8 +78,8 @@ class SwarmCallback(TrainerCallback):
         if self._evaluated_weights is not None:
             loss = kwargs["metrics"].get("eval_loss")
             if self._evaluated_weights == "newest":
-                self.swarm.shared_loss = loss
-            self.swarm.first_loss = self.swarm.first_loss or loss
+                self.swarm.held_out_loss = loss
+            self.swarm.initial_held_out_loss = self.swarm.initial_held_out_loss or loss
             self._evaluated_weights = None
         if control.should_training_stop:  # after the last step, or by early stopping
             self.swarm.finish()
@@ -102,10 +102,10 @@ class SwarmCallback(TrainerCallback):
 
     def _prepare_evaluation(self, swarm: Swarm, model: Any) -> None:
         """Gives the model the run's weights until `on_evaluate`, unless the run is over."""
-        has_run_weights = self._evaluation.enter_context(swarm.shared_weights())
+        has_run_weights = self._evaluation.enter_context(swarm.run_weights())
         if not has_run_weights:
             self._evaluation.close()
-        elif swarm.first_loss is None and hasattr(model, "disable_adapter"):
+        elif swarm.initial_held_out_loss is None and hasattr(model, "disable_adapter"):
             self._evaluation.enter_context(_without_adapter(model))
             self._evaluated_weights = "first"
         else:

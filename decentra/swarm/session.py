@@ -16,8 +16,8 @@ from dataclasses import dataclass
 from decentra.ids import FragmentId
 from decentra.ipc import messages
 from decentra.ipc.sidecar_channel import SidecarChannel
-from decentra.models.shared import SharedModel, frozen_values
-from decentra.runtime.system import give_back_memory
+from decentra.models.shared import SharedModel, frozen_samples
+from decentra.runtime.system import trim_memory
 
 REPORT_INTERVAL_S = 0.02
 POLL_S = 1.0  # how often a waiting trainer checks whether `Swarm.stop` was called
@@ -224,7 +224,7 @@ class SidecarSession:
             case messages.StepLimit():
                 conversation.step_limit = event.max_steps
             case messages.HoldSteps():
-                give_back_memory()  # that of the freed gradients
+                trim_memory()  # that of the freed gradients
                 conversation.is_on_hold = True
             case messages.ReleaseSteps():
                 conversation.is_on_hold = False
@@ -246,7 +246,7 @@ class SidecarSession:
         shapes = {name: shared.shape for name, shared in model.shared.items()}
         self._conversation = _Conversation()
         self.channel.open(sum(math.prod(shape) for shape in shapes.values()))
-        frozen = frozen_values(model.model, model.shared)
+        frozen = frozen_samples(model.model, model.shared)
         self.channel.send(messages.TrainerHello(shapes, frozen, self._make_report()))
 
     def _restart_sidecar(self) -> None:

@@ -66,7 +66,7 @@ class Swarm:
         loss: Set it now and then, and `decentra status` and `decentra history` show it.
         expert_tokens: Set it to the total tokens routed to each expert of a mixture. By default
             every expert counts all tokens.
-        shared_loss: The held-out loss of the run's weights, from `measure`.
+        shared_loss: The held-out loss of the run's weights, from `evaluate`.
         first_loss: The held-out loss of the weights that the run began with.
 
     Raises:
@@ -89,8 +89,8 @@ class Swarm:
     ) -> None:
         self.loss: float | None = None
         self.expert_tokens: Mapping[int, int] = {}
-        self.shared_loss: float | None = None
-        self.first_loss: float | None = None
+        self.held_out_loss: float | None = None
+        self.initial_held_out_loss: float | None = None
 
         # The wrappers of accelerate and of Opacus call no step hooks.
         optimizer = getattr(optimizer, "optimizer", optimizer)
@@ -137,17 +137,17 @@ class Swarm:
         Raises:
             ConfigError: The model cannot be shared, or a setting is wrong.
         """
-        from decentra.hf.result import files_of
-        from decentra.runs.create_custom import create_run
+        from decentra.hf.export import collect_model_files
+        from decentra.runs.kinds.custom import create_custom_run
 
-        create_run(
+        create_custom_run(
             Path(folder),
             model,
             parameters=parameters,
             experts=experts,
             inner_steps=inner_steps,
             settings=settings,
-            files=files_of(model, tokenizer),
+            files=collect_model_files(model, tokenizer),
         )
 
     # State.
@@ -323,7 +323,7 @@ class Swarm:
 
     # Evaluation.
 
-    def measure(self, evaluate: Callable[[], float]) -> None:
+    def evaluate(self, evaluate: Callable[[], float]) -> None:
         """Evaluates the run's weights now and then, so `decentra status` shows their progress.
 
         Call it after each step; it takes at most 2 % of the time. After the block it evaluates the
@@ -335,24 +335,24 @@ class Swarm:
         """
         session = self._session
         if not session.channel.is_open and session.final_fragments and session.stop is None:
-            self.shared_loss = evaluate()
+            self.held_out_loss = evaluate()
             return
-        if not self.is_to_measure:
+        if not self.is_evaluation_due:
             return
-        with self.shared_weights() as has_run_weights:
+        with self.run_weights() as has_run_weights:
             if has_run_weights:
-                self.shared_loss = evaluate()
-                if self.first_loss is None:
-                    self.first_loss = self.shared_loss
+                self.held_out_loss = evaluate()
+                if self.initial_held_out_loss is None:
+                    self.initial_held_out_loss = self.held_out_loss
 
     @property
-    def is_to_measure(self) -> bool:
+    def is_evaluation_due(self) -> bool:
         """Whether an evaluation of the run's weights is due. It never is in a distributed job."""
         is_due = self._evaluations.is_due(self._session.metrics.get("rounds", 0))
         return is_due and not self.is_over and self._session.channel.num_ranks == 1
 
     @contextmanager
-    def shared_weights(self) -> Iterator[bool]:
+    def run_weights(self) -> Iterator[bool]:
         """Gives the model the run's newest weights for the block, and its own again afterwards.
 
         Use it on every rank.
@@ -418,8 +418,8 @@ class Swarm:
             num_tokens=self._counter.num_tokens,
             expert_tokens=dict(self.expert_tokens),
             loss=_as_float(self.loss),
-            shared_loss=_as_float(self.shared_loss),
-            first_loss=_as_float(self.first_loss),
+            held_out_loss=_as_float(self.held_out_loss),
+            initial_held_out_loss=_as_float(self.initial_held_out_loss),
         )
 
 

@@ -27,14 +27,14 @@ import safetensors.torch
 import torch
 from torch import Tensor
 
-from decentra.data.files import path_of
+from decentra.data.files import expand_path
 from decentra.data.questions import GENERAL_QUESTIONS
 from decentra.data.rows import read_rows
 from decentra.errors import ConfigError, IntegrityError
 from decentra.hf import gate
-from decentra.hf.files import README, read_json, sha256_of
+from decentra.hf.files import README_FILE, hash_file, read_json
 from decentra.hf.gate import ADAPTER_CONFIG, ADAPTER_WEIGHTS
-from decentra.hf.hub import adapter_folder, folder_of
+from decentra.hf.hub import download_adapter, resolve_model
 from decentra.hf.pretrained import adapter_view, load_model
 from decentra.hf.tokenizer import load_tokenizer
 from decentra.models.folder import atomic_folder, check_target
@@ -58,8 +58,8 @@ _OWNER = re.compile(rf"[\w-]{{1,{MAX_OWNER_CHARACTERS}}}")
 LoadModel = Callable[[str], Any]
 
 
-class Model:
-    """A base model with the adapters in a folder that `add` wrote.
+class RoutedAdapterModel:
+    """A base model with the adapters in a folder that `combine_adapters` wrote.
 
     Each adapter is loaded when it is first used.
 
@@ -68,7 +68,7 @@ class Model:
         load: Loads the base model.
 
     Attributes:
-        states: The encoder of questions, which has the base model and its tokenizer.
+        encoder: The encoder of questions, which has the base model and its tokenizer.
 
     Raises:
         ConfigError: The folder holds no such model, or the base model cannot be loaded.
@@ -78,7 +78,7 @@ class Model:
     def __init__(self, folder: Path, load: LoadModel = load_model) -> None:
         card = _read_card(folder)
         tensors = safetensors.torch.load_file(folder / STATES_FILE)
-        self.states = _load_encoder(card["base"], load)
+        self.encoder = _load_encoder(card["base"], load)
         self._folder = folder
         self._adapters: dict[str, Any] = card["parts"]
         self._mean_D = tensors[_MEAN_KEY].float()
@@ -94,21 +94,21 @@ class Model:
 
         The result is empty for a question of fewer than two tokens.
         """
-        if len(self.states.tokenize(question)) < 2:
+        if len(self.encoder.tokenize(question)) < 2:
             return {}
-        self.using(BASE_MODEL)
-        question_ND = self.states.encode(question) - self._mean_D
+        self.activate(BASE_MODEL)
+        question_ND = self.encoder.encode(question) - self._mean_D
         margins = {}
         for owner, examples in self._examples.items():
             score = self._scorer.score(question_ND, examples)
             margins[owner] = score - self._adapters[owner]["threshold"]
         return dict(sorted(margins.items(), key=lambda item: -item[1]))
 
-    def part_for(self, question: str) -> str:
+    def choose_owner(self, question: str) -> str:
         """Returns the owner whose adapter answers a question, or `BASE_MODEL`."""
         return _choose_owner(self.margins(question))
 
-    def using(self, owner: str) -> Any:
+    def activate(self, owner: str) -> Any:
         """Activates an owner's adapter, or none for `BASE_MODEL`, and returns the model.
 
         Raises:
@@ -117,7 +117,7 @@ class Model:
         if owner == BASE_MODEL:
             if self._peft_model is not None:
                 self._peft_model.base_model.disable_adapter_layers()
-            return self.states.model
+            return self.encoder.model
         if self._peft_model is None or owner not in self._peft_model.peft_config:
             self._load_adapter(owner)
         self._peft_model.base_model.enable_adapter_layers()
@@ -127,20 +127,20 @@ class Model:
     @torch.no_grad()
     def loss(self, text: str, owner: str) -> float:
         """Returns the loss on a text with an owner's adapter, in nats per token."""
-        tokens_1N = torch.tensor([self.states.tokenize(text)], device=self.states.model.device)
-        model = self.using(owner)
+        tokens_1N = torch.tensor([self.encoder.tokenize(text)], device=self.encoder.model.device)
+        model = self.activate(owner)
         return float(model(input_ids=tokens_1N, labels=tokens_1N).loss)
 
     def _load_adapter(self, owner: str) -> None:
         folder = self._folder / ADAPTERS_FOLDER / owner
-        if sha256_of(folder / ADAPTER_WEIGHTS) != self._adapters[owner]["sha256"]:
+        if hash_file(folder / ADAPTER_WEIGHTS) != self._adapters[owner]["sha256"]:
             raise IntegrityError(
                 f"{folder} is not the adapter that {CARD_FILE} names; it was changed or damaged"
             )
-        self._peft_model = _attach_adapter(self.states.model, self._peft_model, owner, folder)
+        self._peft_model = _attach_adapter(self.encoder.model, self._peft_model, owner, folder)
 
 
-def add(
+def combine_adapters(
     base: str,
     target: Path,
     adapter_specs: Sequence[str],
@@ -189,18 +189,18 @@ def add(
             _copy_adapter(folder, draft / ADAPTERS_FOLDER / owner)
             card["parts"][owner] = {
                 "licence": _read_licence(folder),
-                "sha256": sha256_of(folder / ADAPTER_WEIGHTS),
+                "sha256": hash_file(folder / ADAPTER_WEIGHTS),
                 "threshold": thresholds[owner],
             }
         _write_card_and_states(draft, card, tensors)
     return inspect(target)
 
 
-def forget(folder: Path, target: Path, owner: str) -> Report:
+def remove_adapter(folder: Path, target: Path, owner: str) -> Report:
     """Writes the model without one owner's adapter, byte for byte as if it had never been added.
 
     Args:
-        folder: A folder that `add` wrote.
+        folder: A folder that `combine_adapters` wrote.
         target: The new folder.
         owner: The owner whose adapter is removed.
 
@@ -224,8 +224,8 @@ def forget(folder: Path, target: Path, owner: str) -> Report:
     return inspect(target) | {"forgotten": owner}
 
 
-def is_parts(folder: Path) -> bool:
-    """Returns whether a folder holds a model that `add` wrote."""
+def has_routed_adapters(folder: Path) -> bool:
+    """Returns whether a folder holds a model that `combine_adapters` wrote."""
     return (folder / CARD_FILE).is_file()
 
 
@@ -233,7 +233,7 @@ def inspect(folder: Path) -> Report:
     """Returns the base model, and the licence of each owner's adapter.
 
     Raises:
-        ConfigError: The folder holds no model that `add` wrote.
+        ConfigError: The folder holds no model that `combine_adapters` wrote.
         IntegrityError: Its card is damaged.
     """
     card = _read_card(folder)
@@ -245,9 +245,9 @@ def inspect(folder: Path) -> Report:
     }
 
 
-def routed(folder: Path, question: str, load: LoadModel = load_model) -> Report:
+def route_question(folder: Path, question: str, load: LoadModel = load_model) -> Report:
     """Returns the owner that answers, and the question's margin over each owner's threshold."""
-    margins = Model(folder, load).margins(question)
+    margins = RoutedAdapterModel(folder, load).margins(question)
     return {
         "ok": True,
         "part": _choose_owner(margins) or "the base model",
@@ -259,11 +259,11 @@ def evaluate(folder: Path, texts: Mapping[str, str], load: LoadModel = load_mode
     """Returns the loss with routing and the loss of the base model, in nats per token.
 
     Args:
-        folder: A folder that `add` wrote.
+        folder: A folder that `combine_adapters` wrote.
         texts: The texts by name. Each is read in chunks, and each chunk is routed by itself.
         load: Loads the base model.
     """
-    model = Model(folder, load)
+    model = RoutedAdapterModel(folder, load)
     losses = {name: _evaluate_text(model, text) for name, text in texts.items()}
     routed_loss, base_loss = torch.stack(list(losses.values())).mean(dim=0).tolist()
     return {
@@ -275,17 +275,17 @@ def evaluate(folder: Path, texts: Mapping[str, str], load: LoadModel = load_mode
     }
 
 
-def _evaluate_text(model: Model, text: str) -> Tensor:
+def _evaluate_text(model: RoutedAdapterModel, text: str) -> Tensor:
     """Returns the loss with routing and the loss of the base model, [2]."""
     text = text[: MAX_EVAL_CHUNKS * EVAL_CHUNK_CHARACTERS]
     total_nats = torch.zeros(2)
     total_tokens = 0
     for start in range(0, len(text), EVAL_CHUNK_CHARACTERS):
         chunk = text[start : start + EVAL_CHUNK_CHARACTERS]
-        num_predicted = len(model.states.tokenize(chunk)) - 1
+        num_predicted = len(model.encoder.tokenize(chunk)) - 1
         if num_predicted < 1:
             continue
-        routed_loss = model.loss(chunk, model.part_for(chunk))
+        routed_loss = model.loss(chunk, model.choose_owner(chunk))
         base_loss = model.loss(chunk, BASE_MODEL)
         total_nats += num_predicted * torch.tensor([routed_loss, base_loss])
         total_tokens += num_predicted
@@ -305,7 +305,7 @@ def _choose_owner(margins: Mapping[str, float]) -> str:
 
 def _pin_base_model(base: str) -> str:
     """Downloads the base model. Returns `owner/name@commit`, or its absolute path."""
-    folder, hub_name = folder_of(base, with_weights=True)
+    folder, hub_name = resolve_model(base, with_weights=True)
     if (folder / ADAPTER_CONFIG).is_file():
         raise ConfigError(
             f"{base} is an adapter itself; 'decentra pull --merge' writes a whole model"
@@ -314,7 +314,7 @@ def _pin_base_model(base: str) -> str:
 
 
 def _load_encoder(base: str, load: LoadModel) -> QuestionEncoder:
-    folder, _ = folder_of(base, with_weights=False)
+    folder, _ = resolve_model(base, with_weights=False)
     return QuestionEncoder(load_tokenizer(folder), load(base))
 
 
@@ -345,7 +345,7 @@ def _is_example_of(owner: str, key: str) -> bool:
 
 def _parse_example_spec(spec: str) -> tuple[str, Path]:
     owner, _, path = spec.partition("=")
-    return owner, path_of(path)
+    return owner, expand_path(path)
 
 
 def _read_examples(path: Path) -> list[str]:
@@ -370,13 +370,13 @@ def _read_examples(path: Path) -> list[str]:
 
 def _parse_adapter_spec(spec: str) -> tuple[str, Path]:
     """Returns the owner, and the adapter's folder on this machine."""
-    if "=" not in spec or path_of(spec).exists():
+    if "=" not in spec or expand_path(spec).exists():
         owner = re.sub(r"[^\w-]+", "-", Path(spec).resolve().name)
-        return owner[:MAX_OWNER_CHARACTERS], adapter_folder(spec)
+        return owner[:MAX_OWNER_CHARACTERS], download_adapter(spec)
     owner, _, location = spec.partition("=")
     if not _OWNER.fullmatch(owner):
         raise ConfigError(f"--expert {spec}: a name has letters, digits, '-' and '_' only")
-    return owner, adapter_folder(location or spec)
+    return owner, download_adapter(location or spec)
 
 
 def _check_is_lora(folder: Path) -> None:
@@ -414,7 +414,7 @@ def _attach_adapter(model: Any, peft_model: Any, owner: str, folder: Path) -> An
 
 def _copy_adapter(source: Path, target: Path) -> None:
     gate.write(target, {ADAPTER_CONFIG: gate.read(source, ADAPTER_CONFIG)})
-    for name in (ADAPTER_WEIGHTS, README):
+    for name in (ADAPTER_WEIGHTS, README_FILE):
         if (source / name).is_file():
             shutil.copyfile(source / name, target / name)
 
@@ -422,8 +422,8 @@ def _copy_adapter(source: Path, target: Path) -> None:
 def _read_licence(folder: Path) -> str:
     """Returns the licence in an adapter's model card."""
     readme = ""
-    if (folder / README).is_file():
-        readme = (folder / README).read_text("utf-8-sig", errors="replace")
+    if (folder / README_FILE).is_file():
+        readme = (folder / README_FILE).read_text("utf-8-sig", errors="replace")
     match = re.search(r"^license:\s*(\S+)", readme, re.MULTILINE)
     return match[1] if match else "not said"
 
@@ -432,7 +432,7 @@ def _read_licence(folder: Path) -> str:
 
 
 def _read_card(folder: Path) -> dict[str, Any]:
-    if not is_parts(folder):
+    if not has_routed_adapters(folder):
         raise ConfigError(
             f"{folder} is not a model with several adapters; 'decentra model add-expert' makes one"
         )

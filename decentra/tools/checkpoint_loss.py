@@ -7,17 +7,17 @@ from pathlib import Path
 from typing import Any
 
 from decentra.config import DataSpec
-from decentra.data.domains import embedded_domains
-from decentra.data.tokens import tensor_of
+from decentra.data.domains import embedded_domain_names
+from decentra.data.tokens import tokens_to_tensor
 from decentra.errors import DataError
-from decentra.models.ensemble import whole_in
+from decentra.models.ensemble import load_ensemble
 from decentra.models.evaluate import evaluate
 from decentra.models.folder import open_checkpoint
 from decentra.runs.loading import load_for_inference
 from decentra.tools import adapter_routing
-from decentra.tools.evaluate import model_of
 from decentra.tools.inference import check_model_folder
-from decentra.tools.texts import judged
+from decentra.tools.losses import build_for_evaluation
+from decentra.tools.texts import read_eval_texts
 
 MAX_WINDOWS = 512  # of each text, evenly spread
 
@@ -26,7 +26,7 @@ def evaluate_checkpoint(folder: Path, texts: Sequence[str] = ()) -> dict[str, An
     """Returns what `decentra model eval --json` prints: the loss on each text, and their mean.
 
     `loss` is in nats per token. `nats_per_byte` can be compared across tokenizers. For an ensemble,
-    `loss_of_common` is the loss of the shared model alone.
+    `common_loss` is the loss of the shared model alone.
 
     Args:
         folder: What `pull` or one of the `model` commands wrote.
@@ -37,29 +37,31 @@ def evaluate_checkpoint(folder: Path, texts: Sequence[str] = ()) -> dict[str, An
         ConfigError: The folder or a text is missing, or there is no text to read.
         IntegrityError: The model's files are not as decentra wrote them.
     """
-    if adapter_routing.is_parts(folder):
+    if adapter_routing.has_routed_adapters(folder):
         return _evaluate_routed_adapters(folder, texts)
 
     check_model_folder(folder)
     with open_checkpoint(folder) as checkpoint:
         manifest = checkpoint.manifest
         tokenizer = checkpoint.tokenizer()
-        model = model_of(checkpoint.config, checkpoint)
+        model = build_for_evaluation(checkpoint.config, checkpoint)
     text_names = texts or _embedded_domains_of(manifest.data)
     if not text_names:
         raise DataError(f"run '{manifest.name}' has no embedded domains; give a text with --text")
 
     seq_len = manifest.data.seq_len
-    ensemble = whole_in(folder, model, seq_len)
+    ensemble = load_ensemble(folder, model, seq_len)
     losses = {}
     shared_losses = {}
     nats_per_byte = {}
-    for name, text in judged(text_names, manifest.data).items():
+    for name, text in read_eval_texts(text_names, manifest.data).items():
         tokens = tokenizer.encode(text)
         if ensemble is None:
             losses[name] = evaluate(model, tokens, seq_len, max_windows=MAX_WINDOWS)
         else:
-            losses[name], shared_losses[name] = ensemble.evaluate(tensor_of(tokens), MAX_WINDOWS)
+            losses[name], shared_losses[name] = ensemble.evaluate(
+                tokens_to_tensor(tokens), MAX_WINDOWS
+            )
         nats_per_byte[name] = losses[name] * len(tokens) / len(text)
 
     result = {
@@ -71,8 +73,8 @@ def evaluate_checkpoint(folder: Path, texts: Sequence[str] = ()) -> dict[str, An
         "nats_per_byte_per_domain": nats_per_byte,
     }
     if shared_losses:
-        result["loss_of_common"] = _mean(shared_losses)
-        result["loss_of_common_per_domain"] = shared_losses
+        result["common_loss"] = _mean(shared_losses)
+        result["common_loss_per_domain"] = shared_losses
     return result
 
 
@@ -83,11 +85,11 @@ def default_texts(folder: Path) -> list[str]:
 
 
 def _embedded_domains_of(data: DataSpec) -> list[str]:
-    return [name for name in data.domains if name in embedded_domains()]
+    return [name for name in data.domains if name in embedded_domain_names()]
 
 
 def _evaluate_routed_adapters(folder: Path, text_names: Sequence[str]) -> dict[str, Any]:
-    texts = judged(text_names or embedded_domains(), DataSpec())
+    texts = read_eval_texts(text_names or embedded_domain_names(), DataSpec())
     decoded = {name: text.decode(errors="replace") for name, text in texts.items()}
     return adapter_routing.evaluate(folder, decoded, load_for_inference)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from decentra.config import RunKind
 from decentra.errors import ConfigError
-from decentra.hf.pretrained import count_parameters, without_values
+from decentra.hf.pretrained import build_skeleton, count_parameters
 from decentra.models.checkpoints import tensor_shapes
 from decentra.models.folder import check_target, open_checkpoint
 from decentra.models.slicing import slice_config
@@ -22,11 +22,11 @@ from decentra.tools.lineage import (
 from decentra.tools.upcycle import UpcycledReader, plan_upcycling
 
 
-def upcycled(
+def upcycle_model(
     source: Path,
     target: Path,
     *,
-    experts: int,
+    num_experts: int,
     top_k: int | None = None,
     others: Sequence[Path] = (),
     noise: float = 0.0,
@@ -37,7 +37,7 @@ def upcycled(
     Args:
         source: A dense model or a mixture.
         target: The new folder.
-        experts: The experts in a layer of the result.
+        num_experts: The experts in a layer of the result.
         top_k: The experts of a token.
         others: More models of the same shape, each of which gives its own experts.
         noise: Added to copies, in units of each tensor's standard deviation.
@@ -52,7 +52,7 @@ def upcycled(
         first = models[0]
         plan = plan_upcycling(
             first.config,
-            experts,
+            num_experts,
             top_k,
             num_models=len(models),
             noise=noise,
@@ -68,11 +68,11 @@ def upcycled(
         "before": describe_experts(first.config),
         "after": describe_experts(plan.config),
         "is_exact": plan.is_exact,
-        "num_parameters": count_parameters(without_values(plan.config)),
+        "num_parameters": count_parameters(build_skeleton(plan.config)),
     }
 
 
-def sliced(source: Path, target: Path, num_layers: int) -> Report:
+def slice_model(source: Path, target: Path, num_layers: int) -> Report:
     """Writes the smaller model that exits after its first layers.
 
     Args:
@@ -89,7 +89,7 @@ def sliced(source: Path, target: Path, num_layers: int) -> Report:
         if num_layers > num_before:
             raise ConfigError(f"slice: --layers {num_layers}, and {source} has {num_before}")
         config = slice_config(checkpoint.config, num_layers)
-        shapes = tensor_shapes(without_values(config))
+        shapes = tensor_shapes(build_skeleton(config))
         if not shapes.items() <= checkpoint.shapes.items():
             raise ConfigError(
                 f"slice: the first layers of a model of type {config.model_type!r} "

@@ -25,8 +25,8 @@ from decentra.errors import DecentraError, Unreachable
 from decentra.monitoring import reader
 from decentra.monitoring.logs import TRAINING_MESSAGE
 from decentra.monitoring.snapshot import RunSnapshot
-from decentra.runs.create_pretraining import create
 from decentra.runs.export import pull
+from decentra.runs.kinds.pretrain import create_pretraining_run
 from decentra.runs.run_dir import RunDir
 from decentra.runtime.event_loop import StopRequest, die_with_parent
 from decentra.storage.files import Folder
@@ -67,12 +67,12 @@ class DemoResult:
     ok: bool
     dir: str
     seconds: float
-    seconds_to_first_confirmed: float | None  # until the first round was done
+    seconds_to_first_round: float | None  # until the first round was done
     num_peers: int
     num_experts: int
     experts_of: dict[str, list[int]]  # by peer name
     num_rounds: int
-    rounds_least_expert: int
+    min_expert_rounds: int
     loss_start: float | None
     loss_end: float
     loss_per_domain: dict[str, float]
@@ -254,7 +254,7 @@ class Demo:
             if self._num_rounds >= MIN_ROUNDS_FOR_FIXED_END:
                 # With a fixed end, the learning rate decays towards it.
                 defaults.append(f"stop.rounds={self._num_rounds}")
-        run, _ = create(self._root / "run", source, [*defaults, *settings])
+        run, _ = create_pretraining_run(self._root / "run", source, [*defaults, *settings])
         return run
 
     async def _run_swarm(self, run: RunDir) -> DemoResult:
@@ -338,7 +338,7 @@ class Demo:
 
     def _has_enough_rounds(self, status: RunSnapshot) -> bool:
         min_expert_rounds = max(1, round(MIN_EXPERT_FRACTION * self._num_rounds))
-        if status["rounds_least_expert"] < min_expert_rounds:
+        if status["min_expert_rounds"] < min_expert_rounds:
             return False
         return status["num_rounds"] >= self._num_rounds
 
@@ -369,7 +369,7 @@ class Demo:
 
         outputs = [peer.last_json() for peer in self._peers]
         weights_equal = all(output.get("weights") == pulled["weights"] for output in outputs)
-        first_losses = [output.get("first_loss") for output in outputs]
+        first_losses = [output.get("initial_held_out_loss") for output in outputs]
         measured = [loss for loss in first_losses if loss is not None]
         loss_start = sum(measured) / len(measured) if measured else None
         has_improved = loss_start is None or evaluation["loss"] < loss_start
@@ -379,12 +379,12 @@ class Demo:
             ok=weights_equal and has_improved and self._has_enough_rounds(status),
             dir=str(self._root),
             seconds=round(self._elapsed_s(), 1),
-            seconds_to_first_confirmed=self._first_round_s,
+            seconds_to_first_round=self._first_round_s,
             num_peers=len(trainers),
             num_experts=len(status["tokens_per_expert"]),
             experts_of={trainer["name"]: trainer["experts"] for trainer in trainers},
             num_rounds=status["num_rounds"],
-            rounds_least_expert=status["rounds_least_expert"],
+            min_expert_rounds=status["min_expert_rounds"],
             loss_start=loss_start,
             loss_end=evaluation["loss"],
             loss_per_domain=evaluation["loss_per_domain"],

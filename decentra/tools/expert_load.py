@@ -14,7 +14,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from decentra.data.tokens import Tokens
-from decentra.data.windows import WindowSource
+from decentra.data.windows import WindowSampler
 from decentra.models.evaluate import check_tokens
 from decentra.models.experts import Experts
 
@@ -99,7 +99,7 @@ def measure_expert_load(model: nn.Module, texts: Mapping[str, Tokens], seq_len: 
     shares_by_text = {}
     entropies = []
     for name, text in texts.items():
-        source = WindowSource([text], seq_len, seed=0, peer_key=_SAMPLING_KEY)
+        source = WindowSampler([text], seq_len, seed=0, peer_key=_SAMPLING_KEY)
         counts_LE = torch.zeros_like(total_LE)
         for _ in range(NUM_BATCHES):
             trace = trace_routing(model, source.next_batch(BATCH_SIZE)[:, :-1])

@@ -13,13 +13,13 @@ import transformers
 from torch import Tensor
 
 from decentra.errors import ConfigError
-from decentra.hf.tokenizer import load_tokenizer, try_template
-from decentra.models.ensemble import peer_files, whole_in
-from decentra.models.folder import CARD, open_checkpoint, verify
+from decentra.hf.tokenizer import check_chat_template, load_tokenizer
+from decentra.models.ensemble import find_personalised_files, load_ensemble
+from decentra.models.folder import CARD_FILE, open_checkpoint, verify
 from decentra.models.generate import generate
 from decentra.runs.loading import load_for_inference
 from decentra.tools import adapter_routing
-from decentra.tools.evaluate import model_of
+from decentra.tools.losses import build_for_evaluation
 
 
 def generate_text(
@@ -49,18 +49,18 @@ def generate_text(
     """
     prompt = prompt.encode(errors="replace").decode()  # arguments may hold bytes that are no UTF-8
     tokenizer: Any
-    if adapter_routing.is_parts(folder):
-        routed_model = adapter_routing.Model(folder, load_for_inference)
-        owner = routed_model.part_for(prompt)
+    if adapter_routing.has_routed_adapters(folder):
+        routed_model = adapter_routing.RoutedAdapterModel(folder, load_for_inference)
+        owner = routed_model.choose_owner(prompt)
         report(f"answered by {owner or 'the base model'}")
-        tokenizer = routed_model.states.tokenizer
+        tokenizer = routed_model.encoder.tokenizer
         prompt_T = _encode_prompt(tokenizer, prompt)
-        model = routed_model.using(owner)
+        model = routed_model.activate(owner)
     else:
         check_model_folder(folder)
         tokenizer = load_tokenizer(folder)
         prompt_T = _encode_prompt(tokenizer, prompt)
-        if peer_files(folder):
+        if find_personalised_files(folder):
             model = _best_of_ensemble(folder, prompt_T, report)
         else:
             model = load_for_inference(folder)
@@ -80,7 +80,7 @@ def check_model_folder(folder: Path) -> None:
     """
     if not folder.is_dir():
         raise ConfigError(f"{folder}: no such folder; get a model with 'decentra pull'")
-    if (folder / CARD).is_file():
+    if (folder / CARD_FILE).is_file():
         verify(folder)
 
 
@@ -88,7 +88,7 @@ def _encode_prompt(tokenizer: Any, prompt: str) -> Tensor:
     """Returns the tokens, int64 [T], in the tokenizer's chat template if it has one."""
     if tokenizer.chat_template:
         chat = [{"role": "user", "content": prompt}]
-        try_template(tokenizer, [chat])
+        check_chat_template(tokenizer, [chat])
         try:
             encoded = tokenizer.apply_chat_template(
                 chat,
@@ -109,8 +109,8 @@ def _encode_prompt(tokenizer: Any, prompt: str) -> Tensor:
 def _best_of_ensemble(folder: Path, prompt_T: Tensor, report: Callable[[str], None]) -> Any:
     """Returns the ensemble's model with the weights that predict the prompt best."""
     with open_checkpoint(folder) as checkpoint:
-        model = model_of(checkpoint.config, checkpoint)
-    ensemble = whole_in(folder, model, checkpoint.manifest.data.seq_len)
+        model = build_for_evaluation(checkpoint.config, checkpoint)
+    ensemble = load_ensemble(folder, model, checkpoint.manifest.data.seq_len)
     assert ensemble is not None
     peer = ensemble.choose(prompt_T)
     weights = f"the experts of {peer}" if peer else "the shared model"

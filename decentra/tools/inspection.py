@@ -14,14 +14,19 @@ from pathlib import Path
 import torch
 import torch.nn.functional as F
 
-from decentra.data.tokens import Tokenizer, Tokens, tensor_of
+from decentra.data.tokens import Tokenizer, Tokens, tokens_to_tensor
 from decentra.errors import ConfigError
 from decentra.models.folder import ModelFolder, open_checkpoint
 from decentra.models.generate import max_positions
 from decentra.models.slicing import slice_config
-from decentra.tools.evaluate import NUM_EVAL_WINDOWS, compute_losses, compute_mean_loss, model_of
 from decentra.tools.expert_load import measure_expert_load, trace_routing
 from decentra.tools.lineage import Report, describe_experts
+from decentra.tools.losses import (
+    NUM_EVAL_WINDOWS,
+    build_for_evaluation,
+    compute_losses,
+    compute_mean_loss,
+)
 from decentra.tools.texts import tokenize_eval_texts
 
 
@@ -30,7 +35,7 @@ def inspect(source: Path, texts: Sequence[str]) -> Report:
 
     Args:
         source: The model's folder.
-        texts: Embedded domains or files, see `texts.judged`. May be empty.
+        texts: Embedded domains or files, see `texts.read_eval_texts`. May be empty.
 
     Raises:
         ConfigError: The folder holds no model, or a text cannot be read.
@@ -51,7 +56,7 @@ def inspect(source: Path, texts: Sequence[str]) -> Report:
         tokens = tokenize_eval_texts(texts, checkpoint)
         if checkpoint.manifest.train.elastic:
             report["loss_after_layers"] = _early_exit_losses(checkpoint, tokens)
-        model = model_of(checkpoint.config, checkpoint)
+        model = build_for_evaluation(checkpoint.config, checkpoint)
         losses = compute_losses(model, tokens, seq_len, NUM_EVAL_WINDOWS)
         report["loss_per_domain"] = losses
         report["loss"] = sum(losses.values()) / len(losses)
@@ -60,7 +65,7 @@ def inspect(source: Path, texts: Sequence[str]) -> Report:
         return report
 
 
-def routed(source: Path, text: str) -> Report:
+def route_text(source: Path, text: str) -> Report:
     """Returns the expert with the most weight for each span of a text, and the loss on that text.
 
     Args:
@@ -77,11 +82,11 @@ def routed(source: Path, text: str) -> Report:
                 f"{source} has no experts to route to; 'decentra model upcycle' makes a mixture"
             )
         tokenizer = checkpoint.tokenizer()
-        tokens_T = tensor_of(tokenizer.encode(text.encode(errors="replace")))
+        tokens_T = tokens_to_tensor(tokenizer.encode(text.encode(errors="replace")))
         tokens_T = tokens_T[: max_positions(checkpoint.config)]
         if len(tokens_T) < 2:
             raise ConfigError("the text is too short; give two tokens or more")
-        model = model_of(checkpoint.config, checkpoint)
+        model = build_for_evaluation(checkpoint.config, checkpoint)
 
     trace = trace_routing(model, tokens_T[None])
     zeros_LTE = torch.zeros(*trace.experts_LTK.shape[:2], num_experts)
@@ -101,7 +106,7 @@ def _early_exit_losses(checkpoint: ModelFolder, texts: Mapping[str, Tokens]) -> 
     seq_len = checkpoint.manifest.data.seq_len
     loss_by_layers = {}
     for num_layers in sorted({math.ceil(depth * quarter / 4) for quarter in (1, 2, 3)}):
-        model = model_of(slice_config(checkpoint.config, num_layers), checkpoint)
+        model = build_for_evaluation(slice_config(checkpoint.config, num_layers), checkpoint)
         loss_by_layers[num_layers] = compute_mean_loss(model, texts, seq_len, NUM_EVAL_WINDOWS)
     return loss_by_layers
 

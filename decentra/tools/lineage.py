@@ -13,7 +13,7 @@ from tokenizers import Tokenizer
 from decentra.config import ModelSpec, RunKind
 from decentra.data.tokens import FileTokenizer
 from decentra.errors import ConfigError
-from decentra.hf.pretrained import without_values
+from decentra.hf.pretrained import build_skeleton
 from decentra.models.checkpoints import ReadTensor
 from decentra.models.experts import count_experts
 from decentra.models.folder import ModelFolder, open_checkpoint, save_checkpoint
@@ -93,7 +93,7 @@ def save_derived(
         lineage: From `extend_lineage`.
         run_kind: Replaces the kind of run in the manifest of `source`.
     """
-    num_experts = max(1, count_experts(without_values(config)))
+    num_experts = max(1, count_experts(build_skeleton(config)))
     changes: dict[str, Any] = {
         "kind": run_kind or source.manifest.kind,
         "model": ModelSpec(num_experts=num_experts),
@@ -115,7 +115,7 @@ def save_derived(
 
 def describe_experts(config: Any) -> str:
     """Returns "dense", or for example "8 experts, 2 per token"."""
-    num_experts = count_experts(without_values(config))
+    num_experts = count_experts(build_skeleton(config))
     if not num_experts:
         return "dense"
     top_k = getattr(config.get_text_config(), "num_experts_per_tok", None)

@@ -13,7 +13,6 @@ from torch import Tensor
 from decentra.errors import ConfigError
 from decentra.models.checkpoints import StateDict
 from decentra.models.folder import ModelFolder, check_target
-from decentra.tools.evaluate import NUM_EVAL_WINDOWS, compute_mean_loss, model_of
 from decentra.tools.lineage import (
     Report,
     describe_experts,
@@ -21,12 +20,13 @@ from decentra.tools.lineage import (
     open_compatible,
     save_derived,
 )
-from decentra.tools.merge_methods import Recipe, make_merged_reader
+from decentra.tools.losses import NUM_EVAL_WINDOWS, build_for_evaluation, compute_mean_loss
+from decentra.tools.merge_methods import MergeConfig, make_merged_reader
 from decentra.tools.soup import select_greedy_soup
 from decentra.tools.texts import tokenize_eval_texts
 
 
-def merge(folders: Sequence[Path], target: Path, config: Recipe, base: Path | None) -> Report:
+def merge(folders: Sequence[Path], target: Path, config: MergeConfig, base: Path | None) -> Report:
     """Merges models one tensor at a time. The result has the names and dtypes of the first.
 
     Args:
@@ -67,7 +67,7 @@ def merge(folders: Sequence[Path], target: Path, config: Recipe, base: Path | No
     }
 
 
-def greedy_soup(
+def write_greedy_soup(
     folders: Sequence[Path],
     target: Path,
     texts: Sequence[str],
@@ -78,7 +78,7 @@ def greedy_soup(
     Args:
         folders: The models.
         target: The new folder.
-        texts: The held-out texts that select the ingredients, see `texts.judged`.
+        texts: The held-out texts that select the ingredients, see `texts.read_eval_texts`.
         log: Gets a line of progress for each model after the best.
 
     Raises:
@@ -96,7 +96,7 @@ def greedy_soup(
         held_out = tokenize_eval_texts(texts, first)
 
         def compute_loss(state: StateDict) -> float:
-            model = model_of(first.config, state.__getitem__)
+            model = build_for_evaluation(first.config, state.__getitem__)
             return compute_mean_loss(model, held_out, first.manifest.data.seq_len, NUM_EVAL_WINDOWS)
 
         soup = select_greedy_soup([model.state() for model in models], compute_loss, log)

@@ -33,7 +33,7 @@ MAX_SLERP_COSINE = 0.9995
 
 
 @dataclass(frozen=True)
-class Recipe:
+class MergeConfig:
     """The method of a merge, and its settings.
 
     Attributes:
@@ -59,7 +59,7 @@ class Recipe:
 def make_merged_reader(
     models: Sequence[ReadTensor],
     base: ReadTensor | None,
-    config: Recipe,
+    config: MergeConfig,
 ) -> ReadTensor:
     """Returns a function that computes a tensor of the merged model from its name.
 
@@ -93,7 +93,7 @@ def merge_tensors(
     name: str,
     tensors: Sequence[Tensor],
     base_N: Tensor | None,
-    config: Recipe,
+    config: MergeConfig,
 ) -> Tensor:
     """Merges one tensor of several models.
 
@@ -152,7 +152,7 @@ def _stack_weighted(tensors: Sequence[Tensor], weights: Sequence[float]) -> Tens
     return torch.stack([weight * tensor for weight, tensor in zip(weights, tensors, strict=True)])
 
 
-def _sparsify(task_vector_N: Tensor, config: Recipe, mask_key: str) -> Tensor:
+def _sparsify(task_vector_N: Tensor, config: MergeConfig, mask_key: str) -> Tensor:
     if config.density >= 1.0 or config.method == "task_arithmetic":
         return task_vector_N
     if config.method == "ties":
@@ -190,7 +190,7 @@ def _drop_and_rescale(task_vector_N: Tensor, density: float, generator: torch.Ge
     return task_vector_N * is_kept_N / density
 
 
-def _check_config(config: Recipe, num_models: int, has_base: bool) -> None:
+def _check_config(config: MergeConfig, num_models: int, has_base: bool) -> None:
     if config.method not in METHODS:
         raise ConfigError(f"method: expected one of {', '.join(METHODS)}, got {config.method!r}")
     if config.method == "slerp" and num_models != 2:

@@ -19,7 +19,7 @@ _HOST_BEFORE_PORT = re.compile(
 _PORT = re.compile(r"[0-9]{1,5}")
 
 
-def host_name(text: str) -> str:
+def normalise_host(text: str) -> str:
     """Returns a DNS name or an IP address in normal form: ASCII, no brackets, no trailing dot.
 
     Raises:
@@ -70,7 +70,7 @@ def join_address(host: str, port: int) -> str:
 
 
 def multiaddress(host: str, port: int) -> str:
-    """Returns the libp2p address of a TCP port. `host` is in the form that `host_name` returns."""
+    """Returns the libp2p address of a TCP port. `host` comes from `normalise_host`."""
     if ":" in host:
         kind = "ip6"
     elif re.fullmatch(r"[0-9.]+", host):

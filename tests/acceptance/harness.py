@@ -17,11 +17,11 @@ from typing import Any
 import torch
 
 from decentra.config import DataSpec
-from decentra.data.domains import embedded_domain
-from decentra.data.windows import WindowSource
+from decentra.data.domains import read_embedded_domain
+from decentra.data.windows import WindowSampler
 from decentra.models.checkpoints import StateDict
 from decentra.models.scratch import build_model, make_config
-from decentra.tools.evaluate import compute_mean_loss, model_of
+from decentra.tools.losses import build_for_evaluation, compute_mean_loss
 from tests.training import train
 from tests.unit.tiny import copy_state
 
@@ -75,7 +75,7 @@ class Snapshot:
     state: StateDict
 
     def build(self) -> Any:
-        return model_of(self.config, self.state.__getitem__)
+        return build_for_evaluation(self.config, self.state.__getitem__)
 
 
 class Workbench:
@@ -91,8 +91,8 @@ class Workbench:
         self.seed = seed
         self.num_steps = num_steps
         self.num_windows = num_windows
-        self.train_texts = {name: embedded_domain(name, DATA).train for name in DOMAINS}
-        self.held_out = {name: embedded_domain(name, DATA).held_out for name in DOMAINS}
+        self.train_texts = {name: read_embedded_domain(name, DATA).train for name in DOMAINS}
+        self.held_out = {name: read_embedded_domain(name, DATA).held_out for name in DOMAINS}
         self._start_s = time.monotonic()
 
     @cached_property
@@ -111,7 +111,7 @@ class Workbench:
         elastic: bool = False,
     ) -> Snapshot:
         """Trains a model on all domains. The same `data_key` gives the same batches."""
-        source = WindowSource(list(self.train_texts.values()), SEQ_LEN, self.seed, data_key)
+        source = WindowSampler(list(self.train_texts.values()), SEQ_LEN, self.seed, data_key)
         train(model, source, num_steps, lr=lr, elastic=elastic)
         return Snapshot(model.config, copy_state(model))
 

@@ -11,11 +11,11 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from decentra.data.windows import WindowSource
-from decentra.hf.pretrained import without_values
+from decentra.data.windows import WindowSampler
+from decentra.hf.pretrained import build_skeleton
 from decentra.models.checkpoints import StateDict, tensor_shapes
 from decentra.models.scratch import build_model, make_config
-from decentra.tools.evaluate import compute_mean_loss
+from decentra.tools.losses import compute_mean_loss
 from decentra.tools.soup import select_greedy_soup
 from decentra.tools.upcycle import UpcycledReader, plan_upcycling
 from tests.acceptance.harness import (
@@ -33,7 +33,7 @@ from tests.acceptance.harness import (
 def upcycle(source: Snapshot, num_experts: int, *, noise: float = 0.0, seed: int = 0) -> Snapshot:
     config = plan_upcycling(source.config, num_experts, noise=noise).config
     read = UpcycledReader([source.state.__getitem__], source.config, config, noise, seed)
-    state = {name: read(name) for name in tensor_shapes(without_values(config))}
+    state = {name: read(name) for name in tensor_shapes(build_skeleton(config))}
     return Snapshot(config, state)
 
 
@@ -54,7 +54,7 @@ def measure_exactness(bench: Workbench) -> Measurements:
     unit is how far they move when the dense model's neurons are reversed. A mixture rounds once
     more, when it weighs its experts, which at most doubles the distance.
     """
-    source = WindowSource([bench.train_texts["code"]], SEQ_LEN, 0, "exact")
+    source = WindowSampler([bench.train_texts["code"]], SEQ_LEN, 0, "exact")
     tokens_BT = source.next_batch(4)[:, :-1]
 
     def logits(snapshot: Snapshot) -> Tensor:

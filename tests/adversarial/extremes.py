@@ -22,8 +22,8 @@ Schema = dict[str, Any]
 MESSAGE_MODULES = (messages, log, peer_messages, personalised, credentials)
 # These are never parsed from JSON. They stay in one process, or have a format of their own.
 NOT_MESSAGES = {
-    peer_messages.UpdateHeader,
-    log.LogEntry,
+    peer_messages.UpdatePacket,
+    log.NumberedEntry,
     log.SignedEntries,
     log.HashChain,
     credentials.Token,

@@ -19,13 +19,13 @@ from decentra.averaging.client import AveragingClient, GrpcSession
 from decentra.errors import DecentraError
 from decentra.gossip.exchange import Exchange
 from decentra.host import app
-from decentra.host.service import Running, averaging_service
+from decentra.host.service import RunningService, averaging_service
 from decentra.peer.agent import Agent
 from decentra.protocol.messages import Hello, Role, SwarmView
-from decentra.runs.access import files_of_host
-from decentra.runs.create_pretraining import create
+from decentra.runs.access import host_exchange
+from decentra.runs.kinds.pretrain import create_pretraining_run
 from decentra.runs.run_dir import RunDir
-from decentra.runtime.event_loop import run_beside
+from decentra.runtime.event_loop import run_in_background
 from tests.recorder import Recorder
 
 DEADLINE_S = 60.0
@@ -41,7 +41,7 @@ MODEL_CONFIG = {
 }
 
 
-def run_story(scenario: Coroutine[Any, Any, None]) -> None:
+def run_scenario(scenario: Coroutine[Any, Any, None]) -> None:
     """Runs a test's coroutine, and fails the test if it hangs."""
     asyncio.run(asyncio.wait_for(scenario, SCENARIO_S))
 
@@ -58,7 +58,7 @@ def _template() -> TemporaryDirectory[str]:
     folder = TemporaryDirectory()
     settings = [f"model.config.{key}={value}" for key, value in MODEL_CONFIG.items()]
     settings.append("rounds.reducers=peers")  # so that a hostile guest gets tasks
-    create(Path(folder.name) / "run", None, settings)
+    create_pretraining_run(Path(folder.name) / "run", None, settings)
     return folder
 
 
@@ -84,7 +84,7 @@ class Guest:
     @property
     def to_host(self) -> Exchange:
         """A new exchange that reaches the host's storage peer through a tunnel."""
-        exchange = files_of_host(self.client)
+        exchange = host_exchange(self.client)
         exchange.me = self.key.peer_id
         return exchange
 
@@ -108,7 +108,7 @@ class Hosted:
     """
 
     run: RunDir
-    running: Running
+    running: RunningService
     stack: AsyncExitStack
     storage_peer: Agent | None = None
 
@@ -139,7 +139,7 @@ class Hosted:
         """Opens the guest's stream, and waits until the storage peer sees it as live."""
         guest.session = await guest.client.attend(hello)
         self.stack.push_async_callback(guest.session.close)
-        run_beside(self.stack, guest.record_views())
+        run_in_background(self.stack, guest.record_views())
         if self.storage_peer is not None:
             view = self.storage_peer.view
             await until(lambda: view.peer(hello.peer).is_live)
@@ -158,7 +158,7 @@ class Hosted:
         return await self.order("revoke", f"invite:{token_of(invite).id}")
 
     def name_of(self, guest: Guest) -> str:
-        peer = self.running.service.coordinator.known(guest.key.peer_id)
+        peer = self.running.service.coordinator.find_peer(guest.key.peer_id)
         assert peer is not None
         return peer.name
 
@@ -181,11 +181,13 @@ async def hosted(run: RunDir, *, with_storage_peer: bool = False) -> AsyncIterat
         service = averaging_service(run, run.manifest(), "127.0.0.1:0", events)
         host = Hosted(run, await stack.enter_async_context(service), stack)
         host.skip_wait()
-        tasks = [host.running.pump]
+        tasks = [host.running.service_task]
         if with_storage_peer:
-            storage_peer = await app._storage_peer(stack, host.running, run, "127.0.0.1", 0, events)
+            storage_peer = await app.open_storage_peer(
+                stack, host.running, run, "127.0.0.1", 0, events
+            )
             host.storage_peer = storage_peer
-            tasks.append(run_beside(stack, storage_peer.run()))
+            tasks.append(run_in_background(stack, storage_peer.run()))
             await until(lambda: storage_peer.replica.has_weights)
         yield host
         for task in tasks:

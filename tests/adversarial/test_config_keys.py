@@ -17,7 +17,7 @@ from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_N
 from decentra.errors import ConfigError, IntegrityError
 from decentra.hf import gate
 from decentra.hf.config_keys import filter_config
-from decentra.hf.pretrained import config_from_bytes, config_of, load_model
+from decentra.hf.pretrained import config_from_bytes, load_model, load_model_config
 from decentra.hf.tokenizer import load_tokenizer
 from decentra.models.scratch import make_config
 from tests.unit.pretrained import pretrained
@@ -40,7 +40,7 @@ HOSTILE = {
 
 
 def admit(name: str, values: dict[str, Any]) -> Any:
-    return json.loads(gate.admit(name, json.dumps(values).encode()))
+    return json.loads(gate.sanitize(name, json.dumps(values).encode()))
 
 
 def without_paths(values: Any) -> Any:
@@ -162,7 +162,7 @@ def test_real_models_pass(name: str, unknown: set[str]) -> None:
     folder = Path(cached).parent
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
-        config = config_of(folder).to_dict()
+        config = load_model_config(folder).to_dict()
         tokenizer = load_tokenizer(folder)
     original = transformers.AutoConfig.from_pretrained(folder).to_dict()
     assert config == {key: value for key, value in original.items() if key not in unknown}

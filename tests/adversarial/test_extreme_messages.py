@@ -26,8 +26,8 @@ from decentra.averaging import frames, rpc
 from decentra.errors import DecentraError, Refused
 from decentra.gossip import messages as peer_messages
 from decentra.monitoring import page, reader
-from decentra.monitoring.metrics import metrics
-from decentra.monitoring.terminal import render
+from decentra.monitoring.metrics import format_metrics
+from decentra.monitoring.terminal import render_status
 from decentra.pb import averaging_pb2 as pb
 from decentra.protocol import log, serialization
 from decentra.protocol.bounds import MAX_LOSS
@@ -45,7 +45,7 @@ from decentra.runs.export import pull
 from decentra.storage.files import Folder
 from decentra.transport.protobuf import dump
 from tests.adversarial.extremes import INTEGERS, MESSAGES, TEXTS, corrupted, extreme, parts_of
-from tests.adversarial.hosting import Guest, Hosted, hosted, new_run, run_story, until
+from tests.adversarial.hosting import Guest, Hosted, hosted, new_run, run_scenario, until
 
 DENSE = "dense/0"
 KEYS = [Keypair.from_seed(bytes([number]) * 32) for number in (1, 2)]
@@ -112,7 +112,7 @@ def test_a_message_that_was_accepted_can_be_passed_on(data: st.DataObject) -> No
 def test_a_huge_signer_is_refused_at_once() -> None:
     statement = dump(pb.SignedStatement(signer=b"\xff" * (1 << 20), signature=bytes(64)))
     with pytest.raises(Refused, match="32 bytes"):
-        credentials.verify_signed(statement, "join", "run", None)
+        credentials.verify_bytes(statement, "join", "run", None)
 
 
 # ---------------------------------------------------------------- to the service
@@ -126,7 +126,7 @@ def pack(cls: Any, fields: Any) -> bytes:
 def test_this_file_packs_messages_as_the_service_expects_them() -> None:
     """Otherwise the tests below would only show that unknown tags are refused."""
     packed = pack(Goodbye, {"reason": "bye"})
-    assert serialization.unpack(packed, frames._FROM_PEERS) == Goodbye("bye")
+    assert serialization.unpack(packed, frames.PEER_MESSAGES_BY_TAG) == Goodbye("bye")
 
 
 @dataclass
@@ -163,7 +163,7 @@ def hellos(draw: st.DrawFn, key: Keypair) -> Hello:
         position=0,
         has_weights=True,
         may_reduce=True,
-        lacks=(),
+        missing_weights=(),
     )
 
 
@@ -171,7 +171,7 @@ def hellos(draw: st.DrawFn, key: Keypair) -> Hello:
 def scripts(draw: st.DrawFn, key: Keypair) -> Script:
     hello = draw(hellos(key))
     messages = []
-    for cls in frames._FROM_PEERS.values():
+    for cls in frames.PEER_MESSAGES_BY_TAG.values():
         fields = draw(extreme(cls, KNOWN_TEXTS))
         messages.append(pack(cls, draw(corrupted(fields))))
         messages.append(pack(cls, fields))
@@ -183,7 +183,7 @@ def scripts(draw: st.DrawFn, key: Keypair) -> Script:
         (draw(st.sampled_from(["Describe", "ReadStatus", "ReadProgress"])), draw(st.binary())),
     ]
     order = {
-        "kind": draw(st.sampled_from(["revoke", "return", "next", "stop", ""])),
+        "kind": draw(st.sampled_from(["revoke", "rollback", "next", "stop", ""])),
         "argument": draw(st.sampled_from([*TEXTS, *map(str, INTEGERS)])),
     }
     statements = [
@@ -210,9 +210,9 @@ async def commit_extreme_update(host: Hosted, guests: list[Guest], drawn: dict[s
         "num_bytes": 1 << 40,
         "magnitude": {"rms": 5e-324, "peak": 0.0},
     }
-    stamp = {"process": "p", "serial": 1, "service": coordinator.plan.service}
+    stamp = {"process": "p", "serial": 1, "service_process": coordinator.plan.service_process}
     included = [{"peer": assignment.reducer, "stamp": stamp, "num_tokens": 1 << 40}]
-    report = drawn | check | {"included": included, "tokens": [1 << 40], "reason": ""}
+    report = drawn | check | {"included": included, "tokens": [1 << 40], "error": ""}
     messages = {
         assignment.reducer: pack(UpdateReport, report),
         assignment.witness: pack(WitnessReport, check),
@@ -242,7 +242,7 @@ async def send_calls(host: Hosted, guest: Guest, script: Script) -> None:
         )
         requests.append((method, signed))
     for method, request in requests:
-        call = channel.read if rpc.KINDS[method] == "unary_stream" else channel.call
+        call = channel.read if rpc.METHOD_KINDS[method] == "unary_stream" else channel.call
         with suppress(DecentraError):
             await call(method, request, guest.client._metadata)
 
@@ -262,13 +262,13 @@ def check_strict_json(text: str) -> None:
 
 def check_status(status: dict[str, Any]) -> None:
     check_strict_json(json.dumps(status))
-    check_strict_json(json.dumps(page.shown(status)))
+    check_strict_json(json.dumps(page.public_status(status)))
 
     terminal = io.StringIO()
-    Console(file=terminal, markup=False).print(render(status, with_modules=True))
+    Console(file=terminal, markup=False).print(render_status(status, with_modules=True))
     assert all(line.isprintable() for line in terminal.getvalue().split("\n"))
 
-    for line in metrics(status).splitlines():
+    for line in format_metrics(status).splitlines():
         if not line.startswith("#"):
             _, _, value = line.rpartition(" ")
             assert math.isfinite(float(value))
@@ -276,16 +276,18 @@ def check_status(status: dict[str, Any]) -> None:
 
 async def check_readers(host: Hosted) -> None:
     """Does what `status`, `history` and `pull` do with the service."""
-    host.running.progress.note()
+    host.running.progress.sample()
     invite = host.invite()
     observer = await host.admit(invite, "pull", Role.OBSERVER)
     _, status = await reader.fetch_status(observer.client)
     check_status(status)
 
-    history = await reader.read(invite)
-    reader.describe_history(history, reader.summary(history, host.run.root / "losses.csv"))
+    history = await reader.fetch_history(invite)
+    reader.describe_history(
+        history, reader.summarise_history(history, host.run.root / "losses.csv")
+    )
 
-    swarm, summary = await observer.client.status(with_figures=False)
+    swarm, summary = await observer.client.status(with_counters=False)
     assert summary.held_out is None
     assert all(peer.counters == Counters() for peer in swarm.peers)
     log.num_tokens(summary.fragment_states)
@@ -294,7 +296,7 @@ async def check_readers(host: Hosted) -> None:
 async def check_page(host: Hosted) -> None:
     running = host.running
     folder = Folder(host.run.host)
-    pages = page.pages_of_host(
+    pages = page.serve_host_page(
         running.service, running.progress, folder, str, "127.0.0.1", "127.0.0.1"
     )
     async with pages as (address, _):
@@ -326,7 +328,7 @@ def test_status_pull_and_a_restart_work_after_extreme_messages(both: tuple[Scrip
             await check_readers(host)
 
     with TemporaryDirectory() as folder:
-        run_story(scenario(Path(folder)))
+        run_scenario(scenario(Path(folder)))
 
 
 def test_headline_losses_are_medians_of_trainers_that_are_not_revoked(tmp_path: Path) -> None:
@@ -336,7 +338,7 @@ def test_headline_losses_are_medians_of_trainers_that_are_not_revoked(tmp_path: 
             for name, loss in claims.items():
                 role = Role.STORAGE if name == "storage" else Role.TRAINER
                 guest = await host.enter(host.invite(), name, role)
-                counters = Counters(loss=loss, shared_loss=loss, first_loss=loss)
+                counters = Counters(loss=loss, held_out_loss=loss, initial_held_out_loss=loss)
                 await guest.session.send(Heartbeat(1, counters))
             peers = host.running.service.coordinator.peers
             await until(lambda: all(peer.counters.loss for peer in peers.values()))
@@ -348,7 +350,7 @@ def test_headline_losses_are_medians_of_trainers_that_are_not_revoked(tmp_path: 
             _, status = await reader.fetch_status(client)
             assert (status["loss"], status["held_out_loss"]) == (2.5, 2.5)
 
-    run_story(scenario())
+    run_scenario(scenario())
 
 
 # ---------------------------------------------------------------- to another peer

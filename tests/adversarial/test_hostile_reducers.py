@@ -10,10 +10,10 @@ from dataclasses import replace
 import pytest
 
 from decentra.config import Manifest, ModelSpec, StopSpec
-from decentra.doctor.forecast import for_home_lines
+from decentra.doctor.forecast import with_round_defaults
 from decentra.fragments.magnitude import Magnitude
 from decentra.ids import Digest, FragmentId, PeerId
-from decentra.monitoring.snapshot import snapshot
+from decentra.monitoring.snapshot import build_snapshot
 from decentra.protocol import limits, log
 from decentra.protocol.assignment import Workers, assign
 from decentra.protocol.coordinator import Coordinator
@@ -28,7 +28,7 @@ from decentra.protocol.messages import (
     Stamp,
     UpdateRejected,
 )
-from tests.bench.lab import described
+from tests.bench.lab import describe_run
 from tests.sim import hostile
 from tests.sim.clock import run
 from tests.sim.world import World
@@ -66,7 +66,7 @@ def with_hostile_reducer(*honest: PeerId, **changes: object) -> Coordinator:
 def updates_of(entries: Iterable[log.Entry]) -> list[log.Update]:
     updates = []
     for entry in entries:
-        updates += [update for update, _senders in log.moves(entry)]
+        updates += [update for update, _senders in log.updates_in(entry)]
     return updates
 
 
@@ -96,13 +96,13 @@ def histories(
 def test_no_history_commits_an_update_that_no_honest_witness_has(witness_has_it: bool) -> None:
     coordinator = with_hostile_reducer()
     update = report(coordinator, 1, MALLORY)
-    merge_s = coordinator.manifest.rounds.merge_s
+    witness_timeout_s = coordinator.manifest.rounds.witness_timeout_s
     events: list[Event] = [
         lambda state: state.handle(MALLORY, update, 0.0),
         lambda state: state.handle(MALLORY, check_of(update), 0.0),
         lambda state: greet(state, MALLORY),
         lambda state: state.handle(HOST, Goodbye("it restarts"), 0.0),
-        lambda state: state.tick(0.0, merge_s),
+        lambda state: state.tick(0.0, witness_timeout_s),
     ]
     if witness_has_it:  # shows that the search can reach a commit
         events[1] = lambda state: state.handle(HOST, check_of(update), 0.0)
@@ -146,7 +146,7 @@ def test_no_peer_becomes_a_reducer_if_the_manifest_names_the_host() -> None:
     for peer in (MALLORY, *HONEST):
         greet(coordinator, peer)
     coordinator.commit(0.0)
-    assert not coordinator.plan.tasks
+    assert not coordinator.plan.assignments
 
     greet(coordinator, HOST, role=Role.STORAGE)
     coordinator.commit(0.0)
@@ -154,8 +154,8 @@ def test_no_peer_becomes_a_reducer_if_the_manifest_names_the_host() -> None:
     witnesses = set()
     for number in range(1, 5):  # none of them answers
         witnesses.add(task_of(coordinator).witness)
-        coordinator.tick(0.0, number * rules.rounds.merge_s)
-        coordinator.commit(number * rules.rounds.merge_s)
+        coordinator.tick(0.0, number * rules.rounds.witness_timeout_s)
+        coordinator.commit(number * rules.rounds.witness_timeout_s)
         assert task_of(coordinator).reducer == HOST
     assert witnesses == {MALLORY, *HONEST}
 
@@ -163,7 +163,7 @@ def test_no_peer_becomes_a_reducer_if_the_manifest_names_the_host() -> None:
 @pytest.mark.parametrize(("hidden_size", "reducers"), [(128, "host"), (1024, "peers")])
 def test_the_host_merges_small_rounds_by_default(hidden_size: int, reducers: str) -> None:
     rules = Manifest(name="m", model=ModelSpec(config={"hidden_size": hidden_size}))
-    assert for_home_lines(*described(rules)).rounds.reducers == reducers
+    assert with_round_defaults(*describe_run(rules)).rounds.reducers == reducers
 
 
 # ---------------------------------------------------------------- limits
@@ -185,7 +185,9 @@ def test_the_only_trainer_of_an_expert_cannot_raise_its_limit_above_the_others()
     coordinator, _ = started(rules, MALLORY, *HONEST)
 
     def step(peer: PeerId, serial: int, magnitude: Magnitude) -> FragmentId:
-        fragment = next(task.fragment for task in coordinator.plan.tasks if task.reducer == peer)
+        fragment = next(
+            task.fragment for task in coordinator.plan.assignments if task.reducer == peer
+        )
         update = report(coordinator, serial, peer, fragment=fragment, magnitude=magnitude)
         assert committed(submit(coordinator, update))
         return fragment
@@ -196,7 +198,7 @@ def test_the_only_trainer_of_an_expert_cannot_raise_its_limit_above_the_others()
             step(peer, serial, USUAL)
         fragment = step(MALLORY, serial, limit)
         limit = coordinator.fragment_states[fragment].limit
-    assert limit.over(limits.first_limit(rules)) <= 1
+    assert limit.ratio_to(limits.first_limit(rules)) <= 1
 
 
 def test_a_claim_of_tokens_does_not_end_the_run() -> None:
@@ -217,9 +219,9 @@ def test_status_names_a_peer_whose_deltas_are_clipped() -> None:
     submit(coordinator, report(coordinator, 1, included=included))
     fragment_states = tuple(coordinator.fragment_states.values())
     summary = log.RunSummary(
-        1, coordinator.number, fragment_states, clipped=coordinator.clipped_shares()
+        1, coordinator.number, fragment_states, clipped=coordinator.clipped_fractions()
     )
-    status = snapshot(coordinator.manifest, coordinator.swarm(), summary)
+    status = build_snapshot(coordinator.manifest, coordinator.swarm_view(), summary)
     assert "mallory (100%)" in status["clipping"]
     assert "anna" not in status["clipping"]
 
@@ -240,7 +242,7 @@ def test_what_a_limit_cuts_off_comes_in_later_updates() -> None:
         await asyncio.sleep(1)
 
         updates = updates_of(logged.entry for logged in world.entries())
-        assert min(update.step_share for update in updates) < 0.2
+        assert min(update.step_fraction for update in updates) < 0.2
         for fragment, ledger in anna.trainer.ledgers.items():
             lost_N = ledger.total_N - host.replica.weights[fragment].values_N
             assert lost_N.abs().max() < 1e-3
@@ -332,8 +334,14 @@ def test_a_reducer_cannot_keep_its_task_by_getting_all_witnesses_doubted(is_stal
 def test_a_reducer_whose_update_no_witness_gets_is_replaced() -> None:
     coordinator = with_hostile_reducer(*HONEST)
     update = report(coordinator, 1, MALLORY, update=Digest("invented"))
-    merge_s = coordinator.manifest.rounds.merge_s
-    for now in (0.0, 0.9 * merge_s, merge_s, 1.9 * merge_s, 2 * merge_s):
+    witness_timeout_s = coordinator.manifest.rounds.witness_timeout_s
+    for now in (
+        0.0,
+        0.9 * witness_timeout_s,
+        witness_timeout_s,
+        1.9 * witness_timeout_s,
+        2 * witness_timeout_s,
+    ):
         coordinator.handle(MALLORY, update, now)  # repeating it gains no time
         coordinator.tick(0.0, now)
         coordinator.commit(now)

@@ -26,8 +26,8 @@ from decentra.hf.tokenizer import PLAIN_TEMPLATE
 from decentra.recipes import Run, create_run
 from decentra.recipes.runner import ask_about_tokenizer
 from decentra.runs.cache import MODEL_MANIFEST, model_folder
-from decentra.runs.export import _write_merged
-from decentra.runs.export_experts import Trained
+from decentra.runs.export import export_merged
+from decentra.runs.kinds.base import TrainedModel
 from tests.unit.pretrained import TEMPLATE, pretrained
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*(ignoring|no chat template)")
@@ -150,7 +150,7 @@ def test_a_larger_model_than_announced_is_not_merged(hub: FakeHub, tmp_path: Pat
     change_config(hub, vocab_size=10**9)
     invite = Invite(manifest.run_id(), bytes(32))
     with pytest.raises(IntegrityError, match="announces dense_parameters"):
-        asyncio.run(_write_merged(invite, tmp_path / "merged", Trained(manifest, {}, {})))
+        asyncio.run(export_merged(invite, tmp_path / "merged", TrainedModel(manifest, {}, {})))
     assert not [request for request in hub.requests if "safetensors" in request]
 
 

@@ -18,7 +18,7 @@ from decentra.config import Manifest, parse_config
 from decentra.fragments.layout import Fragment, Slot, build_layout
 from decentra.fragments.magnitude import Magnitude
 from decentra.ids import FragmentId, PeerId, expert_module
-from decentra.outer.clipping import MAX_INFLUENCE, Clipper, Weighted, magnitude_of
+from decentra.outer.clipping import MAX_INFLUENCE, Clipper, WeightedDelta, magnitude_of
 from decentra.outer.step import is_plausible, make_update
 from tests.attacks import ATTACKS, Attack
 
@@ -38,23 +38,23 @@ def noise(seed: int, num_elements: int = FRAGMENT.num_elements) -> Tensor:
 COMMON_N = 0.3 * noise(100)  # gives honest deltas a cosine of 0.08, like real ones
 
 
-def as_delta(values_N: Tensor, *tokens: int, fragment: Fragment = FRAGMENT) -> Weighted:
+def as_delta(values_N: Tensor, *tokens: int, fragment: Fragment = FRAGMENT) -> WeightedDelta:
     packet = encode_packet(fragment, values_N, "fp32")
-    return Weighted(decode_packet(packet, fragment), tokens or (NUM_TOKENS,))
+    return WeightedDelta(decode_packet(packet, fragment), tokens or (NUM_TOKENS,))
 
 
-def honest_deltas() -> dict[PeerId, Weighted]:
+def honest_deltas() -> dict[PeerId, WeightedDelta]:
     return {peer: as_delta(COMMON_N + noise(seed)) for seed, peer in enumerate(HONEST)}
 
 
-def forged_delta(attack: Attack) -> Weighted:
+def forged_delta(attack: Attack) -> WeightedDelta:
     return attack.forge(FRAGMENT, as_delta(COMMON_N + noise(9)))
 
 
-def update_of(clipper: Clipper, deltas: dict[PeerId, Weighted]) -> Tensor:
+def update_of(clipper: Clipper, deltas: dict[PeerId, WeightedDelta]) -> Tensor:
     """Returns the decoded update that a reducer makes of these deltas."""
     clipped = clipper.clip(deltas, (*HONEST, MALLORY))
-    update = make_update(FRAGMENT, MANIFEST, clipped.deltas, step_share=clipped.step_share)
+    update = make_update(FRAGMENT, MANIFEST, clipped.deltas, step_fraction=clipped.step_fraction)
     return decode_packet(update.packet, FRAGMENT).dense()
 
 
@@ -93,7 +93,7 @@ def test_honest_peers_count_by_their_tokens() -> None:
     deltas[HONEST[0]] = replace(deltas[HONEST[0]], tokens=(3 * NUM_TOKENS // 2,))
     clipped = Clipper(FRAGMENT).clip(deltas)
     assert [delta.weight(0) for delta in clipped.deltas.values()] == [1500, 1000, 1000]
-    assert clipped.step_share == 1
+    assert clipped.step_fraction == 1
 
 
 def test_a_peer_with_unrelated_data_keeps_its_weight() -> None:
@@ -122,7 +122,7 @@ def test_one_of_three_trainers_does_not_escape_by_calling_its_delta_a_reminder()
 @pytest.mark.parametrize("codec", ["int4", "topk512"])
 def test_one_trainer_does_not_choose_a_coarser_codec_for_the_update(codec: str) -> None:
     packet = encode_packet(FRAGMENT, noise(9), codec)
-    forged = Weighted(decode_packet(packet, FRAGMENT), (1,))
+    forged = WeightedDelta(decode_packet(packet, FRAGMENT), (1,))
     update = make_update(FRAGMENT, MANIFEST, honest_deltas() | {MALLORY: forged})
     assert decode_packet(update.packet, FRAGMENT).codec == MANIFEST.codec_name
 
@@ -144,13 +144,13 @@ def test_an_update_is_shortened_to_its_limit(codec: str) -> None:
     manifest = parse_config(Manifest, settings, "test")
     limit = Magnitude(0.01, 0.02)
     packet = encode_packet(FRAGMENT, 1e9 * noise(0), codec)
-    delta = Weighted(decode_packet(packet, FRAGMENT), (NUM_TOKENS,))
+    delta = WeightedDelta(decode_packet(packet, FRAGMENT), (NUM_TOKENS,))
     update = make_update(FRAGMENT, manifest, {MALLORY: delta}, limit=limit)
 
     measured = magnitude_of(decode_packet(update.packet, FRAGMENT).dense(), FRAGMENT)
-    assert 0.9 < measured.over(limit) <= 1
+    assert 0.9 < measured.ratio_to(limit) <= 1
     assert measured == update.magnitude
-    assert update.step_share < 1e-9
+    assert update.step_fraction < 1e-9
 
 
 @pytest.mark.parametrize("rule", ["average", "orthogonal"])

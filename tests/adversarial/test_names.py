@@ -14,11 +14,11 @@ from decentra.auth.keys import Keypair
 from decentra.config import PeerConfig
 from decentra.errors import Refused, Revoked
 from decentra.ids import short
-from decentra.monitoring.snapshot import snapshot
+from decentra.monitoring.snapshot import build_snapshot
 from decentra.protocol.log import RunSummary
 from decentra.protocol.messages import Hello, PeerView, Role, SwarmView
-from decentra.protocol.names import Kind, Subject, candidates, skeleton
-from tests.adversarial.hosting import hosted, new_run, run_story
+from decentra.protocol.names import Subject, SubjectKind, candidates, skeleton
+from tests.adversarial.hosting import hosted, new_run, run_scenario
 from tests.unit.protocol.coordinating import manifest
 
 PEER = Keypair.from_seed(bytes(32)).peer_id
@@ -48,7 +48,7 @@ def test_every_name_that_is_given_is_a_file_name_and_never_an_id(wanted: str) ->
     names = list(candidates(wanted, PEER))
     assert names
     for name in names:
-        assert Subject.parse(name).kind is Kind.NAME
+        assert Subject.parse(name).kind is SubjectKind.NAME
         PeerConfig(name=name)  # raises for a name that is no valid file name
 
 
@@ -70,7 +70,7 @@ def test_a_name_is_given_once_also_after_a_checkpoint_and_a_restart(tmp_path: Pa
             assert second.key.peer_id in await host.order("revoke", "anna-2")
             assert host.name_of(await host.admit(invite, "anna-2")) == "anna-2-2"
 
-    run_story(scenario())
+    run_scenario(scenario())
 
 
 def test_no_name_shields_an_invite_or_a_peer_from_an_order(tmp_path: Path) -> None:
@@ -95,7 +95,7 @@ def test_no_name_shields_an_invite_or_a_peer_from_an_order(tmp_path: Path) -> No
                 with pytest.raises(Refused):
                     await host.order("revoke", subject)
 
-    run_story(scenario())
+    run_scenario(scenario())
 
 
 def test_names_that_contain_the_ids_of_others_are_not_expanded_in_the_status() -> None:
@@ -105,5 +105,5 @@ def test_names_that_contain_the_ids_of_others_are_not_expanded_in_the_status() -
         name = " ".join([short(next_peer)] * 7)
         views.append(PeerView(peer, name, Role.TRAINER, is_live=True))
     summary = RunSummary(0, 1, (), reason=f"waits for {short(peers[0])}")
-    status = snapshot(manifest(), SwarmView(tuple(views)), summary)
+    status = build_snapshot(manifest(), SwarmView(tuple(views)), summary)
     assert status["round"]["reason"] == f"waits for {views[0].name}"

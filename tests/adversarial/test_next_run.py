@@ -13,7 +13,7 @@ from decentra.auth.keys import Keypair
 from decentra.monitoring.logs import redacted
 from decentra.peer.state_dir import save_next_invite
 from decentra.protocol.messages import Hello, Role
-from tests.adversarial.hosting import hosted, new_run, run_story, until
+from tests.adversarial.hosting import hosted, new_run, run_scenario, until
 from tests.recorder import Recorder
 
 NEXT_INVITE = Invite("ab" * 32, bytes(32), (), ("127.0.0.1:1",), b"a secret token")
@@ -45,7 +45,7 @@ def test_the_order_reaches_peers_after_a_restart_and_never_observers(tmp_path: P
             await until(lambda: absent.views)
             assert absent.views[-1].next_run == order
 
-    run_story(scenario())
+    run_scenario(scenario())
 
 
 def test_a_peer_takes_the_order_only_from_the_run_key_and_for_this_run(tmp_path: Path) -> None:

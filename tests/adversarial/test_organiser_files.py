@@ -11,10 +11,8 @@ from typing import Any
 
 import pytest
 import torch
-from cli_world import decentra
 from datasets import Dataset
 from huggingface_hub import constants
-from processes import lab
 
 from decentra.auth.invite import parse_invite
 from decentra.config import ADAPTER, Manifest, manifest_from_bytes
@@ -22,24 +20,26 @@ from decentra.errors import ConfigError, IntegrityError
 from decentra.fragments.layout import pack_layout, unpack_layout
 from decentra.hf import gate
 from decentra.hf.companions import PART_BYTES, check_part
+from decentra.hf.export import write_export, write_small_files
 from decentra.hf.pretrained import (
-    adapter_config_of,
+    check_adapter_limits,
     config_from_bytes,
-    config_of,
+    load_adapter_config,
     load_model,
-    try_adapter,
+    load_model_config,
 )
-from decentra.hf.result import write_files, write_result
 from decentra.hf.tokenizer import load_tokenizer
 from decentra.ids import DENSE, Digest, ModuleId, digest_of, experts_of
 from decentra.recipes import Run, create_run
-from decentra.runs.create_mixture import ExpertsExporter
 from decentra.runs.export import pull
-from decentra.runs.export_experts import Trained
 from decentra.runs.fetch import fetch_model
+from decentra.runs.kinds.base import TrainedModel
+from decentra.runs.kinds.finetune_experts import ExpertsExporter
 from decentra.runs.loading import load_for_inference
 from decentra.runs.run_dir import RunDir
-from tests.unit.mixtures import mixture
+from tests.e2e.in_process import decentra
+from tests.e2e.processes import LocalCluster
+from tests.unit.mixtures import save_mixture
 from tests.unit.pretrained import pretrained
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*ignoring")
@@ -132,7 +132,7 @@ def test_a_peer_builds_only_a_plain_lora_adapter(
 
 def test_a_run_cannot_name_a_local_base_model() -> None:
     adapter = {"peft_type": "LORA", "base_model_name_or_path": "/models/private"}
-    assert b"private" not in gate.admit(ADAPTER, json.dumps(adapter).encode())
+    assert b"private" not in gate.sanitize(ADAPTER, json.dumps(adapter).encode())
 
 
 def test_a_run_cannot_choose_the_code_or_the_cost_of_generation() -> None:
@@ -143,7 +143,7 @@ def test_a_run_cannot_choose_the_code_or_the_cost_of_generation() -> None:
         "custom_generate": "someone/code",
         "num_return_sequences": 10**6,
     }
-    allowed = gate.admit("generation_config.json", json.dumps(settings).encode())
+    allowed = gate.sanitize("generation_config.json", json.dumps(settings).encode())
     assert json.loads(allowed) == {"top_p": 0.9}
 
 
@@ -155,7 +155,7 @@ def test_the_base_of_a_pulled_adapter_cannot_be_a_folder_of_the_user(
     pretrained(tmp_path / "models/private")
     run.model(bits=32).save_pretrained(tmp_path / "pulled")
     update_json(run.folder / ADAPTER, base_model_name_or_path="models/private")
-    write_files(tmp_path / "pulled", {ADAPTER: gate.read(run.folder, ADAPTER)}, None)
+    write_small_files(tmp_path / "pulled", {ADAPTER: gate.read(run.folder, ADAPTER)}, None)
     with pytest.raises(ConfigError, match="Hub gives no model"):
         load_for_inference(tmp_path / "pulled")
 
@@ -287,18 +287,20 @@ def test_the_name_of_a_fragment_does_not_fill_memory() -> None:
 def test_settings_do_not_grow_without_bounds_in_the_gate() -> None:
     nested = b'{"top_k":' + b"[" * 200 + b"0," * 50_000 + b"0" + b"]" * 200 + b"}"
     with pytest.raises(IntegrityError, match="at most"):
-        gate.admit("generation_config.json", nested)
+        gate.sanitize("generation_config.json", nested)
 
 
 def test_an_adapter_does_not_pass_its_trial_by_failing_in_it(run: Run) -> None:
     """PEFT would fill the huge matrices first, and only then refuse."""
     update_json(run.folder / ADAPTER, rank_pattern={"q_proj": 10**8}, init_lora_weights="corda")
     with pytest.raises(ConfigError, match="PEFT cannot build"):
-        try_adapter(config_of(run.folder), adapter_config_of(run.folder / "adapter"), 1000)
+        check_adapter_limits(
+            load_model_config(run.folder), load_adapter_config(run.folder / "adapter"), 1000
+        )
 
 
 def test_the_adapters_of_experts_are_no_larger_than_announced(tmp_path: Path) -> None:
-    create_run(tmp_path / "run", str(mixture(tmp_path / "base")))
+    create_run(tmp_path / "run", str(save_mixture(tmp_path / "base")))
     run = peer_copy_of(RunDir(tmp_path / "run"), tmp_path)
     # PEFT would follow the pattern, but decentra builds these adapters itself.
     update_json(run.folder / ADAPTER, r=1024, rank_pattern={".*": 1})
@@ -306,13 +308,15 @@ def test_the_adapters_of_experts_are_no_larger_than_announced(tmp_path: Path) ->
         run.model(bits=32)
     files = {name: gate.read(run.folder, name) for name in run.manifest.small_files}
     with pytest.raises(IntegrityError, match="parameters"):
-        ExpertsExporter().write(tmp_path, Trained(run.manifest, files, {}), None)
+        ExpertsExporter().write(tmp_path, TrainedModel(run.manifest, files, {}), None)
 
 
 def test_the_list_of_tensor_names_cannot_inflate_the_export(tmp_path: Path) -> None:
     names = json.dumps({"a": ["unknown", "float32", [10**6, 10**6]]}).encode()
     with pytest.raises(IntegrityError, match="far more"):
-        write_result(tmp_path, {gate.NAMES: names}, {"b": torch.zeros(4)}, None, None)
+        write_export(
+            tmp_path, {gate.EXPORTED_TENSORS_FILE: names}, {"b": torch.zeros(4)}, None, None
+        )
 
 
 def test_one_part_cannot_be_named_many_times() -> None:
@@ -343,7 +347,7 @@ def hostile(honest: RunDir, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
 @pytest.fixture
 def host(tmp_path: Path) -> Iterator[Any]:
     """Returns a function that hosts a run and returns its invite."""
-    with lab(tmp_path) as world:
+    with LocalCluster(tmp_path) as world:
         yield lambda run: world.invite_of(world.host(run).start())
 
 

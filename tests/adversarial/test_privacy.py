@@ -18,11 +18,11 @@ from decentra.swarm.swarm import Swarm
 from peers.differential_privacy import make_model, private_step, randomize_generator
 from tests.integration.swarm.harness import (
     DENSE,
-    Loop,
-    between,
+    InProcessSwarm,
     joined,
     layout_of,
     snapshot_of,
+    step_until,
 )
 
 pytestmark = pytest.mark.filterwarnings("ignore:Secure RNG", "ignore:Full backward hook")
@@ -58,9 +58,9 @@ def test_token_counts_do_not_reveal_how_many_rows_were_sampled(
         train_on(torch.ones(num_sampled_rows, 64), model, optimizer)
 
     async def scenario() -> None:
-        loop = Loop("", model, optimizer)
+        loop = InProcessSwarm("", model, optimizer)
         async with joined(loop, layout) as trainer:
-            snapshot = await between(step, snapshot_of(trainer, DENSE))
+            snapshot = await step_until(step, snapshot_of(trainer, DENSE))
             assert snapshot.taken.num_steps > 0
             assert snapshot.num_tokens == snapshot.taken.num_steps * EXPECTED_BATCH_SIZE
 

@@ -12,15 +12,15 @@ from decentra.averaging.client import AveragingClient
 from decentra.config import PeerConfig
 from decentra.errors import Refused, RejectedPayload, Revoked, Unreachable
 from decentra.gossip.exchange import Exchange
-from decentra.gossip.messages import DeltaHeader, Get, Subscribe, UpdateHeader
+from decentra.gossip.messages import DeltaHeader, FetchRequest, Subscribe, UpdatePacket
 from decentra.ids import FragmentId, PeerId, digest_of
 from decentra.peer.app import open_peer
 from decentra.protocol.bounds import MAX_COUNT
 from decentra.protocol.effects import Send
 from decentra.protocol.messages import Goodbye, Hello, Role, Stamp, UpdateRejected
 from decentra.runs.access import HOST, PeerNetwork, gossip_network, open_access
-from decentra.runtime.event_loop import run_beside
-from tests.adversarial.hosting import Guest, hosted, new_run, run_story, until
+from decentra.runtime.event_loop import run_in_background
+from tests.adversarial.hosting import Guest, hosted, new_run, run_scenario, until
 from tests.recorder import Recorder
 from tests.unit.protocol import coordinating
 
@@ -63,7 +63,7 @@ def test_only_live_trainers_send_deltas(tmp_path: Path) -> None:
             await host.revoke(invite)
             await until(lambda: not reducer.inbox(DENSE).deltas)
 
-    run_story(scenario())
+    run_scenario(scenario())
 
 
 async def assert_every_call_is_revoked(client: AveragingClient, peer: PeerId, role: Role) -> None:
@@ -111,7 +111,7 @@ def test_a_revocation_holds_for_trainers_and_observers_across_checkpoints_and_re
                 with pytest.raises(Refused, match="signed by"):
                     await host.client(guest.key, credentials=honest.client.credentials).status()
 
-    run_story(scenario())
+    run_scenario(scenario())
 
 
 def test_peers_refuse_a_revoked_observer_even_on_an_open_stream(
@@ -138,14 +138,14 @@ def test_peers_refuse_a_revoked_observer_even_on_an_open_stream(
                 check=lambda *_: "",
                 addresses=lambda _: peer.hello.addresses,
             )
-            weights = Get(access.manifest.genesis[DENSE], DENSE)
+            weights = FetchRequest(access.manifest.genesis[DENSE], DENSE)
 
             async def fetch() -> None:
                 await exchange.fetch(weights, MAX_WEIGHTS_BYTES, [peer.hello.peer])
 
             with pytest.raises(Unreachable, match="does not know yet who is revoked"):
                 await fetch()
-            run_beside(host.stack, peer.run())
+            run_in_background(host.stack, peer.run())
             await until(lambda: peer.replica.has_weights)
             await fetch()
             await observer.to_host.fetch(weights, MAX_WEIGHTS_BYTES)
@@ -158,7 +158,7 @@ def test_peers_refuse_a_revoked_observer_even_on_an_open_stream(
             with pytest.raises(Unreachable):
                 await observer.to_host.fetch(weights, MAX_WEIGHTS_BYTES)
 
-    run_story(scenario())
+    run_scenario(scenario())
 
 
 def test_a_revocation_ends_a_subscription_to_updates(tmp_path: Path) -> None:
@@ -168,16 +168,16 @@ def test_a_revocation_ends_a_subscription_to_updates(tmp_path: Path) -> None:
             observer = await host.admit(invite, "observer", Role.OBSERVER)
             start = host.run.manifest().genesis[DENSE]
             subscription = Subscribe(((DENSE, start),))
-            following = asyncio.create_task(observer.to_host.follow(HOST, subscription))
+            following = asyncio.create_task(observer.to_host.subscribe(HOST, subscription))
             await until(lambda: host.storage_peer.exchange.subscriptions)
             await host.revoke(invite)
-            host.storage_peer.exchange.local.keep(
-                [UpdateHeader(DENSE, start, digest_of(b"new"), b"new")]
+            host.storage_peer.exchange.local.store_updates(
+                [UpdatePacket(DENSE, start, digest_of(b"new"), b"new")]
             )
             with pytest.raises(Refused, match="revoked"):
                 await following
 
-    run_story(scenario())
+    run_scenario(scenario())
 
 
 def test_a_reducer_cannot_fill_the_memory_of_its_subscribers(tmp_path: Path) -> None:
@@ -185,19 +185,19 @@ def test_a_reducer_cannot_fill_the_memory_of_its_subscribers(tmp_path: Path) -> 
         async with hosted(new_run(tmp_path), with_storage_peer=True) as host:
             start = host.run.manifest().genesis[DENSE]
 
-            async def flood(_want: Subscribe, after: int) -> tuple[int, list[UpdateHeader]]:
+            async def flood(_want: Subscribe, after: int) -> tuple[int, list[UpdatePacket]]:
                 if after:
                     raise Refused("the subscriber accepted them all")
-                return 1, 1000 * [UpdateHeader(DENSE, start, digest_of(b"new"), b"new")]
+                return 1, 1000 * [UpdatePacket(DENSE, start, digest_of(b"new"), b"new")]
 
-            host.storage_peer.exchange.local.updates = flood
+            host.storage_peer.exchange.local.wait_for_updates = flood
             anna = await host.admit(host.invite(), "anna")
             subscriber = anna.to_host
             subscriber.local = host.storage_peer.exchange.local
             with pytest.raises(RejectedPayload, match="updates at a time"):
-                await subscriber.follow(HOST, Subscribe(((DENSE, start),)))
+                await subscriber.subscribe(HOST, Subscribe(((DENSE, start),)))
 
-    run_story(scenario())
+    run_scenario(scenario())
 
 
 def test_the_observers_of_one_invite_do_not_evict_the_connections_of_peers(tmp_path: Path) -> None:
@@ -216,7 +216,7 @@ def test_the_observers_of_one_invite_do_not_evict_the_connections_of_peers(tmp_p
                 await host.admit(invite, "observer", Role.OBSERVER)
             assert admitted.held_by(owner) == connections
 
-    run_story(scenario())
+    run_scenario(scenario())
 
 
 def test_a_reducer_cannot_use_up_the_serials_of_a_trainer() -> None:

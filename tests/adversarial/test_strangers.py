@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import sys
 import time
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -17,6 +16,10 @@ from urllib.parse import urlsplit
 import grpc
 import psutil
 import pytest
+from hivemind.dht.routing import DHTID  # after decentra.gossip, which imports hivemind quickly
+from hivemind.p2p import PeerID
+from hivemind.proto import dht_pb2
+from hivemind.utils.serializer import MSGPackSerializer
 
 from decentra.averaging import rpc
 from decentra.averaging.access_control import MAX_UNADMITTED_CALLS
@@ -28,15 +31,11 @@ from decentra.gossip.address import parse_multiaddr
 from decentra.gossip.daemon import Stream
 from decentra.gossip.node import GossipNode
 from decentra.ids import PeerId
-from decentra.monitoring.page import page
+from decentra.monitoring.page import serve_page
 from decentra.protocol.messages import Counters, Heartbeat
 from decentra.transport import listener
 from decentra.transport.budget import Budget, holder_of_address
-from tests.stranger import HABITS, Counts, flood, hold_once
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "integration" / "averaging"))
-sys.path.insert(0, str(Path(__file__).parents[1] / "integration" / "gossip"))
-from averaging_world import (
+from tests.integration.averaging.local_service import (
     ALICE,
     BOB,
     MALLORY,
@@ -48,11 +47,8 @@ from averaging_world import (
     run,
     until,
 )
-from gossip_world import RUN, EventWaiter, local_nodes
-from hivemind.dht.routing import DHTID  # after decentra.gossip, which imports hivemind quickly
-from hivemind.p2p import PeerID
-from hivemind.proto import dht_pb2
-from hivemind.utils.serializer import MSGPackSerializer
+from tests.integration.gossip.local_nodes import RUN, EventWaiter, local_nodes
+from tests.stranger import HABITS, Counts, flood, hold_once
 
 NUM_CONNECTIONS = 700  # more than all budgets of one port together
 PROTOCOL = "/test/echo"
@@ -205,7 +201,7 @@ def test_the_page_loads_during_a_flood() -> None:
         return {}
 
     async def scenario() -> None:
-        async with page(empty_status, dict, "secret", "127.0.0.1", "127.0.0.1") as url:
+        async with serve_page(empty_status, dict, "secret", "127.0.0.1", "127.0.0.1") as url:
             port = urlsplit(url).port or 0
             async with flood("page", port, NUM_CONNECTIONS) as counts:
                 await until(lambda: counts.num_opened > 2 * NUM_CONNECTIONS)

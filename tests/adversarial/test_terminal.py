@@ -11,17 +11,17 @@ from pathlib import Path
 import grpc
 import pytest
 import safetensors.torch
-from cli_world import decentra
 from tokenizers import Tokenizer, decoders
 
 from decentra.averaging.error_mapping import ERROR_KEY, REASON_KEY, error_of
+from decentra.cli.expert_colours import colour_by_expert
 from decentra.cli.output import print_table
 from decentra.hf.pretrained import load_model
 from decentra.ids import PeerId
 from decentra.monitoring.history import to_csv
 from decentra.monitoring.logs import TrainerLogRenderer, redacted
 from decentra.protocol.messages import PeerProgress, ProgressPoint
-from decentra.tools.colours import coloured
+from tests.e2e.in_process import decentra
 from tests.unit.pretrained import pretrained
 
 WRITES_CLIPBOARD = "\x1b]52;c;cm0gLXJmIH4K\x07"
@@ -90,7 +90,7 @@ def test_log_lines_have_no_escapes() -> None:
 
 
 def test_routed_tokens_have_no_escapes() -> None:
-    assert "\x1b" not in coloured([(0, WRITES_CLIPBOARD)]).plain
+    assert "\x1b" not in colour_by_expert([(0, WRITES_CLIPBOARD)]).plain
 
 
 def test_a_peer_id_from_the_host_cannot_become_a_spreadsheet_formula() -> None:

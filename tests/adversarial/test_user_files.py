@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cli_world import decentra
 
 from decentra.auth.invite import Invite
 from decentra.config import PeerConfig
@@ -18,6 +17,7 @@ from decentra.errors import ConfigError
 from decentra.ids import RunId
 from decentra.runs.peer_state import claim_state_dir, state_dir
 from decentra.storage.output_folder import LIST_FILE, SCRATCH_PREFIX, OutputFolder
+from tests.e2e.in_process import decentra
 from tests.unit.pretrained import pretrained
 
 

@@ -30,9 +30,9 @@ from torch.nn.utils.rnn import pad_sequence
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from decentra.config import DataSpec
-from decentra.data.domains import embedded_domain
+from decentra.data.domains import read_embedded_domain
 from decentra.runs.loading import load_for_inference
-from decentra.tools.adapter_routing import Model, add, evaluate
+from decentra.tools.adapter_routing import RoutedAdapterModel, combine_adapters, evaluate
 from tests.bench.measure import describe_machine, make_parser, print_result, report_progress
 from tests.bench.pretrained_base import base_model, greedy_answers
 from tests.bench.questions import FACT_TEMPLATES, FACTS, GENERAL_QUESTIONS, SYLLABLES, Fact
@@ -113,18 +113,18 @@ def build_routed_model(folder: Path, base: str, facts: FactsByOwner, seed: int) 
         rows = [{"prompt": fact.question, "completion": fact.answer} for fact in own_facts]
         path = write_jsonl(folder / f"{owner}.jsonl", rows)
         question_files.append(f"{owner}={path}")
-    add(base, folder / "model", adapters, question_files, load_for_inference)
+    combine_adapters(base, folder / "model", adapters, question_files, load_for_inference)
     return folder / "model"
 
 
-def routed_answers(model: Model, questions: Sequence[str]) -> dict[str, str]:
+def routed_answers(model: RoutedAdapterModel, questions: Sequence[str]) -> dict[str, str]:
     """Answers each question with the adapter that the router chooses for it."""
-    adapter_of = {question: model.part_for(question) for question in questions}
+    adapter_of = {question: model.choose_owner(question) for question in questions}
     answers: dict[str, str] = {}
     for adapter in set(adapter_of.values()):
         batch = [question for question in questions if adapter_of[question] == adapter]
-        tokenizer = model.states.tokenizer
-        texts = greedy_answers(model.using(adapter), tokenizer, batch, MAX_ANSWER_TOKENS)
+        tokenizer = model.encoder.tokenizer
+        texts = greedy_answers(model.activate(adapter), tokenizer, batch, MAX_ANSWER_TOKENS)
         answers.update(zip(batch, texts, strict=True))
     return answers
 
@@ -132,7 +132,7 @@ def routed_answers(model: Model, questions: Sequence[str]) -> dict[str, str]:
 def cost_on_common_text(model_folder: Path) -> float:
     texts = {}
     for domain in ("prose", "code"):
-        held_out = embedded_domain(domain, DataSpec()).held_out[:COMMON_TEXT_BYTES]
+        held_out = read_embedded_domain(domain, DataSpec()).held_out[:COMMON_TEXT_BYTES]
         texts[domain] = bytes(held_out).decode(errors="ignore")
     losses = evaluate(model_folder, texts, load_for_inference)
     return losses["loss"] / losses["loss_of_base"] - 1
@@ -141,7 +141,7 @@ def cost_on_common_text(model_folder: Path) -> float:
 def measure(folder: Path, seed: int, num_owners: int) -> dict[str, float]:
     facts_by_owner = make_facts(num_owners, seed)
     model_folder = build_routed_model(folder, str(base_model(folder)), facts_by_owner, seed)
-    model = Model(model_folder, load_for_inference)
+    model = RoutedAdapterModel(model_folder, load_for_inference)
     owner_of: dict[Fact, str] = {}
     for owner, own_facts in facts_by_owner.items():
         owner_of |= dict.fromkeys(own_facts, owner)
@@ -152,8 +152,8 @@ def measure(folder: Path, seed: int, num_owners: int) -> dict[str, float]:
     return {
         "own": fmean(answers[fact.question] == fact.answer for fact in facts),
         "reworded": fmean(fact.keyword in answers[fact.reworded] for fact in facts),
-        "routed": fmean(model.part_for(fact.reworded) == owner_of[fact] for fact in facts),
-        "general": fmean(not model.part_for(question) for question in GENERAL_QUESTIONS),
+        "routed": fmean(model.choose_owner(fact.reworded) == owner_of[fact] for fact in facts),
+        "general": fmean(not model.choose_owner(question) for question in GENERAL_QUESTIONS),
         "common_cost": cost_on_common_text(model_folder),
     }
 

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Any
 
 from decentra.auth.keys import load_or_create_key
-from decentra.averaging.frames import frames
+from decentra.averaging.frames import pack_frames
 from decentra.averaging.mailbox import Mailbox
 from decentra.averaging.service import Service
 from decentra.errors import Refused
@@ -41,7 +41,7 @@ from decentra.protocol.messages import (
     UpdateReport,
     WitnessReport,
 )
-from decentra.runs.create_pretraining import create
+from decentra.runs.kinds.pretrain import create_pretraining_run
 from decentra.runs.run_dir import RunDir
 from decentra.storage.log_store import LogStore
 from tests.bench.measure import (
@@ -135,15 +135,15 @@ def write_history(run: RunDir, num_rounds: int) -> None:
         if round_number % ROUNDS_PER_WRITE == 0 or round_number == num_rounds:
             service.signed_log.write(service.signed_log.sign(effects))
             effects = []
-    service.journal.close()
+    service.store.close()
 
 
 def report_updates(service: Service, round_number: int) -> None:
     """Plays the reducer and the witness of every fragment for one round."""
     coordinator = service.coordinator
-    stamp = Stamp(PROCESS, round_number, service=service.process)
+    stamp = Stamp(PROCESS, round_number, service_process=service.process)
     included = tuple(IncludedDelta(peer, stamp, DELTA_TOKENS) for peer in TRAINERS)
-    for task in coordinator.plan.tasks:
+    for task in coordinator.plan.assignments:
         start = coordinator.fragment_states[task.fragment].weights
         digest = Digest(digest_of(f"{round_number} {task.fragment}".encode()))
         num_counters = max(1, len(experts_of(module_of_fragment(task.fragment))))
@@ -181,7 +181,7 @@ async def drain(mailboxes: Sequence[Mailbox]) -> int:
         messages = await mailbox.get()
         key = tuple(messages)
         if key not in cached_bytes:
-            cached_bytes[key] = sum(map(len, frames(messages)))
+            cached_bytes[key] = sum(map(len, pack_frames(messages)))
         total_bytes += cached_bytes[key]
     return total_bytes
 
@@ -225,7 +225,7 @@ async def measure_churn(run: RunDir, num_peers: int) -> dict[str, Any]:
 
 def create_warm_run(folder: Path) -> RunDir:
     """Creates a run and starts its host once, which makes its keys and fills the page cache."""
-    run, _ = create(folder, None, SETTINGS)
+    run, _ = create_pretraining_run(folder, None, SETTINGS)
     measure_startup(run)
     return run
 
@@ -247,7 +247,7 @@ def main() -> None:
         old_startup = measure_startup(old_run)
 
         report_progress(f"{num_peers} peers join and leave ...")
-        busy_run, _ = create(Path(root) / "busy", None, SETTINGS)
+        busy_run, _ = create_pretraining_run(Path(root) / "busy", None, SETTINGS)
         churn = run_on_virtual_time(measure_churn(busy_run, num_peers))
 
     result = {

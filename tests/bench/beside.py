@@ -124,7 +124,7 @@ def main() -> None:
 
     lengths = [SHORT_STEPS, LONG_STEPS] if args.params < LARGE_MODEL_BILLIONS else [SHORT_STEPS]
     rows = [chat(f"{n} and {n}?", f"{2 * n} " * args.tokens) for n in range(50)]
-    options = ["--set", "rounds.every_s=0", "--sft", f"max_length={args.tokens}"]
+    options = ["--set", "rounds.min_interval_s=0", "--sft", f"max_length={args.tokens}"]
     options += ["--sft", "per_device_train_batch_size=1"]
     with scratch_folder("overhead") as folder:
         data = write_jsonl(folder / "chats.jsonl", rows)

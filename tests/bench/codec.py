@@ -26,7 +26,7 @@ from torch import Tensor
 
 from decentra.compression.codec import CODECS
 from decentra.compression.codec.support import CHUNK_ELEMENTS, encode_support
-from decentra.compression.codec.topk import TopK, top_rows
+from decentra.compression.codec.topk import TopK, top_k_columns
 from decentra.compression.packet import decode_packet, encode_packet
 from decentra.fragments.layout import Fragment, Layout
 from decentra.ids import FragmentId
@@ -91,7 +91,7 @@ def _sparse_bits(layout: Layout, deltas: Deltas, k: int) -> dict[str, Any]:
             num_bytes += len(codec.encode(chunks_MC.flatten(), ((0, chunks_MC.numel()),)))
 
     all_chunks_MC = torch.cat(chunks).numpy()
-    positions = top_rows(all_chunks_MC, k)
+    positions = top_k_columns(all_chunks_MC, k)
     index_bytes = len(encode_support(positions, np.full(len(all_chunks_MC), k)))
     return {
         "k": k,

@@ -11,10 +11,10 @@ from torch import Tensor
 
 from decentra.compression.packet import decode_packet, encode_packet
 from decentra.config import Manifest, PeerConfig, parse_config
-from decentra.data.windows import source_for
-from decentra.fragments.flatten import gather
+from decentra.data.windows import make_window_sampler
+from decentra.fragments.flatten import flatten
 from decentra.ids import FragmentId, PeerId, digest_of
-from decentra.recipes.pretrain import backward, optimizer_for, update
+from decentra.recipes.pretrain import backward, optimizer_for, optimizer_step
 from tests.bench.lab import layout_for, start_weights, trainable_model
 from tests.bench.measure import report_progress
 
@@ -73,7 +73,7 @@ def _train(manifest: Manifest) -> dict[FragmentId, Tensor]:
     """Trains a single peer with error feedback: what a packet omits stays in the live weights."""
     fragments = layout_for(manifest).fragments
     model = trainable_model(manifest, start_weights(manifest)).train()
-    source = source_for(manifest, PeerConfig(), PeerId("bench"))
+    source = make_window_sampler(manifest, PeerConfig(), PeerId("bench"))
     optimizer = optimizer_for(model, manifest)
     parameters = dict(model.named_parameters())
 
@@ -82,15 +82,15 @@ def _train(manifest: Manifest) -> dict[FragmentId, Tensor]:
             batch_BT1 = source.next_batch(manifest.train.batch_size)
             loss = backward(model, batch_BT1, manifest.train)
             if loss is not None:
-                update(optimizer, manifest.train.lr)
+                optimizer_step(optimizer, manifest.train.lr)
 
     train(WARMUP_STEPS)
-    committed = {fragment.id: gather(parameters, fragment) for fragment in fragments}
+    committed = {fragment.id: flatten(parameters, fragment) for fragment in fragments}
     deltas = {}
     for round_number in range(1, NUM_ROUNDS + 1):
         train(INNER_STEPS)
         for fragment in fragments:
-            deltas[fragment.id] = gather(parameters, fragment) - committed[fragment.id]
+            deltas[fragment.id] = flatten(parameters, fragment) - committed[fragment.id]
             packet = encode_packet(fragment, deltas[fragment.id], CODEC)
             decode_packet(packet, fragment).add_to(committed[fragment.id], 1.0)
         report_progress(f"real deltas: round {round_number} of {NUM_ROUNDS}")

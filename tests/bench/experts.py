@@ -37,11 +37,11 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 from transformers.utils import logging
 
-from decentra.hf.hub import weights_folder
-from decentra.hf.pretrained import without_values
-from decentra.models.adapters import adapter_config, add_adapters
-from decentra.models.frozen import Storage
-from decentra.runs.create_mixture import RANK
+from decentra.hf.hub import download_weights
+from decentra.hf.pretrained import build_skeleton
+from decentra.models.adapters import add_adapters, make_lora_config
+from decentra.models.frozen import FrozenStorage
+from decentra.runs.kinds.finetune_experts import LORA_RANK
 from decentra.runs.loading import load_base
 from tests.bench import experts_learning, experts_needs
 from tests.bench.commands import hosted_run, run_decentra, scratch_folder
@@ -55,7 +55,7 @@ from tests.bench.measure import (
 )
 from tests.e2e.chats import write_jsonl
 from tests.e2e.command_line import CLI
-from tests.unit.mixtures import mixture
+from tests.unit.mixtures import save_mixture
 
 GRANITE = "ibm-granite/granite-3.1-1b-a400m-instruct"
 PEERS = ("anna", "ben", "cleo", "dev")
@@ -204,9 +204,9 @@ def step_cpu_s(model: Any) -> float:
 
 def measure_step(model: str) -> dict[str, Any]:
     report_progress("timing steps")
-    folder = weights_folder(model)
-    ours = load_base(folder, Storage(bits=32))
-    config = adapter_config(without_values(ours.config), RANK)
+    folder = download_weights(model)
+    ours = load_base(folder, FrozenStorage(bits=32))
+    config = make_lora_config(build_skeleton(ours.config), LORA_RANK)
     add_adapters(ours, config)
     share = range(ours.config.num_local_experts // len(PEERS))
     for name, parameter in ours.named_parameters():
@@ -227,7 +227,7 @@ def measure_full_weights(model: str, folder: Path, num_experts: int) -> dict[str
     text.write_text(Path(json.__file__).read_text())
     run = folder / "full"
     init_options = ["--full", "--sft", f"max_length={STEP_TOKENS}"]
-    init_options += ["--set", "rounds.inner_steps=2", "--set", "rounds.every_s=0"]
+    init_options += ["--set", "rounds.inner_steps=2", "--set", "rounds.min_interval_s=0"]
     join_options = ["--bits", "4", "--num-experts", str(num_experts), "--max-steps", "5"]
     join_options += ["--sft", "per_device_train_batch_size=1"]
     with hosted_run(run, "--model", model, *init_options):
@@ -265,7 +265,7 @@ def main() -> None:
     torch.set_num_threads(1)
     logging.disable_progress_bar()
     with scratch_folder("experts") as folder:
-        model = str(mixture(folder / "tiny", "granitemoe")) if args.quick else GRANITE
+        model = str(save_mixture(folder / "tiny", "granitemoe")) if args.quick else GRANITE
         if args.learning:
             figures = experts_learning.measure(model)
         else:

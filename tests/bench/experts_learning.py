@@ -22,11 +22,11 @@ import torch
 from torch import Tensor, nn
 from transformers import AutoTokenizer
 
-from decentra.hf.hub import folder_of
-from decentra.hf.pretrained import without_values
-from decentra.models.adapters import adapter_config, add_adapters
+from decentra.hf.hub import resolve_model
+from decentra.hf.pretrained import build_skeleton
+from decentra.models.adapters import add_adapters, make_lora_config
 from decentra.models.building import build_empty, load_tensors
-from decentra.models.checkpoints import ModelFiles
+from decentra.models.checkpoints import CheckpointReader
 from decentra.models.experts import Experts
 from tests.bench.measure import report_progress
 
@@ -157,11 +157,11 @@ def inner_steps(
 
 def measure(model_name: str, rates: Sequence[float] = RATES) -> dict[str, Any]:
     """Returns, for each arm and rate, the gain in held-out loss and the loss on other text."""
-    folder, _ = folder_of(model_name, with_weights=True)
-    with ModelFiles(folder) as files:
+    folder, _ = resolve_model(model_name, with_weights=True)
+    with CheckpointReader(folder) as files:
         model = build_empty(files.config)
         load_tensors(model, files.shapes, files)
-    add_adapters(model, adapter_config(without_values(files.config), RANK, with_attention=True))
+    add_adapters(model, make_lora_config(build_skeleton(files.config), RANK, with_attention=True))
     tokenizer = AutoTokenizer.from_pretrained(folder)
     languages = [translations(tokenizer, code) for code in LANGUAGES]
     held_out = [rows[:NUM_HELD_OUT] for rows in languages]
@@ -196,6 +196,6 @@ def measure(model_name: str, rates: Sequence[float] = RATES) -> dict[str, Any]:
                     parameter.data.zero_()
     return {
         "rows": results,
-        "first_loss": initial_loss,
+        "initial_held_out_loss": initial_loss,
         "first_loss_on_other_text": initial_code_loss,
     }

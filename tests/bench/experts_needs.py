@@ -12,15 +12,15 @@ import torch
 from transformers import AutoConfig
 
 from decentra.config import ADAPTER, Manifest, RunKind
-from decentra.doctor.forecast import Workload, needs, peer_memory
-from decentra.hf.pretrained import without_values
-from decentra.models.adapters import adapter_config
-from decentra.models.size import modules_of, size_of
-from decentra.runs.create import FirstWeights, describe, draft_of
-from decentra.runs.create_mixture import (
+from decentra.doctor.forecast import Workload, forecast_resources, peer_memory
+from decentra.hf.pretrained import build_skeleton
+from decentra.models.adapters import make_lora_config
+from decentra.models.size import assign_modules, measure_model_size
+from decentra.runs.create import InitialWeights, add_layout, draft_manifest
+from decentra.runs.kinds.finetune_experts import (
     ADAPTER_DEFAULTS,
     DEFAULT_NUM_PEERS,
-    RANK,
+    LORA_RANK,
     adapter_shapes,
 )
 
@@ -66,19 +66,21 @@ MODELS: dict[str, dict[str, Any]] = {
 def adapter_run(name: str) -> Manifest:
     """Returns the manifest of a run with the default settings, without writing the run."""
     config = AutoConfig.for_model(**MODELS[name])
-    skeleton = without_values(config)
-    shapes = adapter_shapes(config, adapter_config(skeleton, RANK))
-    weights = FirstWeights(shapes, modules_of(skeleton, shapes), lambda _: torch.empty(0))
+    skeleton = build_skeleton(config)
+    shapes = adapter_shapes(config, make_lora_config(skeleton, LORA_RANK))
+    weights = InitialWeights(shapes, assign_modules(skeleton, shapes), lambda _: torch.empty(0))
     base = Manifest(name="needs", kind=RunKind.FINETUNE_EXPERTS, sft={}, files={ADAPTER: ()})
-    draft = draft_of(base, [*ADAPTER_DEFAULTS, f"placement.num_shares={DEFAULT_NUM_PEERS}"], [])
-    return describe(draft, weights, size_of(skeleton))[0]
+    draft = draft_manifest(
+        base, [*ADAPTER_DEFAULTS, f"placement.num_shares={DEFAULT_NUM_PEERS}"], []
+    )
+    return add_layout(draft, weights, measure_model_size(skeleton))[0]
 
 
 def figures_of(manifest: Manifest) -> dict[str, str]:
     size = manifest.model.size
     on_cpu = Workload(manifest.experts_per_peer, step_tokens=256, bits=4)
     on_gpu = replace(on_cpu, step_tokens=2048, is_checkpointed=True, has_accelerator=True)
-    forecast = needs(manifest)
+    forecast = forecast_resources(manifest)
 
     def memory(workload: Workload) -> str:
         needed = peer_memory(manifest, workload)

@@ -78,7 +78,7 @@ def write_training_rows(folder: Path, name: str) -> str:
 def train_models(folder: Path, base: Path, num_rounds: int, bits: Sequence[str]) -> dict[str, Path]:
     """Returns the folders of all models to compare, by their label."""
     data = {name: write_training_rows(folder, name) for name in NAMES}
-    options = ["--set", "rounds.every_s=0", "--set", f"stop.rounds={num_rounds}"]
+    options = ["--set", "rounds.min_interval_s=0", "--set", f"stop.rounds={num_rounds}"]
     options += ["--sft", "per_device_train_batch_size=2"]
     models = {"as it came": base}
     with hosted_run(folder / "run", "--model", base, *options) as invite:

@@ -17,7 +17,7 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from decentra.config import DataSpec
-from decentra.data.domains import embedded_domain
+from decentra.data.domains import read_embedded_domain
 from tests.bench.commands import (
     hosted_run,
     join_together,
@@ -32,7 +32,7 @@ DOMAINS = ("prose", "headers")
 WINDOW_TOKENS = 64
 BATCH_SIZE = 2
 INIT_OPTIONS = (
-    "--set=rounds.every_s=0",
+    "--set=rounds.min_interval_s=0",
     f"--sft=max_length={WINDOW_TOKENS}",
     f"--sft=per_device_train_batch_size={BATCH_SIZE}",
 )
@@ -40,7 +40,7 @@ INIT_OPTIONS = (
 
 def write_text(folder: Path, domain: str) -> str:
     path = folder / f"{domain}.txt"
-    path.write_bytes(embedded_domain(domain, DataSpec()).train)
+    path.write_bytes(read_embedded_domain(domain, DataSpec()).train)
     return str(path)
 
 
@@ -50,7 +50,7 @@ def held_out_losses(model_folder: Path, num_windows: int) -> dict[str, float]:
     model = AutoModelForCausalLM.from_pretrained(model_folder, dtype=torch.float32).eval()
     losses = {}
     for domain in DOMAINS:
-        text = embedded_domain(domain, DataSpec()).held_out.decode(errors="replace")
+        text = read_embedded_domain(domain, DataSpec()).held_out.decode(errors="replace")
         tokens = tokenizer(text, return_tensors="pt")["input_ids"][0]
         windows_BT = tokens[: num_windows * WINDOW_TOKENS].view(-1, WINDOW_TOKENS)
         with torch.inference_mode():

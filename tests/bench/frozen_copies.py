@@ -19,11 +19,11 @@ import torch
 from torch import Tensor
 
 from decentra.config import Manifest, parse_config
-from decentra.fragments.flatten import gather, scatter
+from decentra.fragments.flatten import flatten, slot_views
 from decentra.fragments.layout import Fragment
 from decentra.ids import FragmentId, is_trained
-from decentra.models.frozen import Storage
-from decentra.outer.clipping import Weighted
+from decentra.models.frozen import FrozenStorage
+from decentra.outer.clipping import WeightedDelta
 from tests.bench.lab import DOMAINS, Peer, layout_for, mean_loss, model_after, start_weights
 from tests.bench.measure import describe_machine, make_parser, print_result
 
@@ -43,25 +43,27 @@ class SharingPeer(Peer):
         for fragment in layout_for(manifest).fragments:
             if is_trained(fragment.module, SHARES[index]):
                 continue
-            self._exact_weights[fragment.id] = gather(start, fragment)
+            self._exact_weights[fragment.id] = flatten(start, fragment)
             for slot in fragment.slots:
                 matrix = self._matrix(slot.name)
-                matrix.storage = Storage(bits)
+                matrix.storage = FrozenStorage(bits)
                 matrix.freeze()
 
-    def offer(self, fragment: Fragment, weights_N: Tensor, round_number: int) -> Weighted | None:
+    def offer(
+        self, fragment: Fragment, weights_N: Tensor, round_number: int
+    ) -> WeightedDelta | None:
         if fragment.id in self._exact_weights:
             return None
         return super().offer(fragment, weights_N, round_number)
 
     def apply(
-        self, fragment: Fragment, update_N: Tensor, own: Weighted | None, step_share: float
+        self, fragment: Fragment, update_N: Tensor, own: WeightedDelta | None, step_fraction: float
     ) -> None:
         if fragment.id not in self._exact_weights:
-            super().apply(fragment, update_N, own, step_share)
+            super().apply(fragment, update_N, own, step_fraction)
             return
         exact_N = self._exact_weights[fragment.id].add_(update_N)
-        for slot, values in scatter(exact_N, fragment):
+        for slot, values in slot_views(exact_N, fragment):
             self._matrix(slot.name).write(values)
 
     def _matrix(self, tensor_name: str) -> Any:

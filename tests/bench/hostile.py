@@ -29,13 +29,13 @@ from torch import Tensor
 
 from decentra.compression.packet import decode_packet, encode_packet
 from decentra.config import Manifest, PeerConfig, parse_config
-from decentra.data.domains import embedded_domain
-from decentra.data.windows import source_for
-from decentra.fragments.flatten import gather
+from decentra.data.domains import read_embedded_domain
+from decentra.data.windows import make_window_sampler
+from decentra.fragments.flatten import flatten
 from decentra.fragments.layout import Fragment
 from decentra.ids import FragmentId, PeerId
 from decentra.models.evaluate import evaluate
-from decentra.outer.clipping import Weighted
+from decentra.outer.clipping import WeightedDelta
 from decentra.outer.step import codec_of_deltas
 from tests.attacks import ATTACKS, Attack
 from tests.bench.lab import DOMAINS, Peer, model_after, start_weights
@@ -99,17 +99,19 @@ class ConfiguredPeer(Peer):
         super().__init__(manifest, setting.domain, start)
         config = PeerConfig(domain=setting.domain, shared_fraction=0.0 if setting.domain else 1.0)
         self.peer_id = PeerId(f"peer-{index}")
-        self.source = source_for(manifest, config, self.peer_id)
+        self.source = make_window_sampler(manifest, config, self.peer_id)
         self.batch_size = setting.batch_size
         self._setting = setting
-        self._honest_deltas: dict[FragmentId, Weighted | None] = {}
+        self._honest_deltas: dict[FragmentId, WeightedDelta | None] = {}
         self._is_finished = False
 
     def train(self, num_steps: int) -> None:
         if not self._is_finished:
             super().train(self._setting.speed * num_steps)
 
-    def offer(self, fragment: Fragment, weights_N: Tensor, round_number: int) -> Weighted | None:
+    def offer(
+        self, fragment: Fragment, weights_N: Tensor, round_number: int
+    ) -> WeightedDelta | None:
         self._is_finished = round_number >= self._setting.num_rounds
         if self._is_finished:
             return self._reminder(fragment, weights_N)
@@ -120,18 +122,18 @@ class ConfiguredPeer(Peer):
         return self._setting.attack.forge(fragment, honest)
 
     def apply(
-        self, fragment: Fragment, update_N: Tensor, own: Weighted | None, step_share: float
+        self, fragment: Fragment, update_N: Tensor, own: WeightedDelta | None, step_fraction: float
     ) -> None:
         if not self._is_finished:
-            super().apply(fragment, update_N, self._honest_deltas[fragment.id], step_share)
+            super().apply(fragment, update_N, self._honest_deltas[fragment.id], step_fraction)
 
-    def _reminder(self, fragment: Fragment, weights_N: Tensor) -> Weighted:
+    def _reminder(self, fragment: Fragment, weights_N: Tensor) -> WeightedDelta:
         """Returns a delta that leads back to the peer's last weights, as `DeltaTracker` does."""
         last_delta = self._honest_deltas[fragment.id]
         assert last_delta is not None
-        difference_N = gather(self.parameters, fragment) - weights_N
+        difference_N = flatten(self.parameters, fragment) - weights_N
         packet = encode_packet(fragment, difference_N, codec_of_deltas(fragment, self.manifest))
-        return Weighted(decode_packet(packet, fragment), last_delta.tokens, is_reminder=True)
+        return WeightedDelta(decode_packet(packet, fragment), last_delta.tokens, is_reminder=True)
 
 
 def held_out_loss(setting: RunSetting, seed: int) -> float:
@@ -152,7 +154,7 @@ def held_out_loss(setting: RunSetting, seed: int) -> float:
         for index, peer_setting in enumerate(setting.peers)
     ]
     model = model_after(setting.num_rounds, manifest, peers, start)
-    texts = [embedded_domain(domain, manifest.data).held_out for domain in DOMAINS]
+    texts = [read_embedded_domain(domain, manifest.data).held_out for domain in DOMAINS]
     losses = [evaluate(model, text, SEQ_LEN, max_windows=NUM_WINDOWS) for text in texts]
     return statistics.mean(losses)
 

@@ -24,11 +24,11 @@ from torch import Tensor
 
 from decentra.compression.packet import decode_packet
 from decentra.config import Manifest, PeerConfig, parse_config
-from decentra.data.domains import embedded_domain
-from decentra.data.windows import source_for
-from decentra.fragments.flatten import gather, scatter, view_of
+from decentra.data.domains import read_embedded_domain
+from decentra.data.windows import make_window_sampler
+from decentra.fragments.flatten import flatten, rows_of_slot, slot_views
 from decentra.fragments.layout import Fragment, Layout
-from decentra.hf.pretrained import without_values
+from decentra.hf.pretrained import build_skeleton
 from decentra.ids import Digest, FragmentId, PeerId, experts_of
 from decentra.ipc.trainer_proxy import TrainerProgress
 from decentra.models.building import build_empty, load_tensors, read_tensor
@@ -36,17 +36,17 @@ from decentra.models.checkpoints import tensor_shapes
 from decentra.models.evaluate import evaluate
 from decentra.models.experts import unfreeze_experts
 from decentra.models.scratch import build_model, make_config
-from decentra.models.size import size_of
-from decentra.outer.clipping import Clipped, Clipper, Weighted
+from decentra.models.size import measure_model_size
+from decentra.outer.clipping import ClippedDeltas, Clipper, WeightedDelta
 from decentra.outer.step import make_update
 from decentra.peer.delta_tracker import DeltaTracker
 from decentra.protocol.limits import limit_of, next_limit
 from decentra.protocol.log import FragmentState
 from decentra.protocol.messages import Stamp
-from decentra.recipes.pretrain import backward, learning_rate, optimizer_for, update
-from decentra.runs.create import describe
-from decentra.runs.create_pretraining import first_weights
-from decentra.runs.weight_average import state_of
+from decentra.recipes.pretrain import backward, learning_rate, optimizer_for, optimizer_step
+from decentra.runs.create import add_layout
+from decentra.runs.kinds.pretrain import pretraining_weights
+from decentra.runs.weight_average import to_state_dict
 from tests.bench.measure import describe_machine, make_parser, print_result
 
 DOMAINS = ("code", "prose", "headers", "math")
@@ -54,23 +54,23 @@ DOMAINS = ("code", "prose", "headers", "math")
 FragmentWeights = dict[FragmentId, Tensor]
 
 
-def described(manifest: Manifest) -> tuple[Manifest, Layout]:
+def describe_run(manifest: Manifest) -> tuple[Manifest, Layout]:
     """Returns the manifest with what `decentra init` computes from the model, and its layout."""
     config = make_config(manifest.model.config)
-    weights = first_weights(config, lambda _name: torch.empty(0))
-    manifest, layout, _ = describe(manifest, weights, size_of(without_values(config)))
+    weights = pretraining_weights(config, lambda _name: torch.empty(0))
+    manifest, layout, _ = add_layout(manifest, weights, measure_model_size(build_skeleton(config)))
     return manifest, layout
 
 
 def layout_for(manifest: Manifest) -> Layout:
-    return described(manifest)[1]
+    return describe_run(manifest)[1]
 
 
 def start_weights(manifest: Manifest) -> dict[str, Tensor]:
     """Returns the initial weights of a run from scratch, by name."""
     config = make_config(manifest.model.config)
     model = build_model(config, manifest.seed)
-    return {name: read_tensor(model, name) for name in tensor_shapes(without_values(config))}
+    return {name: read_tensor(model, name) for name in tensor_shapes(build_skeleton(config))}
 
 
 def trainable_model(manifest: Manifest, state: Mapping[str, Tensor]) -> Any:
@@ -83,7 +83,7 @@ def trainable_model(manifest: Manifest, state: Mapping[str, Tensor]) -> Any:
 
 def model_with(manifest: Manifest, weights: Mapping[FragmentId, Tensor]) -> Any:
     """Returns the run's model with the weights of these fragments."""
-    return trainable_model(manifest, state_of(layout_for(manifest), weights))
+    return trainable_model(manifest, to_state_dict(layout_for(manifest), weights))
 
 
 class Peer:
@@ -106,7 +106,7 @@ class Peer:
         config = PeerConfig(domain=domain, shared_fraction=0.0 if domain else 1.0)
         self.manifest = manifest
         self.peer_id = PeerId(domain or "all")
-        self.source = source_for(manifest, config, self.peer_id)
+        self.source = make_window_sampler(manifest, config, self.peer_id)
         self.batch_size = manifest.train.batch_size * batch_factor
         self.model = trainable_model(manifest, start).train()
         self.parameters = dict(self.model.named_parameters())
@@ -124,37 +124,39 @@ class Peer:
             batch_BT1 = self.source.next_batch(self.batch_size)
             loss = backward(self.model, batch_BT1, self.manifest.train)
             if loss is not None:
-                update(self.optimizer, lr)
+                optimizer_step(self.optimizer, lr)
             self.num_steps += 1
 
-    def offer(self, fragment: Fragment, weights_N: Tensor, round_number: int) -> Weighted | None:
+    def offer(
+        self, fragment: Fragment, weights_N: Tensor, round_number: int
+    ) -> WeightedDelta | None:
         """Returns the delta from the run's weights as a reducer decodes it, if there is one."""
         num_counters = len(experts_of(fragment.module)) or 1
         progress = TrainerProgress(
             self.num_steps, (self.num_steps * self.batch_size,) * num_counters
         )
-        live_N = gather(self.parameters, fragment)
+        live_N = flatten(self.parameters, fragment)
         stamp = Stamp("lab", round_number)
         delta = self.trackers[fragment.id].encode(live_N, weights_N, progress, stamp, is_last=False)
         if delta is None:
             return None
-        return Weighted(delta.decoded(fragment), delta.tokens)
+        return WeightedDelta(delta.decoded(fragment), delta.tokens)
 
     @torch.no_grad()
     def apply(
-        self, fragment: Fragment, update_N: Tensor, own: Weighted | None, step_share: float
+        self, fragment: Fragment, update_N: Tensor, own: WeightedDelta | None, step_fraction: float
     ) -> None:
         """Adds an update to the live weights, less the share of the peer's own delta in it."""
         tracker = self.trackers[fragment.id]
         shift_N = update_N.clone()
         if own is not None and tracker.delta is not None:
-            own.delta.add_to(shift_N, -step_share)
-            counted = tracker.counted or (0,) * len(own.tokens)
-            tracker.counted = tuple(map(sum, zip(counted, own.tokens, strict=True)))
+            own.delta.add_to(shift_N, -step_fraction)
+            counted = tracker.counted_tokens or (0,) * len(own.tokens)
+            tracker.counted_tokens = tuple(map(sum, zip(counted, own.tokens, strict=True)))
             tracker.num_steps = tracker.delta.num_steps
             tracker.delta = None
-        for slot, values in scatter(shift_N, fragment):
-            view_of(self.parameters[slot.name], slot).add_(values)
+        for slot, values in slot_views(shift_N, fragment):
+            rows_of_slot(self.parameters[slot.name], slot).add_(values)
 
 
 @dataclass(frozen=True)
@@ -171,8 +173,8 @@ class FragmentUpdate:
 
     fragment: Fragment
     update_N: Tensor
-    deltas: Mapping[PeerId, Weighted]
-    step_share: float
+    deltas: Mapping[PeerId, WeightedDelta]
+    step_fraction: float
 
 
 class OuterLoop:
@@ -190,20 +192,20 @@ class OuterLoop:
         self._nesterov = nesterov
         self._velocity_N = torch.zeros(())
 
-    def step(self, deltas: Mapping[PeerId, Weighted]) -> FragmentUpdate:
+    def step(self, deltas: Mapping[PeerId, WeightedDelta]) -> FragmentUpdate:
         """Clips the deltas, takes the outer step, and advances the weights and the limit."""
-        clipped = Clipped(dict(deltas))
+        clipped = ClippedDeltas(dict(deltas))
         if self._manifest.outer.merge != "mean":
             clipped = self._clipper.clip(deltas)
         encoded = make_update(
             self.fragment,
             self._manifest,
             clipped.deltas,
-            left=self._residual,
-            step_share=clipped.step_share,
+            residual=self._residual,
+            step_fraction=clipped.step_fraction,
             limit=limit_of(self._manifest, self._state),
         )
-        self._residual = encoded.left
+        self._residual = encoded.residual
         limit = next_limit(self._manifest, self._state, encoded.magnitude)
         self._state = replace(self._state, limit=limit)
 
@@ -213,7 +215,7 @@ class OuterLoop:
             self._velocity_N = momentum * self._velocity_N + update_N
             update_N = self._nesterov.lr * (update_N + momentum * self._velocity_N)
         self.weights_N = self.weights_N + update_N
-        return FragmentUpdate(self.fragment, update_N, deltas, encoded.step_share)
+        return FragmentUpdate(self.fragment, update_N, deltas, encoded.step_fraction)
 
 
 def run_rounds(
@@ -233,7 +235,7 @@ def run_rounds(
         nesterov: An outer optimizer that is applied to each update.
     """
     loops = [
-        OuterLoop(manifest, fragment, gather(dict(start), fragment), nesterov)
+        OuterLoop(manifest, fragment, flatten(dict(start), fragment), nesterov)
         for fragment in layout_for(manifest).fragments
     ]
     updates: list[FragmentUpdate] = []
@@ -242,7 +244,7 @@ def run_rounds(
             peer.train(delay_steps)
             for pending in updates:
                 own_delta = pending.deltas.get(peer.peer_id)
-                peer.apply(pending.fragment, pending.update_N, own_delta, pending.step_share)
+                peer.apply(pending.fragment, pending.update_N, own_delta, pending.step_fraction)
             peer.train(manifest.rounds.inner_steps - delay_steps)
         updates = [loop.step(_collect_deltas(peers, loop, round_number)) for loop in loops]
         yield {loop.fragment.id: loop.weights_N for loop in loops}
@@ -250,7 +252,7 @@ def run_rounds(
 
 def _collect_deltas(
     peers: Sequence[Peer], loop: OuterLoop, round_number: int
-) -> dict[PeerId, Weighted]:
+) -> dict[PeerId, WeightedDelta]:
     deltas = {}
     for peer in peers:
         delta = peer.offer(loop.fragment, loop.weights_N, round_number)
@@ -276,7 +278,7 @@ def train_together(manifest: Manifest, domains: Sequence[str], num_steps: int) -
 
 def mean_loss(manifest: Manifest, model: Any) -> float:
     """Returns the mean held-out loss over the embedded domains, in nats per byte."""
-    texts = [embedded_domain(domain, manifest.data).held_out for domain in DOMAINS]
+    texts = [read_embedded_domain(domain, manifest.data).held_out for domain in DOMAINS]
     losses = [evaluate(model, text, manifest.data.seq_len) for text in texts]
     return sum(losses) / len(losses)
 

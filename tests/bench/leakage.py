@@ -30,15 +30,15 @@ from transformers import LlamaConfig, LlamaForCausalLM
 
 from decentra.compression.packet import decode_packet, encode_packet
 from decentra.config import DataSpec, Manifest, parse_config
-from decentra.data.domains import embedded_domain
-from decentra.fragments.flatten import gather, scatter, view_of
+from decentra.data.domains import read_embedded_domain
+from decentra.fragments.flatten import flatten, rows_of_slot, slot_views
 from decentra.fragments.layout import Layout
-from decentra.hf.pretrained import with_adapter
+from decentra.hf.pretrained import add_ffa_lora
 from decentra.models.shared import shared_tensors
 from decentra.outer.step import codec_of_deltas
 from decentra.recipes import pretrain
-from decentra.runs.create_custom import create_run
-from decentra.runs.create_mixture import FULL_RATE, RANK
+from decentra.runs.kinds.custom import create_custom_run
+from decentra.runs.kinds.finetune_experts import ALL_WEIGHTS_LR, LORA_RANK
 from decentra.runs.run_dir import RunDir
 from peers.differential_privacy import EPSILON, make_private, private_step
 from tests.bench import lab
@@ -64,7 +64,7 @@ class Run(NamedTuple):
 def tokens_of_prose() -> Tensor:
     """Returns the embedded prose in tokens of a tokenizer that was trained on all domains."""
     texts = {
-        name: embedded_domain(name, DataSpec()).train.decode(errors="replace")
+        name: read_embedded_domain(name, DataSpec()).train.decode(errors="replace")
         for name in lab.DOMAINS
     }
     tokenizer = ByteLevelBPETokenizer()
@@ -94,7 +94,7 @@ def default_run(model: nn.Module) -> Run:
     """Returns the run that `Swarm.create` makes of a model."""
     with tempfile.TemporaryDirectory() as root:
         folder = Path(root) / "run"
-        manifest = create_run(folder, model, files={})
+        manifest = create_custom_run(folder, model, files={})
         return Run(manifest, RunDir(folder).layout(manifest))
 
 
@@ -136,10 +136,10 @@ def decoded_delta(
     """Returns the delta as a reducer decodes it, by the names of the tensors."""
     delta = {name: torch.zeros(shape) for name, shape in run.layout.shapes.items()}
     for fragment in run.layout.fragments:
-        change_N = gather(after, fragment) - gather(before, fragment)
+        change_N = flatten(after, fragment) - flatten(before, fragment)
         packet = encode_packet(fragment, change_N, codec_of_deltas(fragment, run.manifest))
-        for slot, values in scatter(decode_packet(packet, fragment).dense(), fragment):
-            view_of(delta[slot.name], slot).copy_(values)
+        for slot, values in slot_views(decode_packet(packet, fragment).dense(), fragment):
+            rows_of_slot(delta[slot.name], slot).copy_(values)
     return delta
 
 
@@ -164,7 +164,7 @@ def attack_pretraining(rows_RT1: Tensor, uplink: str) -> dict[str, Any]:
         "model": {"config": {"vocab_size": VOCAB_SIZE}},
         "rounds": {"up": uplink},
     }
-    run = Run(*lab.described(parse_config(Manifest, settings, "leakage")))
+    run = Run(*lab.describe_run(parse_config(Manifest, settings, "leakage")))
     manifest = run.manifest
     before = lab.start_weights(manifest)
     model = lab.trainable_model(manifest, before).train()
@@ -172,7 +172,7 @@ def attack_pretraining(rows_RT1: Tensor, uplink: str) -> dict[str, Any]:
     rows_RT1 = rows_RT1[: manifest.rounds.inner_steps * BATCH_SIZE]
     for step, batch_RT1 in enumerate(rows_RT1.split(BATCH_SIZE)):
         pretrain.backward(model, batch_RT1, manifest.train)
-        pretrain.update(optimizer, pretrain.learning_rate(manifest, step, 0, 0))
+        pretrain.optimizer_step(optimizer, pretrain.learning_rate(manifest, step, 0, 0))
     delta = decoded_delta(run, before, dict(model.named_parameters()))
     return recovered_tokens(run, delta[EMBEDDING], rows_RT1)
 
@@ -183,7 +183,7 @@ def attack_full_finetuning(
     """Attacks the first delta of a run that trains all weights of a pretrained model."""
     run = default_run(base)
     rows_RT1 = rows_RT1[: run.manifest.rounds.inner_steps * BATCH_SIZE]
-    model = trained_copy(base, rows_RT1, FULL_RATE, is_private=is_private)
+    model = trained_copy(base, rows_RT1, ALL_WEIGHTS_LR, is_private=is_private)
     delta = decoded_delta(run, weights_of(base), weights_of(model))
     return recovered_tokens(run, delta[EMBEDDING], rows_RT1)
 
@@ -194,7 +194,7 @@ def attack_with_tokenizer(base: nn.Module) -> dict[str, Any]:
     The run sends a delta after each row, so the embeddings that moved spell that row.
     """
     tokens = [NUM_ASCII_CODES * position + ord(letter) for position, letter in enumerate(SECRET)]
-    model = trained_copy(base, torch.tensor([[*tokens, 0]]), FULL_RATE)
+    model = trained_copy(base, torch.tensor([[*tokens, 0]]), ALL_WEIGHTS_LR)
     delta = decoded_delta(default_run(base), weights_of(base), weights_of(model))
     letters = delta[EMBEDDING].norm(dim=1).view(-1, NUM_ASCII_CODES).argmax(dim=1)
     return {"row": SECRET, "read": "".join(map(chr, letters.tolist()))}
@@ -217,8 +217,8 @@ def regression_on_gradients(model: nn.Module, rows_RT1: Tensor) -> Tensor:
 
 def infer_membership(base: nn.Module, candidates_RT1: Tensor, num_draws: int) -> dict[str, Any]:
     """Measures how well a LoRA delta reveals which of the candidate rows it was trained on."""
-    config = LoraConfig(r=RANK, lora_alpha=RANK, target_modules="all-linear")
-    adapted = with_adapter(copy.deepcopy(base), config)
+    config = LoraConfig(r=LORA_RANK, lora_alpha=LORA_RANK, target_modules="all-linear")
+    adapted = add_ffa_lora(copy.deepcopy(base), config)
     run = default_run(adapted)
     before = weights_of(adapted)
     regression_RN = regression_on_gradients(adapted, candidates_RT1)

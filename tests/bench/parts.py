@@ -29,7 +29,7 @@ SETTINGS = (
     "model.config.num_experts=4",
     "placement.experts_per_peer=4",
     "rounds.up=1gbit",
-    "rounds.every_s=0",
+    "rounds.min_interval_s=0",
     "rounds.inner_steps=10",
     "train.batch_size=4",
 )
@@ -47,11 +47,11 @@ def measure(folder: Path, seed: int, num_rounds: int, args: argparse.Namespace) 
         run_decentra("pull", invite, folder / "ensemble", "--ensemble")
 
     evaluation = run_decentra("model", "eval", folder / "ensemble")
-    common = evaluation["loss_of_common_per_domain"]
+    common = evaluation["common_loss_per_domain"]
     ensemble = evaluation["loss_per_domain"]
     return {
         "seed": seed,
-        "common": evaluation["loss_of_common"],
+        "common": evaluation["common_loss"],
         "whole": evaluation["loss"],
         "texts": {domain: (common[domain], ensemble[domain]) for domain in ensemble},
     }

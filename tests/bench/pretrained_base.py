@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.bench.measure import print_result
-from tests.smollm2 import Unavailable, smollm2
+from tests.smollm2 import ModelUnavailable, smollm2
 from tests.unit.pretrained import pretrained
 
 
@@ -19,7 +19,7 @@ def base_model(folder: Path, *, is_tiny: bool = False) -> Path:
     """
     try:
         path = pretrained(folder / "tiny") if is_tiny else smollm2(folder / "SmolLM2-135M-Instruct")
-    except Unavailable as reason:
+    except ModelUnavailable as reason:
         print_result({"left_out": str(reason)}, as_json=True)
         raise SystemExit(0) from None
     os.environ["HF_HUB_OFFLINE"] = "1"

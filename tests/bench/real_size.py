@@ -37,7 +37,7 @@ from typing import Any
 import torch
 
 from decentra.fragments.layout import Layout
-from decentra.runs.create_pretraining import create
+from decentra.runs.kinds.pretrain import create_pretraining_run
 from tests.bench.commands import run_decentra, run_process
 from tests.bench.launcher import Launcher, final_result
 from tests.bench.measure import (
@@ -82,7 +82,8 @@ SETTINGS = (
     f"model.config.num_experts={NUM_EXPERTS}",
     "model.config.num_experts_per_tok=8",
     f"placement.experts_per_peer={NUM_EXPERTS // 2}",
-    "placement.adopt_s=3600",  # the killed peer returns, so the other must not adopt its experts
+    # The killed peer returns, so the other must not adopt its experts.
+    "placement.adoption_timeout_s=3600",
 )
 DEADLINE_S = 1800.0
 POLL_S = 0.1
@@ -143,9 +144,9 @@ class Scenario:
 
     def __init__(self, launcher: Launcher, settings: Sequence[str]) -> None:
         self._launcher = launcher
-        self.run, self.manifest = create(launcher.folder / "run", None, settings)
+        self.run, self.manifest = create_pretraining_run(launcher.folder / "run", None, settings)
         self.host, self.invite = launcher.start_host(self.run, "--verbose")
-        self.commits = EventLog(launcher.log_path("host"), "merged")
+        self.commits = EventLog(launcher.log_path("host"), "committed")
         self.survivor = self._join(SURVIVOR, log_name=SURVIVOR)
         self.victim = self._join(VICTIM, log_name=VICTIM)
 

@@ -38,7 +38,7 @@ from typing import Any
 
 import torch
 
-from decentra.runs.create_pretraining import create
+from decentra.runs.kinds.pretrain import create_pretraining_run
 from tests.bench.deltas import SHAPE, TINY, bench_manifest
 from tests.bench.lab import layout_for
 from tests.bench.launcher import ORGANISER, Launcher, read_json_line
@@ -79,7 +79,7 @@ MODELS: dict[int, dict[str, int]] = {
     },
 }
 # Rounds follow each other at once. Otherwise the pauses for home links would be measured.
-BACK_TO_BACK_ROUNDS = ("rounds.every_s=0", "rounds.up=1gbit", "outer.rule=average")
+BACK_TO_BACK_ROUNDS = ("rounds.min_interval_s=0", "rounds.up=1gbit", "outer.rule=average")
 
 
 @dataclass(frozen=True)
@@ -143,10 +143,10 @@ def measure_decentra(
         "rounds.overlap=false",
         f"placement.experts_per_peer={shape['num_experts']}",
         f"codec.name={codec}",
-        "rounds.cut_off_s=300",
+        "rounds.straggler_timeout_s=300",
     ]
     with make_launcher(setup) as launcher:
-        run, _ = create(launcher.folder / "run", None, settings)
+        run, _ = create_pretraining_run(launcher.folder / "run", None, settings)
         _, invite = launcher.start_host(run, "--verbose")
         manifest_path = str(run.root / "manifest.json")
         for name in setup.peer_names:
@@ -158,7 +158,7 @@ def measure_decentra(
 def watch_rounds(launcher: Launcher, setup: Setup, deadline_s: float) -> dict[str, Any]:
     """Follows the host's log until it has enough rounds with deltas of all peers."""
     start_s = time.monotonic()
-    commits = EventLog(launcher.log_path("host"), "merged")
+    commits = EventLog(launcher.log_path("host"), "committed")
     peak_bytes = [0] * len(launcher.processes)  # the host is the first process
     num_rounds_at_start = 0
     cpu_s_at_start = 0.0
@@ -182,7 +182,9 @@ def watch_rounds(launcher: Launcher, setup: Setup, deadline_s: float) -> dict[st
 
     cpu_s = launcher.cpu_s() - cpu_s_at_start
     durations_s = [end_s - begin_s for begin_s, end_s in pairwise(times_s)]
-    offers = [EventLog(launcher.log_path(name), "offered").read()[-1] for name in setup.peer_names]
+    offers = [
+        EventLog(launcher.log_path(name), "deltas-encoded").read()[-1] for name in setup.peer_names
+    ]
     return {
         "decentra_s": statistics.median(durations_s),
         "decentra_durations_s": durations_s,

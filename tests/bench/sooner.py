@@ -40,16 +40,16 @@ import torch
 from torch import Tensor
 
 from decentra.config import Manifest, bytes_per_s, parse_config
-from decentra.data.windows import WindowSource
-from decentra.doctor.forecast import for_home_lines, up_bytes_per_round
+from decentra.data.windows import WindowSampler
+from decentra.doctor.forecast import up_bytes_per_round, with_round_defaults
 from decentra.ids import PeerId
 from decentra.models.evaluate import window_losses
-from decentra.runs.weight_average import num_averaged
+from decentra.runs.weight_average import num_averaged_rounds
 from tests.bench.lab import (
     FragmentWeights,
     Nesterov,
     Peer,
-    described,
+    describe_run,
     model_with,
     run_rounds,
     start_weights,
@@ -171,19 +171,19 @@ def train(job: Job) -> Curve:
     peers = [Peer(manifest, None, start) for _ in range(job.num_peers)]
     for index, peer in enumerate(peers):
         peer.peer_id = PeerId(f"peer-{index}")
-        peer.source = WindowSource([corpus.train], seq_len, job.seed, peer.peer_id)
-    held_out = WindowSource([corpus.held_out], seq_len, 0, "held out")
+        peer.source = WindowSampler([corpus.train], seq_len, job.seed, peer.peer_id)
+    held_out = WindowSampler([corpus.held_out], seq_len, 0, "held out")
     windows_BT1 = held_out.next_batch(NUM_HELD_OUT_WINDOWS)
 
     inner_steps = manifest.rounds.inner_steps
     rounds = run_rounds(manifest, peers, start, job.delay_steps, job.nesterov)
-    history: deque[FragmentWeights] = deque(maxlen=num_averaged(10**6))
+    history: deque[FragmentWeights] = deque(maxlen=num_averaged_rounds(10**6))
     curve: Curve = []
     for num_rounds, weights in enumerate(islice(rounds, ceil(job.num_steps / inner_steps)), 1):
         history.append(weights)
         num_steps = num_rounds * inner_steps
         if num_steps % EVALUATION_STEPS < inner_steps:
-            averaged = list(history)[-num_averaged(num_rounds) :]
+            averaged = list(history)[-num_averaged_rounds(num_rounds) :]
             curve.append((num_steps, loss_of_mean(manifest, averaged, windows_BT1)))
     return curve
 
@@ -235,8 +235,8 @@ def measure_step_s(batch_sizes: Sequence[int], num_turns: int = 20) -> dict[int,
 def swarm_job(key: Swarm, step_s: float) -> Job:
     """Derives the length of a round and the delay of its update from the uplink."""
     uplink = UPLINKS[key.link]
-    manifest = for_home_lines(*described(make_manifest(rounds={"up": uplink})))
-    min_round_s = manifest.rounds.every_s or 0
+    manifest = with_round_defaults(*describe_run(make_manifest(rounds={"up": uplink})))
+    min_round_s = manifest.rounds.min_interval_s or 0
     inner_steps = max(manifest.rounds.inner_steps, ceil(min_round_s / step_s))
     sending_s = up_bytes_per_round(manifest) * (1 - 1 / key.num_peers) / bytes_per_s(uplink)
     settings = {

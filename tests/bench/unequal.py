@@ -39,7 +39,7 @@ LEARNING_RATE = 1e-3
 NUM_TRAINING_IMAGES = 1400
 LOOPS = ("plain", "trainer")
 # The peers wait for each round, so the result does not depend on the machine's speed.
-SETTINGS = ("rounds.overlap=false", "rounds.every_s=0", "rounds.cut_off_s=60")
+SETTINGS = ("rounds.overlap=false", "rounds.min_interval_s=0", "rounds.straggler_timeout_s=60")
 
 
 class DigitClassifier(nn.Module):

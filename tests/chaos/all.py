@@ -52,7 +52,7 @@ class FaultySwarm:
         self.host = cluster.host(self.run).start()
         self.invite = cluster.invite_of(self.host)
         self.peers = [cluster.peer("join", self.invite, name).start() for name in names]
-        self._log_at_last_kill: list[log.LogEntry] = []
+        self._log_at_last_kill: list[log.NumberedEntry] = []
         self._is_log_intact = True
         self.wait_for_all_deltas()
 
@@ -87,7 +87,7 @@ class FaultySwarm:
 
 def kill_at_random(cluster: LocalCluster, minutes: float) -> dict[str, Any]:
     """Also reports the median time from a kill until all peers contribute again."""
-    swarm = FaultySwarm(cluster, NAMES, "rounds.every_s=0.5")
+    swarm = FaultySwarm(cluster, NAMES, "rounds.min_interval_s=0.5")
     rng = random.Random(0)
     recoveries_s: list[float] = []
     end_s = time.monotonic() + 60 * minutes
@@ -136,7 +136,7 @@ def loss_with_liars(folder: Path, num_liars: int) -> float:
             "placement.experts_per_peer=4",
             "outer.merge=robust",
             f"stop.rounds={NUM_ROUNDS_WITH_LIARS}",
-            "rounds.every_s=0",
+            "rounds.min_interval_s=0",
         )
         invite = cluster.invite_of(cluster.host(run).start())
         peers = []

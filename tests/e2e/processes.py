@@ -25,14 +25,14 @@ from decentra.auth.invite import parse_invite
 from decentra.auth.keys import load_key
 from decentra.ids import FragmentId
 from decentra.protocol import log
-from decentra.runs.create_pretraining import create
+from decentra.runs.kinds.pretrain import create_pretraining_run
 from decentra.runs.run_dir import RunDir
 from decentra.runtime.event_loop import die_with_parent
 from decentra.storage.log_store import LogStore
-from tests.e2e.cli_world import decentra
 from tests.e2e.command_line import CLI_MODULE, loopback_options
 from tests.e2e.event_log import Event, EventLog
 from tests.e2e.fork_server import ForkedProcess, ForkRequest, fork
+from tests.e2e.in_process import decentra
 
 DEADLINE_S = 60.0  # a loaded machine imports torch slowly
 LEFTOVER_S = 6.0  # p2pd ends by itself within 3 s after its parent is killed
@@ -62,8 +62,8 @@ TINY = (
     "rounds.overlap=false",
     "rounds.heartbeat_s=1",
     "rounds.lease_s=4",
-    "rounds.cut_off_s=8",
-    "rounds.merge_s=8",
+    "rounds.straggler_timeout_s=8",
+    "rounds.witness_timeout_s=8",
 )
 
 
@@ -222,7 +222,7 @@ class Command:
 
     def num_rounds(self) -> int:
         """Returns how many rounds this host has committed over all its starts."""
-        return len(self.events("merged"))
+        return len(self.events("committed"))
 
     def tail(self) -> str:
         """Returns the end of stderr, for the message of a failure."""
@@ -300,7 +300,7 @@ class LocalCluster:
     def init(self, *settings: str) -> RunDir:
         """Creates a run that trains the tiny model from scratch."""
         name = f'name="{self.root.name[:40]}"'
-        run, _ = create(self.root / "run", None, [name, *TINY, *settings])
+        run, _ = create_pretraining_run(self.root / "run", None, [name, *TINY, *settings])
         return run
 
     def run(self, *args: str | Path) -> dict[str, Any]:
@@ -421,11 +421,7 @@ class LocalCluster:
         return secrets
 
 
-Lab = LocalCluster
-lab = LocalCluster
-
-
-def read_log(run: RunDir) -> list[log.LogEntry]:
+def read_log(run: RunDir) -> list[log.NumberedEntry]:
     """Returns the entries of the host's log on disk, and verifies their hash chain.
 
     It reads a copy, because a running host locks the original and opening it may change it.
@@ -436,16 +432,18 @@ def read_log(run: RunDir) -> list[log.LogEntry]:
         store = LogStore(Path(scratch) / "log.db")
         chain = log.HashChain()
         try:
-            return [chain.accept(log.line_of(signed)) for signed in store.read(0, 1 << 30)]
+            return [
+                chain.accept(log.without_signature(signed)) for signed in store.read(0, 1 << 30)
+            ]
         finally:
             store.close()
 
 
-def final_weights(entries: Sequence[log.LogEntry]) -> dict[str, str]:
+def final_weights(entries: Sequence[log.NumberedEntry]) -> dict[str, str]:
     """Returns the digest of each fragment's weights after the last entry."""
     states: dict[FragmentId, log.FragmentState] = {}
     for numbered in entries:
-        states |= log.after(states, numbered.number, numbered.entry)
+        states |= log.fragment_states_after(states, numbered.number, numbered.entry)
     return {fragment: state.weights for fragment, state in states.items()}
 
 

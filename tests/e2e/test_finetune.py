@@ -26,7 +26,7 @@ def start_host(cluster: LocalCluster, *init_options: str) -> Command:
     """Creates and serves a run that trains all weights of a tiny model."""
     base = pretrained(cluster.root / BASE_FOLDER)
     run = RunDir(cluster.root / "run")
-    settings = repeat_option("--set", ["rounds.every_s=0", "rounds.inner_steps=5"])
+    settings = repeat_option("--set", ["rounds.min_interval_s=0", "rounds.inner_steps=5"])
     cluster.run("init", run.root, "--model", base, "--full", *settings, *init_options)
     return cluster.host(run).start()
 

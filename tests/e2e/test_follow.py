@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from decentra.auth.invite import PREFIX, parse_invite
-from decentra.runs.create_pretraining import create
+from decentra.runs.kinds.pretrain import create_pretraining_run
 from tests.e2e.processes import TINY, LocalCluster
 
 pytestmark = [pytest.mark.trial, pytest.mark.timeout(400)]
@@ -20,7 +20,7 @@ def test_private_data_follows_only_with_consent(tmp_path: Path) -> None:
     with LocalCluster(tmp_path) as cluster:
         run = cluster.init()
         invite = cluster.invite_of(cluster.host(run).start())
-        next_run, _ = create(tmp_path / "next", None, TINY)
+        next_run, _ = create_pretraining_run(tmp_path / "next", None, TINY)
         next_host = cluster.host(next_run, name="next-host").start()
         next_invite = cluster.invite_of(next_host)
 

@@ -35,11 +35,11 @@ TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--np
 OTHER_CLASSES = ("--first-class", "5")
 # The loops wait for each round, so the protocol sets the pace of a test.
 SETTINGS = (
-    "rounds.every_s=0",
+    "rounds.min_interval_s=0",
     "rounds.overlap=false",
     "rounds.heartbeat_s=1",
     "rounds.lease_s=4",
-    "rounds.cut_off_s=8",
+    "rounds.straggler_timeout_s=8",
 )
 
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.cli_world import decentra
 from tests.e2e.command_line import repeat_option
+from tests.e2e.in_process import decentra
 from tests.e2e.processes import LocalCluster
 
 DOMAINS = ("code", "prose")
@@ -41,9 +41,9 @@ def test_the_ensemble_has_a_lower_loss_than_the_common_model(tmp_path: Path) -> 
         cluster.restart_host(host, run, invite)  # it must now read the weights from disk
 
         pulled = cluster.run("pull", invite, tmp_path / "ensemble", "--ensemble")
-        assert pulled["versions"] == sorted(DOMAINS)
+        assert pulled["personalised"] == sorted(DOMAINS)
         ensemble = evaluate(cluster, tmp_path / "ensemble")
-        assert ensemble["loss"] < ensemble["loss_of_common"]
+        assert ensemble["loss"] < ensemble["common_loss"]
         generated = cluster.run(
             "generate", tmp_path / "ensemble", "def area(r):", "--num-tokens", "4"
         )
@@ -51,7 +51,7 @@ def test_the_ensemble_has_a_lower_loss_than_the_common_model(tmp_path: Path) -> 
 
         cluster.run("pull", invite, tmp_path / "common")
         common = evaluate(cluster, tmp_path / "common")
-        assert common["loss"] == pytest.approx(ensemble["loss_of_common"], abs=1e-4)
+        assert common["loss"] == pytest.approx(ensemble["common_loss"], abs=1e-4)
 
         # In so short a run, the gain on one text is within the noise, so the test compares two
         # gains (tests/bench/LOG.md, 25 December 2026).

@@ -10,10 +10,10 @@ import peft
 import pytest
 
 from tests.e2e.chats import chat, write_jsonl
-from tests.e2e.cli_world import decentra
 from tests.e2e.command_line import REPOSITORY
+from tests.e2e.in_process import decentra
 from tests.e2e.processes import STATUS_POLL_S, Command, LocalCluster
-from tests.unit.mixtures import mixture
+from tests.unit.mixtures import save_mixture
 from tests.unit.pretrained import pretrained
 
 SECTIONS = (
@@ -89,7 +89,7 @@ def test_the_commands_of_the_readme_work(tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.chdir(tmp_path)
     # Folders with the names of Hub models take the place of those models.
     pretrained(Path("HuggingFaceTB/SmolLM2-135M-Instruct"))
-    mixture(Path("ibm-granite/granite-3.1-1b-a400m-instruct"), "granitemoe")
+    save_mixture(Path("ibm-granite/granite-3.1-1b-a400m-instruct"), "granitemoe")
     write_jsonl(Path("my-chats.jsonl"), [chat("a dog?", "lazy")])
     Path("my-texts").mkdir()
     Path("my-texts/letters.txt").write_text("All work and no play makes a dull letter.\n" * 200)

@@ -8,11 +8,11 @@ import pytest
 
 from decentra.protocol import log
 from tests.altered import altered
-from tests.e2e.cli_world import decentra
+from tests.e2e.in_process import decentra
 from tests.e2e.processes import LocalCluster, read_log
 
 
-def senders_after_rollback(entries: list[log.LogEntry]) -> set[str]:
+def senders_after_rollback(entries: list[log.NumberedEntry]) -> set[str]:
     """Returns the peers that have a delta in a round after the first rollback."""
     senders: set[str] = set()
     is_after_rollback = False
@@ -53,7 +53,7 @@ def test_a_rollback_undoes_the_damage_of_a_hostile_peer(tmp_path: Path) -> None:
         cluster.run("pull", invite, tmp_path / "restored")
 
         cluster.wait_for_deltas(invite, "honest")
-        assert honest.events("returned")
+        assert honest.events("rolled-back")
         host.interrupt()
         honest.interrupt()
         cluster.assert_nothing_left()

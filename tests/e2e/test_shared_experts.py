@@ -17,10 +17,10 @@ from transformers import AutoModelForCausalLM
 
 from decentra.runs.run_dir import RunDir
 from tests.e2e.chats import chat, write_jsonl
-from tests.e2e.cli_world import decentra
 from tests.e2e.command_line import repeat_option
+from tests.e2e.in_process import decentra
 from tests.e2e.processes import Command, LocalCluster
-from tests.unit.mixtures import NUM_EXPERTS, mixture
+from tests.unit.mixtures import NUM_EXPERTS, save_mixture
 
 pytestmark = pytest.mark.slow
 
@@ -39,9 +39,9 @@ TOKENS_BT = torch.arange(1, 25).view(2, 12)
 
 def start_host(cluster: LocalCluster, family: str, *init_options: str) -> Command:
     """Creates and serves a run for two peers, whose base model is in the folder `base`."""
-    base = mixture(cluster.root / "base", family)
+    base = save_mixture(cluster.root / "base", family)
     run = RunDir(cluster.root / "run")
-    settings = repeat_option("--set", ["rounds.every_s=0", "rounds.inner_steps=3"])
+    settings = repeat_option("--set", ["rounds.min_interval_s=0", "rounds.inner_steps=3"])
     options = ["--model", str(base), "--peers", "2", *settings, *init_options]
     result = decentra("init", str(run.root), *options)
     assert "A peer trains 2 of 4 experts" in result.out, result.err

@@ -11,14 +11,14 @@ import pytest
 from transformers import AutoConfig, AutoTokenizer
 
 from decentra.config import DataSpec
-from decentra.data.domains import embedded_domain
+from decentra.data.domains import read_embedded_domain
 from decentra.doctor.machine import free_memory_bytes
-from decentra.hf.files import sha256_of
+from decentra.hf.files import hash_file
 from decentra.runs.run_dir import RunDir
 from decentra.tools.merge import merge
-from decentra.tools.merge_methods import Recipe
+from decentra.tools.merge_methods import MergeConfig
 from tests.e2e.processes import LocalCluster
-from tests.smollm2 import Unavailable, smollm2
+from tests.smollm2 import ModelUnavailable, smollm2
 
 pytestmark = pytest.mark.trial
 
@@ -32,7 +32,7 @@ def published(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The model as its authors publish it."""
     try:
         return smollm2(tmp_path_factory.mktemp("smollm2") / "published")
-    except Unavailable as reason:
+    except ModelUnavailable as reason:
         pytest.skip(str(reason))
 
 
@@ -40,7 +40,7 @@ def published(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def rewritten(published: Path) -> Path:
     """The model merged with itself, so that decentra has read and written every file."""
     folder = published.parent / "rewritten"
-    merge([published, published], folder, Recipe(), None)
+    merge([published, published], folder, MergeConfig(), None)
     return folder
 
 
@@ -58,7 +58,7 @@ def fine_tune(cluster: LocalCluster, base: Path) -> Path:
     peers = []
     for domain in DOMAINS:
         text = cluster.root / f"{domain}.txt"
-        text.write_bytes(embedded_domain(domain, DataSpec()).train)
+        text.write_bytes(read_embedded_domain(domain, DataSpec()).train)
         peers.append(cluster.peer("join", invite, domain, "--data", str(text)).start())
     for peer in peers:
         peer.wait_for_success(3000)
@@ -72,7 +72,7 @@ def held_out_losses(cluster: LocalCluster, model: Path) -> dict[str, float]:
     options = []
     for domain in DOMAINS:
         text = cluster.root / f"{domain}-held-out.txt"
-        text.write_bytes(embedded_domain(domain, DataSpec()).held_out[:HELD_OUT_BYTES])
+        text.write_bytes(read_embedded_domain(domain, DataSpec()).held_out[:HELD_OUT_BYTES])
         options += ["--text", f"{domain}={text}"]
     return cluster.run("model", "eval", model, *options)["loss_per_domain"]
 
@@ -81,7 +81,7 @@ def held_out_losses(cluster: LocalCluster, model: Path) -> dict[str, float]:
 def test_reading_and_writing_a_model_changes_nothing(published: Path, rewritten: Path) -> None:
     published_config = AutoConfig.from_pretrained(published).to_diff_dict()
     assert AutoConfig.from_pretrained(rewritten).to_diff_dict() == published_config
-    assert sha256_of(rewritten / "model.safetensors") == sha256_of(published / "model.safetensors")
+    assert hash_file(rewritten / "model.safetensors") == hash_file(published / "model.safetensors")
     assert chat_prompt(rewritten) == chat_prompt(published)
 
 

@@ -9,14 +9,14 @@ from typing import Any
 
 import pytest
 
-from decentra.monitoring.progress import FIRST_NAME, SHARED_NAME
+from decentra.monitoring.progress import INITIAL_MODEL_LABEL, SHARED_MODEL_LABEL
 from decentra.protocol import log
 from decentra.runs.run_dir import RunDir
-from decentra.runs.weight_average import num_averaged
+from decentra.runs.weight_average import num_averaged_rounds
 from tests.e2e.processes import LocalCluster, final_weights, read_log
 
 NAMES = ("anna", "ben", "cleo")
-CURVE_NAMES = {*NAMES, SHARED_NAME, FIRST_NAME}
+CURVE_NAMES = {*NAMES, SHARED_MODEL_LABEL, INITIAL_MODEL_LABEL}
 MODULES = {"dense", "router", "expert.0", "expert.1", "expert.2", "expert.3"}
 STOP_REASON = "the test is done"
 UNIFORM_LOSS = math.log(256)  # nats per byte of a model that has learned nothing
@@ -76,7 +76,7 @@ def test_a_swarm_survives_a_killed_peer_and_a_killed_host(tmp_path: Path) -> Non
 
         # The host may lack updates from before it was killed, and then averages fewer rounds.
         pulled = cluster.run("pull", invite, tmp_path / "model")
-        assert 1 < pulled["num_averaged"] <= num_averaged(max(pulled["rounds"].values()))
+        assert 1 < pulled["num_averaged"] <= num_averaged_rounds(max(pulled["rounds"].values()))
         assert cluster.run("model", "eval", tmp_path / "model")["loss"] < UNIFORM_LOSS - 0.5
 
         curves = loss_curves(cluster, invite)

@@ -8,15 +8,15 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from decentra.data.tokens import tensor_of
+from decentra.data.tokens import tokens_to_tensor
 from decentra.models.folder import open_checkpoint
 from decentra.runs.run_dir import RunDir
-from decentra.tools.evaluate import model_of
+from decentra.tools.losses import build_for_evaluation
 from tests.e2e.chats import write_jsonl
 from tests.e2e.command_line import repeat_option
 from tests.e2e.processes import LocalCluster
 from tests.unit.tiny import DENSE_CONFIG, save_model, tiny_model
-from tests.unit.tokenizer import saved
+from tests.unit.tokenizer import save_tokenizer
 
 SETTINGS = (
     "name=upcycled",
@@ -61,8 +61,8 @@ def assert_transformers_agrees(folder: Path) -> None:
     """Asserts that transformers computes the same tokens and logits as decentra."""
     text = "<|im_start|>user\nGr\u00fc\u00dfe<|im_end|>\n"
     with open_checkpoint(folder) as checkpoint:
-        model = model_of(checkpoint.config, checkpoint)
-        token_ids = tensor_of(checkpoint.tokenizer().encode(text.encode())).tolist()
+        model = build_for_evaluation(checkpoint.config, checkpoint)
+        token_ids = tokens_to_tensor(checkpoint.tokenizer().encode(text.encode())).tolist()
     reference_tokenizer = AutoTokenizer.from_pretrained(folder)
     assert reference_tokenizer(text, add_special_tokens=False)["input_ids"] == token_ids
 
@@ -79,7 +79,7 @@ def assert_transformers_agrees(folder: Path) -> None:
 def test_an_upcycled_model_is_trained_and_loads_in_transformers(tmp_path: Path) -> None:
     dense = save_model(tmp_path / "dense", tiny_model(DENSE_CONFIG | {"vocab_size": 384}))
     (dense / "decentra.json").unlink()  # a model from elsewhere has no card
-    tokenizer_bytes = saved(dense / "tokenizer.json").read_bytes()
+    tokenizer_bytes = save_tokenizer(dense / "tokenizer.json").read_bytes()
     upcycled = tmp_path / "upcycled"
     pulled = tmp_path / "pulled"
 

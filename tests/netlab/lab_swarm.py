@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from decentra.protocol import log
-from decentra.runs.create_pretraining import create
+from decentra.runs.kinds.pretrain import create_pretraining_run
 from tests.e2e.processes import Command, LocalCluster, read_log
 from tests.netlab.namespaces import NetworkLab
 
@@ -30,11 +30,11 @@ SETTINGS = (
     "train.batch_size=4",
     "train.warmup_steps=2",
     "rounds.inner_steps=5",
-    "rounds.cut_off_s=15",
-    "rounds.merge_s=15",
+    "rounds.straggler_timeout_s=15",
+    "rounds.witness_timeout_s=15",
     "rounds.heartbeat_s=1",
     "rounds.lease_s=5",
-    "rounds.rollback_s=30",
+    "rounds.rollback_timeout_s=30",
 )
 
 
@@ -49,7 +49,7 @@ class LabSwarm:
     def __init__(self, lab: NetworkLab, folder: Path) -> None:
         self._lab = lab
         self._cluster = LocalCluster(folder)
-        self._run, _ = create(folder / "run", None, SETTINGS)
+        self._run, _ = create_pretraining_run(folder / "run", None, SETTINGS)
         address = lab.address(ORGANISER)
         self.host = self._command(ORGANISER, "host", str(self._run.root), "--address", address)
         self.peers: list[Command] = []
@@ -92,14 +92,14 @@ class LabSwarm:
         """Waits for this many more rounds that have a delta of every peer."""
 
         def num_full_rounds() -> int:
-            commits = self.host.events("merged")
+            commits = self.host.events("committed")
             return sum(commit["num_peers"] >= len(self.peers) for commit in commits)
 
         goal = num_full_rounds() + num_rounds
         description = f"{num_rounds} more rounds with deltas of all peers"
         self.wait_for(description, lambda: num_full_rounds() >= goal, deadline_s)
 
-    def log_entries(self) -> list[log.LogEntry]:
+    def log_entries(self) -> list[log.NumberedEntry]:
         return read_log(self._run)
 
     def contributors(self, fragment: str) -> list[set[str]]:
@@ -109,7 +109,7 @@ class LabSwarm:
             commit = numbered.entry
             if not isinstance(commit, log.Commit):
                 continue
-            for update in commit.moves:
+            for update in commit.updates:
                 if update.fragment == fragment:
                     contributors.append({commit.senders[index].peer for index in update.senders})
         return contributors

@@ -129,7 +129,9 @@ class MemoryLogStore:
             raise Crash
 
     def newest(self) -> tuple[int, list[bytes]]:
-        beginnings = [number for number, entry in self.entries.items() if log.is_beginning(entry)]
+        beginnings = [
+            number for number, entry in self.entries.items() if log.is_start_or_checkpoint(entry)
+        ]
         first = max(beginnings, default=1)
         return first, self.read(first - 1, len(self.entries))
 
@@ -141,5 +143,5 @@ class MemoryLogStore:
             entries.append(self.entries[number])
         return entries
 
-    def row(self, peer: str) -> bytes | None:
+    def peer_row(self, peer: str) -> bytes | None:
         return self.rows.get(peer)

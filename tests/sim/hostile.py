@@ -134,7 +134,7 @@ class Mallory:
         invented = (MissingWeights(DENSE, 1 << 30, INVENTED),)
 
         def forge_heartbeat(heartbeat: Heartbeat) -> list[Any]:
-            return [replace(heartbeat, lacks=self._rng.choice([(), (), invented]))]
+            return [replace(heartbeat, missing_weights=self._rng.choice([(), (), invented]))]
 
         self._forge(UpdateReport | WitnessReport, lambda r: [replace(r, weights=INVENTED)])
         self._forge(Heartbeat, forge_heartbeat)
@@ -149,7 +149,7 @@ class Mallory:
 
     def deny_step(self) -> None:
         """As a reducer, says that its updates have none of the deltas, so they are sent again."""
-        self._forge(UpdateReport, lambda report: [replace(report, step_share=0.0)])
+        self._forge(UpdateReport, lambda report: [replace(report, step_fraction=0.0)])
 
     def merge_alone(self) -> None:
         """As a reducer, ignores the deltas of the others."""
@@ -197,7 +197,7 @@ class Mallory:
             if result.update is None:
                 return result
             self.num_forged += 1
-            factor = times_limit / (result.report.magnitude.over(job.limit) or 0.25)
+            factor = times_limit / (result.report.magnitude.ratio_to(job.limit) or 0.25)
             packet = self._scaled(result.update.packet, factor)
             update = replace(result.update, digest=digest_of(packet), packet=packet)
             update_N = decode_packet(packet, job.store.fragment).dense()
@@ -290,7 +290,7 @@ async def _start_peers(world: World, rng: random.Random, *, is_reducer: bool) ->
     # A task stays with the peer that has it, so the hostile one comes first.
     step_s = world.step_s * rng.choice([0.2, 1, 1])
     world.start(MALLORY, step_s=step_s).trainer.drift = DRIFT
-    await world.until(lambda: world.coordinator.plan.tasks)
+    await world.until(lambda: world.coordinator.plan.assignments)
     for peer in HONEST:
         world.start(peer).trainer.drift = DRIFT
 

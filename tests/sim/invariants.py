@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from decentra.compression.packet import decode_packet
-from decentra.fragments.raw import float_view
+from decentra.fragments.vectors import as_bytes
 from decentra.ids import FragmentId, PeerId, digest_of, is_trained, module_of_fragment
 from decentra.protocol import log
 from tests.sim.world import TrainerProcess, World
@@ -57,19 +57,22 @@ class _Books:
 
         for entry in entries:
             self._book(entry)
-        lost_entries = [log.parse(log.line_of(signed))[2] for signed in sorted(world.lost_entries)]
+        lost_entries = [
+            log.parse_entry(log.without_signature(signed))[2]
+            for signed in sorted(world.lost_entries)
+        ]
         for entry in lost_entries:
-            for peer, delta in log.taken(entry):
+            for peer, delta in log.merged_deltas_in(entry):
                 account = self.accounts[delta.process, delta.fragment]
                 account.lost[delta.serial] = self._decode(peer, delta)
             self.unknown |= self.reset | _reset_fragments(entry)
 
     def _book(self, entry: log.Entry) -> None:
-        for peer, delta in log.taken(entry):
+        for peer, delta in log.merged_deltas_in(entry):
             account = self.accounts[delta.process, delta.fragment]
             assert delta.serial not in account.merged, f"{delta} is in the log twice"
             account.merged[delta.serial] = self._decode(peer, delta)
-            account.newest_step_share = delta.step_share
+            account.newest_step_share = delta.step_fraction
         for fragment in _reset_fragments(entry):
             self.reset.add(fragment)
             for (_, account_fragment), account in self.accounts.items():
@@ -79,7 +82,7 @@ class _Books:
 
     def _decode(self, peer: PeerId, delta: log.MergedDelta) -> Tensor:
         packet = self._packets[peer, delta.process, delta.fragment, delta.serial]
-        return delta.step_share * decode_packet(packet, self._layout[delta.fragment]).dense()
+        return delta.step_fraction * decode_packet(packet, self._layout[delta.fragment]).dense()
 
 
 def _reset_fragments(entry: log.Entry) -> set[FragmentId]:
@@ -164,7 +167,7 @@ def check_equal_weights(world: World) -> None:
         for fragment, store in replica.weights.items():
             if machine.worker.is_delivering and not replica.is_newest(fragment):
                 continue  # the tensor may be lent to a job that has just changed it
-            data = bytes(float_view(store.values_N))
+            data = bytes(as_bytes(store.values_N))
             assert digest_of(data) == store.digest, f"{peer} {fragment}: wrong digest"
             expected = first_seen.setdefault((fragment, store.entry), data)
             assert data == expected, f"{peer} {fragment}: other weights after entry {store.entry}"
@@ -179,7 +182,7 @@ def check_final_weights(
         assert world.machines[peer].last_weights == expected, f"{peer} lacks the last weights"
 
 
-def _check_shares(logged: Iterable[log.LogEntry]) -> None:
+def _check_shares(logged: Iterable[log.NumberedEntry]) -> None:
     """Checks that shares only grow, and that only the deltas of owners are in the log."""
     shares: dict[PeerId, set[int]] = defaultdict(set)
     for item in logged:
@@ -188,6 +191,6 @@ def _check_shares(logged: Iterable[log.LogEntry]) -> None:
             experts = set(item.entry.experts)
             assert shares[peer] <= experts, f"the share of {peer} moved in entry {item.number}"
             shares[peer] = experts
-        for peer, delta in log.taken(item.entry):
+        for peer, delta in log.merged_deltas_in(item.entry):
             is_owner = is_trained(module_of_fragment(delta.fragment), shares[peer])
             assert is_owner, f"{peer} does not own {delta.fragment} in entry {item.number}"

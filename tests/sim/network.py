@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from decentra.averaging.mailbox import Mailbox
 from decentra.averaging.service import Service
-from decentra.errors import AlreadyHere, ManifestMismatch, NotAdmitted, Refused, Unreachable
+from decentra.errors import DuplicateProcess, ManifestMismatch, NotAdmitted, Refused, Unreachable
 from decentra.ids import Buffer, PeerId
 from decentra.protocol import serialization
 from decentra.protocol.messages import Hello, PeerMessage
@@ -118,7 +118,7 @@ class SimNetwork:
         serving.add_done_callback(remote.serving.discard)
         return stream, True
 
-    def give_back(self, peer: PeerId, stream: SimStream) -> None:
+    def release(self, peer: PeerId, stream: SimStream) -> None:
         self._idle[peer].append(stream)
 
 
@@ -182,7 +182,7 @@ class SimServiceClient:
             )
             await self.call(service, joining)
             return await self._open(service, hello)
-        except AlreadyHere as error:
+        except DuplicateProcess as error:
             raise Unreachable(str(error)) from None
 
     async def restore(self, lines: Sequence[bytes]) -> int:

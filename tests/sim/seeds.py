@@ -121,7 +121,7 @@ class Faults:
     async def roll_back(self, _machine: Machine) -> None:
         number = self.rng.choice(list(self.world.log_store.entries))
         with suppress(Unreachable, Refused):
-            await self.world.order("return", str(number))
+            await self.world.order("rollback", str(number))
 
     async def slow_down_machine(self, machine: Machine) -> None:
         machine.job_s = self.rng.choice([0.05, 0.5])  # for good
@@ -220,7 +220,7 @@ def simulate_large_swarm(num_peers: int, num_rounds: int) -> float:
         return now()
 
     # All peers call this pure function with the same entries.
-    with patch.object(log, "parse", lru_cache(maxsize=1024)(log.parse)):
+    with patch.object(log, "parse", lru_cache(maxsize=1024)(log.parse_entry)):
         return run(history())
 
 

@@ -10,7 +10,7 @@ import torch
 
 from decentra.config import Manifest, parse_config
 from decentra.fragments.layout import Layout, build_layout
-from decentra.fragments.raw import float_view
+from decentra.fragments.vectors import as_bytes
 from decentra.ids import Digest, FragmentId, PeerId, digest_of
 
 Shapes = Sequence[tuple[str, tuple[int, ...]]]
@@ -49,17 +49,17 @@ def small_run(shapes: Shapes | None = None, **sections: dict[str, Any]) -> Small
         sections: Values that replace or extend those in the sections of the manifest.
     """
     layout = build_layout(shapes or model_shapes())
-    weights = {f.id: bytes(float_view(torch.zeros(f.num_elements))) for f in layout.fragments}
+    weights = {f.id: bytes(as_bytes(torch.zeros(f.num_elements))) for f in layout.fragments}
     values: dict[str, Any] = {
         "name": "small",
         "model": {"num_experts": 2},
         "placement": {"experts_per_peer": 1},
         "rounds": {
             "inner_steps": 4,
-            "every_s": 0,
-            "cut_off_s": 20,
-            "merge_s": 10,
-            "rollback_s": 40,
+            "min_interval_s": 0,
+            "straggler_timeout_s": 20,
+            "witness_timeout_s": 10,
+            "rollback_timeout_s": 40,
         },
         "codec": {"name": "fp32"},
         "genesis": {fragment: digest_of(blob) for fragment, blob in weights.items()},

@@ -11,7 +11,7 @@ from tests.sim.world import World
 
 
 def test_an_adopted_expert_is_in_the_next_rounds_however_long_its_adopter_has_trained() -> None:
-    world = World(placement={"adopt_s": 5})
+    world = World(placement={"adoption_timeout_s": 5})
 
     def num_updates(fragment: FragmentId) -> int:
         return world.coordinator.fragment_states[fragment].num_updates

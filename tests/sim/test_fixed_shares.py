@@ -47,7 +47,7 @@ async def until_over(world: World) -> None:
 
 
 def shares_of(world: World) -> dict[PeerId, tuple[int, ...]]:
-    return {share.peer: share.experts for share in world.coordinator.swarm().shares}
+    return {share.peer: share.experts for share in world.coordinator.swarm_view().shares}
 
 
 def notices_of(world: World, name: PeerId) -> list[str]:
@@ -59,7 +59,7 @@ def test_absent_owners_and_experts_without_owners_hold_nothing_up() -> None:
         world = await start_with_shares(ANNA, BEN, num_shares=4)
         await until_rounds(world, 5)
         await leave(world, ANNA)
-        await asyncio.sleep(world.manifest.placement.adopt_s + 5)
+        await asyncio.sleep(world.manifest.placement.adoption_timeout_s + 5)
         await until_rounds(world, 5)
 
         coordinator = world.coordinator
@@ -94,7 +94,7 @@ def test_a_run_stops_after_its_tokens_and_counts_each_once() -> None:
         await until_over(world)
         num_trained = sum(process.trainer.totals.num_tokens for process in world.trainer_processes)
         assert 2000 <= world.coordinator.num_tokens == num_trained < 2400
-        merges = history.merges(logged.entry for logged in world.entries())
+        merges = history.commit_records(logged.entry for logged in world.entries())
         assert sum(merge.num_tokens for merge in merges) == num_trained
 
     run(scenario())
@@ -180,7 +180,7 @@ def test_many_trainers_take_turns() -> None:
         for number in range(20):
             world.start(f"peer{number}")
         await world.until_all_move(3, 120)
-        assert len(world.coordinator.plan.turns) == 16
+        assert len(world.coordinator.plan.current_trainers) == 16
         check_all(world)
 
     run(scenario())
@@ -192,13 +192,13 @@ def test_a_run_rolls_back_to_the_end_of_a_round() -> None:
         await until_rounds(world, 6)
         target_round = world.coordinator.num_rounds - 2
         entries = world.entries()
-        number = history.entry_then(entries, target_round, None)
+        number = history.rollback_target(entries, target_round, None)
         assert history.count_rounds(entries[:number]) == target_round
         assert history.count_rounds(entries[: number + 1]) == target_round + 1
 
-        await world.order("return", str(number))
+        await world.order("rollback", str(number))
         assert world.rollbacks()
-        (rollback,) = history.rollbacks(world.entries())
+        (rollback,) = history.rollback_records(world.entries())
         assert rollback.newest == target_round
         await world.until_all_move(2, 60)
         check_all(world)

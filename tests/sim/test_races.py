@@ -32,7 +32,7 @@ async def run_with_jumps_during_jobs() -> None:
     replacements.clear()
     await world.until_all_move(2, 60)
     await world.until(lambda: replica.is_up_to_date, 60)
-    assert world.events_of(CLEO, "recovered"), "expected the jumps to make it fetch weights"
+    assert world.events_of(CLEO, "weights-fetched"), "expected the jumps to make it fetch weights"
     check_all(world)
 
 

@@ -24,7 +24,7 @@ NEWCOMER = PeerId("newcomer")
 
 
 def first_non_reducer(world: World, *trainers: PeerId) -> PeerId:
-    return min(set(trainers) - {task.reducer for task in world.coordinator.plan.tasks})
+    return min(set(trainers) - {task.reducer for task in world.coordinator.plan.assignments})
 
 
 def stop_applying(monkeypatch: pytest.MonkeyPatch, world: World, peer: PeerId) -> asyncio.Event:
@@ -95,7 +95,7 @@ def test_a_new_witness_syncs_all_that_leads_to_an_update(has_fetched_weights: bo
         world = await start_run(ANNA, BEN)
         coordinator = world.coordinator
         assigned = set()
-        for task in coordinator.plan.tasks:
+        for task in coordinator.plan.assignments:
             assigned |= {task.reducer, task.witness}
         (idle,) = {ANNA, BEN} - assigned
         (busy,) = {ANNA, BEN} - {idle}
@@ -111,7 +111,9 @@ def test_a_new_witness_syncs_all_that_leads_to_an_update(has_fetched_weights: bo
         world.crash(HOST)
         world.crash(idle)
         agent = world.start(idle).agent
-        await world.until(lambda: agent.replica.is_newest(DENSE) and agent.view.plan.tasks, 20)
+        await world.until(
+            lambda: agent.replica.is_newest(DENSE) and agent.view.plan.assignments, 20
+        )
 
     run(scenario())
 
@@ -301,7 +303,7 @@ def test_a_run_goes_on_if_no_peer_has_the_weights_of_the_restored_log(host_files
         files = {"older": older_files, "newer": world.backup().files, "none": {}}
         await lose_entries(world, replace(backup, files=files[host_files]))
         world.cuts.clear()
-        await world.until_all_move(2, 3 * world.manifest.rounds.rollback_s)
+        await world.until_all_move(2, 3 * world.manifest.rounds.rollback_timeout_s)
         assert world.rollbacks()
         check_equal_weights(world)
 
@@ -378,7 +380,7 @@ def test_a_peer_sleeps_through_a_rollback_and_many_rounds_with_a_delta_in_flight
         await world.until(lambda: world.delta_in_flight(BEN, DENSE))
         world.machines[BEN].suspend(120)
         number = world.coordinator.number
-        await world.order("return", str(number - 3))
+        await world.order("rollback", str(number - 3))
         await asyncio.sleep(120)
         assert world.coordinator.number > number + 64
         await world.until_all_move(2, 60)

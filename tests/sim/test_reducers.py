@@ -8,7 +8,7 @@ from itertools import count
 
 import pytest
 
-from decentra.gossip.messages import UpdateHeader
+from decentra.gossip.messages import UpdatePacket
 from decentra.ids import FragmentId, PeerId, digest_of
 from decentra.protocol import log
 from decentra.protocol.messages import Role
@@ -23,7 +23,7 @@ def merged_serials(world: World, fragment: FragmentId) -> set[tuple[PeerId, int]
     """Returns the sender and the serial number of each delta of a fragment in the log."""
     merged = set()
     for logged in world.entries():
-        for peer, delta in log.taken(logged.entry):
+        for peer, delta in log.merged_deltas_in(logged.entry):
             if delta.fragment == fragment:
                 merged.add((peer, delta.serial))
     return merged
@@ -134,7 +134,7 @@ def test_a_late_update_of_a_former_reducer_does_not_stop_a_fragment() -> None:
         start = probes.pending_report(coordinator, DENSE).start
         packet = next(offer.packet for offer in world.offers if offer.header.fragment == DENSE)
         for peer in world.machines:
-            world.agent(peer).cache.add([UpdateHeader(DENSE, start, digest_of(packet), packet)])
+            world.agent(peer).cache.add([UpdatePacket(DENSE, start, digest_of(packet), packet)])
         await world.until_all_move(2, 30)
         check_all(world)
 
@@ -147,7 +147,7 @@ def test_the_others_do_not_wait_for_a_full_disk(duty: str) -> None:
         world = await start_run(ANNA, BEN)
         peer = getattr(probes.assignment_of(world.coordinator, DENSE), duty)
         world.machines[peer].disk.is_full = True
-        await world.until_rounds(3, world.manifest.rounds.merge_s)
+        await world.until_rounds(3, world.manifest.rounds.witness_timeout_s)
 
     run(scenario())
 
@@ -158,7 +158,7 @@ def test_a_run_goes_on_after_a_rollback_of_one_round() -> None:
     async def scenario() -> None:
         world = await start_run(ANNA)
         await asyncio.sleep(0.3)
-        await world.order("return", str(world.coordinator.fragment_states[DENSE].entry - 1))
+        await world.order("rollback", str(world.coordinator.fragment_states[DENSE].entry - 1))
         assert world.rollbacks()
         await world.until_all_move(2, 20)
         check_all(world)

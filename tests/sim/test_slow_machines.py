@@ -88,7 +88,7 @@ def test_one_pause_of_a_trainer_costs_no_reducer_its_task(monkeypatch: pytest.Mo
     async def scenario() -> None:
         world = await start_run(ANNA, BEN, CLEO, placement={"experts_per_peer": 2})
         await world.until_all_move(4, 60)
-        reducers = {task.reducer for task in world.coordinator.plan.tasks}
+        reducers = {task.reducer for task in world.coordinator.plan.assignments}
         world.machines[min({ANNA, BEN, CLEO} - reducers)].suspend(3)
         await world.until_all_move(4, 60)
         assert not probes.doubted_peers(world.coordinator)
@@ -104,7 +104,7 @@ def test_equally_slow_machines_try_only_one_other_reducer() -> None:
         reducers = set()
         for _ in range(200):
             await asyncio.sleep(1)
-            reducers |= {task.reducer for task in world.coordinator.plan.tasks}
+            reducers |= {task.reducer for task in world.coordinator.plan.assignments}
         assert len(reducers) == 2
 
     run(scenario())
@@ -162,7 +162,7 @@ def test_a_reducer_that_hangs_is_replaced_long_before_the_next_deltas_are_due() 
     """Its heartbeats go on and the service has no news, so only a trainer's deadline notices it."""
 
     async def scenario() -> None:
-        world = World(rounds={"every_s": 120})
+        world = World(rounds={"min_interval_s": 120})
         world.start_host()
         for name in (ANNA, BEN, CLEO, "dora"):
             world.start(name)

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from decentra.fragments.layout import Layout
 from decentra.ids import FragmentId, experts_of
-from decentra.ipc.trainer_proxy import Totals, TrainerProgress
+from decentra.ipc.trainer_proxy import TrainerProgress, TrainerTotals
 
 T = TypeVar("T")
 
@@ -111,8 +111,8 @@ class SimTrainer:
     # ------------------------------------------------------------ as `TrainerProxy`
 
     @property
-    def totals(self) -> Totals:
-        return Totals(self.num_steps, TOKENS_PER_STEP * self.num_steps, loss=1.0)
+    def totals(self) -> TrainerTotals:
+        return TrainerTotals(self.num_steps, TOKENS_PER_STEP * self.num_steps, loss=1.0)
 
     @property
     def memory(self) -> SimTrainer:
@@ -121,7 +121,7 @@ class SimTrainer:
     def watch_steps(self, callback: Callable[[], None]) -> None:
         self._on_steps = callback
 
-    def taken(self, fragment: FragmentId) -> TrainerProgress:
+    def progress_of(self, fragment: FragmentId) -> TrainerProgress:
         is_expert = bool(experts_of(self._layout[fragment].module))
         tokens_per_step = self.expert_tokens_per_step if is_expert else TOKENS_PER_STEP
         return TrainerProgress(self.num_steps, (tokens_per_step * self.num_steps,))
@@ -145,16 +145,16 @@ class SimTrainer:
         finally:
             self._snapshot = {}
 
-    def held(self) -> AbstractAsyncContextManager[None]:
+    def hold_steps(self) -> AbstractAsyncContextManager[None]:
         return nullcontext()
 
-    def hand_over(self) -> None:
+    def send_pending(self) -> None:
         pass
 
-    async def resume(self) -> None:
+    async def start_training(self) -> None:
         self.is_paused = False
 
-    def step_to(self, limit: int | None) -> None:
+    def set_step_limit(self, limit: int | None) -> None:
         self._step_limit = limit
 
     # ------------------------------------------------------------ as `SharedMemory`

@@ -174,11 +174,13 @@ class World:
         header, packet = pusher.outgoing(fragment, self.delta_in_flight(peer, fragment))
         return Offer(peer, header, packet)
 
-    def entries(self) -> list[log.LogEntry]:
+    def entries(self) -> list[log.NumberedEntry]:
         """Returns the host's log."""
         chain = log.HashChain()
         signed_entries = [signed for _, signed in sorted(self.log_store.entries.items())]
-        return [chain.accept(log.line_of(signed), may_skip=True) for signed in signed_entries]
+        return [
+            chain.accept(log.without_signature(signed), may_skip=True) for signed in signed_entries
+        ]
 
     def rollbacks(self) -> list[log.Rollback]:
         """Returns the rollbacks in the host's log."""
@@ -221,7 +223,7 @@ class World:
         for machine in self.machines.values():
             agent = machine.agent
             if agent is not None and offer.header.fragment in agent.replica.weights:
-                agent.exchange.local.take_delta(offer.sender, offer.header, offer.packet)
+                agent.exchange.local.accept_delta(offer.sender, offer.header, offer.packet)
 
     # ------------------------------------------------------------ the service
 
@@ -234,11 +236,11 @@ class World:
 
         self.service = Service(
             manifest=self.manifest,
-            journal=self.log_store,
+            store=self.log_store,
             events=self.recorder("service"),
             compute=compute,
             key=SERVICE_KEY,
-            wall=lambda: self.wall_s,
+            wall_clock=lambda: self.wall_s,
             host=HOST,
             weights_until=lambda number: self.agent(HOST).replica.weights_until(number),
         )
@@ -347,7 +349,7 @@ class World:
         ports = Ports(
             service=SimServiceClient(self),
             network=SimNetwork(self, machine.peer),
-            store=machine.disk,
+            blobs=machine.disk,
             disk=machine.disk,
             log_copy=None if machine.peer == HOST else machine.log_copy,
             compute=machine.worker,
@@ -363,15 +365,15 @@ class World:
         )
         agent.replica.weights.saves_memory = self._rng.random() < 0.5
         handler = agent.exchange.local
-        handler.take_delta = partial(self._record_offer, handler.take_delta)
+        handler.accept_delta = partial(self._record_offer, handler.accept_delta)
         return agent
 
     def _record_offer(
-        self, take_delta: Callable[..., None], sender: PeerId, header: DeltaHeader, packet: bytes
+        self, accept_delta: Callable[..., None], sender: PeerId, header: DeltaHeader, packet: bytes
     ) -> None:
         if packet:
             self.offers.append(Offer(sender, header, packet))
-        take_delta(sender, header, packet)
+        accept_delta(sender, header, packet)
 
     async def _run_peer(self, machine: Machine, agent: Agent, trainer: SimTrainer | None) -> None:
         training = None if trainer is None else asyncio.create_task(trainer.run())

@@ -24,7 +24,7 @@ _SHELL_SEPARATOR = re.compile(r"&&|;|\|")
 
 
 @cache
-def cli() -> Any:
+def root_command() -> Any:
     """Returns the Click group behind the `decentra` command."""
     return typer.main.get_command(app)
 
@@ -33,7 +33,7 @@ def read(path: Path) -> str:
     return path.read_text(encoding="utf-8")
 
 
-def in_markdown(text: str) -> Iterator[str]:
+def commands_in_markdown(text: str) -> Iterator[str]:
     """Yields the decentra commands in fenced blocks, indented blocks and inline code."""
     outside_fences = _FENCED_BLOCK.sub("", text)
     lines = "".join(_FENCED_BLOCK.findall(text)).splitlines()
@@ -42,17 +42,17 @@ def in_markdown(text: str) -> Iterator[str]:
     yield from _decentra_commands(lines)
 
 
-def in_comments(text: str) -> Iterator[str]:
+def commands_in_comments(text: str) -> Iterator[str]:
     """Yields the decentra commands in comments and docstrings: quoted, or at the end of a line."""
     for line in text.splitlines():
         candidates = _QUOTED_COMMAND.findall(line) or _TRAILING_COMMAND.findall(line)
         yield from _decentra_commands(candidates)
 
 
-def problem_of(line: str) -> str | None:
+def find_problem(line: str) -> str | None:
     """Returns what is wrong with a command line, or None if its command and options exist."""
     words = shlex.split(line)[1:]
-    command = cli()
+    command = root_command()
     if not words or words[0].startswith("-"):
         return _unknown_option(words, command, line)
 

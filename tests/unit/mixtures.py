@@ -60,7 +60,7 @@ FAMILIES: dict[str, dict[str, Any]] = {
 }
 
 
-def mixture(folder: Path, family: str = "qwen3_moe", **settings: Any) -> Path:
+def save_mixture(folder: Path, family: str = "qwen3_moe", **settings: Any) -> Path:
     """Writes a checkpoint in which the experts, and their biases, matter for the logits."""
     pretrained(folder, family, **_COMMON_SETTINGS | FAMILIES[family] | settings)
     file = folder / "model.safetensors"

@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 
 from decentra.ids import digest_of
-from decentra.storage.files import Blobs
+from decentra.storage.files import BlobStore
 
 
 def test_a_blob_that_cannot_be_written_is_written_later(tmp_path: Path) -> None:
     folder = tmp_path / "blobs"
-    blobs = Blobs(folder)
+    blobs = BlobStore(folder)
     digest = digest_of(b"update")
     blobs.put(digest, b"update")
 
@@ -22,4 +22,4 @@ def test_a_blob_that_cannot_be_written_is_written_later(tmp_path: Path) -> None:
 
     folder.mkdir()
     blobs.flush()
-    assert Blobs(folder).read(digest) == b"update"
+    assert BlobStore(folder).read(digest) == b"update"

@@ -1,6 +1,4 @@
-"""deploy/: the image and the compose file say what the CLI can do, listen where it listens, and run
-without rights.
-"""
+"""The image and the compose file use real commands and ports, and run without privileges."""
 
 from __future__ import annotations
 
@@ -17,7 +15,7 @@ import yaml
 from decentra.cli.host import host as host_command
 from decentra.config import Manifest, PeerConfig, load_toml
 from decentra.monitoring import page
-from tests.unit.cli_lines import cli, in_comments, problem_of
+from tests.unit.cli_lines import commands_in_comments, find_problem, root_command
 
 ROOT = Path(__file__).parents[2]
 DEPLOY = ROOT / "deploy"
@@ -27,24 +25,18 @@ PEERS = ("storage", "trainer")
 
 
 def instructions() -> list[tuple[str, str]]:
-    """(instruction, rest) of the Dockerfile, continued lines joined."""
-    text = re.sub(
-        r"\\\n",
-        " ",
-        "\n".join(
-            x
-            for x in (DEPLOY / "Dockerfile").read_text().splitlines()
-            if not x.lstrip().startswith("#")
-        ),
-    )
-    return [
-        (line.split(None, 1)[0], line.split(None, 1)[1])
-        for line in text.splitlines()
-        if line.strip()
-    ]
+    """Returns each instruction of the Dockerfile with its arguments."""
+    text = (DEPLOY / "Dockerfile").read_text()
+    without_comments = re.sub(r"(?m)^\s*#.*\n", "", text)
+    pairs = []
+    for line in without_comments.replace("\\\n", " ").splitlines():
+        if line.strip():
+            instruction, arguments = line.split(maxsplit=1)
+            pairs.append((instruction, arguments))
+    return pairs
 
 
-def of(name: str) -> list[str]:
+def arguments_of(name: str) -> list[str]:
     return [rest for instruction, rest in instructions() if instruction == name]
 
 
@@ -59,9 +51,10 @@ def default_of(function: Any, name: str) -> Any:
 def test_a_service_starts_a_command_that_exists(name: str) -> None:
     words = SERVICES[name]["command"]
     assert all(isinstance(w, str) for w in words)
-    assert problem_of(shlex.join(["decentra", *words])) is None
+    assert find_problem(shlex.join(["decentra", *words])) is None
     required = sum(
-        p.required and p.param_type_name == "argument" for p in cli().commands[words[0]].params
+        p.required and p.param_type_name == "argument"
+        for p in root_command().commands[words[0]].params
     )
     assert sum(not w.startswith("-") for w in words[1:]) >= required
 
@@ -107,7 +100,7 @@ def test_the_host_publishes_the_ports_it_listens_on() -> None:
     assert {tuple(map(int, p.split(":"))) for p in SERVICES["host"]["ports"]} == {
         (p, p) for p in expected
     }
-    assert {int(p) for p in of("EXPOSE")[0].split()} == expected
+    assert {int(p) for p in arguments_of("EXPOSE")[0].split()} == expected
 
 
 @pytest.mark.parametrize("name", [n for n, s in SERVICES.items() if s.get("profiles") != ["setup"]])
@@ -174,7 +167,8 @@ def test_dockerfile_is_sound() -> None:
     assert set(names) <= known
     assert names[0] == "FROM"
     assert all(
-        ":" in image.split()[0] and not image.split()[0].endswith(":latest") for image in of("FROM")
+        ":" in image.split()[0] and not image.split()[0].endswith(":latest")
+        for image in arguments_of("FROM")
     )
     assert names.count("ENTRYPOINT") == names.count("CMD") == names.count("HEALTHCHECK") == 1
 
@@ -184,16 +178,21 @@ def test_image_runs_as_a_user_without_rights_that_owns_the_state() -> None:
     final = instructions()[last_from:]
     uid = next(rest for name, rest in final if name == "USER").split(":")[0]
     assert int(uid) >= 1000
-    made = next(rest for name, rest in final if name == "RUN")
-    assert f"--uid {uid}" in made
-    assert re.search(r"install -d -o decentra -g decentra .* /state", made)
+    setup = next(rest for name, rest in final if name == "RUN")
+    assert f"--uid {uid}" in setup
+    assert re.search(r"install -d -o decentra -g decentra .* /state", setup)
     order = [name for name, _ in final]
     assert order.index("RUN") < order.index("USER") < order.index("ENTRYPOINT")
     assert {service["user"].split(":")[0] for service in SERVICES.values()} == {uid}
 
 
 def test_image_copies_what_pyproject_needs_and_nothing_secret() -> None:
-    copied = {source for rest in of("COPY") if "--from" not in rest for source in rest.split()[:-1]}
+    copied = {
+        source
+        for rest in arguments_of("COPY")
+        if "--from" not in rest
+        for source in rest.split()[:-1]
+    }
     assert {"pyproject.toml", "README.md", "LICENSE", "decentra"} == copied, (
         "readme and licence are named in pyproject.toml"
     )
@@ -201,15 +200,16 @@ def test_image_copies_what_pyproject_needs_and_nothing_secret() -> None:
 
 
 def test_image_starts_decentra() -> None:
-    entry, command = json.loads(of("ENTRYPOINT")[0]), json.loads(of("CMD")[0])
-    assert problem_of(shlex.join([*entry, *command])) is None
+    entry = json.loads(arguments_of("ENTRYPOINT")[0])
+    command = json.loads(arguments_of("CMD")[0])
+    assert find_problem(shlex.join([*entry, *command])) is None
     assert entry == ["decentra"]
-    state = next(rest for rest in of("ENV"))
+    state = arguments_of("ENV")[0]
     assert "XDG_STATE_HOME=/state" in state, "the default state directory follows it"
-    assert json.loads(of("VOLUME")[0]) == ["/state"]
+    assert json.loads(arguments_of("VOLUME")[0]) == ["/state"]
 
 
 def test_commands_in_comments_exist() -> None:
     for path in (DEPLOY / "compose.yaml", DEPLOY / "Dockerfile"):
-        for line in in_comments(path.read_text()):
-            assert problem_of(line) is None, path
+        for line in commands_in_comments(path.read_text()):
+            assert find_problem(line) is None, path

@@ -9,7 +9,7 @@ from decentra.auth.keys import Keypair
 from decentra.errors import ConfigError
 from decentra.gossip.address import parse_multiaddr
 from decentra.ids import RunId
-from decentra.transport.hostnames import host_name, join_address, multiaddress, split_address
+from decentra.transport.hostnames import join_address, multiaddress, normalise_host, split_address
 
 
 @pytest.mark.parametrize(
@@ -25,7 +25,7 @@ from decentra.transport.hostnames import host_name, join_address, multiaddress, 
 def test_a_host_name_is_normalised_and_survives_an_invite(
     written: str, host: str, kind: str
 ) -> None:
-    assert host_name(written) == host
+    assert normalise_host(written) == host
     invite = Invite(
         run_id=RunId("5" * 64),
         run_public=Keypair.generate().public,
@@ -63,7 +63,7 @@ def test_addresses_may_have_a_trailing_dot() -> None:
 )
 def test_an_invalid_host_name_is_refused(text: str) -> None:
     with pytest.raises(ConfigError, match=r"is not (a host name|an IP address)"):
-        host_name(text)
+        normalise_host(text)
 
 
 def test_an_address_splits_into_host_and_port() -> None:

@@ -7,21 +7,27 @@ import re
 import shutil
 import subprocess
 import tomllib
+from collections import Counter
 from pathlib import Path
 
 import pytest
 import yaml
 
-from tests.unit.cli_lines import cli, in_markdown, problem_of, read
+from decentra.errors import ExitCode
+from tests.unit.cli_lines import commands_in_markdown, find_problem, read, root_command
 
 ROOT = Path(__file__).parents[2]
+ARCHITECTURE = ROOT / "decentra/ARCHITECTURE.md"
 DOCUMENTS = (
     "README.md",
     "decentra/ARCHITECTURE.md",
     "peers/README.md",
     ".github/SECURITY.md",
-    *(f"docs/{p.name}" for p in sorted((ROOT / "docs").glob("*.md"))),
+    *(f"docs/{path.name}" for path in sorted((ROOT / "docs").glob("*.md"))),
 )
+LINKED_DOCUMENTS = (*DOCUMENTS, ".github/CONTRIBUTING.md", "tests/bench/LOG.md")
+TEXT_SUFFIXES = {".py", ".md", ".toml", ".proto", ".yaml", ".yml", ".html", ".js", ".css", ""}
+needs_make = pytest.mark.skipif(shutil.which("make") is None, reason="make is not installed")
 VERBS = (
     "demo",
     "demo-finetune",
@@ -36,34 +42,17 @@ VERBS = (
 )
 
 
-def tracked() -> list[Path]:
-    """Text files of the house; a checkout without git is walked instead."""
-    git = shutil.which("git")
-    if git and (ROOT / ".git").exists():
-        listed = subprocess.run(
-            [git, "ls-files", "--cached", "--others", "--exclude-standard", "-z"],
-            cwd=ROOT,
-            capture_output=True,
-            check=True,
-            timeout=30,
-        )
-        names = [os.fsdecode(name) for name in listed.stdout.split(b"\0") if name]
+def text_files() -> list[Path]:
+    """Returns the text files of the repository. A checkout without git is walked instead."""
+    if shutil.which("git") and (ROOT / ".git").exists():
+        command = ["git", "ls-files", "--cached", "--others", "--exclude-standard", "-z"]
+        listing = subprocess.check_output(command, cwd=ROOT, timeout=30)
+        paths = [ROOT / os.fsdecode(name) for name in listing.split(b"\0") if name]
     else:
-        folders = ("decentra", "proto", "peers", "tests", "deploy", ".ci", ".github")
-        names = [str(p.relative_to(ROOT)) for f in folders for p in (ROOT / f).rglob("*")] + [
-            "README.md",
-            "Makefile",
-            "pyproject.toml",
-        ]
-    wanted = {".py", ".md", ".toml", ".proto", ".yaml", ".yml", ".html", ".js", ".css", ""}
-    return [
-        p
-        for n in names
-        if (p := ROOT / n).is_file()
-        and p.suffix in wanted
-        and "__pycache__" not in n
-        and "/vendor/" not in n
-    ]
+        paths = [ROOT / "README.md", ROOT / "Makefile", ROOT / "pyproject.toml"]
+        for folder in ("decentra", "proto", "peers", "tests", "deploy", ".ci", ".github"):
+            paths.extend((ROOT / folder).rglob("*"))
+    return [path for path in paths if path.is_file() and path.suffix in TEXT_SUFFIXES]
 
 
 # ---------------------------------------------------------------- commands
@@ -71,9 +60,10 @@ def tracked() -> list[Path]:
 
 @pytest.mark.parametrize("name", DOCUMENTS)
 def test_every_quoted_command_exists_with_its_options(name: str) -> None:
-    lines = list(in_markdown(read(ROOT / name)))
+    lines = list(commands_in_markdown(read(ROOT / name)))
     assert lines, f"{name} quotes commands"
-    assert [problem for line in lines if (problem := problem_of(line))] == []
+    for line in lines:
+        assert find_problem(line) is None
 
 
 @pytest.mark.parametrize(
@@ -86,138 +76,128 @@ def test_every_quoted_command_exists_with_its_options(name: str) -> None:
     ],
 )
 def test_wrong_command_lines_are_noticed(line: str, word: str) -> None:
-    assert word in (problem_of(line) or "")
-    assert list(in_markdown(f"text\n\n    {line}\n\nmore")) == [line]
-    assert list(in_markdown(f"text `{line}` more")) == [line]
-    assert list(in_markdown(f"```\n{line}  # a comment\n```")) == [line]
+    assert word in (find_problem(line) or "")
+    assert list(commands_in_markdown(f"text\n\n    {line}\n\nmore")) == [line]
+    assert list(commands_in_markdown(f"text `{line}` more")) == [line]
+    assert list(commands_in_markdown(f"```\n{line}  # a comment\n```")) == [line]
 
 
 def test_a_page_shows_every_command() -> None:
-    shown = {
-        line.split()[1]
-        for line in in_markdown(read(ROOT / "docs/commands.md"))
-        if len(line.split()) > 1
-    }
-    assert shown >= {name for name, command in cli().commands.items() if not command.hidden}
+    lines = commands_in_markdown(read(ROOT / "docs/commands.md"))
+    documented = {line.split()[1] for line in lines if " " in line}
+    public = {name for name, command in root_command().commands.items() if not command.hidden}
+    assert documented >= public
 
 
 def test_exit_codes_are_the_documented_ones() -> None:
-    from decentra.errors import ExitCode
-
-    told = re.search(r"Exit codes: (.*?)\.\n?", read(ROOT / "docs/commands.md"), re.DOTALL)
-    assert told is not None
-    assert [int(n) for n in re.findall(r"\b\d\b", told.group(1))] == [
-        int(code) for code in ExitCode
-    ]
+    sentence = re.search(r"Exit codes: (.*?)\.\n?", read(ROOT / "docs/commands.md"), re.DOTALL)
+    assert sentence is not None
+    documented = [int(code) for code in re.findall(r"\b\d\b", sentence.group(1))]
+    assert documented == [int(code) for code in ExitCode]
 
 
 # ---------------------------------------------------------------- trees and names
 
 
-def test_architecture_names_every_room_and_only_existing_files() -> None:
-    text = read(ROOT / "decentra/ARCHITECTURE.md")
-    for room in sorted(
-        p for p in (ROOT / "decentra").iterdir() if (p / "__init__.py").is_file() and p.name != "pb"
-    ):
-        row = re.search(rf"^\| `{room.name}/` \|(.*)$", text, re.MULTILINE)
-        assert row is not None, f"{room.name} has no row"
-        for name in re.findall(r"`([a-z_0-9]+\.py)`", row.group(1)):
-            assert (room / name).is_file(), f"{room.name}/{name}"
-    for path in re.findall(r"`([a-z_]+/[a-z_0-9]+\.py)`", text):
+def test_architecture_names_every_package_and_only_existing_files() -> None:
+    text = read(ARCHITECTURE)
+    packages = [path.parent for path in (ROOT / "decentra").glob("*/__init__.py")]
+    for package in packages:
+        if package.name == "pb":
+            continue
+        row = re.search(rf"^\| `{package.name}/` \|(.*)$", text, re.MULTILINE)
+        assert row is not None, f"{package.name} has no row"
+        for name in re.findall(r"`(\w+\.py)`", row.group(1)):
+            assert (package / name).is_file(), f"{package.name}/{name}"
+    for path in re.findall(r"`(\w+/\w+\.py)`", text):
         assert (ROOT / "decentra" / path).is_file(), path
 
 
-def test_links_between_documents_lead_somewhere() -> None:
-    for name in DOCUMENTS:
-        for target in re.findall(r"\]\(([^)#:]+)\)", read(ROOT / name)):
-            assert (ROOT / name).parent.joinpath(target).exists(), f"{name}: {target}"
-        for path in re.findall(
-            r"`((?:decentra|peers|deploy|tests|proto|\.github|\.ci)/[\w./-]+)`", read(ROOT / name)
-        ):
-            assert (ROOT / path).exists(), f"{name}: {path}"
+@pytest.mark.parametrize("name", LINKED_DOCUMENTS)
+def test_links_and_paths_in_a_document_exist(name: str) -> None:
+    text = read(ROOT / name)
+    for target in re.findall(r"\]\(([^)#:]+)\)", text):
+        assert (ROOT / name).parent.joinpath(target).exists(), target
+    repository_path = r"`((?:decentra|peers|deploy|tests|proto|\.github|\.ci)/[\w./-]+)`"
+    for path in re.findall(repository_path, text):
+        assert (ROOT / path).exists(), path
 
 
-def test_floors_of_the_architecture_are_those_that_are_checked() -> None:
-    told = re.findall(r"^floor [0-9] +(.*)$", read(ROOT / "decentra/ARCHITECTURE.md"), re.MULTILINE)
+def test_the_layers_of_the_architecture_are_those_that_are_checked() -> None:
+    drawing = read(ARCHITECTURE).split("## The packages")[1].split("```")[1]
     contracts = tomllib.loads(read(ROOT / "pyproject.toml"))["tool"]["importlinter"]["contracts"]
-    layers = next(c for c in contracts if c["type"] == "layers")["layers"]
-    checked = [{m.strip().removeprefix("decentra.") for m in layer.split("|")} for layer in layers]
-    for line, floor in zip(told[:9], checked[:9], strict=True):
-        assert set(re.split(r"\s{3,}", line)[:-1] if "   " in line.strip() else [line]) == floor, (
-            line
-        )
+    layers = next(contract["layers"] for contract in contracts if contract["type"] == "layers")
+    documented = [line.split() for line in drawing.strip().splitlines()]
+    assert documented == [layer.split(" | ") for layer in layers]
+
+
+def test_no_two_classes_have_the_same_name() -> None:
+    names = Counter[str]()
+    for path in (ROOT / "decentra").rglob("*.py"):
+        names.update(re.findall(r"^class ([A-Z]\w*)", read(path), re.MULTILINE))
+    assert [name for name, count in names.items() if count > 1] == []
 
 
 # ---------------------------------------------------------------- make and continuous integration
 
 
-def test_makefile_has_the_verbs_and_they_parse(tmp_path: Path) -> None:
-    text = read(ROOT / "Makefile")
-    assert [v for v in VERBS if not re.search(rf"^{v}: ", text, re.MULTILINE)] == []
-    assert set(re.search(r"^\.PHONY: (.*)$", text, re.MULTILINE).group(1).split()) == set(VERBS)  # type: ignore[union-attr]
-    make = shutil.which("make")
-    if make is None:
-        pytest.skip("make is not installed")
-    (tmp_path / "Makefile").write_text(text)
-    (tmp_path / "pyproject.toml").write_text("")
-    for verb in VERBS:
-        shown = subprocess.run(
-            [make, "-n", verb, "PIP_ARGS=--index-url https://example.org/simple"],
-            cwd=tmp_path,
-            capture_output=True,
-            text=True,
-            timeout=30,
-            check=True,
-        )
-        assert "--index-url https://example.org/simple" in shown.stdout, (
-            f"{verb} makes its environment with PIP_ARGS"
-        )
-    once = subprocess.run(
-        [make, "-n", "demo"], cwd=tmp_path, capture_output=True, text=True, timeout=30, check=True
-    ).stdout
-    assert "[dev]" not in once, "the demo needs no development tools"
-
-
-def test_an_environment_that_is_there_is_not_made_again(tmp_path: Path) -> None:
-    make = shutil.which("make")
-    if make is None:
-        pytest.skip("make is not installed")
-    (tmp_path / "pyproject.toml").write_text("")
+@pytest.fixture
+def checkout(tmp_path: Path) -> Path:
+    """A folder with the Makefile and no environment."""
     shutil.copy(ROOT / "Makefile", tmp_path)
-    (tmp_path / ".venv" / "bin").mkdir(parents=True)
-    for name in ("bin/python", ".run", ".dev"):
-        (tmp_path / ".venv" / name).touch()
-    (tmp_path / ".venv-torchft").mkdir()
-    (tmp_path / ".venv-torchft" / ".ready").touch()
+    (tmp_path / "pyproject.toml").touch()
+    return tmp_path
+
+
+def dry_run(checkout: Path, *arguments: str) -> str:
+    """Returns the commands that make would run."""
+    return subprocess.check_output(["make", "-n", *arguments], cwd=checkout, text=True, timeout=30)
+
+
+def test_the_makefile_declares_its_verbs() -> None:
+    phony = re.search(r"^\.PHONY: (.*)$", read(ROOT / "Makefile"), re.MULTILINE)
+    assert phony is not None
+    assert set(phony.group(1).split()) == set(VERBS)
+
+
+@needs_make
+@pytest.mark.parametrize("verb", VERBS)
+def test_every_verb_makes_its_environment_with_pip_args(checkout: Path, verb: str) -> None:
+    pip_args = "--index-url https://example.org/simple"
+    assert pip_args in dry_run(checkout, verb, f"PIP_ARGS={pip_args}")
+
+
+@needs_make
+def test_the_demo_needs_no_development_tools(checkout: Path) -> None:
+    assert "[dev]" not in dry_run(checkout, "demo")
+
+
+@needs_make
+def test_an_environment_is_made_again_only_for_new_dependencies(checkout: Path) -> None:
+    for name in (".venv/bin/python", ".venv/.run", ".venv/.dev", ".venv-torchft/.ready"):
+        (checkout / name).parent.mkdir(parents=True, exist_ok=True)
+        (checkout / name).touch()
     for verb in ("demo", "test", "check", "bench"):
-        shown = subprocess.run(
-            [make, "-n", verb], cwd=tmp_path, capture_output=True, text=True, timeout=30, check=True
-        )
-        assert "pip" not in shown.stdout, verb
-    os.utime(tmp_path / "pyproject.toml", (4e9, 4e9))
-    shown = subprocess.run(
-        [make, "-n", "test"], cwd=tmp_path, capture_output=True, text=True, timeout=30, check=True
-    )
-    assert "pip install" in shown.stdout, "new dependencies are installed"
+        assert "pip" not in dry_run(checkout, verb), verb
+
+    future_s = 4e9
+    os.utime(checkout / "pyproject.toml", (future_s, future_s))
+    assert "pip install" in dry_run(checkout, "test")
 
 
-def test_a_python_without_venv_is_told_what_to_install(tmp_path: Path) -> None:
-    make = shutil.which("make")
-    if make is None:
-        pytest.skip("make is not installed")
-    (tmp_path / "pyproject.toml").write_text("")
-    shutil.copy(ROOT / "Makefile", tmp_path)
-    bare = tmp_path / "bare-python"
-    bare.write_text(
-        '#!/bin/sh\ncase "$2" in *ensurepip*) exit 1;; *version_info\\[1\\]*) echo python3.11-venv;; esac\n'
+@needs_make
+def test_a_python_without_venv_is_told_what_to_install(checkout: Path) -> None:
+    python = checkout / "bare-python"
+    python.write_text(
+        "#!/bin/sh\n"
+        'case "$2" in *ensurepip*) exit 1;; *version_info\\[1\\]*) echo python3.11-venv;; esac\n'
     )
-    bare.chmod(0o755)
-    told = subprocess.run(
-        [make, "demo", f"PYTHON={bare}"], cwd=tmp_path, capture_output=True, text=True, timeout=30
-    )
-    assert told.returncode != 0
-    assert "sudo apt install python3.11-venv" in told.stderr
-    assert not (tmp_path / ".venv").exists()
+    python.chmod(0o755)
+    command = ["make", "demo", f"PYTHON={python}"]
+    result = subprocess.run(command, cwd=checkout, capture_output=True, text=True, timeout=30)
+    assert result.returncode != 0
+    assert "sudo apt install python3.11-venv" in result.stderr
+    assert not (checkout / ".venv").exists()
 
 
 def test_continuous_integration_runs_the_script() -> None:
@@ -234,7 +214,7 @@ def test_continuous_integration_runs_the_script() -> None:
     assert workflow["permissions"] == {"contents": "read"}
 
 
-def test_licence_is_whole_and_the_one_pyproject_names() -> None:
+def test_licence_is_complete_and_the_one_pyproject_names() -> None:
     text = read(ROOT / "LICENSE")
     assert "Version 2.0, January 2004" in text
     assert text.rstrip().endswith("limitations under the License.")
@@ -248,16 +228,13 @@ def test_no_file_names_a_place_of_one_machine_or_leaves_a_conflict() -> None:
     private = re.compile(
         r"(?<![\w.~$-])/(?:work|root|home/[a-z]\w*|Users/\w+)/[\w.-]|^(?:<{7}|>{7}) ", re.MULTILINE
     )
-    bad = [
-        f"{p.relative_to(ROOT)}: {m.group()}"
-        for p in tracked()
-        for m in private.finditer(p.read_text(errors="replace"))
-    ]
-    assert bad == []
+    for path in text_files():
+        assert private.search(path.read_text(errors="replace")) is None, path
 
 
 def test_documents_are_ascii_and_have_no_unfinished_marks() -> None:
-    for name in (*DOCUMENTS, "Makefile", ".ci/run", "deploy/Dockerfile", "deploy/compose.yaml"):
+    others = ("Makefile", ".ci/run", "deploy/Dockerfile", "deploy/compose.yaml")
+    for name in (*LINKED_DOCUMENTS, *others):
         text = read(ROOT / name)
         assert text.isascii(), name
         assert not re.search(r"\b(TODO|FIXME|XXX|TBD)\b", text), name

@@ -10,15 +10,15 @@ from typing import Any
 
 import pytest
 import torch
-from cli_lines import in_comments, problem_of
 
 from decentra.config import Manifest, PeerConfig, StopSpec, load_toml
-from decentra.data.windows import source_for
+from decentra.data.windows import make_window_sampler
 from decentra.errors import DecentraError
 from decentra.gossip.address import parse_multiaddr
 from decentra.ids import PeerId
 from decentra.models.scratch import DEFAULT_CONFIG
-from decentra.runs.create_pretraining import create
+from decentra.runs.kinds.pretrain import create_pretraining_run
+from tests.unit.cli_lines import commands_in_comments, find_problem
 
 torch.set_num_threads(1)
 
@@ -29,7 +29,7 @@ COMMENTED_FILES = sorted(path.name for path in PEERS.iterdir() if path.suffix in
 
 # `init` computes these keys of the manifest, or they have no value by default.
 KEYS_NOT_SHOWN = {
-    "codec.merged",
+    "codec.updates",
     "codec.name",
     "data.held_out",
     "data.tokenizer",
@@ -45,7 +45,7 @@ KEYS_NOT_SHOWN = {
     "nonce",
     "placement.experts_per_peer",
     "placement.num_shares",
-    "rounds.every_s",
+    "rounds.min_interval_s",
     "rounds.reducers",
     "sft",
     "stop.date",
@@ -93,7 +93,7 @@ def test_host_toml_shows_the_default_model_in_comments() -> None:
 
 
 def test_host_toml_makes_a_run(tmp_path: Path) -> None:
-    run, manifest = create(tmp_path / "run", HOST_TOML, ())
+    run, manifest = create_pretraining_run(tmp_path / "run", HOST_TOML, ())
     assert set(manifest.data.held_out) == set(manifest.data.domains)
     num_elements = run.layout(manifest).num_elements
     assert f"{num_elements / 1e6:.2f} M parameters" in HOST_TOML.read_text()
@@ -113,11 +113,11 @@ def test_private_data_is_read_from_files_and_mixed_with_common_text(
     config = load_toml(PeerConfig, PEERS / "private-data.toml")
     monkeypatch.chdir(tmp_path)
     with pytest.raises(DecentraError, match="texts"):
-        source_for(Manifest(name="x"), config, PeerId("p"))
+        make_window_sampler(Manifest(name="x"), config, PeerId("p"))
     (tmp_path / "texts").mkdir()
     (tmp_path / "texts" / "a.txt").write_text("Z" * 1000)
     (tmp_path / "notes.jsonl").write_text(json.dumps({"text": "Z" * 1000}) + "\n")
-    batch = source_for(Manifest(name="x"), config, PeerId("p")).next_batch(100)
+    batch = make_window_sampler(Manifest(name="x"), config, PeerId("p")).next_batch(100)
     num_private = int((batch[:, 0] == ord("Z")).sum())
     assert 50 <= num_private <= 90, "about 70 of 100 windows are the peer's own"
     assert config.listen == (), "the file says that this machine listens nowhere"
@@ -125,7 +125,7 @@ def test_private_data_is_read_from_files_and_mixed_with_common_text(
 
 @pytest.mark.parametrize("name", COMMENTED_FILES)
 def test_commands_in_comments_exist(name: str) -> None:
-    lines = list(in_comments((PEERS / name).read_text()))
+    lines = list(commands_in_comments((PEERS / name).read_text()))
     assert lines, f"{name} must say how it is used"
     for line in lines:
-        assert problem_of(line) is None
+        assert find_problem(line) is None

@@ -39,7 +39,7 @@ ENTRIES: list[log.Entry] = [
     log.Started(MANIFEST.run_id(), ((DENSE, Digest("w0")),)),
     log.Admitted(ANNA, Role.TRAINER, "anna", "invite"),
     log.Placed(ANNA, (0, 1)),
-    log.Commit((log.Sender(ANNA, "process", 1, 9),), (MOVE,)),
+    log.Commit((log.CommittedDelta(ANNA, "process", 1, 9),), (MOVE,)),
     log.Rollback(((DENSE, Digest("w0")),), "back"),
     log.Revocation(ANNA, "it lied"),
     log.Checkpoint(MANIFEST.run_id(), (STANDING,), 1, shares=(Share(ANNA, "anna", (0, 1)),)),

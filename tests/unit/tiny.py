@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from decentra.config import Manifest
-from decentra.hf.pretrained import without_values
+from decentra.hf.pretrained import build_skeleton
 from decentra.models.building import read_tensor
 from decentra.models.checkpoints import StateDict, tensor_shapes
 from decentra.models.folder import save_checkpoint
@@ -34,7 +34,7 @@ def tiny_model(values: dict[str, Any] = CONFIG, seed: int = 0) -> Any:
 
 def copy_state(model: Any) -> StateDict:
     """Returns a copy of a model's tensors, by the names of `tensor_shapes`."""
-    names = tensor_shapes(without_values(model.config))
+    names = tensor_shapes(build_skeleton(model.config))
     return {name: read_tensor(model, name).clone() for name in names}
 
 

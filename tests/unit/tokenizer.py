@@ -28,7 +28,7 @@ def train_tokenizer(num_tokens: int = 320) -> str:
     return tokenizer.to_str()
 
 
-def saved(path: Path, num_tokens: int = 320) -> Path:
+def save_tokenizer(path: Path, num_tokens: int = 320) -> Path:
     """Writes the tokenizer of `train_tokenizer` to a file."""
     path.write_text(train_tokenizer(num_tokens))
     return path

@@ -24,13 +24,13 @@ from torch import Tensor
 from decentra.compression.codec.block import BlockCodec
 from decentra.compression.codec.topk import TopK
 from decentra.errors import RejectedPayload
-from decentra.fragments.raw import (
+from decentra.fragments.vectors import (
     FLOAT_BYTES,
     Spans,
+    as_bytes,
     concatenate_spans,
-    float_view,
-    floats_at,
     is_finite,
+    read_floats,
     total_length,
 )
 from decentra.ids import Buffer
@@ -48,11 +48,11 @@ class Fp32:
 
     def encode(self, values_N: Tensor, spans: Spans) -> Buffer:
         """Returns the section. It may share its memory with `values_N`."""
-        return float_view(concatenate_spans(values_N, spans))
+        return as_bytes(concatenate_spans(values_N, spans))
 
     def decode(self, data: Buffer, spans: Spans) -> Tensor:
         """Returns the values, fp32 [n]."""
-        values_n = floats_at(data, 0, total_length(spans))
+        values_n = read_floats(data, 0, total_length(spans))
         if not is_finite(values_n):
             raise RejectedPayload("not-finite", "the packet holds infinite or NaN values")
         return values_n
@@ -75,9 +75,9 @@ _ALL_CODECS: tuple[Codec, ...] = (
 _CODECS_BY_CODE = {codec.code: codec for codec in _ALL_CODECS}
 
 CODECS = {codec.name: codec for codec in _ALL_CODECS}
-SPARSE = frozenset(codec.name for codec in _ALL_CODECS if isinstance(codec, TopK))
+SPARSE_CODECS = frozenset(codec.name for codec in _ALL_CODECS if isinstance(codec, TopK))
 # These lose so much that a delta is complete only with the packets that follow it.
-COARSE = SPARSE | {"int2"}
+COARSE_CODECS = SPARSE_CODECS | {"int2"}
 
 
 def codec_by_code(code: int) -> Codec:

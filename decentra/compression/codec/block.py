@@ -27,9 +27,9 @@ import torch
 from torch import Tensor, from_numpy
 
 from decentra.errors import RejectedPayload
-from decentra.fragments.raw import (
+from decentra.fragments.vectors import (
     FLOAT_BYTES,
-    PIECE,
+    PIECE_ELEMENTS,
     Floats,
     Spans,
     concatenate_spans,
@@ -86,10 +86,12 @@ class BlockCodec:
         scales_M1 = section[: FLOAT_BYTES * num_blocks].view("<f4")[:, None]
         packed = section[FLOAT_BYTES * num_blocks :]
         # All pieces share one buffer, because new memory costs more than the arithmetic.
-        buffer_MB = np.empty((min(PIECE // BLOCK_ELEMENTS, num_blocks), BLOCK_ELEMENTS), np.float32)
+        buffer_MB = np.empty(
+            (min(PIECE_ELEMENTS // BLOCK_ELEMENTS, num_blocks), BLOCK_ELEMENTS), np.float32
+        )
 
-        for start in range(0, len(values_n), PIECE):
-            piece_n = values_n[start : start + PIECE]
+        for start in range(0, len(values_n), PIECE_ELEMENTS):
+            piece_n = values_n[start : start + PIECE_ELEMENTS]
             piece_MB = _as_blocks(piece_n)
             first_block = start // BLOCK_ELEMENTS
             piece_scales_M1 = scales_M1[first_block : first_block + len(piece_MB)]
@@ -172,22 +174,24 @@ class QuantizedValues:
         """Returns a part of the range, like `Tensor.narrow`."""
         return replace(self, first=self.first + start, num_elements=length)
 
-    def largest(self) -> float:
+    def max_abs(self) -> float:
         """Returns an upper bound on the absolute values."""
         return float(self.scales_M.max()) * _MAX_LEVEL[self.bits]
 
     def write_to(self, out_n: Tensor) -> None:
         """Sets `out_n`, fp32 [n], to the values. The bits are the same on every machine."""
-        for start in range(0, self.num_elements, PIECE):
-            piece_n = out_n.numpy()[start : start + PIECE]
+        for start in range(0, self.num_elements, PIECE_ELEMENTS):
+            piece_n = out_n.numpy()[start : start + PIECE_ELEMENTS]
             scales_M1 = self._unpack(start, piece_n)
             from_numpy(piece_n.reshape(len(scales_M1), -1)).mul_(scales_M1)
 
     def add_to(self, total_n: Tensor, weight: float) -> None:
         """Adds `weight` times the values to `total_n`, fp32 [n]."""
-        buffer_n = np.empty(min(PIECE, self.num_elements), np.float32)  # shared by all pieces
-        for start in range(0, self.num_elements, PIECE):
-            piece_n = total_n.numpy()[start : start + PIECE]
+        buffer_n = np.empty(
+            min(PIECE_ELEMENTS, self.num_elements), np.float32
+        )  # shared by all pieces
+        for start in range(0, self.num_elements, PIECE_ELEMENTS):
+            piece_n = total_n.numpy()[start : start + PIECE_ELEMENTS]
             levels_n = buffer_n[: len(piece_n)]
             scales_M1 = self._unpack(start, levels_n)
             piece_MB = from_numpy(piece_n.reshape(len(scales_M1), -1))

@@ -17,7 +17,7 @@ import zlib
 import numpy as np
 
 from decentra.errors import RejectedPayload
-from decentra.fragments.raw import Ints
+from decentra.fragments.vectors import Ints
 
 CHUNK_ELEMENTS = 4096
 _ESCAPE = 255  # adds 255 to the gap, and says that another byte follows

@@ -31,7 +31,7 @@ from decentra.compression.codec.support import (
     max_support_bytes,
 )
 from decentra.errors import RejectedPayload
-from decentra.fragments.raw import Floats, Ints, Spans, merge_adjacent
+from decentra.fragments.vectors import Floats, Ints, Spans, merge_adjacent
 from decentra.ids import Buffer
 
 _SCALE_BYTES = 2
@@ -150,15 +150,15 @@ class TopK:
         positions = []
         for start, length in merge_adjacent(tuple(full_spans)):
             values_MC = values_N[start : start + length].reshape(-1, CHUNK_ELEMENTS)
-            positions.append(top_rows(values_MC, self.kept_per_chunk))
+            positions.append(top_k_columns(values_MC, self.kept_per_chunk))
         for index in np.flatnonzero(chunks.lengths_M < CHUNK_ELEMENTS):
             start = chunks.starts_M[index]
             values_1C = values_N[None, start : start + chunks.lengths_M[index]]
-            positions.append(top_rows(values_1C, int(chunks.kept_M[index])))
+            positions.append(top_k_columns(values_1C, int(chunks.kept_M[index])))
         return np.concatenate(positions)
 
 
-def top_rows(values_MC: Floats, k: int) -> Ints:
+def top_k_columns(values_MC: Floats, k: int) -> Ints:
     """Returns the columns of each row's k largest magnitudes, [M * k], ascending within a row."""
     num_dropped = values_MC.shape[1] - k
     columns = []

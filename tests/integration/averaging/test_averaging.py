@@ -9,36 +9,19 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from averaging_world import (
-    ALICE,
-    BOB,
-    FRAGMENT,
-    INITIAL_WEIGHTS,
-    MALLORY,
-    RUN_KEY,
-    SERVICE_KEY,
-    LocalService,
-    attend_and_await_plan,
-    hello,
-    local_service,
-    receive,
-    receive_until_error,
-    run,
-    until,
-)
 
 from decentra.auth.credentials import Admission, Join, pack_credentials, sign_bytes, sign_statement
 from decentra.auth.keys import Keypair
 from decentra.averaging import rpc
 from decentra.averaging.client import AveragingClient, GrpcSession
 from decentra.averaging.error_mapping import client_errors
-from decentra.averaging.frames import frames
+from decentra.averaging.frames import pack_frames
 from decentra.averaging.server import MAX_MALFORMED_FRAMES, AveragingServer
 from decentra.averaging.tls import create_tls
 from decentra.errors import (
-    AlreadyHere,
     ConfigError,
     DecentraError,
+    DuplicateProcess,
     IntegrityError,
     ManifestMismatch,
     PortTaken,
@@ -69,6 +52,23 @@ from decentra.protocol.messages import (
 )
 from decentra.transport import limits
 from decentra.transport.protobuf import dump
+from tests.integration.averaging.local_service import (
+    ALICE,
+    BOB,
+    FRAGMENT,
+    INITIAL_WEIGHTS,
+    MALLORY,
+    RUN_KEY,
+    SERVICE_KEY,
+    LocalService,
+    attend_and_await_plan,
+    hello,
+    local_service,
+    receive,
+    receive_until_error,
+    run,
+    until,
+)
 from tests.recorder import Recorder
 
 OTHER_RUN = RunId("f" * 64)
@@ -80,7 +80,7 @@ def weights_after(num_rounds: int) -> Digest:
 
 def report(num_rounds: int, serial: int, *senders: Keypair) -> UpdateReport:
     """Returns the report of an update that applies to the weights after `num_rounds`."""
-    stamp = Stamp("p", serial, service="s")
+    stamp = Stamp("p", serial, service_process="s")
     included = tuple(IncludedDelta(key.peer_id, stamp, 64) for key in senders)
     start = weights_after(num_rounds)
     result = weights_after(num_rounds + 1)
@@ -88,20 +88,20 @@ def report(num_rounds: int, serial: int, *senders: Keypair) -> UpdateReport:
 
 
 def digest_of_entry(signed: bytes) -> Digest:
-    return digest_of(log.line_of(signed))
+    return digest_of(log.without_signature(signed))
 
 
 async def receive_assignments(session: GrpcSession) -> Sequence[Assignment]:
     while True:
         plan = await receive(session, Plan)
-        if plan.tasks:
-            return plan.tasks
+        if plan.assignments:
+            return plan.assignments
 
 
 async def receive_commit(session: GrpcSession) -> None:
     while True:
         entries = await receive(session, log.SignedEntries)
-        if b" commit " in b"".join(entries.lines):
+        if b" commit " in b"".join(entries.entries):
             return
 
 
@@ -127,9 +127,9 @@ def test_a_peer_joins_commits_an_update_and_reads_the_run() -> None:
 
             await session.send(report(0, 3, ALICE))
             entries = await receive(session, log.SignedEntries)
-            _, _, commit = log.parse(log.line_of(entries.lines[-1]))
+            _, _, commit = log.parse_entry(log.without_signature(entries.entries[-1]))
             assert isinstance(commit, log.Commit)
-            assert commit.moves[0].weights == weights_after(1)
+            assert commit.updates[0].weights == weights_after(1)
 
             await session.send(report(1, 4, ALICE, BOB))
             rejection = await receive(session, UpdateRejected)
@@ -143,7 +143,7 @@ def test_a_peer_joins_commits_an_update_and_reads_the_run() -> None:
             downloaded = await client.log()
             assert downloaded == host.entries
             chain = log.HashChain()
-            numbers = [chain.accept(log.line_of(signed)).number for signed in downloaded]
+            numbers = [chain.accept(log.without_signature(signed)).number for signed in downloaded]
             assert numbers == list(range(1, summary.position + 1))
             await session.close()
 
@@ -191,10 +191,10 @@ def test_a_second_process_with_the_same_identity_is_refused() -> None:
             first = await host.trainer()
             second = host.client()
             session = await first.attend(hello())
-            with pytest.raises(AlreadyHere, match="in use by a running process"):
+            with pytest.raises(DuplicateProcess, match="in use by a running process"):
                 await second.join(Role.TRAINER, "another", "somebody")
             second.credentials = first.credentials
-            with pytest.raises(AlreadyHere):
+            with pytest.raises(DuplicateProcess):
                 await attend_and_await_plan(second, hello(process="another"))
             await session.send(Heartbeat(1, Counters()))
             await session.close()
@@ -204,7 +204,7 @@ def test_a_second_process_with_the_same_identity_is_refused() -> None:
 
 def test_a_peer_gets_its_missing_entries_or_else_the_head_of_the_log() -> None:
     async def first_of_log(client: AveragingClient, position: int, digest: str) -> Any:
-        session = await client.attend(hello(position=position, line=digest))
+        session = await client.attend(hello(position=position, entry_hash=digest))
         message = await receive(session, log.Head | log.SignedEntries)  # type: ignore[arg-type]
         await session.close()
         return message
@@ -213,7 +213,9 @@ def test_a_peer_gets_its_missing_entries_or_else_the_head_of_the_log() -> None:
         async with local_service() as host:
             client = await host.trainer()
             chain = log.HashChain()
-            first, second = [chain.accept(log.line_of(signed)).digest for signed in host.entries]
+            first, second = [
+                chain.accept(log.without_signature(signed)).digest for signed in host.entries
+            ]
 
             missing = await first_of_log(client, 1, first)
             assert missing == log.SignedEntries(tuple(host.entries[1:]))
@@ -316,7 +318,7 @@ def test_forged_hellos_and_credentials_are_refused() -> None:
                 (hello_frame(ALICE, run_id, hello(BOB)), "names"),
                 (hello_frame(ALICE, OTHER_RUN, hello()), "run"),
                 (hello_frame(ALICE, run_id, hello(), expires_in_s=-30), "expired"),
-                (next(frames([Goodbye("")])), "."),
+                (next(pack_frames([Goodbye("")])), "."),
                 (b"\xff" * 50, "."),
                 (hello_frame(ALICE, run_id, hello(role=Role.STORAGE)), "admitted as a trainer"),
             ]
@@ -399,7 +401,7 @@ def test_only_the_run_key_can_revoke_peers_and_stop_the_run() -> None:
                 await host.trainer(MALLORY)
             assert "over already" in await alice.command(RUN_KEY, "stop", "again")
             with pytest.raises(Refused, match="over already"):
-                await alice.command(RUN_KEY, "return", "1")
+                await alice.command(RUN_KEY, "rollback", "1")
 
     run(scenario())
 
@@ -546,7 +548,7 @@ def test_a_service_gets_its_missing_entries_from_a_peer() -> None:
             await host.stop(num_kept_entries=len(entries) - 2)
             await host.start(host.address)
             newest = digest_of_entry(entries[-1])
-            message = hello(position=len(entries), line=newest, has_weights=True)
+            message = hello(position=len(entries), entry_hash=newest, has_weights=True)
             await reconnect(client, message, entries)
             assert host.entries == entries
             assert host.service.coordinator.fragment_states[FRAGMENT].weights == weights_after(3)

@@ -60,7 +60,7 @@ async def serving(
         store.append((), first=num_kept + 1)
     if events is None:
         events = Recorder()
-    service = Service(MANIFEST, store, events, run_inline, KEY, wall=lambda: 0.0, process="s")
+    service = Service(MANIFEST, store, events, run_inline, KEY, wall_clock=lambda: 0.0, process="s")
     service.recover(asyncio.get_running_loop().time())
     pump = asyncio.create_task(service.run())
     try:
@@ -75,7 +75,7 @@ async def serving(
 def set_disk_full(service: Service, is_full: bool) -> None:
     """With a full disk, SQLite gets no more pages than it has."""
     max_pages = 1 if is_full else 1_000_000
-    service.journal._db.execute(f"PRAGMA max_page_count = {max_pages}")
+    service.store._db.execute(f"PRAGMA max_page_count = {max_pages}")
 
 
 def raise_disk_full(*_args: Any, **_kwargs: Any) -> None:
@@ -83,7 +83,7 @@ def raise_disk_full(*_args: Any, **_kwargs: Any) -> None:
 
 
 def stored_entries(service: Service, after: int = 0) -> list[bytes]:
-    return service.journal.read(after, 99)
+    return service.store.read(after, 99)
 
 
 async def join(service: Service, peer: PeerId) -> None:
@@ -112,7 +112,7 @@ def report(num_commits: int, serial: int) -> UpdateReport:
         update=Digest("b" * 64),
         num_bytes=10,
         weights=Digest(f"{num_commits + 1:064}"),
-        included=(IncludedDelta(ANNA, Stamp("p", serial, service="s"), num_tokens=64),),
+        included=(IncludedDelta(ANNA, Stamp("p", serial, service_process="s"), num_tokens=64),),
         tokens=(64,),
     )
 
@@ -158,7 +158,7 @@ def test_a_full_disk_delays_answers_and_loses_nothing(tmp_path: Path) -> None:
             delayed = log.SignedEntries(tuple(stored_entries(service, after=num_before)))
             assert await next_message(mailbox) == delayed, "no peer got them earlier"
         async with serving(tmp_path) as service:
-            assert all(service.coordinator.known(peer) for peer in (ANNA, *CROWD))
+            assert all(service.coordinator.find_peer(peer) for peer in (ANNA, *CROWD))
 
     run(scenario())
 
@@ -205,13 +205,13 @@ def test_a_peer_is_loaded_from_its_row_when_the_log_begins_with_a_checkpoint(
             await commit(service, range(2))
             invites = [f"{number:016x}" for number in range(1100)]
             await asyncio.gather(*(service.command("revoke", invite) for invite in invites))
-            newest_checkpoint, _ = service.journal.newest()
+            newest_checkpoint, _ = service.store.newest()
             assert newest_checkpoint > 900
         async with serving(tmp_path) as service:
             assert not service.coordinator.peers
             mailbox = await attend(service, ANNA)
             head = await next_message(mailbox)
-            assert head.taken == (log.MergedDelta(DENSE, "p", 2),)
+            assert head.merged_deltas == (log.MergedDelta(DENSE, "p", 2),)
 
             repeated = report(2, serial=2)
             service.deliver(ANNA, repeated)
@@ -229,11 +229,11 @@ def test_a_peer_gets_the_head_when_the_host_lacks_its_next_entries(tmp_path: Pat
             await join(service, ANNA)
             await join(service, BEN)
             entries = stored_entries(service)
-            hello = replace(hello_of(ANNA), line=digest_of(log.line_of(entries[0])))
+            hello = replace(hello_of(ANNA), entry_hash=digest_of(log.without_signature(entries[0])))
             missed = await next_message(await service.attend(hello))
             assert missed.lines[:2] == tuple(entries[1:3])
 
-            with service.journal._db as database:
+            with service.store._db as database:
                 database.execute("DELETE FROM line WHERE number = 2")
             assert isinstance(await next_message(await service.attend(hello)), log.Head)
 
@@ -260,7 +260,7 @@ def test_a_restarted_service_answers_readers_at_once_and_orders_in_time(tmp_path
         async with serving(tmp_path) as service:
             await asyncio.wait_for(service.join(BEN, Role.OBSERVER, "p", "pull", None, 1), 0.1)
             with pytest.raises(Unreachable, match="loads its weights"):
-                await service.command("return", "1")
+                await service.command("rollback", "1")
             await asyncio.wait_for(service.command("stop", "enough"), rpc.WRITE_S)
         async with serving(tmp_path) as service:
             _, summary = await service.status()
@@ -319,7 +319,7 @@ def test_a_service_with_an_older_copy_and_a_full_disk_waits_for_space(
         async with serving(tmp_path, num_kept=2) as service:
             await asyncio.sleep(late_s)
             with monkeypatch.context() as patch:
-                patch.setattr(service.journal, "append", raise_disk_full)
+                patch.setattr(service.store, "append", raise_disk_full)
                 for _ in range(3):
                     await asyncio.sleep(7)
                     with pytest.raises(Unreachable, match="free some space"):

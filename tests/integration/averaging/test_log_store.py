@@ -74,8 +74,8 @@ def test_newest_starts_at_the_newest_checkpoint(store: LogStore) -> None:
     for index, first in enumerate((1, 1, 3, 3, 5, 5)):
         store.append([entries[index]], {"anna": bytes([index])})
         assert store.newest() == (first, entries[first - 1 : index + 1])
-        assert store.row("anna") == bytes([index])
-    assert store.row("ben") is None
+        assert store.peer_row("anna") == bytes([index])
+    assert store.peer_row("ben") is None
 
 
 def test_a_copy_may_have_gaps_and_follows_a_different_log(path: Path) -> None:
@@ -103,12 +103,12 @@ def test_a_full_disk_stores_nothing_and_loses_nothing(store: LogStore) -> None:
         store.append([b"b", os.urandom(100_000)], {"anna": b"2"})
     assert caught.value.errno == errno.ENOSPC
     assert store.read(0, ALL) == [b"a"]
-    assert store.row("anna") == b"1"
+    assert store.peer_row("anna") == b"1"
 
     store._db.execute("PRAGMA max_page_count = 1000000")
     store.append([b"b"], {"anna": b"2"})
     assert store.read(0, ALL) == [b"a", b"b"]
-    assert store.row("anna") == b"2"
+    assert store.peer_row("anna") == b"2"
 
 
 def test_every_commit_is_synced(store: LogStore) -> None:

@@ -19,23 +19,25 @@ BEN = PeerId("ben")
 @st.composite
 def views(draw: st.DrawFn) -> SwarmView:
     """Draws a complete view or a change, in which each peer is listed, gone or not mentioned."""
-    is_change = draw(st.integers(0, 4)) > 0
+    is_incremental = draw(st.integers(0, 4)) > 0
     peers = []
     gone = []
     for peer in (ANNA, BEN):
         news = draw(st.sampled_from(["none", "gone", 1, 2]))
         if isinstance(news, int):
             peers.append(PeerView(peer, "", Role.TRAINER, is_live=True, position=news))
-        elif news == "gone" and is_change:
+        elif news == "gone" and is_incremental:
             gone.append(peer)
-    return SwarmView(tuple(peers), tuple(gone), is_change, reason=draw(st.sampled_from("abcd")))
+    return SwarmView(
+        tuple(peers), tuple(gone), is_incremental, reason=draw(st.sampled_from("abcd"))
+    )
 
 
 def state_after(*received: SwarmView) -> tuple[dict[PeerId, PeerView], str]:
     """Returns the peers and the reason that a reader of these views ends up with."""
     peers: dict[PeerId, PeerView] = {}
     for view in received:
-        if not view.is_change:
+        if not view.is_incremental:
             peers.clear()
         peers.update({record.peer: record for record in view.peers})
         for peer in view.gone:

@@ -11,11 +11,10 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
-import cli_world
-from cli_world import Said
-from processes import Command, Lab
-
 from decentra.runs.run_dir import RunDir
+from tests.e2e import in_process
+from tests.e2e.in_process import CommandResult
+from tests.e2e.processes import Command, LocalCluster
 
 # The documented exit codes.
 USAGE = 2
@@ -30,7 +29,7 @@ JOIN_TIMEOUT_S = 90
 
 @dataclass(frozen=True)
 class HostedRun:
-    world: Lab
+    world: LocalCluster
     run: RunDir
     invite: str
 
@@ -41,17 +40,17 @@ def free_port() -> int:
         return int(probe.getsockname()[1])
 
 
-def decentra(*arguments: str | Path) -> Said:
+def decentra(*arguments: str | Path) -> CommandResult:
     """Runs a command in this process, except for `join`, which forks."""
     words = tuple(map(str, arguments))
     if words[0] != "join":
-        return cli_world.decentra(*words)
+        return in_process.decentra(*words)
     with tempfile.TemporaryDirectory() as folder:
         command = Command("join", words, Path(folder)).start()
-        return Said(command.exit_code(JOIN_TIMEOUT_S), command.out, command.err)
+        return CommandResult(command.exit_code(JOIN_TIMEOUT_S), command.out, command.err)
 
 
-def join(invite: str, state_dir: Path, *options: str | Path, max_steps: int = 60) -> Said:
+def join(invite: str, state_dir: Path, *options: str | Path, max_steps: int = 60) -> CommandResult:
     """Joins with a step limit, so that a peer that should have been refused ends anyway."""
     arguments = ["--dir", str(state_dir), "--listen", ANY_LOOPBACK_PORT]
     arguments += ["--max-steps", str(max_steps), "--json", "--log-json"]

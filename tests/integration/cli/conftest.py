@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from processes import Lab, lab
 
 from decentra.auth.keys import Keypair
 from decentra.runs.run_dir import RunDir
+from tests.e2e.processes import LocalCluster
 from tests.integration.cli.bad_input import HostedRun, free_port
 
 
 @pytest.fixture(scope="module")
 def hosted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HostedRun]:
     """A run whose host is a real process."""
-    with lab(tmp_path_factory.mktemp("hosted")) as world:
+    with LocalCluster(tmp_path_factory.mktemp("hosted")) as world:
         run = world.init()
         host = world.host(run).start()
         yield HostedRun(world, run, world.invite_of(host))
@@ -24,7 +24,7 @@ def hosted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HostedRun]:
 @pytest.fixture(scope="module")
 def offline(tmp_path_factory: pytest.TempPathFactory) -> RunDir:
     """A run whose host is not running."""
-    run = Lab(tmp_path_factory.mktemp("offline")).init()
+    run = LocalCluster(tmp_path_factory.mktemp("offline")).init()
     bootstrap = f"/ip4/127.0.0.1/tcp/7410/p2p/{Keypair.generate().peer_id}"
     service = f"127.0.0.1:{free_port()}"
     invite = run.make_invite(9, 1.0, bootstrap=(bootstrap,), services=(service,))

@@ -6,11 +6,11 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from processes import Lab
 
 from decentra.auth.invite import Invite, parse_invite
 from decentra.auth.keys import Keypair
 from decentra.runs.run_dir import RunDir
+from tests.e2e.processes import LocalCluster
 from tests.integration.cli.bad_input import (
     INTEGRITY,
     REFUSED,
@@ -78,7 +78,7 @@ def test_a_directory_without_an_invite_says_what_to_do(tmp_path: Path) -> None:
     result = decentra("status", tmp_path)
     result.refused(USAGE, f"{tmp_path} is no run directory", "decentra init")
 
-    run = Lab(tmp_path).init()
+    run = LocalCluster(tmp_path).init()
     result = decentra("status", run.root)
     result.refused(USAGE, "no host has run", f"decentra host {run.root}")
 

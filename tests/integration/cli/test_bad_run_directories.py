@@ -6,18 +6,18 @@ import shutil
 from pathlib import Path
 
 import pytest
-from cli_world import Said
-from processes import Lab
 
 from decentra.auth.invite import parse_invite
 from decentra.auth.keys import Keypair, save_key
 from decentra.runs.run_dir import RunDir
+from tests.e2e.in_process import CommandResult
+from tests.e2e.processes import LocalCluster
 from tests.integration.cli.bad_input import INTEGRITY, USAGE, VERSION, HostedRun, decentra
 
 pytestmark = pytest.mark.timeout(180)
 
 
-def host(run: RunDir, *, bootstrap_port: str = "0", service_port: str = "0") -> Said:
+def host(run: RunDir, *, bootstrap_port: str = "0", service_port: str = "0") -> CommandResult:
     options = ["--address", "127.0.0.1", "--listen", "127.0.0.1"]
     options += ["--bootstrap-port", bootstrap_port, "--service-port", service_port]
     return decentra("host", run.root, *options)
@@ -32,13 +32,13 @@ def copy_run(run: RunDir, parent: Path) -> RunDir:
 
 def test_a_taken_service_port_is_named(hosted: HostedRun, tmp_path: Path) -> None:
     port = parse_invite(hosted.invite).services[0].split(":")[1]
-    run = Lab(tmp_path).init()
+    run = LocalCluster(tmp_path).init()
     host(run, service_port=port).refused(USAGE, port, "in use", "--service-port")
 
 
 def test_a_taken_bootstrap_port_is_named(hosted: HostedRun, tmp_path: Path) -> None:
     port = parse_invite(hosted.invite).bootstrap[0].split("/")[4]
-    run = Lab(tmp_path).init()
+    run = LocalCluster(tmp_path).init()
     host(run, bootstrap_port=port).refused(USAGE, port, "in use")
 
     listen = f"/ip4/127.0.0.1/tcp/{port}"

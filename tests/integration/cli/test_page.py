@@ -16,8 +16,8 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from decentra.monitoring.page import _gzipped_plotly, page
-from decentra.monitoring.progress import SHARED_NAME
+from decentra.monitoring.page import _gzipped_plotly, serve_page
+from decentra.monitoring.progress import SHARED_MODEL_LABEL
 
 CHROMIUM = (
     shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
@@ -58,7 +58,7 @@ STATUS: dict[str, Any] = {
     "round": {"reason": "peers train; the newest round was 3 s ago"},
 }
 CURVES = {
-    SHARED_NAME: [(1e9 + step, 2.5 - step / 1000) for step in range(0, 1000, 50)],
+    SHARED_MODEL_LABEL: [(1e9 + step, 2.5 - step / 1000) for step in range(0, 1000, 50)],
     "anna <b>": [(1e9 + step, 2.0 - step / 2000) for step in range(1000) if not 300 < step < 500],
 }
 
@@ -76,7 +76,7 @@ def serve(
     async def get_snapshot() -> Any:
         return status
 
-    return page(
+    return serve_page(
         get_snapshot,
         lambda: CURVES,
         "secret",

@@ -8,7 +8,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from interrupted import interrupted
+
+from tests.e2e.signals import run_with_signal
 
 LEAVES_WHEN_ASKED = """
 from decentra.runtime.event_loop import run_main
@@ -122,7 +123,7 @@ def test_of_several_failures_the_decentra_error_is_raised() -> None:
 def test_a_command_is_interrupted_while_it_loads(
     module: str, number: signal.Signals, tmp_path: Path
 ) -> None:
-    result = interrupted("import", module, number, "init", str(tmp_path / "run"))
+    result = run_with_signal("import", module, number, "init", str(tmp_path / "run"))
     assert result.returncode == 130
     assert result.stdout == ""
     assert result.stderr == "decentra: interrupted\n"

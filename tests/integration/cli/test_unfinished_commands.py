@@ -7,9 +7,9 @@ from pathlib import Path
 
 import psutil
 import pytest
-from interrupted import interrupted
 
 from decentra.runs.run_dir import RunDir
+from tests.e2e.signals import run_with_signal
 from tests.integration.cli.bad_input import UNREACHABLE, HostedRun, decentra, new_invite
 
 pytestmark = pytest.mark.timeout(180)
@@ -43,7 +43,9 @@ def test_ctrl_c_in_pull_leaves_no_process_and_no_files(hosted: HostedRun, tmp_pa
     scratch = tmp_path / "scratch"
     scratch.mkdir()
     pull = ("pull", hosted.invite, str(tmp_path / "model"))
-    process = interrupted("open", "model.safetensors", signal.SIGINT, *pull, TMPDIR=str(scratch))
+    process = run_with_signal(
+        "open", "model.safetensors", signal.SIGINT, *pull, TMPDIR=str(scratch)
+    )
 
     assert process.returncode == 130, process.stderr
     assert process.stdout == ""

@@ -13,7 +13,6 @@ from typing import Any, TypeVar
 
 import pytest
 import torch
-from cli_world import decentra
 
 from decentra.auth.invite import Invite, parse_invite
 from decentra.auth.keys import Keypair, save_key
@@ -26,8 +25,9 @@ from decentra.doctor.finding import Finding, Level, exit_code
 from decentra.errors import ExitCode
 from decentra.gossip.node import MAX_CLOCK_SKEW_S, GossipNode
 from decentra.host.service import averaging_service
-from decentra.runs.create_pretraining import create
+from decentra.runs.kinds.pretrain import create_pretraining_run
 from decentra.runs.peer_state import state_dir
+from tests.e2e.in_process import decentra
 
 torch.set_num_threads(1)
 
@@ -68,7 +68,7 @@ async def serve_run(
     copied_manifest: Manifest | None = None,
 ) -> AsyncIterator[ServedRun]:
     """Creates a run with a new run key, and starts its averaging service."""
-    run, manifest = create(root / "run", None, SMALL_MODEL)
+    run, manifest = create_pretraining_run(root / "run", None, SMALL_MODEL)
     if copied_manifest is not None:
         manifest = copied_manifest
         (run.root / "manifest.json").write_bytes(manifest.canonical_bytes())

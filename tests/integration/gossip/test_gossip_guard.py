@@ -9,7 +9,6 @@ import time
 from pathlib import Path
 
 import pytest
-from gossip_world import RUN, eventually, local_nodes
 from hivemind.dht.routing import DHTID
 from hivemind.dht.storage import DHTLocalStorage
 from hivemind.p2p import PeerID
@@ -19,6 +18,7 @@ from hivemind.utils.serializer import MSGPackSerializer
 from decentra.errors import RejectedPayload
 from decentra.gossip import records
 from decentra.gossip.guard import MAX_EXT_DEPTH, MAX_STORED_BYTES, MAX_SUBKEYS, install_guard
+from tests.integration.gossip.local_nodes import RUN, eventually, local_nodes
 
 # Type bytes of msgpack, and hivemind's extension type for tuples.
 EMPTY_ARRAY = b"\x90"

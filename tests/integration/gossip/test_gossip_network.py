@@ -8,15 +8,15 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
-from gossip_world import RUN, LocalNodes, eventually, local_nodes
 
 from decentra.errors import Refused, RejectedPayload, Unreachable
 from decentra.gossip.daemon import Stream
 from decentra.gossip.exchange import Exchange
-from decentra.gossip.messages import DeltaHeader, Get, Push, Subscribe, UpdateHeader
+from decentra.gossip.messages import DeltaHeader, FetchRequest, Push, Subscribe, UpdatePacket
 from decentra.gossip.network import GossipNetwork
 from decentra.ids import Digest, FragmentId, PeerId, digest_of
 from decentra.protocol.messages import Stamp
+from tests.integration.gossip.local_nodes import RUN, LocalNodes, eventually, local_nodes
 
 DENSE = FragmentId("dense/0")
 ROUTER = FragmentId("router/0")
@@ -30,11 +30,11 @@ class FakeLocal:
 
     def __init__(self) -> None:
         self.received_deltas: list[bytes] = []
-        self.received_updates: list[UpdateHeader] = []
-        self._published: list[UpdateHeader] = []
+        self.received_updates: list[UpdatePacket] = []
+        self._published: list[UpdatePacket] = []
         self._has_published = asyncio.Event()
 
-    def publish(self, update: UpdateHeader) -> None:
+    def publish(self, update: UpdatePacket) -> None:
         self._published.append(update)
         self._has_published.set()
 
@@ -44,11 +44,13 @@ class FakeLocal:
     def check_sender(self, _sender: PeerId, _fragment: FragmentId) -> None:
         pass
 
-    def take_delta(self, _sender: PeerId, _header: DeltaHeader, packet: bytes) -> None:
+    def accept_delta(self, _sender: PeerId, _header: DeltaHeader, packet: bytes) -> None:
         if packet:
             self.received_deltas.append(packet)
 
-    async def updates(self, want: Subscribe, after: int) -> tuple[int, Sequence[UpdateHeader]]:
+    async def wait_for_updates(
+        self, want: Subscribe, after: int
+    ) -> tuple[int, Sequence[UpdatePacket]]:
         while len(self._published) <= after:
             self._has_published.clear()
             await self._has_published.wait()
@@ -56,10 +58,10 @@ class FakeLocal:
         updates = [update for update in self._published[after:] if update.fragment in fragments]
         return len(self._published), updates
 
-    def keep(self, updates: Sequence[UpdateHeader]) -> None:
+    def store_updates(self, updates: Sequence[UpdatePacket]) -> None:
         self.received_updates += updates
 
-    async def file(self, request: Get) -> bytes | None:
+    async def read_file(self, request: FetchRequest) -> bytes | None:
         return LARGE if request.digest == digest_of(LARGE) else None
 
 
@@ -108,8 +110,8 @@ def delta(
     return DeltaHeader(fragment, Stamp("p", serial), tokens=(5,), num_bytes=len(packet)), packet
 
 
-def update_of(packet: bytes) -> UpdateHeader:
-    return UpdateHeader(DENSE, WEIGHTS, digest_of(packet), packet)
+def update_of(packet: bytes) -> UpdatePacket:
+    return UpdatePacket(DENSE, WEIGHTS, digest_of(packet), packet)
 
 
 async def check_deltas(anna: Peer, ben: Peer) -> None:
@@ -123,9 +125,9 @@ async def check_deltas(anna: Peer, ben: Peer) -> None:
 
 
 async def check_files(anna: Peer, ben: Peer) -> None:
-    assert await anna.exchange.fetch(Get(digest_of(LARGE)), len(LARGE), [ben.id]) == LARGE
+    assert await anna.exchange.fetch(FetchRequest(digest_of(LARGE)), len(LARGE), [ben.id]) == LARGE
     with pytest.raises(Unreachable, match="does not have it"):
-        await anna.exchange.fetch(Get(Digest("a" * 64)), 10, [ben.id])
+        await anna.exchange.fetch(FetchRequest(Digest("a" * 64)), 10, [ben.id])
 
 
 async def check_updates(anna: Peer, ben: Peer) -> None:
@@ -134,7 +136,7 @@ async def check_updates(anna: Peer, ben: Peer) -> None:
     second = update_of(b"little")
 
     ben.local.publish(first)
-    following = asyncio.create_task(anna.exchange.follow(ben.id, Subscribe(((DENSE, WEIGHTS),))))
+    following = asyncio.create_task(anna.exchange.subscribe(ben.id, Subscribe(((DENSE, WEIGHTS),))))
     await eventually(lambda: received == [first], 5, "anna has the first update")
     ben.local.publish(second)
     await eventually(lambda: received == [first, second], 5, "anna has the second update")

@@ -15,13 +15,19 @@ from typing import Any
 import psutil
 import pytest
 import uvloop
-from gossip_world import ANY_LOOPBACK_PORT, RUN, EventWaiter, eventually, local_nodes
 
 from decentra.errors import ConfigError, PortTaken, Unreachable
 from decentra.gossip import records
 from decentra.gossip.address import claim_ports, parse_multiaddr
 from decentra.gossip.daemon import Stream
 from decentra.gossip.node import GossipNode
+from tests.integration.gossip.local_nodes import (
+    ANY_LOOPBACK_PORT,
+    RUN,
+    EventWaiter,
+    eventually,
+    local_nodes,
+)
 
 
 def sockets_in_default_folder() -> set[Path]:

@@ -6,9 +6,14 @@ import asyncio
 from dataclasses import replace
 from pathlib import Path
 
-from gossip_world import ANY_LOOPBACK_PORT, FAST_TIMING, EventWaiter, eventually, local_nodes
-
 from decentra.gossip.address import claim_ports
+from tests.integration.gossip.local_nodes import (
+    ANY_LOOPBACK_PORT,
+    FAST_TIMING,
+    EventWaiter,
+    eventually,
+    local_nodes,
+)
 
 
 def test_p2pd_is_replaced_only_while_it_reaches_no_peer(tmp_path: Path) -> None:

@@ -7,13 +7,13 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
-from gossip_world import RUN, local_nodes
 from hivemind.dht.validation import DHTRecord
 from hivemind.utils.serializer import MSGPackSerializer
 
 from decentra.gossip import records
 from decentra.gossip.guard import MAX_RECORD_BYTES, MAX_TTL_S, RecordValidator
 from decentra.ids import RunId
+from tests.integration.gossip.local_nodes import RUN, local_nodes
 
 pack = MSGPackSerializer.dumps
 

@@ -18,9 +18,9 @@ from decentra.auth.keys import Keypair
 from decentra.averaging.client import AveragingClient
 from decentra.errors import ConfigError, LogBehind, Refused
 from decentra.host.app import current_invite
-from decentra.host.service import Running, averaging_service, service_identity
+from decentra.host.service import RunningService, averaging_service, service_identity
 from decentra.protocol.messages import Hello, Role
-from decentra.runs.create_pretraining import create
+from decentra.runs.kinds.pretrain import create_pretraining_run
 from decentra.runs.run_dir import DAY_S, RunDir
 from tests.recorder import Recorder
 
@@ -38,7 +38,7 @@ TINY_MODEL = (
 
 @pytest.fixture
 def run(tmp_path: Path) -> RunDir:
-    run_dir, _ = create(tmp_path / "run", None, ['name="credentials"', *TINY_MODEL])
+    run_dir, _ = create_pretraining_run(tmp_path / "run", None, ['name="credentials"', *TINY_MODEL])
     return run_dir
 
 
@@ -46,7 +46,7 @@ def run_scenario(scenario: Coroutine[Any, Any, None]) -> None:
     asyncio.run(asyncio.wait_for(scenario, TIMEOUT_S))
 
 
-def serve(run: RunDir) -> AbstractAsyncContextManager[Running]:
+def serve(run: RunDir) -> AbstractAsyncContextManager[RunningService]:
     return averaging_service(run, run.manifest(), "127.0.0.1:0", Recorder())
 
 
@@ -54,7 +54,7 @@ def single_use_invite(run: RunDir, days: float | None = 1.0) -> Invite:
     return run.make_invite(uses=1, days=days, bootstrap=(), services=())
 
 
-def connect(server: Running, invite: Invite, key: Keypair) -> AveragingClient:
+def connect(server: RunningService, invite: Invite, key: Keypair) -> AveragingClient:
     trust = TrustChain(invite.run_id, invite.run_public)
     return AveragingClient((f"127.0.0.1:{server.port}",), trust, key=key, token=invite.token)
 
@@ -71,7 +71,7 @@ def test_an_admitted_peer_returns_years_after_its_invite_expired(run: RunDir) ->
             await alice.join(Role.TRAINER, PROCESS, "alice")
             await alice.close()
 
-            server.service.wall = lambda: time.time() + 1000 * DAY_S
+            server.service.wall_clock = lambda: time.time() + 1000 * DAY_S
             session = await alice.attend(trainer_hello(key, "alice"))
             await alice.join(Role.TRAINER, PROCESS, "alice")
 
@@ -167,7 +167,7 @@ def test_a_host_needs_the_run_key_only_to_sign_a_new_certificate(
     first_identity = service_identity(run, manifest)
     run_key = run.run_key_file.read_bytes()
 
-    other_run, _ = create(tmp_path / "other", None, TINY_MODEL)
+    other_run, _ = create_pretraining_run(tmp_path / "other", None, TINY_MODEL)
     run.run_key_file.write_bytes(other_run.run_key_file.read_bytes())
     with pytest.raises(ConfigError, match="not the key this run began with"):
         service_identity(run, manifest)

@@ -35,7 +35,7 @@ DENSE = FragmentId("dense/0")
 DEADLINE_S = 60.0
 
 
-class Loop(Swarm):
+class InProcessSwarm(Swarm):
     """A `Swarm` that starts no process. It queues the descriptors that a sidecar would inherit."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
@@ -94,7 +94,7 @@ def layout_of(model: nn.Module, folder: Path, **options: Any) -> Layout:
     return run_dir.layout(run_dir.manifest())
 
 
-async def connect(loop: Loop) -> TrainerProxy:
+async def connect(loop: InProcessSwarm) -> TrainerProxy:
     """Returns the proxy of the next sidecar that the loop starts."""
     descriptors = await asyncio.to_thread(loop.launches.get, timeout=DEADLINE_S)
     return await TrainerProxy.connect(descriptors, on_gone=lambda _reason: None)
@@ -104,12 +104,14 @@ async def start_training(proxy: TrainerProxy, layout: Layout, num_peers: int = 1
     """Lets the loop train all fragments, from the weights that it has."""
     proxy.start(layout, PeerId("anna"))
     await proxy.set_trained(frozenset(fragment.id for fragment in layout.fragments))
-    await proxy.resume()
-    proxy.tell_metrics({"peers": num_peers})
+    await proxy.start_training()
+    proxy.send_metrics({"peers": num_peers})
 
 
 @asynccontextmanager
-async def joined(loop: Loop, layout: Layout, num_peers: int = 1) -> AsyncIterator[TrainerProxy]:
+async def joined(
+    loop: InProcessSwarm, layout: Layout, num_peers: int = 1
+) -> AsyncIterator[TrainerProxy]:
     """Yields the proxy of a loop whose `join` has returned."""
     joining = in_thread(loop.join)
     proxy = await connect(loop)
@@ -125,12 +127,14 @@ async def joined(loop: Loop, layout: Layout, num_peers: int = 1) -> AsyncIterato
 
 async def snapshot_of(proxy: TrainerProxy, fragment: FragmentId) -> Snapshot:
     async def copy(is_replaced: bool) -> Snapshot:
-        return Snapshot(proxy.memory.live(fragment).clone(), proxy.taken(fragment), is_replaced)
+        return Snapshot(
+            proxy.memory.live(fragment).clone(), proxy.progress_of(fragment), is_replaced
+        )
 
     return await proxy.read([fragment], copy)
 
 
-async def between(step: Callable[[], object], request: Awaitable[T]) -> T:
+async def step_until(step: Callable[[], object], request: Awaitable[T]) -> T:
     """Makes steps until the request is complete, and returns its result."""
     task = asyncio.ensure_future(request)
     while not task.done():
@@ -150,23 +154,23 @@ def idle_step(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
 class Pair:
     """A loop that has joined, its proxy, and what tests often do with the two."""
 
-    loop: Loop
+    loop: InProcessSwarm
     proxy: TrainerProxy
     layout: Layout
     step: Callable[[], object]
 
     def put(self, transfer: Transfer, values_N: Tensor, fragment: FragmentId = DENSE) -> None:
         self.proxy.memory.put(transfer, fragment, values_N)
-        self.proxy.hand_over()
+        self.proxy.send_pending()
 
-    async def step_until(self, request: Awaitable[T]) -> T:
-        return await between(self.step, request)
+    async def between(self, request: Awaitable[T]) -> T:
+        return await step_until(self.step, request)
 
     async def snapshot(self, fragment: FragmentId = DENSE) -> Snapshot:
         return await self.step_until(snapshot_of(self.proxy, fragment))
 
     async def settle(self) -> None:
-        await self.step_until(self.proxy.settled())
+        await self.step_until(self.proxy.wait_until_applied())
 
     async def end_run(self, last_weight: float, reason: str = "the run is over") -> None:
         await self.proxy.stop({DENSE: torch.tensor([last_weight])}, {"reason": reason})
@@ -178,7 +182,7 @@ class Pair:
             assert list(fragments) == [DENSE]
             self.proxy.memory.fill(DENSE, torch.tensor([weight]))
 
-        await self.proxy.show(fill)
+        await self.proxy.serve_evaluation(fill)
 
 
 @asynccontextmanager
@@ -187,7 +191,7 @@ async def paired(
 ) -> AsyncIterator[Pair]:
     """Joins with a model whose steps are `idle_step`. The default optimizer is SGD."""
     optimizer = optimizer or torch.optim.SGD(model.parameters(), lr=0.1)
-    loop = Loop("", model, optimizer)
+    loop = InProcessSwarm("", model, optimizer)
     async with joined(loop, layout) as proxy:
         yield Pair(loop, proxy, layout, step=functools.partial(idle_step, model, optimizer))
 

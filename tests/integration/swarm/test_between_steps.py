@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import nn
 
-from decentra.fragments.flatten import gather, scatter
+from decentra.fragments.flatten import flatten, slot_views
 from decentra.ids import FragmentId, experts_of
 from decentra.ipc.trainer_proxy import TrainerProgress
 from decentra.runs.run_dir import RunDir
@@ -18,7 +18,7 @@ from decentra.swarm.counting import TokenCounter
 from tests.integration.swarm.harness import (
     DEADLINE_S,
     DENSE,
-    Loop,
+    InProcessSwarm,
     in_event_loop,
     in_thread,
     joined,
@@ -71,7 +71,7 @@ async def test_a_shift_changes_only_the_rows_of_its_fragment(tmp_path: Path) -> 
         pair.put("shift", torch.full((layout[DENSE].num_elements,), 1e-3))
         for fragment in layout.fragments:
             snapshot = await pair.snapshot(fragment.id)
-            change_N = snapshot.live_N - gather(before, fragment)
+            change_N = snapshot.live_N - flatten(before, fragment)
             expected = 1e-3 if fragment.id == DENSE else 0.0
             assert torch.allclose(change_N, torch.tensor(expected), atol=1e-6)
 
@@ -103,7 +103,7 @@ async def test_a_peer_trains_only_its_own_experts(tmp_path: Path) -> None:
 
     async with paired(model, layout, optimizer) as pair:
         await pair.proxy.set_trained(frozenset(own))
-        loaded_N = gather(dict(model.named_parameters()), foreign) + 1
+        loaded_N = flatten(dict(model.named_parameters()), foreign) + 1
         await pair.snapshot()
         pair.step()
         assert requires_grad(model.experts[3]) == {False}
@@ -113,7 +113,7 @@ async def test_a_peer_trains_only_its_own_experts(tmp_path: Path) -> None:
         pair.put("load", loaded_N, foreign.id)
         await pair.settle()
         await pair.snapshot()
-        loaded = {slot.name: values for slot, values in scatter(loaded_N, foreign)}
+        loaded = {slot.name: values for slot, values in slot_views(loaded_N, foreign)}
         assert torch.equal(model.experts[3].weight, loaded["experts.3.weight"])
         assert (await pair.snapshot(own[-1])).num_tokens > 0
 
@@ -191,7 +191,7 @@ async def test_layers_that_are_unfrozen_or_replaced_later_cause_a_warning(tmp_pa
         await pair.snapshot()
         model[0].bias.requires_grad_(True)
         model[2] = nn.Linear(4, 4)
-        pair.proxy.tell_metrics({})
+        pair.proxy.send_metrics({})
         with pytest.warns(UserWarning, match=r"but not shared: 0\.bias, 2\.weight, 2\.bias\."):
             await pair.snapshot()
 
@@ -216,18 +216,18 @@ async def test_a_trainer_evaluates_the_runs_weights_and_goes_on_with_its_own(
             return model.weight.item()
 
         pair.loop.make_evaluation_due()
-        measuring = in_thread(pair.loop.measure, evaluate_during_an_update)
-        await pair.proxy.is_asked_for_weights.wait()
+        measuring = in_thread(pair.loop.evaluate, evaluate_during_an_update)
+        await pair.proxy.evaluation_wanted.wait()
         await pair.show(7.0)
         await measuring
-        assert pair.loop.shared_loss == pair.loop.first_loss == 7.0
+        assert pair.loop.held_out_loss == pair.loop.initial_held_out_loss == 7.0
         assert model.weight.item() == 1.0
 
         snapshot = await pair.snapshot()
         assert snapshot.live_N.item() == 1.25, "the update is applied afterwards"
         assert not snapshot.is_replaced
-        assert pair.proxy.totals.measured == (7.0, 7.0)
-        await in_thread(pair.loop.measure, lambda: pytest.fail("it evaluates again at once"))
+        assert pair.proxy.totals.held_out_losses == (7.0, 7.0)
+        await in_thread(pair.loop.evaluate, lambda: pytest.fail("it evaluates again at once"))
 
 
 @in_event_loop
@@ -236,14 +236,14 @@ async def test_the_runs_weights_may_arrive_while_a_large_model_is_on_hold(tmp_pa
     async with paired(model, layout_of(model, tmp_path)) as pair, asyncio.timeout(DEADLINE_S):
         pair.proxy.memory.is_large = True
         pair.loop.make_evaluation_due()
-        measuring = in_thread(pair.loop.measure, model.weight.item)
-        await pair.proxy.is_asked_for_weights.wait()
-        async with pair.proxy.held():
+        measuring = in_thread(pair.loop.evaluate, model.weight.item)
+        await pair.proxy.evaluation_wanted.wait()
+        async with pair.proxy.hold_steps():
             showing = asyncio.create_task(pair.show(7.0))
             await wait_until(lambda: model.weight.item() == 7.0)
         await showing
         await measuring
-        assert pair.loop.shared_loss == 7.0
+        assert pair.loop.held_out_loss == 7.0
 
 
 # Counting.
@@ -307,8 +307,8 @@ async def test_steps_through_a_grad_scaler_are_counted(tmp_path: Path) -> None:
 async def test_a_new_sidecar_knows_the_tokens_that_were_trained_before(tmp_path: Path) -> None:
     """Otherwise its first delta would claim them again."""
     model = one_weight()
-    loop = Loop("", model)
+    loop = InProcessSwarm("", model)
     loop._counter.num_steps = 1000
     loop._counter.num_tokens = 512_000
     async with joined(loop, layout_of(model, tmp_path)) as proxy:
-        assert proxy.taken(DENSE) == TrainerProgress(1000, (512_000,))
+        assert proxy.progress_of(DENSE) == TrainerProgress(1000, (512_000,))

@@ -19,7 +19,7 @@ from decentra.swarm.swarm import Swarm
 from tests.integration.swarm.harness import (
     DEADLINE_S,
     DENSE,
-    Loop,
+    InProcessSwarm,
     connect,
     in_event_loop,
     in_thread,
@@ -38,7 +38,7 @@ from tests.integration.swarm.harness import (
 @in_event_loop
 async def test_join_waits_for_min_peers(tmp_path: Path) -> None:
     model = one_weight()
-    loop = Loop("", model, min_peers=3)
+    loop = InProcessSwarm("", model, min_peers=3)
     async with joined(loop, layout_of(model, tmp_path), num_peers=3):
         assert loop.metrics() == {"swarm/peers": 3}
         assert loop.join() is loop, "a second call does nothing"
@@ -46,7 +46,7 @@ async def test_join_waits_for_min_peers(tmp_path: Path) -> None:
 
 def test_join_gives_up_on_a_silent_host() -> None:
     with pytest.raises(DecentraError, match="no answer from the run's host for 0 s"):
-        Loop("", one_weight(), timeout_s=0.0).join()
+        InProcessSwarm("", one_weight(), timeout_s=0.0).join()
 
 
 @in_event_loop
@@ -203,7 +203,7 @@ def test_finish_without_join_returns() -> None:
 @in_event_loop
 async def test_training_without_counted_steps_is_exchanged_at_the_end(tmp_path: Path) -> None:
     model = one_weight()
-    loop = Loop("", model)
+    loop = InProcessSwarm("", model)
     async with joined(loop, layout_of(model, tmp_path)) as proxy:
         (-model(torch.ones(3, 1)).sum()).backward()
         torch.optim.SGD(model.parameters(), lr=1.0).step()
@@ -270,14 +270,14 @@ async def test_a_new_sidecar_is_asked_for_the_weights_that_the_old_one_owed(tmp_
     model = one_weight()
     async with paired(model, layout_of(model, tmp_path)) as pair:
         pair.loop.make_evaluation_due()
-        measuring = in_thread(pair.loop.measure, model.weight.item)
-        await pair.proxy.is_asked_for_weights.wait()
+        measuring = in_thread(pair.loop.evaluate, model.weight.item)
+        await pair.proxy.evaluation_wanted.wait()
         await pair.proxy.close()
 
         pair.proxy = await connect(pair.loop)
         await start_training(pair.proxy, pair.layout)
-        await asyncio.wait_for(pair.proxy.is_asked_for_weights.wait(), DEADLINE_S)
+        await asyncio.wait_for(pair.proxy.evaluation_wanted.wait(), DEADLINE_S)
         await pair.show(7.0)
         await measuring
-        assert pair.loop.shared_loss == 7.0
+        assert pair.loop.held_out_loss == 7.0
         await pair.proxy.close()

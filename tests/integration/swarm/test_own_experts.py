@@ -11,16 +11,16 @@ import pytest
 import torch
 from torch import Tensor
 
-from decentra.fragments.flatten import scatter
+from decentra.fragments.flatten import slot_views
 from decentra.fragments.layout import build_layout
-from decentra.hf.pretrained import without_values
+from decentra.hf.pretrained import build_skeleton
 from decentra.ids import FragmentId, is_trained
 from decentra.models.building import build_empty
 from decentra.models.checkpoints import tensor_shapes
-from decentra.models.experts import Projection, projections_of
-from decentra.models.frozen import FrozenMatrix, Storage
+from decentra.models.experts import Projection, named_projections
+from decentra.models.frozen import FrozenMatrix, FrozenStorage
 from decentra.models.scratch import make_config
-from decentra.models.size import modules_of
+from decentra.models.size import assign_modules
 from tests.integration.swarm.harness import Pair, in_event_loop, in_thread, paired
 
 CONFIG = {"hidden_size": 64, "num_hidden_layers": 2, "moe_intermediate_size": 32, "num_experts": 4}
@@ -53,7 +53,7 @@ class MixturePeer:
         await self.pair.proxy.set_trained(frozenset(trained))
 
     def matrices(self, expert: int) -> list[Projection]:
-        by_name = projections_of(self.model)
+        by_name = named_projections(self.model)
         return [matrix for name, matrix in by_name.items() if f".experts.{expert}." in name]
 
 
@@ -62,11 +62,11 @@ async def owner_of_expert_0(bits: int) -> AsyncIterator[MixturePeer]:
     """Yields a peer that has loaded all weights, with frozen copies in this precision."""
     torch.manual_seed(0)
     config = make_config(CONFIG)
-    shapes = tensor_shapes(without_values(config))
-    modules = modules_of(without_values(config), shapes)
+    shapes = tensor_shapes(build_skeleton(config))
+    modules = assign_modules(build_skeleton(config), shapes)
     layout = build_layout(shapes.items(), module_of=modules.__getitem__)
     run_weights = {part.id: 0.1 * torch.randn(part.num_elements) for part in layout.fragments}
-    model = build_empty(config, Storage(bits))
+    model = build_empty(config, FrozenStorage(bits))
     # As with the Trainer of transformers, the optimizer exists before the peer has experts.
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     optimizer = torch.optim.AdamW(trained)
@@ -101,8 +101,8 @@ async def test_rounding_does_not_add_up_in_a_frozen_copy(bits: int) -> None:
         for _ in range(5):
             exact_N += 1e-3 * torch.randn_like(exact_N)
             await peer.load([EXPERT_1])
-        for slot, values in scatter(exact_N, peer.pair.layout[EXPERT_1]):
-            rounded_once = FrozenMatrix(slot.shape, Storage(bits), CPU)
+        for slot, values in slot_views(exact_N, peer.pair.layout[EXPERT_1]):
+            rounded_once = FrozenMatrix(slot.shape, FrozenStorage(bits), CPU)
             rounded_once.write(values)
             matrix = peer.model.get_submodule(slot.name.removesuffix(".weight"))
             assert torch.equal(matrix.read(), rounded_once.unpack(torch.float32, CPU))

@@ -9,11 +9,11 @@ from typing import Any
 import peft
 import pytest
 import torch
-from cli_world import decentra
 from transformers import AutoModelForCausalLM
 
 from decentra.hf.gate import ADAPTER_WEIGHTS
 from decentra.tools.adapter_routing import ADAPTERS_FOLDER, CARD_FILE, STATES_FILE
+from tests.e2e.in_process import decentra
 from tests.unit.pretrained import pretrained
 
 QUESTIONS = {

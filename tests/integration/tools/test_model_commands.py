@@ -9,18 +9,18 @@ from typing import Any
 import pytest
 import safetensors.torch
 import torch
-from cli_world import decentra
 
 from decentra.config import DataSpec, TrainSpec
-from decentra.data.domains import embedded_domain
-from decentra.data.windows import WindowSource
-from decentra.models.ensemble import PEERS
+from decentra.data.domains import read_embedded_domain
+from decentra.data.windows import WindowSampler
+from decentra.models.ensemble import PERSONALISED_FOLDER
 from decentra.models.folder import open_checkpoint
-from decentra.tools.evaluate import model_of
+from decentra.tools.losses import build_for_evaluation
+from tests.e2e.in_process import decentra
 from tests.training import train
-from tests.unit.mixtures import FAMILIES, mixture
+from tests.unit.mixtures import FAMILIES, save_mixture
 from tests.unit.tiny import DENSE_CONFIG, save_model, tiny_model
-from tests.unit.tokenizer import saved
+from tests.unit.tokenizer import save_tokenizer
 
 DATA = DataSpec(seq_len=64, bytes_per_domain=60_000, held_out_bytes=8192)
 
@@ -36,8 +36,8 @@ def eval_loss(folder: Path, text: str) -> float:
     return run_command("model", "eval", folder, "--text", text)["loss"]
 
 
-def windows_of_domain(domain: str, seed: int, key: str) -> WindowSource:
-    return WindowSource([embedded_domain(domain, DATA).train], DATA.seq_len, seed, key)
+def windows_of_domain(domain: str, seed: int, key: str) -> WindowSampler:
+    return WindowSampler([read_embedded_domain(domain, DATA).train], DATA.seq_len, seed, key)
 
 
 @pytest.fixture(scope="module")
@@ -76,7 +76,7 @@ def test_two_dense_models_are_upcycled_into_one(base: Path, tmp_path: Path) -> N
 def test_eval_and_inspect_read_all_of_a_short_file(base: Path, tmp_path: Path) -> None:
     """The tenth of it that training would hold out is shorter than a window."""
     notes = tmp_path / "notes.txt"
-    notes.write_bytes(embedded_domain("prose", DATA).held_out[: 6 * DATA.seq_len])
+    notes.write_bytes(read_embedded_domain("prose", DATA).held_out[: 6 * DATA.seq_len])
     evaluated = run_command("model", "eval", base, "--text", f"mine={notes}")
     inspected = run_command("model", "inspect", base, "--text", f"mine={notes}")
     assert evaluated["loss_per_domain"] == inspected["loss_per_domain"]
@@ -91,7 +91,7 @@ def test_eval_reads_the_domains_of_the_run_by_default(base: Path) -> None:
 def test_models_with_different_vocabularies_do_not_merge(tmp_path: Path) -> None:
     for name, num_tokens in (("first", 320), ("second", 330)):
         folder = save_model(tmp_path / name, tiny_model(DENSE_CONFIG | {"vocab_size": 384}))
-        saved(folder / "tokenizer.json", num_tokens)
+        save_tokenizer(folder / "tokenizer.json", num_tokens)
         # Without a card, the model's tokenizer is the file in its folder.
         (folder / "decentra.json").unlink()
 
@@ -105,7 +105,7 @@ def test_fine_tuned_models_merge_and_make_a_soup(base: Path, tmp_path: Path) -> 
     folders = []
     for seed, lr in enumerate((1e-3, 3e-3)):
         with open_checkpoint(base) as checkpoint:
-            model = model_of(checkpoint.config, checkpoint)
+            model = build_for_evaluation(checkpoint.config, checkpoint)
         train(model, windows_of_domain("code", seed, "merging"), 15, lr=lr)
         folders.append(save_model(tmp_path / f"model-{seed}", model, data=DATA))
 
@@ -166,7 +166,7 @@ def test_a_slice_has_the_early_exit_loss_of_its_source(tmp_path: Path) -> None:
 @pytest.mark.parametrize("family", FAMILIES)
 def test_route_shows_the_experts_of_any_family(tmp_path: Path, family: str) -> None:
     text = "def area(r): return 3.14"
-    report = run_command("model", "route", mixture(tmp_path / "moe", family), text)
+    report = run_command("model", "route", save_mixture(tmp_path / "moe", family), text)
     assert "".join(span for _, span in report["pieces"]) == text
     assert sum(report["share_per_expert"]) == pytest.approx(1)
     assert sum(share > 0 for share in report["share_per_expert"]) >= 2
@@ -189,14 +189,14 @@ def test_eval_and_generate_use_the_best_weights_of_an_ensemble(tmp_path: Path) -
     with open_checkpoint(folder) as checkpoint:
         # This cancels the head, and uniform logits are better than random ones.
         difference = {"lm_head.weight": -checkpoint("lm_head.weight")}
-    (folder / PEERS).mkdir()
-    safetensors.torch.save_file(difference, folder / PEERS / "anna.safetensors")
+    (folder / PERSONALISED_FOLDER).mkdir()
+    safetensors.torch.save_file(difference, folder / PERSONALISED_FOLDER / "anna.safetensors")
 
     report = run_command("model", "eval", folder, "--text", "prose")
-    assert report["loss_of_common"] == pytest.approx(common_loss)
-    assert report["loss"] < report["loss_of_common"]
+    assert report["common_loss"] == pytest.approx(common_loss)
+    assert report["loss"] < report["common_loss"]
 
-    prompt = embedded_domain("prose", DATA).held_out[:300].decode(errors="ignore")
+    prompt = read_embedded_domain("prose", DATA).held_out[:300].decode(errors="ignore")
     result = decentra("generate", str(folder), "--num-tokens", "4", "--", prompt)
     assert result.code == 0, result.err
     assert "the experts of anna" in result.err

@@ -21,7 +21,7 @@ from decentra.auth.credentials import (
     sign_manifest,
     sign_statement,
     sign_token,
-    verify_signed,
+    verify_bytes,
 )
 from decentra.auth.keys import SIGNATURE_BYTES, Keypair
 from decentra.config import Manifest
@@ -60,7 +60,7 @@ def trust_with_revoked(revoked_id: str) -> TrustChain:
 @given(st.binary(max_size=200), st.sampled_from(["offer", "hello"]), st.integers(0, 1 << 40))
 def test_signed_bytes_verify(body: bytes, kind: str, expires_at_s: int) -> None:
     signed = sign_bytes(ALICE, kind, RUN, body, not_after_s=expires_at_s)
-    statement = verify_signed(signed, kind, RUN, ALICE.peer_id)
+    statement = verify_bytes(signed, kind, RUN, ALICE.peer_id)
     assert statement.body == body
     assert statement.signer == ALICE.public
     assert statement.not_after_s == expires_at_s
@@ -99,14 +99,14 @@ FORGED_STATEMENTS = {
 def test_a_forged_statement_is_refused(forgery: str) -> None:
     signed, reason = FORGED_STATEMENTS[forgery]
     with pytest.raises(Refused, match=reason):
-        verify_signed(signed, "offer", RUN, ALICE.peer_id)
+        verify_bytes(signed, "offer", RUN, ALICE.peer_id)
 
 
 def test_the_signature_covers_the_purpose() -> None:
     statement = pb.SignedStatement.FromString(sign_bytes(ALICE, "verdict", RUN, b"body"))
     statement.purpose = f"offer/{RUN}"
     with pytest.raises(Refused, match="the signature"):
-        verify_signed(dump(statement), "offer", RUN, signer=None)
+        verify_bytes(dump(statement), "offer", RUN, signer=None)
 
 
 @given(st.data())
@@ -116,7 +116,7 @@ def test_one_changed_byte_never_verifies_as_other_content(data: st.DataObject) -
     index = data.draw(st.integers(0, len(damaged) - 1))
     damaged[index] ^= data.draw(st.integers(1, 255))
     try:
-        statement = verify_signed(bytes(damaged), "offer", RUN, ALICE.public)
+        statement = verify_bytes(bytes(damaged), "offer", RUN, ALICE.public)
     except Refused:
         return
     # At most, a changed protobuf tag has turned a field into an unknown one.
@@ -125,14 +125,14 @@ def test_one_changed_byte_never_verifies_as_other_content(data: st.DataObject) -
 
 
 def test_a_hello_is_valid_only_for_its_signer_and_for_a_few_minutes() -> None:
-    hello = Hello(ALICE.peer_id, "p", Role.TRAINER, "alice", position=3, line="ab")
+    hello = Hello(ALICE.peer_id, "p", Role.TRAINER, "alice", position=3, entry_hash="ab")
     signed = sign_statement(ALICE, RUN, hello, NOW_S + 60)
-    assert TRUST.open(Hello, signed, ALICE.peer_id, NOW_S) == (hello, ALICE.peer_id)
+    assert TRUST.verify(Hello, signed, ALICE.peer_id, NOW_S) == (hello, ALICE.peer_id)
     with pytest.raises(Refused):
-        TRUST.open(Hello, signed, MALLORY.peer_id, NOW_S)
+        TRUST.verify(Hello, signed, MALLORY.peer_id, NOW_S)
     for now_s in (NOW_S + 120, NOW_S - YEAR_S):
         with pytest.raises(Refused):
-            TRUST.open(Hello, signed, ALICE.peer_id, now_s)
+            TRUST.verify(Hello, signed, ALICE.peer_id, now_s)
 
 
 # ---------------------------------------------------------------- credentials
@@ -215,7 +215,7 @@ def stop_command(signer: Keypair, expires_at_s: float) -> bytes:
 
 
 def test_a_fresh_command_of_the_run_key_is_accepted() -> None:
-    command, _ = TRUST.open(Command, stop_command(RUN_KEY, NOW_S + 60), RUN_KEY.public, NOW_S)
+    command, _ = TRUST.verify(Command, stop_command(RUN_KEY, NOW_S + 60), RUN_KEY.public, NOW_S)
     assert command.argument == "enough"
 
 
@@ -232,7 +232,7 @@ INVALID_COMMANDS = {
 def test_an_invalid_command_is_refused(case: str) -> None:
     signed, reason = INVALID_COMMANDS[case]
     with pytest.raises(Refused, match=reason):
-        TRUST.open(Command, signed, RUN_KEY.public, NOW_S)
+        TRUST.verify(Command, signed, RUN_KEY.public, NOW_S)
 
 
 # ---------------------------------------------------------------- tokens

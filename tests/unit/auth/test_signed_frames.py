@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from decentra.auth.keys import Keypair
 from decentra.averaging.frames import (
-    frames,
+    pack_frames,
     parse_peer_frame,
     parse_service_frame,
     sign_entry,
@@ -46,13 +46,13 @@ def chained_entries(num_entries: int) -> list[bytes]:
 
 def test_the_messages_of_a_peer_round_trip() -> None:
     messages = [
-        UpdateReport(FRAGMENT, reason="no room"),
+        UpdateReport(FRAGMENT, error="no room"),
         WitnessReport(FRAGMENT, Digest("s"), Digest("u"), Digest("w")),
         ReducerComplaint(MALLORY.peer_id, "too slow"),
         Heartbeat(7, Counters(loss=2.5)),
         Goodbye("Ctrl-C"),
     ]
-    (frame,) = frames(messages)
+    (frame,) = pack_frames(messages)
     assert parse_peer_frame(frame, ALICE.peer_id) == messages
 
 
@@ -61,7 +61,7 @@ def test_the_last_signature_covers_all_entries_of_a_frame() -> None:
     first, second, last = chained_entries(3)
     signed = (BLANK_SIGNATURE + first, BLANK_SIGNATURE + second, sign_entry(SERVICE_KEY, RUN, last))
     messages = [log.Head(7, Digest("d"), ()), log.SignedEntries(signed), SwarmView(), Plan("7")]
-    (frame,) = frames(messages)
+    (frame,) = pack_frames(messages)
     assert parse_service_frame(frame, RUN, SERVICE_KEY.public) == messages
     for run, public_key in ((RUN, MALLORY.public), (OTHER_RUN, SERVICE_KEY.public)):
         with pytest.raises(IntegrityError, match="not signed by the run's averaging service"):
@@ -88,7 +88,7 @@ def test_arbitrary_bytes_raise_only_integrity_errors(data: bytes) -> None:
 
 def test_many_entries_are_split_over_several_frames() -> None:
     signed = tuple(sign_entry(SERVICE_KEY, RUN, entry) for entry in chained_entries(40))
-    sent = list(frames([log.SignedEntries(signed), Plan("7")], max_bytes=3 * len(signed[-1])))
+    sent = list(pack_frames([log.SignedEntries(signed), Plan("7")], max_bytes=3 * len(signed[-1])))
     assert len(sent) > 10
 
     messages = []

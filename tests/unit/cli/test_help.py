@@ -7,10 +7,10 @@ import sys
 from typing import Any
 
 import pytest
-from cli_world import decentra
 
 from decentra.cli.help import GROUPS
-from tests.unit.cli_lines import cli, problem_of
+from tests.e2e.in_process import decentra
+from tests.unit.cli_lines import find_problem, root_command
 
 HEAVY_MODULES = ("torch", "hivemind", "grpc", "sympy", "matplotlib", "uvloop", "cryptography")
 LIST_HEAVY_IMPORTS = f"""
@@ -27,7 +27,7 @@ def visible_commands() -> dict[str, Any]:
     """Returns the commands by their full name, such as "model merge"."""
     # Some versions of Typer bring their own copy of Click, so this cannot test for classes.
     commands = {}
-    for name, command in cli().commands.items():
+    for name, command in root_command().commands.items():
         if hasattr(command, "commands"):
             for subname, subcommand in command.commands.items():
                 commands[f"{name} {subname}"] = subcommand
@@ -72,7 +72,7 @@ def test_every_command_is_in_one_group_and_six_come_first() -> None:
     for group in GROUPS.values():
         for row in group:
             listed += row.split(", ")
-    visible = [name for name, command in cli().commands.items() if not command.hidden]
+    visible = [name for name, command in root_command().commands.items() if not command.hidden]
     assert sorted(listed) == sorted(visible)
     assert len(GROUPS["Start here"]) == 6
 
@@ -97,7 +97,7 @@ def test_the_documented_commands_exist() -> None:
         assert f"model {name}" in COMMANDS
     for name in ("upcycle", "merge", "soup", "slice", "add-expert", "forget"):
         assert f"model {name}" in COMMANDS
-    assert len(cli().commands) <= 20
+    assert len(root_command().commands) <= 20
 
 
 @pytest.mark.parametrize("name", [name for name in NAMES if "Example:" in COMMANDS[name].help])
@@ -105,7 +105,7 @@ def test_the_examples_in_the_help_are_valid(name: str) -> None:
     _, _, example = COMMANDS[name].help.partition("Example:")
     command_line = " ".join(example.split())
     assert command_line.startswith(f"decentra {name} ")
-    assert problem_of(command_line) is None
+    assert find_problem(command_line) is None
 
 
 @pytest.mark.parametrize("name", NAMES)

@@ -35,7 +35,7 @@ def test_more_peers_get_smaller_batches_unless_the_size_is_set(
 
 def test_a_slower_uplink_gets_rarer_rounds(default: Manifest, tmp_path: Path) -> None:
     slow = init(tmp_path, "--peers", "2", "--upload", "1mbit")
-    assert (slow.rounds.every_s or 0) > 5 * (default.rounds.every_s or 1)
+    assert (slow.rounds.min_interval_s or 0) > 5 * (default.rounds.min_interval_s or 1)
 
 
 def test_a_faster_uplink_gets_a_dense_codec(default: Manifest, tmp_path: Path) -> None:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from decentra.compression.decoded import Decoded
+from decentra.compression.decoded import DecodedPacket
 from decentra.compression.packet import decode_packet, encode_packet
 from decentra.fragments.layout import Fragment, build_layout
-from decentra.fragments.raw import float_view
+from decentra.fragments.vectors import as_bytes
 
 torch.set_num_threads(1)
 
@@ -44,9 +44,9 @@ def vector(num_elements: int, seed: int, scale: float = 1.0) -> Tensor:
     return torch.randn(num_elements, generator=generator) * scale
 
 
-def through_packet(fragment: Fragment, values_N: Tensor, codec_name: str) -> Decoded:
+def through_packet(fragment: Fragment, values_N: Tensor, codec_name: str) -> DecodedPacket:
     return decode_packet(encode_packet(fragment, values_N, codec_name), fragment)
 
 
 def same_bits(first_N: Tensor, second_N: Tensor) -> bool:
-    return float_view(first_N) == float_view(second_N)
+    return as_bytes(first_N) == as_bytes(second_N)

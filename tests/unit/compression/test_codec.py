@@ -12,7 +12,7 @@ from torch import Tensor
 
 from decentra.compression.codec import CODECS, codec_by_code
 from decentra.compression.codec.block import BLOCK_ELEMENTS, BlockCodec, QuantizedValues
-from decentra.compression.decoded import Decoded
+from decentra.compression.decoded import DecodedPacket
 from decentra.errors import RejectedPayload
 from tests.unit.compression.helpers import CODEC_NAMES, DENSE_NAMES, same_bits, vector
 
@@ -24,7 +24,7 @@ finite_floats = st.floats(width=32, allow_nan=False, allow_infinity=False)
 
 def as_tensor(values: object) -> Tensor:
     assert isinstance(values, Tensor | QuantizedValues)
-    return Decoded(values.numel(), segments=((0, values),)).dense()
+    return DecodedPacket(values.numel(), segments=((0, values),)).dense()
 
 
 def round_trip(codec_name: str, values_N: Tensor) -> Tensor:

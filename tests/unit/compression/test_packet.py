@@ -13,7 +13,7 @@ from torch import Tensor
 from decentra.compression.codec.support import CHUNK_ELEMENTS
 from decentra.compression.packet import decode_packet, encode_packet, max_packet_bytes
 from decentra.errors import RejectedPayload, TrainingError
-from decentra.fragments.flatten import scatter
+from decentra.fragments.flatten import slot_views
 from decentra.fragments.layout import Fragment, build_layout
 from tests.unit.compression.helpers import (
     CODEC_NAMES,
@@ -101,8 +101,8 @@ def test_a_sparse_packet_keeps_small_tensors_and_the_largest_of_each_chunk(codec
     packet = make_packet(codec_name, LARGE)
     assert len(packet) <= max_packet_bytes(LARGE, codec_name)
     kept_per_chunk = int(codec_name.removeprefix("topk"))
-    decoded_tensors = dict(scatter(decode_packet(packet, LARGE).dense(), LARGE))
-    for slot, sent in scatter(values_of(LARGE), LARGE):
+    decoded_tensors = dict(slot_views(decode_packet(packet, LARGE).dense(), LARGE))
+    for slot, sent in slot_views(values_of(LARGE), LARGE):
         decoded = decoded_tensors[slot]
         if slot.size < CHUNK_ELEMENTS:
             assert torch.allclose(sent, decoded, atol=MAX_ERROR["int8"])
@@ -115,7 +115,7 @@ def test_a_sparse_packet_keeps_small_tensors_and_the_largest_of_each_chunk(codec
 @pytest.mark.parametrize("codec_name", CODEC_NAMES)
 def test_cutting_and_adding_a_decoded_packet_agree_with_its_dense_form(codec_name: str) -> None:
     decoded = decode_packet(make_packet(codec_name, LARGE), LARGE)
-    parts = decoded.cut([(slot.offset, slot.size) for slot in LARGE.slots])
+    parts = decoded.split([(slot.offset, slot.size) for slot in LARGE.slots])
     assert same_bits(torch.cat([part.dense() for part in parts]), decoded.dense())
     total_N = torch.zeros(LARGE.num_elements)
     decoded.add_to(total_N, 0.5)

@@ -17,9 +17,9 @@ from decentra.compression.codec.support import (
     encode_support,
     max_support_bytes,
 )
-from decentra.compression.codec.topk import top_rows
+from decentra.compression.codec.topk import top_k_columns
 from decentra.errors import RejectedPayload
-from decentra.fragments.raw import Floats, Ints, Spans
+from decentra.fragments.vectors import Floats, Ints, Spans
 from tests.unit.compression.helpers import vector
 
 NUM_CHUNKS = 500
@@ -97,7 +97,7 @@ def test_a_clustered_support_costs_less_than_a_uniform_one() -> None:
 def test_the_largest_magnitudes_are_kept_even_among_ties(k: int, seed: int, bound: int) -> None:
     generator = torch.Generator().manual_seed(seed)
     values_MC = torch.randint(-bound, bound, (300, 40), generator=generator).float()
-    columns_Mk = torch.from_numpy(top_rows(values_MC.numpy(), k)).view(300, k)
+    columns_Mk = torch.from_numpy(top_k_columns(values_MC.numpy(), k)).view(300, k)
     assert (columns_Mk.diff(dim=1) > 0).all()
     kept_Mk = values_MC.abs().gather(1, columns_Mk).sort(dim=1).values
     largest_Mk = values_MC.abs().sort(dim=1).values[:, -k:]

@@ -10,10 +10,10 @@ import pytest
 
 from decentra.config import DataSpec
 from decentra.data.domains import (
-    differing_held_out,
-    embedded_domain,
-    embedded_domains,
+    embedded_domain_names,
+    find_differing_domains,
     held_out_digests,
+    read_embedded_domain,
 )
 from decentra.errors import DataError
 from decentra.ids import Digest, digest_of
@@ -23,7 +23,7 @@ SPEC = DataSpec()
 
 @pytest.mark.parametrize("name", SPEC.domains)
 def test_each_default_domain_is_text_of_the_requested_size(name: str) -> None:
-    domain = embedded_domain(name, SPEC)
+    domain = read_embedded_domain(name, SPEC)
     assert len(domain.train) == SPEC.bytes_per_domain - SPEC.held_out_bytes
     assert len(domain.held_out) == SPEC.held_out_bytes
     assert b"\0" not in domain.train + domain.held_out
@@ -32,7 +32,7 @@ def test_each_default_domain_is_text_of_the_requested_size(name: str) -> None:
 
 
 def test_domains_differ_and_look_like_their_names() -> None:
-    texts = {name: embedded_domain(name, SPEC).train for name in embedded_domains()}
+    texts = {name: read_embedded_domain(name, SPEC).train for name in embedded_domain_names()}
     assert len(set(texts.values())) == len(SPEC.domains) == 4
     assert texts["code"].count(b"def ") > 300
     assert texts["headers"].count(b"#include") > 300
@@ -41,8 +41,8 @@ def test_domains_differ_and_look_like_their_names() -> None:
 
 
 def test_a_smaller_domain_is_a_prefix_of_a_larger_one() -> None:
-    small = embedded_domain("code", DataSpec(bytes_per_domain=50_000, held_out_bytes=1024))
-    assert embedded_domain("code", SPEC).train.startswith(small.train + small.held_out)
+    small = read_embedded_domain("code", DataSpec(bytes_per_domain=50_000, held_out_bytes=1024))
+    assert read_embedded_domain("code", SPEC).train.startswith(small.train + small.held_out)
 
 
 def test_another_process_reads_the_same_bytes() -> None:
@@ -57,16 +57,16 @@ def test_another_process_reads_the_same_bytes() -> None:
 
 def test_a_domain_is_read_quickly() -> None:
     start_s = time.process_time()
-    embedded_domain("headers", DataSpec(held_out_bytes=2000))  # not yet cached
+    read_embedded_domain("headers", DataSpec(held_out_bytes=2000))  # not yet cached
     assert time.process_time() - start_s < 5.0
 
 
 def test_digests_cover_only_embedded_domains_and_reveal_differences() -> None:
     digests = held_out_digests(DataSpec(domains=("code", "our-recipes")))
-    assert digests == {"code": digest_of(embedded_domain("code", SPEC).held_out)}
-    assert differing_held_out(DataSpec(held_out=digests)) == ()
+    assert digests == {"code": digest_of(read_embedded_domain("code", SPEC).held_out)}
+    assert find_differing_domains(DataSpec(held_out=digests)) == ()
     with_wrong_math = digests | {"math": Digest("0" * 64)}
-    assert differing_held_out(DataSpec(held_out=with_wrong_math)) == ("math",)
+    assert find_differing_domains(DataSpec(held_out=with_wrong_math)) == ("math",)
 
 
 @pytest.mark.parametrize(
@@ -79,4 +79,4 @@ def test_digests_cover_only_embedded_domains_and_reveal_differences() -> None:
 )
 def test_a_domain_that_cannot_be_read_is_refused(name: str, spec: DataSpec, message: str) -> None:
     with pytest.raises(DataError, match=message):
-        embedded_domain(name, spec)
+        read_embedded_domain(name, spec)

@@ -13,11 +13,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decentra.data import tokens
-from decentra.data.tokens import BYTES, FileTokenizer, check_vocabulary, load_tokenizer, tensor_of
-from decentra.data.windows import WindowSource
+from decentra.data.tokens import (
+    BYTE_TOKENIZER,
+    FileTokenizer,
+    check_vocabulary,
+    load_tokenizer,
+    tokens_to_tensor,
+)
+from decentra.data.windows import WindowSampler
 from decentra.errors import ConfigError, IntegrityError
 from decentra.ids import Digest
-from tests.unit.tokenizer import TEXT, saved, train_tokenizer
+from tests.unit.tokenizer import TEXT, save_tokenizer, train_tokenizer
 
 BPE = FileTokenizer(train_tokenizer().encode())
 
@@ -25,13 +31,13 @@ BPE = FileTokenizer(train_tokenizer().encode())
 @given(st.text(max_size=200))
 def test_decoding_inverts_encoding(text: str) -> None:
     data = text.encode()
-    assert BYTES.decode(tensor_of(BYTES.encode(data)).tolist()) == text
-    assert BPE.decode(tensor_of(BPE.encode(data)).tolist()) == text
+    assert BYTE_TOKENIZER.decode(tokens_to_tensor(BYTE_TOKENIZER.encode(data)).tolist()) == text
+    assert BPE.decode(tokens_to_tensor(BPE.encode(data)).tolist()) == text
 
 
 def test_a_long_text_is_split_between_lines_or_characters() -> None:
     for text in (TEXT * 3000, "\u00fc" * 100_001, "x" * 70_000):
-        assert BPE.decode(tensor_of(BPE.encode(text.encode())).tolist()) == text
+        assert BPE.decode(tokens_to_tensor(BPE.encode(text.encode())).tolist()) == text
 
 
 def test_a_special_token_is_one_token() -> None:
@@ -39,7 +45,7 @@ def test_a_special_token_is_one_token() -> None:
 
 
 def test_a_file_that_is_not_the_expected_tokenizer_is_refused(tmp_path: Path) -> None:
-    path = saved(tmp_path / "tokenizer.json")
+    path = save_tokenizer(tmp_path / "tokenizer.json")
     assert load_tokenizer(path, BPE.digest).num_tokens == 320
     with pytest.raises(IntegrityError, match="this model was trained with"):
         load_tokenizer(path, Digest("0" * 64))
@@ -58,13 +64,13 @@ def test_a_tokenizer_must_fit_the_vocabulary_of_the_model() -> None:
     with pytest.raises(ConfigError, match="320 tokens, the model 300"):
         check_vocabulary(BPE, 300, "here")
     with pytest.raises(ConfigError, match=r"no tokenizer\.json is with it"):
-        check_vocabulary(BYTES, 151_936, "here")
+        check_vocabulary(BYTE_TOKENIZER, 151_936, "here")
 
 
 def test_bytes_and_token_ids_give_the_same_windows() -> None:
     token_ids = np.frombuffer(TEXT.encode(), dtype=np.uint8).astype(np.int32)
-    from_bytes = WindowSource([TEXT.encode()], 8, 0, "p")
-    from_ids = WindowSource([token_ids], 8, 0, "p")
+    from_bytes = WindowSampler([TEXT.encode()], 8, 0, "p")
+    from_ids = WindowSampler([token_ids], 8, 0, "p")
     assert torch.equal(from_bytes.next_batch(16), from_ids.next_batch(16))
 
 

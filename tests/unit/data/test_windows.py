@@ -10,8 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from decentra.config import DataSpec, Manifest, ModelSize, ModelSpec, PeerConfig
-from decentra.data.domains import embedded_domain
-from decentra.data.windows import WindowSource, source_for
+from decentra.data.domains import read_embedded_domain
+from decentra.data.windows import WindowSampler, make_window_sampler
 from decentra.errors import ConfigError, DataError
 from decentra.ids import PeerId
 
@@ -20,8 +20,8 @@ SHARED_TEXT = bytes(range(100, 200))
 PEER_ID = PeerId("12D3KooWtest")
 
 
-def own_source(seed: int = 0, peer: str = "p") -> WindowSource:
-    return WindowSource([OWN_TEXT], 8, seed, peer)
+def own_source(seed: int = 0, peer: str = "p") -> WindowSampler:
+    return WindowSampler([OWN_TEXT], 8, seed, peer)
 
 
 @settings(max_examples=50)
@@ -41,8 +41,8 @@ def test_windows_are_pieces_of_the_texts_and_independent_of_batching(
 ) -> None:
     texts.append(b"long enough")
 
-    def source() -> WindowSource:
-        return WindowSource(texts, 4, seed, "peer", [common], fraction)
+    def source() -> WindowSampler:
+        return WindowSampler(texts, 4, seed, "peer", [common], fraction)
 
     batched = source()
     windows = torch.cat([batched.next_batch(size) for size in sizes])
@@ -65,7 +65,7 @@ def test_the_order_is_the_same_in_every_version() -> None:
 
 
 def test_every_start_is_drawn_evenly_over_texts_of_different_length() -> None:
-    source = WindowSource([bytes(range(10)), bytes(range(50, 80))], 4, 0, "p")
+    source = WindowSampler([bytes(range(10)), bytes(range(50, 80))], 4, 0, "p")
     starts = source.next_batch(6400)[:, 0]
     counts = torch.bincount(starts, minlength=80)
     possible = [*range(6), *range(50, 76)]  # 32 starts, 200 draws each
@@ -75,22 +75,22 @@ def test_every_start_is_drawn_evenly_over_texts_of_different_length() -> None:
 
 @pytest.mark.parametrize(("fraction", "tolerance"), [(0.0, 0.0), (0.3, 0.03), (1.0, 0.0)])
 def test_the_shared_fraction_is_kept(fraction: float, tolerance: float) -> None:
-    windows = WindowSource([OWN_TEXT], 8, 0, "p", [SHARED_TEXT], fraction).next_batch(4000)
+    windows = WindowSampler([OWN_TEXT], 8, 0, "p", [SHARED_TEXT], fraction).next_batch(4000)
     measured = (windows[:, 0] >= SHARED_TEXT[0]).double().mean().item()
     assert measured == pytest.approx(fraction, abs=tolerance)
 
 
 def test_texts_without_room_for_a_window_are_refused() -> None:
     with pytest.raises(DataError, match=r"9 tokens.*longest text has 8"):
-        WindowSource([b"12345678", b"abc"], 8, 0, "p")
+        WindowSampler([b"12345678", b"abc"], 8, 0, "p")
     with pytest.raises(DataError, match="common text"):
-        WindowSource([OWN_TEXT], 8, 0, "p", [b"short"], 0.5)
+        WindowSampler([OWN_TEXT], 8, 0, "p", [b"short"], 0.5)
 
 
 # ---------------------------------------------------------------- source_for
 
 
-def fraction_from(source: WindowSource, text: bytes) -> float:
+def fraction_from(source: WindowSampler, text: bytes) -> float:
     """Returns the fraction of the next windows that occur in a text."""
     windows = source.next_batch(60).tolist()
     return sum(bytes(window) in text for window in windows) / len(windows)
@@ -98,8 +98,8 @@ def fraction_from(source: WindowSource, text: bytes) -> float:
 
 def test_by_default_a_peer_trains_on_all_domains_and_never_on_held_out_text() -> None:
     manifest = Manifest(name="run")
-    domains = [embedded_domain(name, manifest.data) for name in manifest.data.domains]
-    source = source_for(manifest, PeerConfig(), PEER_ID)
+    domains = [read_embedded_domain(name, manifest.data) for name in manifest.data.domains]
+    source = make_window_sampler(manifest, PeerConfig(), PEER_ID)
     windows = [bytes(window) for window in source.next_batch(60).tolist()]
     assert len(windows[0]) == 129
     for window in windows:
@@ -110,10 +110,10 @@ def test_by_default_a_peer_trains_on_all_domains_and_never_on_held_out_text() ->
 
 def test_one_domain_is_mixed_with_the_shared_fraction() -> None:
     manifest = Manifest(name="run")
-    code = embedded_domain("code", manifest.data).train
-    unmixed = source_for(manifest, PeerConfig(domain="code", shared_fraction=0.0), PEER_ID)
+    code = read_embedded_domain("code", manifest.data).train
+    unmixed = make_window_sampler(manifest, PeerConfig(domain="code", shared_fraction=0.0), PEER_ID)
     assert fraction_from(unmixed, code) == 1.0
-    mixed = source_for(manifest, PeerConfig(domain="code"), PEER_ID)
+    mixed = make_window_sampler(manifest, PeerConfig(domain="code"), PEER_ID)
     assert 0.6 < fraction_from(mixed, code) < 0.95  # expected: 0.7 + 0.3 / 4
 
 
@@ -121,9 +121,11 @@ def test_own_files_are_mixed_with_shared_text_if_the_run_has_any(tmp_path: Path)
     text = b"to be or not to be, " * 50
     (tmp_path / "mine.txt").write_bytes(text)
     config = PeerConfig(data=(str(tmp_path),))
-    assert 0.5 < fraction_from(source_for(Manifest(name="run"), config, PEER_ID), text) < 0.9
+    assert (
+        0.5 < fraction_from(make_window_sampler(Manifest(name="run"), config, PEER_ID), text) < 0.9
+    )
     custom_run = Manifest(name="run", data=DataSpec(domains=("hamlet",)))
-    assert fraction_from(source_for(custom_run, config, PEER_ID), text) == 1.0
+    assert fraction_from(make_window_sampler(custom_run, config, PEER_ID), text) == 1.0
 
 
 def test_contradicting_settings_are_refused(tmp_path: Path) -> None:
@@ -142,4 +144,4 @@ def test_contradicting_settings_are_refused(tmp_path: Path) -> None:
     ]
     for manifest, config, message in cases:
         with pytest.raises((ConfigError, DataError), match=message):
-            source_for(manifest, config, PEER_ID)
+            make_window_sampler(manifest, config, PEER_ID)

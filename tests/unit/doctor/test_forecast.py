@@ -14,9 +14,16 @@ from decentra.config import (
     RunKind,
     TrainSpec,
 )
-from decentra.doctor.forecast import Memory, Workload, describe_memory, fit, needs, rate_warning
+from decentra.doctor.forecast import (
+    Memory,
+    Workload,
+    describe_memory,
+    fit_to_memory,
+    forecast_resources,
+    lr_warning,
+)
 from decentra.errors import ConfigError
-from tests.bench.lab import described
+from tests.bench.lab import describe_run
 
 WORKLOAD = Workload(num_experts=1, step_tokens=256)
 
@@ -24,13 +31,13 @@ WORKLOAD = Workload(num_experts=1, step_tokens=256)
 def test_a_peer_with_fewer_experts_needs_less_memory_and_upload() -> None:
     draft = Manifest(
         name="a",
-        rounds=RoundSpec(every_s=10.0),
+        rounds=RoundSpec(min_interval_s=10.0),
         placement=PlacementSpec(experts_per_peer=8),
     )
-    manifest, _ = described(draft)
+    manifest, _ = describe_run(draft)
     smaller_shares = manifest.model_copy(update={"placement": PlacementSpec(experts_per_peer=4)})
-    full = needs(manifest)
-    half = needs(smaller_shares)
+    full = forecast_resources(manifest)
+    half = forecast_resources(smaller_shares)
     assert half["memory_bytes"] < full["memory_bytes"]
     assert half["up_bytes_per_round"] < full["up_bytes_per_round"]
     assert half["up_mb_per_hour"] == pytest.approx(half["up_bytes_per_round"] * 360 / 1e6)
@@ -51,7 +58,7 @@ def adapter_run(num_parameters: int) -> Manifest:
 def test_a_model_gets_as_many_bits_as_fit(free_gib: int, bits: int) -> None:
     manifest = adapter_run(10**9)
     free = Memory(0, free_gib << 30)
-    workload = fit(manifest, WORKLOAD, free, None)
+    workload = fit_to_memory(manifest, WORKLOAD, free, None)
     assert workload.bits == bits
     assert f"in {bits} bits, a peer needs" in describe_memory(manifest, workload, free)
 
@@ -59,15 +66,15 @@ def test_a_model_gets_as_many_bits_as_fit(free_gib: int, bits: int) -> None:
 def test_a_model_that_does_not_fit_is_refused_unless_bits_are_asked_for() -> None:
     manifest = adapter_run(10**12)
     free = Memory(0, 3 << 30)
-    assert fit(manifest, WORKLOAD, free, 16).bits == 16
+    assert fit_to_memory(manifest, WORKLOAD, free, 16).bits == 16
     with pytest.raises(ConfigError, match="more memory"):
-        fit(manifest, WORKLOAD, free, None)
+        fit_to_memory(manifest, WORKLOAD, free, None)
 
 
 def test_a_learning_rate_that_is_too_high_for_a_pretrained_model_gives_a_warning() -> None:
     def warning(lr: float, *, is_pretrained: bool) -> str:
         model = ModelSpec(is_pretrained=is_pretrained, size=ModelSize(hidden_size=512))
-        return rate_warning(Manifest(name="a", model=model, train=TrainSpec(lr=lr)))
+        return lr_warning(Manifest(name="a", model=model, train=TrainSpec(lr=lr)))
 
     assert warning(1e-3, is_pretrained=False) == ""
     assert "2e-5" in warning(1e-3, is_pretrained=True)

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from decentra.errors import ConfigError
-from decentra.fragments.flatten import gather, scatter, view_of
+from decentra.fragments.flatten import flatten, rows_of_slot, slot_views
 from decentra.fragments.layout import MIN_ELEMENTS, build_layout
 from tests.unit.compression.helpers import small_fragment, vector
 
@@ -25,7 +25,7 @@ def make_parameters() -> dict[str, torch.Tensor]:
 
 def test_gather_copies_the_parameters_in_the_order_of_the_layout() -> None:
     parameters = make_parameters()
-    flat_N = gather(parameters, FRAGMENT)
+    flat_N = flatten(parameters, FRAGMENT)
     assert flat_N.dtype == torch.float32
     assert not flat_N.requires_grad
     assert flat_N[:3].tolist() == [1.0, 2.0, 3.0]
@@ -37,8 +37,8 @@ def test_gather_copies_the_parameters_in_the_order_of_the_layout() -> None:
 
 def test_scatter_returns_views_in_the_shapes_of_the_parameters() -> None:
     parameters = make_parameters()
-    flat_N = gather(parameters, FRAGMENT)
-    views = {slot.name: view for slot, view in scatter(flat_N, FRAGMENT)}
+    flat_N = flatten(parameters, FRAGMENT)
+    views = {slot.name: view for slot, view in slot_views(flat_N, FRAGMENT)}
     shapes = {name: tuple(view.shape) for name, view in views.items()}
     assert shapes == {slot.name: slot.shape for slot in FRAGMENT.slots}
     assert torch.equal(views["b.weight"], parameters["b.weight"])
@@ -56,22 +56,22 @@ def test_a_matrix_that_spans_several_fragments_survives_the_round_trip() -> None
 
     restored = {name: torch.zeros_like(values) for name, values in parameters.items()}
     for fragment in layout.fragments:
-        for slot, values in scatter(gather(parameters, fragment), fragment):
-            view_of(restored[slot.name], slot).add_(values)
+        for slot, values in slot_views(flatten(parameters, fragment), fragment):
+            rows_of_slot(restored[slot.name], slot).add_(values)
     for name, values in parameters.items():
         assert torch.equal(restored[name], values)
 
     with pytest.raises(ConfigError, match="table"):
-        gather(parameters | {"table": parameters["table"][1:]}, layout.fragments[0])
+        flatten(parameters | {"table": parameters["table"][1:]}, layout.fragments[0])
 
 
 def test_a_missing_parameter_is_named() -> None:
     parameters = make_parameters()
     del parameters["d.scalar"]
     with pytest.raises(ConfigError, match=r"d\.scalar"):
-        gather(parameters, FRAGMENT)
+        flatten(parameters, FRAGMENT)
 
 
 def test_a_wrong_shape_is_named() -> None:
     with pytest.raises(ConfigError, match=r"\(10, 13\).*\(13, 10\)"):
-        gather(make_parameters() | {"b.weight": torch.zeros(13, 10)}, FRAGMENT)
+        flatten(make_parameters() | {"b.weight": torch.zeros(13, 10)}, FRAGMENT)

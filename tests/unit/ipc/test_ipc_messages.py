@@ -16,7 +16,12 @@ from decentra.ipc.shared_memory import create_memory
 from decentra.ipc.sidecar import SidecarProcess
 
 REPORT = messages.StepReport(
-    num_steps=3, num_tokens=96, expert_tokens={0: 40}, loss=1.5, shared_loss=None, first_loss=2.0
+    num_steps=3,
+    num_tokens=96,
+    expert_tokens={0: 40},
+    loss=1.5,
+    held_out_loss=None,
+    initial_held_out_loss=2.0,
 )
 LAYOUT = build_layout([("table", (300_000, 4)), ("scale", ())])
 
@@ -47,7 +52,9 @@ def test_a_sidecars_message_survives_the_round_trip(message: messages.SidecarMes
 
 
 def test_a_diverged_loss_does_not_break_the_conversation() -> None:
-    report = messages.StepReport(1, 1, {}, loss=math.inf, shared_loss=None, first_loss=None)
+    report = messages.StepReport(
+        1, 1, {}, loss=math.inf, held_out_loss=None, initial_held_out_loss=None
+    )
     assert messages.decode_trainer_message(messages.encode_line(report)) == report
 
 

@@ -8,10 +8,10 @@ import pytest
 import safetensors.torch
 import torch
 
-from decentra.data.windows import WindowSource
+from decentra.data.windows import WindowSampler
 from decentra.errors import DataError
 from decentra.models.building import read_tensor
-from decentra.models.ensemble import COMMON, PEERS, Ensemble, whole_in
+from decentra.models.ensemble import COMMON, PERSONALISED_FOLDER, Ensemble, load_ensemble
 from decentra.models.evaluate import evaluate
 from tests.training import train
 from tests.unit.tiny import copy_state, tiny_model
@@ -28,7 +28,7 @@ def ensemble() -> Ensemble:
     differences = {}
     for peer, text in TEXTS.items():
         own = tiny_model()
-        train(own, WindowSource([text], 16, 0, peer), 40, lr=0.01, batch_size=2)
+        train(own, WindowSampler([text], 16, 0, peer), 40, lr=0.01, batch_size=2)
         differences[peer] = {name: value - common[name] for name, value in copy_state(own).items()}
     return Ensemble(model, 16, differences)
 
@@ -51,12 +51,14 @@ def test_one_token_selects_the_common_weights(ensemble: Ensemble) -> None:
 
 def test_an_ensemble_is_loaded_from_the_files_of_its_peers(tmp_path: Path) -> None:
     model = tiny_model()
-    assert whole_in(tmp_path, model, 16) is None
-    (tmp_path / PEERS).mkdir()
+    assert load_ensemble(tmp_path, model, 16) is None
+    (tmp_path / PERSONALISED_FOLDER).mkdir()
     common = read_tensor(model, EXPERT).clone()
     added = torch.ones_like(common)
-    safetensors.torch.save_file({EXPERT: added}, tmp_path / PEERS / "anna.safetensors")
-    ensemble = whole_in(tmp_path, model, 16)
+    safetensors.torch.save_file(
+        {EXPERT: added}, tmp_path / PERSONALISED_FOLDER / "anna.safetensors"
+    )
+    ensemble = load_ensemble(tmp_path, model, 16)
     assert ensemble is not None
     assert read_tensor(ensemble.use("anna"), EXPERT).equal(common + added)
     assert read_tensor(ensemble.use(COMMON), EXPERT).equal(common)

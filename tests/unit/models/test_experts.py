@@ -15,13 +15,13 @@ from torch import Tensor
 from transformers import AutoModelForCausalLM
 
 from decentra.errors import IntegrityError
-from decentra.hf.pretrained import without_values
+from decentra.hf.pretrained import build_skeleton
 from decentra.models import adapters
 from decentra.models.building import build_empty, load_tensors, replace_experts
-from decentra.models.checkpoints import ModelFiles, write_model
-from decentra.models.experts import projections_of, unfreeze_experts
-from decentra.models.frozen import FrozenMatrix, Storage
-from tests.unit.mixtures import FAMILIES, mixture
+from decentra.models.checkpoints import CheckpointReader, write_model
+from decentra.models.experts import named_projections, unfreeze_experts
+from decentra.models.frozen import FrozenMatrix, FrozenStorage
+from tests.unit.mixtures import FAMILIES, save_mixture
 
 TOKENS_BT = torch.randint(1, 300, (2, 12), generator=torch.Generator().manual_seed(0))
 CPU = torch.device("cpu")
@@ -33,15 +33,17 @@ def logits(model: Any) -> Tensor:
 
 
 def load(folder: Path, bits: int = 32) -> Any:
-    with ModelFiles(folder) as files:
-        model = build_empty(files.config, Storage(bits))
+    with CheckpointReader(folder) as files:
+        model = build_empty(files.config, FrozenStorage(bits))
         load_tensors(model, files.shapes, files)
     return model
 
 
 def add_random_adapters(model: Any, *, with_attention: bool = False) -> Any:
     """Returns the configuration of the adapters."""
-    config = adapters.adapter_config(without_values(model.config), 4, with_attention=with_attention)
+    config = adapters.make_lora_config(
+        build_skeleton(model.config), 4, with_attention=with_attention
+    )
     adapters.add_adapters(model, config)
     torch.manual_seed(0)
     for parameter in model.parameters():
@@ -56,7 +58,7 @@ def saved_names(folder: Path) -> set[str]:
 
 @pytest.mark.parametrize("family", FAMILIES)
 def test_logits_and_gradients_are_those_of_transformers(family: str, tmp_path: Path) -> None:
-    base = mixture(tmp_path, family)
+    base = save_mixture(tmp_path, family)
     reference = AutoModelForCausalLM.from_pretrained(base).eval()
     frozen = load(base).eval()
     trained = deepcopy(reference)
@@ -69,8 +71,8 @@ def test_logits_and_gradients_are_those_of_transformers(family: str, tmp_path: P
     for ours in (frozen, trained):
         torch.testing.assert_close(logits(ours), logits(reference))
         torch.testing.assert_close(ours.get_input_embeddings().weight.grad, expected_gradient)
-    assert all(matrix.weight.grad is None for matrix in projections_of(frozen).values())
-    assert all(matrix.weight.grad is not None for matrix in projections_of(trained).values())
+    assert all(matrix.weight.grad is None for matrix in named_projections(frozen).values())
+    assert all(matrix.weight.grad is not None for matrix in named_projections(trained).values())
 
 
 @pytest.mark.parametrize("with_attention", [False, True])
@@ -80,7 +82,7 @@ def test_peft_and_the_merged_folder_compute_what_was_trained(
     with_attention: bool,
     tmp_path: Path,
 ) -> None:
-    base = mixture(tmp_path / "base", family)
+    base = save_mixture(tmp_path / "base", family)
     ours = load(base)
     base_logits = logits(ours)
     config = add_random_adapters(ours, with_attention=with_attention)
@@ -101,20 +103,20 @@ def test_peft_and_the_merged_folder_compute_what_was_trained(
 
     merged = tmp_path / "merged"
     trained = {name: value.detach() for name, value in ours.named_parameters()}
-    with ModelFiles(base) as files:
+    with CheckpointReader(base) as files:
         files.config.save_pretrained(merged)
-        read = adapters.merged_reader(files, trained)
+        read = adapters.make_lora_merging_reader(files, trained)
         write_model(merged, files.config, read, named_like=files.weights)
     assert saved_names(merged) == saved_names(base)
     torch.testing.assert_close(logits(AutoModelForCausalLM.from_pretrained(merged)), logits(ours))
 
 
 def test_a_checkpoint_with_fused_tensors_keeps_their_names(tmp_path: Path) -> None:
-    model = AutoModelForCausalLM.from_pretrained(mixture(tmp_path / "split"))
+    model = AutoModelForCausalLM.from_pretrained(save_mixture(tmp_path / "split"))
     model.save_pretrained(tmp_path / "fused", save_original_format=False)
     assert saved_names(tmp_path / "fused") != saved_names(tmp_path / "split")
     torch.testing.assert_close(logits(load(tmp_path / "fused")), logits(model))
-    with ModelFiles(tmp_path / "fused") as files:
+    with CheckpointReader(tmp_path / "fused") as files:
         write_model(tmp_path, files.config, files, named_like=files.weights)
     assert saved_names(tmp_path) == saved_names(tmp_path / "fused")
 
@@ -123,7 +125,7 @@ def test_a_checkpoint_with_fused_tensors_keeps_their_names(tmp_path: Path) -> No
     "missing", ["experts.2.up_proj", "experts.3.down_proj", "self_attn.q_proj"]
 )
 def test_a_missing_tensor_is_an_error(missing: str, tmp_path: Path) -> None:
-    file = mixture(tmp_path) / "model.safetensors"
+    file = save_mixture(tmp_path) / "model.safetensors"
     tensors = safetensors.torch.load_file(file)
     remaining = {name: tensor for name, tensor in tensors.items() if missing not in name}
     safetensors.torch.save_file(remaining, file)
@@ -142,7 +144,7 @@ def test_a_frozen_matrix_has_the_size_and_error_of_its_bits(
     torch.manual_seed(0)
     exact = torch.randn(48, 1000)  # the rows end within a block
     exact[7] = 0.0
-    storage = Storage(bits, folder=tmp_path if is_mapped else None)
+    storage = FrozenStorage(bits, folder=tmp_path if is_mapped else None)
     matrix = FrozenMatrix((48, 1000), storage, CPU)
     matrix.write(exact[:5], slice(0, 5))
     matrix.write(exact[5:], slice(5, 48))
@@ -157,14 +159,14 @@ def test_a_frozen_matrix_has_the_size_and_error_of_its_bits(
 
 def test_four_bits_are_the_nf4_of_bitsandbytes() -> None:
     exact = torch.randn(16, 128, generator=torch.Generator().manual_seed(0))
-    matrix = FrozenMatrix((16, 128), Storage(4), CPU)
+    matrix = FrozenMatrix((16, 128), FrozenStorage(4), CPU)
     matrix.write(exact)
     expected = dequantize_4bit(*quantize_4bit(exact, quant_type="nf4"))
     assert torch.equal(matrix.unpack(torch.float32, CPU), expected)
 
 
 def test_a_frozen_product_saves_nothing_for_the_backward_pass() -> None:
-    matrix = FrozenMatrix((8, 64), Storage(4), CPU)
+    matrix = FrozenMatrix((8, 64), FrozenStorage(4), CPU)
     matrix.write(torch.randn(8, 64))
     x = torch.randn(3, 64, requires_grad=True)
     saved: list[Tensor] = []
@@ -176,16 +178,16 @@ def test_a_frozen_product_saves_nothing_for_the_backward_pass() -> None:
 
 
 def test_offloaded_experts_stay_on_the_host_when_the_model_moves(tmp_path: Path) -> None:
-    with ModelFiles(mixture(tmp_path)) as files:
-        model = build_empty(files.config, Storage(8, is_offloaded=True))
+    with CheckpointReader(save_mixture(tmp_path)) as files:
+        model = build_empty(files.config, FrozenStorage(8, is_offloaded=True))
     model.to("meta")
-    for projection in projections_of(model).values():
+    for projection in named_projections(model).values():
         assert projection.weight.is_meta
         assert projection.frozen.values.is_cpu
 
 
 def test_a_batch_that_reaches_no_own_expert_still_gives_gradients(tmp_path: Path) -> None:
-    model = load(mixture(tmp_path))
+    model = load(save_mixture(tmp_path))
     add_random_adapters(model)
     for name, parameter in model.named_parameters():
         parameter.requires_grad_(".experts.3." in name and name.endswith("lora.B"))

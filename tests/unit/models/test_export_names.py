@@ -1,10 +1,10 @@
-"""`saved_as` tells the tensors that a run trains from those that it only stores."""
+"""`list_saved_tensors` tells the tensors that a run trains from those that it only stores."""
 
 from __future__ import annotations
 
 from torch import nn
 
-from decentra.hf.result import ExportedTensor, saved_as
+from decentra.hf.export import ExportedTensor, list_saved_tensors
 
 
 class LinearWithExtraState(nn.Linear):
@@ -14,6 +14,6 @@ class LinearWithExtraState(nn.Linear):
 
 def test_extra_state_that_is_not_a_tensor_is_left_out() -> None:
     model = LinearWithExtraState(3, 2)
-    exported, frozen = saved_as(model, {"trained": model.weight})
+    exported, frozen = list_saved_tensors(model, {"trained": model.weight})
     assert exported == {"weight": ExportedTensor("trained", "float32", (2, 3))}
     assert frozen.keys() == {"bias"}

@@ -23,10 +23,10 @@ from decentra.models.folder import (
     verify,
 )
 from decentra.models.scratch import make_config
-from decentra.tools.convert import sliced, upcycled
+from decentra.tools.convert import slice_model, upcycle_model
 from decentra.tools.merge import merge
-from decentra.tools.merge_methods import Recipe
-from tests.unit.mixtures import FAMILIES, mixture
+from decentra.tools.merge_methods import MergeConfig
+from tests.unit.mixtures import FAMILIES, save_mixture
 from tests.unit.pretrained import TEMPLATE, pretrained
 from tests.unit.tiny import CONFIG, DENSE_CONFIG, save_model, tiny_model
 
@@ -64,33 +64,33 @@ def test_a_merge_with_itself_gives_the_model_back(tmp_path: Path, family: str) -
     """It keeps its names, dtype, configuration and chat template, but no reference to code."""
     source = tmp_path / "source"
     if family in FAMILIES:
-        mixture(source, family)
+        save_mixture(source, family)
     else:
         pretrained(source, family, tie_word_embeddings=True)
     tensors = safetensors.torch.load_file(source / files.WEIGHTS_FILE)
     tensors = {name: tensor.bfloat16() for name, tensor in tensors.items()}
     safetensors.torch.save_file(tensors, source / files.WEIGHTS_FILE)
-    config = files.read_json(source / files.CONFIG) | {"dtype": "bfloat16"}
+    config = files.read_json(source / files.CONFIG_FILE) | {"dtype": "bfloat16"}
     with_code = config | {"auto_map": {"AutoModel": "evil.Model"}}
-    (source / files.CONFIG).write_text(json.dumps(with_code))
+    (source / files.CONFIG_FILE).write_text(json.dumps(with_code))
 
     out = tmp_path / "out"
-    merge([source, source], out, Recipe(), None)
+    merge([source, source], out, MergeConfig(), None)
     written = safetensors.torch.load_file(out / files.WEIGHTS_FILE)
     torch.testing.assert_close(written, tensors, atol=0, rtol=0)
-    assert files.read_json(out / files.CONFIG) == config
+    assert files.read_json(out / files.CONFIG_FILE) == config
     assert transformers.AutoTokenizer.from_pretrained(out).chat_template == TEMPLATE
 
 
 def test_only_mixtures_from_scratch_or_upcycling_continue_pretraining(tmp_path: Path) -> None:
     ours = save_model(tmp_path / "ours", tiny_model())
-    foreign = mixture(tmp_path / "foreign")
-    upcycled(pretrained(tmp_path / "llama"), tmp_path / "upcycled", experts=2)
+    foreign = save_mixture(tmp_path / "foreign")
+    upcycle_model(pretrained(tmp_path / "llama"), tmp_path / "upcycled", num_experts=2)
     for source, expected in ((ours, True), (tmp_path / "upcycled", True), (foreign, False)):
         merged = tmp_path / f"{source.name}-merged"
         small = tmp_path / f"{source.name}-small"
-        merge([source, source], merged, Recipe(), None)
-        sliced(merged, small, 1)
+        merge([source, source], merged, MergeConfig(), None)
+        slice_model(merged, small, 1)
         for folder in (source, merged, small):
             assert continues_pretraining(folder) == expected, folder
     assert not continues_pretraining(save_model(tmp_path / "dense", tiny_model(DENSE_CONFIG)))
@@ -128,7 +128,7 @@ def remove_tensors(folder: Path, name_part: str) -> None:
 
 
 def write_index(folder: Path, weight_map: dict[str, str]) -> None:
-    (folder / files.INDEX).write_text(json.dumps({"weight_map": weight_map}))
+    (folder / files.INDEX_FILE).write_text(json.dumps({"weight_map": weight_map}))
 
 
 def test_a_missing_or_empty_folder_is_refused(tmp_path: Path) -> None:
@@ -195,6 +195,6 @@ def test_an_index_cannot_name_a_file_outside_its_folder(folder: Path) -> None:
 
 
 def test_a_damaged_index_is_refused(folder: Path) -> None:
-    (folder / files.INDEX).write_text("{")
+    (folder / files.INDEX_FILE).write_text("{")
     with pytest.raises(IntegrityError, match="not JSON"):
         open_checkpoint(folder)

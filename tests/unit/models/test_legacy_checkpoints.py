@@ -13,14 +13,14 @@ import torch
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
 from decentra.errors import ConfigError
-from decentra.hf.files import CONFIG, WEIGHTS_FILE, read_json, save_tensors
+from decentra.hf.files import CONFIG_FILE, WEIGHTS_FILE, read_json, save_tensors
 from decentra.models.checkpoints import StateDict
 from decentra.models.evaluate import evaluate
 from decentra.models.folder import open_checkpoint
-from decentra.tools.evaluate import model_of
+from decentra.tools.losses import build_for_evaluation
 from decentra.tools.merge import merge
-from decentra.tools.merge_methods import Recipe
-from tests.unit.tokenizer import saved, train_tokenizer
+from decentra.tools.merge_methods import MergeConfig
+from tests.unit.tokenizer import save_tokenizer, train_tokenizer
 
 torch.set_num_threads(1)
 
@@ -54,9 +54,9 @@ def load_weights(folder: Path) -> StateDict:
 def check_matches_transformers(folder: Path) -> Path:
     """Compares the logits of our model, and of a copy that we write. Returns the copy's folder."""
     copy = folder.parent / "copy"
-    merge([folder, folder], copy, Recipe(), None)
+    merge([folder, folder], copy, MergeConfig(), None)
     with open_checkpoint(folder) as checkpoint:
-        ours = model_of(checkpoint.config, checkpoint)
+        ours = build_for_evaluation(checkpoint.config, checkpoint)
     reference = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
     reloaded = AutoModelForCausalLM.from_pretrained(copy, dtype=torch.float32)
     with torch.no_grad():
@@ -120,9 +120,9 @@ def test_experts_may_be_saved_as_fused_tensors(folder: Path, family: str) -> Non
 
 
 def test_quantised_weights_are_refused(folder: Path) -> None:
-    config = read_json(save_random_model(folder) / CONFIG)
+    config = read_json(save_random_model(folder) / CONFIG_FILE)
     config["quantization_config"] = {"quant_method": "fp8"}
-    (folder / CONFIG).write_text(json.dumps(config))
+    (folder / CONFIG_FILE).write_text(json.dumps(config))
     with pytest.raises(ConfigError, match="quantization_config"):
         open_checkpoint(folder)
 
@@ -136,7 +136,7 @@ def test_a_token_beyond_the_embeddings_is_refused_only_when_it_occurs(folder: Pa
     copy = check_matches_transformers(folder)
     with open_checkpoint(copy) as checkpoint:
         tokens_N = torch.tensor(checkpoint.tokenizer().encode(b"a <picture 19>"))
-        model = model_of(checkpoint.config, checkpoint)
+        model = build_for_evaluation(checkpoint.config, checkpoint)
     with pytest.raises(ConfigError, match="embeddings of 330"):
         evaluate(model, tokens_N, seq_len=1)
 
@@ -157,15 +157,15 @@ def test_a_tokenizer_in_legacy_files_is_converted(folder: Path) -> None:
 
 def test_models_merge_only_if_equal_ids_are_equal_tokens(tmp_path: Path) -> None:
     original = save_random_model(tmp_path / "original", seed=0)
-    tokenizer = read_json(saved(original / "tokenizer.json"))
+    tokenizer = read_json(save_tokenizer(original / "tokenizer.json"))
 
     reformatted = save_random_model(tmp_path / "reformatted", seed=1)
     (reformatted / "tokenizer.json").write_text(json.dumps(tokenizer, indent=3))
-    merge([original, reformatted], tmp_path / "merged", Recipe(), None)
+    merge([original, reformatted], tmp_path / "merged", MergeConfig(), None)
 
     swapped = save_random_model(tmp_path / "swapped", seed=2)
     vocabulary = tokenizer["model"]["vocab"]
     vocabulary.update(a=vocabulary["b"], b=vocabulary["a"])
     (swapped / "tokenizer.json").write_text(json.dumps(tokenizer))
     with pytest.raises(ConfigError, match="different vocabularies"):
-        merge([original, swapped], tmp_path / "refused", Recipe(), None)
+        merge([original, swapped], tmp_path / "refused", MergeConfig(), None)

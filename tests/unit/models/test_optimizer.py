@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from decentra.config import TrainSpec
-from decentra.models.experts import projections_of
+from decentra.models.experts import named_projections
 from decentra.models.optimizer import PERIOD_STEPS, make_optimizer
 from decentra.models.scratch import training_loss
 from tests.unit.tiny import tiny_model
@@ -70,7 +70,7 @@ def test_the_first_steps_have_the_right_length_for_any_beta2(beta2: float) -> No
 def test_frozen_experts_do_not_change_and_have_no_state() -> None:
     model = tiny_model()
     optimizer = make_optimizer(model, TrainSpec(), is_orthogonal=True)
-    projections = projections_of(model)
+    projections = named_projections(model)
     before = {name: projection.read().clone() for name, projection in projections.items()}
     own = {name for name in projections if ".experts.1." in name}
     for name in own:

@@ -9,9 +9,9 @@ import torch
 import torch.nn.functional as F
 
 from decentra.config import TrainSpec
-from decentra.data.windows import WindowSource
+from decentra.data.windows import WindowSampler
 from decentra.errors import ConfigError
-from decentra.hf.pretrained import without_values
+from decentra.hf.pretrained import build_skeleton
 from decentra.models.building import read_tensor
 from decentra.models.checkpoints import tensor_shapes
 from decentra.models.evaluate import evaluate
@@ -19,7 +19,7 @@ from decentra.models.experts import fused_modules
 from decentra.models.scratch import EARLY_EXIT_WEIGHT, make_config, training_loss
 from decentra.models.slicing import slice_config
 from decentra.outer.aggregation import is_router
-from decentra.tools.evaluate import model_of
+from decentra.tools.losses import build_for_evaluation
 from tests.training import train
 from tests.unit.mixtures import FAMILIES, NUM_EXPERTS
 from tests.unit.pretrained import SHAPE
@@ -67,13 +67,13 @@ def test_a_model_of_any_family_learns(values: dict[str, Any]) -> None:
     model = tiny_model(values)
     text = b"abcd" * 50
     before = evaluate(model, text, 16)
-    train(model, WindowSource([text], 16, 0, "test"), 15, lr=1e-2, batch_size=2)
+    train(model, WindowSampler([text], 16, 0, "test"), 15, lr=1e-2, batch_size=2)
     assert evaluate(model, text, 16) < 0.7 * before
 
 
 @pytest.mark.parametrize("family", FAMILIES)
 def test_routers_are_recognised(family: str) -> None:
-    skeleton = without_values(make_config(family_config(family)))
+    skeleton = build_skeleton(make_config(family_config(family)))
     shapes = tensor_shapes(skeleton)
     routers = [shape for name, shape in shapes.items() if is_router(name)]
     assert routers == [(NUM_EXPERTS, SHAPE["hidden_size"])] * len(fused_modules(skeleton))
@@ -96,7 +96,9 @@ def test_an_elastic_step_adds_the_loss_of_the_first_layers() -> None:
     model = tiny_model()
     plain = training_loss(model, TOKENS_BT1, TrainSpec())
     elastic = training_loss(model, TOKENS_BT1, TrainSpec(elastic=True))
-    first_layer = model_of(slice_config(model.config, 1), lambda name: read_tensor(model, name))
+    first_layer = build_for_evaluation(
+        slice_config(model.config, 1), lambda name: read_tensor(model, name)
+    )
     logits_BTV = first_layer(TOKENS_BT1[:, :-1]).logits
     early = F.cross_entropy(logits_BTV.flatten(0, 1), TOKENS_BT1[:, 1:].flatten())
     torch.testing.assert_close(elastic.cross_entropy, plain.cross_entropy)

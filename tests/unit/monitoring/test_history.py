@@ -8,10 +8,10 @@ from decentra.errors import ConfigError
 from decentra.ids import Digest, FragmentId, PeerId, RunId
 from decentra.monitoring.history import (
     CommitRecord,
-    entry_then,
+    commit_records,
     loss_curves,
-    merges,
-    rollbacks,
+    rollback_records,
+    rollback_target,
     to_csv,
     tokens_per_expert,
     tokens_per_peer,
@@ -30,8 +30,8 @@ def update(fragment: str, *tokens: int, weights: str = ANY_DIGEST) -> log.Update
     return log.Update(FragmentId(fragment), ANY_DIGEST, 100, Digest(weights), (0,), tokens=tokens)
 
 
-def numbered(entries: list[log.Entry]) -> list[log.LogEntry]:
-    return [log.LogEntry(number, entry, ANY_DIGEST) for number, entry in enumerate(entries, 1)]
+def numbered(entries: list[log.Entry]) -> list[log.NumberedEntry]:
+    return [log.NumberedEntry(number, entry, ANY_DIGEST) for number, entry in enumerate(entries, 1)]
 
 
 def four_rounds() -> list[log.Entry]:
@@ -42,18 +42,18 @@ def four_rounds() -> list[log.Entry]:
     ]
     for number, peer in enumerate((ANNA, ANNA, BEN, BEN), start=1):
         updates = (update(DENSE, 1, weights=f"d{number}"), update(ROUTER, 1, weights=f"r{number}"))
-        entries.append(log.Commit((log.Sender(peer, "p", number, 1),), updates))
+        entries.append(log.Commit((log.CommittedDelta(peer, "p", number, 1),), updates))
     return entries
 
 
 TWO_COMMITS: list[log.Entry] = [
     log.Commit(
-        (log.Sender(ANNA, "p", 1, 10), log.Sender(BEN, "q", 1, 20)),
+        (log.CommittedDelta(ANNA, "p", 1, 10), log.CommittedDelta(BEN, "q", 1, 20)),
         (update("dense/0", 30), update("expert.1/0", 4)),
     ),
     log.Stopping("enough"),
     log.Commit(
-        (log.Sender(BEN, "q", 2, 5),),
+        (log.CommittedDelta(BEN, "q", 2, 5),),
         (
             update("dense/0", 5),
             update("expert.2.3/0", 2, 7),
@@ -65,7 +65,7 @@ TWO_COMMITS: list[log.Entry] = [
 
 
 def test_each_commit_has_its_totals() -> None:
-    assert merges(TWO_COMMITS) == [
+    assert commit_records(TWO_COMMITS) == [
         CommitRecord(number=1, num_fragments=2, num_tokens=30, num_bytes=200, num_peers=2),
         CommitRecord(number=2, num_fragments=4, num_tokens=5, num_bytes=400, num_peers=1),
     ]
@@ -82,21 +82,21 @@ def test_grouped_experts_count_separately_and_a_split_expert_counts_once() -> No
 
 def test_a_rollback_to_a_round_targets_its_last_entry() -> None:
     entries = numbered(four_rounds())
-    assert [entry_then(entries, target, None) for target in range(4)] == [2, 3, 4, 5]
+    assert [rollback_target(entries, target, None) for target in range(4)] == [2, 3, 4, 5]
     with pytest.raises(ConfigError, match="which is 4, got 9"):
-        entry_then(entries, 9, None)
+        rollback_target(entries, 9, None)
 
 
 @pytest.mark.parametrize("peer", ["ben", f"id:{BEN}"])
 def test_a_rollback_before_a_peer_targets_the_entry_before_its_first_delta(peer: str) -> None:
-    assert entry_then(numbered(four_rounds()), None, peer) == 4
+    assert rollback_target(numbered(four_rounds()), None, peer) == 4
 
 
 def test_rollbacks_are_described_in_rounds() -> None:
     entries = four_rounds()
     entries.append(log.Rollback(((DENSE, Digest("d3")), (ROUTER, Digest("r2"))), "reason"))
     entries.append(log.Rollback(((DENSE, Digest("d0")), (ROUTER, Digest("r0"))), "reason"))
-    assert [str(record) for record in rollbacks(numbered(entries))] == [
+    assert [str(record) for record in rollback_records(numbered(entries))] == [
         "after round 4 the run was rolled back to rounds 2 to 3: reason",
         "after round 4 the run was rolled back to round 0 (the initial weights): reason",
     ]
@@ -106,11 +106,11 @@ def test_weights_of_an_unfinished_round_are_not_called_the_initial_ones() -> Non
     lagging = FragmentId("dense/1")
     entries: list[log.Entry] = [
         log.Started(RunId("run"), ((DENSE, Digest("d0")), (lagging, Digest("l0")))),
-        log.Commit((log.Sender(ANNA, "p", 1, 1),), (update(DENSE, 1, weights="d1"),)),
-        log.Commit((log.Sender(ANNA, "p", 2, 1),), (update(DENSE, 1, weights="d2"),)),
+        log.Commit((log.CommittedDelta(ANNA, "p", 1, 1),), (update(DENSE, 1, weights="d1"),)),
+        log.Commit((log.CommittedDelta(ANNA, "p", 2, 1),), (update(DENSE, 1, weights="d2"),)),
         log.Rollback(((DENSE, Digest("d1")),), "reason"),
     ]
-    (record,) = rollbacks(numbered(entries))
+    (record,) = rollback_records(numbered(entries))
     assert record.oldest == record.newest == 1
 
 

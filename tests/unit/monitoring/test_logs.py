@@ -38,7 +38,7 @@ def test_people_see_one_line_for_a_recovered_model_and_every_failure(
     set_up_logging(is_verbose=is_verbose, is_json=is_json)
     events = LogEvents(peer="host")
     for fragment in ("expert.0/0", "dense/0", "dense/1"):
-        events.emit("recovered", fragment=fragment, height=1)
+        events.emit("weights-fetched", fragment=fragment, height=1)
     events.emit("operation-failed", fragment="expert.0/0", reason="a full disk")
     stderr = capsys.readouterr().err
     assert len(stderr.splitlines()) == num_lines

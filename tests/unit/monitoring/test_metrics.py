@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 from typing import Any
 
-from decentra.monitoring.metrics import PEER_METRICS, RUN_METRICS, metrics
+from decentra.monitoring.metrics import PEER_METRICS, RUN_METRICS, format_metrics
 
 DASHBOARD = Path(__file__).parents[3] / "deploy/grafana.json"
 
@@ -17,7 +17,7 @@ def scrape() -> str:
     peer.update(loss=None, name='a"b', peer="12D3KooWabcdefgh")
     status: Any = {metric.key: 2 for metric in RUN_METRICS}
     status.update(name="my-run", held_out_loss=None, peers=[peer])
-    return metrics(status)
+    return format_metrics(status)
 
 
 def test_the_dashboard_uses_only_metrics_that_exist() -> None:

@@ -12,10 +12,10 @@ from rich.console import Console
 
 from decentra.config import Manifest, ModelSpec
 from decentra.ids import Digest, FragmentId, PeerId
-from decentra.monitoring.page import shown
+from decentra.monitoring.page import public_status
 from decentra.monitoring.plot import plot_losses
-from decentra.monitoring.snapshot import RunSnapshot, headline, snapshot
-from decentra.monitoring.terminal import count, render, size
+from decentra.monitoring.snapshot import RunSnapshot, build_snapshot, headline
+from decentra.monitoring.terminal import format_bytes, format_count, render_status
 from decentra.protocol.admission import Applicant
 from decentra.protocol.coordinator import Coordinator
 from decentra.protocol.log import FragmentState, RunSummary
@@ -40,7 +40,7 @@ FRAGMENTS = (DENSE, FragmentId("router/0"), EXPERT_0, FragmentId("expert.1/0"))
 INITIAL_WEIGHTS = Digest("0" * 64)
 EVALUATED = {
     "held_out_loss": 1.934,
-    "held_out_first_loss": 5.6,
+    "initial_held_out_loss": 5.6,
     "held_out_at": datetime(2026, 12, 5, 14, 3).timestamp(),
 }
 
@@ -94,18 +94,18 @@ def snapshot_of(manifest: Manifest, coordinator: Coordinator, now_s: float) -> R
         contributed=tuple((peer.peer, peer.contributed) for peer in contributors),
         reason=coordinator.waits_for(now_s),
     )
-    return snapshot(manifest, coordinator.swarm(), summary)
+    return build_snapshot(manifest, coordinator.swarm_view(), summary)
 
 
 def rendered(status: RunSnapshot, width: int = 200, *, with_modules: bool = False) -> str:
     output = io.StringIO()
-    Console(file=output, width=width).print(render(status, with_modules=with_modules))
+    Console(file=output, width=width).print(render_status(status, with_modules=with_modules))
     return output.getvalue()
 
 
 def test_tokens_come_from_the_log_when_a_restarted_host_has_no_counters() -> None:
     dense = FragmentState(DENSE, INITIAL_WEIGHTS, tokens=(700,))
-    status = snapshot(Manifest(name="restarted"), SwarmView(), RunSummary(1, 2, (dense,)))
+    status = build_snapshot(Manifest(name="restarted"), SwarmView(), RunSummary(1, 2, (dense,)))
     assert status["num_tokens"] == 700
 
 
@@ -125,7 +125,7 @@ def test_a_delta_of_one_expert_counts_but_completes_no_round() -> None:
     assert status["round"]["number"] == 1
     assert status["contributed"] == {"trainer": 1}
     assert status["num_rounds"] == 0
-    assert status["rounds_least_expert"] == 0
+    assert status["min_expert_rounds"] == 0
     assert status["experts_without_peers"] == [1]
 
 
@@ -146,7 +146,7 @@ def test_the_snapshot_says_what_the_run_waits_for_with_names_instead_of_ids() ->
     waiting = small_run(has_trained=False)
     training = small_run(has_trained=True)
     assert waiting["round"]["reason"] == "waits for trainer to get the weights"
-    assert training["round"]["reason"] == "peers train; the newest merge was 2 s ago"
+    assert training["round"]["reason"] == "peers train; the newest round was 2 s ago"
 
 
 def test_a_finished_run_has_no_state_column() -> None:
@@ -163,7 +163,7 @@ def test_the_tables_fit_eighty_columns(with_modules: bool) -> None:
     assert "\N{HORIZONTAL ELLIPSIS}" not in text
     assert max(map(len, lines)) <= 80
     assert "small-run: 1 peer trains" in text
-    assert "Peers train; the newest merge" in text
+    assert "Peers train; the newest round" in text
     assert "experts that no peer trains: 1" in text
     assert any(line.startswith("expert.1 ") for line in lines) == with_modules
 
@@ -178,7 +178,7 @@ def test_fixed_shares_name_all_owners_and_raise_no_alarm() -> None:
         {"peer": "ben", "name": "ben", "experts": list(range(8, 16)), "is_live": False},
     ]
     text = rendered(status, with_modules=True)
-    assert shown(status)["shares"] in text
+    assert public_status(status)["shares"] in text
     assert "Owners of experts: anna 0-7; ben 8-15." in text
     assert "Experts without an owner stay the base model's: 16-31." in text
     assert "ben (away)" in text
@@ -219,9 +219,9 @@ def test_the_headline_describes_the_state_of_the_run(changes: Any, expected: str
 
 
 def test_counts_and_sizes_have_three_digits() -> None:
-    counts = [count(number) for number in (7, 9_999, 12_345, 1_234_567)]
+    counts = [format_count(number) for number in (7, 9_999, 12_345, 1_234_567)]
     assert counts == ["7", "9999", "12.3k", "1.23M"]
-    sizes = [size(num_bytes) for num_bytes in (999, 1_500, 2_500_000, 3_000_000_000)]
+    sizes = [format_bytes(num_bytes) for num_bytes in (999, 1_500, 2_500_000, 3_000_000_000)]
     assert sizes == ["999 B", "1.5 kB", "2.5 MB", "3 GB"]
 
 

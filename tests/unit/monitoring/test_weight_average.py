@@ -10,7 +10,7 @@ from decentra.compression.packet import encode_packet
 from decentra.fragments.layout import build_layout
 from decentra.ids import Digest, FragmentId
 from decentra.protocol import log
-from decentra.runs.weight_average import mean_of_last, num_averaged, updates_before
+from decentra.runs.weight_average import mean_of_last, num_averaged_rounds, updates_before
 
 DENSE = FragmentId("dense/0")
 FRAGMENT = build_layout([("a.weight", (4, 3))])[DENSE]
@@ -40,7 +40,7 @@ def test_the_mean_covers_a_fraction_of_the_run_and_stops_at_a_rollback() -> None
         commit(4),
     ]
     chain = log.HashChain()
-    parsed = [log.parse(chain.append(entry)) for entry in entries]
+    parsed = [log.parse_entry(chain.append(entry)) for entry in entries]
     long_run = log.FragmentState(DENSE, Digest("weights 3"), entry=4, num_updates=100)
     short_run = log.FragmentState(DENSE, Digest("weights 3"), entry=4, num_updates=12)
     assert updates_before(long_run, parsed) == ["update 3", "update 2"]
@@ -48,5 +48,5 @@ def test_the_mean_covers_a_fraction_of_the_run_and_stops_at_a_rollback() -> None
 
 
 def test_longer_runs_average_more_rounds_up_to_a_limit() -> None:
-    averaged = [num_averaged(num_rounds) for num_rounds in (0, 11, 12, 60, 10_000)]
+    averaged = [num_averaged_rounds(num_rounds) for num_rounds in (0, 11, 12, 60, 10_000)]
     assert averaged == [1, 1, 2, 10, 16]

@@ -10,13 +10,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor
 
-from decentra.compression.decoded import Decoded
+from decentra.compression.decoded import DecodedPacket
 from decentra.compression.packet import decode_packet
 from decentra.config import Manifest, parse_config
-from decentra.fragments.flatten import scatter
+from decentra.fragments.flatten import slot_views
 from decentra.ids import PeerId
 from decentra.outer.aggregation import HIDDEN_STEP, add_weighted_mean
-from decentra.outer.clipping import Weighted
+from decentra.outer.clipping import WeightedDelta
 from decentra.outer.step import codec_of_deltas, make_update
 from tests.unit.compression.helpers import fragment_of, large_fragment, through_packet, vector
 
@@ -35,21 +35,21 @@ def make_manifest(codec_name: str = "fp32", **outer: object) -> Manifest:
     return parse_config(Manifest, settings, "test")
 
 
-def as_decoded(values_N: Tensor) -> Decoded:
-    return Decoded(len(values_N), segments=((0, values_N),))
+def as_decoded(values_N: Tensor) -> DecodedPacket:
+    return DecodedPacket(len(values_N), segments=((0, values_N),))
 
 
-def delta(values_N: Tensor, num_tokens: int = 1) -> Weighted:
-    return Weighted(as_decoded(values_N), tokens=(num_tokens,))
+def delta(values_N: Tensor, num_tokens: int = 1) -> WeightedDelta:
+    return WeightedDelta(as_decoded(values_N), tokens=(num_tokens,))
 
 
-def outer_step(deltas: dict[PeerId, Weighted], **outer: object) -> Tensor:
+def outer_step(deltas: dict[PeerId, WeightedDelta], **outer: object) -> Tensor:
     update = make_update(FRAGMENT, make_manifest(**outer), deltas)
     return decode_packet(update.packet, FRAGMENT).dense()
 
 
 def tensor_in(values_N: Tensor, name: str) -> Tensor:
-    return next(values for slot, values in scatter(values_N, FRAGMENT) if slot.name == name)
+    return next(values for slot, values in slot_views(values_N, FRAGMENT) if slot.name == name)
 
 
 def robust_mean(
@@ -135,9 +135,9 @@ def test_the_residual_holds_what_a_sparse_update_leaves_out() -> None:
     fragment = large_fragment()
     sent = through_packet(fragment, vector(fragment.num_elements, seed=1), "topk64")
     manifest = make_manifest("topk64", rule="average")
-    update = make_update(fragment, manifest, {ANNA: Weighted(sent, tokens=(1,))})
+    update = make_update(fragment, manifest, {ANNA: WeightedDelta(sent, tokens=(1,))})
     update_N = decode_packet(update.packet, fragment).dense()
-    residual_N = decode_packet(update.left, fragment).dense()
+    residual_N = decode_packet(update.residual, fragment).dense()
     torch.testing.assert_close(update_N + residual_N, sent.dense(), atol=0.2, rtol=0.0)
 
 
@@ -160,8 +160,8 @@ def test_an_update_is_dense_once_half_of_its_deltas_are(coarse: str) -> None:
 
     def codec_of_update(annas_codec: str, bens_codec: str) -> str:
         deltas = {
-            ANNA: Weighted(through_packet(fragment, values_N, annas_codec), tokens=(1,)),
-            BEN: Weighted(through_packet(fragment, values_N, bens_codec), tokens=(1,)),
+            ANNA: WeightedDelta(through_packet(fragment, values_N, annas_codec), tokens=(1,)),
+            BEN: WeightedDelta(through_packet(fragment, values_N, bens_codec), tokens=(1,)),
         }
         update = make_update(fragment, make_manifest(coarse), deltas)
         return decode_packet(update.packet, fragment).codec

@@ -24,7 +24,7 @@ def test_a_peer_fetches_the_updates_that_it_missed_without_waiting_for_their_red
         began = now()
         await world.until(lambda: world.agent(BEN).replica.is_up_to_date)
         assert now() < began + 3
-        fetched_weights = [fields["fragment"] for fields in world.events_of(BEN, "recovered")]
+        fetched_weights = [fields["fragment"] for fields in world.events_of(BEN, "weights-fetched")]
         assert DENSE not in fetched_weights
 
     run(scenario())

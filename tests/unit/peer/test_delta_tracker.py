@@ -44,20 +44,20 @@ def test_a_finished_peer_sends_what_its_last_coarse_delta_left_out(codec: str) -
         assert tracker.settle(MOVED, log.MergedDelta(FRAGMENT.id, "p", serial)) is delta
         assert tracker.is_complete == is_last
     assert (live_N - weights_N).norm() < 0.15 * live_N.norm()
-    assert tracker.counted == PROGRESS.tokens
+    assert tracker.counted_tokens == PROGRESS.tokens
 
 
 def test_a_finished_peer_sends_the_rest_of_a_shortened_delta() -> None:
     tracker = new_tracker("fp32", outer={"rule": "average"})
     live_N = noise(0)
     weights_N = torch.zeros_like(live_N)
-    for serial, step_share in enumerate((0.25, 0.5, 1.0), start=1):
+    for serial, step_fraction in enumerate((0.25, 0.5, 1.0), start=1):
         assert not tracker.is_complete
         delta = tracker.encode(live_N, weights_N, PROGRESS, Stamp("p", serial), is_last=True)
         assert delta is not None
         assert not delta.is_reminder
-        weights_N += step_share * delta.decoded(FRAGMENT).dense()
-        tracker.settle(MOVED, log.MergedDelta(FRAGMENT.id, "p", serial, step_share))
+        weights_N += step_fraction * delta.decoded(FRAGMENT).dense()
+        tracker.settle(MOVED, log.MergedDelta(FRAGMENT.id, "p", serial, step_fraction))
     assert tracker.is_complete
     torch.testing.assert_close(weights_N, live_N)
 
@@ -104,4 +104,4 @@ def test_the_tokens_of_a_delta_count_once_the_log_has_it(
     delta = tracker.encode(live_N, torch.zeros_like(live_N), PROGRESS, Stamp("p", 3), is_last=False)
     tracker.settle(replace(MOVED, num_rollbacks=num_rollbacks), newest)
     assert tracker.delta is (delta if is_in_flight else None)
-    assert tracker.counted == counted
+    assert tracker.counted_tokens == counted

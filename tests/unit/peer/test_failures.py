@@ -12,10 +12,10 @@ from itertools import islice
 import pytest
 
 from decentra.errors import Unreachable, is_raised_by_decentra
-from decentra.gossip.messages import Get
+from decentra.gossip.messages import FetchRequest
 from decentra.ids import PeerId, digest_of
 from decentra.protocol.messages import Role
-from decentra.runtime.event_loop import run_chore
+from decentra.runtime.event_loop import run_optional_task
 from decentra.runtime.system import backoff
 from tests.sim.clock import run
 from tests.sim.network import SimStream
@@ -44,7 +44,7 @@ def test_a_reset_of_a_new_stream_makes_a_fetch_try_the_next_source() -> None:
             return stream, True
 
         agent.ports.network.open = open_and_reset
-        request = Get(digest_of(b"file"))
+        request = FetchRequest(digest_of(b"file"))
         with pytest.raises(Unreachable, match="broke off"):
             await agent.exchange.fetch(request, 4, [RESETTING])
         assert await agent.exchange.fetch(request, 4, [RESETTING, ANSWERING]) == b"file"
@@ -60,7 +60,7 @@ def test_a_background_task_that_fails_is_reported() -> None:
 
     async def scenario() -> None:
         async with AsyncExitStack() as stack:
-            await run_chore(stack, sweep(), world.recorder("peer"))
+            await run_optional_task(stack, sweep(), world.recorder("peer"))
 
     run(scenario())
     (event,) = world.events

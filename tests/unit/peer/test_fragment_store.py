@@ -11,7 +11,7 @@ import torch
 from decentra.compression.packet import decode_packet, encode_packet
 from decentra.fragments.layout import build_layout
 from decentra.ids import Digest, digest_of
-from decentra.storage.files import Blobs
+from decentra.storage.files import BlobStore
 from decentra.storage.fragment_store import (
     NUM_OLDER_SNAPSHOTS,
     AppliedUpdate,
@@ -29,7 +29,7 @@ def num_mapped_files(folder: Path) -> int:
     return sum(str(folder) in mapping.path for mapping in psutil.Process().memory_maps())
 
 
-def store_after_one_update(blobs: Blobs, options: StoreOptions) -> FragmentStore:
+def store_after_one_update(blobs: BlobStore, options: StoreOptions) -> FragmentStore:
     generator = torch.Generator().manual_seed(0)
     first_N = torch.randn(FRAGMENT.num_elements, generator=generator)
     update_N = torch.randn(FRAGMENT.num_elements, generator=generator)
@@ -41,9 +41,9 @@ def store_after_one_update(blobs: Blobs, options: StoreOptions) -> FragmentStore
 
 
 def test_mapped_weights_have_the_same_bits_and_can_move_into_memory(tmp_path: Path) -> None:
-    in_memory = store_after_one_update(Blobs(tmp_path / "a"), StoreOptions(saves_memory=True))
+    in_memory = store_after_one_update(BlobStore(tmp_path / "a"), StoreOptions(saves_memory=True))
     mapped_options = StoreOptions(saves_memory=True, folder=tmp_path)
-    store = store_after_one_update(Blobs(tmp_path / "b"), mapped_options)
+    store = store_after_one_update(BlobStore(tmp_path / "b"), mapped_options)
     assert num_mapped_files(tmp_path) == 1
     assert torch.equal(store.verify().values_N, in_memory.verify().values_N)
 
@@ -53,7 +53,7 @@ def test_mapped_weights_have_the_same_bits_and_can_move_into_memory(tmp_path: Pa
 
 
 def test_weights_that_are_damaged_in_memory_are_recomputed_from_disk(tmp_path: Path) -> None:
-    store = store_after_one_update(Blobs(tmp_path), StoreOptions())
+    store = store_after_one_update(BlobStore(tmp_path), StoreOptions())
     expected_N = store.values_N.clone()
     store.values_N[0] += 1.0
     assert torch.equal(store.verify().values_N, expected_N)

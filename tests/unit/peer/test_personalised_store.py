@@ -10,7 +10,7 @@ import pytest
 
 from decentra.ids import PeerId, digest_of
 from decentra.storage import personalised
-from decentra.storage.files import Blobs, Folder
+from decentra.storage.files import BlobStore, Folder
 from decentra.storage.personalised import PersonalisedStore
 
 ANNA = PeerId("anna")
@@ -21,13 +21,13 @@ class HostFolder:
     """The store of one process of the host, and its files."""
 
     def __init__(self, root: Path) -> None:
-        self.blobs = Blobs(root / "blobs")
+        self.blobs = BlobStore(root / "blobs")
         self.store = PersonalisedStore(Folder(root), self.blobs)
 
     def upload(self, peer: PeerId, statement: bytes, *packets: bytes) -> None:
         for packet in packets:
             self.blobs.put(digest_of(packet), packet)
-        self.store.take(peer, "", statement, [digest_of(packet) for packet in packets])
+        self.store.replace(peer, "", statement, [digest_of(packet) for packet in packets])
 
     def files(self) -> set[str]:
         return {path.name for path in self.blobs.root.iterdir()}
@@ -41,19 +41,19 @@ def test_the_newest_upload_of_each_peer_stays(tmp_path: Path) -> None:
     assert host.files() == {digest_of(b"2"), digest_of(b"common")}
 
     expected = {ANNA: b"second", BEN: b"other"}
-    assert host.store.all() == expected
-    assert HostFolder(tmp_path).store.all() == expected, "also after a restart"
-    (tmp_path / personalised.FILE).write_text("damaged")
-    assert HostFolder(tmp_path).store.all() == {}
+    assert host.store.statements() == expected
+    assert HostFolder(tmp_path).store.statements() == expected, "also after a restart"
+    (tmp_path / personalised.INDEX_FILE).write_text("damaged")
+    assert HostFolder(tmp_path).store.statements() == {}
 
 
 def test_a_host_keeps_the_uploads_of_a_limited_number_of_peers(tmp_path: Path) -> None:
     host = HostFolder(tmp_path)
-    for number in range(personalised.MOST + 3):
+    for number in range(personalised.MAX_STORED_PEERS + 3):
         host.upload(PeerId(str(number)), b"%d" % number, b"packet %d" % number)
-    assert len(host.store.all()) == personalised.MOST
-    assert len(host.files()) == personalised.MOST
-    assert PeerId("0") not in host.store.all()
+    assert len(host.store.statements()) == personalised.MAX_STORED_PEERS
+    assert len(host.files()) == personalised.MAX_STORED_PEERS
+    assert PeerId("0") not in host.store.statements()
 
 
 def test_a_full_disk_changes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -65,6 +65,6 @@ def test_a_full_disk_changes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
     monkeypatch.setattr(os, "replace", fail)
     with pytest.raises(OSError, match="no space"):
-        host.store.take(ANNA, "", b"second", [digest_of(b"1")])
-    assert host.store.all() == {ANNA: b"first"}
+        host.store.replace(ANNA, "", b"second", [digest_of(b"1")])
+    assert host.store.statements() == {ANNA: b"first"}
     assert host.files() == {digest_of(b"1")}

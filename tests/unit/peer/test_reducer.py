@@ -14,7 +14,7 @@ from decentra.ids import PeerId
 from decentra.peer.merge import merge
 from decentra.peer.reducer import Reducer
 from decentra.protocol.messages import IncludedDelta, Stamp
-from decentra.storage.files import Blobs
+from decentra.storage.files import BlobStore
 from decentra.storage.fragment_store import FragmentStore, digest_of_weights
 from tests.unit.compression.helpers import large_fragment, vector
 
@@ -27,7 +27,7 @@ NUM_TOKENS = 100
 @pytest.fixture
 def store(tmp_path: Path) -> FragmentStore:
     zeros_N = torch.zeros(FRAGMENT.num_elements)
-    empty = FragmentStore.empty(FRAGMENT, Blobs(tmp_path))
+    empty = FragmentStore.empty(FRAGMENT, BlobStore(tmp_path))
     return empty.overwrite(1, digest_of_weights(zeros_N), zeros_N)
 
 
@@ -86,8 +86,8 @@ def test_a_damaged_delta_does_not_take_its_successor_with_it(store: FragmentStor
 def test_a_refusal_spares_a_delta_that_was_offered_again_meanwhile() -> None:
     """After a restart of the service, the refusal and the new offer come at about the same time."""
     reducer = new_reducer()
-    old_stamp = Stamp("p", 1, service="old")
-    new_stamp = Stamp("p", 1, service="new")
+    old_stamp = Stamp("p", 1, service_process="old")
+    new_stamp = Stamp("p", 1, service_process="new")
     offer(reducer, ANNA, new_stamp, b"1")
     offer(reducer, MALLORY, old_stamp, b"1")
     inbox = reducer.inbox(FRAGMENT.id)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from decentra.gossip.messages import Subscribe, UpdateHeader
+from decentra.gossip.messages import Subscribe, UpdatePacket
 from decentra.ids import Digest
 from decentra.peer.update_cache import UpdateCache
 from tests.sim.clock import run
@@ -17,7 +17,7 @@ def test_the_same_update_is_cached_for_different_weights() -> None:
     cache = UpdateCache(max_per_fragment=2)
     starts = (Digest("before"), Digest("after"))
     for start in starts:
-        cache.add([UpdateHeader(DENSE, start, Digest("u"), b"")])
+        cache.add([UpdatePacket(DENSE, start, Digest("u"), b"")])
     for start in starts:
         assert cache.newest(DENSE, start) is not None
 
@@ -40,8 +40,8 @@ def test_peers_that_subscribe_to_each_other_do_not_send_an_update_back_and_forth
         usual_bytes = await bytes_of_five_commits()
         request = Subscribe(((DENSE, anna.replica.weights[DENSE].digest),))
         subscriptions = [
-            asyncio.create_task(anna.exchange.follow(BEN, request)),
-            asyncio.create_task(ben.exchange.follow(ANNA, request)),
+            asyncio.create_task(anna.exchange.subscribe(BEN, request)),
+            asyncio.create_task(ben.exchange.subscribe(ANNA, request)),
         ]
         assert await bytes_of_five_commits() < 2 * usual_bytes
         for task in subscriptions:

@@ -64,7 +64,7 @@ def test_an_update_is_committed_once_its_witness_agrees(is_witness_first: bool) 
         assert not coordinator.commit(0.0)
         assert not coordinator.handle(peer, message, 0.0)
 
-    senders = (log.Sender(ANNA, "p", 1, 5), log.Sender(BEN, "p", 1, 5))
+    senders = (log.CommittedDelta(ANNA, "p", 1, 5), log.CommittedDelta(BEN, "p", 1, 5))
     logged = log.Update(
         DENSE,
         update=update.update,
@@ -152,7 +152,7 @@ def test_a_delta_counts_only_between_the_newest_processes_of_its_trainer_and_the
         coordinator.detach(ANNA, annas_process, 0.0)
     coordinator.commit(0.0)
 
-    delta = IncludedDelta(ANNA, Stamp(process, serial=1, service=service), 5)
+    delta = IncludedDelta(ANNA, Stamp(process, serial=1, service_process=service), 5)
     update = report(coordinator, 1, included=(delta,))
     effects = coordinator.handle(task_of(coordinator).reducer, update, 0.0)
     assert (effects == []) == counts

@@ -51,8 +51,8 @@ def test_a_run_ends_when_all_trainers_are_done() -> None:
 
 
 def test_a_run_ends_without_a_trainer_that_is_never_done() -> None:
-    """The trainer gets `merge_s`, counted from the stop and not from the newest commit."""
-    coordinator, _ = started(manifest(merge_s=30, lease_s=20), ANNA, BEN)
+    """The trainer gets `witness_timeout_s`, counted from the stop and not from the last commit."""
+    coordinator, _ = started(manifest(witness_timeout_s=30, lease_s=20), ANNA, BEN)
     merge(coordinator, 1, ANNA, BEN, now=5.0)
 
     def send_heartbeats(now: float) -> None:

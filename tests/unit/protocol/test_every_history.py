@@ -108,7 +108,7 @@ class LogPosition:
         return (*self.earlier, self)
 
     def newest_delta(self, peer: PeerId) -> log.MergedDelta | None:
-        return next(iter(self.heads[peer].taken), None)
+        return next(iter(self.heads[peer].merged_deltas), None)
 
     def __repr__(self) -> str:
         return f"<log {[position.weights for position in self.path]}>"
@@ -385,7 +385,7 @@ class Search:
                 continue
             is_on_the_log = trainer.position in state.service.position.path
             if is_on_the_log or self._without == "no offers from weights of lost entries":
-                stamp = replace(stamp, service=str(state.service.process))
+                stamp = replace(stamp, service_process=str(state.service.process))
                 offers.add(Offer(trainer.peer, stamp, values))
         return state._replace(offers=frozenset(offers))
 

@@ -114,7 +114,7 @@ class History:
         return effects
 
     def _check(self) -> None:
-        shown = [(share.peer, set(share.experts)) for share in self.coordinator.swarm().shares]
+        shown = [(share.peer, set(share.experts)) for share in self.coordinator.swarm_view().shares]
         assert shown == list(self.promised.items()), self.events
         for record in self.coordinator.peers.values():
             assert set(record.experts) == self.promised[record.peer], self.events

@@ -19,11 +19,11 @@ ENTRIES: list[log.Entry] = [
     log.Started(RUN, ((DENSE, Digest("d0")), (EXPERT, Digest("e0")))),
     log.Admitted(ANNA, Role.TRAINER, "anna"),
     log.Commit(
-        (log.Sender(ANNA, "p", serial=1, num_tokens=9),),
+        (log.CommittedDelta(ANNA, "p", serial=1, num_tokens=9),),
         (log.Update(DENSE, Digest("u1"), 5, Digest("d1"), senders=(0,), tokens=(9,)),),
     ),
     log.Commit(
-        (log.Sender(ANNA, "p", serial=2, num_tokens=4),),
+        (log.CommittedDelta(ANNA, "p", serial=2, num_tokens=4),),
         (log.Update(EXPERT, Digest("u2"), 5, Digest("e1"), senders=(0,), tokens=(4,)),),
     ),
     log.Rollback(((DENSE, Digest("d0")),), "back"),
@@ -37,7 +37,7 @@ def encoded_entries() -> list[bytes]:
     return [chain.append(entry) for entry in ENTRIES]
 
 
-def read(encoded: list[bytes]) -> list[log.LogEntry]:
+def read(encoded: list[bytes]) -> list[log.NumberedEntry]:
     chain = log.HashChain()
     return [chain.accept(data) for data in encoded]
 
@@ -87,13 +87,13 @@ def test_a_reader_may_skip_to_a_later_checkpoint_and_to_nothing_else() -> None:
 @pytest.mark.parametrize("entry", [*ENTRIES, log.Checkpoint(RUN, (), num_commits=7)])
 def test_only_the_first_entry_and_checkpoints_are_beginnings(entry: log.Entry) -> None:
     signed = bytes(log.SIGNATURE_BYTES) + log.HashChain(998).append(entry)
-    assert log.is_beginning(signed) == isinstance(entry, log.Started | log.Checkpoint)
+    assert log.is_start_or_checkpoint(signed) == isinstance(entry, log.Started | log.Checkpoint)
 
 
 def test_weights_are_a_fold_of_the_log() -> None:
     states: dict[FragmentId, log.FragmentState] = {}
     for number, entry in enumerate(ENTRIES, 1):
-        states.update(log.after(states, number, entry))
+        states.update(log.fragment_states_after(states, number, entry))
 
     assert states[DENSE] == log.FragmentState(
         DENSE,

@@ -29,12 +29,12 @@ def has_only(entry: int, weights: Digest) -> tuple[MissingWeights, ...]:
 
 
 def test_lost_weights_are_given_up_for_the_newest_that_a_peer_has() -> None:
-    coordinator, _ = started(manifest(rollback_s=60, lease_s=1000), ANNA, BEN)
+    coordinator, _ = started(manifest(rollback_timeout_s=60, lease_s=1000), ANNA, BEN)
     merge(coordinator, 1, ANNA)
     older = coordinator.fragment_states[DENSE]
     merge(coordinator, 2, ANNA)
     coordinator.handle(ANNA, Goodbye("done"), 0.0)
-    heartbeat = Heartbeat(1, Counters(), lacks=has_only(older.entry, older.weights))
+    heartbeat = Heartbeat(1, Counters(), missing_weights=has_only(older.entry, older.weights))
     coordinator.handle(BEN, heartbeat, 0.0)
 
     assert coordinator.tick(0.0, 1.0) == []
@@ -59,17 +59,19 @@ def test_weights_that_the_log_does_not_name_come_from_the_host_or_else_from_a_pe
     hosts_entry: int, annas_entry: int, annas_weights: Digest, expected: Digest | None
 ) -> None:
     """Weights that are far behind are not taken. Only the organiser gives up that much training."""
-    coordinator, _ = started(manifest(rollback_s=60, lease_s=1000), BEN, ANNA)
+    coordinator, _ = started(manifest(rollback_timeout_s=60, lease_s=1000), BEN, ANNA)
     for serial in range(1, 100):
         merge(coordinator, serial, ANNA)
     newest = coordinator.fragment_states[DENSE].weights
 
     coordinator.membership.host = HOST
-    heartbeat = Heartbeat(1, Counters(), lacks=has_only(annas_entry, annas_weights))
+    heartbeat = Heartbeat(1, Counters(), missing_weights=has_only(annas_entry, annas_weights))
     coordinator.handle(ANNA, heartbeat, 0.0)
     bens_weights = BENS_WEIGHTS if expected else annas_weights
-    greet(coordinator, BEN, lacks=has_only(annas_entry - 1, bens_weights))
-    greet(coordinator, HOST, role=Role.STORAGE, lacks=has_only(hosts_entry, HOSTS_WEIGHTS))
+    greet(coordinator, BEN, missing_weights=has_only(annas_entry - 1, bens_weights))
+    greet(
+        coordinator, HOST, role=Role.STORAGE, missing_weights=has_only(hosts_entry, HOSTS_WEIGHTS)
+    )
     coordinator.tick(0.0, 1.0)
     coordinator.tick(0.0, 61.0)
 
@@ -82,7 +84,12 @@ def test_a_host_alone_waits_for_peers_with_newer_weights_until_the_run_is_stoppe
     merge(coordinator, 1, ANNA)
     coordinator.handle(ANNA, Goodbye("good night"), 0.0)
     coordinator.membership.host = HOST
-    greet(coordinator, HOST, role=Role.STORAGE, lacks=has_only(initial.entry, initial.weights))
+    greet(
+        coordinator,
+        HOST,
+        role=Role.STORAGE,
+        missing_weights=has_only(initial.entry, initial.weights),
+    )
 
     morning = 36_000.0
     assert coordinator.tick(0.0, 1.0) == []

@@ -93,7 +93,7 @@ def test_a_change_names_the_revoked_only_when_there_are_new_ones() -> None:
     assert second is not None
     assert first.revoked == (ANNA,)
     assert second.revoked == ()
-    assert coordinator.swarm().revoked == (ANNA,)
+    assert coordinator.swarm_view().revoked == (ANNA,)
     assert merge_views([first, second]).revoked == (ANNA,)
 
 
@@ -167,7 +167,7 @@ def test_many_peers_can_come_back_at_once() -> None:
 
 
 def test_orphaned_experts_are_adopted_and_given_back() -> None:
-    now = RULES.placement.adopt_s
+    now = RULES.placement.adoption_timeout_s
     coordinator, _ = started(RULES, ANNA)
     coordinator.tick(0.0, now - 1)
     assert len(coordinator.peers[ANNA].experts) == 1
@@ -190,5 +190,5 @@ def test_the_experts_of_a_crashed_peer_wait_for_its_restart() -> None:
     coordinator.handle(BEN, Goodbye("killed", is_crash=True), 0.0)
     assert bens_experts.isdisjoint(coordinator.peers[ANNA].experts)
 
-    greet(coordinator, ANNA, RULES.placement.adopt_s)
+    greet(coordinator, ANNA, RULES.placement.adoption_timeout_s)
     assert bens_experts <= set(coordinator.peers[ANNA].experts)

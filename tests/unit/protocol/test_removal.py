@@ -17,7 +17,7 @@ SHARES = (
 
 
 def test_a_removal_names_what_others_lose_and_promises_no_exact_unlearning() -> None:
-    removal = plan_removal(SHARES, ["anna"], has_shared_weights=False)
+    removal = plan_removal(SHARES, ["anna"], has_dense_parameters=False)
     assert removal.experts == (0, 1, 2)
     assert removal.also_lost == {"cleo": (1, 2)}
     assert "what cleo trained in experts 1-2 is lost" in removal.describe()
@@ -26,19 +26,19 @@ def test_a_removal_names_what_others_lose_and_promises_no_exact_unlearning() -> 
 
 
 def test_a_removal_says_that_dense_parameters_stay() -> None:
-    removal = plan_removal(SHARES, ["anna", "cleo", "id:aaaaaaaa"], has_shared_weights=True)
+    removal = plan_removal(SHARES, ["anna", "cleo", "id:aaaaaaaa"], has_dense_parameters=True)
     assert removal.also_lost == {"ben": (3,)}
     assert "still hold data of anna and cleo" in removal.describe()
 
 
 def test_a_name_must_mean_one_owner() -> None:
     with pytest.raises(ConfigError, match="owners: anna, ben, cleo"):
-        plan_removal(SHARES, ["ana"], has_shared_weights=False)
+        plan_removal(SHARES, ["ana"], has_dense_parameters=False)
     with_second_anna = (*SHARES, Share(PeerId("dddddddd"), "anna", (5,)))
     with pytest.raises(ConfigError, match="id:aaaaaaaa, id:dddddddd"):
-        plan_removal(with_second_anna, ["anna"], has_shared_weights=False)
+        plan_removal(with_second_anna, ["anna"], has_dense_parameters=False)
 
 
 def test_a_peer_cannot_hide_another_by_taking_its_id_as_a_name() -> None:
     shares = (*SHARES, Share(PeerId("dddddddd"), "aaaaaaaa", (5,)))
-    assert plan_removal(shares, ["id:aaaaaaaa"], has_shared_weights=False).experts == (0, 1, 2)
+    assert plan_removal(shares, ["id:aaaaaaaa"], has_dense_parameters=False).experts == (0, 1, 2)

@@ -53,9 +53,9 @@ def random_event(coordinator: Coordinator, rng: random.Random, serial: int) -> l
     if kind in (8, 9):
         coordinator.state.roster.evict_absent()
         return []
-    if not coordinator.plan.tasks:
+    if not coordinator.plan.assignments:
         return []
-    fragment = rng.choice(coordinator.plan.tasks).fragment
+    fragment = rng.choice(coordinator.plan.assignments).fragment
     senders = rng.sample(present, rng.randint(1, min(3, len(present))))
     return merge(coordinator, serial, *senders, fragment=fragment, now=now)
 
@@ -66,8 +66,8 @@ def decided_by_the_log(state: RunState) -> dict[str, Any]:
         record = state.roster.find(peer)
         if record is not None:
             row = state.roster.row_of(record)
-            by_fragment = sorted(row.taken, key=lambda delta: delta.fragment)
-            rows[peer] = replace(row, taken=tuple(by_fragment))
+            by_fragment = sorted(row.merged_deltas, key=lambda delta: delta.fragment)
+            rows[peer] = replace(row, merged_deltas=tuple(by_fragment))
     return {"checkpoint": state.checkpoint(), "is_over": state.is_over, "rows": rows}
 
 

@@ -59,7 +59,7 @@ def test_complaints_about_unknown_peers_take_no_memory() -> None:
 
 
 def test_a_witness_that_does_not_check_is_replaced() -> None:
-    coordinator, _ = started(manifest(merge_s=10, lease_s=100), ANNA, BEN, CLEO)
+    coordinator, _ = started(manifest(witness_timeout_s=10, lease_s=100), ANNA, BEN, CLEO)
     before = task_of(coordinator)
     update = report(coordinator, 1, ANNA)
     coordinator.handle(before.reducer, update, 0.0)
@@ -75,7 +75,7 @@ def test_a_witness_that_does_not_check_is_replaced() -> None:
 
 
 def test_a_witness_is_replaced_even_if_all_others_have_failed_before() -> None:
-    coordinator, _ = started(manifest(merge_s=10, lease_s=1000), ANNA, BEN, CLEO)
+    coordinator, _ = started(manifest(witness_timeout_s=10, lease_s=1000), ANNA, BEN, CLEO)
     for serial, now in enumerate((10.0, 20.0, 30.0, 40.0), 1):
         before = task_of(coordinator)
         coordinator.handle(before.reducer, report(coordinator, serial, ANNA), now - 10)
@@ -88,7 +88,7 @@ def test_a_witness_is_replaced_even_if_all_others_have_failed_before() -> None:
 def test_a_reducer_that_reports_a_failure_is_replaced() -> None:
     coordinator, _ = started(manifest(), ANNA, BEN)
     reducer = task_of(coordinator).reducer
-    coordinator.handle(reducer, report(coordinator, 1, reason="no space left"), 0.0)
+    coordinator.handle(reducer, report(coordinator, 1, error="no space left"), 0.0)
     coordinator.commit(0.0)
     assert task_of(coordinator).reducer != reducer
 
@@ -123,7 +123,7 @@ def test_each_of_many_trainers_gets_its_turn() -> None:
     coordinator, _ = started(manifest(), *trainers)
     had_turn: set[PeerId] = set()
     for serial in range(1, 9):
-        turn = coordinator.plan.turns
+        turn = coordinator.plan.current_trainers
         assert len(turn) == MIN_TURN_SIZE
         had_turn.update(turn)
         merge(coordinator, serial, *turn)

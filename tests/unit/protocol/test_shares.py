@@ -32,7 +32,7 @@ from tests.unit.protocol.coordinating import (
 
 
 def experts_of_owners(coordinator: Coordinator) -> list[tuple[int, ...]]:
-    return [share.experts for share in coordinator.swarm().shares]
+    return [share.experts for share in coordinator.swarm_view().shares]
 
 
 def update_fragment(
@@ -182,9 +182,9 @@ def test_a_trained_token_counts_once() -> None:
 
 def test_peers_that_are_done_give_up_their_turn() -> None:
     coordinator, _ = started(with_shares(2, 2), *(f"peer{index}" for index in range(40)))
-    turns = coordinator.plan.turns
+    turns = coordinator.plan.current_trainers
     for peer in turns:
         coordinator.handle(peer, Heartbeat(1, Counters(), is_done=True), 0.0)
     coordinator.commit(0.0)
-    assert coordinator.plan.turns
-    assert set(turns).isdisjoint(coordinator.plan.turns)
+    assert coordinator.plan.current_trainers
+    assert set(turns).isdisjoint(coordinator.plan.current_trainers)

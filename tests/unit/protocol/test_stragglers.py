@@ -43,14 +43,14 @@ class Reducer:
         while not self.policy.is_enough(durations_s, arrived, self.now):
             missing = {peer: at for peer, at in self.due_at.items() if peer not in arrived}
             assert missing, "the round goes on waiting although all peers have arrived"
-            deadline = self.policy.until(durations_s, arrived) if arrived else math.inf
+            deadline = self.policy.deadline(durations_s, arrived) if arrived else math.inf
             self.now = max(began, min(deadline, *missing.values()))
             for peer, due_at in missing.items():
                 if due_at <= self.now:
                     arrived[peer] = self.now
-                    self.policy.add(peer, self.now)
+                    self.policy.record_arrival(peer, self.now)
 
-        self.policy.close(durations_s, arrived, self.now)
+        self.policy.close_round(durations_s, arrived, self.now)
         for peer in arrived:
             del self.due_at[peer]
         return Round(round(self.now - began, 6), "".join(sorted(arrived)))
@@ -193,5 +193,5 @@ def test_a_round_never_waits_once_all_expected_peers_have_arrived(
         assert policy.is_enough(expected, dict.fromkeys(expected, now), now)
         now += duration_s
         for peer in arrived:
-            policy.add(peer, now)
-        policy.close(expected, dict.fromkeys(arrived, now), now)
+            policy.record_arrival(peer, now)
+        policy.close_round(expected, dict.fromkeys(arrived, now), now)

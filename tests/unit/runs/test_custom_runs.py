@@ -16,7 +16,7 @@ from transformers import AutoModelForCausalLM, AutoModelForSequenceClassificatio
 
 import decentra
 from decentra.errors import ConfigError
-from decentra.fragments.layout import plain_name
+from decentra.fragments.layout import unwrapped_name
 from decentra.runs.run_dir import RunDir
 from tests.unit.pretrained import pretrained
 from tests.unit.runs.without_host import export, initial_state
@@ -79,8 +79,8 @@ def test_an_exported_adapter_loads_on_its_base_model(method: str, tmp_path: Path
     assert settings["base_model_name_or_path"] is None, "the organiser's path is private"
 
     for name, tensor in model.state_dict().items():
-        if plain_name(name) in state:
-            tensor.copy_(state[plain_name(name)])
+        if unwrapped_name(name) in state:
+            tensor.copy_(state[unwrapped_name(name)])
     loaded = peft.PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(source), exported)
     torch.testing.assert_close(loaded.eval()(TOKENS_BT).logits, model.eval()(TOKENS_BT).logits)
 

@@ -15,13 +15,19 @@ import transformers
 from torch import Tensor
 
 from decentra.config import Manifest, PeerConfig, RunKind, parse_config
-from decentra.doctor.forecast import Memory, fit, needs, peer_memory, usual_workload
+from decentra.doctor.forecast import (
+    Memory,
+    default_workload,
+    fit_to_memory,
+    forecast_resources,
+    peer_memory,
+)
 from decentra.errors import ConfigError
 from decentra.hf.pretrained import load_model
 from decentra.recipes import Sharing, create_run
-from decentra.runs.create_pretraining import create
-from decentra.runs.peer_state import expected_share_size, note_share_size
-from tests.unit.mixtures import mixture
+from decentra.runs.kinds.pretrain import create_pretraining_run
+from decentra.runs.peer_state import expected_share_size, save_share_size
+from tests.unit.mixtures import save_mixture
 from tests.unit.pretrained import SHAPE, pretrained
 from tests.unit.runs.without_host import export, fetch, finetuning_run, initial_state
 
@@ -61,7 +67,7 @@ def test_a_checkpoint_is_exported_in_its_own_format_whatever_its_config_says(
     tmp_path: Path,
 ) -> None:
     """The configuration says fp32 and tied; the file has bf16 and a head of its own."""
-    base = mixture(tmp_path / "base", "granitemoe")
+    base = save_mixture(tmp_path / "base", "granitemoe")
     tensors = safetensors.torch.load_file(base / "model.safetensors")
     tensors["lm_head.weight"] = torch.randn_like(tensors["model.embed_tokens.weight"])
     tensors = {name: value.bfloat16() for name, value in tensors.items()}
@@ -78,7 +84,7 @@ def test_a_checkpoint_is_exported_in_its_own_format_whatever_its_config_says(
 def test_a_quantised_mixture_is_fine_tuned_like_a_dense_model_with_a_warning(
     tmp_path: Path,
 ) -> None:
-    base = mixture(tmp_path / "base")
+    base = save_mixture(tmp_path / "base")
     config = json.loads((base / "config.json").read_text())
     quantized = config | {"quantization_config": {"quant_method": "fp8"}}
     (base / "config.json").write_text(json.dumps(quantized))
@@ -93,7 +99,7 @@ def test_a_quantised_mixture_is_fine_tuned_like_a_dense_model_with_a_warning(
 @pytest.fixture(scope="module")
 def manifest(tmp_path_factory: pytest.TempPathFactory) -> Manifest:
     folder = tmp_path_factory.mktemp("forecast")
-    return create_run(folder / "run", str(mixture(folder / "base")), is_full=True)
+    return create_run(folder / "run", str(save_mixture(folder / "base")), is_full=True)
 
 
 def test_a_manifest_cannot_pass_a_mixture_off_as_a_dense_model(manifest: Manifest) -> None:
@@ -105,8 +111,8 @@ def test_a_manifest_cannot_pass_a_mixture_off_as_a_dense_model(manifest: Manifes
 def test_memory_and_upload_grow_linearly_with_the_share(manifest: Manifest) -> None:
     by_share = {}
     for num_experts in (1, 2, 4):
-        workload = replace(usual_workload(manifest), num_experts=num_experts)
-        by_share[num_experts] = needs(manifest, workload)
+        workload = replace(default_workload(manifest), num_experts=num_experts)
+        by_share[num_experts] = forecast_resources(manifest, workload)
 
     assert by_share[4]["up_bytes_per_round"] == 4 * by_share[1]["up_bytes_per_round"]
     bytes_per_expert = by_share[2]["memory_bytes"] - by_share[1]["memory_bytes"]
@@ -120,20 +126,20 @@ def test_memory_and_upload_grow_linearly_with_the_share(manifest: Manifest) -> N
 def test_frozen_experts_lose_bits_before_they_leave_the_device(
     manifest: Manifest,
 ) -> None:
-    workload = replace(usual_workload(manifest), has_accelerator=True)
+    workload = replace(default_workload(manifest), has_accelerator=True)
     for bits, place in [(16, "device"), (8, "device"), (4, "device"), (16, "host"), (16, "disk")]:
         free = peer_memory(manifest, replace(workload, bits=bits, place=place))
-        chosen = fit(manifest, workload, free, None)
+        chosen = fit_to_memory(manifest, workload, free, None)
         assert (chosen.bits, chosen.place) == (bits, place)
     with pytest.raises(ConfigError, match="--num-experts"):
-        fit(manifest, workload, Memory(0, 0), None)
+        fit_to_memory(manifest, workload, Memory(0, 0), None)
 
 
 def test_a_returning_peer_plans_for_the_share_that_it_owns(
     manifest: Manifest, tmp_path: Path
 ) -> None:
     assert expected_share_size(manifest, PeerConfig(dir=tmp_path)) == 1
-    note_share_size(tmp_path, 3)
+    save_share_size(tmp_path, 3)
     assert expected_share_size(manifest, PeerConfig(dir=tmp_path)) == 3
     assert expected_share_size(manifest, PeerConfig(dir=tmp_path, num_experts=2)) == 3
     assert expected_share_size(manifest, PeerConfig(dir=tmp_path, num_experts=4)) == 4
@@ -142,8 +148,10 @@ def test_a_returning_peer_plans_for_the_share_that_it_owns(
 @pytest.mark.filterwarnings("ignore:transformers has no balancing loss")
 def test_a_run_from_scratch_takes_the_config_that_transformers_wrote(tmp_path: Path) -> None:
     """The configuration of a Mamba hybrid contains an infinity."""
-    config = mixture(tmp_path / "base", "nemotron_h") / "config.json"
-    _, manifest = create(tmp_path / "run", None, [], config_file=config)
+    config = save_mixture(tmp_path / "base", "nemotron_h") / "config.json"
+    _, manifest = create_pretraining_run(tmp_path / "run", None, [], config_file=config)
     assert manifest.model.num_experts == 4
     with pytest.raises(ConfigError, match="did you mean 'hidden_size'"):
-        create(tmp_path / "other", None, ["model.config.hiden_size=3"], config_file=config)
+        create_pretraining_run(
+            tmp_path / "other", None, ["model.config.hiden_size=3"], config_file=config
+        )

@@ -16,10 +16,10 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from decentra.errors import ConfigError, ManifestMismatch
 from decentra.fragments.layout import Layout
-from decentra.hf.pretrained import load_model, precision
+from decentra.hf.pretrained import load_model, precision_arguments
 from decentra.ipc.model_check import check_parameters
 from decentra.models.building import load_tensors
-from decentra.models.shared import frozen_values, shared_tensors
+from decentra.models.shared import frozen_samples, shared_tensors
 from decentra.recipes import Run, Sharing, create_run, hold_out, warn_of_long_rows
 from decentra.runs.export import EXPORTERS
 from decentra.runs.run_dir import RunDir
@@ -143,7 +143,7 @@ def check_against_layout(model: nn.Module, layout: Layout) -> None:
     """Compares a model with its run, as a peer does when it joins."""
     shared = shared_tensors(model)
     shapes = {name: tuple(entry.tensor.shape) for name, entry in shared.items()}
-    check_parameters(shapes, frozen_values(model, shared), layout)
+    check_parameters(shapes, frozen_samples(model, shared), layout)
 
 
 @pytest.mark.parametrize("family", ["llama", "gpt2"])
@@ -161,8 +161,8 @@ def test_the_base_model_is_recognised_at_every_precision(
     assert len(layout.frozen) > 5
 
     run = fetch(run_dir)
-    check_against_layout(run.adapted(load_model(source, **precision(bits))), layout)
-    wrong_model = run.adapted(load_model(tmp_path / "other", **precision(bits)))
+    check_against_layout(run.adapted(load_model(source, **precision_arguments(bits))), layout)
+    wrong_model = run.adapted(load_model(tmp_path / "other", **precision_arguments(bits)))
     with pytest.raises(ManifestMismatch, match="frozen"):
         check_against_layout(wrong_model, layout)
 
@@ -222,7 +222,7 @@ def test_buffers_reach_the_peers_and_the_export(tmp_path: Path) -> None:
             buffer.normal_()
     original.save_pretrained(source)
 
-    sharing = Sharing(num_peers=1, trains_shared=True)
+    sharing = Sharing(num_peers=1, trains_dense=True)
     run = finetuning_run(tmp_path, source, is_full=True, sharing=sharing)
     torch.testing.assert_close(logits(model_with_initial_state(run)), logits(original))
     torch.testing.assert_close(logits_of_folder(export(run, initial_state(run))), logits(original))

@@ -7,12 +7,12 @@ from typing import Any
 
 from torch import Tensor
 
-from decentra.hf.result import FROZEN
+from decentra.hf.export import FROZEN_WEIGHTS_FILE
 from decentra.recipes import Run, create_run
 from decentra.runs.export import EXPORTERS
-from decentra.runs.export_experts import Trained
+from decentra.runs.kinds.base import TrainedModel
 from decentra.runs.run_dir import RunDir
-from decentra.runs.weight_average import state_of
+from decentra.runs.weight_average import to_state_dict
 from decentra.storage.fragment_store import decode_weights
 
 
@@ -30,7 +30,7 @@ def initial_state(run: RunDir) -> dict[str, Tensor]:
     for fragment in layout.fragments:
         data = (run.genesis / manifest.genesis[fragment.id]).read_bytes()
         vectors[fragment.id] = decode_weights(fragment, data)
-    return state_of(layout, vectors)
+    return to_state_dict(layout, vectors)
 
 
 def fetch(run: RunDir) -> Run:
@@ -44,13 +44,13 @@ def fetch(run: RunDir) -> Run:
     return Run(folder, manifest)
 
 
-def with_state(run: RunDir, state: dict[str, Tensor]) -> Trained:
+def with_state(run: RunDir, state: dict[str, Tensor]) -> TrainedModel:
     """Returns the result that the run would have if it had trained these tensors."""
     fetched = fetch(run)
     manifest = fetched.manifest
     files = {name: (fetched.folder / name).read_bytes() for name in manifest.small_files}
-    frozen = fetched.folder / FROZEN if FROZEN in manifest.files else None
-    return Trained(manifest, files, state, frozen)
+    frozen = fetched.folder / FROZEN_WEIGHTS_FILE if FROZEN_WEIGHTS_FILE in manifest.files else None
+    return TrainedModel(manifest, files, state, frozen)
 
 
 def export(run: RunDir, state: dict[str, Tensor], base: Path | None = None) -> Path:

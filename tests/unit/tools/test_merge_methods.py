@@ -10,7 +10,7 @@ from torch import Tensor
 from decentra.errors import ConfigError
 from decentra.tools.merge_methods import (
     TASK_VECTOR_METHODS,
-    Recipe,
+    MergeConfig,
     make_merged_reader,
     merge_tensors,
     slerp,
@@ -26,13 +26,13 @@ def random_tensors(count: int, shape: tuple[int, ...], seed: int = 0) -> list[Te
 def test_equal_models_merge_into_themselves(method: str) -> None:
     model, base = random_tensors(2, (5, 7))
     copies = [model.clone() for _ in range(3)]
-    merged = merge_tensors("w", copies, base, Recipe(method, weights=(1 / 3,) * 3))
+    merged = merge_tensors("w", copies, base, MergeConfig(method, weights=(1 / 3,) * 3))
     torch.testing.assert_close(merged, model, atol=1e-5, rtol=1e-5)
 
 
 def test_the_mean_of_equal_tensors_is_exact() -> None:
     (model,) = random_tensors(1, (3, 3))
-    assert merge_tensors("w", [model, model.clone()], None, Recipe("linear")).equal(model)
+    assert merge_tensors("w", [model, model.clone()], None, MergeConfig("linear")).equal(model)
 
 
 def test_slerp_starts_at_the_first_tensor_and_ends_at_the_second() -> None:
@@ -49,13 +49,13 @@ def test_slerp_is_stable_between_parallel_tensors() -> None:
 @pytest.mark.parametrize("method", TASK_VECTOR_METHODS)
 def test_one_full_task_vector_gives_its_model(method: str) -> None:
     model, base = random_tensors(2, (6, 4))
-    merged = merge_tensors("w", [model], base, Recipe(method))
+    merged = merge_tensors("w", [model], base, MergeConfig(method))
     torch.testing.assert_close(merged, model, atol=1e-6, rtol=1e-6)
 
 
 def test_ties_averages_only_the_values_with_the_elected_sign() -> None:
     models = [torch.tensor([1.0, 2.0, -1.0]), torch.tensor([3.0, -1.0, -3.0])]
-    merged = merge_tensors("w", models, torch.zeros(3), Recipe("ties"))
+    merged = merge_tensors("w", models, torch.zeros(3), MergeConfig("ties"))
     assert merged.tolist() == [2.0, 2.0, -2.0]
 
 
@@ -65,7 +65,7 @@ def test_dare_keeps_its_density_and_the_expectation() -> None:
     (task_vector,) = random_tensors(1, (40, 50))
 
     def dare(seed: int) -> Tensor:
-        config = Recipe("dare_linear", density=density, seed=seed)
+        config = MergeConfig("dare_linear", density=density, seed=seed)
         return merge_tensors("w", [task_vector], torch.zeros_like(task_vector), config)
 
     samples = torch.stack([dare(seed) for seed in range(num_seeds)])
@@ -86,7 +86,7 @@ def test_only_tensors_that_match_a_pattern_are_merged() -> None:
     first = {expert: experts[0], "other": others[0]}
     second = {expert: experts[1], "other": others[1]}
 
-    config = Recipe("linear", only=("*.experts.3.*",))
+    config = MergeConfig("linear", only=("*.experts.3.*",))
     read = make_merged_reader([first.__getitem__, second.__getitem__], None, config)
 
     assert read("other").equal(first["other"])
@@ -96,16 +96,16 @@ def test_only_tensors_that_match_a_pattern_are_merged() -> None:
 @pytest.mark.parametrize(
     ("config", "num_models", "has_base", "message"),
     [
-        (Recipe("nonsense"), 2, True, "expected one of linear"),
-        (Recipe("ties"), 2, False, "--base"),
-        (Recipe("slerp"), 3, False, "between two"),
-        (Recipe("linear", weights=(1.0,)), 2, False, "as many weights"),
-        (Recipe("linear", weights=(1.0, -1.0)), 2, False, "add up to zero"),
-        (Recipe("ties", density=0.0), 2, True, "above 0"),
+        (MergeConfig("nonsense"), 2, True, "expected one of linear"),
+        (MergeConfig("ties"), 2, False, "--base"),
+        (MergeConfig("slerp"), 3, False, "between two"),
+        (MergeConfig("linear", weights=(1.0,)), 2, False, "as many weights"),
+        (MergeConfig("linear", weights=(1.0, -1.0)), 2, False, "add up to zero"),
+        (MergeConfig("ties", density=0.0), 2, True, "above 0"),
     ],
 )
 def test_impossible_settings_are_refused(
-    config: Recipe,
+    config: MergeConfig,
     num_models: int,
     has_base: bool,
     message: str,
@@ -120,14 +120,14 @@ def test_impossible_settings_are_refused(
 def test_ties_agrees_with_peft() -> None:
     """The weights are equal, because PEFT elects signs without them."""
     task_vectors = random_tensors(3, (12, 10))
-    merged = merge_tensors("w", task_vectors, torch.zeros(12, 10), Recipe("ties", density=0.5))
+    merged = merge_tensors("w", task_vectors, torch.zeros(12, 10), MergeConfig("ties", density=0.5))
     expected = merge_utils.ties(task_vectors, torch.ones(3), 0.5, majority_sign_method="total")
     torch.testing.assert_close(merged, expected, atol=1e-6, rtol=1e-5)
 
 
 def test_task_arithmetic_agrees_with_peft() -> None:
     task_vectors = random_tensors(3, (12, 10))
-    config = Recipe("task_arithmetic", weights=(0.4, 1.1, 0.7))
+    config = MergeConfig("task_arithmetic", weights=(0.4, 1.1, 0.7))
     merged = merge_tensors("w", task_vectors, torch.zeros(12, 10), config)
     expected = merge_utils.task_arithmetic(task_vectors, torch.tensor(config.weights))
     torch.testing.assert_close(merged, expected, atol=1e-6, rtol=1e-5)

@@ -8,8 +8,8 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from decentra.tools.convert import sliced
-from tests.unit.mixtures import FAMILIES, mixture
+from decentra.tools.convert import slice_model
+from tests.unit.mixtures import FAMILIES, save_mixture
 from tests.unit.pretrained import pretrained
 
 TOKENS_BT = torch.randint(1, 300, (2, 12), generator=torch.Generator().manual_seed(0))
@@ -19,10 +19,10 @@ TOKENS_BT = torch.randint(1, 300, (2, 12), generator=torch.Generator().manual_se
 def test_transformers_loads_a_slice_with_the_same_weights(tmp_path: Path, family: str) -> None:
     source = tmp_path / "source"
     if family in FAMILIES:
-        mixture(source, family)
+        save_mixture(source, family)
     else:
         pretrained(source, family, pad_token_id=0)
-    sliced(source, tmp_path / "small", 1)
+    slice_model(source, tmp_path / "small", 1)
     full = AutoModelForCausalLM.from_pretrained(source)
     small, loading_info = AutoModelForCausalLM.from_pretrained(
         tmp_path / "small",

@@ -13,9 +13,9 @@ from transformers import AutoModelForCausalLM
 from decentra.errors import ConfigError
 from decentra.models.folder import open_checkpoint
 from decentra.models.scratch import make_config
-from decentra.tools.convert import upcycled
+from decentra.tools.convert import upcycle_model
 from decentra.tools.upcycle import MIXTURE_TYPE_BY_DENSE_TYPE, NUM_EXPERTS_KEY, plan_upcycling
-from tests.unit.mixtures import FAMILIES, mixture
+from tests.unit.mixtures import FAMILIES, save_mixture
 from tests.unit.pretrained import pretrained
 from tests.unit.tiny import CONFIG, DENSE_CONFIG, save_model, tiny_model
 
@@ -58,7 +58,7 @@ def test_an_upcycled_dense_model_computes_the_same(
     top_k: int | None,
 ) -> None:
     dense = pretrained(tmp_path / "dense", family, initializer_range=0.1, **settings)
-    assert upcycled(dense, tmp_path / "moe", experts=5, top_k=top_k)["is_exact"]
+    assert upcycle_model(dense, tmp_path / "moe", num_experts=5, top_k=top_k)["is_exact"]
     torch.testing.assert_close(logits(tmp_path / "moe"), logits(dense), atol=1e-5, rtol=1e-5)
     with open_checkpoint(tmp_path / "moe") as checkpoint:
         assert checkpoint.config.model_type == MIXTURE_TYPE_BY_DENSE_TYPE[family]
@@ -69,11 +69,11 @@ def test_an_upcycled_dense_model_computes_the_same(
 def test_a_mixture_grows_and_computes_the_same(tmp_path: Path, family: str) -> None:
     small = tmp_path / "small"
     if family in FAMILIES:
-        mixture(small, family)
+        save_mixture(small, family)
     else:
         sizes = {"moe_intermediate_size": 48, "shared_expert_intermediate_size": 48}
         pretrained(small, family, num_experts=4, num_experts_per_tok=2, **sizes)
-    report = upcycled(small, tmp_path / "large", experts=8)
+    report = upcycle_model(small, tmp_path / "large", num_experts=8)
     assert report["after"] == "8 experts, 4 per token"
     assert report["is_exact"]
     torch.testing.assert_close(logits(tmp_path / "large"), logits(small), atol=1e-5, rtol=1e-5)
@@ -81,7 +81,9 @@ def test_a_mixture_grows_and_computes_the_same(tmp_path: Path, family: str) -> N
 
 def test_noise_makes_copies_differ(tmp_path: Path) -> None:
     small = save_model(tmp_path / "small", tiny_model())
-    assert not upcycled(small, tmp_path / "large", experts=8, top_k=2, noise=0.01)["is_exact"]
+    assert not upcycle_model(small, tmp_path / "large", num_experts=8, top_k=2, noise=0.01)[
+        "is_exact"
+    ]
     state = load_state(tmp_path / "large")
     difference = state[DOWN.format(4)] - state[DOWN.format(0)]
     assert float(difference.std() / state[DOWN.format(0)].std()) == pytest.approx(0.01, rel=0.3)
@@ -89,7 +91,9 @@ def test_noise_makes_copies_differ(tmp_path: Path) -> None:
 
 def test_several_dense_models_give_an_expert_each(tmp_path: Path) -> None:
     folders = [save_model(tmp_path / str(seed), tiny_model(DENSE_CONFIG, seed)) for seed in (1, 2)]
-    assert not upcycled(folders[0], tmp_path / "moe", experts=4, others=folders[1:])["is_exact"]
+    assert not upcycle_model(folders[0], tmp_path / "moe", num_experts=4, others=folders[1:])[
+        "is_exact"
+    ]
     state = load_state(tmp_path / "moe")
     sources = [load_state(folder) for folder in folders]
     for expert, source in enumerate(sources * 2):
@@ -100,7 +104,7 @@ def test_several_dense_models_give_an_expert_each(tmp_path: Path) -> None:
 
 def test_two_mixtures_keep_their_router_rows(tmp_path: Path) -> None:
     folders = [save_model(tmp_path / str(seed), tiny_model(CONFIG, seed)) for seed in (1, 2)]
-    upcycled(folders[0], tmp_path / "moe", experts=8, top_k=2, others=folders[1:])
+    upcycle_model(folders[0], tmp_path / "moe", num_experts=8, top_k=2, others=folders[1:])
     state = load_state(tmp_path / "moe")
     sources = [load_state(folder) for folder in folders]
     router = "model.layers.1.mlp.gate.weight"
@@ -112,7 +116,7 @@ def test_two_mixtures_keep_their_router_rows(tmp_path: Path) -> None:
 
 def test_an_expert_that_is_chosen_alone_makes_up_for_its_small_weight(tmp_path: Path) -> None:
     dense = save_model(tmp_path / "dense", tiny_model(DENSE_CONFIG))
-    assert not upcycled(dense, tmp_path / "moe", experts=4, top_k=1)["is_exact"]
+    assert not upcycle_model(dense, tmp_path / "moe", num_experts=4, top_k=1)["is_exact"]
     expected = logits(dense)
     assert (logits(tmp_path / "moe") - expected).norm() < 0.05 * expected.norm()
 

@@ -13,7 +13,7 @@ from decentra.cli.main import run
 
 
 @dataclass(frozen=True)
-class Said:
+class CommandResult:
     """The exit code, stdout and stderr of a command."""
 
     code: int
@@ -47,7 +47,7 @@ class Said:
         return line
 
 
-def decentra(*args: str) -> Said:
+def decentra(*args: str) -> CommandResult:
     """Runs one command to its end."""
     out = io.StringIO()
     err = io.StringIO()
@@ -58,4 +58,4 @@ def decentra(*args: str) -> Said:
             code = run()
     finally:
         sys.argv = original_argv
-    return Said(code, out.getvalue(), err.getvalue())
+    return CommandResult(code, out.getvalue(), err.getvalue())

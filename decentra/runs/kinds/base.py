@@ -15,11 +15,16 @@ from decentra.config import Manifest
 from decentra.doctor.forecast import Workload
 from decentra.errors import IntegrityError
 from decentra.fragments.layout import Layout
-from decentra.hf.files import CONFIG
-from decentra.hf.pretrained import adapter_config_of, config_from_bytes, config_of, try_adapter
+from decentra.hf.files import CONFIG_FILE
+from decentra.hf.pretrained import (
+    check_adapter_limits,
+    config_from_bytes,
+    load_adapter_config,
+    load_model_config,
+)
 from decentra.ids import FragmentId
 from decentra.runs.size_check import check_size, max_adapter_parameters
-from decentra.runs.weight_average import state_of
+from decentra.runs.weight_average import to_state_dict
 
 # ---------------------------------------------------------------- loading
 
@@ -60,12 +65,14 @@ class FinetuningLoader(ABC):
         Raises:
             IntegrityError: It is not LoRA, or is larger than the manifest announces.
         """
-        config = adapter_config_of(self.folder / "adapter")
+        config = load_adapter_config(self.folder / "adapter")
         if config.peft_type != "LORA":
             raise IntegrityError(
                 f"run '{self.manifest.name}': expected a LoRA adapter, got {config.peft_type}"
             )
-        try_adapter(config_of(self.source), config, max_adapter_parameters(self.manifest))
+        check_adapter_limits(
+            load_model_config(self.source), config, max_adapter_parameters(self.manifest)
+        )
         return config
 
 
@@ -73,7 +80,7 @@ class FinetuningLoader(ABC):
 
 
 @dataclass(frozen=True)
-class Trained:
+class TrainedModel:
     """The trained tensors of a run, and the files that came with its model.
 
     Attributes:
@@ -96,9 +103,11 @@ class Trained:
         Raises:
             IntegrityError: It is missing, or has another size than the manifest announces.
         """
-        if CONFIG not in self.files:
-            raise IntegrityError(f"run '{self.manifest.name}' has no {CONFIG}; tell its organiser")
-        config = config_from_bytes(self.files[CONFIG])
+        if CONFIG_FILE not in self.files:
+            raise IntegrityError(
+                f"run '{self.manifest.name}' has no {CONFIG_FILE}; tell its organiser"
+            )
+        config = config_from_bytes(self.files[CONFIG_FILE])
         check_size(self.manifest, config)
         return config
 
@@ -139,14 +148,14 @@ class Exporter(ABC):
 
     Attributes:
         averages_weights: By default the result is the mean of the last weights, not the newest.
-        needs_lineage: `write` uses `Trained.lineage`.
+        needs_lineage: `write` uses `TrainedModel.lineage`.
     """
 
     averages_weights: ClassVar[bool] = False
     needs_lineage: ClassVar[bool] = False
 
     @abstractmethod
-    def write(self, folder: Path, trained: Trained, base: str | None) -> dict[str, Any]:
+    def write(self, folder: Path, trained: TrainedModel, base: str | None) -> dict[str, Any]:
         """Writes the model in the form in which peers train it.
 
         Args:
@@ -162,7 +171,7 @@ class Exporter(ABC):
     def write_personalised(
         self,
         folder: Path,
-        trained: Trained,
+        trained: TrainedModel,
         personalisation: Personalisation,
         base: str | None,
     ) -> None:
@@ -170,7 +179,7 @@ class Exporter(ABC):
         vectors = {}
         for fragment, common_N in personalisation.common.items():
             vectors[fragment] = common_N + personalisation.offsets.get(fragment, 0.0)
-        state = state_of(personalisation.layout, vectors)
+        state = to_state_dict(personalisation.layout, vectors)
         subfolder = folder / personalisation.name
         subfolder.mkdir()
         self.write(subfolder, replace(trained, state=state), base)
@@ -186,7 +195,7 @@ class MergingExporter(Exporter):
     merges_in_memory: ClassVar[bool]
 
     @abstractmethod
-    def write_merged(self, folder: Path, trained: Trained, base: str) -> None:
+    def write_merged(self, folder: Path, trained: TrainedModel, base: str) -> None:
         """Writes the base model with the adapter merged into its weights.
 
         Args:

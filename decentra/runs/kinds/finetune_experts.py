@@ -20,29 +20,34 @@ from decentra.config import ADAPTER, Manifest, RunKind
 from decentra.doctor.forecast import Workload
 from decentra.errors import ConfigError
 from decentra.hf import pretrained
-from decentra.hf.files import CONFIG, read_json
-from decentra.hf.gate import CHECKPOINT_FORMAT
-from decentra.hf.hub import weights_folder
-from decentra.hf.result import write_files
+from decentra.hf.export import write_small_files
+from decentra.hf.files import CONFIG_FILE, read_json
+from decentra.hf.gate import CHECKPOINT_FORMAT_FILE
+from decentra.hf.hub import download_weights
 from decentra.ids import DENSE
-from decentra.models.adapters import adapter_config, add_adapters, merged_reader, write_adapter
+from decentra.models.adapters import (
+    add_adapters,
+    make_lora_config,
+    make_lora_merging_reader,
+    write_adapter,
+)
 from decentra.models.building import META, build_empty, replace_experts
-from decentra.models.checkpoints import ModelFiles, Shapes, write_model
+from decentra.models.checkpoints import CheckpointReader, Shapes, write_model
 from decentra.models.experts import count_experts
-from decentra.models.frozen import Storage
-from decentra.models.shared import NUM_ROWS, as_text, frozen_matrices
-from decentra.models.size import modules_of, size_of
+from decentra.models.frozen import FrozenStorage
+from decentra.models.shared import NUM_SAMPLED_ROWS, frozen_matrices, sample_matrix
+from decentra.models.size import assign_modules, measure_model_size
 from decentra.runs import loading
 from decentra.runs.create import (
-    FirstWeights,
-    draft_of,
+    InitialWeights,
+    draft_manifest,
     new_run,
     read_fragment,
     read_rules,
     write_run,
     zero_fragment,
 )
-from decentra.runs.export_experts import FinetuningLoader, MergingExporter, Trained
+from decentra.runs.kinds.base import FinetuningLoader, MergingExporter, TrainedModel
 from decentra.runs.kinds.defaults import (
     ADAPTER_INNER_STEPS,
     ALL_WEIGHTS_DEFAULTS,
@@ -52,8 +57,8 @@ from decentra.runs.kinds.defaults import (
 from decentra.runs.size_check import max_adapter_parameters, max_weights_bytes
 
 DEFAULT_NUM_PEERS = 4
-RANK = 16  # the rank of new LoRA adapters
-FULL_RATE = 2e-5  # the learning rate without adapters
+LORA_RANK = 16  # the rank of new LoRA adapters
+ALL_WEIGHTS_LR = 2e-5  # the learning rate without adapters
 # For a peer that trains all experts, the adapters' learning rate is this divided by the hidden
 # size. A smaller share sees fewer tokens and takes a higher rate (tests/bench/LOG.md,
 # 26 December 2026).
@@ -83,7 +88,7 @@ class Sharing:
 
     num_peers: int = DEFAULT_NUM_PEERS
     num_experts: int | None = None
-    trains_shared: bool = False
+    trains_dense: bool = False
 
 
 @dataclass(frozen=True)
@@ -109,7 +114,7 @@ def why_experts_are_not_shared(config: Any) -> str | None:
     Returns:
         None if they can. Otherwise the reason, which is empty for a dense model.
     """
-    skeleton = pretrained.without_values(config)
+    skeleton = pretrained.build_skeleton(config)
     if count_experts(skeleton) > 1:
         is_quantized = getattr(config, "quantization_config", None) is not None
         return "its checkpoint is quantised" if is_quantized else None
@@ -148,8 +153,8 @@ def create_experts_run(
         IntegrityError: The model's files are damaged.
     """
     run = new_run(folder)
-    skeleton = pretrained.without_values(base.config)
-    size = size_of(skeleton)
+    skeleton = pretrained.build_skeleton(base.config)
+    size = measure_model_size(skeleton)
     num_experts = count_experts(skeleton)
     if sharing.num_peers > num_experts:
         warnings.warn(
@@ -158,9 +163,9 @@ def create_experts_run(
             stacklevel=2,
         )
 
-    lr = FULL_RATE if is_full else _adapter_lr(size.hidden_size, num_experts, sharing)
+    lr = ALL_WEIGHTS_LR if is_full else _adapter_lr(size.hidden_size, num_experts, sharing)
     sft_defaults = {"learning_rate": lr}
-    if not (is_full and sharing.trains_shared):
+    if not (is_full and sharing.trains_dense):
         sft_defaults["router_aux_loss_coef"] = 0.0  # a frozen router has nothing to balance
     hub = None if is_full else base.hub
     derived = finetuning_settings(RunKind.FINETUNE_EXPERTS, {**sft_defaults, **sft}, hub)
@@ -169,17 +174,17 @@ def create_experts_run(
         derived.append(f"placement.experts_per_peer={sharing.num_experts}")
     if not run.toml.exists():  # otherwise the user wrote the rules by hand
         derived += ALL_WEIGHTS_DEFAULTS if is_full else ADAPTER_DEFAULTS
-    draft = draft_of(read_rules(run), derived, settings)
+    draft = draft_manifest(read_rules(run), derived, settings)
 
     files = dict(base.files)
     if is_full:
-        with ModelFiles(base.folder) as checkpoint:
-            skeleton = pretrained.without_values(checkpoint.config)
-            weights = _checkpoint_weights(checkpoint, skeleton, trains_shared=sharing.trains_shared)
+        with CheckpointReader(base.folder) as checkpoint:
+            skeleton = pretrained.build_skeleton(checkpoint.config)
+            weights = _checkpoint_weights(checkpoint, skeleton, trains_dense=sharing.trains_dense)
             files |= _format_files(checkpoint, base.config, weights)
-            return write_run(run, draft, weights, size_of(skeleton), files)
-    adapter = adapter_config(skeleton, RANK, with_attention=sharing.trains_shared)
-    files[ADAPTER] = pretrained.adapter_json(adapter)
+            return write_run(run, draft, weights, measure_model_size(skeleton), files)
+    adapter = make_lora_config(skeleton, LORA_RANK, with_attention=sharing.trains_dense)
+    files[ADAPTER] = pretrained.serialize_adapter_config(adapter)
     return write_run(run, draft, _adapter_weights(base, skeleton, adapter), size, files)
 
 
@@ -188,7 +193,7 @@ def _adapter_lr(hidden_size: int, num_experts: int, sharing: Sharing) -> float:
     if sharing.num_experts is not None:
         share = min(1.0, sharing.num_experts / num_experts)
     # An adapter on attention sees every token, so it tolerates no higher rate than all experts do.
-    boost = 1.0 if sharing.trains_shared else min(MAX_LR_BOOST, share**-0.5)
+    boost = 1.0 if sharing.trains_dense else min(MAX_LR_BOOST, share**-0.5)
     return round(boost * ADAPTER_LR_SCALE / hidden_size, 5)
 
 
@@ -203,35 +208,35 @@ def adapter_shapes(config: Any, adapter: Any) -> Shapes:
     return shapes
 
 
-def _adapter_weights(base: PretrainedBase, skeleton: Any, adapter: Any) -> FirstWeights:
+def _adapter_weights(base: PretrainedBase, skeleton: Any, adapter: Any) -> InitialWeights:
     """Returns new adapters. It reads only the few values that identify the base model."""
     shapes = adapter_shapes(base.config, adapter)
     frozen_names = list(frozen_matrices(skeleton, {}))
-    first_rows = pretrained.first_rows(base.folder, base.hub, frozen_names, NUM_ROWS)
-    return FirstWeights(
+    first_rows = pretrained.read_first_rows(base.folder, base.hub, frozen_names, NUM_SAMPLED_ROWS)
+    return InitialWeights(
         shapes=shapes,
-        modules=modules_of(skeleton, shapes),
+        modules=assign_modules(skeleton, shapes),
         vector=zero_fragment,
-        frozen_values={name: as_text(rows) for name, rows in first_rows.items()},
+        frozen_samples={name: sample_matrix(rows) for name, rows in first_rows.items()},
     )
 
 
 def _checkpoint_weights(
-    checkpoint: ModelFiles,
+    checkpoint: CheckpointReader,
     skeleton: Any,
     *,
-    trains_shared: bool,
-) -> FirstWeights:
+    trains_dense: bool,
+) -> InitialWeights:
     buffers = {name for name, _ in skeleton.named_buffers()}
-    modules = modules_of(skeleton, checkpoint.shapes)
+    modules = assign_modules(skeleton, checkpoint.shapes)
     trained_shapes = {}
     others = {}
     for name, shape in checkpoint.shapes.items():
-        if name not in buffers and (trains_shared or modules[name] != DENSE):
+        if name not in buffers and (trains_dense or modules[name] != DENSE):
             trained_shapes[name] = shape
         else:
             others[name] = checkpoint(name)
-    return FirstWeights(
+    return InitialWeights(
         shapes=trained_shapes,
         modules={name: modules[name] for name in trained_shapes},
         vector=partial(read_fragment, checkpoint),
@@ -239,22 +244,24 @@ def _checkpoint_weights(
     )
 
 
-def _format_files(checkpoint: ModelFiles, config: Any, weights: FirstWeights) -> dict[str, bytes]:
+def _format_files(
+    checkpoint: CheckpointReader, config: Any, weights: InitialWeights
+) -> dict[str, bytes]:
     """Returns the files with which the exporter reproduces the format of the base checkpoint."""
     first_trained = next(iter(weights.shapes))
     checkpoint_format = {
         "names": sorted(checkpoint.weights),
         "dtype": str(checkpoint(first_trained).dtype).removeprefix("torch."),
     }
-    files = {CHECKPOINT_FORMAT: json.dumps(checkpoint_format).encode()}
+    files = {CHECKPOINT_FORMAT_FILE: json.dumps(checkpoint_format).encode()}
     if getattr(config, "tie_word_embeddings", False) and not checkpoint.config.tie_word_embeddings:
-        files[CONFIG] = untied_config_file(checkpoint.folder)
+        files[CONFIG_FILE] = untied_config_file(checkpoint.folder)
     return files
 
 
 def untied_config_file(folder: Path) -> bytes:
     """Returns a folder's config.json with `tie_word_embeddings` turned off."""
-    untied = read_json(folder / CONFIG) | {"tie_word_embeddings": False}
+    untied = read_json(folder / CONFIG_FILE) | {"tie_word_embeddings": False}
     return json.dumps(untied, indent=2).encode()
 
 
@@ -276,16 +283,16 @@ class ExpertsLoader(FinetuningLoader):
         dtype = torch.float32 if trains_dense else loading.compute_dtype(device)
         arguments = {"device": device, "dtype": dtype} | arguments
         if self.manifest.is_adapter:
-            model = loading.load_base(weights_folder(self.source), storage, **arguments)
+            model = loading.load_base(download_weights(self.source), storage, **arguments)
             add_adapters(model, self.adapter_config(), max_adapter_parameters(self.manifest))
         else:
             model = loading.build_untrained(self.folder, storage, **arguments)
-        generation_config = pretrained.generation_config_of(self.folder)
+        generation_config = pretrained.load_generation_config(self.folder)
         model.generation_config = generation_config or model.generation_config
         return model
 
     def add_adapter(self, model: Any) -> Any:
-        replace_experts(model, Storage(bits=8 * model.dtype.itemsize))
+        replace_experts(model, FrozenStorage(bits=8 * model.dtype.itemsize))
         add_adapters(model, self.adapter_config(), max_adapter_parameters(self.manifest))
         return model
 
@@ -306,40 +313,40 @@ class ExpertsExporter(MergingExporter):
 
     merges_in_memory = False
 
-    def write(self, folder: Path, trained: Trained, base: str | None) -> dict[str, Any]:
+    def write(self, folder: Path, trained: TrainedModel, base: str | None) -> dict[str, Any]:
         if trained.manifest.is_adapter:
             _write_adapter(folder, trained)
             files = dict(trained.files)
         else:
             _write_checkpoint(folder, trained)
-            files = _without_file(trained.files, CHECKPOINT_FORMAT)
-        return {"base": write_files(folder, files, base)}
+            files = _without_file(trained.files, CHECKPOINT_FORMAT_FILE)
+        return {"base": write_small_files(folder, files, base)}
 
-    def write_merged(self, folder: Path, trained: Trained, base: str) -> None:
-        source = weights_folder(base, max_weights_bytes(trained.manifest))
-        with ModelFiles(source) as checkpoint:
-            read = merged_reader(checkpoint, trained.state)
+    def write_merged(self, folder: Path, trained: TrainedModel, base: str) -> None:
+        source = download_weights(base, max_weights_bytes(trained.manifest))
+        with CheckpointReader(source) as checkpoint:
+            read = make_lora_merging_reader(checkpoint, trained.state)
             unused = ((name, checkpoint.weights(name)) for name in checkpoint.unused)
             write_model(
                 folder, checkpoint.config, read, named_like=checkpoint.weights, extra=unused
             )
-        write_files(folder, _without_file(trained.files, ADAPTER), None)
+        write_small_files(folder, _without_file(trained.files, ADAPTER), None)
 
 
-def _write_adapter(folder: Path, trained: Trained) -> None:
+def _write_adapter(folder: Path, trained: TrainedModel) -> None:
     from peft import LoraConfig
 
     config = trained.checked_config()
     settings = json.loads(trained.files[ADAPTER])
     adapter = LoraConfig(**{key: settings[key] for key in _ADAPTER_KEYS if key in settings})
-    pretrained.try_adapter(config, adapter, max_adapter_parameters(trained.manifest))
+    pretrained.check_adapter_limits(config, adapter, max_adapter_parameters(trained.manifest))
     write_adapter(folder, config, adapter, trained.state)
 
 
-def _write_checkpoint(folder: Path, trained: Trained) -> None:
+def _write_checkpoint(folder: Path, trained: TrainedModel) -> None:
     config = trained.checked_config()
     tensors = trained.all_tensors()
-    checkpoint_format = json.loads(trained.files[CHECKPOINT_FORMAT])
+    checkpoint_format = json.loads(trained.files[CHECKPOINT_FORMAT_FILE])
     dtype = _DTYPES.get(checkpoint_format["dtype"], torch.float32)
 
     def read(name: str) -> Tensor:

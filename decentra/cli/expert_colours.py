@@ -23,7 +23,7 @@ PALETTE = (
 )
 
 
-def coloured(spans: Sequence[tuple[int, str]]) -> Text:
+def colour_by_expert(spans: Sequence[tuple[int, str]]) -> Text:
     """Returns a text in the colours of its experts, with a legend below it.
 
     Args:

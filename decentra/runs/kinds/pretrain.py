@@ -15,35 +15,35 @@ import safetensors.torch
 import torch
 
 from decentra.config import Manifest, PeerConfig, RunKind, TrainSpec
-from decentra.data.domains import embedded_domains, held_out_digests
-from decentra.data.tokens import BYTES, FileTokenizer, check_vocabulary, load_tokenizer
-from decentra.doctor.forecast import usual_workload
+from decentra.data.domains import embedded_domain_names, held_out_digests
+from decentra.data.tokens import BYTE_TOKENIZER, FileTokenizer, check_vocabulary, load_tokenizer
+from decentra.doctor.forecast import default_workload
 from decentra.errors import ConfigError
-from decentra.hf.files import CONFIG, read_json
-from decentra.hf.pretrained import config_of, without_values
+from decentra.hf.files import CONFIG_FILE, read_json
+from decentra.hf.pretrained import build_skeleton, load_model_config
 from decentra.ids import ROUTER
 from decentra.models.building import read_tensor
 from decentra.models.checkpoints import ReadTensor, tensor_shapes
 from decentra.models.experts import count_experts
 from decentra.models.folder import open_checkpoint, save_checkpoint
 from decentra.models.scratch import build_model, check_keys, has_router_losses, make_config
-from decentra.models.size import modules_of, size_of
+from decentra.models.size import assign_modules, measure_model_size
 from decentra.outer.aggregation import is_router
 from decentra.runs import loading
 from decentra.runs.cache import model_folder
 from decentra.runs.create import (
-    FirstWeights,
-    draft_of,
+    InitialWeights,
+    draft_manifest,
     new_run,
     read_fragment,
     read_rules,
     write_run,
 )
-from decentra.runs.export_experts import Exporter, Personalisation, Trained
+from decentra.runs.kinds.base import Exporter, Personalisation, TrainedModel
 from decentra.runs.peer_state import expected_share_size
 from decentra.runs.run_dir import RunDir
 from decentra.runs.size_check import check_size
-from decentra.runs.weight_average import state_of
+from decentra.runs.weight_average import to_state_dict
 
 UNLIMITED_POSITIONS = 1 << 30
 # These keys of a config.json describe a checkpoint, and a run from scratch has none.
@@ -52,7 +52,7 @@ _CHECKPOINT_KEYS = ("architectures", "auto_map", "quantization_config", "dtype",
 # ---------------------------------------------------------------- creating
 
 
-def create(
+def create_pretraining_run(
     root: Path,
     source: Path | None,
     settings: Sequence[str],
@@ -111,7 +111,7 @@ def _from_scratch(
     tokenizer = None if tokenizer_file is None else load_tokenizer(tokenizer_file)
     if tokenizer is not None and "vocab_size" not in config_values:
         derived.append(f"model.config.vocab_size={tokenizer.num_tokens}")
-    draft = draft_of(rules, derived, settings)
+    draft = draft_manifest(rules, derived, settings)
 
     config = make_config(draft.model.config)
     if "model_type" in config_values:
@@ -119,7 +119,7 @@ def _from_scratch(
     # transformers builds some shapes that then fail, or do not learn.
     _check_heads(config.get_text_config())
     _check_routing(config.get_text_config())
-    if count_experts(without_values(config)) > 1 and not has_router_losses(config):
+    if count_experts(build_skeleton(config)) > 1 and not has_router_losses(config):
         warnings.warn(
             f"transformers has no balancing loss for {config.model_type}, so a few experts may get "
             "most tokens; 'decentra model inspect' shows their load",
@@ -139,7 +139,7 @@ def _from_checkpoint(
         derived = ["model.is_pretrained=true", "model.config={}", f"data.seq_len={seq_len}"]
         if rules.train.lr == TrainSpec().lr:  # the user did not choose a rate
             derived.append(f"train.lr={checkpoint.manifest.train.lr}")
-        draft = draft_of(rules, derived, settings)
+        draft = draft_manifest(rules, derived, settings)
         if draft.model.config:
             raise ConfigError(
                 f"init: model.config would change the model in {folder}; "
@@ -155,7 +155,7 @@ def _from_checkpoint(
 
 
 def _read_config(path: Path) -> dict[str, Any]:
-    file = path / CONFIG if path.is_dir() else path
+    file = path / CONFIG_FILE if path.is_dir() else path
     if not file.is_file():
         raise ConfigError(f"--config {path}: no such file; give a config.json of transformers")
     values = read_json(file)
@@ -200,28 +200,28 @@ def _check_windows(draft: Manifest, config: Any, tokenizer: FileTokenizer | None
             f"init: data.seq_len {draft.data.seq_len} is more than the model's "
             f"max_position_embeddings, {max_positions}"
         )
-    check_vocabulary(tokenizer or BYTES, config.get_text_config().vocab_size, "init")
+    check_vocabulary(tokenizer or BYTE_TOKENIZER, config.get_text_config().vocab_size, "init")
 
 
 def _max_positions(config: Any) -> int:
     return getattr(config.get_text_config(), "max_position_embeddings", None) or UNLIMITED_POSITIONS
 
 
-def first_weights(config: Any, read: ReadTensor) -> FirstWeights:
+def pretraining_weights(config: Any, read: ReadTensor) -> InitialWeights:
     """Returns the initial weights of a run that trains all parameters of a model.
 
     Args:
         config: The model's configuration.
         read: Returns one of its tensors by name.
     """
-    skeleton = without_values(config)
+    skeleton = build_skeleton(config)
     buffers = {name for name, _ in skeleton.named_buffers()}
     all_shapes = tensor_shapes(skeleton)
     shapes = {name: shape for name, shape in all_shapes.items() if name not in buffers}
     routers = {name: ROUTER for name in shapes if is_router(name)}
-    return FirstWeights(
+    return InitialWeights(
         shapes=shapes,
-        modules=modules_of(skeleton, shapes) | routers,
+        modules=assign_modules(skeleton, shapes) | routers,
         vector=partial(read_fragment, read),
         others={name: read(name) for name in all_shapes if name in buffers},
     )
@@ -241,15 +241,15 @@ def _write(
     if tokenizer is not None:
         digests["tokenizer"] = tokenizer.digest
         blobs.append(tokenizer.data)
-    if set(draft.data.domains) <= set(embedded_domains()):
+    if set(draft.data.domains) <= set(embedded_domain_names()):
         digests["held_out"] = held_out_digests(draft.data)
     data = draft.data.model_copy(update=digests)
     return write_run(
         run,
         draft.model_copy(update={"kind": RunKind.PRETRAIN, "data": data}),
-        weights=first_weights(config, read),
-        size=size_of(without_values(config)),
-        files={**files, CONFIG: config.to_json_string().encode()},
+        weights=pretraining_weights(config, read),
+        size=measure_model_size(build_skeleton(config)),
+        files={**files, CONFIG_FILE: config.to_json_string().encode()},
         blobs=blobs,
     )
 
@@ -274,11 +274,11 @@ def load_pretraining_model(manifest: Manifest, peer: PeerConfig, device: torch.d
         IntegrityError: It is not the model that the manifest announces.
     """
     folder = model_folder(manifest.run_id())
-    config = config_of(folder)
+    config = load_model_config(folder)
     check_size(manifest, config)
 
     num_experts = expected_share_size(manifest, peer)
-    workload = replace(usual_workload(manifest), num_experts=num_experts)
+    workload = replace(default_workload(manifest), num_experts=num_experts)
     workload = loading.plan(manifest, workload, device, peer.bits)
     if peer.experts is None and peer.num_experts is None:
         loading.print_adoption_notice(manifest, workload)
@@ -298,7 +298,7 @@ class PretrainingExporter(Exporter):
     averages_weights = True
     needs_lineage = True
 
-    def write(self, folder: Path, trained: Trained, base: str | None) -> dict[str, Any]:
+    def write(self, folder: Path, trained: TrainedModel, base: str | None) -> dict[str, Any]:
         config = trained.checked_config()
         read = trained.all_tensors().__getitem__
         save_checkpoint(folder, trained.manifest, config, read, trained.lineage, trained.files)
@@ -307,7 +307,7 @@ class PretrainingExporter(Exporter):
     def write_personalised(
         self,
         folder: Path,
-        trained: Trained,
+        trained: TrainedModel,
         personalisation: Personalisation,
         base: str | None,
     ) -> None:
@@ -320,6 +320,6 @@ class PretrainingExporter(Exporter):
                 changed_names.update(slot.name for slot in fragment.slots)
             else:
                 offsets[fragment.id] = torch.zeros(fragment.num_elements)
-        state = state_of(layout, offsets)
+        state = to_state_dict(layout, offsets)
         tensors = {name: state[name].bfloat16() for name in changed_names}
         safetensors.torch.save_file(tensors, folder / f"{personalisation.name}.safetensors")

@@ -8,7 +8,7 @@ from typing import Any
 from torch import nn
 
 from decentra.data.tokens import Tokens
-from decentra.hf.pretrained import without_values
+from decentra.hf.pretrained import build_skeleton
 from decentra.models.building import build_empty, load_tensors
 from decentra.models.checkpoints import ReadTensor, tensor_shapes
 from decentra.models.evaluate import evaluate
@@ -16,7 +16,7 @@ from decentra.models.evaluate import evaluate
 NUM_EVAL_WINDOWS = 64  # of each text, where models are compared with each other
 
 
-def model_of(config: Any, read: ReadTensor) -> Any:
+def build_for_evaluation(config: Any, read: ReadTensor) -> Any:
     """Returns a model in fp32 and in evaluation mode, with frozen experts.
 
     Args:
@@ -24,7 +24,7 @@ def model_of(config: Any, read: ReadTensor) -> Any:
         read: Returns each tensor of `tensor_shapes`.
     """
     model = build_empty(config)
-    load_tensors(model, tensor_shapes(without_values(config)), read)
+    load_tensors(model, tensor_shapes(build_skeleton(config)), read)
     return model.eval()
 
 

@@ -1,7 +1,8 @@
 """Exports the model of a run whose peers brought a model of their own.
 
-When the run is created, `saved_as` and `files_of` record how the model saves itself. `write_result`
-then writes the trained tensors under those names, with the configuration files as they were. It
+When the run is created, `list_saved_tensors` and `collect_model_files` record how the model saves
+itself. `write_export` then writes the trained tensors under those names, with the configuration
+files as they were. It
 builds no model, so it also exports an architecture that no library knows.
 """
 
@@ -26,30 +27,32 @@ from decentra.data.files import is_hub_name
 from decentra.errors import ConfigError, IntegrityError
 from decentra.hf import gate
 from decentra.hf.files import (
-    CONFIG,
-    INDEX,
-    README,
+    CONFIG_FILE,
+    INDEX_FILE,
+    README_FILE,
     WEIGHTS_FILE,
     TensorFiles,
     save_tensors,
     write_weights,
 )
-from decentra.hf.gate import ADAPTER_CONFIG, ADAPTER_WEIGHTS, NAMES
+from decentra.hf.gate import ADAPTER_CONFIG, ADAPTER_WEIGHTS, EXPORTED_TENSORS_FILE
 from decentra.hf.pretrained import (
-    adapter_json,
     adapter_view,
     draw_lora_a,
     load_model,
     peft_loader_settings,
+    serialize_adapter_config,
 )
 
-FROZEN = "frozen.safetensors"  # the tensors of the exported model that peers do not train
+FROZEN_WEIGHTS_FILE = (
+    "frozen.safetensors"  # the tensors of the exported model that peers do not train
+)
 # An exported model has tied tensors several times, and an A for each B of an adapter.
-MAX_RESULT_FACTOR = 16
+MAX_EXPORT_FACTOR = 16
 
 
 class ExportedTensor(NamedTuple):
-    """How one tensor of the exported model is made. In `NAMES` it is a list of these fields.
+    """How one tensor of the exported model is made: a list in `EXPORTED_TENSORS_FILE`.
 
     Attributes:
         run_name: Its name in the run. A LoRA A is not in the run, and is drawn from this name.
@@ -65,7 +68,7 @@ class ExportedTensor(NamedTuple):
 # ---------------------------------------------------------------- when a run is created
 
 
-def saved_as(
+def list_saved_tensors(
     model: nn.Module,
     shared: Mapping[str, Tensor],
 ) -> tuple[dict[str, ExportedTensor], dict[str, Tensor]]:
@@ -76,7 +79,8 @@ def saved_as(
         shared: The model's tensors that peers train, by their names in the run.
 
     Returns:
-        The contents of `NAMES`, and those of `FROZEN`. Both use the names in the saved files.
+        The contents of `EXPORTED_TENSORS_FILE`, and those of `FROZEN_WEIGHTS_FILE`. Both use the
+        names in the saved files.
 
     Raises:
         ConfigError: PEFT saves a tensor that it computes from the trained ones.
@@ -110,7 +114,7 @@ def saved_as(
     return exported, frozen
 
 
-def files_of(model: nn.Module, tokenizer: Any = None) -> dict[str, bytes]:
+def collect_model_files(model: nn.Module, tokenizer: Any = None) -> dict[str, bytes]:
     """Returns the configuration files of a model and the files of its tokenizer, by name.
 
     Args:
@@ -173,14 +177,14 @@ def _serialize_adapter(adapter: Any, base: Any) -> bytes:
     revision = adapter.revision or getattr(base_config, "_commit_hash", None)
     may_be_on_hub = is_hub_name(name) or revision is not None
     if may_be_on_hub and not Path(name).exists():
-        return adapter_json(adapter, name, revision)
-    return adapter_json(adapter)
+        return serialize_adapter_config(adapter, name, revision)
+    return serialize_adapter_config(adapter)
 
 
 # ---------------------------------------------------------------- when its model is pulled
 
 
-def write_result(
+def write_export(
     folder: Path,
     files: Mapping[str, bytes],
     state: Mapping[str, Tensor],
@@ -191,19 +195,20 @@ def write_result(
 
     Args:
         folder: An empty folder.
-        files: The run's small files by name, with `NAMES` among them.
+        files: The run's small files by name, with `EXPORTED_TENSORS_FILE` among them.
         state: The tensors that peers trained, by their names in the run.
-        frozen: The run's file `FROZEN`, if it has one.
-        base: See `write_files`.
+        frozen: The run's file `FROZEN_WEIGHTS_FILE`, if it has one.
+        base: See `write_small_files`.
 
     Returns:
-        The same as `write_files`.
+        The same as `write_small_files`.
 
     Raises:
-        IntegrityError: `NAMES` lists tensors that the run lacks, or far more than it has.
+        IntegrityError: `EXPORTED_TENSORS_FILE` lists tensors that the run lacks, or far more than
+            it has.
     """
     small_files = dict(files)
-    entries = json.loads(small_files.pop(NAMES))
+    entries = json.loads(small_files.pop(EXPORTED_TENSORS_FILE))
     exported = {saved_name: ExportedTensor(*entry) for saved_name, entry in entries.items()}
     _check_exported(exported, state)
 
@@ -213,10 +218,10 @@ def write_result(
         save_tensors(folder / ADAPTER_WEIGHTS, contiguous)
     else:
         write_weights(folder, tensors)
-    return write_files(folder, small_files, base)
+    return write_small_files(folder, small_files, base)
 
 
-def write_files(folder: Path, files: Mapping[str, bytes], base: str | None) -> str | None:
+def write_small_files(folder: Path, files: Mapping[str, bytes], base: str | None) -> str | None:
     """Writes a run's small files and a model card beside its weights.
 
     Args:
@@ -230,17 +235,17 @@ def write_files(folder: Path, files: Mapping[str, bytes], base: str | None) -> s
         is not an adapter.
     """
     files = dict(files)
-    model_config = json.loads(files.get(CONFIG, b"{}"))
+    model_config = json.loads(files.get(CONFIG_FILE, b"{}"))
     if ADAPTER not in files:
         gate.write(folder, files)
-        (folder / README).write_text(_make_model_card(model_config))
+        (folder / README_FILE).write_text(_make_model_card(model_config))
         return None
 
     adapter_config = _export_adapter_config(files.pop(ADAPTER), model_config, base)
     files[ADAPTER_CONFIG] = json.dumps(adapter_config, indent=2).encode()
-    files.pop(CONFIG, None)  # transformers would take the folder for a whole model
+    files.pop(CONFIG_FILE, None)  # transformers would take the folder for a whole model
     gate.write(folder, files)
-    (folder / README).write_text(_make_model_card(adapter_config))
+    (folder / README_FILE).write_text(_make_model_card(adapter_config))
     return adapter_config["base_model_name_or_path"] or ""
 
 
@@ -263,14 +268,14 @@ def merge_adapter(adapter: Path, base: str, folder: Path) -> None:
         merged: Any = PeftModel.from_pretrained(model, view).merge_and_unload()
     merged.save_pretrained(folder)
     gate.write(folder, gate.read_companions(adapter))
-    (folder / README).write_text(_make_model_card(merged.config.to_dict()))
+    (folder / README_FILE).write_text(_make_model_card(merged.config.to_dict()))
 
 
 def copy_model(source: Path, target: Path) -> None:
     """Copies a model's folder. Its weights become hard links where the file system allows it."""
     gate.write(target, gate.read_companions(source))
-    if (source / INDEX).is_file():
-        gate.write(target, {INDEX: gate.read(source, INDEX)})
+    if (source / INDEX_FILE).is_file():
+        gate.write(target, {INDEX_FILE: gate.read(source, INDEX_FILE)})
     with TensorFiles(source) as weights:
         file_names = weights.files
     for name in file_names:
@@ -290,13 +295,14 @@ def _check_exported(exported: Mapping[str, ExportedTensor], state: Mapping[str, 
             num_exported += prod(tensor.shape)
         else:
             raise IntegrityError(
-                f"the run's {NAMES} lists {tensor.run_name!r:.80}, which the run lacks"
+                f"the run's {EXPORTED_TENSORS_FILE} lists {tensor.run_name!r:.80}, "
+                "which the run lacks"
             )
     num_trained = sum(values.numel() for values in state.values())
-    if num_exported > MAX_RESULT_FACTOR * num_trained:
+    if num_exported > MAX_EXPORT_FACTOR * num_trained:
         raise IntegrityError(
-            f"the run's {NAMES} lists far more than the {num_trained} values that were trained; "
-            "tell its organiser"
+            f"the run's {EXPORTED_TENSORS_FILE} lists far more than the {num_trained} values "
+            "that were trained; tell its organiser"
         )
 
 

@@ -19,41 +19,41 @@ from torch import Tensor
 from decentra.config import ADAPTER, Manifest, RunKind
 from decentra.doctor.forecast import Workload
 from decentra.errors import ConfigError
-from decentra.fragments.flatten import scatter
+from decentra.fragments.flatten import slot_views
 from decentra.fragments.layout import Fragment
 from decentra.hf import gate, pretrained
-from decentra.hf.files import CONFIG, INDEX, TensorFiles, read_json
+from decentra.hf.export import FROZEN_WEIGHTS_FILE, merge_adapter
+from decentra.hf.files import CONFIG_FILE, INDEX_FILE, TensorFiles, read_json
 from decentra.hf.gate import (
     ADAPTER_CONFIG,
+    EXPORTED_TENSORS_FILE,
     GENERATION_CONFIG,
-    NAMES,
     TEMPLATE_FILE,
     TOKENIZER_CONFIG,
 )
-from decentra.hf.hub import folder_of, weights_folder
-from decentra.hf.result import FROZEN, merge_adapter
-from decentra.hf.tokenizer import PLAIN_TEMPLATE, load_tokenizer, try_template
-from decentra.models.shared import NUM_ROWS, as_text, frozen_matrices, shared_tensors
-from decentra.models.size import size_of
+from decentra.hf.hub import download_weights, resolve_model
+from decentra.hf.tokenizer import PLAIN_TEMPLATE, check_chat_template, load_tokenizer
+from decentra.models.shared import NUM_SAMPLED_ROWS, frozen_matrices, sample_matrix, shared_tensors
+from decentra.models.size import measure_model_size
 from decentra.runs import loading
-from decentra.runs.create import draft_of, new_run, read_rules, write_run, zero_fragment
-from decentra.runs.create_custom import (
+from decentra.runs.create import draft_manifest, new_run, read_rules, write_run, zero_fragment
+from decentra.runs.kinds.base import FinetuningLoader, MergingExporter, TrainedModel
+from decentra.runs.kinds.custom import (
     ModuleExporter,
     SkeletonValues,
     settings_for_module,
     weights_of_module,
 )
-from decentra.runs.create_mixture import (
-    FULL_RATE,
-    RANK,
+from decentra.runs.kinds.defaults import finetuning_settings
+from decentra.runs.kinds.finetune_experts import (
+    ALL_WEIGHTS_LR,
+    LORA_RANK,
     PretrainedBase,
     Sharing,
     create_experts_run,
     untied_config_file,
     why_experts_are_not_shared,
 )
-from decentra.runs.export_experts import FinetuningLoader, MergingExporter, Trained
-from decentra.runs.kinds.defaults import finetuning_settings
 from decentra.runs.sft_arguments import check_arguments
 from decentra.runs.size_check import max_weights_bytes
 
@@ -122,7 +122,7 @@ def create_run(
 
 def _open_base(model: str, *, is_full: bool, chat_template: str | None) -> PretrainedBase:
     """Checks a pretrained model, and collects the files that peers get from the host."""
-    source, hub = folder_of(model, with_weights=is_full)
+    source, hub = resolve_model(model, with_weights=is_full)
     if (source / ADAPTER_CONFIG).is_file():
         raise ConfigError(
             f"{source} is an adapter; "
@@ -133,9 +133,9 @@ def _open_base(model: str, *, is_full: bool, chat_template: str | None) -> Pretr
             f"{source} has no weights in safetensors; "
             "convert them, since other formats can hold code"
         )
-    config = pretrained.config_of(source)
+    config = pretrained.load_model_config(source)
     tokenizer = load_tokenizer(source)
-    pretrained.check_generates(config)
+    pretrained.check_is_causal_lm(config)
 
     files: dict[str, bytes | Path] = dict(gate.read_companions(source))
     if chat_template is not None or not tokenizer.chat_template:
@@ -154,7 +154,7 @@ def _open_base(model: str, *, is_full: bool, chat_template: str | None) -> Pretr
 
 def _set_chat_template(tokenizer: Any, chat_template: str | None) -> None:
     tokenizer.chat_template = chat_template or PLAIN_TEMPLATE
-    try_template(tokenizer)
+    check_chat_template(tokenizer)
     if chat_template is None:
         warnings.warn(
             "the model has no chat template: chats are written as 'User: ...' and "
@@ -171,7 +171,7 @@ def _generation_config_file(source: Path, config: Any, tokenizer: Any) -> bytes:
     from transformers import GenerationConfig
     from trl.chat_template_utils import get_chat_template_end_of_turn_token_id
 
-    generation = pretrained.generation_config_of(source)
+    generation = pretrained.load_generation_config(source)
     generation = generation or GenerationConfig.from_model_config(config)
     known = generation.eos_token_id
     candidates = list(known) if isinstance(known, list) else [known]
@@ -185,8 +185,8 @@ def _weight_files(source: Path) -> dict[str, Path]:
     """Returns the files that transformers would load. Some folders have the weights twice."""
     with TensorFiles(source) as checkpoint:
         names = set(checkpoint.files)
-    if (source / INDEX).is_file():
-        names.add(INDEX)
+    if (source / INDEX_FILE).is_file():
+        names.add(INDEX_FILE)
     return {name: source / name for name in names}
 
 
@@ -204,21 +204,21 @@ def _create_dense_run(
         checkpoint = TensorFiles(base.folder)
         if _has_untied_head(base.config, checkpoint):
             base.config.tie_word_embeddings = False
-            files[CONFIG] = untied_config_file(base.folder)
+            files[CONFIG_FILE] = untied_config_file(base.folder)
         model, values = _model_for_all_weights(base, checkpoint)
     else:
         model, values = _model_with_new_adapter(base)
-        files[ADAPTER] = pretrained.adapter_json(model.peft_config["default"])
-    size = size_of(pretrained.without_values(base.config), with_experts=False)
+        files[ADAPTER] = pretrained.serialize_adapter_config(model.peft_config["default"])
+    size = measure_model_size(pretrained.build_skeleton(base.config), with_experts=False)
     weights, names_file = weights_of_module(model, values=values)
-    files[NAMES] = names_file
+    files[EXPORTED_TENSORS_FILE] = names_file
 
     run = new_run(folder)
-    lr = FULL_RATE if is_full else round(ADAPTER_LR_SCALE / size.hidden_size, 5)
+    lr = ALL_WEIGHTS_LR if is_full else round(ADAPTER_LR_SCALE / size.hidden_size, 5)
     hub = None if is_full else base.hub
     derived = finetuning_settings(RunKind.FINETUNE, {"learning_rate": lr, **sft}, hub)
     derived += settings_for_module(run, model, weights)
-    draft = draft_of(read_rules(run), derived, settings)
+    draft = draft_manifest(read_rules(run), derived, settings)
     return write_run(run, draft, weights, size, files)
 
 
@@ -228,12 +228,12 @@ def _model_with_new_adapter(base: PretrainedBase) -> tuple[Any, SkeletonValues]:
 
     try:
         adapter = LoraConfig(
-            r=RANK,
-            lora_alpha=RANK,
+            r=LORA_RANK,
+            lora_alpha=LORA_RANK,
             target_modules="all-linear",
             task_type="CAUSAL_LM",
         )
-        model = pretrained.with_adapter(pretrained.without_values(base.config), adapter)
+        model = pretrained.add_ffa_lora(pretrained.build_skeleton(base.config), adapter)
     except ValueError as error:
         raise ConfigError(
             "PEFT has no adapter for this model, --full trains all of its weights: "
@@ -244,13 +244,15 @@ def _model_with_new_adapter(base: PretrainedBase) -> tuple[Any, SkeletonValues]:
     for name in frozen_matrices(model, shared_tensors(model, may_be_empty=True)):
         plain_name = name.removeprefix("base_model.model.").replace(".base_layer.", ".")
         peft_names[plain_name] = name
-    first_rows = pretrained.first_rows(base.folder, base.hub, list(peft_names), NUM_ROWS)
-    frozen_values = {peft_names[name]: as_text(rows) for name, rows in first_rows.items()}
+    first_rows = pretrained.read_first_rows(
+        base.folder, base.hub, list(peft_names), NUM_SAMPLED_ROWS
+    )
+    frozen_samples = {peft_names[name]: sample_matrix(rows) for name, rows in first_rows.items()}
 
     def read_other(name: str) -> Tensor:
         raise AssertionError(f"a new adapter has no untrained tensor such as {name}")
 
-    return model, SkeletonValues(zero_fragment, frozen_values, read_other)
+    return model, SkeletonValues(zero_fragment, frozen_samples, read_other)
 
 
 def _has_untied_head(config: Any, checkpoint: TensorFiles) -> bool:
@@ -273,11 +275,11 @@ def _model_for_all_weights(
 
     A model whose tensors transformers rearranges while loading is loaded completely instead.
     """
-    skeleton = pretrained.without_values(base.config)
+    skeleton = pretrained.build_skeleton(base.config)
     tied = getattr(skeleton, "all_tied_weights_keys", None) or {}
     saved_names = {}
     for name, tensor in skeleton.state_dict().items():
-        saved_name = pretrained.found_as(name, checkpoint)  # type: ignore[arg-type]
+        saved_name = pretrained.find_saved_name(name, checkpoint)  # type: ignore[arg-type]
         is_stored_as_is = saved_name is not None and checkpoint.shape(saved_name) == tensor.shape
         if not is_stored_as_is and name not in tied:
             return pretrained.load_model(base.folder, dtype=torch.float32), None
@@ -285,7 +287,7 @@ def _model_for_all_weights(
 
     def vector(fragment: Fragment) -> Tensor:
         flat_N = torch.empty(fragment.num_elements)
-        for slot, values in scatter(flat_N, fragment):
+        for slot, values in slot_views(flat_N, fragment):
             rows = slice(None)
             if slot.rows is not None:
                 first_row, _ = slot.rows
@@ -309,18 +311,20 @@ class DenseLoader(FinetuningLoader):
         user_chose_precision = "quantization_config" in arguments or "dtype" in arguments
         if not user_chose_precision:
             workload = loading.plan(self.manifest, workload, loading.default_device(), bits)
-            arguments = pretrained.precision(workload.bits) | arguments
+            arguments = pretrained.precision_arguments(workload.bits) | arguments
         self.fetch_weights()
         if self.manifest.is_adapter:
             return self.add_adapter(pretrained.load_model(self.source, **arguments))
 
-        model = pretrained.with_random_values(pretrained.config_of(self.folder))
-        if (self.folder / FROZEN).is_file():
-            model.load_state_dict(safetensors.torch.load_file(self.folder / FROZEN), strict=False)
+        model = pretrained.build_random_model(pretrained.load_model_config(self.folder))
+        if (self.folder / FROZEN_WEIGHTS_FILE).is_file():
+            model.load_state_dict(
+                safetensors.torch.load_file(self.folder / FROZEN_WEIGHTS_FILE), strict=False
+            )
         return model
 
     def add_adapter(self, model: Any) -> Any:
-        return pretrained.with_adapter(model, self.adapter_config())
+        return pretrained.add_ffa_lora(model, self.adapter_config())
 
 
 # ---------------------------------------------------------------- exporting
@@ -331,8 +335,8 @@ class DenseExporter(ModuleExporter, MergingExporter):
 
     merges_in_memory = True
 
-    def write_merged(self, folder: Path, trained: Trained, base: str) -> None:
-        weights_folder(base, max_weights_bytes(trained.manifest))  # downloads within this limit
+    def write_merged(self, folder: Path, trained: TrainedModel, base: str) -> None:
+        download_weights(base, max_weights_bytes(trained.manifest))  # downloads within this limit
         adapter_folder = folder.with_name("adapter")
         adapter_folder.mkdir()
         self.write(adapter_folder, trained, base)

@@ -27,7 +27,7 @@ main()
 """
 
 
-def interrupted(
+def run_with_signal(
     event: str, text: str, signal_number: int, *args: str, **env: str
 ) -> subprocess.CompletedProcess[str]:
     """Runs a command to its end, and signals it at the first matching audit event.

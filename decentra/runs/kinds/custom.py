@@ -17,14 +17,14 @@ from torch import Tensor, nn
 
 from decentra.config import Manifest, ModelSize, RunKind
 from decentra.errors import ConfigError
-from decentra.fragments.flatten import gather
-from decentra.fragments.layout import Fragment, module_among
-from decentra.hf.gate import NAMES
-from decentra.hf.result import saved_as, write_result
+from decentra.fragments.flatten import flatten
+from decentra.fragments.layout import Fragment, module_of_custom_parameter
+from decentra.hf.export import list_saved_tensors, write_export
+from decentra.hf.gate import EXPORTED_TENSORS_FILE
 from decentra.ids import DENSE, STATISTICS, ModuleId
-from decentra.models.shared import frozen_values, shared_tensors
-from decentra.runs.create import FirstWeights, draft_of, new_run, read_rules, write_run
-from decentra.runs.export_experts import Exporter, Trained
+from decentra.models.shared import frozen_samples, shared_tensors
+from decentra.runs.create import InitialWeights, draft_manifest, new_run, read_rules, write_run
+from decentra.runs.kinds.base import Exporter, TrainedModel
 from decentra.runs.kinds.defaults import ADAPTER_INNER_STEPS, ALL_WEIGHTS_DEFAULTS, OUTER_DEFAULTS
 from decentra.runs.run_dir import RunDir
 
@@ -39,16 +39,16 @@ class SkeletonValues:
 
     Attributes:
         vector: Returns the values of a fragment, fp32 [N].
-        frozen_values: As in `FirstWeights`.
+        frozen_values: As in `InitialWeights`.
         read_other: Returns a tensor that is not trained, by its name in `state_dict`.
     """
 
     vector: Callable[[Fragment], Tensor]
-    frozen_values: Mapping[str, str]
+    frozen_samples: Mapping[str, str]
     read_other: Callable[[str], Tensor]
 
 
-def create_run(
+def create_custom_run(
     folder: Path,
     model: nn.Module,
     *,
@@ -77,8 +77,8 @@ def create_run(
     derived = [f"kind={RunKind.CUSTOM}", *settings_for_module(run, model, weights)]
     if inner_steps is not None:
         derived.append(f"rounds.inner_steps={inner_steps}")
-    draft = draft_of(read_rules(run), derived, settings)
-    return write_run(run, draft, weights, ModelSize(), {**files, NAMES: names_file})
+    draft = draft_manifest(read_rules(run), derived, settings)
+    return write_run(run, draft, weights, ModelSize(), {**files, EXPORTED_TENSORS_FILE: names_file})
 
 
 def weights_of_module(
@@ -87,13 +87,13 @@ def weights_of_module(
     parameters: Iterable[Tensor] | None = None,
     experts: str | None = None,
     values: SkeletonValues | None = None,
-) -> tuple[FirstWeights, bytes]:
+) -> tuple[InitialWeights, bytes]:
     """Takes a run's initial weights from a PyTorch module.
 
     Args:
         model: The module.
-        parameters: As for `create_run`.
-        experts: As for `create_run`.
+        parameters: As for `create_custom_run`.
+        experts: As for `create_custom_run`.
         values: The values, if the module has none.
 
     Returns:
@@ -104,18 +104,18 @@ def weights_of_module(
     modules = {name: entry.module for name, entry in shared.items()}
     if experts is not None:
         modules = _assign_experts(modules, experts)
-    saved_names, others = saved_as(model, tensors)
+    saved_names, others = list_saved_tensors(model, tensors)
     if values is None:
         values = SkeletonValues(
-            vector=partial(gather, tensors),
-            frozen_values=frozen_values(model, shared),
+            vector=partial(flatten, tensors),
+            frozen_samples=frozen_samples(model, shared),
             read_other=others.__getitem__,
         )
-    weights = FirstWeights(
+    weights = InitialWeights(
         shapes={name: tuple(tensor.shape) for name, tensor in tensors.items()},
         modules=modules,
         vector=values.vector,
-        frozen_values=values.frozen_values,
+        frozen_samples=values.frozen_samples,
         others={name: values.read_other(name) for name in others},
     )
     return weights, json.dumps(saved_names).encode()
@@ -126,13 +126,13 @@ def _assign_experts(modules: Mapping[str, ModuleId], experts: str) -> dict[str, 
     assigned = dict(modules)
     for name, module in modules.items():
         if module == DENSE:
-            assigned[name] = module_among(name, experts)
+            assigned[name] = module_of_custom_parameter(name, experts)
     if set(assigned.values()) <= {DENSE, STATISTICS}:
         raise ConfigError(f"experts={experts!r}: no trained parameter is in a module of that name")
     return assigned
 
 
-def settings_for_module(run: RunDir, model: nn.Module, weights: FirstWeights) -> list[str]:
+def settings_for_module(run: RunDir, model: nn.Module, weights: InitialWeights) -> list[str]:
     """Returns default settings, which depend on how much of the model is trained."""
     settings = [f"placement.experts_per_peer={ceil(weights.num_experts / 2)}"]
     if run.toml.exists():  # the user wrote the rules by hand
@@ -145,7 +145,7 @@ def settings_for_module(run: RunDir, model: nn.Module, weights: FirstWeights) ->
         *settings,
         *OUTER_DEFAULTS,
         f"codec.name=topk{top_k}",
-        f"codec.merged=topk{2 * top_k}",
+        f"codec.updates=topk{2 * top_k}",
         f"rounds.inner_steps={ADAPTER_INNER_STEPS}",
     ]
 
@@ -156,5 +156,5 @@ def settings_for_module(run: RunDir, model: nn.Module, weights: FirstWeights) ->
 class ModuleExporter(Exporter):
     """Writes the tensors under the names that the organiser's module would save them with."""
 
-    def write(self, folder: Path, trained: Trained, base: str | None) -> dict[str, Any]:
-        return {"base": write_result(folder, trained.files, trained.state, trained.frozen, base)}
+    def write(self, folder: Path, trained: TrainedModel, base: str | None) -> dict[str, Any]:
+        return {"base": write_export(folder, trained.files, trained.state, trained.frozen, base)}

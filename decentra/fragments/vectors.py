@@ -26,7 +26,7 @@ FLOAT_BYTES = 4
 FINGERPRINT_BYTES = 8
 # Elements that are processed at a time. More do not fit the CPU's cache; with fewer, the calls cost
 # more than the arithmetic.
-PIECE = 1 << 19
+PIECE_ELEMENTS = 1 << 19
 
 
 @lru_cache(maxsize=1024)
@@ -66,7 +66,7 @@ def concatenate_spans(values_N: Tensor, spans: Spans) -> Tensor:
     return torch.cat(parts)
 
 
-def float_view(values_N: Tensor) -> memoryview:
+def as_bytes(values_N: Tensor) -> memoryview:
     """Returns the little-endian bytes of an fp32 vector.
 
     On a little-endian machine they are not copied, so they change when the tensor does.
@@ -75,7 +75,7 @@ def float_view(values_N: Tensor) -> memoryview:
     return array.data.cast("B")
 
 
-def floats_at(data: Buffer, offset_bytes: int, num_elements: int) -> Tensor:
+def read_floats(data: Buffer, offset_bytes: int, num_elements: int) -> Tensor:
     """Copies little-endian fp32 values into a new tensor. The caller has checked the length."""
     array = np.frombuffer(data, "<f4", count=num_elements, offset=offset_bytes)
     return torch.from_numpy(array.astype(np.float32))
