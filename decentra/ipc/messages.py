@@ -71,8 +71,9 @@ class StepReport:
         num_tokens: Tokens, or examples, that these steps trained on.
         expert_tokens: Tokens routed to each expert. Empty if the trainer does not count them.
         loss: The newest training loss.
-        shared_loss: The held-out loss of the run's weights when they were last evaluated.
-        first_loss: The held-out loss of the weights that the run began with.
+        held_out_loss: The held-out loss of the run's weights when they were last evaluated.
+        initial_held_out_loss: The held-out loss of the weights that the run began with.
+        held_out_round: The round of the weights that have `held_out_loss`.
     """
 
     TAG: ClassVar[str] = "steps"
@@ -82,6 +83,7 @@ class StepReport:
     loss: float | None
     held_out_loss: float | None
     initial_held_out_loss: float | None
+    held_out_round: int = 0
 
 
 @dataclass(frozen=True)
@@ -185,11 +187,12 @@ class TransferRequest:
 
 @dataclass(frozen=True)
 class EvaluationRequest:
-    """These vectors hold the run's weights. The trainer answers after it has evaluated them."""
+    """These vectors hold the run's weights of `round`. The trainer answers after evaluating."""
 
     TAG: ClassVar[str] = "evaluate"
     number: int
     fragments: tuple[FragmentId, ...]
+    round: int = 0
 
 
 @dataclass(frozen=True)

@@ -69,10 +69,12 @@ class TrainerChannel:
         return self._request(TransferRequest(self._num_requests + 1, dict(transfers)))
 
     def request_evaluation(
-        self, fragments: Collection[FragmentId]
+        self, fragments: Collection[FragmentId], num_rounds: int
     ) -> asyncio.Future[RequestServed]:
         """Sends an `EvaluationRequest`. The answer is a `TrainingError` if the trainer is gone."""
-        return self._request(EvaluationRequest(self._num_requests + 1, tuple(fragments)))
+        return self._request(
+            EvaluationRequest(self._num_requests + 1, tuple(fragments), num_rounds)
+        )
 
     async def close(self) -> None:
         """Writes what is queued, and closes the socket."""

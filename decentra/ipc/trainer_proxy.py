@@ -44,6 +44,7 @@ class TrainerTotals:
         loss: Its newest training loss, if that is finite.
         expert_tokens: The tokens of each expert that it trains.
         held_out_losses: The held-out losses of the run's weights: the newest and the first.
+        held_out_round: The round of the weights that were evaluated last.
     """
 
     num_steps: int = 0
@@ -52,6 +53,7 @@ class TrainerTotals:
     loss: float | None = None
     expert_tokens: Mapping[int, int] = field(default_factory=dict)
     held_out_losses: tuple[float | None, float | None] = (None, None)
+    held_out_round: int = 0
 
 
 @dataclass(frozen=True)
@@ -251,7 +253,9 @@ class TrainerProxy:
     def _record(self, report: messages.StepReport) -> None:
         measured = (_if_finite(report.held_out_loss), _if_finite(report.initial_held_out_loss))
         if report.num_steps == self.totals.num_steps:
-            self.totals = replace(self.totals, held_out_losses=measured)
+            self.totals = replace(
+                self.totals, held_out_losses=measured, held_out_round=report.held_out_round
+            )
             return
         self._throughput.update(report.num_tokens)
         self._routed_tokens = report.expert_tokens
@@ -262,6 +266,7 @@ class TrainerProxy:
             loss=_if_finite(report.loss),
             expert_tokens=self._tokens_of_trained_experts(report),
             held_out_losses=measured,
+            held_out_round=report.held_out_round,
         )
         self._on_steps()
 
@@ -336,20 +341,21 @@ class TrainerProxy:
             return await use(answer.is_replaced)
 
     async def serve_evaluation(
-        self, fill: Callable[[Collection[FragmentId]], Awaitable[None]]
+        self, fill: Callable[[Collection[FragmentId]], Awaitable[int]]
     ) -> None:
         """Lets the trainer evaluate the run's weights, and returns when it has its own again.
 
         Args:
-            fill: Copies the run's weights of the given fragments with `memory.fill`.
+            fill: Copies the run's weights of the given fragments with `memory.fill`, and returns
+                their round.
 
         Raises:
             TrainingError: The trainer is gone.
         """
         fragments = self._changing  # the others hold the run's weights all the time
         async with self._reserve_lock, self._reserved(fragments):
-            await fill(fragments)
-            await self._channel.request_evaluation(fragments)
+            num_rounds = await fill(fragments)
+            await self._channel.request_evaluation(fragments, num_rounds)
 
     @asynccontextmanager
     async def _reserved(self, fragments: Collection[FragmentId]) -> AsyncIterator[None]:

@@ -88,6 +88,7 @@ class HeartbeatSender:
             max_upload_bytes_per_s=0.0 if pacer is None else pacer.bytes_per_s,
             held_out_loss=loss_or_none(held_out_loss),
             initial_held_out_loss=loss_or_none(initial_held_out_loss),
+            held_out_round=clamp_count(totals.held_out_round),
         )
 
     def _describe_state(self) -> str:

@@ -98,7 +98,8 @@ class TrainerSync:
     async def load(self, fragments: Iterable[FragmentId]) -> None:
         """Replaces the live weights of these fragments with the committed ones."""
         async for batch in self.batches(fragments):
-            await self._copy_weights(_load_weights, batch)
+            async with self._weights.lock:
+                await self._copy_weights(_load_weights, batch)
             self.trainer.send_pending()
 
     async def discard_progress(self, fragments: Collection[FragmentId]) -> None:
@@ -111,7 +112,7 @@ class TrainerSync:
     async def show_weights(self) -> None:
         """Lends the committed weights to the trainer, which evaluates them."""
         with suppress(DecentraError):  # the trainer is gone
-            await self.trainer.serve_evaluation(partial(self._copy_weights, _fill_weights))
+            await self.trainer.serve_evaluation(self._fill)
 
     async def batches(self, fragments: Iterable[FragmentId]) -> AsyncIterator[list[FragmentId]]:
         """Yields a few fragments at a time, each time the trainer has taken in the previous ones.
@@ -131,14 +132,20 @@ class TrainerSync:
         if batch:
             yield batch
 
+    async def _fill(self, fragments: Collection[FragmentId]) -> int:
+        """Copies committed weights for an evaluation, and returns their round."""
+        async with self._weights.lock:
+            await self._copy_weights(_fill_weights, fragments)
+            return self._weights.num_rounds()
+
     async def _copy_weights(
         self,
         job: Callable[[SharedMemory, Mapping[FragmentId, Tensor]], None],
         fragments: Collection[FragmentId],
     ) -> None:
-        async with self._weights.lock:
-            values = {fragment: self._weights[fragment].values_N for fragment in fragments}
-            await self._ports.compute(job, self.trainer.memory, values)
+        assert self._weights.lock.locked()
+        values = {fragment: self._weights[fragment].values_N for fragment in fragments}
+        await self._ports.compute(job, self.trainer.memory, values)
 
     def _new_tracker(self, fragment: FragmentId) -> DeltaTracker:
         keep_on_disk = partial(_keep_on_disk, self._ports.blobs)

@@ -59,6 +59,10 @@ class WeightTable(Mapping[FragmentId, FragmentStore]):
         """Returns the state in the log that a fragment's weights belong to, if it is known."""
         return self._states.get(fragment)
 
+    def num_rounds(self) -> int:
+        """Returns the round of these weights, which may be behind that of the log."""
+        return log.num_rounds(self._states.values())
+
     def empty_store(self, fragment: FragmentId, *, is_trained: bool) -> FragmentStore:
         """Returns a store for a fragment that this peer does not have yet."""
         options = StoreOptions(

@@ -227,8 +227,9 @@ class Counters:
         state: For people, such as "training" or "fetching weights".
         expert_tokens: Experts, each with the number of tokens that were routed to it.
         max_upload_bytes_per_s: The limit on its upload in bytes per second; 0 if there is none.
-        shared_loss: The loss of the run's weights on its held-out data.
-        first_loss: The loss of its initial weights on the same data.
+        held_out_loss: The loss of the run's weights on its held-out data.
+        initial_held_out_loss: The loss of the initial weights on the same data.
+        held_out_round: The round (`log.num_rounds`) of the weights that have `held_out_loss`.
     """
 
     num_steps: Count = 0
@@ -242,6 +243,7 @@ class Counters:
     max_upload_bytes_per_s: Rate = 0.0
     held_out_loss: Loss | None = None
     initial_held_out_loss: Loss | None = None
+    held_out_round: Count = 0
 
 
 @dataclass(frozen=True, slots=True)

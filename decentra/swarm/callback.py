@@ -77,8 +77,8 @@ class SwarmCallback(TrainerCallback):
             return
         if self._evaluated_weights is not None:
             loss = kwargs["metrics"].get("eval_loss")
-            if self._evaluated_weights == "newest":
-                self.swarm.held_out_loss = loss
+            if self._evaluated_weights == "newest" and loss is not None:
+                self.swarm.record_evaluation(loss)
             self.swarm.initial_held_out_loss = self.swarm.initial_held_out_loss or loss
             self._evaluated_weights = None
         if control.should_training_stop:  # after the last step, or by early stopping

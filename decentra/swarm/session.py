@@ -68,6 +68,7 @@ class SidecarSession:
     Attributes:
         seed: From `StartTraining`.
         metrics: From the newest `RunMetrics`.
+        evaluated_round: The round of the weights that `run_weights` swapped in last.
         stop_request: Set from any thread or signal handler to end the training.
         stop: The request to stop, once all ranks know it.
         ending: Why the session has ended; None until then.
@@ -83,6 +84,7 @@ class SidecarSession:
         self.channel = channel
         self.seed = 0
         self.metrics: dict[str, float] = {}
+        self.evaluated_round = 0
         self.stop_request: messages.StopCalled | None = None
         self.stop: messages.StopCalled | None = None
         self.ending: messages.SidecarEnded | None = None
@@ -138,6 +140,7 @@ class SidecarSession:
         if request is None:
             yield False
             return
+        self.evaluated_round = request.round
         try:
             yield bool(request.fragments)
         finally:

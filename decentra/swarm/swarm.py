@@ -66,8 +66,9 @@ class Swarm:
         loss: Set it now and then, and `decentra status` and `decentra history` show it.
         expert_tokens: Set it to the total tokens routed to each expert of a mixture. By default
             every expert counts all tokens.
-        shared_loss: The held-out loss of the run's weights, from `evaluate`.
-        first_loss: The held-out loss of the weights that the run began with.
+        held_out_loss: The held-out loss of the run's weights, from `evaluate`.
+        held_out_curve: The round and the held-out loss of each evaluation during the training.
+        initial_held_out_loss: The held-out loss of the weights that the run began with.
 
     Raises:
         ConfigError: The model cannot be shared, or the optimizer is not supported.
@@ -90,6 +91,7 @@ class Swarm:
         self.loss: float | None = None
         self.expert_tokens: Mapping[int, int] = {}
         self.held_out_loss: float | None = None
+        self.held_out_curve: list[tuple[int, float]] = []
         self.initial_held_out_loss: float | None = None
 
         # The wrappers of accelerate and of Opacus call no step hooks.
@@ -341,9 +343,14 @@ class Swarm:
             return
         with self.run_weights() as has_run_weights:
             if has_run_weights:
-                self.held_out_loss = evaluate()
-                if self.initial_held_out_loss is None:
-                    self.initial_held_out_loss = self.held_out_loss
+                self.record_evaluation(evaluate())
+
+    def record_evaluation(self, held_out_loss: float) -> None:
+        """Reports the held-out loss of the weights that `run_weights` gave the model last."""
+        self.held_out_loss = float(held_out_loss)
+        self.held_out_curve.append((self._session.evaluated_round, self.held_out_loss))
+        if self.initial_held_out_loss is None:
+            self.initial_held_out_loss = self.held_out_loss
 
     @property
     def is_evaluation_due(self) -> bool:
@@ -420,6 +427,7 @@ class Swarm:
             loss=_as_float(self.loss),
             held_out_loss=_as_float(self.held_out_loss),
             initial_held_out_loss=_as_float(self.initial_held_out_loss),
+            held_out_round=self.held_out_curve[-1][0] if self.held_out_curve else 0,
         )
 
 

@@ -33,6 +33,7 @@ torch.set_num_threads(1)
 
 DENSE = FragmentId("dense/0")
 DEADLINE_S = 60.0
+EVALUATED_ROUND = 3
 
 
 class InProcessSwarm(Swarm):
@@ -163,7 +164,7 @@ class Pair:
         self.proxy.memory.put(transfer, fragment, values_N)
         self.proxy.send_pending()
 
-    async def between(self, request: Awaitable[T]) -> T:
+    async def step_until(self, request: Awaitable[T]) -> T:
         return await step_until(self.step, request)
 
     async def snapshot(self, fragment: FragmentId = DENSE) -> Snapshot:
@@ -178,9 +179,10 @@ class Pair:
     async def show(self, weight: float) -> None:
         """Lets a model of one weight evaluate this value."""
 
-        async def fill(fragments: Collection[FragmentId]) -> None:
+        async def fill(fragments: Collection[FragmentId]) -> int:
             assert list(fragments) == [DENSE]
             self.proxy.memory.fill(DENSE, torch.tensor([weight]))
+            return EVALUATED_ROUND
 
         await self.proxy.serve_evaluation(fill)
 

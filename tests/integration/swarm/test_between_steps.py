@@ -227,6 +227,7 @@ async def test_a_trainer_evaluates_the_runs_weights_and_goes_on_with_its_own(
         assert snapshot.live_N.item() == 1.25, "the update is applied afterwards"
         assert not snapshot.is_replaced
         assert pair.proxy.totals.held_out_losses == (7.0, 7.0)
+        assert pair.loop.held_out_curve == [(pair.proxy.totals.held_out_round, 7.0)] == [(3, 7.0)]
         await in_thread(pair.loop.evaluate, lambda: pytest.fail("it evaluates again at once"))
 
 
