@@ -288,6 +288,15 @@ def pack_credentials(certificate: bytes, admission: bytes) -> bytes:
     return dump(pb.Credentials(certificate=certificate, admission=admission))
 
 
+def certificate_in(credentials: bytes) -> bytes:
+    """Returns the service's signed certificate from credentials, without verifying it.
+
+    Raises:
+        RejectedPayload: The credentials are malformed.
+    """
+    return parse(pb.Credentials, credentials, max_bytes=MAX_CREDENTIALS_BYTES).certificate
+
+
 def token_of(invite: Invite) -> Token:
     """Returns the token of an invite, even if it has expired.
 

@@ -1,6 +1,6 @@
 """The commands that take part in a run: `join` and `store`.
 
-`join` runs as two processes. This one trains, and imports neither gRPC nor p2p. It forks a sidecar
+`join` runs as two processes. This one trains, without gRPC or p2p. It forks a sidecar
 for those before the training begins. `decentra.Swarm` starts only the sidecar, with `--attach`.
 """
 
@@ -30,7 +30,7 @@ from decentra.cli.app import (
 )
 from decentra.cli.output import print_json
 from decentra.cli.privacy import JOIN_NOTICE
-from decentra.errors import ConfigError
+from decentra.errors import ConfigError, DecentraError
 
 if TYPE_CHECKING:
     from decentra.auth.invite import Invite
@@ -176,7 +176,7 @@ def join(
     """Join a run and train.
 
     Ctrl-C leaves cleanly, and a second Ctrl-C at once. If you join again, the peer goes on where it
-    stopped.
+    stopped. When the run ends, its model is saved in the state directory.
     """
     overrides = {
         "name": name,
@@ -210,13 +210,18 @@ def join(
         return
 
     began_at = time.monotonic()
-    outcome = _train(invite, options)
+    parsed_invite = parse_invite_argument(invite)
+    outcome = _train(invite, parsed_invite, options)
+    model = None
+    if outcome.swarm.result.get("is_over") and not outcome.signal_name:
+        state_root = Path(outcome.swarm.result["state_dir"]).absolute()
+        model = _save_model(parsed_invite, state_root, options)
     next_invite_file = outcome.swarm.result.get("next_invite_file")
     if next_invite_file and not outcome.signal_name:
         if follow or not options.config.data:
             _join_next_run(invite, next_invite_file)
         _print_next_run(next_invite_file)
-    _print_outcome(outcome, seconds=round(time.monotonic() - began_at, 1), as_json=as_json)
+    _print_outcome(outcome, model, seconds=round(time.monotonic() - began_at, 1), as_json=as_json)
 
 
 @app.command()
@@ -326,9 +331,8 @@ def _options_of_this_command(invite: str) -> list[str]:
 # The trainer's process.
 
 
-def _train(invite: str, options: _PeerOptions) -> TrainingOutcome:
+def _train(invite: str, parsed_invite: Invite, options: _PeerOptions) -> TrainingOutcome:
     config = options.config
-    parsed_invite = parse_invite_argument(invite)
     _print_data_files(config.data)
 
     from decentra.ipc.sidecar import ABORT_TIMEOUT_S, DEFAULT_NAME, fork_sidecar
@@ -358,6 +362,30 @@ def _train(invite: str, options: _PeerOptions) -> TrainingOutcome:
         sidecar.close(ABORT_TIMEOUT_S)
 
 
+def _save_model(invite: Invite, root: Path, options: _PeerOptions) -> str | None:
+    """Writes the finished run's model. Returns its folder, or None after printing why not."""
+    from decentra.cli.pull import describe_model
+    from decentra.peer.final_model import save_final_model
+    from decentra.runs.cache import cached_manifest
+    from decentra.runtime import interrupts
+    from decentra.runtime.event_loop import run_once
+    from decentra.runtime.system import shell_command
+
+    interrupts.listen()
+    configure_logging(options.verbose, options.log_json)
+    manifest = cached_manifest(invite.run_id)
+    assert manifest is not None
+    _print("the run is over; saving its model")
+    try:
+        summary = run_once(lambda: save_final_model(invite, manifest, root))
+    except (DecentraError, OSError) as error:
+        pull_command = shell_command("decentra", "pull", root, "my-model")
+        _print(f"the model is not saved: {error}. This peer keeps its weights for {pull_command}")
+        return None
+    _print(f"the model is saved: {describe_model(summary)}")
+    return str(summary["dir"])
+
+
 def _join_next_run(invite: str, next_invite_file: str) -> NoReturn:
     """Replaces this process with the same command for the next run."""
     _print("the run goes on as another one; this peer follows")
@@ -373,7 +401,7 @@ def _run_forked_sidecar(invite: Invite, options: _PeerOptions, descriptors: Sequ
 
     with forward_errors(descriptors[0]):
         _set_up_sidecar_logging(invite, options)
-        _run_peer(invite, options, descriptors, fetches_files=True)
+        _run_peer(invite, options, descriptors, is_forked=True)
 
 
 def _run_attached_sidecar(invite: str, options: _PeerOptions, descriptors: Sequence[int]) -> None:
@@ -402,7 +430,7 @@ def _run_peer(
     options: _PeerOptions,
     descriptors: Sequence[int] = (),
     *,
-    fetches_files: bool = False,
+    is_forked: bool = False,
 ) -> dict[str, Any]:
     """Runs a sidecar, or without `descriptors` a storage peer, and returns its result."""
     from decentra.peer.app import run_peer
@@ -413,11 +441,13 @@ def _run_peer(
         config = config.model_copy(update={"listen": ()})
 
     async def main(stop: StopRequest) -> dict[str, Any]:
-        if fetches_files:
+        if is_forked:
             from decentra.runs.fetch import fetch_for_trainer
 
             await fetch_for_trainer(invite, descriptors[0], options.retry_for_s)
-        return await run_peer(invite, config, stop, descriptors, options.retry_for_s)
+        return await run_peer(
+            invite, config, stop, descriptors, options.retry_for_s, saves_model=is_forked
+        )
 
     return run_main(main)
 
@@ -450,7 +480,9 @@ def _print_next_run(next_invite_file: str) -> None:
     )
 
 
-def _print_outcome(outcome: TrainingOutcome, *, seconds: float, as_json: bool) -> None:
+def _print_outcome(
+    outcome: TrainingOutcome, model: str | None, *, seconds: float, as_json: bool
+) -> None:
     swarm = outcome.swarm
     reason = outcome.signal_name or swarm.reason or "all its steps are done"
     if as_json:
@@ -460,6 +492,7 @@ def _print_outcome(outcome: TrainingOutcome, *, seconds: float, as_json: bool) -
             "num_steps": outcome.num_steps,
             "losses": outcome.losses,
             "seconds": seconds,
+            "model": model,
             "held_out_loss": swarm.held_out_loss,
             "initial_held_out_loss": swarm.initial_held_out_loss,
         }
@@ -470,10 +503,10 @@ def _print_outcome(outcome: TrainingOutcome, *, seconds: float, as_json: bool) -
             "the shared model's loss on text that you did not train on: "
             f"{swarm.held_out_loss:.3f}, {swarm.initial_held_out_loss:.3f} at first"
         )
-    _print(
-        f"left after {outcome.num_steps} steps in {seconds:.0f} s: {reason}. "
-        "'decentra pull INVITE my-model' gets the model"
-    )
+    where = "'decentra pull INVITE my-model' gets the model"
+    if model is not None:
+        where = f"The model is in {model}"
+    _print(f"left after {outcome.num_steps} steps in {seconds:.0f} s: {reason}. {where}")
 
 
 def _print_storage_result(result: dict[str, Any]) -> None:

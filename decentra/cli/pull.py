@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -18,10 +19,20 @@ from decentra.cli.app import (
 )
 from decentra.cli.output import print_json
 
+if TYPE_CHECKING:
+    from decentra.auth.invite import Invite
+
 
 @app.command()
 def pull(
-    invite_source: InviteArg,
+    source: Annotated[
+        str,
+        typer.Argument(
+            help="the invite or a file that holds it; without a host, the run's folder "
+            "or a peer's state directory",
+            metavar="INVITE",
+        ),
+    ],
     target: Annotated[
         Path,
         typer.Argument(help="a new or empty folder, or that of an earlier pull", metavar="DIR"),
@@ -61,10 +72,10 @@ def pull(
     from decentra.runs import export
     from decentra.runtime.event_loop import run_once
 
-    invite = parse_invite_argument(invite_source)
+    invite_or_folder = _parse_source(source)
     result = run_once(
         lambda: export.pull(
-            invite,
+            invite_or_folder,
             target,
             is_merged=merge,
             is_last=last,
@@ -77,7 +88,7 @@ def pull(
         print_json(result)
         return
 
-    print(_describe_download(result, target, peer=peer, is_ensemble=ensemble))
+    print(describe_model(result, peer=peer, is_ensemble=ensemble))
     if ensemble and result["personalised"]:
         print(_how_to_use_ensemble(result, target))
     if without:
@@ -106,15 +117,21 @@ def fetch_model(
     print(run_once(lambda: fetch.fetch_model(invite, with_weights=with_weights)))
 
 
-def _describe_download(
-    result: Mapping[str, Any],
-    target: Path,
-    *,
-    peer: str | None,
-    is_ensemble: bool,
+def _parse_source(text: str) -> Invite | Path:
+    path = os.path.expanduser(text.strip())
+    # Unlike `Path.is_dir`, this does not raise for an invite, which is too long for a name.
+    if os.path.isdir(path):
+        return Path(path)
+    return parse_invite_argument(text)
+
+
+def describe_model(
+    result: Mapping[str, Any], *, peer: str | None = None, is_ensemble: bool = False
 ) -> str:
+    """Says which weights a pull has written, and where."""
     from decentra.monitoring.terminal import format_count
 
+    target = result["dir"]
     num_rounds = result["num_rounds"]
     rounds = "1 round" if num_rounds == 1 else f"{num_rounds} rounds"
     text = f"{format_count(result['num_parameters'])} parameters in {target}, after {rounds}"

@@ -21,6 +21,7 @@ from decentra.host.service import IDENTITY_KEY_FILE, RunningService, averaging_s
 from decentra.ids import RunId
 from decentra.protocol.messages import Role
 from decentra.protocol.names import HOST_NAME
+from decentra.runs.peer_state import BLOBS_DIR
 from decentra.runs.run_dir import INVITE_FILE, RunDir, check_genesis
 from decentra.runtime import interrupts
 from decentra.runtime.event_loop import (
@@ -222,7 +223,7 @@ async def open_storage_peer(
     stack.push_async_callback(access.client.close)
     listen = listen_multiaddresses(listen_host, port)
     config = PeerConfig(name=HOST_NAME, role="storage", listen=listen)
-    blobs = BlobStore(run.host / "blobs", also=(run.genesis,))
+    blobs = BlobStore(run.host / BLOBS_DIR, also=(run.genesis,))
     try:
         agent = await open_peer(stack, access, config, run.host, events, host_blobs=blobs)
     except PortTaken:

@@ -20,20 +20,17 @@ from decentra.config import Manifest
 from decentra.errors import ConfigError, ManifestMismatch
 from decentra.ids import digest_of
 from decentra.monitoring.progress import ProgressLog
-from decentra.runs.run_dir import RunDir
+from decentra.runs.run_dir import CERTIFICATE_FILE, LOG_FILE, RUN_PUBLIC_KEY_FILE, RunDir
 from decentra.runtime.event_loop import run_in_background, run_optional_task
 from decentra.runtime.system import EventSink, Worker, shell_command
 from decentra.storage.files import Folder
 from decentra.storage.log_store import LogStore
 
 # Files in the host's folder.
-LOG_FILE = "log.db"
 IDENTITY_KEY_FILE = "identity.key"
 SERVICE_KEY_FILE = "service.key"
-CERTIFICATE_FILE = "certificate"
 MANIFEST_FILE = "manifest.json"
 SIGNED_MANIFEST_FILE = "manifest.signed"
-RUN_PUBLIC_KEY_FILE = "run.public"
 
 
 @dataclass

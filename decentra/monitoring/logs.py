@@ -46,6 +46,7 @@ _INFO_EVENTS = frozenset(
         "p2p-restarted",
         "placed",
         "progress-not-saved",
+        "reading-folder",
         "weights-fetched",
         "rejected",
         "renamed",

@@ -34,7 +34,7 @@ from decentra.runs.access import (
     open_access,
     track_service_address,
 )
-from decentra.runs.peer_state import claim_state_dir, save_share_size
+from decentra.runs.peer_state import BLOBS_DIR, claim_state_dir, save_share_size
 from decentra.runtime.event_loop import StopRequest, locked_dir, run_optional_task
 from decentra.runtime.system import EventSink, Worker
 from decentra.storage.files import BlobStore, Folder
@@ -58,6 +58,8 @@ async def run_peer(
     stop: StopRequest,
     inherited: Sequence[int],
     retry_for_s: float,
+    *,
+    saves_model: bool = False,
 ) -> dict[str, Any]:
     """Takes part in a run until it is over, the trainer is done, or a stop is requested.
 
@@ -67,7 +69,8 @@ async def run_peer(
         stop: Is set by Ctrl-C, and when the trainer is gone.
         inherited: The descriptors of the trainer's socket and of the shared memory. Empty for a
             storage peer.
-        patience_s: How long to keep trying to reach the run at the start.
+        retry_for_s: How long to keep trying to reach the run at the start.
+        saves_model: The caller writes the final model, so even large weights must stay on disk.
 
     Returns:
         What this peer contributed, as `decentra join --json` prints it.
@@ -99,7 +102,8 @@ async def run_peer(
         if agent.trainer_sync is not None:
             await _stop_trainer(agent, agent.trainer_sync.trainer, result)
             await _upload_personalised(agent, agent.trainer_sync, access)
-        if _host_serves_result(agent):
+        is_large = state_dir.has_large_weights(access.manifest)
+        if is_large and not saves_model and _host_serves_result(agent):
             state_dir.delete_weights(root)
     events.emit("leaving", reason=reason)
     return result
@@ -139,7 +143,7 @@ async def open_peer(
     ports = Ports(
         service=access.client,
         network=PeerNetwork(gossip, access.client, lambda: agent.view.swarm.host),
-        blobs=host_blobs or BlobStore(root / state_dir.BLOBS_DIR),
+        blobs=host_blobs or BlobStore(root / BLOBS_DIR),
         disk=Folder(root),
         log_copy=log_copy,
         compute=worker,

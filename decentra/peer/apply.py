@@ -18,9 +18,9 @@ from decentra.ipc.shared_memory import SharedMemory
 from decentra.ipc.trainer_proxy import TrainerProgress
 from decentra.outer.step import is_plausible
 from decentra.peer.delta_tracker import DeltaTracker
-from decentra.peer.log_follower import PendingChange
 from decentra.protocol import log
 from decentra.storage.fragment_store import AppliedUpdate, FragmentStore, decode_weights
+from decentra.storage.replica_state import PendingChange
 
 
 @dataclass(frozen=True)

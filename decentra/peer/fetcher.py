@@ -9,7 +9,7 @@ from decentra.fragments.vectors import FLOAT_BYTES
 from decentra.gossip.exchange import RETRY_S, Exchange
 from decentra.gossip.messages import FetchRequest
 from decentra.ids import Digest, FragmentId
-from decentra.peer.log_follower import Backlog, LogFollower, PendingChange
+from decentra.peer.log_follower import Backlog, LogFollower
 from decentra.peer.ports import Ports
 from decentra.peer.subscriptions import UpdateSubscriptions
 from decentra.peer.tasks import TRANSIENT_ERRORS, Signal, describe_error, loop_time
@@ -17,6 +17,7 @@ from decentra.peer.update_cache import UpdateCache
 from decentra.peer.view import RunView
 from decentra.peer.weight_table import WeightTable
 from decentra.runtime.system import EventSink
+from decentra.storage.replica_state import PendingChange
 
 MAX_CONCURRENT_FETCHES = 3
 REDUCER_TIMEOUT_S = 2.0  # after this, a committed update is requested from other peers

@@ -6,37 +6,11 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
-from decentra.ids import Digest, FragmentId, PeerId
+from decentra.ids import FragmentId, PeerId
 from decentra.protocol import log
+from decentra.storage.replica_state import PendingChange
 
 MAX_LAG_S = 3.0  # a fragment that stays behind the log for longer is reported to the service
-
-
-@dataclass(frozen=True)
-class PendingChange:
-    """A change of one fragment that the log has, and this peer has not applied yet.
-
-    The field names are part of the state file's format.
-
-    Attributes:
-        fragment_state: The fragment's state after the change.
-        own_delta: This peer's newest delta of the fragment in the log at that point.
-        update: The update that leads there. If it is None, the complete weights are fetched.
-        largest_share: The largest share that one peer has of the update's tokens.
-        is_stored: The update is on this peer's disk, and after a power cut perhaps nowhere else.
-        names_me: The log says that the update contains a delta of this peer.
-    """
-
-    fragment_state: log.FragmentState
-    own_delta: log.MergedDelta | None
-    update: Digest | None = None
-    largest_share: float = 1.0
-    is_stored: bool = False
-    includes_own_delta: bool = False
-
-    @property
-    def fragment(self) -> FragmentId:
-        return self.fragment_state.fragment
 
 
 @dataclass(frozen=True)

@@ -11,42 +11,14 @@ from itertools import accumulate
 
 from decentra.errors import DecentraError, RejectedPayload
 from decentra.gossip.ports import LogCopy
-from decentra.ids import Digest
-from decentra.peer.log_follower import PendingChange
 from decentra.peer.ports import Ports
 from decentra.peer.tasks import loop_time
-from decentra.protocol import log, serialization
+from decentra.protocol import serialization
 from decentra.storage.fragment_store import FragmentFiles, Snapshot
+from decentra.storage.replica_state import STATE_FILE, ReplicaState, read_replica_state
 
-STATE_FILE = "state"
-MAX_STATE_BYTES = 1 << 26
 SAVE_EVERY_S = 5.0
 MAX_RESTORE_BYTES = 2 << 20  # of the log, sent to a restored service at a time
-
-
-@dataclass(frozen=True)
-class ReplicaState:
-    """The content of the state file, from which the next process continues.
-
-    Attributes:
-        number: The number of the newest log entry that was received.
-        digest: Its hash.
-        fragment_states: The state of each fragment after it.
-        files: The files of each fragment.
-        own_deltas: This peer's newest roundd delta of each fragment.
-        pending: The changes that were received but not applied.
-    """
-
-    number: int
-    digest: Digest
-    fragment_states: tuple[log.FragmentState, ...]
-    files: tuple[FragmentFiles, ...]
-    own_deltas: tuple[log.MergedDelta, ...] = ()
-    pending: tuple[PendingChange, ...] = ()
-
-    @property
-    def head(self) -> log.Head:
-        return log.Head(self.number, self.digest, self.fragment_states, self.own_deltas)
 
 
 @dataclass(frozen=True)
@@ -87,7 +59,7 @@ class ReplicaDisk:
     async def load(self) -> ReplicaState | None:
         """Returns the state that an earlier process saved, or None if it is missing or damaged."""
         try:
-            return await self._ports.compute(_read_state, self._ports)
+            return await self._ports.compute(read_replica_state, self._ports.disk)
         except RejectedPayload as error:
             self._ports.events.emit("damaged-file", file=STATE_FILE, reason=str(error))
             return None
@@ -114,13 +86,6 @@ class ReplicaDisk:
         batches = self._unwritten
         self._unwritten = []
         return batches
-
-
-def _read_state(ports: Ports) -> ReplicaState | None:
-    raw = ports.disk.read(STATE_FILE)
-    if raw is None:
-        return None
-    return serialization.from_bytes(ReplicaState, raw, max_bytes=MAX_STATE_BYTES)
 
 
 def _write(ports: Ports, batches: Sequence[_EntryBatch], state: ReplicaState | None) -> None:

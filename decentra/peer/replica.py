@@ -17,14 +17,15 @@ from decentra.fragments.vectors import FLOAT_BYTES
 from decentra.ids import Digest, FragmentId
 from decentra.peer.apply import AppliedChange, ApplyJob, apply_batch
 from decentra.peer.fetcher import Fetcher, PayloadSources, ReadyChange
-from decentra.peer.log_follower import Backlog, FollowedEntry, LogFollower, PendingChange
-from decentra.peer.persistence import ReplicaDisk, ReplicaState
+from decentra.peer.log_follower import Backlog, FollowedEntry, LogFollower
+from decentra.peer.persistence import ReplicaDisk
 from decentra.peer.session import ServiceSession
 from decentra.peer.tasks import Signal, loop_time, report_failure
 from decentra.peer.trainer_sync import TrainerSync
 from decentra.protocol import log
 from decentra.protocol.messages import Dispute, MissingWeights
 from decentra.storage.fragment_store import FragmentFiles
+from decentra.storage.replica_state import PendingChange, ReplicaState
 
 REQUEST_COST_BYTES = 16 << 10  # what could be sent in the time that one request takes
 

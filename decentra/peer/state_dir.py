@@ -7,21 +7,19 @@ from pathlib import Path
 
 from decentra.auth.credentials import NextRun, verify_statement
 from decentra.auth.invite import Invite, parse_invite
+from decentra.config import Manifest
 from decentra.errors import ConfigError, DecentraError, IntegrityError
 from decentra.ids import digest_of
-from decentra.peer.persistence import STATE_FILE
 from decentra.peer.tasks import report_failure
-from decentra.runs.peer_state import SHARE_FILE
+from decentra.runs.peer_state import BLOBS_DIR, LAYOUT_FILE, LOG_COPY_FILE, RUN_KEY_FILE, SHARE_FILE
 from decentra.runtime.system import EventSink
 from decentra.storage.files import Folder
 from decentra.storage.log_store import LogStore
+from decentra.storage.replica_state import STATE_FILE
 
-BLOBS_DIR = "blobs"
-LAYOUT_FILE = "layout"
-LOG_COPY_FILE = "log.db"
 RUN_FILE = "run"
-RUN_KEY_FILE = "run-public-key"
 NEXT_INVITE_PREFIX = "next-invite-"
+MAX_LEFT_WEIGHTS_BYTES = 256 << 20  # the files of a peer take up to four times as much
 
 
 def bind_to_run(root: Path, invite: Invite, *, is_chosen_by_user: bool) -> None:
@@ -54,6 +52,11 @@ def bind_to_run(root: Path, invite: Invite, *, is_chosen_by_user: bool) -> None:
     for name in (LAYOUT_FILE, LOG_COPY_FILE, SHARE_FILE):
         folder.delete(name)
     folder.replace(RUN_FILE, invite.run_id.encode())
+
+
+def has_large_weights(manifest: Manifest) -> bool:
+    """Returns whether a finished run's snapshots and updates take too much space to stay."""
+    return manifest.model.size.logged_bytes > MAX_LEFT_WEIGHTS_BYTES
 
 
 def delete_weights(root: Path) -> None:

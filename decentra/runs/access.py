@@ -37,7 +37,7 @@ from decentra.gossip.exchange import Exchange
 from decentra.gossip.messages import FetchRequest
 from decentra.ids import PeerId, RunId, digest_of
 from decentra.protocol.messages import Role
-from decentra.runs.peer_state import KEY_FILE
+from decentra.runs.peer_state import CREDENTIALS_FILE, KEY_FILE, LAYOUT_FILE, MANIFEST_FILE
 from decentra.runtime.system import EventSink, backoff
 from decentra.storage.files import Folder
 from decentra.transport.hostnames import split_address
@@ -46,11 +46,7 @@ if TYPE_CHECKING:  # hivemind is not installed on every platform
     from decentra.gossip.network import GossipNetwork
     from decentra.gossip.node import GossipNode
 
-# Files in a peer's state directory.
-MANIFEST_FILE = "manifest.json"
-LAYOUT_FILE = "layout"
-CREDENTIALS_FILE = "credentials"
-KNOWN_PEERS_FILE = "known-peers.json"
+KNOWN_PEERS_FILE = "known-peers.json"  # in a peer's state directory
 
 MAX_LAYOUT_BYTES = 64 << 20
 MIN_RETRY_PAUSE_S = 1.0

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +22,7 @@ from decentra.models.ensemble import PERSONALISED_FOLDER
 from decentra.protocol import log
 from decentra.protocol.messages import Role
 from decentra.protocol.names import Subject
-from decentra.runs.fetch import fetch_model
+from decentra.runs.fetch import cache_model
 from decentra.runs.fetch_weights import (
     FetchedWeights,
     average_last_rounds,
@@ -29,12 +30,13 @@ from decentra.runs.fetch_weights import (
     fetch_offsets,
     reset_experts,
 )
+from decentra.runs.folder_reader import open_source
 from decentra.runs.kinds.base import Exporter, MergingExporter, Personalisation, TrainedModel
 from decentra.runs.kinds.custom import ModuleExporter
 from decentra.runs.kinds.finetune import DenseExporter
 from decentra.runs.kinds.finetune_experts import ExpertsExporter
 from decentra.runs.kinds.pretrain import PretrainingExporter
-from decentra.runs.reader import RunReader, open_reader
+from decentra.runs.reader import RunReader
 from decentra.runs.size_check import check_size
 from decentra.runs.weight_average import to_state_dict
 from decentra.storage.output_folder import OutputFolder
@@ -56,7 +58,6 @@ EXPORTERS: dict[RunKind, Exporter] = {
 class _PullOptions:
     """The arguments of `pull`, with `target` as an absolute path."""
 
-    invite: Invite
     target: Path
     is_merged: bool
     is_last: bool
@@ -66,7 +67,7 @@ class _PullOptions:
 
 
 async def pull(
-    invite: Invite,
+    source: Invite | Path,
     target: Path,
     *,
     is_merged: bool = False,
@@ -78,7 +79,7 @@ async def pull(
     """Writes a run's model as a folder. Every download is verified against its digest.
 
     Args:
-        invite: Leads to the run.
+        source: An invite, the run's folder, or a peer's state directory.
         target: A folder that is new or empty, or that an earlier pull wrote.
         is_merged: Merge the adapter into its base model.
         is_last: Take the newest weights. A pretraining run otherwise gives the mean of the last.
@@ -95,7 +96,6 @@ async def pull(
     """
     output = OutputFolder(target, "pull")
     options = _PullOptions(
-        invite=invite,
         target=await asyncio.to_thread(target.absolute),
         is_merged=is_merged,
         is_last=is_last,
@@ -103,7 +103,7 @@ async def pull(
         is_ensemble=is_ensemble,
         without=without,
     )
-    async with open_reader(invite) as reader:
+    async with open_source(source) as reader:
         manifest = reader.manifest
         _check_options(manifest, options)
         personalised = await _select_personalised(reader, options)
@@ -152,10 +152,10 @@ async def _export(
         trained = replace(trained, lineage=await _lineage(reader, details))
     # The exporter writes in this thread, because that is where Ctrl-C arrives.
     if options.is_merged:
-        await export_merged(options.invite, folder, trained)
+        await export_merged(folder, trained, partial(cache_model, reader))
         details["base"] = None
     else:
-        base = await _provide_base_model(reader.manifest, options, folder)
+        base = await _provide_base_model(reader, options, folder)
         details |= exporter.write(folder, trained, base)
         if options.is_ensemble:
             await _write_ensemble(reader, folder, trained, weights, personalised, base=base)
@@ -214,9 +214,9 @@ async def _select_personalised(
     peer = Subject.parse(options.peer).find(names)
     if peer is None:
         raise ConfigError(
-            f"the host has no personalised weights of {options.peer}: it has those of "
+            f"found no personalised weights of {options.peer}, only those of "
             f"{', '.join(names.values()) or 'no peer'}. Peers that train experts or an adapter "
-            "upload theirs when they leave"
+            "upload theirs to the host when they leave"
         )
     return {names[peer]: by_peer[peer]}
 
@@ -226,7 +226,7 @@ async def _wait_for_last_rounds(reader: RunReader) -> None:
     deadline = time.monotonic() + LAST_ROUNDS_TIMEOUT_S
     has_notified = False
     while time.monotonic() < deadline:
-        swarm, _ = await reader.client.status(with_counters=False)
+        swarm, _ = await reader.status()
         if not swarm.is_stopping or swarm.is_over:
             return
         if not has_notified:
@@ -265,7 +265,7 @@ async def _fetch_companions(
 
 
 async def _lineage(reader: RunReader, details: Mapping[str, Any]) -> dict[str, Any]:
-    swarm, counts = await reader.client.status(with_counters=False)
+    swarm, counts = await reader.status()
     run = {
         "id": reader.manifest.run_id(),
         "name": reader.manifest.name,
@@ -276,19 +276,20 @@ async def _lineage(reader: RunReader, details: Mapping[str, Any]) -> dict[str, A
     return {"made_by": "swarm", "run": run}
 
 
-async def _provide_base_model(
-    manifest: Manifest, options: _PullOptions, folder: Path
-) -> str | None:
+async def _provide_base_model(reader: RunReader, options: _PullOptions, folder: Path) -> str | None:
     """Returns where an adapter's base model is. If only the host has it, it joins the export."""
+    manifest = reader.manifest
     if manifest.hub is not None or not _has_base_model(manifest):
         return manifest.hub
     (folder / BASE_FOLDER).mkdir()
-    cached = await fetch_model(options.invite, with_weights=True)
+    cached = await cache_model(reader)
     copy_model(cached, folder / BASE_FOLDER)
     return str(options.target / BASE_FOLDER)
 
 
-async def export_merged(invite: Invite, folder: Path, trained: TrainedModel) -> None:
+async def export_merged(
+    folder: Path, trained: TrainedModel, fetch_base: Callable[[], Awaitable[Path]]
+) -> None:
     """Checks the size of the base model before it is downloaded, and merges the adapter into it."""
     manifest = trained.manifest
     exporter = EXPORTERS[manifest.kind]
@@ -300,7 +301,7 @@ async def export_merged(invite: Invite, folder: Path, trained: TrainedModel) -> 
 
     base = manifest.hub
     if base is None:
-        base = str(await fetch_model(invite, with_weights=True))
+        base = str(await fetch_base())
     check_size(manifest, load_model_config(base))
     exporter.write_merged(folder, trained, base)
 

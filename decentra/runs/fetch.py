@@ -54,6 +54,17 @@ async def fetch_model(
     return await retry(partial(_fill_cache, invite, with_weights=with_weights), retry_for_s, events)
 
 
+async def cache_model(reader: RunReader) -> Path:
+    """Like `fetch_model` with weights, for a run that is open already."""
+    manifest = reader.manifest
+    folder = model_folder(manifest.run_id())
+    folder.mkdir(parents=True, exist_ok=True)
+    async with _locked(folder.with_suffix(".lock")):
+        if cached_manifest(manifest.run_id()) is None or missing_files(manifest, folder):
+            await _download(reader, folder, with_weights=True)
+    return folder
+
+
 async def fetch_for_trainer(invite: Invite, socket_fd: int, retry_for_s: float) -> None:
     """Fetches what the trainer needs to start, and then notifies the trainer.
 

@@ -57,10 +57,10 @@ async def fetch_newest_weights(reader: RunReader) -> FetchedWeights:
 
 async def _fetch_fragment(reader: RunReader, fragment: Fragment) -> tuple[bytes, FragmentState]:
     # Each attempt asks for the digest again, because a running swarm moves on meanwhile.
-    _, counts = await reader.client.status(with_counters=False)
+    _, counts = await reader.status()
     state = next(state for state in counts.fragment_states if state.fragment == fragment.id)
     request = FetchRequest(state.weights, fragment.id)
-    blob = await reader.host.fetch(request, FLOAT_BYTES * fragment.num_elements)
+    blob = await reader.fetch(request, FLOAT_BYTES * fragment.num_elements)
     return blob, state
 
 
@@ -73,7 +73,7 @@ async def average_last_rounds(reader: RunReader, weights: FetchedWeights) -> int
         The largest number of rounds that a fragment's mean covers.
     """
     newest_entry = max(state.entry for state in weights.states.values())
-    signed_entries = await reader.client.log(max(0, newest_entry - NUM_ENTRIES), NUM_ENTRIES)
+    signed_entries = await reader.signed_entries(max(0, newest_entry - NUM_ENTRIES), NUM_ENTRIES)
     entries = [log.parse_entry(log.without_signature(signed)) for signed in signed_entries]
     num_averaged = 1
     for fragment in weights.layout.fragments:
@@ -81,7 +81,7 @@ async def average_last_rounds(reader: RunReader, weights: FetchedWeights) -> int
         packets = []
         with suppress(Unreachable):
             for digest in updates_before(weights.states[fragment.id], entries):
-                packets.append(await reader.host.fetch(FetchRequest(digest), max_bytes))
+                packets.append(await reader.fetch(FetchRequest(digest), max_bytes))
         mean_of_last(weights.vectors[fragment.id], packets, fragment)
         num_averaged = max(num_averaged, len(packets) + 1)
     return num_averaged
@@ -96,9 +96,9 @@ async def reset_experts(
         What was removed, and what could not be.
     """
     manifest = reader.manifest
-    swarm, _ = await reader.client.status(with_counters=False)
+    shares = await reader.shares()
     has_dense_parameters = manifest.model.size.logged_dense > 0
-    removal = plan_removal(swarm.shares, peers, has_dense_parameters=has_dense_parameters)
+    removal = plan_removal(shares, peers, has_dense_parameters=has_dense_parameters)
     for fragment in weights.layout.fragments:
         if set(experts_of(fragment.module)) & set(removal.experts):
             num_bytes = FLOAT_BYTES * fragment.num_elements
@@ -127,8 +127,6 @@ async def fetch_offsets(
         if state is None or state.num_resets != offset.num_resets:
             continue
         fragment = weights.layout[offset.fragment]
-        packet = await reader.host.fetch(
-            FetchRequest(offset.packet), max_packet_bytes(fragment, "int8")
-        )
+        packet = await reader.fetch(FetchRequest(offset.packet), max_packet_bytes(fragment, "int8"))
         offsets[fragment.id] = decode_packet(packet, fragment).dense()
     return offsets

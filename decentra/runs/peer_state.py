@@ -12,6 +12,12 @@ from decentra.runs.cache import run_state_dir
 from decentra.storage.files import Folder
 
 KEY_FILE = "identity.key"
+MANIFEST_FILE = "manifest.json"
+LAYOUT_FILE = "layout"
+CREDENTIALS_FILE = "credentials"
+RUN_KEY_FILE = "run-public-key"
+LOG_COPY_FILE = "log.db"
+BLOBS_DIR = "blobs"
 SHARE_FILE = "share"  # the number of experts that the peer owns
 CLAIM_FILE = ".decentra-peer"  # marks a folder in which a peer may replace and delete files
 _HARMLESS_NAMES = (KEY_FILE, "lost+found")

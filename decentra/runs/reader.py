@@ -1,10 +1,14 @@
-"""Reads a run from its host as an observer. Every file is verified against its digest."""
+"""Reads a run without training in it. Every file is verified against its digest.
+
+`HostReader` asks the host. `folder_reader` has the readers that need no network.
+"""
 
 from __future__ import annotations
 
 import os
+from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -23,8 +27,8 @@ from decentra.hf import gate
 from decentra.hf.companions import PART_BYTES, check_part, files_to_fetch, small_files_to_fetch
 from decentra.ids import Digest, PeerId, short
 from decentra.monitoring.logs import LogEvents
-from decentra.protocol import names
-from decentra.protocol.messages import Role
+from decentra.protocol import log, names
+from decentra.protocol.messages import Role, Share, SwarmView
 from decentra.runs.access import HOST, host_exchange, retry
 from decentra.storage.personalised import PersonalisedWeights
 
@@ -34,33 +38,50 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class RunReader:
-    """A connection to a run's host, for a program that downloads and does not train.
+class RunReader(ABC):
+    """A source of a run's log, weights and files.
 
-    Methods raise `Unreachable` if the host does not answer within `RETRY_S`, and
-    `IntegrityError` if its answer contradicts the manifest.
+    Methods raise `Unreachable` if the source does not deliver, and `IntegrityError` if what it
+    delivers contradicts the manifest or the log.
 
     Attributes:
         manifest: The run's manifest.
-        client: Calls the averaging service.
-        host: Fetches blobs from the host's storage peer.
         events: Logs progress for the user.
         trust: Verifies signatures.
     """
 
     manifest: Manifest
-    client: AveragingClient
-    host: Exchange
     events: LogEvents
     trust: TrustChain
 
+    @abstractmethod
+    async def status(self) -> tuple[SwarmView, log.RunSummary]:
+        """Returns the peers, without their counters, and the newest weights of the source."""
+
+    @abstractmethod
+    async def signed_entries(self, after: int, limit: int) -> Sequence[bytes]:
+        """Returns those of the `limit` entries after number `after` that the source has."""
+
+    @abstractmethod
+    async def fetch(self, request: FetchRequest, max_bytes: int) -> bytes:
+        """Returns the weights or the file with the requested digest, in one attempt."""
+
+    @abstractmethod
+    async def signed_personalised(self) -> Sequence[bytes]:
+        """Returns the signed statements of all personalised weights that the source has."""
+
     async def retry(self, request: Callable[[], Awaitable[T]]) -> T:
-        """Repeats a request until the host answers it."""
-        return await retry(request, RETRY_S, self.events)
+        """Makes a request, and repeats it for as long as that may help."""
+        return await request()
+
+    async def shares(self) -> Sequence[Share]:
+        """Returns the fixed shares of all owners of experts."""
+        swarm, _ = await self.status()
+        return swarm.shares
 
     async def blob(self, digest: Digest, max_bytes: int = PART_BYTES) -> bytes:
         """Returns a blob that the manifest names."""
-        return await self.retry(lambda: self.host.fetch(FetchRequest(digest), max_bytes))
+        return await self.retry(lambda: self.fetch(FetchRequest(digest), max_bytes))
 
     async def small_file(self, name: str) -> bytes:
         """Returns a file that holds no weights, after it has passed the gate."""
@@ -105,7 +126,7 @@ class RunReader:
         Their names are changed where necessary, so that each is unique and safe as a file name.
         """
         statements = {}
-        for signed in await self.retry(lambda: self.host.list_personalised(HOST)):
+        for signed in await self.retry(self.signed_personalised):
             try:
                 statement, peer = self.trust.verify(PersonalisedWeights, signed, None)
             except Refused:
@@ -121,8 +142,36 @@ class RunReader:
         return statements
 
 
+@dataclass(frozen=True)
+class HostReader(RunReader):
+    """Reads a run from its host, as an observer.
+
+    Attributes:
+        client: Calls the averaging service.
+        host: Fetches blobs from the host's storage peer.
+    """
+
+    client: AveragingClient
+    host: Exchange
+
+    async def status(self) -> tuple[SwarmView, log.RunSummary]:
+        return await self.client.status(with_counters=False)
+
+    async def signed_entries(self, after: int, limit: int) -> Sequence[bytes]:
+        return await self.client.log(after, limit)
+
+    async def fetch(self, request: FetchRequest, max_bytes: int) -> bytes:
+        return await self.host.fetch(request, max_bytes)
+
+    async def signed_personalised(self) -> Sequence[bytes]:
+        return await self.host.list_personalised(HOST)
+
+    async def retry(self, request: Callable[[], Awaitable[T]]) -> T:
+        return await retry(request, RETRY_S, self.events)
+
+
 @asynccontextmanager
-async def open_reader(invite: Invite) -> AsyncIterator[RunReader]:
+async def open_reader(invite: Invite) -> AsyncIterator[HostReader]:
     """Joins a run as an observer, with a temporary key.
 
     Raises:
@@ -135,6 +184,6 @@ async def open_reader(invite: Invite) -> AsyncIterator[RunReader]:
     try:
         manifest, _ = await client.describe()
         await client.join(Role.OBSERVER, os.urandom(8).hex(), "pull")
-        yield RunReader(manifest, client, host_exchange(client), events, trust)
+        yield HostReader(manifest, events, trust, client, host_exchange(client))
     finally:
         await client.close()

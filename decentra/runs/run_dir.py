@@ -21,7 +21,12 @@ from decentra.transport.hostnames import LOOPBACK, join_address, split_address
 
 DAY_S = 86_400
 MANIFEST_FILE = "manifest.json"
-INVITE_FILE = "invite"  # in the host's folder
+# Files in the host's folder.
+INVITE_FILE = "invite"
+LOG_FILE = "log.db"
+CERTIFICATE_FILE = "certificate"
+RUN_PUBLIC_KEY_FILE = "run.public"
+
 MAX_INVITE_FILE_BYTES = 1 << 20
 MAX_QUOTED_CHARS = 40  # a longer text that is not a path may be a piece of an invite
 

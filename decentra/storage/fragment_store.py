@@ -77,6 +77,14 @@ class FragmentFiles:
         _, digest = self.snapshots[-1]
         return digest
 
+    @property
+    def newest_entry(self) -> int:
+        """The number of the log entry that gave `newest_weights`."""
+        if self.steps:
+            return self.steps[-1].entry
+        entry, _ = self.snapshots[-1]
+        return entry
+
     def updates_since_snapshot(self) -> list[Digest]:
         """Returns the updates that came after the newest snapshot."""
         snapshot_entry, _ = self.snapshots[-1]
@@ -233,7 +241,7 @@ class FragmentStore:
         """
         self.blobs.put(step.update, packet)
         if self.options.is_storage_peer:
-            # The other peers delete their weights once the host has applied the last update.
+            # The other peers may delete their weights once the host has applied the last update.
             self.blobs.sync(step.update)
         self.blobs.pin(step.update)
 

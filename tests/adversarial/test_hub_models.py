@@ -11,6 +11,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
+from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
@@ -27,6 +28,7 @@ from decentra.recipes import Run, create_run
 from decentra.recipes.runner import ask_about_tokenizer
 from decentra.runs.cache import MODEL_MANIFEST, model_folder
 from decentra.runs.export import export_merged
+from decentra.runs.fetch import fetch_model
 from decentra.runs.kinds.base import TrainedModel
 from tests.unit.pretrained import TEMPLATE, pretrained
 
@@ -148,9 +150,10 @@ def test_the_base_of_an_adapter_is_no_larger_than_its_configuration(hub: FakeHub
 def test_a_larger_model_than_announced_is_not_merged(hub: FakeHub, tmp_path: Path) -> None:
     manifest = create_hub_run(hub).manifest
     change_config(hub, vocab_size=10**9)
-    invite = Invite(manifest.run_id(), bytes(32))
+    fetch_base = partial(fetch_model, Invite(manifest.run_id(), bytes(32)), with_weights=True)
+    trained = TrainedModel(manifest, {}, {})
     with pytest.raises(IntegrityError, match="announces dense_parameters"):
-        asyncio.run(export_merged(invite, tmp_path / "merged", TrainedModel(manifest, {}, {})))
+        asyncio.run(export_merged(tmp_path / "merged", trained, fetch_base))
     assert not [request for request in hub.requests if "safetensors" in request]
 
 

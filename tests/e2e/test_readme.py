@@ -57,8 +57,7 @@ def start_trainer(cluster: LocalCluster, args: list[str]) -> Command:
 
 def wait_for_end_of_run(cluster: LocalCluster, trainer: Command) -> None:
     trainer.wait_for_success(90)
-    blob_folders = list((cluster.root / "state").rglob("blobs"))
-    assert not blob_folders, "a peer removes the snapshots and packets of a finished run"
+    assert "The model is in" in trainer.err
 
     def have_all_left() -> bool:
         return not any(peer["is_live"] for peer in cluster.status(INVITE_FILE)["peers"])

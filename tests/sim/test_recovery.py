@@ -10,9 +10,9 @@ import pytest
 from decentra.averaging import service
 from decentra.errors import VersionMismatch
 from decentra.ids import PeerId
-from decentra.peer.persistence import STATE_FILE
 from decentra.protocol import log, roster, run_state
 from decentra.protocol.messages import Role
+from decentra.storage.replica_state import STATE_FILE
 from tests.sim import probes
 from tests.sim.clock import run
 from tests.sim.invariants import check_all, check_equal_weights

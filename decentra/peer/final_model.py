@@ -1,0 +1,45 @@
+"""Writes the model of a finished run into a peer's state directory, once the peer has left."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from decentra.auth.invite import Invite
+from decentra.config import Manifest
+from decentra.errors import IntegrityError, Refused, Unreachable
+from decentra.monitoring.logs import LogEvents
+from decentra.peer import state_dir
+from decentra.runs import export
+from decentra.runtime.event_loop import locked_dir
+
+
+async def save_final_model(invite: Invite, manifest: Manifest, root: Path) -> dict[str, Any]:
+    """Pulls the model from the host, or else from the peer's own weights.
+
+    Large snapshots and updates are deleted afterwards, unless the host is away and may lack them.
+
+    Args:
+        invite: Leads to the run.
+        manifest: The run's manifest.
+        root: The peer's state directory.
+
+    Returns:
+        The summary of `export.pull`.
+
+    Raises:
+        DecentraError: The model cannot be written, for example because the disk is too small or
+            the user has changed an earlier one. The peer's weights stay then.
+    """
+    # The name is the run's, because a state directory may serve another run next.
+    target = root / f"model-{invite.run_id[:8]}"
+    with locked_dir(root):
+        try:
+            summary = await export.pull(invite, target)
+        except (Unreachable, Refused, IntegrityError) as error:
+            reason = f"cannot pull from the host, so this peer takes its own weights ({error})"
+            LogEvents(run=invite.run_id[:8]).emit("reading-folder", reason=reason)
+            return await export.pull(root, target)
+        if state_dir.has_large_weights(manifest):
+            state_dir.delete_weights(root)
+    return summary

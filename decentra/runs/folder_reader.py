@@ -1,0 +1,300 @@
+"""Reads a run from the organiser's folder or from a peer's state directory, without a host.
+
+The log's entries are verified against the service's signature, and the weights against the log.
+"""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+from decentra.auth.credentials import TrustChain, certificate_in
+from decentra.auth.invite import Invite
+from decentra.averaging.frames import verify_entry
+from decentra.data.tokens import TOKENIZER_FILE
+from decentra.errors import ConfigError, DecentraError, IntegrityError, Unreachable
+from decentra.fragments.layout import Layout, unpack_layout
+from decentra.fragments.vectors import as_bytes
+from decentra.gossip.messages import FetchRequest
+from decentra.hf import gate
+from decentra.hf.companions import small_files_to_fetch
+from decentra.ids import Digest, FragmentId, PeerId, short
+from decentra.monitoring.logs import LogEvents
+from decentra.protocol import log
+from decentra.protocol.messages import PeerView, Role, Share, SwarmView
+from decentra.protocol.run_state import RunState
+from decentra.runs import peer_state
+from decentra.runs.cache import model_folder
+from decentra.runs.reader import RunReader, open_reader
+from decentra.runs.run_dir import CERTIFICATE_FILE, LOG_FILE, RUN_PUBLIC_KEY_FILE, RunDir
+from decentra.storage.files import BlobStore, Folder
+from decentra.storage.fragment_store import FragmentFiles, FragmentStore
+from decentra.storage.log_store import LogStore
+from decentra.storage.personalised import PersonalisedStore
+from decentra.storage.replica_state import ReplicaState, read_replica_state
+from decentra.storage.stored_weights import StoredLog, catch_up
+
+NUM_RECENT_ENTRIES = 1000  # are searched for the trainers of a run
+USE_THE_HOST = "Pull with the invite while the host runs, or from the organiser's folder of the run"
+
+
+@dataclass(frozen=True)
+class _StoredRun:
+    """What a folder has of a run.
+
+    Attributes:
+        root: The folder with the state file.
+        log: Its log.
+        blobs: Its snapshots, updates and other files. Only a temporary folder is written.
+        layout: The run's layout.
+        files: The files that lead to each fragment's newest weights.
+    """
+
+    root: Path
+    log: StoredLog
+    blobs: BlobStore
+    layout: Layout
+    files: Mapping[FragmentId, FragmentFiles]
+
+
+@dataclass(frozen=True)
+class FolderReader(RunReader):
+    """Reads the folder of a host.
+
+    Attributes:
+        stored: The log and the weights.
+        swarm: The peers, as far as the log tells.
+        summary: The newest weights that the folder has.
+    """
+
+    stored: _StoredRun
+    swarm: SwarmView
+    summary: log.RunSummary
+
+    async def status(self) -> tuple[SwarmView, log.RunSummary]:
+        return self.swarm, self.summary
+
+    async def signed_entries(self, after: int, limit: int) -> Sequence[bytes]:
+        return self.stored.log.signed_entries(after, after + limit)
+
+    async def fetch(self, request: FetchRequest, max_bytes: int) -> bytes:
+        stored = self.stored
+        blob = stored.blobs.read(request.digest)
+        if blob is not None:
+            return blob
+        if request.fragment:
+            return self._recompute(request.fragment, request.digest)
+        raise Unreachable(f"the file {request.digest[:12]} in {stored.root} is missing or damaged")
+
+    async def signed_personalised(self) -> Sequence[bytes]:
+        store = PersonalisedStore(Folder(self.stored.root), self.stored.blobs, self.swarm.revoked)
+        return list(store.statements().values())
+
+    def _recompute(self, fragment: FragmentId, digest: Digest) -> bytes:
+        stored = self.stored
+        empty = FragmentStore.empty(stored.layout[fragment], stored.blobs)
+        store = empty.load(stored.files[fragment])
+        if store is None or store.digest != digest:
+            raise IntegrityError(
+                f"the weights of {fragment} in {stored.root} do not match the log: a file is "
+                "missing or damaged. Restore the folder from a backup, or pull from another peer's"
+            )
+        return bytes(as_bytes(store.values_N))
+
+
+@dataclass(frozen=True)
+class PeerFolderReader(FolderReader):
+    """Reads a peer's state directory. The model's files come from this machine's cache."""
+
+    async def shares(self) -> Sequence[Share]:
+        raise ConfigError(
+            f"--without needs the run's initial weights, which a peer does not keep. {USE_THE_HOST}"
+        )
+
+    async def small_file(self, name: str) -> bytes:
+        return gate.read(self._cache_with(name), name)
+
+    async def small_files(self) -> dict[str, bytes]:
+        names = small_files_to_fetch(self.manifest)
+        if self.manifest.data.tokenizer is not None:
+            names.append(TOKENIZER_FILE)
+        return {name: await self.small_file(name) for name in names}
+
+    async def save_large_file(self, name: str, path: Path) -> None:
+        shutil.copyfile(self._cache_with(name) / name, path)
+
+    def _cache_with(self, name: str) -> Path:
+        cache = model_folder(self.manifest.run_id())
+        if not (cache / name).is_file():
+            raise ConfigError(
+                f"the model needs {name}, which this machine does not have in {cache}. "
+                f"{USE_THE_HOST}"
+            )
+        return cache
+
+
+@asynccontextmanager
+async def open_source(source: Invite | Path) -> AsyncIterator[RunReader]:
+    """Opens a run for reading.
+
+    Args:
+        source: An invite, a peer's state directory, or the run's folder. That folder is only read
+            if its host does not answer, since the host may have moved to another machine.
+
+    Raises:
+        ConfigError: The folder has no run, or no weights.
+        Unreachable: The host of an invite does not answer.
+        IntegrityError: The folder's log was edited.
+    """
+    async with AsyncExitStack() as stack:
+        reader: RunReader
+        if isinstance(source, Invite):
+            reader = await stack.enter_async_context(open_reader(source))
+        elif (source / peer_state.RUN_KEY_FILE).is_file():
+            reader = stack.enter_context(open_peer_folder(source))
+        else:
+            reader = await _open_host_or_folder(stack, RunDir(source))
+        yield reader
+
+
+async def _open_host_or_folder(stack: AsyncExitStack, run: RunDir) -> RunReader:
+    try:
+        return await stack.enter_async_context(open_reader(run.invite()))
+    except DecentraError:
+        if not (run.host / LOG_FILE).is_file():
+            raise
+    return stack.enter_context(open_run_folder(run))
+
+
+@contextmanager
+def open_run_folder(run: RunDir) -> Iterator[FolderReader]:
+    """Opens the organiser's folder of a run that has been hosted. See `open_source`."""
+    manifest = run.manifest()
+    folder = Folder(run.host)
+    trust = TrustChain(manifest.run_id(), folder.read(RUN_PUBLIC_KEY_FILE) or b"")
+    certificate = folder.read(CERTIFICATE_FILE) or b""
+    events = LogEvents(run=trust.run_id[:8])
+    events.emit("reading-folder", reason=f"no host answers, so the weights come from {run.root}")
+    replica = _replica_state(folder, "Start 'decentra host' once, so that it fetches them")
+
+    with _scratch_log(run.host / LOG_FILE, trust, certificate) as (stored_log, scratch):
+        state = RunState(manifest)
+        for logged in stored_log.since_checkpoint():
+            state.check(logged.entry)
+            state.number = logged.number - 1
+            state.apply(logged.entry)
+        blob_folders = (run.host / peer_state.BLOBS_DIR, run.genesis)
+        newest = tuple(state.fragment_states.values())
+        files, states = _weights_on_disk(replica, newest, stored_log, blob_folders, events)
+        blobs = BlobStore(scratch, also=blob_folders)
+        stored = _StoredRun(run.host, stored_log, blobs, run.layout(manifest), files)
+        swarm = SwarmView(
+            peers=_known_trainers(stored_log, state.number, state.roster.names_in_memory()),
+            revoked=tuple(state.revoked),
+            shares=tuple(state.shares.values()),
+        )
+        summary = log.RunSummary(state.num_commits, state.number, states)
+        yield FolderReader(manifest, events, trust, stored, swarm, summary)
+
+
+@contextmanager
+def open_peer_folder(root: Path) -> Iterator[PeerFolderReader]:
+    """Opens a peer's state directory. See `open_source`."""
+    folder = Folder(root)
+    replica = _replica_state(folder, USE_THE_HOST)
+    manifest = RunDir(root).manifest()
+    trust = TrustChain(manifest.run_id(), folder.read(peer_state.RUN_KEY_FILE) or b"")
+    certificate = certificate_in(folder.read(peer_state.CREDENTIALS_FILE) or b"")
+    events = LogEvents(run=trust.run_id[:8])
+    layout_file = folder.read(peer_state.LAYOUT_FILE) or b""
+    layout = unpack_layout(layout_file, manifest)
+
+    log_file = root / peer_state.LOG_COPY_FILE
+    with _scratch_log(log_file, trust, certificate) as (stored_log, scratch):
+        blob_folders = (root / peer_state.BLOBS_DIR,)
+        newest = replica.fragment_states
+        files, states = _weights_on_disk(replica, newest, stored_log, blob_folders, events)
+        blobs = BlobStore(scratch, also=blob_folders)
+        blobs.put(manifest.layout_digest, layout_file)
+        stored = _StoredRun(root, stored_log, blobs, layout, files)
+        swarm = SwarmView(peers=_known_trainers(stored_log, replica.number, {}))
+        summary = log.RunSummary(0, replica.number, states)
+        yield PeerFolderReader(manifest, events, trust, stored, swarm, summary)
+
+
+def _replica_state(folder: Folder, advice: str) -> ReplicaState:
+    state = read_replica_state(folder)
+    if state is None:
+        raise ConfigError(f"{folder.root} has no weights of the run. {advice}")
+    return state
+
+
+@contextmanager
+def _scratch_log(
+    path: Path, trust: TrustChain, certificate: bytes
+) -> Iterator[tuple[StoredLog, Path]]:
+    """Opens a copy of a log, since SQLite would lock the file. Also yields its temporary folder."""
+    service_public = trust.check_certificate(certificate).service_public
+    verify = partial(verify_entry, service_public, trust.run_id)
+    with tempfile.TemporaryDirectory(prefix="decentra-") as temporary:
+        scratch = Path(temporary)
+        for file in (path, path.with_name(f"{path.name}-wal")):
+            if file.is_file():
+                shutil.copyfile(file, scratch / file.name)
+        try:
+            store = LogStore(scratch / path.name, is_copy=True)
+        except IntegrityError:
+            raise IntegrityError(
+                f"log {path} is damaged, or is being written; "
+                "try again, or restore the file from your backup"
+            ) from None
+        with closing(store):
+            yield StoredLog(store, verify), scratch
+
+
+def _weights_on_disk(
+    replica: ReplicaState,
+    newest: Sequence[log.FragmentState],
+    stored_log: StoredLog,
+    blob_folders: Sequence[Path],
+    events: LogEvents,
+) -> tuple[dict[FragmentId, FragmentFiles], tuple[log.FragmentState, ...]]:
+    """Returns the files and the states of the newest weights, and says if the log has newer."""
+
+    def has_blob(digest: Digest) -> bool:
+        return any((folder / digest).is_file() for folder in blob_folders)
+
+    files = {listed.fragment: listed for listed in replica.files}
+    states = []
+    for state in newest:
+        if state.fragment not in files:
+            raise IntegrityError(f"{blob_folders[0].parent} has no weights of {state.fragment}")
+        caught_up, reached = catch_up(files[state.fragment], state, stored_log, has_blob)
+        files[state.fragment] = caught_up
+        states.append(reached)
+    stored_log.check(states)
+
+    if {state.weights for state in states} != {state.weights for state in newest}:
+        reason = (
+            f"this folder lacks the newest updates: it has round {log.num_rounds(states)}, "
+            f"and the run has reached round {log.num_rounds(newest)}"
+        )
+        events.emit("reading-folder", reason=reason)
+    return files, tuple(states)
+
+
+def _known_trainers(
+    stored_log: StoredLog, last: int, names: Mapping[PeerId, str]
+) -> tuple[PeerView, ...]:
+    """Returns the peers with a delta in the last entries. One without a name gets its short id."""
+    trainers = {}
+    for _, entry in stored_log.entries(max(0, last - NUM_RECENT_ENTRIES), last):
+        for peer, _ in log.merged_deltas_in(entry):
+            name = names.get(peer, short(peer))
+            trainers[peer] = PeerView(peer, name, Role.TRAINER, is_live=False)
+    return tuple(trainers.values())
