@@ -460,8 +460,9 @@ def _print(line: str) -> None:
 
 
 def _print_data_files(sources: Sequence[str]) -> None:
-    from decentra.data.files import expand_path, find_files, is_hub_name
+    from decentra.data.files import expand_path, find_files, is_hub_name, split_location
 
+    sources = [split_location(source)[0] for source in sources]
     local = [
         source for source in sources if expand_path(source).exists() or not is_hub_name(source)
     ]

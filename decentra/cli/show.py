@@ -2,25 +2,59 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
 
 from decentra.cli import privacy
-from decentra.cli.app import InviteArg, JsonOpt, app, configure_logging, parse_invite_argument
+from decentra.cli.app import (
+    InviteArg,
+    JsonOpt,
+    SftOpt,
+    app,
+    configure_logging,
+    parse_invite_argument,
+    parse_sft_arguments,
+)
+from decentra.cli.join import TrustTokenizerOpt
 from decentra.cli.output import how_to_join, print_json, print_table
+from decentra.cli.show_rows import show_rows
+from decentra.errors import ConfigError
 
 if TYPE_CHECKING:
     from decentra.auth.invite import Invite
     from decentra.config import Manifest
 
+RowsOpt = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--data", help="show these rows as a fine-tuning run would train on them; repeatable"
+    ),
+]
+
 
 @app.command()
-def show(invite_source: InviteArg, as_json: JsonOpt = False) -> None:
+def show(
+    invite_source: InviteArg,
+    data: RowsOpt = None,
+    sft: SftOpt = None,
+    trust_tokenizer: TrustTokenizerOpt = False,
+    as_json: JsonOpt = False,
+) -> None:
     """Describe a run before you join it.
 
     This shows its model, data, licence, sizes and organiser, and what others can learn about your
-    data.
+    data. With --data it shows one of your rows as the model sees it, and counts the rows that would
+    be left out or cut. Your rows stay on this machine.
     """
     configure_logging()
+    if data:
+        arguments = parse_sft_arguments(sft)
+        show_rows(invite_source, data, arguments, trust_tokenizer=trust_tokenizer, as_json=as_json)
+        return
+    if sft or trust_tokenizer:
+        raise ConfigError("--sft and --trust-tokenizer change how rows are shown; add --data FILE")
+
     from decentra.runtime.event_loop import run_once
 
     invite = parse_invite_argument(invite_source)

@@ -73,6 +73,19 @@ def is_hub_name(name: str) -> bool:
     return re.fullmatch(r"[\w.-]+/[\w.-]+", name) is not None and not name.startswith(".")
 
 
+def split_location(location: str) -> tuple[str, str | None]:
+    """Returns the data set and the split of `NAME:SPLIT`. Any other location has no split."""
+    match = re.fullmatch(r"(.+):([\w.-]+)", location)
+    if match is None or expand_path(location).exists():
+        return location, None
+    return match[1], match[2]
+
+
+def is_training_split(name: str) -> bool:
+    """Returns whether a name such as `train_sft` is that of a training split."""
+    return _TRAIN_SPLIT.search(name) is not None
+
+
 def is_listed(location: str, locations: Sequence[str | Path]) -> bool:
     """Returns whether the user named a file itself, and not only a folder that holds it.
 
@@ -164,7 +177,7 @@ def _walk(root: Path) -> Iterator[Path]:
 
 
 def _drop_evaluation_splits(paths: list[Path], locations: Sequence[str | Path]) -> list[Path]:
-    if not any(_TRAIN_SPLIT.search(path.stem) for path in paths):
+    if not any(is_training_split(path.stem) for path in paths):
         return paths
     kept = []
     for path in paths:

@@ -5,10 +5,10 @@ The files may differ in format, and so may the rows of one file. Nothing is toke
 
 from __future__ import annotations
 
+import json
 import sys
-from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from io import BytesIO
 from itertools import islice
 from pathlib import Path
@@ -21,8 +21,10 @@ from decentra.data.files import (
     find_files,
     is_listed,
     read_passages,
+    split_location,
 )
 from decentra.data.normalize import (
+    ALPACA,
     MESSAGES,
     OPTIONAL_COLUMNS,
     PROMPT_COMPLETION,
@@ -30,15 +32,18 @@ from decentra.data.normalize import (
     TEXT,
     Columns,
     UnusableRow,
+    is_conversation,
     normalize_row,
 )
 from decentra.data.readers import (
+    DATA_SET,
     RowSource,
     data_set_source,
     file_source,
     is_saved_data_set,
     read_raw_rows,
 )
+from decentra.data.report import RowProgress, RowReport, count_row
 from decentra.errors import DataError
 
 if TYPE_CHECKING:
@@ -47,8 +52,25 @@ if TYPE_CHECKING:
 NUM_SAMPLE_ROWS = 100  # are read to detect the columns of a source
 MAX_NAMED_FILES = 5  # in a message
 
-_KNOWN_COLUMNS = (MESSAGES, SHAREGPT, PROMPT_COMPLETION, TEXT)
-_SKIP_REASON = "skip_reason"  # a temporary column, which is None in usable rows
+_KNOWN_COLUMNS = (MESSAGES, SHAREGPT, PROMPT_COMPLETION, ALPACA, TEXT)
+_SKIP_REASON = "skip_reason"  # a column of `load_rows`, which is None in usable rows
+_ORIGIN = "origin"  # another one
+_BATCH_ROWS = 100
+
+
+@dataclass(frozen=True)
+class StoredRow:
+    """A row of `load_rows`.
+
+    Attributes:
+        origin: Its file and line.
+        values: Its columns, without the empty ones.
+        skip_reason: Why it cannot be trained on, or None.
+    """
+
+    origin: str
+    values: dict[str, Any]
+    skip_reason: str | None
 
 
 @dataclass
@@ -64,6 +86,7 @@ def read_rows(locations: Sequence[str | Path]) -> Dataset:
 
     Args:
         locations: Files, folders, data sets from `save_to_disk`, or names on the Hugging Face Hub.
+            `NAME:SPLIT` chooses a split of a data set.
 
     Returns:
         A data set on disk with the columns `text`, or `messages`, or `prompt` and `completion`.
@@ -71,7 +94,36 @@ def read_rows(locations: Sequence[str | Path]) -> Dataset:
     Raises:
         DataError: A location cannot be read, the data is of several kinds, or no row is usable.
     """
+    rows = load_rows(locations)
+    report = RowReport(num_read=len(rows))
+    for row in rows.select_columns([_ORIGIN, _SKIP_REASON]):
+        if row[_SKIP_REASON] is not None:
+            count_row(report.left_out, row[_SKIP_REASON], row[_ORIGIN])
+    if report.num_left_out == len(rows):
+        raise DataError(f"{_join(locations)}: nothing to learn from was found; {report}")
+    if report.left_out:
+        _report(str(report))
+        rows = rows.filter(lambda reason: reason is None, input_columns=_SKIP_REASON)
+
+    table = rows.data
+    empty = [name for name in OPTIONAL_COLUMNS if table.column(name).null_count == len(table)]
+    return rows.remove_columns([_ORIGIN, _SKIP_REASON, *empty])
+
+
+def load_rows(locations: Sequence[str | Path], text_column: str | None = None) -> Dataset:
+    """Returns all rows on disk, also the unusable ones. `iterate_rows` reads them.
+
+    Args:
+        locations: As for `read_rows`.
+        text_column: Only this column is read. Default: the columns are detected.
+
+    Raises:
+        DataError: A location cannot be read, the data is of several kinds, or there is none.
+    """
     files, sources = _find_sources(locations)
+    for index, source in enumerate(sources):
+        if source.format != PLAIN_TEXT:
+            sources[index] = replace(source, text_column=text_column)
     groups, unused = _group_by_columns(sources, locations)
     if len(groups) > 1:
         examples = []
@@ -84,15 +136,33 @@ def read_rows(locations: Sequence[str | Path]) -> Dataset:
 
     if groups:
         columns, group = groups.popitem()
-        rows = _build_data_set(columns, group)
-        if len(rows):
-            return rows
+        return _build_data_set(columns, group)
 
     problem = f"{_join(locations)}: nothing to learn from was found"
     skipped = files.skipped + unused
     if skipped:
         problem += f"; skipped: {', '.join(skipped[:MAX_NAMED_FILES])}"
     raise DataError(problem)
+
+
+def iterate_rows(rows: Dataset) -> Iterator[StoredRow]:
+    """Yields the rows of `load_rows`.
+
+    It parses their JSON itself, because the datasets library changes the last digits of numbers.
+    """
+    from datasets import Json
+
+    json_columns = [name for name, kind in rows.features.items() if isinstance(kind, Json)]
+    for table in rows.with_format("arrow").iter(_BATCH_ROWS):
+        for row in table.to_pylist():
+            origin = row.pop(_ORIGIN)
+            skip_reason = row.pop(_SKIP_REASON)
+            values = {name: value for name, value in row.items() if value is not None}
+            for name in values.keys() & json_columns:
+                values[name] = json.loads(values[name])
+                if isinstance(values[name], str):  # the library quotes JSON with huge numbers
+                    values[name] = json.loads(values[name])
+            yield StoredRow(origin, values, skip_reason)
 
 
 def read_text(locations: Sequence[str | Path]) -> bytes:
@@ -140,11 +210,12 @@ def _find_sources(locations: Sequence[str | Path]) -> tuple[DataFiles, list[RowS
     paths = []
     data_sets = []
     for location in locations:
-        path = expand_path(location)
+        name, split = split_location(str(location))
+        path = expand_path(name)
         if not path.exists():
-            data_sets.append(str(location))
-        elif is_saved_data_set(path):
-            data_sets.append(str(path))
+            data_sets.append((name, split))
+        elif is_saved_data_set(path) or split is not None:
+            data_sets.append((str(path), split))
         else:
             paths.append(path)
 
@@ -152,7 +223,7 @@ def _find_sources(locations: Sequence[str | Path]) -> tuple[DataFiles, list[RowS
     sources = []
     for file_format, paths_of_format in files.by_format.items():
         sources += [file_source(path, file_format) for path in paths_of_format]
-    sources += [data_set_source(location) for location in data_sets]
+    sources += [data_set_source(name, split) for name, split in data_sets]
     return files, sources
 
 
@@ -167,7 +238,7 @@ def _group_by_columns(
         try:
             columns, is_chat = _detect_columns(source)
         except DataError:
-            if is_listed(source.location, locations):
+            if source.format == DATA_SET or is_listed(source.location, locations):
                 raise
             unused.append(source.location)
             continue
@@ -188,10 +259,10 @@ def _group_by_columns(
 def _detect_columns(source: RowSource) -> tuple[Columns, bool]:
     """Returns the columns of the first row that TRL can use, and whether that row is a chat."""
     seen_columns: dict[str, None] = {}  # an ordered set
-    for row in islice(read_raw_rows(source), NUM_SAMPLE_ROWS):
+    for _, row in islice(read_raw_rows(source), NUM_SAMPLE_ROWS):
         if not isinstance(row, dict):
             continue
-        if "messages" in row or "conversations" in row:
+        if is_conversation(row):
             return MESSAGES, True
         if "prompt" in row and "completion" in row:
             return PROMPT_COMPLETION, isinstance(row["prompt"], list)
@@ -200,16 +271,18 @@ def _detect_columns(source: RowSource) -> tuple[Columns, bool]:
         seen_columns |= dict.fromkeys(map(str, row))
 
     expected = ", ".join(" and ".join(columns) for columns in _KNOWN_COLUMNS)
+    if source.text_column is not None:
+        expected = f"'{source.text_column}', which dataset_text_field names"
     if not seen_columns:
         raise DataError(f"{source.location}: no rows can be read; expected {expected}")
     raise DataError(
         f"{source.location}: has the columns {', '.join(seen_columns)}; "
-        f"expected {expected}. Rename them"
+        f"expected {expected}. Rename them, or choose one with --sft dataset_text_field=NAME"
     )
 
 
 def _build_data_set(columns: Columns, group: _SourceGroup) -> Any:
-    """Writes the usable rows to the cache of the datasets library, and returns them."""
+    """Writes the rows to the cache of the datasets library, and returns them."""
     from datasets import Dataset, Features, Json, Value
     from datasets.exceptions import DatasetGenerationError
 
@@ -220,26 +293,17 @@ def _build_data_set(columns: Columns, group: _SourceGroup) -> Any:
         types[column] = Json() if group.is_chat else Value("string")
     for column in OPTIONAL_COLUMNS:
         types[column] = Json()
+    types[_ORIGIN] = Value("string")
     types[_SKIP_REASON] = Value("string")
 
     try:
-        rows = Dataset.from_generator(
+        return Dataset.from_generator(
             _generate_rows,
             gen_kwargs={"sources": group.sources, "columns": columns, "is_chat": group.is_chat},
             features=Features(types),
         )
     except DatasetGenerationError as error:
         raise DataError(str(error.__cause__ or error)) from None
-
-    num_skipped = Counter(reason for reason in rows[_SKIP_REASON] if reason)
-    if num_skipped:
-        reasons = ", ".join(f"{reason}: {count}" for reason, count in num_skipped.items())
-        _report(f"{num_skipped.total()} of {len(rows)} rows are left out ({reasons})")
-        rows = rows.filter(lambda reason: reason is None, input_columns=_SKIP_REASON)
-
-    table = rows.data
-    empty = [name for name in OPTIONAL_COLUMNS if table.column(name).null_count == len(table)]
-    return rows.remove_columns([_SKIP_REASON, *empty])
 
 
 def _generate_rows(
@@ -249,13 +313,24 @@ def _generate_rows(
 ) -> Iterator[dict[str, Any]]:
     """Also yields unusable rows, so that they are counted when the rows come from the cache."""
     blank_row = dict.fromkeys((*columns, *OPTIONAL_COLUMNS, _SKIP_REASON))
+    progress = RowProgress()
     for source in sources:
-        for raw in read_raw_rows(source):
+        for origin, raw in read_raw_rows(source):
             try:
                 values = normalize_row(raw, columns, is_chat=is_chat)
             except UnusableRow as error:
                 values = {_SKIP_REASON: str(error)}
-            yield blank_row | values
+            progress.update(f"reading rows: {origin}")
+            encoded = {name: _encode(value) for name, value in values.items()}
+            yield blank_row | encoded | {_ORIGIN: _encode(origin)}
+
+
+def _encode(value: Any) -> str | None:
+    """Returns text that UTF-8 can hold. The library's own JSON would round numbers."""
+    if value is None:
+        return None
+    text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False, default=str)
+    return text.encode("utf-8", "replace").decode()
 
 
 def _join(locations: Sequence[str | Path]) -> str:

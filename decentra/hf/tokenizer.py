@@ -29,7 +29,6 @@ PLAIN_TEMPLATE = (
 )
 TEMPLATE_CPU_S = 3
 TEMPLATE_MEMORY_BYTES = 256 << 20
-CHATS_PER_S = 200  # real templates render thousands
 TOKENIZER_CPU_S = 30
 TOKENIZER_MEMORY_BYTES = 2 << 30
 # A template or a tokenizer may make a text this many times as long, and add a system prompt.
@@ -102,6 +101,15 @@ def _max_output_length(input_length: int) -> int:
     return MAX_GROWTH_FACTOR * input_length + MAX_ADDED_LENGTH
 
 
+def check_growth(description: str, input_length: int, output_length: int) -> None:
+    """Raises IntegrityError if a template or a tokenizer made far too much of its input."""
+    if output_length > _max_output_length(input_length):
+        raise IntegrityError(
+            f"{description} makes a text more than {MAX_GROWTH_FACTOR} times as long; "
+            "ask whoever gave you this model"
+        )
+
+
 def _check_encoding_limits(encode: Callable[[str], list[int]]) -> None:
     num_tokens = run_with_limits(
         "the tokenizer",
@@ -119,21 +127,19 @@ def _check_encoding_limits(encode: Callable[[str], list[int]]) -> None:
 def check_chat_template(
     tokenizer: Any,
     chats: Iterable[Chat] = _SAMPLE_CHATS,
-    num_chats: int = 0,
 ) -> None:
     """Renders chats with each of a tokenizer's templates, under limits.
 
     Args:
         tokenizer: A tokenizer of transformers.
         chats: A template may behave well on samples only, so callers also try their real ones.
-        num_chats: Their number, if they are so many that they need more time.
 
     Raises:
         IntegrityError: A template exceeds the limits.
     """
     templates = tokenizer.chat_template or {}
     texts = list(templates.values()) if isinstance(templates, dict) else [templates]
-    _check_template_limits(texts, chats, tokenizer.special_tokens_map, num_chats)
+    _check_template_limits(texts, chats, tokenizer.special_tokens_map)
 
 
 def check_chat_template_files(files: Mapping[str, bytes]) -> None:
@@ -162,7 +168,6 @@ def _check_template_limits(
     templates: list[str],
     chats: Iterable[Chat],
     special_tokens: Mapping[str, Any],
-    num_chats: int = 0,
 ) -> None:
     from transformers.utils.chat_template_utils import render_jinja_template
 
@@ -194,7 +199,7 @@ def _check_template_limits(
     exceeds_length = run_with_limits(
         "the chat template",
         is_too_long,
-        cpu_s=TEMPLATE_CPU_S + num_chats // CHATS_PER_S,
+        cpu_s=TEMPLATE_CPU_S,
         memory_bytes=TEMPLATE_MEMORY_BYTES,
     )
     if exceeds_length:

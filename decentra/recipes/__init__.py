@@ -1,21 +1,22 @@
 """The training loops that `decentra join` runs, and the parts for fine-tuning scripts of your own.
 
-A fine-tuning script gets the model, tokenizer and arguments from `fetch_run`, trains with TRL,
-and joins the run with a `decentra.SwarmCallback`. `finetune.py` is a complete example.
+A fine-tuning script gets the model, tokenizer, rows and arguments from `fetch_run`, trains with
+TRL, and joins the run with a `decentra.SwarmCallback`. `finetune.py` is a complete example.
 """
 
 from decentra.data.rows import read_rows
 from decentra.recipes.finetuning_run import Run, fetch_run
-from decentra.recipes.rows import hold_out, warn_of_long_rows
+from decentra.recipes.preparation import PreparedRows
+from decentra.recipes.rows import hold_out
 from decentra.runs.kinds.finetune import create_run
 from decentra.runs.kinds.finetune_experts import Sharing
 
 __all__ = [
+    "PreparedRows",
     "Run",
     "Sharing",
     "create_run",
     "fetch_run",
     "hold_out",
     "read_rows",
-    "warn_of_long_rows",
 ]

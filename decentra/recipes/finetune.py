@@ -11,7 +11,7 @@ from typing import Any
 from trl import SFTConfig, SFTTrainer
 
 import decentra
-from decentra.recipes import fetch_run, hold_out, read_rows, warn_of_long_rows
+from decentra.recipes import fetch_run, hold_out
 
 
 def train(
@@ -35,9 +35,10 @@ def train(
         **arguments: Arguments of `SFTConfig`, which override those of the run.
     """
     run = fetch_run(invite, trust_tokenizer=trust_tokenizer)
-    all_rows = read_rows(data)
-    tokenizer = run.tokenizer(all_rows)
-    rows, held_out = hold_out(all_rows)
+    tokenizer = run.tokenizer()
+    prepared = run.prepare_rows(data, arguments)
+    print(prepared.report, file=sys.stderr)
+    rows, held_out = hold_out(prepared.rows)
     arguments = run.arguments(rows, {"do_eval": held_out is not None} | arguments)
     workload = run.workload(rows, arguments, num_experts)
     trainer = SFTTrainer(
@@ -48,7 +49,6 @@ def train(
         processing_class=tokenizer,
         callbacks=callbacks,
     )
-    warn_of_long_rows(rows, trainer)
     trainer.train()
     return trainer
 

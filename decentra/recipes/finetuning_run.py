@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
@@ -15,6 +15,7 @@ import torch
 
 from decentra.auth.invite import is_invite
 from decentra.config import Manifest, RunKind
+from decentra.data.rows import iterate_rows, load_rows
 from decentra.doctor.forecast import (
     SFT_BATCH_SIZE,
     SFT_MAX_LENGTH,
@@ -25,14 +26,15 @@ from decentra.doctor.forecast import (
 from decentra.doctor.machine import free_memory_bytes
 from decentra.errors import ConfigError
 from decentra.hf.hub import download_weights, resolve_model
-from decentra.hf.pretrained import load_model_config
+from decentra.hf.pretrained import load_generation_config, load_model_config
 from decentra.hf.tokenizer import (
     PLAIN_TEMPLATE,
-    check_chat_template,
     find_tokenizer_differences,
     load_tokenizer,
 )
-from decentra.recipes.rows import chats_in, estimate_max_tokens, is_plain_text
+from decentra.recipes.encoding import RowEncoder
+from decentra.recipes.preparation import PreparedRows, encode_rows
+from decentra.recipes.rows import count_max_tokens, is_plain_text, is_prepared
 from decentra.runs.cache import cached_manifest, missing_files, model_folder
 from decentra.runs.kinds.base import FinetuningLoader
 from decentra.runs.kinds.finetune import DenseLoader
@@ -42,10 +44,10 @@ from decentra.runs.sft_arguments import check_arguments
 from decentra.runs.size_check import check_size, max_weights_bytes
 
 MAX_ACTIVATIONS_FRACTION = 0.25  # activations that need more of the free memory are checkpointed
-MAX_SCANNED_ROWS = 20_000  # a larger data set is assumed to have a row of full length
 ENDLESS_STEPS = 1_000_000_000  # the end of the run stops the trainer
 
 _CHECKPOINTING_KEYS = ("activation_checkpointing", "gradient_checkpointing")
+_TRL_PREPARATION_KEYS = ("packing", "eval_packing", "shuffle_dataset")
 _LOADERS: dict[RunKind, type[FinetuningLoader]] = {
     RunKind.FINETUNE: DenseLoader,
     RunKind.FINETUNE_EXPERTS: ExpertsLoader,
@@ -116,18 +118,13 @@ class Run:
 
     # ------------------------------------------------------------ the tokenizer
 
-    def tokenizer(self, rows: Any = None) -> Any:
+    def tokenizer(self) -> Any:
         """Returns the tokenizer with its chat template. For a model on the Hub it is the Hub's.
-
-        Args:
-            rows: This peer's data set. The template is tried on its chats, under resource limits.
 
         Raises:
             ConfigError: The run's tokenizer is not the Hub's, and `trust_tokenizer` is not set.
             IntegrityError: The tokenizer or the template exceeds the limits.
         """
-        if rows is not None and not is_plain_text(rows):
-            check_chat_template(self._tokenizer, chats_in(rows), len(rows))
         return self._tokenizer
 
     def tokenizer_warning(self) -> str:
@@ -164,6 +161,59 @@ class Run:
         tokenizer.chat_template = tokenizer.chat_template or PLAIN_TEMPLATE
         return tokenizer
 
+    # ------------------------------------------------------------ the rows
+
+    def prepare_rows(self, data: Sequence[str | Path], own: Mapping[str, Any]) -> PreparedRows:
+        """Reads this peer's data, renders it with the run's chat template, and tokenizes it.
+
+        The loss counts only the assistant's turns and completions, with their EOS token, unless
+        `assistant_only_loss` is False. Plain text always counts.
+
+        Args:
+            data: Files, folders, data sets from `save_to_disk`, or names on the Hugging Face Hub.
+            own: This peer's arguments for `trl.SFTConfig`, as for `arguments`.
+
+        Raises:
+            ConfigError: An argument is invalid.
+            DataError: The data cannot be read, or no row is usable.
+            IntegrityError: The tokenizer or the template exceeds the limits.
+        """
+        if own.get("chat_template_path"):
+            raise ConfigError(
+                "--sft chat_template_path: all peers use the run's chat template; "
+                "the organiser sets it with 'init --chat-template FILE'"
+            )
+        rows = load_rows(data, own.get("dataset_text_field"))
+        is_text = is_plain_text(rows)
+        arguments = self.arguments(None, {"packing": is_text, **(self.manifest.sft or {}), **own})
+        folder = self.folder.with_name("rows")
+        encoder = self._make_encoder(arguments)
+        return encode_rows(iterate_rows(rows), encoder, folder, num_rows=len(rows), is_text=is_text)
+
+    def _make_encoder(self, arguments: Mapping[str, Any]) -> RowEncoder:
+        tokenizer = self.tokenizer()
+        if arguments.get("eos_token") in tokenizer.get_vocab():  # TRL refuses any other
+            tokenizer.eos_token = arguments["eos_token"]
+        keeps_all_tokens = arguments["packing"] and arguments["packing_strategy"] != "bfd"
+        trains_prompts = arguments.get("completion_only_loss") is False
+        return RowEncoder(
+            tokenizer,
+            self._find_stop_tokens(tokenizer),
+            is_answers_only=arguments.get("assistant_only_loss", not trains_prompts),
+            max_length=None if keeps_all_tokens else arguments.get("max_length", SFT_MAX_LENGTH),
+            keeps_end=arguments.get("truncation_mode") == "keep_end",
+        )
+
+    def _find_stop_tokens(self, tokenizer: Any) -> list[str]:
+        """Returns the tokens at which the run's model stops, the tokenizer's EOS token first."""
+        configured = getattr(load_generation_config(self.folder), "eos_token_id", None)
+        stop_ids = configured if isinstance(configured, list) else [configured]
+        tokens = [tokenizer.eos_token]
+        for token_id in stop_ids:
+            if isinstance(token_id, int) and 0 <= token_id < len(tokenizer):
+                tokens.append(tokenizer.decode([token_id]))
+        return [token for token in dict.fromkeys(tokens) if token]
+
     # ------------------------------------------------------------ the training arguments
 
     def arguments(self, rows: Any, own: Mapping[str, Any]) -> dict[str, Any]:
@@ -180,6 +230,10 @@ class Run:
         """
         check_arguments(own)
         arguments = {**self._default_arguments(rows), **(self.manifest.sft or {}), **own}
+        if is_prepared(rows):
+            arguments["assistant_only_loss"] = False  # the labels already say what counts
+            if not any(arguments.get(key) for key in _TRL_PREPARATION_KEYS):
+                arguments.setdefault("dataset_kwargs", {"skip_prepare_dataset": True})
         batch_size = arguments.get("per_device_train_batch_size", SFT_BATCH_SIZE)
         arguments.setdefault("per_device_eval_batch_size", batch_size)
         if not any(key in own for key in _CHECKPOINTING_KEYS):
@@ -221,13 +275,13 @@ class Run:
         """Returns how this peer trains, from which `model` plans its memory.
 
         Args:
-            rows: This peer's data set, or None to assume rows of full length.
+            rows: This peer's prepared rows. Others, or None, are assumed to have the full length.
             arguments: From `arguments`.
             num_experts: The size of its share of the experts; default: the run's.
         """
         length = arguments.get("max_length", SFT_MAX_LENGTH)
-        if rows is not None and len(rows) <= MAX_SCANNED_ROWS and not arguments.get("packing"):
-            max_row_tokens = estimate_max_tokens(rows, self.tokenizer())
+        if is_prepared(rows) and not arguments.get("packing"):
+            max_row_tokens = count_max_tokens(rows)
             length = min(length or max_row_tokens, max_row_tokens)
         batch_size = arguments.get("per_device_train_batch_size", SFT_BATCH_SIZE)
         return replace(

@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import heapq
 import json
-import sys
-from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import groupby
 from typing import Any
 
-from decentra.hf.tokenizer import Chat
 from decentra.ids import digest_of
+from decentra.recipes.encoding import IGNORED_LABEL
+from decentra.recipes.rendering import common_prefix_length
 
 MIN_ROWS_TO_HOLD_OUT = 200
 MAX_HELD_OUT_ROWS = 50
 ROWS_PER_HELD_OUT_ROW = 20
 NUM_CANDIDATE_ROWS = 2000  # the held-out rows are chosen among the first ones
-NUM_LONGEST_ROWS = 16  # only the rows with the most characters are tokenized
 
 
 def is_plain_text(rows: Any) -> bool:
@@ -34,9 +33,7 @@ def hold_out(rows: Any) -> tuple[Any, Any]:
     if len(rows) < MIN_ROWS_TO_HOLD_OUT:
         return rows, None
     candidates = rows.select(range(min(len(rows), NUM_CANDIDATE_ROWS)))
-    digests = [
-        digest_of(json.dumps(row, sort_keys=True, default=str).encode()) for row in candidates
-    ]
+    digests = [_digest_of_row(row) for row in candidates]
     by_digest = sorted(range(len(digests)), key=digests.__getitem__)
 
     num_held_out = min(MAX_HELD_OUT_ROWS, len(rows) // ROWS_PER_HELD_OUT_ROW)
@@ -45,45 +42,40 @@ def hold_out(rows: Any) -> tuple[Any, Any]:
     return rows.select(training), rows.select(sorted(held_out))
 
 
-def warn_of_long_rows(rows: Any, trainer: Any) -> None:
-    """Prints how many chats exceed the trainer's `max_length`, if any do.
-
-    Args:
-        rows: The rows that the trainer was given.
-        trainer: A `trl.SFTTrainer`, which has tokenized and truncated them.
-    """
-    max_length = trainer.args.max_length
-    if max_length is None or is_plain_text(rows):
-        return
-    prepared = trainer.train_dataset
-    num_truncated = sum(len(tokens) >= max_length for tokens in prepared["input_ids"])
-    num_dropped = len(rows) - len(prepared)
-    if num_truncated + num_dropped == 0:
-        return
-    message = f"{num_truncated} of {len(rows)} rows are cut after {max_length} tokens"
-    if num_dropped:
-        message += f", and {num_dropped} are left out, since nothing of the answer remains"
-    print(f"{message} (--sft max_length={2 * max_length} needs more memory)", file=sys.stderr)
+def _digest_of_row(row: dict[str, Any]) -> str:
+    """Prepared rows bring a digest that does not depend on the chat template."""
+    return row.get("digest") or digest_of(json.dumps(row, sort_keys=True, default=str).encode())
 
 
-def chats_in(rows: Any) -> Iterator[Chat]:
-    """Yields each list of messages that TRL will pass to the chat template."""
-    for row in rows:
-        prompt = row.get("prompt")
-        completion = row.get("completion")
-        candidates = [row.get("messages"), prompt]
-        if isinstance(prompt, list) and isinstance(completion, list):
-            candidates.append(prompt + completion)
-        for chat in candidates:
-            if isinstance(chat, list) and chat:
-                yield chat
+def is_prepared(rows: Any) -> bool:
+    """Returns whether the rows have tokens and labels, as those of `Run.prepare_rows` do."""
+    return rows is not None and {"input_ids", "labels"} <= set(rows.column_names)
 
 
-def estimate_max_tokens(rows: Any, tokenizer: Any) -> int:
-    """Estimates the number of tokens in the longest row.
+def count_max_tokens(rows: Any) -> int:
+    """Returns the length of the longest prepared row. Held-out rows count as well."""
+    chunks = rows.data.column("input_ids").chunks
+    return max(max(chunk.value_lengths().to_pylist(), default=0) for chunk in chunks)
 
-    The keys and quotes of a row's JSON stand in for the special tokens of the chat template.
-    """
-    texts = (json.dumps(row, ensure_ascii=False, default=str) for row in rows)
-    longest_texts = heapq.nlargest(NUM_LONGEST_ROWS, texts, key=len)
-    return max(len(tokens) for tokens in tokenizer(longest_texts, verbose=False).input_ids)
+
+@dataclass(frozen=True)
+class RowPart:
+    """A stretch of a prepared row, which the loss either counts or skips."""
+
+    text: str
+    is_trained: bool
+
+
+def decode_parts(tokenizer: Any, row: dict[str, Any], max_tokens: int) -> list[RowPart]:
+    """Returns the text of a prepared row's first `max_tokens`, with its special tokens."""
+    parts = []
+    num_tokens = 0
+    earlier_text = ""
+    labels = row["labels"][:max_tokens]
+    for is_trained, group in groupby(labels, key=lambda label: label != IGNORED_LABEL):
+        num_tokens += len(list(group))
+        # Decoded on its own, a part would lose its first space with some tokenizers.
+        text = tokenizer.decode(row["input_ids"][:num_tokens], clean_up_tokenization_spaces=False)
+        parts.append(RowPart(text[common_prefix_length(earlier_text, text) :], is_trained))
+        earlier_text = text
+    return parts

@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 import torch
-from datasets import Dataset
 from huggingface_hub import constants
 
 from decentra.auth.invite import parse_invite
@@ -246,9 +245,11 @@ def test_a_chat_template_is_tried_under_limits(
 ) -> None:
     monkeypatch.setattr("decentra.hf.tokenizer.TEMPLATE_CPU_S", 1)
     (run.folder / "chat_template.jinja").write_text(template)
-    rows = Dataset.from_list([{"messages": [{"role": "user", "content": "a secret"}]}])
+    chat = [{"role": "user", "content": "a secret"}, {"role": "assistant", "content": "Yes."}]
+    path = run.folder.with_name("chats.jsonl")
+    path.write_text(json.dumps({"messages": chat}))
     with pytest.raises(IntegrityError, match="the chat template"):
-        run.tokenizer(rows)
+        run.prepare_rows([path], {})
 
 
 def test_a_tokenizer_is_tried_under_limits(run: Run) -> None:

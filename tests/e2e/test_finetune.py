@@ -56,10 +56,13 @@ def losses_of_trl_alone(
         bf16=False,
         **settings,
     )
+    as_completions = []  # so that TRL counts only the answers
+    for row in rows:
+        as_completions.append({"prompt": row["messages"][:-1], "completion": row["messages"][-1:]})
     trainer = SFTTrainer(
         model=AutoModelForCausalLM.from_pretrained(base),
         args=config,
-        train_dataset=Dataset.from_list(rows),
+        train_dataset=Dataset.from_list(as_completions),
         processing_class=AutoTokenizer.from_pretrained(base),
     )
     trainer.train()

@@ -220,6 +220,40 @@ def test_variants_of_the_chat_format_are_normalized(tmp_path: Path) -> None:
     ]
 
 
+def test_alpaca_rows_become_chats(tmp_path: Path) -> None:
+    write_jsonl(
+        tmp_path / "a.jsonl",
+        {"instruction": "1+1?", "input": "", "output": 2, "text": "### Instruction"},
+        {"instruction": "Add.", "input": "1+1?", "output": "2", "system": "Be brief."},
+        {"instruction": "1+1?", "response": "2", "history": [["1+1?", "2"]]},
+    )
+    with_input = [SYSTEM_PROMPT, QUESTION | {"content": "Add.\n\n1+1?"}, ANSWER]
+    assert read_column("messages", tmp_path) == [CHAT, with_input, CHAT * 2]
+
+
+def test_roles_of_openai_and_gemini_are_converted(tmp_path: Path) -> None:
+    contents = [{"role": "user", "parts": [{"text": "1+1?"}]}, {"role": "model", "parts": ["2"]}]
+    write_jsonl(
+        tmp_path / "a.jsonl",
+        {"messages": [SYSTEM_PROMPT | {"role": "developer"}, QUESTION, ANSWER | {"role": "model"}]},
+        {"contents": contents, "systemInstruction": {"parts": [{"text": "Be brief."}]}},
+    )
+    assert read_column("messages", tmp_path) == [[SYSTEM_PROMPT, *CHAT]] * 2
+
+
+def test_a_named_split_is_found_or_chosen(tmp_path: Path) -> None:
+    splits = {name: Dataset.from_dict({"text": [name]}) for name in ("test_sft", "train_sft")}
+    DatasetDict(splits).save_to_disk(tmp_path / "one")
+    assert read_column("text", tmp_path / "one") == ["train_sft"]
+    assert read_column("text", tmp_path / "one:test_sft") == ["test_sft"]
+    with pytest.raises(DataError, match="has no split dev; it has test_sft, train_sft"):
+        read_rows([tmp_path / "one:dev"])
+
+    DatasetDict(splits | {"train_gen": splits["test_sft"]}).save_to_disk(tmp_path / "two")
+    with pytest.raises(DataError, match=r"choose one, as in --data .*two:train_sft"):
+        read_rows([tmp_path / "two"])
+
+
 def test_late_rows_may_have_other_fields_than_the_first(
     tmp_path: Path,
     capfd: pytest.CaptureFixture[str],
@@ -246,14 +280,13 @@ def test_late_rows_may_have_other_fields_than_the_first(
 
     rows = read_dicts(tmp_path)
 
-    report = (
-        "6 of 1012 rows are left out "
-        "(pictures or sound: 2, no messages: 2, an empty message: 1, damaged: 1)"
-    )
-    assert report in capfd.readouterr().err
+    report = capfd.readouterr().err
+    assert "rows: 1012 read, 6 left out" in report
+    assert f"2 left out: pictures or sound ({path}, line 1004; {path}, line 1005)" in report
+    assert f"1 left out: damaged ({path}, line 1009)" in report
     assert len(rows) == 1003 + 3
     assert rows[1001]["messages"] == [QUESTION, tool_call]
-    assert rows[1001]["tools"] == [{"name": "add"}]
+    assert rows[1001]["tools"] == [{"type": "function", "function": {"name": "add"}}]
     assert rows[1002]["messages"] == [QUESTION, ANSWER | {"weight": 1}]
 
 
@@ -278,7 +311,7 @@ def test_a_malformed_row_does_not_affect_the_others(
     good = {"messages": CHAT}
     path = write_jsonl(tmp_path / "a.jsonl", {"about": "the first line"}, good, malformed, good)
     assert len(read_rows([path, tmp_path])) == 2, "a file that is given twice is read once"
-    assert "2 of 4 rows are left out" in capfd.readouterr().err
+    assert "4 read, 2 left out" in capfd.readouterr().err
 
 
 def test_prompts_become_chats_if_any_file_starts_with_a_chat(tmp_path: Path) -> None:

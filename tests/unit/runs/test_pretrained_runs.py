@@ -20,7 +20,7 @@ from decentra.hf.pretrained import load_model, precision_arguments
 from decentra.ipc.model_check import check_parameters
 from decentra.models.building import load_tensors
 from decentra.models.shared import frozen_samples, shared_tensors
-from decentra.recipes import Run, Sharing, create_run, hold_out, warn_of_long_rows
+from decentra.recipes import Run, Sharing, create_run, hold_out
 from decentra.runs.export import EXPORTERS
 from decentra.runs.run_dir import RunDir
 from decentra.swarm.callback import _without_adapter
@@ -292,24 +292,6 @@ def test_nothing_is_held_out_of_a_small_data_set() -> None:
     rows = Dataset.from_dict({"text": [f"row {number}" for number in range(199)]})
     _, held_out = hold_out(rows)
     assert held_out is None
-
-
-def test_truncated_chats_are_reported(
-    run: Run, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    trl = pytest.importorskip("trl")
-    question = [{"role": "user", "content": "What?"}]
-    answers = [[{"role": "assistant", "content": "word " * length}] for length in (1, 2, 500)]
-    rows = Dataset.from_dict({"prompt": [question] * 3, "completion": answers})
-    own = {"max_length": 64, "use_cpu": True, "output_dir": str(tmp_path / "out")}
-    trainer = trl.SFTTrainer(
-        run.model(bits=32),
-        trl.SFTConfig(**run.arguments(rows, own)),
-        train_dataset=rows,
-        processing_class=run.tokenizer(),
-    )
-    warn_of_long_rows(rows, trainer)
-    assert "1 of 3 rows are cut after 64 tokens" in capsys.readouterr().err
 
 
 # ---------------------------------------------------------------- exporting
