@@ -60,7 +60,7 @@ StreamingHandler = Callable[[CallMetadata, Any], Awaitable[None]]
 
 @dataclass(frozen=True)
 class ServiceIdentity:
-    """What a service needs to prove that it belongs to a run.
+    """The keys and statements with which a service proves that it belongs to a run.
 
     Attributes:
         chain: Verifies the run's statements.

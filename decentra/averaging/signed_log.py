@@ -14,7 +14,7 @@ from decentra.protocol.roster import PeerRow
 from decentra.storage.log_store import LogStore
 
 MAX_MISSED_ENTRIES = 512  # a peer that has missed more fetches whole weights instead
-NEXT_RUN_KEY = "next-run"  # of the row that holds the order to go on in another run
+NEXT_RUN_KEY = "next-run"  # this row holds the order to go on in another run
 
 
 @dataclass

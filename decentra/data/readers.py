@@ -24,7 +24,7 @@ DATA_SET = "data set"  # the format of a folder from `save_to_disk`, or of a nam
 JSON_CHUNK_CHARACTERS = 1 << 16
 MAX_CSV_FIELD_CHARACTERS = 1 << 30
 
-# What stands between the values of a JSON array, or between values on lines of their own.
+# The characters between the values of a JSON array, or between JSON lines.
 _JSON_SEPARATORS = re.compile(r"[\s,\[\]]*")
 _GLOB_CHARACTER = re.compile(r"([*?[])")
 

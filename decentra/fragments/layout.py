@@ -40,7 +40,7 @@ APPROXIMATE_MARK = "~"  # begins a sample in `Layout.frozen` that is from a quan
 
 _EXPERT_NAME = re.compile(r"\.mlp\.experts\.(\d+)\.")
 _ROUTER_NAME = re.compile(r"\.mlp\.gate\.weight$")
-# What DDP and Opacus, torch.compile, and PEFT's first adapter add to a name.
+# The parts that DDP, Opacus, torch.compile and PEFT's first adapter add to a name.
 _WRAPPER_NAMES = re.compile(r"^(?:_?module\.)+|_orig_mod\.|\.default(?=\.|$)")
 
 Transfer = Literal["snapshot", "shift", "load", "swap"]
@@ -205,7 +205,7 @@ def module_of_custom_parameter(name: str, experts: str) -> ModuleId:
 
 # Building a layout.
 
-# What is never separated: the same rows of the same tensor, with one slot for each expert.
+# Slots that are never separated: the same rows of one tensor, for each expert.
 _Piece = list[Slot]
 
 

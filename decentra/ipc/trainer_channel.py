@@ -113,7 +113,7 @@ class TrainerChannel:
                 on_message(message)
                 if isinstance(message, RequestServed):
                     self._complete(message)
-        except Exception as error:  # task boundary: otherwise nobody would notice the end
+        except Exception as error:  # task boundary: otherwise the end would go unnoticed
             reason = f"it lost contact with its training loop: {type(error).__name__}: {error}"
         self._mark_gone(reason)
 

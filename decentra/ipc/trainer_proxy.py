@@ -35,7 +35,7 @@ MAX_LINE_BYTES = 64 << 20
 
 @dataclass(frozen=True)
 class TrainerTotals:
-    """What a trainer has done since it began.
+    """A trainer's counters since it began.
 
     Attributes:
         num_steps: Optimizer steps.
@@ -132,7 +132,7 @@ class TrainerProxy:
         self._step_limit: int | None = None
         self._routed_tokens = hello.report.expert_tokens
         self._throughput = _Throughput()
-        # What the optimizer changes. A tensor with rows of own experts may also have foreign rows.
+        # The optimizer changes these. A tensor with rows of own experts may also have foreign rows.
         self._changing: list[FragmentId] = []
         self._reserve_lock = asyncio.Lock()
         self._hold_lock = asyncio.Lock()
@@ -199,7 +199,7 @@ class TrainerProxy:
         self._channel.send(messages.SidecarEnded(result["reason"], result=dict(result)))
 
     async def _send_final_weights(self, weights: Mapping[FragmentId, Tensor]) -> None:
-        # Of a large model, the fragments that the optimizer leaves alone are up to date already.
+        # In a large model, the fragments that the optimizer leaves alone are up to date already.
         fragments = tuple(self._changing if self.memory.is_large else weights)
         # While vectors are reserved, all that is put would need a second copy.
         async with self._reserve_lock:
@@ -218,7 +218,7 @@ class TrainerProxy:
         """Closes the socket."""
         await self._channel.close()
 
-    # What the trainer reports.
+    # The trainer's reports.
 
     def watch_steps(self, callback: Callable[[], None]) -> None:
         """Calls `callback` whenever the trainer reports new steps, is done, or has finished."""

@@ -28,7 +28,7 @@ NUM_SAMPLED_ROWS = 16  # sampled of each
 
 # Samples of trained tensors reveal a loaded checkpoint.
 NUM_WATCHED_TENSORS = 8
-NUM_WATCHED_VALUES = 64  # of each
+NUM_WATCHED_VALUES = 64  # in each watched tensor
 
 _FLOAT_DTYPES = (torch.float32, torch.float16, torch.bfloat16, torch.float64)
 # The attribute that each framework sets on a sharded parameter.

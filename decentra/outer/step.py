@@ -210,7 +210,7 @@ def _codec_of_update(fragment: Fragment, manifest: Manifest, delta_codecs: Seque
     if fragment.module == STATISTICS:
         return EXACT_CODEC
     smallest = min(delta_codecs, key=_relative_size)
-    # One trainer must not make everybody's updates coarser than the run's deltas are.
+    # One trainer must not make the updates of all peers coarser than the run's deltas.
     smallest = max(smallest, manifest.codec_name, key=_relative_size)
     codec: str = manifest.codec.updates or smallest
 

@@ -159,7 +159,7 @@ def _replace_weights(job: ApplyJob) -> tuple[FragmentStore, Tensor | None]:
 
 
 def _is_reset(job: ApplyJob) -> bool:
-    """Returns whether a rollback has told the peers to drop their progress."""
+    """Returns whether a rollback requires the peers to drop their progress."""
     if job.state_before is None:
         return False
     return job.change.fragment_state.num_resets > job.state_before.num_resets

@@ -68,7 +68,7 @@ class DeltaSender:
         self._trainer_sync = trainer_sync
         self._ports = ports
         self._send_heartbeat = send_heartbeat
-        self._stamp = Stamp(process, 0)  # of the newest batch
+        self._stamp = Stamp(process, 0)  # the newest batch's stamp
         self._final_steps = 0  # the trainer's steps when `is_done` was set
         # Fragments that no token had trained, with the weights and the steps at that time.
         self._untrained: dict[FragmentId, tuple[Digest, int]] = {}

@@ -111,8 +111,8 @@ class DeltaTracker:
     is_complete: bool = False
     keep_weights: Callable[[Tensor], Callable[[], Tensor]] = keep_in_memory
     _read_final_weights: Callable[[], Tensor] | None = None
-    _recent_tokens: tuple[tuple[int, ...], ...] = ()  # of the last two merged deltas
-    _shortened_norm: float = math.inf  # of the newest final delta that was shortened
+    _recent_tokens: tuple[tuple[int, ...], ...] = ()  # the last two merged deltas had these
+    _shortened_norm: float = math.inf  # the newest shortened final delta had this norm
     _personal_N: Tensor | None = None  # bf16, the moving mean of what `personalise` gets
     _num_personal_rounds: int = 0
 
@@ -188,7 +188,7 @@ class DeltaTracker:
         pairs = zip(progress.tokens, counted, strict=True)
         tokens = tuple(max(0, total - merged) for total, merged in pairs)
         if is_last and self._recent_tokens and not any(tokens) and not self.is_complete:
-            # What the previous delta left out is still to be sent, and needs a token to count.
+            # The rest of the previous delta is still to be sent, and needs a token to count.
             return tuple(min(1, num_tokens) for num_tokens in max(self._recent_tokens))
         return tokens
 

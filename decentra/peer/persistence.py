@@ -1,4 +1,4 @@
-"""What a replica keeps on disk besides the weights: its state file and its copy of the log."""
+"""Saves and loads a replica's state file and its copy of the log."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from decentra.storage.fragment_store import FragmentFiles, Snapshot
 from decentra.storage.replica_state import STATE_FILE, ReplicaState, read_replica_state
 
 SAVE_EVERY_S = 5.0
-MAX_RESTORE_BYTES = 2 << 20  # of the log, sent to a restored service at a time
+MAX_RESTORE_BYTES = 2 << 20  # a restored service gets the log in batches of this size
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""What a peer needs from the outside. The simulator passes in-memory implementations."""
+"""A peer's interfaces to network and disk. The simulator passes in-memory implementations."""
 
 from __future__ import annotations
 

@@ -135,7 +135,7 @@ class DeltaInbox:
 
 @dataclass(frozen=True)
 class _Remainder:
-    """What the codec left out of an update, as a packet. It goes into the next update."""
+    """The codec's residual of an update, as a packet. It goes into the next update."""
 
     update: Digest
     packet: bytes
@@ -155,7 +155,7 @@ class Reducer:
         self._manifest = manifest
         self._inboxes: dict[FragmentId, DeltaInbox] = {}
         self._clippers: dict[FragmentId, Clipper] = {}
-        self._proposed: dict[FragmentId, _Remainder] = {}  # of updates that are not in the log
+        self._proposed: dict[FragmentId, _Remainder] = {}  # for updates that are not in the log
         self._committed: dict[FragmentId, _Remainder] = {}
 
     def inbox(self, fragment: FragmentId) -> DeltaInbox:

@@ -1,4 +1,4 @@
-"""What reducers and witnesses have in common: choosing fragments, and reporting to the service."""
+"""Helpers of reducers and witnesses: they choose fragments, and report to the service."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class ReportSender:
         useless without them.
 
         Raises:
-            OSError: The disk is full. The service is told, and gives the work to other peers.
+            OSError: The disk is full. The service gets a report, and gives the work to other peers.
         """
         if not updates:
             return

@@ -74,7 +74,7 @@ class ServiceSession:
     Args:
         me: This peer's id.
         service: Opens the streams.
-        events: Is told when the service comes and goes.
+        events: Gets an event when the service comes and goes.
         make_hello: Returns the first message for a new stream.
         dispatch: Receives each message of the service, before `view` shows it.
         read_entries: Returns this peer's signed log entries after a number.
@@ -106,7 +106,7 @@ class ServiceSession:
         self._read_entries = read_entries
         self._was_admitted = was_admitted
         self._has_been_answered = False
-        self._outbox: asyncio.Queue[PeerMessage] | None = None  # of the open stream
+        self._outbox: asyncio.Queue[PeerMessage] | None = None  # None without an open stream
 
     @property
     def is_open(self) -> bool:

@@ -84,7 +84,7 @@ def save_next_invite(order: bytes, invite: Invite, root: Path, events: EventSink
         order: The signed `NextRun`, or nothing.
         invite: The invite of the run that has ended, with the key that must have signed the order.
         root: The peer's folder.
-        events: Is told if the order is ignored.
+        events: Gets an event if the order is ignored.
 
     Returns:
         The path of the new file, or an empty string without a valid order.

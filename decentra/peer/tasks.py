@@ -12,7 +12,7 @@ from decentra.runtime.system import EventSink
 
 # Failures of other peers, the network or the disk. They may pass, so the work is tried again.
 TRANSIENT_ERRORS = (DecentraError, OSError, TimeoutError)
-MAX_REASON_CHARS = 300  # of an error that is sent to the service
+MAX_REASON_CHARS = 300  # an error is cut to this length before it is sent to the service
 
 
 class Signal:

@@ -1,4 +1,4 @@
-"""What the averaging service last said about the run and its peers. No I/O."""
+"""The averaging service's newest view of the run and its peers. No I/O."""
 
 from __future__ import annotations
 

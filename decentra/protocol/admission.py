@@ -1,4 +1,4 @@
-"""Who may join a run, and who may open a stream. No I/O, no clock, no randomness, no keys.
+"""Decides which peers may join a run or open a stream. No I/O, clock, randomness or keys.
 
 The server has verified all signatures before these checks run.
 """

@@ -1,4 +1,4 @@
-"""What the coordinator tells people. No decision depends on it. No I/O, no clock, no randomness."""
+"""Describes the run for people. No decision depends on it. No I/O, no clock, no randomness."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from decentra.protocol import log
 from decentra.protocol.committer import Committer
 from decentra.protocol.recovery import Recovery
 
-NUM_RECENT_DELTAS = 32  # of each trainer, for `ClippingHistory`
+NUM_RECENT_DELTAS = 32  # `ClippingHistory` keeps this number for each trainer
 LATE_WITNESS_S = 1.0  # a witness is named once an update has waited this long
 MAX_NAMED_PEERS = 8
 

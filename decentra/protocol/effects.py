@@ -1,4 +1,4 @@
-"""What the coordinator asks the averaging service to do."""
+"""The effects that the coordinator returns and the averaging service carries out."""
 
 from __future__ import annotations
 

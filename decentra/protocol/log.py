@@ -43,7 +43,7 @@ from decentra.protocol.messages import NO_DIGEST, NO_PEER, Role, Share, Stamp
 
 GENESIS_HASH = Digest("0" * 64)  # stands for the entry before the first one
 MAX_ENTRY_BYTES = 8 << 20
-MAX_NUMBER_DIGITS = 18  # of an entry's number, which then fits into 63 bits
+MAX_NUMBER_DIGITS = 18  # an entry's number then fits into 63 bits
 SIGNATURE_BYTES = 64
 MAX_HEADER_BYTES = SIGNATURE_BYTES + 120  # the signature, number, previous hash and tag
 
@@ -197,7 +197,7 @@ class Ended:
 
 @dataclass(frozen=True, slots=True)
 class FragmentState:
-    """What the log says about one fragment.
+    """The state of one fragment, as it follows from the log.
 
     Attributes:
         fragment: The fragment.
@@ -496,7 +496,7 @@ def merged_deltas_in(entry: Entry) -> Iterator[tuple[PeerId, MergedDelta]]:
 
 
 class Fate(Enum):
-    """What the log has made of a delta."""
+    """The status of a delta, as it follows from the log."""
 
     OPEN = "open"  # it can still be merged
     MERGED = "merged"

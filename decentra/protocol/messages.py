@@ -40,7 +40,7 @@ NO_CHANGE = Magnitude()
 
 
 class Role(StrEnum):
-    """What a peer does: it trains; it stores, reduces and serves weights; or it only reads."""
+    """A trainer trains, a storage peer stores, reduces and serves, and an observer only reads."""
 
     TRAINER = "trainer"
     STORAGE = "storage"
@@ -309,7 +309,7 @@ class Assignment:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """Who does what at the moment.
+    """The current reducers, witnesses and turns.
 
     Attributes:
         service_process: The id of the service's process, which differs with each start.

@@ -83,7 +83,7 @@ def place(
         The experts, sorted. They are fewer than `count` only if the run has no more.
     """
     others = {other: experts for other, experts in present.items() if other != peer}
-    holders = {}  # of the groups that can still be chosen
+    holders = {}  # only for the groups that can still be chosen
     for group in groups:
         if group[0] not in frozen:
             holders[group] = [other for other, experts in others.items() if group[0] in experts]

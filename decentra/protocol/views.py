@@ -1,4 +1,4 @@
-"""What peers learn about the run and each other. No I/O, no clock, no randomness.
+"""Builds the views that peers get of the run. No I/O, no clock, no randomness.
 
 A peer gets one complete `SwarmView` when it connects, and changes from then on.
 """

@@ -32,7 +32,7 @@ PROGRESS_INTERVAL_S = 10.0
 
 @dataclass(frozen=True)
 class TrainingOutcome:
-    """What a recipe has done.
+    """The result of a recipe.
 
     Attributes:
         swarm: The swarm, which is over. It has the peer's result and held-out losses.

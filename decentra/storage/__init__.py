@@ -1,1 +1,1 @@
-"""What a process keeps on disk: the log, weights, updates and output folders."""
+"""Files on disk: the log, weights, updates and output folders."""

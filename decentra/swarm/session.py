@@ -93,7 +93,7 @@ class SidecarSession:
         self._make_report = make_report
         self._min_peers = min_peers
         self._conversation = _Conversation()
-        # What the trainer has announced. A restarted sidecar gets it again.
+        # The trainer's announcements. A restarted sidecar gets them again.
         self._completion: messages.StepsDone | messages.TrainerFinished | None = None
         self._wants_evaluation = False
 

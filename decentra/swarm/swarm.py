@@ -173,7 +173,7 @@ class Swarm:
 
     @property
     def result(self) -> dict[str, Any]:
-        """What this peer contributed, and the digests of its weights. Empty until a regular end."""
+        """This peer's contribution, and the digests of its weights. Empty until a regular end."""
         ending = self._session.ending
         return {} if ending is None else ending.result
 

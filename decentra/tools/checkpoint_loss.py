@@ -19,7 +19,7 @@ from decentra.tools.inference import check_model_folder
 from decentra.tools.losses import build_for_evaluation
 from decentra.tools.texts import read_eval_texts
 
-MAX_WINDOWS = 512  # of each text, evenly spread
+MAX_WINDOWS = 512  # evenly spread over each text
 
 
 def evaluate_checkpoint(folder: Path, texts: Sequence[str] = ()) -> dict[str, Any]:

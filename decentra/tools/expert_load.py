@@ -19,7 +19,7 @@ from decentra.models.evaluate import check_tokens
 from decentra.models.experts import Experts
 
 BATCH_SIZE = 8
-NUM_BATCHES = 4  # of each text
+NUM_BATCHES = 4  # from each text
 
 _SAMPLING_KEY = "looking"  # any fixed key will do; another one samples other windows
 _EXPERTS_ARGUMENTS = ("hidden_states", "top_k_index", "top_k_weights")

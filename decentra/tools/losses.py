@@ -13,7 +13,7 @@ from decentra.models.building import build_empty, load_tensors
 from decentra.models.checkpoints import ReadTensor, tensor_shapes
 from decentra.models.evaluate import evaluate
 
-NUM_EVAL_WINDOWS = 64  # of each text, where models are compared with each other
+NUM_EVAL_WINDOWS = 64  # from each text, where models are compared with each other
 
 
 def build_for_evaluation(config: Any, read: ReadTensor) -> Any:

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-MAX_QUESTION_TOKENS = 64  # of a longer question, the last ones are used
+MAX_QUESTION_TOKENS = 64  # a longer question is cut to its last tokens
 # These three were chosen in trials: tests/bench/LOG.md, 22 December 2026.
 DEPTH_FRACTION = 0.4  # the fraction of the layers after which hidden states are taken
 NUM_NEIGHBOURS = 5  # the nearest general tokens, which decide how much a token counts
