@@ -267,7 +267,7 @@ class AveragingClient:
         """Returns the peers and a summary of the run, as the service sees them.
 
         Args:
-            with_figures: Whether to include what peers report: losses, steps and addresses.
+            with_counters: Whether to include what peers report: losses, steps and addresses.
         """
         request = pb.StatusRequest(without_figures=not with_counters)
         messages = await self._read("ReadStatus", request)

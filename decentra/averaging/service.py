@@ -143,7 +143,7 @@ class Service:
             self.manifest,
             now,
             host=self.host,
-            service=self.process,
+            service_process=self.process,
             secret=self.key.sign("order of reducers", run.encode()).hex(),
             load_row=self.signed_log.load_row,
         )
@@ -402,7 +402,7 @@ class Service:
         """Returns the run's state. It names only weights that are on disk, and holds no invite.
 
         Args:
-            with_figures: Include what peers report about themselves. `pull` leaves that out, so
+            with_counters: Include what peers report about themselves. `pull` leaves that out, so
                 that no peer can break it.
         """
         if self.blocked_reason:

@@ -408,9 +408,8 @@ def _run_attached_sidecar(invite: str, options: _PeerOptions, descriptors: Seque
     from decentra.ipc.sidecar import forward_errors
 
     with forward_errors(descriptors[0]):
-        parsed_invite = parse_invite_argument(
-            invite
-        )  # it may be a pipe, which can be read only once
+        # The invite may be a pipe, which can be read only once.
+        parsed_invite = parse_invite_argument(invite)
         _set_up_sidecar_logging(parsed_invite, options)
         _run_peer(parsed_invite, options, descriptors)
 

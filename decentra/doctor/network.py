@@ -41,7 +41,7 @@ _DO_NOT_JOIN = (
 
 
 class DiscardedEvents:
-    """Implements the `Events` port by ignoring every event."""
+    """Implements `EventSink` by ignoring every event."""
 
     def emit(self, event: str, **fields: Any) -> None:
         pass

@@ -142,11 +142,11 @@ class Exchange:
             await self.framer.send(stream, push, *packets)
             await self._receive_reply(stream, UPLOAD_REPLY_S)
 
-    async def subscribe(self, peer: PeerId, want: Subscribe) -> None:
+    async def subscribe(self, peer: PeerId, subscription: Subscribe) -> None:
         """Subscribes to updates at `peer` and passes them to `local`. It only ends by raising."""
-        fragments = {fragment for fragment, _ in want.fragments}
+        fragments = {fragment for fragment, _ in subscription.fragments}
         async with self._request_stream(peer) as stream:
-            await self.framer.send(stream, want)
+            await self.framer.send(stream, subscription)
             while True:
                 reply = await self._receive_reply(stream, timeout_s=None)
                 updates = await self._receive_updates(peer, stream, reply.blobs, fragments)
@@ -202,12 +202,12 @@ class Exchange:
         return statements
 
     async def fetch(
-        self, get: FetchRequest, max_bytes: int, sources: Sequence[PeerId] = ()
+        self, request: FetchRequest, max_bytes: int, sources: Sequence[PeerId] = ()
     ) -> bytes:
         """Downloads a file or a fragment's weights from the first peer that has them.
 
         Args:
-            get: What to download.
+            request: What to download.
             max_bytes: A longer answer is rejected before it is read.
             sources: The peers to ask, in this order. Those that could not be reached recently
                 come last. The default is the host.
@@ -218,25 +218,27 @@ class Exchange:
         Raises:
             Unreachable: No source delivered them. The message has the reason of each.
         """
-        candidates = sources or {self.host()} - {NO_PEER, self.me}
+        candidates = sources
+        if not candidates and self.host() not in (NO_PEER, self.me):
+            candidates = [self.host()]
         reasons = []
         for peer in sorted(candidates, key=self._failed_recently):
             try:
-                return await self._fetch_from(peer, get, max_bytes)
+                return await self._fetch_from(peer, request, max_bytes)
             except (DecentraError, TimeoutError) as error:
                 reasons.append(f"{short(peer)}: {error}")
-        wanted = f"{get.fragment or 'file'} {get.digest[:12]}"
+        wanted = f"{request.fragment or 'file'} {request.digest[:12]}"
         details = "; ".join(reasons) or "no source is known"
         raise Unreachable(f"no peer gave {wanted}: {details}")
 
-    async def _fetch_from(self, peer: PeerId, get: FetchRequest, max_bytes: int) -> bytes:
+    async def _fetch_from(self, peer: PeerId, request: FetchRequest, max_bytes: int) -> bytes:
         body = None
         async with self._request_stream(peer) as stream:
-            await self.framer.send(stream, get)
+            await self.framer.send(stream, request)
             reply = await self._receive_reply(stream, IDLE_S)
             if reply.blobs:
                 body = await self.framer.receive_body(stream, reply.blobs[0].num_bytes, max_bytes)
-        if body is None or digest_of(body) != get.digest:
+        if body is None or digest_of(body) != request.digest:
             raise Refused(reply.reason or "sent other bytes")
         return body
 

@@ -87,13 +87,13 @@ class UploadPersonalised:
     """Uploads a peer's personalised weights to the host. Their packets follow as bodies.
 
     Attributes:
-        version: The peer's signed statement that describes the weights.
+        statement: The peer's signed statement that describes the weights.
         packets: The fragment and the length in bytes of each body.
     """
 
-    TAG: ClassVar[str] = "hand-in"
+    TAG: ClassVar[str] = "upload-personalised"
 
-    version: Annotated[bytes, Field(max_length=MAX_HEADER_BYTES)]
+    statement: Annotated[bytes, Field(max_length=MAX_HEADER_BYTES)]
     packets: PerFragment[tuple[FragmentId, Count]]
 
 
@@ -101,7 +101,7 @@ class UploadPersonalised:
 class ListPersonalised:
     """Asks the host for the signed statements that describe all peers' personalised weights."""
 
-    TAG: ClassVar[str] = "list-versions"
+    TAG: ClassVar[str] = "list-personalised"
 
 
 @dataclass(frozen=True, slots=True)

@@ -60,12 +60,12 @@ class LocalPeer(Protocol):
         ...
 
     async def wait_for_updates(
-        self, want: Subscribe, after: int, /
+        self, subscription: Subscribe, after: int, /
     ) -> tuple[int, Sequence[UpdatePacket]]:
         """Waits for updates that a subscriber has not received yet.
 
         Args:
-            want: The subscription.
+            subscription: The subscription.
             after: The cursor that the previous call returned, or 0 in the first call.
 
         Returns:

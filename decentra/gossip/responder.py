@@ -104,7 +104,7 @@ class Responder:
             case ListPersonalised():
                 await self._answer_list()
             case FetchRequest():
-                await self._answer_get(request)
+                await self._answer_fetch(request)
             case _:
                 raise RejectedPayload("malformed", "expected a request", peer=self._caller)
 
@@ -165,7 +165,7 @@ class Responder:
         packets = self._receive_packets(request)
         reply = Reply()
         try:
-            await local.accept_personalised(self._caller, invite_id, request.version, packets)
+            await local.accept_personalised(self._caller, invite_id, request.statement, packets)
         except Refused as error:
             # The caller reads the reply only after it has written all packets.
             async for _ in packets:
@@ -178,7 +178,7 @@ class Responder:
         blobs = tuple(Blob(digest_of(statement), len(statement)) for statement in statements)
         await self._send(Reply(blobs=blobs), *statements)
 
-    async def _answer_get(self, request: FetchRequest) -> None:
+    async def _answer_fetch(self, request: FetchRequest) -> None:
         content = await self._exchange.local.read_file(request)
         if content is None:
             await self._send(Reply(reason=f"{short(self._exchange.me)} does not have it"))

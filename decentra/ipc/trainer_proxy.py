@@ -97,7 +97,7 @@ class TrainerProxy:
         memory: The vectors through which weights travel, from `start` on.
         totals: The trainer's newest report.
         trained: The fragments that this peer trains.
-        is_asked_for_weights: Set when the trainer waits for `serve_evaluation`. The peer clears it.
+        evaluation_wanted: Set when the trainer waits for `serve_evaluation`. The peer clears it.
         is_paused: True until `start_training`.
         is_done: The trainer has made its planned steps. It may still train on.
         is_finished: The trainer makes no further step.

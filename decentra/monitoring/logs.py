@@ -82,7 +82,6 @@ _TRAINER_MESSAGES = {
     "service-connected": "the run's host answers again",
     "rolled-back": "the run was rolled back to other weights: {reason}",
     "clock-skew": "{reason}",
-    "doubt": "{reason}",
     "uploading": "{reason}",
     "operation-failed": "{reason}",
     "renamed": "{reason}",
@@ -98,7 +97,7 @@ _NUMBER = re.compile(r"[0-9a-f]{8,}|[0-9.]+")
 
 
 class LogEvents:
-    """Implements the `Events` port with structlog. Keyword arguments are added to every line."""
+    """Implements `EventSink` with structlog. Keyword arguments are added to every line."""
 
     def __init__(self, **context: Any) -> None:
         self._logger = structlog.get_logger().bind(**context)

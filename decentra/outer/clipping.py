@@ -75,7 +75,7 @@ class ClippedDeltas:
 
     Attributes:
         deltas: The deltas, by sender.
-        step_share: A factor for the outer step, below 1 if all deltas of the round are too long.
+        step_fraction: A factor for the outer step, below 1 if all deltas of the round are too long.
             Weights are relative, so only a shorter step can bound those.
     """
 
@@ -102,7 +102,7 @@ class _PartWeights:
     Attributes:
         tokens: The tokens that count for each peer.
         weights: Each peer's weight in the mean, in tokens.
-        step_share: See `ClippedDeltas`.
+        step_fraction: See `ClippedDeltas`.
     """
 
     tokens: dict[PeerId, int]

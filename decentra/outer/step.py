@@ -53,8 +53,8 @@ class EncodedUpdate:
         packet: What all peers add to their weights.
         tokens: The tokens of all its deltas, for each of the fragment's parts.
         magnitude: The magnitude of the decoded packet.
-        step_share: The fraction of each delta that it applies; below 1 if it was shortened.
-        residual: The residual for error feedback: what a coarse codec has lost, as a packet.
+        step_fraction: The fraction of each delta that it applies; below 1 if it was shortened.
+        residual: For error feedback: what a coarse codec has lost, as a packet.
     """
 
     packet: bytes
@@ -82,7 +82,7 @@ def make_update(
         deltas: Each peer's delta and weight.
         active_fraction: If trainers take turns, the fraction of them whose turn it is.
         residual: The residual of the previous update, which is added to this one.
-        step_share: The factor by which `Clipper` shortens the step.
+        step_fraction: The factor by which `Clipper` shortens the step.
         limit: The step is shortened further until the decoded update is within this.
 
     Raises:
@@ -117,30 +117,34 @@ def make_update(
 
 
 def _outer_step(
-    fragment: Fragment, manifest: Manifest, sent: Mapping[PeerId, WeightedDelta], share: float
+    fragment: Fragment,
+    manifest: Manifest,
+    deltas: Mapping[PeerId, WeightedDelta],
+    active_fraction: float,
 ) -> Tensor:
     """Returns the step, fp32 [N]. Each expert of the fragment has weights of its own."""
     outer = manifest.outer_optimizer_of(fragment.id)
     hostile_fraction = outer.hostile if outer.merge == "robust" else None
-    has_reminder = any(delta.is_reminder for delta in sent.values())
+    has_reminder = any(delta.is_reminder for delta in deltas.values())
     is_pretraining = manifest.kind is RunKind.PRETRAIN
     is_stretched = outer.rule == "orthogonal" and is_pretraining and not has_reminder
-    parts_by_peer = {peer: _parts_of(sent[peer].delta, fragment) for peer in sent}
+    parts_by_peer = {peer: _parts_of(deltas[peer].delta, fragment) for peer in deltas}
 
     step_N = torch.zeros(fragment.num_elements)
     for index, (start, length) in enumerate(fragment.spans):
-        total_weight = sum(sent[peer].weight(index) for peer in sorted(sent))
+        total_weight = sum(deltas[peer].weight(index) for peer in sorted(deltas))
         if not total_weight:
             continue
-        weights = {peer: sent[peer].weight(index) / total_weight for peer in sorted(sent)}
-        deltas = {peer: parts[index] for peer, parts in parts_by_peer.items()}
+        weights = {peer: deltas[peer].weight(index) / total_weight for peer in sorted(deltas)}
+        part_deltas = {peer: parts[index] for peer, parts in parts_by_peer.items()}
         step_n = step_N[start : start + length]
-        add_weighted_mean(step_n, deltas, weights, hostile_fraction=hostile_fraction)
+        add_weighted_mean(step_n, part_deltas, weights, hostile_fraction=hostile_fraction)
         if is_stretched:
             # Kish's effective sample size: P for equal weights, 1 if one peer has all the weight.
             num_effective_peers = 1 / sum(weight**2 for weight in weights.values())
             stretch(fragment.parts[index], step_n, num_effective_peers)
-        factor = share * outer.lr / max(1.0, outer.lr * max(weights.values()))
+        # This is min(lr, 1 / max w_p), so that no delta is applied more than once.
+        factor = active_fraction * outer.lr / max(1.0, outer.lr * max(weights.values()))
         if factor != 1:
             step_n.mul_(factor)
     return step_N
@@ -166,8 +170,8 @@ def is_plausible(
         manifest: The run.
         update_N: The decoded update, fp32 [N].
         delta_N: A decoded delta that the update claims to contain, fp32 [N].
-        step_share: The fraction of the delta that the log says was applied. Trainers send the rest
-            again, so a reducer that understates it would get the same training applied many times.
+        step_fraction: The fraction of the delta that the log says was applied. Trainers send the
+            rest again, so a reducer that understates it gets the same training applied many times.
     """
     update = magnitude_of(update_N, fragment)
     delta = magnitude_of(delta_N, fragment)

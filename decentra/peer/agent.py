@@ -351,7 +351,9 @@ class Agent:
                 self.ports.events.emit("renamed", reason=reason)
 
     def _on_plan(self, plan: Plan) -> None:
-        if any(self.hello.peer in (task.reducer, task.witness) for task in plan.assignments):
+        reducers = {assignment.reducer for assignment in plan.assignments}
+        witnesses = {assignment.witness for assignment in plan.assignments}
+        if self.hello.peer in reducers | witnesses:
             self._is_in_plan.set()
         else:
             self._is_in_plan.clear()

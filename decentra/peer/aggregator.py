@@ -92,9 +92,8 @@ class Aggregator:
     def _awaited_trainers(self) -> AwaitedTrainers:
         """Returns the fragments that need an update from this peer, and whose deltas to expect."""
         plan = self._view.plan
-        assigned = [task.fragment for task in plan.assignments if task.reducer == self._view.me]
         awaited = {}
-        for fragment in workable(self._replica, assigned):
+        for fragment in workable(self._replica, self._view.fragments_to_reduce()):
             if not self._is_reported(fragment):
                 awaited[fragment] = self._view.trainers(fragment, among=plan.current_trainers)
         return awaited

@@ -26,7 +26,7 @@ from decentra.peer.replica import Replica
 from decentra.peer.session import ServiceSession
 from decentra.peer.tasks import Signal, loop_time, report_failure
 from decentra.peer.trainer_sync import TrainerSync
-from decentra.protocol.messages import Stamp
+from decentra.protocol.messages import Assignment, Stamp
 
 
 class DeltaSender:
@@ -96,12 +96,16 @@ class DeltaSender:
             await self._encode_batch()
         self.schedule.pace_trainer()
         if self._session.is_open:
-            backlog = self._replica.backlog
-            settled = [
-                task for task in view.plan.assignments if not backlog.is_unsettled(task.fragment)
-            ]
-            self.pusher.push(settled, self._trainer_sync.trackers, now)
+            self.pusher.push(self._settled_assignments(), self._trainer_sync.trackers, now)
         return False
+
+    def _settled_assignments(self) -> list[Assignment]:
+        """Leaves out the fragments whose weights may come from entries that the host has lost."""
+        settled = []
+        for assignment in self._session.view.plan.assignments:
+            if not self._replica.backlog.is_unsettled(assignment.fragment):
+                settled.append(assignment)
+        return settled
 
     def _on_trainer_steps(self) -> None:
         if self._trainer_sync.trainer.is_done or self.schedule.is_due(loop_time()):

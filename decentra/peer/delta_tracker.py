@@ -99,7 +99,7 @@ class DeltaTracker:
         counted_tokens: The trainer's tokens that are in merged deltas, or came before it had the
             fragment.
         num_steps: The trainer's steps whose progress is merged.
-        is_complete: The newest roundd delta left nothing out.
+        is_complete: The newest merged delta left nothing out.
         keep_weights: Stores the weights after the trainer's last step, and returns their reader.
     """
 

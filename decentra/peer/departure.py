@@ -44,19 +44,19 @@ class Departure:
     async def wait(self) -> str:
         """Returns the reason for leaving, once it is time."""
         await self.sender.is_done.wait()
-        previous = (0.0, 0)
+        previous_situation = (0.0, 0)
         unchanged_since = 0.0
         announced = ""
         while True:
             unfinished = self._unfinished_trainers()
-            retry_for_s = self._patience_s(unfinished)
-            situation = (retry_for_s, self.replica.position)
-            if situation != previous:
-                previous = situation
+            patience_s = self._patience_s(unfinished)
+            situation = (patience_s, self.replica.position)
+            if situation != previous_situation:
+                previous_situation = situation
                 unchanged_since = loop_time()
                 if self.sender.has_sent_all:
                     self.heartbeats.send()
-            if loop_time() >= unchanged_since + retry_for_s:
+            if loop_time() >= unchanged_since + patience_s:
                 return self._reason()
 
             awaited = ", ".join(sorted(peer.name for peer in unfinished if peer.is_live))
@@ -80,15 +80,23 @@ class Departure:
         is_connected = self.session.is_open
         if not self.sender.has_sent_all:
             wants_to_leave = self.trainer.is_finished and not self.trainer.waits_for_others
-            return ABSENT_HOST_S if wants_to_leave and not is_connected else math.inf
+            if wants_to_leave and not is_connected:
+                return ABSENT_HOST_S
+            return math.inf
 
         is_last = is_connected and not any(peer.is_live for peer in unfinished)
         host_has_weights = self.session.view.host_has(self.replica.log.fragment_states.values())
         if not self.trainer.waits_for_others:
-            return self.lease_s if is_last and not host_has_weights else 0.0
-        if not (is_last and self.replica.is_up_to_date and host_has_weights):
+            if is_last and not host_has_weights:
+                return self.lease_s  # no other trainer could give them to the host
+            return 0.0
+
+        has_final_weights = is_last and self.replica.is_up_to_date and host_has_weights
+        if not has_final_weights:
             return STALLED_S
-        return self.lease_s if unfinished else POLL_S  # an absent trainer may come back
+        if unfinished:
+            return self.lease_s  # they are absent, and may come back
+        return POLL_S
 
     def _reason(self) -> str:
         if not self.sender.has_sent_all:

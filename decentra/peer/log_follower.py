@@ -29,7 +29,7 @@ class LogFollower:
         me: This peer's id.
         chain: The number and the hash of that entry.
         fragment_states: The state of each fragment.
-        own_deltas: This peer's newest roundd delta of each fragment.
+        own_deltas: This peer's newest merged delta of each fragment.
     """
 
     me: PeerId

@@ -40,7 +40,7 @@ class DeltaInbox:
         # Each peer's newest delta in the entries that came on the current stream.
         self._merged: dict[PeerId, log.CommittedDelta] = {}
         self._num_refusals = Counter[PeerId]()  # since the fragment last moved
-        # The trainers that the newest round waited for. The turn may change before its entry.
+        # The trainers that the newest merge waited for. The turn may change before its entry.
         self._awaited: Collection[PeerId] = ()
 
     def add(self, sender: PeerId, delta: ReceivedDelta) -> None:

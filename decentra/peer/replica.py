@@ -178,24 +178,33 @@ class Replica:
         if self._trainer_sync is not None:
             view = self._session.view
             await self._trainer_sync.follow_placement(view.peer(view.me).experts)
+        self._queue_missing_fragments()
+
+        ready = self.fetcher.collect()
+        try:
+            if ready:
+                await self._apply(ready)
+            await self._start_training_if_complete()
+            has_news = bool(ready) or self._disk.has_unwritten_entries
+            if has_news and self._disk.is_save_due(self._files()):
+                await self._save()
+        finally:
+            # Weights may have moved before a disk error, and the next step would not say so.
+            if ready:
+                self.progressed.set()
+        return bool(ready)
+
+    def _queue_missing_fragments(self) -> None:
         for fragment in self.log.fragment_states:
             if fragment not in self.weights and not self.backlog.has(fragment):
                 self.backlog.skip_to_newest(fragment)
 
-        ready = self.fetcher.collect()
-        if ready:
-            await self._apply(ready)
+    async def _start_training_if_complete(self) -> None:
+        """Sets `has_weights` once all fragments are here, and then lets the trainer start."""
         if self.log.fragment_states and self._has_all_fragments():
             self.has_weights = True
         if self.has_weights and self._trainer_sync is not None:
             await self._trainer_sync.start_training()
-
-        has_news = bool(ready) or self._disk.has_unwritten_entries
-        if has_news and self._disk.is_save_due(self._files()):
-            await self._save()
-        if ready:
-            self.progressed.set()
-        return bool(ready)
 
     async def verify_all(self) -> None:
         """Compares the weights of all fragments with the log."""

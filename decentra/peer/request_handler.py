@@ -21,7 +21,7 @@ from decentra.storage.personalised import PersonalisedStore, verify_personalised
 
 
 class RequestHandler:
-    """Implements `Local`, which the exchange calls for each request.
+    """Implements `LocalPeer`, which the exchange calls for each request.
 
     Args:
         manifest: The run's rules.
@@ -84,24 +84,24 @@ class RequestHandler:
         self._reducer.receive(sender, header, packet, loop_time())
 
     async def wait_for_updates(
-        self, want: Subscribe, after: int
+        self, subscription: Subscribe, after: int
     ) -> tuple[int, Sequence[UpdatePacket]]:
         """Waits for the next updates for a subscriber, see `UpdateCache.wait_for_new`."""
-        return await self._cache.wait_for_new(want, after)
+        return await self._cache.wait_for_new(subscription, after)
 
     def store_updates(self, updates: Sequence[UpdatePacket]) -> None:
         """Keeps updates that arrived on a subscription."""
         self._cache.add(updates)
 
-    async def read_file(self, get: FetchRequest) -> Buffer | None:
+    async def read_file(self, request: FetchRequest) -> Buffer | None:
         """Returns the requested weights or file, or None if this peer does not have them."""
-        return await self._weights.read(get.fragment, get.digest)
+        return await self._weights.read(request.fragment, request.digest)
 
     async def accept_personalised(
         self,
         peer: PeerId,
         token: str,
-        version: bytes,
+        statement: bytes,
         packets: AsyncIterator[tuple[FragmentId, bytes]],
     ) -> None:
         """Stores a trainer's personalised weights at the host.
@@ -109,7 +109,7 @@ class RequestHandler:
         Args:
             peer: The sender.
             token: The id of the invite that the sender came with.
-            version: The signed description of the weights.
+            statement: The signed description of the weights.
             packets: The packets that it names, as they arrive.
 
         Raises:
@@ -118,10 +118,10 @@ class RequestHandler:
         sender = self._view.peer(peer)
         if self._personalised is None or sender.role is not Role.TRAINER:
             raise Refused("only trainers send personalised weights, and only to the host")
-        parts = verify_personalised(self._manifest, sender, version).offsets
+        offsets = verify_personalised(self._manifest, sender, statement).offsets
         compute = self._ports.compute
         try:
-            await self._personalised.receive(peer, token, version, parts, packets, compute)
+            await self._personalised.receive(peer, token, statement, offsets, packets, compute)
         except TimeoutError:
             raise Refused("the personalised weights did not arrive in time") from None
         except OSError as error:

@@ -63,7 +63,7 @@ class AveragingService(Protocol):
         """Opens a stream. Raises `Unreachable` or `Refused`."""
         ...
 
-    async def restore(self, lines: Sequence[bytes]) -> int:
+    async def restore(self, signed_entries: Sequence[bytes]) -> int:
         """Gives signed entries to a service with an older log, and returns its newest number."""
         ...
 

@@ -67,6 +67,16 @@ class RunView:
                 trainers.append(peer.peer)
         return trainers
 
+    def fragments_to_reduce(self) -> list[FragmentId]:
+        """Returns the fragments for which the plan names this peer as reducer."""
+        assignments = self.plan.assignments
+        return [assignment.fragment for assignment in assignments if assignment.reducer == self.me]
+
+    def fragments_to_witness(self) -> list[FragmentId]:
+        """Returns the fragments for which the plan names this peer as witness."""
+        assignments = self.plan.assignments
+        return [assignment.fragment for assignment in assignments if assignment.witness == self.me]
+
     def storage_peers(self) -> list[PeerId]:
         """Returns the present storage peers."""
         present = [peer for peer in self.peers.values() if peer.is_live]

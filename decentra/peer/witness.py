@@ -88,10 +88,8 @@ class Witness:
         return True
 
     def _unchecked_updates(self) -> dict[FragmentId, UpdatePacket]:
-        tasks = self._view.plan.assignments
-        assigned = [task.fragment for task in tasks if task.witness == self._view.me]
         unchecked = {}
-        for fragment in workable(self._replica, assigned):
+        for fragment in workable(self._replica, self._view.fragments_to_witness()):
             update = self._cache.newest(fragment, self._replica.weights[fragment].digest)
             if update is not None and not self._reports.has_sent(WitnessReport, update):
                 unchecked[fragment] = update

@@ -147,10 +147,10 @@ class Committer:
         defect = validation.find_defect(self.state, report)
         if defect is not None:
             return UpdateRejected(report.fragment, defect)
-        service = self.scheduler.plan.service_process
+        service_process = self.scheduler.plan.service_process
         stale = []
         for delta in report.included:
-            if not validation.delta_counts(self.state, service, report.fragment, delta):
+            if not validation.delta_counts(self.state, service_process, report.fragment, delta):
                 stale.append(delta)
         if stale:
             reason = "some of its deltas do not count any more"

@@ -66,7 +66,7 @@ class Coordinator:
         manifest: The run's rules.
         now: The time.
         host: The storage peer beside the service, if there is one.
-        service: The id of this process of the service, see `Plan`.
+        service_process: The id of this process of the service, see `Plan`.
         secret: See `assignment.Workers`.
         load_row: Reads the row of a peer from the table beside the log.
     """
@@ -77,14 +77,14 @@ class Coordinator:
         now: float,
         *,
         host: PeerId = NO_PEER,
-        service: str = "",
+        service_process: str = "",
         secret: str = "",
         load_row: RowLoader = no_rows,
     ) -> None:
         self.state = RunState(manifest, Roster(load_row))
         self.membership = Membership(self.state, host)
         self.placer = ExpertPlacer(self.membership)
-        self.scheduler = Scheduler(self.membership, Plan(service), secret)
+        self.scheduler = Scheduler(self.membership, Plan(service_process), secret)
         self.committer = Committer(self.state, self.scheduler)
         self.recovery = Recovery(self.membership)
         self.ending = Ending(self.membership, committed_at=now)

@@ -125,7 +125,7 @@ class Update:
         tokens: Its tokens: one count for each expert of the fragment, or one in all.
         num_credited_tokens: What it adds to a run without a dense module, see `num_tokens`.
         reducer: The peer that made it.
-        step_share: Below 1 if the update was shortened. It has this fraction of each delta, and
+        step_fraction: Below 1 if the update was shortened. It has this fraction of each delta, and
             the trainers send the rest later.
         limit: The limit on the fragment's next update, see `limits`.
     """

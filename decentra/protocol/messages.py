@@ -157,7 +157,7 @@ class UpdateReport:
         error: If it is not empty, the peer could not do its work, and says why.
         took_s: The time that it took to make the update and sync it to disk.
         magnitude: The length of the update.
-        step_share: See `log.Update`.
+        step_fraction: See `log.Update`.
     """
 
     TAG: ClassVar[str] = "update-report"
@@ -361,7 +361,7 @@ class SwarmView:
     Attributes:
         peers: All peers, or those that have changed.
         gone: Peers that left long ago, and that views leave out from now on.
-        is_change: The view adds to the previous ones. Otherwise it replaces them.
+        is_incremental: The view adds to the previous ones. Otherwise it replaces them.
         is_stopping: The run is ending or over.
         is_over: The log has its last entry.
         reason: Why the run ends.

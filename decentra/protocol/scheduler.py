@@ -236,7 +236,9 @@ class Scheduler:
     def largest_assignments(self) -> list[Assignment]:
         """Returns each reducer's assignment with the largest updates. Its speed is taken there."""
         states = self.membership.state.fragment_states
-        by_size = sorted(self.plan.assignments, key=lambda task: states[task.fragment].num_bytes)
+        by_size = sorted(
+            self.plan.assignments, key=lambda assignment: states[assignment.fragment].num_bytes
+        )
         return list({assignment.reducer: assignment for assignment in by_size}.values())
 
     def on_delay(

@@ -42,7 +42,7 @@ def find_defect(state: RunState, report: UpdateReport) -> str | None:
         return f"expected the tokens of {num_expected} parts, got {len(report.tokens)}"
 
     if not 0 <= report.step_fraction <= 1:
-        return f"expected a share of the step from 0 to 1, got {report.step_fraction}"
+        return f"expected a fraction of the step from 0 to 1, got {report.step_fraction}"
 
     limit = limits.limit_of(state.manifest, state.fragment_states[report.fragment])
     excess = report.magnitude.ratio_to(limit)
@@ -54,12 +54,14 @@ def find_defect(state: RunState, report: UpdateReport) -> str | None:
     return None
 
 
-def delta_counts(state: RunState, service: str, fragment: FragmentId, delta: IncludedDelta) -> bool:
+def delta_counts(
+    state: RunState, service_process: str, fragment: FragmentId, delta: IncludedDelta
+) -> bool:
     """Returns whether a delta may be merged.
 
     Args:
         state: The state of the run.
-        service: This process of the service, see `Plan`.
+        service_process: This process of the service, see `Plan`.
         fragment: The fragment that the delta changes.
         delta: The delta, as the reducer reports it.
     """
@@ -67,7 +69,7 @@ def delta_counts(state: RunState, service: str, fragment: FragmentId, delta: Inc
         may_train(state, fragment, delta)
         and has_plausible_serial(state, delta)
         and is_from_newest_process(state, delta)
-        and is_for_this_service(service, delta)
+        and is_for_this_service(service_process, delta)
         and is_open(state, fragment, delta)
     )
 
@@ -99,12 +101,12 @@ def is_from_newest_process(state: RunState, delta: IncludedDelta) -> bool:
     return delta.stamp.process == state.roster.peers[delta.peer].newest_process
 
 
-def is_for_this_service(service: str, delta: IncludedDelta) -> bool:
+def is_for_this_service(service_process: str, delta: IncludedDelta) -> bool:
     """Returns whether the delta was offered since the service last started.
 
     A host that was restored from an older copy may have lost the entry that made the delta void.
     """
-    return delta.stamp.service_process == service
+    return delta.stamp.service_process == service_process
 
 
 def is_open(state: RunState, fragment: FragmentId, delta: IncludedDelta) -> bool:

@@ -78,12 +78,12 @@ async def retry(request: Callable[[], Awaitable[T]], retry_for_s: float, events:
 
     Args:
         request: Makes one attempt.
-        patience_s: The time after which the last error is raised.
+        retry_for_s: The time after which the last error is raised.
         events: Gets an event for each failed attempt.
 
     Raises:
         Unreachable: The host still does not answer.
-        AlreadyHere: The host still takes an earlier process of this peer for a running one.
+        DuplicateProcess: The host still takes an earlier process of this peer for a running one.
     """
     deadline = time.monotonic() + retry_for_s
     pauses_s = backoff(MIN_RETRY_PAUSE_S, MAX_RETRY_PAUSE_S)
@@ -112,7 +112,7 @@ class RunAccess:
         trust: Verifies the signatures of the run.
         client: Calls the averaging service with the peer's credentials.
         process: A random id that differs each time the peer starts.
-        was_peer: An earlier process of this peer was admitted before.
+        is_returning: An earlier process of this peer was admitted before.
     """
 
     invite: Invite
@@ -143,7 +143,7 @@ async def open_access(
         config: The peer's settings.
         root: Its state directory.
         events: Gets an event for each failed attempt.
-        patience_s: How long to retry.
+        retry_for_s: How long to retry.
 
     Raises:
         Refused: The service does not admit this peer. Only `DuplicateProcess` is retried.

@@ -163,7 +163,7 @@ class InitialWeights:
         shapes: The shape of each tensor in the log, by name.
         modules: The module of each of these tensors.
         vector: Returns the values of a fragment, fp32 [N].
-        frozen_values: A few values of the base model, by which peers check that they have it.
+        frozen_samples: A few values of the base model, by which peers check that they have it.
         others: Tensors that are not trained, and that peers get from the host.
     """
 

@@ -39,7 +39,7 @@ async def fetch_model(
 
     Args:
         invite: Leads to the run.
-        patience_s: How long to retry while the host does not answer.
+        retry_for_s: How long to retry while the host does not answer.
         with_weights: Also fetch the frozen weights that the host has.
 
     Returns:
@@ -71,7 +71,7 @@ async def fetch_for_trainer(invite: Invite, socket_fd: int, retry_for_s: float) 
     Args:
         invite: Leads to the run.
         socket_fd: The file descriptor of the sidecar's channel to the trainer.
-        patience_s: How long to retry while the host does not answer.
+        retry_for_s: How long to retry while the host does not answer.
     """
     await fetch_model(invite, retry_for_s)
     manifest = cached_manifest(invite.run_id)

@@ -25,7 +25,7 @@ def check_size(manifest: Manifest, config: Any) -> None:
 
     Args:
         manifest: A run that pretrains or fine-tunes.
-        config: From `config_of`, which has built it once under resource limits.
+        config: From `load_model_config`, which has built it once under resource limits.
 
     Raises:
         IntegrityError: A count differs in a way that makes the memory forecast wrong.

@@ -25,7 +25,7 @@ class PendingChange:
         update: The update that leads there. If it is None, the complete weights are fetched.
         largest_share: The largest share that one peer has of the update's tokens.
         is_stored: The update is on this peer's disk, and after a power cut perhaps nowhere else.
-        names_me: The log says that the update contains a delta of this peer.
+        includes_own_delta: The log says that the update contains a delta of this peer.
     """
 
     fragment_state: log.FragmentState

@@ -75,7 +75,7 @@ def test_tables_do_not_interpret_markup(capsys: pytest.CaptureFixture[str]) -> N
     assert "letters [a] [/x]" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("kind", ["", "AlreadyHere", "RejectedPayload"])
+@pytest.mark.parametrize("kind", ["", "DuplicateProcess", "RejectedPayload"])
 def test_an_error_of_the_host_has_no_escapes(kind: str) -> None:
     metadata = [(ERROR_KEY, kind), (REASON_KEY, WRITES_CLIPBOARD)]
     error = error_of(grpc.StatusCode.ABORTED, WRITES_CLIPBOARD, metadata, "host:1")

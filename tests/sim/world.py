@@ -191,7 +191,7 @@ class World:
         return [e.fields for e in self.events if e.source == source and e.name == name]
 
     def recorder(self, source: str) -> EventRecorder:
-        """Returns an `Events` that writes to `events`."""
+        """Returns an `EventSink` that writes to `events`."""
         return EventRecorder(self.events, source)
 
     # ------------------------------------------------------------ the network

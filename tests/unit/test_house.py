@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import os
 import re
 import shutil
@@ -15,6 +16,8 @@ import yaml
 
 from decentra.errors import ExitCode
 from tests.unit.cli_lines import commands_in_markdown, find_problem, read, root_command
+
+Definition = ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef
 
 ROOT = Path(__file__).parents[2]
 ARCHITECTURE = ROOT / "decentra/ARCHITECTURE.md"
@@ -136,6 +139,29 @@ def test_no_two_classes_have_the_same_name() -> None:
     for path in (ROOT / "decentra").rglob("*.py"):
         names.update(re.findall(r"^class ([A-Z]\w*)", read(path), re.MULTILINE))
     assert [name for name, count in names.items() if count > 1] == []
+
+
+def unknown_names_in_docstring(definition: Definition) -> set[str]:
+    """Returns the arguments and attributes that a docstring describes and its code lacks."""
+    docstring = ast.get_docstring(definition) or ""
+    names = set()
+    for section in re.findall(r"(?:Args|Attributes):\n((?:    .*\n?)+)", docstring):
+        names.update(re.findall(r"^    \**(\w+):", section, re.MULTILINE))
+    if not names:
+        return names
+    for node in ast.walk(definition):
+        for field in ("arg", "attr", "id", "name"):
+            names.discard(getattr(node, field, None))
+    return names
+
+
+def test_docstrings_describe_only_arguments_and_attributes_that_exist() -> None:
+    unknown = []
+    for path in (ROOT / "decentra").rglob("*.py"):
+        for node in ast.walk(ast.parse(read(path))):
+            if isinstance(node, Definition):
+                unknown += [(path.name, name) for name in unknown_names_in_docstring(node)]
+    assert unknown == []
 
 
 # ---------------------------------------------------------------- make and continuous integration

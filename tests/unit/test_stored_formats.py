@@ -1,7 +1,7 @@
 """A log, a manifest and packets as an earlier commit wrote them.
 
 Tags and the names of fields are the format on disk and on the wire, so a rename changes it. After a
-change on purpose, raise `PROTOCOL_VERSION` and the journal's format, and write the files anew:
+change on purpose, raise `PROTOCOL_VERSION` and the log store's format, and write the files anew:
 
     python -m tests.unit.test_stored_formats
 """
@@ -33,16 +33,16 @@ STORED_CODECS = ("int8", "int4", "int2", "topk256")
 
 MANIFEST = Manifest(name="stored", genesis={DENSE: Digest("0" * 64)})
 LIMIT = Magnitude(0.01, 0.02)
-MOVE = log.Update(DENSE, Digest("u1"), 5, Digest("w1"), (0,), (9,), reducer=ANNA, limit=LIMIT)
-STANDING = log.FragmentState(DENSE, Digest("w0"), entry=5, num_updates=1, tokens=(9,), limit=LIMIT)
+UPDATE = log.Update(DENSE, Digest("u1"), 5, Digest("w1"), (0,), (9,), reducer=ANNA, limit=LIMIT)
+STATE = log.FragmentState(DENSE, Digest("w0"), entry=5, num_updates=1, tokens=(9,), limit=LIMIT)
 ENTRIES: list[log.Entry] = [
     log.Started(MANIFEST.run_id(), ((DENSE, Digest("w0")),)),
     log.Admitted(ANNA, Role.TRAINER, "anna", "invite"),
     log.Placed(ANNA, (0, 1)),
-    log.Commit((log.CommittedDelta(ANNA, "process", 1, 9),), (MOVE,)),
+    log.Commit((log.CommittedDelta(ANNA, "process", 1, 9),), (UPDATE,)),
     log.Rollback(((DENSE, Digest("w0")),), "back"),
     log.Revocation(ANNA, "it lied"),
-    log.Checkpoint(MANIFEST.run_id(), (STANDING,), 1, shares=(Share(ANNA, "anna", (0, 1)),)),
+    log.Checkpoint(MANIFEST.run_id(), (STATE,), 1, shares=(Share(ANNA, "anna", (0, 1)),)),
     log.Stopping("enough"),
     log.Ended("enough"),
 ]

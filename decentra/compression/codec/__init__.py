@@ -11,8 +11,7 @@ its next packet (error feedback). Every codec has:
   `RejectedPayload`. The caller has checked the length of `data`. A dense codec returns the values
   of all spans in a row. A sparse codec returns `SparseValues`.
 
-To add a codec, write such a class, and add it to `Codec` and `_ALL_CODECS` here and its name to the
-manifest's choices in `decentra.config`.
+.github/CONTRIBUTING.md lists the steps that add a codec.
 
 Shapes: N elements of a fragment, n of a section.
 """

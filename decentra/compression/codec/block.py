@@ -187,9 +187,8 @@ class QuantizedValues:
 
     def add_to(self, total_n: Tensor, weight: float) -> None:
         """Adds `weight` times the values to `total_n`, fp32 [n]."""
-        buffer_n = np.empty(
-            min(PIECE_ELEMENTS, self.num_elements), np.float32
-        )  # shared by all pieces
+        # All pieces share this buffer.
+        buffer_n = np.empty(min(PIECE_ELEMENTS, self.num_elements), np.float32)
         for start in range(0, self.num_elements, PIECE_ELEMENTS):
             piece_n = total_n.numpy()[start : start + PIECE_ELEMENTS]
             levels_n = buffer_n[: len(piece_n)]

@@ -39,7 +39,7 @@ class SkeletonValues:
 
     Attributes:
         vector: Returns the values of a fragment, fp32 [N].
-        frozen_values: As in `InitialWeights`.
+        frozen_samples: As in `InitialWeights`.
         read_other: Returns a tensor that is not trained, by its name in `state_dict`.
     """
 

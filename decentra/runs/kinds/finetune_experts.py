@@ -82,7 +82,7 @@ class Sharing:
     Attributes:
         num_peers: The number of shares.
         num_experts: The number of experts of each peer, if shares are to overlap.
-        trains_shared: All peers also train an adapter on attention. Without adapters, they train
+        trains_dense: All peers also train an adapter on attention. Without adapters, they train
             the routers and all other dense parameters.
     """
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import random
 from collections.abc import Sequence
@@ -19,6 +20,7 @@ from decentra.runtime.event_loop import run_optional_task
 from decentra.runtime.system import backoff
 from tests.sim.clock import run
 from tests.sim.network import SimStream
+from tests.sim.small_run import ANNA, BEN
 from tests.sim.world import World
 
 RESETTING = PeerId("resets")
@@ -48,6 +50,29 @@ def test_a_reset_of_a_new_stream_makes_a_fetch_try_the_next_source() -> None:
         with pytest.raises(Unreachable, match="broke off"):
             await agent.exchange.fetch(request, 4, [RESETTING])
         assert await agent.exchange.fetch(request, 4, [RESETTING, ANSWERING]) == b"file"
+
+    run(scenario())
+
+
+def test_new_weights_wake_the_other_tasks_even_if_the_state_cannot_be_saved() -> None:
+    def raise_disk_full(_name: str, _data: bytes) -> None:
+        raise OSError(errno.ENOSPC, "no space left")
+
+    async def scenario() -> None:
+        world = World()
+        world.start_host()
+        world.start(ANNA)
+        ben = world.start(BEN, Role.STORAGE)
+        await world.until_rounds(1)
+        ben.disk.replace = raise_disk_full
+        await world.until(lambda: world.events_of(BEN, "operation-failed"))
+
+        replica = world.agent(BEN).replica
+        progressed = replica.progressed.next()
+        digests = replica.weights.digests()
+        await world.until(lambda: replica.weights.digests() != digests)
+        await asyncio.sleep(0.5)
+        assert progressed.is_set()
 
     run(scenario())
 

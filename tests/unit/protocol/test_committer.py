@@ -146,7 +146,7 @@ def test_a_delta_counts_only_between_the_newest_processes_of_its_trainer_and_the
     process: str, service: str, counts: bool
 ) -> None:
     """This also holds after the trainer's stream has ended, as when its laptop sleeps."""
-    coordinator, _ = started(manifest(), BEN, service="now")
+    coordinator, _ = started(manifest(), BEN, service_process="now")
     for annas_process in ("p", "new"):
         greet(coordinator, ANNA, process=annas_process, may_reduce=False)
         coordinator.detach(ANNA, annas_process, 0.0)

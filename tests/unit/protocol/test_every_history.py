@@ -175,7 +175,7 @@ class Services:
         self.restart_trainer = cache(self._restart_trainer)
         self.restore = cache(self._restore)
 
-        coordinator = Coordinator(MANIFEST, 0.0, host=HOST, service="0")
+        coordinator = Coordinator(MANIFEST, 0.0, host=HOST, service_process="0")
         effects = coordinator.start() + connect_all(coordinator, (0, 0))
         self.first = Service(LogPosition(entries_in(effects), heads_of(coordinator)))
         self._pickled = {self.first: pickle.dumps(coordinator)}
@@ -213,7 +213,7 @@ class Services:
 
     def _restore(self, service: Service, position: LogPosition) -> Service:
         process = service.process + 1
-        coordinator = Coordinator(MANIFEST, 0.0, host=HOST, service=str(process))
+        coordinator = Coordinator(MANIFEST, 0.0, host=HOST, service_process=str(process))
         coordinator.resume(enumerate(position.entries, 1), 0.0)
         assert not connect_all(coordinator, service.trainer_processes)
         return self._keep(service._replace(position=position, process=process), coordinator)
