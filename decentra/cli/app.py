@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from decentra import __version__
-from decentra.cli.help import CommandGroup, RootCommandGroup
+from decentra.cli.help import INTRODUCTION, CommandGroup, RootCommandGroup
 from decentra.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ app = typer.Typer(
     add_completion=True,
     pretty_exceptions_enable=False,
     rich_markup_mode=None,
-    help="Train one mixture-of-experts model together, over ordinary internet links.",
+    help=INTRODUCTION,
 )
 model_app = typer.Typer(
     cls=CommandGroup,

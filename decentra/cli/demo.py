@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from decentra.cli.app import JsonOpt, app, configure_logging, disable_progress_bars
-from decentra.cli.output import print_json, print_note, print_table
-from decentra.errors import ExitCode, without_escapes
+from decentra.cli.output import print_json, print_table
+from decentra.errors import ExitCode
+from decentra.runtime import activity
 
 if TYPE_CHECKING:
     from decentra.tools.demo import DemoResult
@@ -40,52 +41,77 @@ def demo(
     ] = Path("demo-out"),
     as_json: JsonOpt = False,
 ) -> None:
-    """Run a real swarm on this machine, and try the model that it trains.
+    """Run a real swarm on this machine, and show what its model has learnt.
 
     One of the peers is killed on the way, and comes back.
     """
-    configure_logging()
-    from decentra.runtime.event_loop import run_main
-    from decentra.tools.demo import Demo
-    from decentra.tools.inference import generate_text
+    with activity.announce(activity.LOADING_LIBRARIES):
+        configure_logging()
+        disable_progress_bars()
+        from decentra.runtime.event_loop import run_main
+        from decentra.tools.demo import Demo
+        from decentra.tools.demo_display import open_display
 
-    disable_progress_bars()
-    swarm = Demo(root.resolve(), num_peers=num_peers, num_rounds=num_rounds, report=print_note)
-    result = run_main(lambda stop: swarm.run(source, settings or (), stop))
-    sample = generate_text(
-        root / "model",
-        "def ",
-        num_tokens=240,
-        temperature=0.7,
-        top_k=20,
-        seed=0,
-    )
+    with open_display() as display:
+        swarm = Demo(root.resolve(), num_peers=num_peers, num_rounds=num_rounds, display=display)
+        result = run_main(lambda stop: swarm.run(source, settings or (), stop))
     if as_json:
-        print_json({**asdict(result), "sample": sample})
+        print_json(asdict(result))
     else:
-        _print_result(result, sample)
+        _print_result(result)
     if not result.ok:
         raise typer.Exit(int(ExitCode.FAILED))
 
 
-def _print_result(result: DemoResult, sample: str) -> None:
+def _print_result(result: DemoResult) -> None:
+    print("\nThe shared model's loss on held-out text, in nats per token (lower is better):")
+    _print_columns(("text", "before", "after"), _loss_rows(result))
+    print("\nWho trained which experts:")
+    _print_columns(("peer", "text", "experts"), _peer_rows(result))
+    print()
+    print_table(_summary(result))
+    print("\nTo fine-tune a real model with other people, run this where they can reach you:")
+    print("  decentra init tuned --model HuggingFaceTB/SmolLM2-135M-Instruct")
+    print("  decentra host tuned --address YOUR_PUBLIC_NAME")
+    print("Then send them the invite that it prints.")
+
+
+def _loss_rows(result: DemoResult) -> list[tuple[str, ...]]:
+    rows: list[tuple[str, ...]] = []
+    for domain, loss in result.loss_per_domain.items():
+        rows.append((domain, f"{result.initial_loss_per_domain[domain]:.2f}", f"{loss:.2f}"))
+    rows.append(("mean", f"{result.loss_start:.2f}", f"{result.loss_end:.2f}"))
+    return rows
+
+
+def _peer_rows(result: DemoResult) -> list[tuple[str, ...]]:
+    from decentra.ids import format_experts
+
+    return [
+        (name, domain, format_experts(result.experts_of.get(name, ())))
+        for name, domain in result.domain_of.items()
+    ]
+
+
+def _summary(result: DemoResult) -> dict[str, str]:
     from decentra.monitoring.terminal import format_bytes
 
-    loss = f"{result.loss_end:.3f} at the end (shared model, mean over the domains)"
-    if result.loss_start is not None:
-        loss = f"{result.loss_start:.3f} at the start, {loss}"
     first_round_s = result.seconds_to_first_round
-    print_table(
-        {
-            "held-out loss": loss,
-            "rounds": f"{result.num_rounds}, at least {result.min_expert_rounds} of each expert",
-            "time": f"{first_round_s} s to the first round, {result.seconds} s in total",
-            "weights": "the same at every peer" if result.weights_equal else "NOT the same",
-            "sent per peer": format_bytes(result.sent_bytes_per_peer),
-            "model": f"{result.dir}/model",
-        }
-    )
-    print(f"\nThe model writes:\n{without_escapes(sample)}\n")
-    print("To train with other people, run this on a machine that they can reach:")
-    print("  decentra init my-run && decentra host my-run --address YOUR_PUBLIC_NAME")
-    print("Then send them the invite that it prints.")
+    return {
+        "rounds": f"{result.num_rounds}, at least {result.min_expert_rounds} of each expert",
+        "time": f"{first_round_s} s to the first round, {result.seconds} s in total",
+        "peers": f"{result.peers_killed} killed, {result.peers_rejoined} came back",
+        "weights": "the same at every peer" if result.weights_equal else "NOT the same",
+        "sent per peer": format_bytes(result.sent_bytes_per_peer),
+        "model": f"{result.dir}/model",
+    }
+
+
+def _print_columns(header: tuple[str, ...], rows: list[tuple[str, ...]]) -> None:
+    from rich.console import Console
+    from rich.table import Table
+
+    table = Table(*header, box=None, pad_edge=False, header_style="dim")
+    for row in rows:
+        table.add_row(*row)
+    Console(markup=False).print(table)

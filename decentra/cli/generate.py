@@ -9,9 +9,11 @@ import typer
 from decentra.cli.app import CheckpointArg, JsonOpt, app
 from decentra.cli.output import print_json, print_note
 from decentra.errors import ConfigError, without_escapes
+from decentra.runtime import activity
 
 
 @app.command()
+@activity.announce("loading the model")
 def generate(
     checkpoint: CheckpointArg,
     prompt: Annotated[str, typer.Argument(help="text to continue")] = "The ",
@@ -36,7 +38,8 @@ def generate(
     """
     if not prompt:
         raise ConfigError("the prompt is empty; give at least one character")
-    from decentra.tools.inference import generate_text
+    with activity.step(activity.LOADING_LIBRARIES):
+        from decentra.tools.inference import generate_text
 
     text = generate_text(
         checkpoint,

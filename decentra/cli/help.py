@@ -6,6 +6,18 @@ from typing import Any
 
 from typer.core import TyperGroup
 
+# Click does not rewrap a paragraph that begins with "\b".
+INTRODUCTION = """Fine-tune a language model together, each on their own machine and data.
+
+\b
+  decentra init tuned --model HuggingFaceTB/SmolLM2-135M-Instruct
+  decentra host tuned --address YOUR_PUBLIC_NAME
+  decentra join INVITE --data my-chats.jsonl
+  decentra pull INVITE my-model
+
+If the model is a mixture of experts, each peer trains only some of them.
+Without --model, the peers train a new model from scratch.
+"""
 GROUPS = {
     "Start here": {
         "init": "create a run",
@@ -13,7 +25,7 @@ GROUPS = {
         "join": "train with this machine",
         "status": "show peers, losses, and what the run waits for",
         "pull": "download the model",
-        "generate": "continue a text with it",
+        "generate": "ask it a question, or continue a text",
     },
     "Peers": {
         "show": "describe a run, and what it reveals of your data",

@@ -34,6 +34,14 @@ def host(
         int,
         typer.Option(min=0, max=MAX_PORT, help="port of the averaging service; 0: any"),
     ] = SERVICE_PORT,
+    page_port: Annotated[
+        int | None,
+        typer.Option(
+            min=0,
+            max=MAX_PORT,
+            help="port of the web page; 0: any; default: 7412, or any if that is in use",
+        ),
+    ] = None,
     listen: Annotated[
         str | None,
         typer.Option(help="IP address of this machine to listen on; default: all"),
@@ -50,14 +58,20 @@ def host(
 
     One process runs the bootstrap node, the averaging service, a storage peer and a web page.
     """
-    configure_logging(verbose, log_json)
     from decentra.config import RunKind
     from decentra.host.app import HostOptions, run_host
     from decentra.host.interfaces import local_address, wildcard_address
+    from decentra.monitoring.host_screen import HostScreen
     from decentra.monitoring.logs import LogEvents
     from decentra.runs.run_dir import RunDir
     from decentra.runtime.event_loop import run_main
     from decentra.transport.hostnames import normalise_host
+
+    screen = HostScreen(shell_command("decentra", "pull", run_dir, "my-model"))
+    if verbose or log_json:
+        configure_logging(verbose, log_json)
+    else:
+        screen.install()
 
     run = RunDir(run_dir)
     public_host = normalise_host(address or local_address())
@@ -67,6 +81,7 @@ def host(
         bootstrap_port=bootstrap_port,
         service_port=service_port,
         invite_uses=uses,
+        page_port=page_port,
     )
     has_custom_loops = run.manifest().kind is RunKind.CUSTOM
 
@@ -75,6 +90,7 @@ def host(
             _print_as_json(addresses)
         else:
             _print_as_text(addresses, run_dir, uses, has_custom_loops=has_custom_loops)
+            screen.keep_visible(_reminder(addresses, has_custom_loops=has_custom_loops))
 
     events = LogEvents(peer="host")
     reason = run_main(
@@ -96,6 +112,16 @@ def _print_as_json(addresses: HostAddresses) -> None:
     )
 
 
+def _reminder(addresses: HostAddresses, *, has_custom_loops: bool) -> str:
+    """Returns what stays on the screen: the invite and the address of the page."""
+    paragraphs = []
+    if addresses.invite is not None:
+        paragraphs.append(how_to_join(addresses.invite.encode(), has_custom_loops=has_custom_loops))
+    if addresses.page_url:
+        paragraphs.append(f"see the run in a browser: {addresses.page_url}")
+    return "\n\n".join(paragraphs)
+
+
 def _print_as_text(
     addresses: HostAddresses,
     run_dir: Path,
@@ -105,10 +131,7 @@ def _print_as_text(
 ) -> None:
     paragraphs = [f"bootstrap {addresses.bootstrap}\naveraging service {addresses.service}"]
     if addresses.page_url:
-        paragraphs.append(
-            f"see the run in a browser: {addresses.page_url}\n"
-            f"the same page with the invite, for you alone: {addresses.organiser_page_url}"
-        )
+        paragraphs.append(f"a page with the invite, for you alone: {addresses.organiser_page_url}")
     if addresses.invite is None:
         paragraphs.append("run.key is not here: make invites where it is, with 'decentra invite'")
     else:
@@ -119,6 +142,6 @@ def _print_as_text(
             f"For people that you hardly know, make one each: {invite_command}\n"
             f"Send this invite to the other peers ({show_command} prints it again):"
         )
-        paragraphs.append(how_to_join(addresses.invite.encode(), has_custom_loops=has_custom_loops))
+    paragraphs.append(_reminder(addresses, has_custom_loops=has_custom_loops))
     # One write, so that no log line comes in between.
     print("\n" + "\n\n".join(paragraphs) + "\n", flush=True)

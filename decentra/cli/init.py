@@ -18,6 +18,7 @@ from decentra.cli.app import (
 )
 from decentra.cli.output import print_json, print_note
 from decentra.errors import ConfigError
+from decentra.runtime import activity
 from decentra.runtime.system import shell_command
 
 if TYPE_CHECKING:
@@ -30,6 +31,7 @@ MAX_BATCH_SIZE = 8
 
 
 @app.command()
+@activity.announce("creating the run")
 def init(
     run_dir: RunDirArg,
     model: Annotated[
@@ -99,9 +101,10 @@ def init(
     as_json: JsonOpt = False,
 ) -> None:
     """Create a run: run.toml, run.key (keep it safe), manifest.json and the initial weights."""
-    from decentra.models.folder import continues_pretraining
-    from decentra.runs.kinds.finetune_experts import DEFAULT_NUM_PEERS, Sharing
-    from decentra.runs.kinds.pretrain import create_pretraining_run
+    with activity.step(activity.LOADING_LIBRARIES):
+        from decentra.models.folder import continues_pretraining
+        from decentra.runs.kinds.finetune_experts import DEFAULT_NUM_PEERS, Sharing
+        from decentra.runs.kinds.pretrain import create_pretraining_run
 
     defaults = [] if upload is None else [f'rounds.up="{upload}"']
     settings = settings or []

@@ -31,6 +31,7 @@ from decentra.cli.app import (
 from decentra.cli.output import print_json
 from decentra.cli.privacy import JOIN_NOTICE
 from decentra.errors import ConfigError, DecentraError
+from decentra.runtime import activity
 
 if TYPE_CHECKING:
     from decentra.auth.invite import Invite
@@ -210,7 +211,8 @@ def join(
         return
 
     began_at = time.monotonic()
-    parsed_invite = parse_invite_argument(invite)
+    with activity.announce(activity.LOADING_LIBRARIES):
+        parsed_invite = parse_invite_argument(invite)
     outcome = _train(invite, parsed_invite, options)
     model = None
     if outcome.swarm.result.get("is_over") and not outcome.signal_name:
@@ -333,26 +335,31 @@ def _options_of_this_command(invite: str) -> list[str]:
 
 def _train(invite: str, parsed_invite: Invite, options: _PeerOptions) -> TrainingOutcome:
     config = options.config
-    _print_data_files(config.data)
+    with activity.announce(activity.LOADING_LIBRARIES):
+        with activity.step("looking for the data"):
+            _print_data_files(config.data)
 
-    from decentra.ipc.sidecar import ABORT_TIMEOUT_S, DEFAULT_NAME, fork_sidecar
-    from decentra.runs.cache import cached_manifest
+        from decentra.ipc.sidecar import ABORT_TIMEOUT_S, DEFAULT_NAME, fork_sidecar
+        from decentra.runs.cache import cached_manifest
 
+    # No `announce` may be open here, because it has a thread.
     sidecar = fork_sidecar(
         invite,
         config.name or DEFAULT_NAME,
         main=lambda descriptors: _run_forked_sidecar(parsed_invite, options, descriptors),
     )
     try:
-        sidecar.wait_for_files()
-        manifest = cached_manifest(parsed_invite.run_id)
-        assert manifest is not None
-        _check_options(manifest, config)
+        with activity.announce("asking the host for the run's files"):
+            sidecar.wait_for_files()
+            manifest = cached_manifest(parsed_invite.run_id)
+            assert manifest is not None
+            _check_options(manifest, config)
         if config.data:
             _print(JOIN_NOTICE)
 
         # Only now, so that the sidecar does not carry the libraries of the training.
-        from decentra.recipes.runner import run_recipe
+        with activity.announce(activity.LOADING_LIBRARIES):
+            from decentra.recipes.runner import run_recipe
 
         restart_options = _options_of_this_command(invite)
         return run_recipe(
@@ -362,6 +369,7 @@ def _train(invite: str, parsed_invite: Invite, options: _PeerOptions) -> Trainin
         sidecar.close(ABORT_TIMEOUT_S)
 
 
+@activity.announce("saving the model")
 def _save_model(invite: Invite, root: Path, options: _PeerOptions) -> str | None:
     """Writes the finished run's model. Returns its folder, or None after printing why not."""
     from decentra.cli.pull import describe_model

@@ -18,12 +18,14 @@ from decentra.cli.app import (
     parse_invite_argument,
 )
 from decentra.cli.output import print_json
+from decentra.runtime import activity
 
 if TYPE_CHECKING:
     from decentra.auth.invite import Invite
 
 
 @app.command()
+@activity.announce("getting the model")
 def pull(
     source: Annotated[
         str,
@@ -68,9 +70,10 @@ def pull(
 ) -> None:
     """Download and verify the model, as a folder that transformers or PEFT can load."""
     configure_logging(verbose)
-    from decentra.protocol.removal import Removal
-    from decentra.runs import export
-    from decentra.runtime.event_loop import run_once
+    with activity.step(activity.LOADING_LIBRARIES):
+        from decentra.protocol.removal import Removal
+        from decentra.runs import export
+        from decentra.runtime.event_loop import run_once
 
     invite_or_folder = _parse_source(source)
     result = run_once(

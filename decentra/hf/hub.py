@@ -15,6 +15,7 @@ from decentra.config import is_pinned_hub_name
 from decentra.errors import ConfigError, DecentraError, IntegrityError
 from decentra.hf import gate
 from decentra.hf.files import CONFIG_FILE, INDEX_FILE, README_FILE, WEIGHTS_FILE
+from decentra.runtime import activity
 from decentra.storage.files import check_free_disk
 
 MAX_COMPANIONS = 64
@@ -150,6 +151,7 @@ def _download_if_listed(name: str, folder: Path, file_names: Collection[str]) ->
         _download(name, folder.name, [file_name])
 
 
+@activity.step("downloading from the Hugging Face Hub")
 def _download(
     name: str,
     revision: str | None,

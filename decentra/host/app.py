@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import os
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from importlib import import_module
@@ -17,9 +17,10 @@ from decentra.auth.keys import load_or_create_key
 from decentra.averaging.client import AveragingClient
 from decentra.config import PeerConfig
 from decentra.errors import DecentraError, PortTaken
+from decentra.host.presence import PresenceReporter
 from decentra.host.service import IDENTITY_KEY_FILE, RunningService, averaging_service
 from decentra.ids import RunId
-from decentra.protocol.messages import Role
+from decentra.protocol.messages import PeerView, Role
 from decentra.protocol.names import HOST_NAME
 from decentra.runs.peer_state import BLOBS_DIR
 from decentra.runs.run_dir import INVITE_FILE, RunDir, check_genesis
@@ -56,6 +57,7 @@ class HostOptions:
         bootstrap_port: The port of the bootstrap node. 0 takes any free one.
         service_port: The port of the averaging service. 0 takes any free one.
         invite_uses: How many peers may use the host's invite.
+        page_port: The port of the web page. 0 takes any free one, and None prefers the usual one.
     """
 
     public_host: str
@@ -63,6 +65,7 @@ class HostOptions:
     bootstrap_port: int
     service_port: int
     invite_uses: int
+    page_port: int | None = None
 
 
 @dataclass(frozen=True)
@@ -123,6 +126,8 @@ async def run_host(
         )
         addresses = await _open_to_peers(stack, running, agent, run, options)
         on_ready(addresses)
+        presence = PresenceReporter(events, running.service.host)
+        run_optional_task(stack, presence.run(lambda: _peers_of(running)), events)
 
         network: Any = agent.ports.network  # a storage peer always has a p2p node
         node = network.gossip.node
@@ -165,6 +170,10 @@ def current_invite(
     return invite
 
 
+def _peers_of(running: RunningService) -> Iterable[PeerView]:
+    return running.service.coordinator.state.roster.peers.values()
+
+
 async def _import_slow_modules(stop: StopRequest) -> None:
     """Imports in a thread, so that the averaging service keeps answering."""
     # Such a thread cannot be cancelled, so Ctrl-C ends the process. No peer runs here yet.
@@ -199,6 +208,7 @@ async def _open_to_peers(
         get_invite=lambda: (folder.read(INVITE_FILE) or b"").decode(),
         listen_host=options.listen_host,
         public_host=options.public_host,
+        port=options.page_port,
     )
     page_url, organiser_page_url = await stack.enter_async_context(pages)
     return HostAddresses(invite, bootstrap, service, page_url, organiser_page_url)

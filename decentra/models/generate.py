@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from decentra.models.evaluate import check_tokens
+from decentra.runtime import activity
 
 
 def max_positions(config: Any) -> int | None:
@@ -19,6 +20,7 @@ def max_positions(config: Any) -> int | None:
     return limit if isinstance(limit, int) and limit > 1 else None
 
 
+@activity.step("generating")
 def generate(
     model: Any,
     prompt_T: Tensor,

@@ -44,6 +44,8 @@ _INFO_EVENTS = frozenset(
         "p2p-crowded",
         "p2p-died",
         "p2p-restarted",
+        "peer-came",
+        "peer-left",
         "placed",
         "progress-not-saved",
         "reading-folder",

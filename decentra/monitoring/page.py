@@ -28,6 +28,7 @@ from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
 from decentra.averaging.service import Service
+from decentra.errors import PortTaken
 from decentra.monitoring.history import Curve, loss_curves
 from decentra.monitoring.metrics import format_metrics
 from decentra.monitoring.progress import SHARED_MODEL_LABEL, ProgressLog
@@ -90,6 +91,7 @@ async def serve_host_page(
     get_invite: Callable[[], str],
     listen_host: str,
     public_host: str,
+    port: int | None = None,
 ) -> AsyncIterator[tuple[str, str]]:
     """Serves the page of a hosted run. If it cannot listen, the run continues without a page.
 
@@ -100,9 +102,13 @@ async def serve_host_page(
         get_invite: Returns the invite for the organiser's page.
         listen_host: The IP address to listen on.
         public_host: The name or address to put in the URLs.
+        port: See `serve_page`.
 
     Yields:
         The URL to share and the organiser's URL. Both are empty if there is no page.
+
+    Raises:
+        PortTaken: The page cannot listen on the port that was asked for.
     """
 
     async def get_snapshot() -> RunSnapshot:
@@ -118,11 +124,17 @@ async def serve_host_page(
         public_host,
         organiser_secret=organiser_secret,
         get_invite=get_invite,
+        port=port,
     )
     async with AsyncExitStack() as stack:
         try:
             url = await stack.enter_async_context(server)
         except OSError as error:
+            if port:
+                raise PortTaken(
+                    f"the page cannot listen on port {port} ({error.strerror}); "
+                    "give another one with --page-port (0: any)"
+                ) from None
             service.events.emit("operation-failed", what="the web page", reason=str(error))
             url = ""
         yield url, url.replace(secret, organiser_secret)
@@ -138,6 +150,7 @@ async def serve_page(
     *,
     organiser_secret: str = "",
     get_invite: Callable[[], str] = lambda: "",
+    port: int | None = None,
 ) -> AsyncIterator[str]:
     """Serves a page until the context ends, and yields its URL.
 
@@ -149,12 +162,13 @@ async def serve_page(
         public_host: The name or address to put in the URL.
         organiser_secret: With this in place of `secret`, the page also shows the invite.
         get_invite: Returns that invite.
+        port: The port to listen on. 0 takes any free one, and None prefers `PORT`.
 
     Raises:
         OSError: The server cannot listen.
     """
     organiser_secret = organiser_secret or secret
-    public_socket = _bind_preferred_port(listen_host)
+    public_socket = _bind_preferred_port(listen_host) if port is None else bind(listen_host, port)
     loopback_socket = bind(LOOPBACK, 0)
     listener = Listener(
         [public_socket],

@@ -42,6 +42,7 @@ from decentra.runs.kinds.finetune_experts import ExpertsLoader
 from decentra.runs.run_dir import read_invite
 from decentra.runs.sft_arguments import check_arguments
 from decentra.runs.size_check import check_size, max_weights_bytes
+from decentra.runtime import activity
 
 MAX_ACTIVATIONS_FRACTION = 0.25  # activations that need more of the free memory are checkpointed
 ENDLESS_STEPS = 1_000_000_000  # the end of the run stops the trainer
@@ -72,6 +73,7 @@ class Run:
 
     # ------------------------------------------------------------ the model
 
+    @activity.step("loading the model")
     def model(
         self, bits: int | None = None, workload: Workload | None = None, **arguments: Any
     ) -> Any:
@@ -110,6 +112,7 @@ class Run:
         loader_type = _LOADERS[self.manifest.kind]
         return loader_type(self.manifest, self.folder, self._fetch_weights)
 
+    @activity.step("downloading the model")
     def _fetch_weights(self) -> None:
         """Fetches the model's frozen weights from the host or the Hub."""
         if missing_files(self.manifest, self.folder):
@@ -118,6 +121,7 @@ class Run:
 
     # ------------------------------------------------------------ the tokenizer
 
+    @activity.step("loading the tokenizer")
     def tokenizer(self) -> Any:
         """Returns the tokenizer with its chat template. For a model on the Hub it is the Hub's.
 

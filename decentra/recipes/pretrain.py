@@ -27,6 +27,7 @@ from decentra.models.scratch import training_loss
 from decentra.runs.cache import model_folder
 from decentra.runs.kinds.pretrain import load_pretraining_model
 from decentra.runs.loading import default_device
+from decentra.runtime import activity
 from decentra.swarm.swarm import Swarm
 
 LOSS_DECAY = 0.95  # the decay of the moving average of the training loss
@@ -138,6 +139,7 @@ class _HeldOutLoss:
     def has_texts(self) -> bool:
         return bool(self._texts)
 
+    @activity.step("evaluating on held-out text")
     def __call__(self) -> float:
         losses = []
         for text in self._texts:

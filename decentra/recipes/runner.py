@@ -21,13 +21,13 @@ from decentra.ipc.sidecar import ABORT_TIMEOUT_S, DEFAULT_NAME, SidecarProcess
 from decentra.monitoring.terminal import format_bytes
 from decentra.recipes.finetuning_run import fetch_run
 from decentra.runs.peer_state import expected_share_size
-from decentra.runtime import interrupts
+from decentra.runtime import activity, interrupts
 from decentra.swarm.swarm import Swarm
 
 if TYPE_CHECKING:
     from decentra.swarm.callback import SwarmCallback
 
-PROGRESS_INTERVAL_S = 10.0
+PROGRESS_INTERVAL_S = 5.0  # below `activity.MAX_SILENCE_S`, with time for one more step
 
 
 @dataclass(frozen=True)
@@ -61,7 +61,7 @@ class _SignalHandler:
             interrupts.end()
         self.signal_name = interrupts.SIGNAL_NAMES[signal.Signals(number)]
         self.training.stop(self.signal_name)
-        _print("leaving after this step and a last exchange; Ctrl-C leaves at once")
+        activity.print_line("leaving after this step and a last exchange; Ctrl-C leaves at once")
 
 
 class _ProgressPrinter:
@@ -79,9 +79,10 @@ class _ProgressPrinter:
         if "swarm/rounds" in metrics:
             line += f"; rounds {metrics['swarm/rounds']:.0f}, peers {metrics['swarm/peers']:.0f}"
             line += f", {format_bytes(metrics['swarm/sent_bytes'])} sent"
-        _print(line)
+        activity.print_line(line)
 
 
+@activity.announce("preparing the data")
 def run_recipe(
     invite: str,
     manifest: Manifest,
@@ -130,7 +131,8 @@ def _pretrain(
     swarm_options: dict[str, Any],
     signals: _SignalHandler,
 ) -> TrainingOutcome:
-    from decentra.recipes.pretrain import train
+    with activity.step(activity.LOADING_LIBRARIES):
+        from decentra.recipes.pretrain import train
 
     printer = _ProgressPrinter()
     swarm: Swarm | None = None
@@ -165,10 +167,11 @@ def _finetune(
     swarm_options: dict[str, Any],
     signals: _SignalHandler,
 ) -> TrainingOutcome:
-    import datasets
-    from transformers.utils import logging
+    with activity.step(activity.LOADING_LIBRARIES):
+        import datasets
+        from transformers.utils import logging
 
-    from decentra.recipes.finetune import train
+        from decentra.recipes.finetune import train
 
     datasets.disable_progress_bars()
     logging.disable_progress_bar()  # type: ignore[no-untyped-call]
@@ -263,8 +266,5 @@ def ask_about_tokenizer(invite: str) -> bool:
     if not warning:
         return False
     print(f"{warning}.\nTrain with them? [y/N] ", end="", file=sys.stderr, flush=True)
-    return sys.stdin.readline().strip().lower() in ("y", "yes")
-
-
-def _print(line: str) -> None:
-    print(line, file=sys.stderr, flush=True)
+    with activity.pause():
+        return sys.stdin.readline().strip().lower() in ("y", "yes")

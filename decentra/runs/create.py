@@ -34,6 +34,7 @@ from decentra.hf.companions import PART_BYTES, split_into_blobs
 from decentra.hf.export import FROZEN_WEIGHTS_FILE
 from decentra.ids import EXPERTS, Buffer, Digest, ModuleId, digest_of, experts_of
 from decentra.runs.run_dir import MANIFEST_FILE, RunDir
+from decentra.runtime import activity
 from decentra.storage.files import BlobStore, Folder
 
 NONCE_BITS = 53  # a JSON number holds this many exactly
@@ -283,6 +284,7 @@ class _GenesisWriter:
             self.add_large_file(FROZEN_WEIGHTS_FILE, path)
 
 
+@activity.step("writing the run's files")
 def write_run(
     run: RunDir,
     draft: Manifest,

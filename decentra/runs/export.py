@@ -39,6 +39,7 @@ from decentra.runs.kinds.pretrain import PretrainingExporter
 from decentra.runs.reader import RunReader
 from decentra.runs.size_check import check_size
 from decentra.runs.weight_average import to_state_dict
+from decentra.runtime import activity
 from decentra.storage.output_folder import OutputFolder
 from decentra.storage.personalised import PersonalisedWeights
 
@@ -132,7 +133,8 @@ async def _export(
 ) -> dict[str, Any]:
     """Downloads the weights and writes them into `folder`. Returns entries for the summary."""
     exporter = EXPORTERS[reader.manifest.kind]
-    await _wait_for_last_rounds(reader)
+    with activity.step("waiting for the run's last rounds"):
+        await _wait_for_last_rounds(reader)
     weights = await fetch_newest_weights(reader)
     details = _position_in_log(weights)
 
@@ -303,7 +305,8 @@ async def export_merged(
     if base is None:
         base = str(await fetch_base())
     check_size(manifest, load_model_config(base))
-    exporter.write_merged(folder, trained, base)
+    with activity.step("merging the adapter into the base model"):
+        exporter.write_merged(folder, trained, base)
 
 
 async def _write_ensemble(

@@ -46,6 +46,7 @@ from decentra.models.experts import count_experts, named_projections
 from decentra.models.frozen import FrozenStorage
 from decentra.models.size import measure_model_size
 from decentra.monitoring.terminal import format_bytes
+from decentra.runtime import activity
 
 NOTABLE_GROWTH = 1.1  # users are not warned if their memory grows by a smaller factor
 
@@ -189,6 +190,7 @@ def build_untrained(folder: Path, storage: FrozenStorage, **arguments: Any) -> A
     return model
 
 
+@activity.step("loading the model")
 def load_for_inference(source: Path | str) -> Any:
     """Returns a model, or an adapter on its base model, in the highest precision that fits.
 

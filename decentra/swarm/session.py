@@ -17,6 +17,7 @@ from decentra.ids import FragmentId
 from decentra.ipc import messages
 from decentra.ipc.sidecar_channel import SidecarChannel
 from decentra.models.shared import SharedModel, frozen_samples
+from decentra.runtime import activity
 from decentra.runtime.system import trim_memory
 
 REPORT_INTERVAL_S = 0.02
@@ -142,7 +143,8 @@ class SidecarSession:
             return
         self.evaluated_round = request.round
         try:
-            yield bool(request.fragments)
+            with activity.step("evaluating the shared model"):
+                yield bool(request.fragments)
         finally:
             self._swap(request)
             self._answer(request.number)

@@ -20,6 +20,7 @@ from decentra.ipc.messages import StepReport, StopCalled
 from decentra.ipc.sidecar import DEFAULT_NAME, EXIT_TIMEOUT_S, launch_sidecar
 from decentra.ipc.sidecar_channel import SidecarChannel
 from decentra.models.shared import SharedModel, shared_tensors
+from decentra.runtime import activity
 from decentra.swarm.counting import StepCounter
 from decentra.swarm.session import SidecarSession
 
@@ -202,7 +203,8 @@ class Swarm:
         if self._session.channel.is_open:
             return self
         try:
-            self._session.begin()
+            with activity.step("waiting for the run's weights and its peers"):
+                self._session.begin()
         except BaseException:
             self.leave()
             raise
@@ -212,6 +214,7 @@ class Swarm:
             self.leave()
             raise error
         self._register_hooks()
+        self._hooks.enter_context(activity.step("training"))
         return self
 
     def stop(self, reason: str = DEFAULT_STOP_REASON) -> None:
@@ -394,7 +397,8 @@ class Swarm:
             return
         self._counter.count_step(self._session.channel.num_ranks, num_tokens)
         if self._session.channel.is_open:
-            self._session.after_step(self._counter.num_steps)
+            with activity.step("waiting for the round"):
+                self._session.after_step(self._counter.num_steps)
         self._model.overwrites.remember()
 
     def _exchange_last_steps(self) -> None:
@@ -407,7 +411,8 @@ class Swarm:
                 stacklevel=3,
             )
         try:
-            self._session.finish(self._waits_for_others)
+            with activity.step("waiting for the last round"):
+                self._session.finish(self._waits_for_others)
         except BaseException as error:
             self.leave()
             # Ctrl-C ends only the wait for other peers, and the user's script goes on.
@@ -417,7 +422,8 @@ class Swarm:
 
     def _close(self, timeout_s: float) -> None:
         self._hooks.close()
-        self._session.close(timeout_s)
+        with activity.step("leaving the run"):
+            self._session.close(timeout_s)
 
     def _make_report(self) -> StepReport:
         return StepReport(

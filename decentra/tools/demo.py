@@ -12,10 +12,9 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
-from enum import Enum, auto
 from pathlib import Path
 from typing import Any
 
@@ -28,10 +27,12 @@ from decentra.monitoring.snapshot import RunSnapshot
 from decentra.runs.export import pull
 from decentra.runs.kinds.pretrain import create_pretraining_run
 from decentra.runs.run_dir import RunDir
+from decentra.runtime import activity
 from decentra.runtime.event_loop import StopRequest, die_with_parent
 from decentra.storage.files import Folder
 from decentra.storage.output_folder import OutputFolder
 from decentra.tools.checkpoint_loss import evaluate_checkpoint
+from decentra.tools.demo_display import CRASH_STYLES, CrashPhase, DemoDisplay, DemoProgress
 
 DEMO_SETTINGS = (
     'name="demo"',
@@ -47,8 +48,7 @@ MIN_ROUNDS_FOR_FIXED_END = 24
 
 STARTUP_POLL_S = 0.2
 STATUS_POLL_S = 1.0
-REPORT_INTERVAL_S = 10.0
-HOST_START_TIMEOUT_S = 120.0
+START_TIMEOUT_S = 120.0
 PEER_EXIT_TIMEOUT_S = 60.0
 SHUTDOWN_TIMEOUT_S = 10.0
 DEADLINE_S = 1500.0
@@ -56,6 +56,10 @@ NUM_TAIL_LINES = 8
 
 RESULT_FILE = "decentra-demo.json"
 INVITE_FILE = "invite.txt"
+MODEL_FOLDER = "model"
+INITIAL_MODEL_FOLDER = "initial-model"
+# Of what the host prints, these keys hold the invite or lead to it.
+SECRET_KEYS = ("invite", "organiser_page")
 HOST_OPTIONS = "--address 127.0.0.1 --listen 127.0.0.1 --bootstrap-port 0 --service-port 0 --json"
 PEER_OPTIONS = "--listen /ip4/127.0.0.1/tcp/0 --threads 1 --json"
 
@@ -71,10 +75,12 @@ class DemoResult:
     num_peers: int
     num_experts: int
     experts_of: dict[str, list[int]]  # by peer name
+    domain_of: dict[str, str]  # by peer name
     num_rounds: int
     min_expert_rounds: int
-    loss_start: float | None
+    loss_start: float
     loss_end: float
+    initial_loss_per_domain: dict[str, float]
     loss_per_domain: dict[str, float]
     weights_equal: bool  # every peer ended with the weights that were pulled
     peers_killed: int
@@ -97,19 +103,36 @@ class _DemoProcess:
         """The exit code, or None if the process has not ended."""
         return None if self._process is None else self._process.returncode
 
-    async def start(self) -> None:
+    async def start(self, *, prints_secrets: bool = False) -> None:
+        """Starts the command. With `prints_secrets`, only `read_json` gets its stdout."""
         environment = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"}
         command = [sys.executable, "-m", "decentra.cli.main", *self._arguments]
         with self._stdout_file.open("ab") as stdout, self._stderr_file.open("ab") as stderr:
             self._process = await asyncio.create_subprocess_exec(
                 *command,
                 stdin=asyncio.subprocess.DEVNULL,
-                stdout=stdout,
+                stdout=asyncio.subprocess.PIPE if prints_secrets else stdout,
                 stderr=stderr,
                 env=environment,
                 start_new_session=True,
                 preexec_fn=die_with_parent,
             )
+
+    async def read_json(self, timeout_s: float) -> dict[str, Any]:
+        """Returns the next line of stdout, and saves it without `SECRET_KEYS`.
+
+        The result is empty if the process ends first, or after the timeout.
+        """
+        assert self._process is not None
+        assert self._process.stdout is not None
+        line = b""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                line = await self._process.stdout.readline()
+        printed: dict[str, Any] = json.loads(line or "{}")
+        public = {key: value for key, value in printed.items() if key not in SECRET_KEYS}
+        self._stdout_file.write_text(f"{json.dumps(public)}\n")
+        return printed
 
     def kill(self) -> None:
         assert self._process is not None
@@ -142,13 +165,6 @@ class _DemoProcess:
         return "\n".join(lines[-NUM_TAIL_LINES:])
 
 
-class _CrashPhase(Enum):
-    PENDING = auto()
-    KILLED = auto()
-    RESTARTED = auto()
-    REJOINED = auto()
-
-
 class _CrashScenario:
     """Kills a peer during the run, restarts it, and notices when its deltas count again."""
 
@@ -156,12 +172,12 @@ class _CrashScenario:
         self,
         victim: _DemoProcess,
         num_rounds: int,
-        report: Callable[[str], None],
+        display: DemoDisplay,
     ) -> None:
         self.victim = victim
-        self.phase = _CrashPhase.PENDING
+        self.phase = CrashPhase.PENDING
         self._num_rounds = num_rounds
-        self._report = report
+        self._display = display
         self._restart_round = 0.0
         self._commit_at_restart = 0
 
@@ -170,21 +186,22 @@ class _CrashScenario:
         name = self.victim.name
         num_rounds = status["num_rounds"]
         last_contribution = status["contributed"].get(name, 0)
-        if self.phase is _CrashPhase.PENDING:
+        if self.phase is CrashPhase.PENDING:
             if num_rounds >= KILL_AT_FRACTION * self._num_rounds and last_contribution:
                 self.victim.kill()
                 self._restart_round = num_rounds + max(1, DOWNTIME_FRACTION * self._num_rounds)
-                self.phase = _CrashPhase.KILLED
-                self._report(f"{name} killed (kill -9)")
-        elif self.phase is _CrashPhase.KILLED:
+                self._enter(CrashPhase.KILLED, f"{name} is killed (kill -9); the others train on")
+        elif self.phase is CrashPhase.KILLED:
             if num_rounds >= self._restart_round:
                 await self.victim.start()
                 self._commit_at_restart = status["round"]["number"]
-                self.phase = _CrashPhase.RESTARTED
-                self._report(f"{name} started again")
-        elif self.phase is _CrashPhase.RESTARTED and last_contribution > self._commit_at_restart:
-            self.phase = _CrashPhase.REJOINED
-            self._report(f"{name} contributes to rounds again")
+                self._enter(CrashPhase.RESTARTED, f"{name} starts again, and catches up")
+        elif self.phase is CrashPhase.RESTARTED and last_contribution > self._commit_at_restart:
+            self._enter(CrashPhase.REJOINED, f"{name} is back: its work is in the model again")
+
+    def _enter(self, phase: CrashPhase, message: str) -> None:
+        self.phase = phase
+        self._display.report(f">>> {message}", CRASH_STYLES[phase])
 
 
 class Demo:
@@ -195,7 +212,7 @@ class Demo:
         num_peers: How many trainers to start.
         num_rounds: The run ends after this many rounds, once the killed peer is back. A
             `stop.rounds` in the run's settings takes precedence.
-        report: Gets lines about the progress.
+        display: Shows the progress.
     """
 
     def __init__(
@@ -204,12 +221,13 @@ class Demo:
         *,
         num_peers: int,
         num_rounds: int,
-        report: Callable[[str], None],
+        display: DemoDisplay,
     ) -> None:
         self._root = root
         self._peer_names = [f"peer-{number}" for number in range(1, num_peers + 1)]
         self._num_rounds = num_rounds
-        self._report_line = report
+        self._display = display
+        self._domain_of: dict[str, str] = {}
         self._start_s = time.monotonic()
         self._first_round_s: float | None = None
         self._peers: list[_DemoProcess] = []
@@ -233,7 +251,8 @@ class Demo:
             KeyboardInterrupt: `stop` was set.
             Unreachable: A process failed, or the demo took too long.
         """
-        outputs = ["run", "logs", "model", INVITE_FILE, RESULT_FILE, *self._peer_names]
+        outputs = ["run", "logs", MODEL_FOLDER, INITIAL_MODEL_FOLDER, INVITE_FILE, RESULT_FILE]
+        outputs += self._peer_names
         with OutputFolder(self._root, "demo").writing(outputs):
             (self._root / "logs").mkdir(exist_ok=True)
             run = await asyncio.to_thread(self._create_run, source, settings)
@@ -245,8 +264,10 @@ class Demo:
                 raise KeyboardInterrupt from None
             finally:
                 shutdowns = [process.shut_down() for process in (self._host, *self._peers)]
-                await asyncio.gather(*shutdowns, return_exceptions=True)
+                with activity.step("ending the processes"):
+                    await asyncio.gather(*shutdowns, return_exceptions=True)
 
+    @activity.step("creating the run")
     def _create_run(self, source: Path | None, settings: Sequence[str]) -> RunDir:
         defaults: list[str] = []
         if source is None:
@@ -260,28 +281,31 @@ class Demo:
     async def _run_swarm(self, run: RunDir) -> DemoResult:
         manifest = run.manifest()
         self._num_rounds = manifest.stop.rounds or self._num_rounds
-        invite = await self._start_host()
-        await self._start_peers(invite, manifest.data.domains)
+        with activity.step("starting the host"):
+            invite = await self._start_host()
+        with activity.step("saving the initial model"):
+            await pull(invite, self._root / INITIAL_MODEL_FOLDER)
+        with activity.step("starting the peers"):
+            await self._start_peers(invite, manifest.data.domains)
 
-        crash = _CrashScenario(self._peers[-1], self._num_rounds, self._report)
+        crash = _CrashScenario(self._peers[-1], self._num_rounds, self._display)
         async with reader.read_only_client(invite) as client:
-            status = await self._supervise(run, client, crash)
-        self._report(f"the run is over: {status['reason']}")
-        await asyncio.gather(*(peer.wait(PEER_EXIT_TIMEOUT_S) for peer in self._peers))
+            with activity.step("training"):
+                status = await self._supervise(run, client, crash)
+        self._display.report(f"the run is over: {status['reason']}")
+        with activity.step("waiting for the peers to leave"):
+            await asyncio.gather(*(peer.wait(PEER_EXIT_TIMEOUT_S) for peer in self._peers))
 
         result = await self._evaluate(invite, status, crash)
         (self._root / RESULT_FILE).write_text(json.dumps(asdict(result), indent=1))
         return result
 
     async def _start_host(self) -> Invite:
-        await self._host.start()
-        deadline_s = time.monotonic() + HOST_START_TIMEOUT_S
-        while not self._host.last_json().get("invite"):
-            if self._host.exit_code is not None or time.monotonic() > deadline_s:
-                raise Unreachable(f"the host did not start:\n{self._host.log_tail()}")
-            await asyncio.sleep(STARTUP_POLL_S)
-        addresses = self._host.last_json()
-        self._report(f"see the run in a browser: {addresses['page']}")
+        await self._host.start(prints_secrets=True)
+        addresses = await self._host.read_json(START_TIMEOUT_S)
+        if not addresses.get("invite"):
+            raise Unreachable(f"the host did not start:\n{self._host.log_tail()}")
+        self._display.report(f"see the run in a browser: {addresses['page']}")
         return parse_invite(addresses["invite"])
 
     async def _start_peers(self, invite: Invite, domains: Sequence[str]) -> None:
@@ -293,8 +317,9 @@ class Demo:
             arguments += ["--name", name, "--dir", self._root / name, "--domain", domain]
             peer = _DemoProcess(name, arguments, self._root / "logs")
             self._peers.append(peer)
+            self._domain_of[name] = domain
             await peer.start()
-            self._report(f"{name} joins and trains on {domain}")
+            self._display.report(f"{name} joins and trains on {domain}")
             if index == 0:
                 # A round needs only one peer, so the first gets all cores until it trains.
                 await _wait_until_training(peer)
@@ -307,27 +332,26 @@ class Demo:
     ) -> RunSnapshot:
         """Follows the run, ends it when it has enough rounds, and returns its final status."""
         manifest = None
-        next_report_s = 0.0
+        last_error = ""
         while self._elapsed_s() < DEADLINE_S:
             try:
                 manifest, status = await reader.fetch_status(client, manifest)
             except DecentraError as error:
-                self._report(f"status: {error}")
+                if str(error) != last_error:
+                    last_error = str(error)
+                    self._display.report(f"status: {error}")
                 await asyncio.sleep(STATUS_POLL_S)
                 continue
 
             if self._first_round_s is None and status["num_rounds"]:
                 self._first_round_s = round(self._elapsed_s(), 1)
-                self._report("the first round is done")
-            if self._elapsed_s() > next_report_s:
-                next_report_s = self._elapsed_s() + REPORT_INTERVAL_S
-                self._report(f"{status['headline']} The demo needs {self._num_rounds} or more.")
 
-            may_stop = crash.phase is _CrashPhase.REJOINED and not status["is_stopping"]
+            may_stop = crash.phase is CrashPhase.REJOINED and not status["is_stopping"]
             if may_stop and self._has_enough_rounds(status):
                 reason = f"the demo has its {self._num_rounds} rounds"
                 await client.command(run.run_key(), "stop", reason)
             await crash.advance(status)
+            self._show(status, crash)
             if status["is_over"]:
                 return status
             self._check_processes(status, crash)
@@ -335,6 +359,16 @@ class Demo:
         raise Unreachable(
             f"the demo did not end within {DEADLINE_S:g} s; its logs are in {self._root / 'logs'}"
         )
+
+    def _show(self, status: RunSnapshot, crash: _CrashScenario) -> None:
+        progress = DemoProgress(
+            status=status,
+            num_rounds=self._num_rounds,
+            domain_of=self._domain_of,
+            victim=crash.victim.name,
+            phase=crash.phase,
+        )
+        self._display.update(progress)
 
     def _has_enough_rounds(self, status: RunSnapshot) -> bool:
         min_expert_rounds = max(1, round(MIN_EXPERT_FRACTION * self._num_rounds))
@@ -347,7 +381,7 @@ class Demo:
         expected_running = [self._host]
         if not status["is_stopping"]:
             for peer in self._peers:
-                is_killed = peer is crash.victim and crash.phase is _CrashPhase.KILLED
+                is_killed = peer is crash.victim and crash.phase is CrashPhase.KILLED
                 # Exit code 0 means that the run has ended since `status` was read.
                 if not is_killed and peer.exit_code != 0:
                     expected_running.append(peer)
@@ -363,16 +397,14 @@ class Demo:
         status: RunSnapshot,
         crash: _CrashScenario,
     ) -> DemoResult:
-        pulled = await pull(invite, self._root / "model")
-        self._report("evaluating on the held-out parts of all domains")
-        evaluation = await asyncio.to_thread(evaluate_checkpoint, self._root / "model")
+        with activity.step("getting the model"):
+            pulled = await pull(invite, self._root / MODEL_FOLDER)
+        initial = await _evaluate_folder(self._root / INITIAL_MODEL_FOLDER)
+        evaluation = await _evaluate_folder(self._root / MODEL_FOLDER)
 
         outputs = [peer.last_json() for peer in self._peers]
         weights_equal = all(output.get("weights") == pulled["weights"] for output in outputs)
-        first_losses = [output.get("initial_held_out_loss") for output in outputs]
-        measured = [loss for loss in first_losses if loss is not None]
-        loss_start = sum(measured) / len(measured) if measured else None
-        has_improved = loss_start is None or evaluation["loss"] < loss_start
+        has_improved = evaluation["loss"] < initial["loss"]
         trainers = [peer for peer in status["peers"] if peer["role"] == "trainer"]
         sent_bytes = sum(trainer["sent_bytes"] for trainer in trainers)
         return DemoResult(
@@ -383,26 +415,31 @@ class Demo:
             num_peers=len(trainers),
             num_experts=len(status["tokens_per_expert"]),
             experts_of={trainer["name"]: trainer["experts"] for trainer in trainers},
+            domain_of=self._domain_of,
             num_rounds=status["num_rounds"],
             min_expert_rounds=status["min_expert_rounds"],
-            loss_start=loss_start,
+            loss_start=initial["loss"],
             loss_end=evaluation["loss"],
+            initial_loss_per_domain=initial["loss_per_domain"],
             loss_per_domain=evaluation["loss_per_domain"],
             weights_equal=weights_equal,
-            peers_killed=int(crash.phase is not _CrashPhase.PENDING),
-            peers_rejoined=int(crash.phase is _CrashPhase.REJOINED),
+            peers_killed=int(crash.phase is not CrashPhase.PENDING),
+            peers_rejoined=int(crash.phase is CrashPhase.REJOINED),
             sent_bytes_per_peer=round(sent_bytes / max(1, len(trainers))),
         )
 
     def _elapsed_s(self) -> float:
         return time.monotonic() - self._start_s
 
-    def _report(self, message: str) -> None:
-        self._report_line(f"[{self._elapsed_s():6.1f} s] {message}")
+
+async def _evaluate_folder(folder: Path) -> dict[str, Any]:
+    with activity.step(f"evaluating {folder.name} on held-out text"):
+        return await asyncio.to_thread(evaluate_checkpoint, folder)
 
 
 async def _wait_until_training(peer: _DemoProcess) -> None:
-    while peer.exit_code is None:
+    deadline_s = time.monotonic() + START_TIMEOUT_S
+    while peer.exit_code is None and time.monotonic() < deadline_s:
         if TRAINING_MESSAGE in peer.log_tail():
             return
         await asyncio.sleep(STARTUP_POLL_S)

@@ -11,6 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from decentra.auth.invite import PREFIX
 from tests.e2e.command_line import CLI, repeat_option
 
 SMALL_MODEL = (
@@ -39,7 +40,9 @@ RESULT_KEYS = {
     "peers_killed",
     "peers_rejoined",
     "sent_bytes_per_peer",
-    "sample",
+    "domain_of",
+    "initial_loss_per_domain",
+    "loss_per_domain",
 }
 
 
@@ -61,6 +64,19 @@ def test_the_demo_kills_a_peer_and_ends_with_one_model(tmp_path: Path) -> None:
     assert result["peers_rejoined"] == 1
     assert result["num_rounds"] >= 12
     assert result["loss_end"] < result["loss_start"] - 0.5
+    for domain, loss in result["loss_per_domain"].items():
+        assert loss < result["initial_loss_per_domain"][domain]
+
+    lines = demo.stderr.splitlines()
+    assert len(set(lines)) == len(lines), "without a terminal, no line is repeated"
+    assert "peer-4 is killed" in demo.stderr
+    assert "peer-4 is back" in demo.stderr
+    logs = tmp_path / "out" / "logs"
+    assert "peer-1 has joined" in (logs / "host.log").read_text()
+    assert "the run has ended" in (logs / "host.log").read_text()
+    assert "organiser_page" not in (logs / "host.out").read_text()
+    for log in logs.iterdir():
+        assert PREFIX not in log.read_text(), f"{log.name} has the invite"
 
     subsets = [tuple(experts) for experts in result["experts_of"].values()]
     assert len(set(subsets)) == 4, "each peer trains a different subset of the experts"

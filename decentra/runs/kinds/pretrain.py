@@ -44,6 +44,7 @@ from decentra.runs.peer_state import expected_share_size
 from decentra.runs.run_dir import RunDir
 from decentra.runs.size_check import check_size
 from decentra.runs.weight_average import to_state_dict
+from decentra.runtime import activity
 
 UNLIMITED_POSITIONS = 1 << 30
 # These keys of a config.json describe a checkpoint, and a run from scratch has none.
@@ -257,6 +258,7 @@ def _write(
 # ---------------------------------------------------------------- loading
 
 
+@activity.step("building the model")
 def load_pretraining_model(manifest: Manifest, peer: PeerConfig, device: torch.device) -> Any:
     """Builds the model that a peer trains, and prints the memory that training it takes.
 

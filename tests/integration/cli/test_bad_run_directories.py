@@ -10,6 +10,7 @@ import pytest
 from decentra.auth.invite import parse_invite
 from decentra.auth.keys import Keypair, save_key
 from decentra.runs.run_dir import RunDir
+from tests.e2e.command_line import loopback_options
 from tests.e2e.in_process import CommandResult
 from tests.e2e.processes import LocalCluster
 from tests.integration.cli.bad_input import INTEGRITY, USAGE, VERSION, HostedRun, decentra
@@ -34,6 +35,13 @@ def test_a_taken_service_port_is_named(hosted: HostedRun, tmp_path: Path) -> Non
     port = parse_invite(hosted.invite).services[0].split(":")[1]
     run = LocalCluster(tmp_path).init()
     host(run, service_port=port).refused(USAGE, port, "in use", "--service-port")
+
+
+def test_a_taken_page_port_is_named(hosted: HostedRun, tmp_path: Path) -> None:
+    port = parse_invite(hosted.invite).services[0].split(":")[1]
+    run = LocalCluster(tmp_path).init()
+    result = decentra("host", str(run.root), *loopback_options(), "--page-port", port)
+    result.refused(USAGE, port, "in use", "--page-port")
 
 
 def test_a_taken_bootstrap_port_is_named(hosted: HostedRun, tmp_path: Path) -> None:

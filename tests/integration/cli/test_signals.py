@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from decentra.runtime.activity import LOADING_LIBRARIES
 from tests.e2e.signals import run_with_signal
 
 LEAVES_WHEN_ASKED = """
@@ -126,7 +127,8 @@ def test_a_command_is_interrupted_while_it_loads(
     result = run_with_signal("import", module, number, "init", str(tmp_path / "run"))
     assert result.returncode == 130
     assert result.stdout == ""
-    assert result.stderr == "decentra: interrupted\n"
+    lines = [line for line in result.stderr.splitlines() if LOADING_LIBRARIES not in line]
+    assert lines == ["decentra: interrupted"]
     assert not (tmp_path / "run").exists()
 
 

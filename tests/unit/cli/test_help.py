@@ -67,6 +67,14 @@ def test_the_help_fits_one_screen(arguments: str) -> None:
     assert "..." not in "\n".join(lines[1:]), "a line below the usage line is truncated"
 
 
+def test_the_help_opens_with_fine_tuning_and_valid_commands() -> None:
+    text = decentra("--help").out
+    assert text.index("Fine-tune") < text.index("experts") < text.index("from scratch")
+    lines = [line.strip() for line in text.splitlines()]
+    examples = [line for line in lines if line.startswith("decentra ")]
+    assert [find_problem(example) for example in examples] == [None] * 4
+
+
 def test_every_command_is_in_one_group_and_six_come_first() -> None:
     listed = []
     for group in GROUPS.values():

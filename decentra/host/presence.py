@@ -1,0 +1,46 @@
+"""Reports by name which peers come to a run and leave it. No decision depends on this."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+
+from decentra.ids import PeerId
+from decentra.protocol.messages import PeerView, Role
+from decentra.runtime.system import EventSink
+
+POLL_S = 0.5
+
+
+@dataclass
+class PresenceReporter:
+    """Emits "peer-came" and "peer-left" when the set of connected peers changes.
+
+    Attributes:
+        events: Gets the events, each with the peer's name and the number of peers afterwards.
+        host: The host's own peer, which is not counted.
+    """
+
+    events: EventSink
+    host: PeerId
+    _names: dict[PeerId, str] = field(default_factory=dict)  # of the connected peers
+
+    async def run(self, get_peers: Callable[[], Iterable[PeerView]]) -> None:
+        """Follows the peers until it is cancelled."""
+        while True:
+            self.update(get_peers())
+            await asyncio.sleep(POLL_S)
+
+    def update(self, peers: Iterable[PeerView]) -> None:
+        """Reports how these peers differ from those of the last call."""
+        connected = {peer.peer: peer.name for peer in peers if self._takes_part(peer)}
+        for peer_id in sorted(self._names.keys() - connected.keys()):
+            name = self._names.pop(peer_id)
+            self.events.emit("peer-left", name=name, num_peers=len(self._names))
+        for peer_id in sorted(connected.keys() - self._names.keys()):
+            self._names[peer_id] = connected[peer_id]
+            self.events.emit("peer-came", name=connected[peer_id], num_peers=len(self._names))
+
+    def _takes_part(self, peer: PeerView) -> bool:
+        return peer.is_live and peer.role is not Role.OBSERVER and peer.peer != self.host

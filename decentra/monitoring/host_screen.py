@@ -1,0 +1,108 @@
+"""Renders the host's events as sentences for the organiser, and keeps the invite on the screen.
+
+The screen is not redrawn, because that would clear the selection of somebody who copies the invite.
+"""
+
+from __future__ import annotations
+
+import math
+import shutil
+import sys
+import time
+from collections import defaultdict
+from collections.abc import Mapping
+from typing import Any
+
+import structlog
+
+from decentra.monitoring.logs import RepeatFilter, redacted, set_up_logging
+
+MIN_ROWS_BETWEEN_REMINDERS = 5  # for a terminal that is too small to keep the reminder in view
+
+_MESSAGES = {
+    "peer-came": "{name} has joined ({num_peers} connected)",
+    "peer-left": "{name} has left ({num_peers} connected)",
+    "committed": "round {number} is done; the page and 'decentra status' show the next ones",
+    "service-resumed": "the run continues from its log",
+    "run-stopping": "the run is ending: {reason}",
+    "run-over": "the run has ended: {reason}",
+    "still-serving": "{reason}\nTo get the model: {pull_command}",
+}
+# These events are part of every healthy run. Unknown events are shown, so that no fault is hidden.
+_ROUTINE_EVENTS = frozenset(
+    {
+        "admitted",
+        "bootstrap-attached",
+        "leaving",
+        "placed",
+        "service-connected",
+        "service-started",
+        "weights-fetched",
+    }
+)
+
+
+class HostScreen:
+    """A structlog renderer for `decentra host` without `--verbose` and `--log-json`.
+
+    Args:
+        pull_command: The command that gets the run's model.
+    """
+
+    def __init__(self, pull_command: str) -> None:
+        self._pull_command = pull_command
+        self._has_shown_round = False
+        self._reminder = ""
+        self._num_rows = 0  # printed since the reminder
+
+    def install(self) -> None:
+        """Sends the events of this process to stderr through this renderer."""
+        set_up_logging(is_verbose=False, is_json=False)
+        structlog.configure(processors=[RepeatFilter(), self])
+
+    def keep_visible(self, reminder: str) -> None:
+        """Repeats a text that was just printed, whenever it is about to scroll out of view.
+
+        The text may contain the invite, so it is repeated only if no stream goes to a file.
+        """
+        if sys.stdout.isatty() and sys.stderr.isatty():
+            self._reminder = reminder
+            self._num_rows = 0
+
+    def __call__(self, _logger: object, _level: str, fields: Mapping[str, Any]) -> str:
+        event = fields["event"]
+        if event in _ROUTINE_EVENTS or (event == "committed" and self._has_shown_round):
+            raise structlog.DropEvent
+        self._has_shown_round |= event == "committed"
+        line = f"{time.strftime('%H:%M:%S')} {self._describe(redacted(fields))}"
+        return self._with_reminder(line)
+
+    def _describe(self, fields: Mapping[str, Any]) -> str:
+        event = fields["event"]
+        if event in _MESSAGES:
+            values = defaultdict(str, fields, pull_command=self._pull_command)
+            return _MESSAGES[event].format_map(values)
+        details = [
+            f"{name}={value}"
+            for name, value in fields.items()
+            if name not in ("event", "reason") and (name, value) != ("peer", "host")
+        ]
+        text = f"{event}: {fields['reason']}" if fields.get("reason") else event
+        return f"{text} ({', '.join(details)})" if details else text
+
+    def _with_reminder(self, line: str) -> str:
+        if not self._reminder:
+            return line
+        width, height = shutil.get_terminal_size()
+        reminder = f"\n{self._reminder}\n"
+        free_rows = height - _count_rows(reminder, width)
+        self._num_rows += _count_rows(line, width)
+        if self._num_rows < max(free_rows, MIN_ROWS_BETWEEN_REMINDERS):
+            return line
+        self._num_rows = 0
+        return f"{line}\n{reminder}"
+
+
+def _count_rows(text: str, width: int) -> int:
+    """Returns how many rows a text takes in a terminal that wraps long lines."""
+    return sum(max(1, math.ceil(len(line) / width)) for line in text.split("\n"))
