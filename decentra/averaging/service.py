@@ -26,6 +26,7 @@ from decentra.errors import LogBehind, Refused, Unreachable
 from decentra.ids import PeerId, short
 from decentra.protocol import log
 from decentra.protocol.admission import Applicant
+from decentra.protocol.best_weights import KeptRounds
 from decentra.protocol.coordinator import Coordinator, Order
 from decentra.protocol.effects import Effect, Send
 from decentra.protocol.messages import (
@@ -101,6 +102,7 @@ class Service:
         host: The storage peer beside the service, if there is one.
         weights_until: Finds the host's weights for a rollback.
         held_out: Returns `log.RunSummary.held_out`.
+        kept_rounds: Returns `log.RunSummary.kept`.
         process: The id of this process, see `Plan.service_process`.
         coordinator: The state machine. Others may read it; only the service changes it.
         signed_log: The log.
@@ -116,6 +118,7 @@ class Service:
     host: PeerId = NO_PEER
     weights_until: WeightsLookup = lambda _: None
     held_out: Callable[[], tuple[float, float, float] | None] = lambda: None
+    kept_rounds: Callable[[], KeptRounds] = KeptRounds
     process: str = field(default_factory=lambda: os.urandom(4).hex())
     coordinator: Coordinator = field(init=False)
     signed_log: SignedLog = field(init=False)
@@ -403,7 +406,11 @@ class Service:
 
         Args:
             with_counters: Include what peers report about themselves. `pull` leaves that out, so
+<<<<<<< HEAD
+                that no peer can break it, and gets the kept rounds instead.
+=======
                 that no peer can break it.
+>>>>>>> main
         """
         if self.blocked_reason:
             swarm, summary = self._status()
@@ -412,6 +419,7 @@ class Service:
         swarm = replace(swarm, next_run=b"")
         if with_counters:
             return swarm, replace(summary, held_out=self.held_out())
+        summary = replace(summary, kept=self.kept_rounds())
         peers = tuple(replace(peer, counters=Counters(), addresses=()) for peer in swarm.peers)
         return replace(swarm, peers=peers), summary
 

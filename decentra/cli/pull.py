@@ -63,12 +63,21 @@ def pull(
     ] = None,
     last: Annotated[
         bool,
-        typer.Option("--last", help="get the newest weights, not the mean over the last rounds"),
+        typer.Option("--last", help="get the newest weights, not the best or the mean of the last"),
     ] = False,
+    at_round: Annotated[
+        int | None,
+        typer.Option(
+            "--at", min=0, help="get the kept weights nearest to this round", metavar="ROUND"
+        ),
+    ] = None,
     as_json: JsonOpt = False,
     verbose: VerboseOpt = False,
 ) -> None:
-    """Download and verify the model, as a folder that transformers or PEFT can load."""
+    """Download and verify the model, as a folder that transformers or PEFT can load.
+
+    A fine-tuning run gives its best weights, and a run from scratch the mean of its last ones.
+    """
     configure_logging(verbose)
     with activity.step(activity.LOADING_LIBRARIES):
         from decentra.protocol.removal import Removal
@@ -82,6 +91,7 @@ def pull(
             target,
             is_merged=merge,
             is_last=last,
+            at_round=at_round,
             peer=peer,
             is_ensemble=ensemble,
             without=without or (),
@@ -92,6 +102,8 @@ def pull(
         return
 
     print(describe_model(result, peer=peer, is_ensemble=ensemble))
+    if result["choice"]:
+        print(result["choice"])
     if ensemble and result["personalised"]:
         print(_how_to_use_ensemble(result, target))
     if without:

@@ -33,6 +33,7 @@ from decentra.runtime.event_loop import (
 )
 from decentra.runtime.system import EventSink, shell_command
 from decentra.storage.files import BlobStore, Folder
+from decentra.storage.kept_weights import KEPT_DIR
 from decentra.transport.hostnames import join_address, listen_multiaddresses, multiaddress
 
 if TYPE_CHECKING:
@@ -226,6 +227,7 @@ async def open_storage_peer(
 
     Its p2p node is also the bootstrap node.
     """
+    from decentra.host.weight_keeper import WeightKeeper
     from decentra.peer.app import open_peer
 
     await asyncio.to_thread(check_genesis, run.genesis, running.service.manifest)
@@ -233,7 +235,7 @@ async def open_storage_peer(
     stack.push_async_callback(access.client.close)
     listen = listen_multiaddresses(listen_host, port)
     config = PeerConfig(name=HOST_NAME, role="storage", listen=listen)
-    blobs = BlobStore(run.host / BLOBS_DIR, also=(run.genesis,))
+    blobs = BlobStore(run.host / BLOBS_DIR, also=(run.genesis, run.host / KEPT_DIR))
     try:
         agent = await open_peer(stack, access, config, run.host, events, host_blobs=blobs)
     except PortTaken:
@@ -241,6 +243,11 @@ async def open_storage_peer(
             f"the bootstrap node's port is in use ({listen[0]}); "
             "give another one with --bootstrap-port (0: any)"
         ) from None
+    if running.service.manifest.kind.is_finetuning:
+        state = running.service.coordinator.state
+        keeper = WeightKeeper(run.host, state, agent.replica.weights, events)
+        running.service.kept_rounds = keeper.kept_rounds
+        run_optional_task(stack, keeper.run(), events)
     running.server.tunnel = agent.exchange.serve
     running.service.weights_until = agent.replica.weights_until
     return agent

@@ -14,6 +14,7 @@ from decentra.peer.tasks import report_failure
 from decentra.runs.peer_state import BLOBS_DIR, LAYOUT_FILE, LOG_COPY_FILE, RUN_KEY_FILE, SHARE_FILE
 from decentra.runtime.system import EventSink
 from decentra.storage.files import Folder
+from decentra.storage.kept_weights import KEPT_DIR, KEPT_INDEX_FILE
 from decentra.storage.log_store import LogStore
 from decentra.storage.replica_state import STATE_FILE
 
@@ -62,7 +63,9 @@ def has_large_weights(manifest: Manifest) -> bool:
 def delete_weights(root: Path) -> None:
     """Deletes a peer's snapshots and updates, and the state that names them."""
     shutil.rmtree(root / BLOBS_DIR, ignore_errors=True)
-    Folder(root).delete(STATE_FILE)
+    shutil.rmtree(root / KEPT_DIR, ignore_errors=True)
+    for name in (STATE_FILE, KEPT_INDEX_FILE):
+        Folder(root).delete(name)
 
 
 def open_log_copy(root: Path, events: EventSink) -> LogStore:

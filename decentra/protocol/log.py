@@ -26,6 +26,7 @@ from decentra.ids import (
     module_of_fragment,
 )
 from decentra.protocol import serialization
+from decentra.protocol.best_weights import NOTHING_KEPT, KeptRounds
 from decentra.protocol.bounds import (
     Count,
     Expert,
@@ -564,6 +565,7 @@ class RunSummary:
             initial weights, and the Unix time of the measurement.
         reason: What the run is doing or waits for, for people.
         clipped: The peers with clipped deltas, and the fraction of their recent deltas that were.
+        kept: The earlier weights that the host has, and the best of them.
     """
 
     TAG: ClassVar[str] = "run-summary"
@@ -575,3 +577,4 @@ class RunSummary:
     held_out: tuple[Loss, Loss, Seconds] | None = None
     reason: Text = ""
     clipped: Many[tuple[PeerId, Fraction]] = ()
+    kept: KeptRounds = NOTHING_KEPT

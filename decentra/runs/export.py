@@ -26,8 +26,8 @@ from decentra.runs.fetch import cache_model
 from decentra.runs.fetch_weights import (
     FetchedWeights,
     average_last_rounds,
-    fetch_newest_weights,
     fetch_offsets,
+    fetch_weights,
     reset_experts,
 )
 from decentra.runs.folder_reader import open_source
@@ -62,6 +62,7 @@ class _PullOptions:
     target: Path
     is_merged: bool
     is_last: bool
+    at_round: int | None
     peer: str | None
     is_ensemble: bool
     without: Sequence[str]
@@ -73,6 +74,7 @@ async def pull(
     *,
     is_merged: bool = False,
     is_last: bool = False,
+    at_round: int | None = None,
     peer: str | None = None,
     is_ensemble: bool = False,
     without: Sequence[str] = (),
@@ -83,7 +85,9 @@ async def pull(
         source: An invite, the run's folder, or a peer's state directory.
         target: A folder that is new or empty, or that an earlier pull wrote.
         is_merged: Merge the adapter into its base model.
-        is_last: Take the newest weights. A pretraining run otherwise gives the mean of the last.
+        is_last: Take the newest weights. Otherwise a fine-tuning run gives its best weights, and
+            a pretraining run the mean of the last.
+        at_round: Take the kept weights that are nearest to this round.
         peer: Take the personalised weights of this peer, given by its name or id.
         is_ensemble: Also write the personalised weights of all peers, as an ensemble.
         without: Peers whose experts are reset to those of the base model.
@@ -100,6 +104,7 @@ async def pull(
         target=await asyncio.to_thread(target.absolute),
         is_merged=is_merged,
         is_last=is_last,
+        at_round=at_round,
         peer=peer,
         is_ensemble=is_ensemble,
         without=without,
@@ -135,7 +140,9 @@ async def _export(
     exporter = EXPORTERS[reader.manifest.kind]
     with activity.step("waiting for the run's last rounds"):
         await _wait_for_last_rounds(reader)
-    weights = await fetch_newest_weights(reader)
+    weights, choice = await fetch_weights(
+        reader, is_last=options.is_last, at_round=options.at_round
+    )
     details = _position_in_log(weights)
 
     num_averaged = 1
@@ -163,6 +170,9 @@ async def _export(
             await _write_ensemble(reader, folder, trained, weights, personalised, base=base)
 
     return {
+        "round": details["num_rounds"],
+        "kept_rounds": sorted({*choice.kept_rounds, details["num_rounds"]}),
+        "choice": choice.reason if reader.manifest.kind.is_finetuning else "",
         "num_parameters": weights.layout.num_elements,
         "num_averaged": num_averaged,
         "num_bytes": FLOAT_BYTES * weights.layout.num_elements,
@@ -176,6 +186,13 @@ def _has_base_model(manifest: Manifest) -> bool:
 
 
 def _check_options(manifest: Manifest, options: _PullOptions) -> None:
+    if options.at_round is not None and options.is_last:
+        raise ConfigError("--at gives the weights of a round and --last the newest: leave one out")
+    if options.at_round is not None and not manifest.kind.is_finetuning:
+        raise ConfigError(
+            "--at needs earlier weights, which a host keeps only in fine-tuning runs; "
+            "leave it out, or use 'decentra rollback' while the run lasts"
+        )
     if options.is_merged and not _has_base_model(manifest):
         reason = "the run's model is whole"
         if manifest.is_adapter:

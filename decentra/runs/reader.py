@@ -28,8 +28,10 @@ from decentra.hf.companions import PART_BYTES, check_part, files_to_fetch, small
 from decentra.ids import Digest, PeerId, short
 from decentra.monitoring.logs import LogEvents
 from decentra.protocol import log, names
+from decentra.protocol.best_weights import KeptRound
 from decentra.protocol.messages import Role, Share, SwarmView
 from decentra.runs.access import HOST, host_exchange, retry
+from decentra.storage.kept_weights import MAX_STATES_BYTES, parse_kept_states
 from decentra.storage.personalised import PersonalisedWeights
 
 RETRY_S = 120.0  # for one request to the host
@@ -78,6 +80,10 @@ class RunReader(ABC):
         """Returns the fixed shares of all owners of experts."""
         swarm, _ = await self.status()
         return swarm.shares
+
+    async def kept_states(self, kept: KeptRound) -> Sequence[log.FragmentState]:
+        """Returns the states of all fragments in a kept round, in one attempt."""
+        return parse_kept_states(await self.fetch(FetchRequest(kept.states), MAX_STATES_BYTES))
 
     async def blob(self, digest: Digest, max_bytes: int = PART_BYTES) -> bytes:
         """Returns a blob that the manifest names."""
