@@ -25,7 +25,7 @@ from decentra.errors import ConfigError, Expired, Refused, RejectedPayload, Revo
 from decentra.ids import PeerId, RunId, digest_of, short
 from decentra.pb import averaging_pb2 as pb
 from decentra.protocol import serialization
-from decentra.protocol.bounds import Count, Label, Signed
+from decentra.protocol.bounds import Label, Signed
 from decentra.protocol.messages import Role
 from decentra.transport import limits
 from decentra.transport.protobuf import dump, parse
@@ -50,14 +50,12 @@ class Certificate:
     Attributes:
         service_public: The key with which the service signs admissions and the log.
         tls_fingerprint: The SHA-256 of the service's TLS certificate.
-        expires_at_s: Ignored. Older versions wrote it.
     """
 
     TAG: ClassVar[str] = "certificate"
 
     service_public: Bytes32
     tls_fingerprint: Bytes32
-    expires_at_s: Count = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -96,8 +96,6 @@ def load_or_create_tls(folder: Folder) -> ServerTls:
             f"{folder.root / TLS_FILE} is damaged; restore it from your backup, "
             "or delete it on the machine that has run.key"
         ) from None
-    if not takes_tickets(certificate_pem):
-        return _create_in(folder)
     return ServerTls(key_pem, certificate_pem)
 
 

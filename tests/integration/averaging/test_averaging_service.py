@@ -231,7 +231,7 @@ def test_a_peer_gets_the_head_when_the_host_lacks_its_next_entries(tmp_path: Pat
             entries = stored_entries(service)
             hello = replace(hello_of(ANNA), entry_hash=digest_of(log.without_signature(entries[0])))
             missed = await next_message(await service.attend(hello))
-            assert missed.lines[:2] == tuple(entries[1:3])
+            assert missed.entries[:2] == tuple(entries[1:3])
 
             with service.store._db as database:
                 database.execute("DELETE FROM line WHERE number = 2")

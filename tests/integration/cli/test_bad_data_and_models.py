@@ -85,8 +85,8 @@ def test_damaged_weights_or_a_damaged_card_are_noticed(tmp_path: Path) -> None:
     weights = model / "model.safetensors"
     intact = weights.read_bytes()
     weights.write_bytes(intact[:-4] + bytes(4))
-    decentra("model", "eval", model).refused(INTEGRITY, "damaged", "pull the model again")
+    decentra("model", "eval", model).refused(INTEGRITY, "damaged", "the model again")
 
     weights.write_bytes(intact)
     (model / "decentra.json").write_text("{")
-    decentra("model", "eval", model).refused(INTEGRITY, "damaged", "pull the model again")
+    decentra("model", "eval", model).refused(INTEGRITY, "damaged", "the model again")

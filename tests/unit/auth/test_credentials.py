@@ -158,11 +158,6 @@ def test_genuine_credentials_are_accepted() -> None:
     assert TRUST.check_credentials(credentials()) == ADMISSION
 
 
-def test_the_expiry_in_an_old_certificate_is_ignored() -> None:
-    expired = replace(CERTIFICATE, expires_at_s=9)
-    assert TRUST.check_credentials(credentials(certificate=expired)) == ADMISSION
-
-
 def test_credentials_fit_into_grpc_metadata() -> None:
     assert len(credentials()) < 1000
 

@@ -97,5 +97,5 @@ def test_many_entries_are_split_over_several_frames() -> None:
     assert messages.pop() == Plan("7")
     received: list[bytes] = []
     for message in messages:
-        received += message.lines
+        received += message.entries
     assert tuple(received) == signed
