@@ -406,11 +406,7 @@ class Service:
 
         Args:
             with_counters: Include what peers report about themselves. `pull` leaves that out, so
-<<<<<<< HEAD
                 that no peer can break it, and gets the kept rounds instead.
-=======
-                that no peer can break it.
->>>>>>> main
         """
         if self.blocked_reason:
             swarm, summary = self._status()

@@ -38,7 +38,7 @@ from decentra.runs.peer_state import BLOBS_DIR, claim_state_dir, save_share_size
 from decentra.runtime.event_loop import StopRequest, locked_dir, run_optional_task
 from decentra.runtime.system import EventSink, Worker
 from decentra.storage.files import BlobStore, Folder
-from decentra.storage.personalised import FragmentOffset, PersonalisedWeights
+from decentra.storage.personalised import FragmentOffset, PersonalisedStore, PersonalisedWeights
 
 if TYPE_CHECKING:
     from decentra.gossip.network import GossipNetwork
@@ -317,11 +317,27 @@ async def _upload_personalised(agent: Agent, trainer_sync: TrainerSync, access: 
                 parts.append(FragmentOffset(fragment, digest_of(packet), state.num_resets))
             statement = PersonalisedWeights(agent.name, tuple(parts))
             signed = sign_statement(access.key, access.invite.run_id, statement, 0)
+            if not state_dir.has_large_weights(access.manifest):
+                await agent.ports.compute(_save_personalised, agent, signed, packets.values())
             size_mb = sum(map(len, packets.values())) / 1e6
             events.emit("uploading", reason=f"uploads its personalised weights, {size_mb:.2f} MB")
             await agent.exchange.upload_personalised(agent.view.swarm.host, signed, packets)
     except TRANSIENT_ERRORS as error:
         report_failure(events, "uploading this peer's personalised weights", error)
+
+
+def _save_personalised(agent: Agent, signed: bytes, packets: Iterable[bytes]) -> None:
+    """Keeps a copy for a pull from this peer's folder. A full disk does not stop the upload."""
+    ports = agent.ports
+    store = PersonalisedStore(ports.disk, ports.blobs)
+    digests = []
+    try:
+        for packet in packets:
+            digests.append(digest_of(packet))
+            ports.blobs.put(digests[-1], packet)
+        store.replace(agent.hello.peer, "", signed, digests)
+    except OSError as error:
+        report_failure(ports.events, "saving this peer's personalised weights", error)
 
 
 def _encode_personalised(trackers: Iterable[DeltaTracker]) -> dict[FragmentId, bytes]:
