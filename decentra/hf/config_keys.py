@@ -260,7 +260,9 @@ def _filter_quantization(values: Mapping[str, Any], dropped: list[str], path: st
             f"{', '.join(QUANTIZATION_METHODS)}; take the model in 16 or 32 bits"
         )
     known = {"quant_method"}
-    for base in AUTO_QUANTIZATION_CONFIG_MAPPING[method].__mro__:
+    # transformers lists bitsandbytes once for each width, with the same class.
+    listed_name = "bitsandbytes_4bit" if method == "bitsandbytes" else method
+    for base in AUTO_QUANTIZATION_CONFIG_MAPPING[listed_name].__mro__:
         constructor = inspect.getattr_static(base, "__init__")
         known |= set(inspect.signature(constructor).parameters)
     known -= {"self", "args", "kwargs", "tokenizer", "dataset"}  # the last two are for calibration

@@ -2,8 +2,7 @@
 
 When the run is created, `list_saved_tensors` and `collect_model_files` record how the model saves
 itself. `write_export` then writes the trained tensors under those names, with the configuration
-files as they were. It
-builds no model, so it also exports an architecture that no library knows.
+files as they were. It builds no model, so it also exports an architecture that no library knows.
 """
 
 from __future__ import annotations
@@ -29,17 +28,13 @@ from decentra.hf import gate
 from decentra.hf.files import (
     CONFIG_FILE,
     INDEX_FILE,
-    README_FILE,
-    WEIGHTS_FILE,
     TensorFiles,
     save_tensors,
     write_weights,
 )
 from decentra.hf.gate import ADAPTER_CONFIG, ADAPTER_WEIGHTS, EXPORTED_TENSORS_FILE
 from decentra.hf.pretrained import (
-    adapter_view,
     draw_lora_a,
-    load_model,
     peft_loader_settings,
     serialize_adapter_config,
 )
@@ -49,6 +44,7 @@ FROZEN_WEIGHTS_FILE = (
 )
 # An exported model has tied tensors several times, and an A for each B of an adapter.
 MAX_EXPORT_FACTOR = 16
+_NOT_EXPORTED = (EXPORTED_TENSORS_FILE, gate.CHECKPOINT_FORMAT_FILE)
 
 
 class ExportedTensor(NamedTuple):
@@ -207,22 +203,21 @@ def write_export(
         IntegrityError: `EXPORTED_TENSORS_FILE` lists tensors that the run lacks, or far more than
             it has.
     """
-    small_files = dict(files)
-    entries = json.loads(small_files.pop(EXPORTED_TENSORS_FILE))
+    entries = json.loads(files[EXPORTED_TENSORS_FILE])
     exported = {saved_name: ExportedTensor(*entry) for saved_name, entry in entries.items()}
     _check_exported(exported, state)
 
     tensors = _export_tensors(exported, state, frozen)
-    if ADAPTER in small_files:
+    if ADAPTER in files:
         contiguous = {name: tensor.contiguous() for name, tensor in tensors}
         save_tensors(folder / ADAPTER_WEIGHTS, contiguous)
     else:
         write_weights(folder, tensors)
-    return write_small_files(folder, small_files, base)
+    return write_small_files(folder, files, base)
 
 
 def write_small_files(folder: Path, files: Mapping[str, bytes], base: str | None) -> str | None:
-    """Writes a run's small files and a model card beside its weights.
+    """Writes a run's small files beside its weights.
 
     Args:
         folder: The folder with the weights.
@@ -234,41 +229,17 @@ def write_small_files(folder: Path, files: Mapping[str, bytes], base: str | None
         The name of the adapter's base model, which is empty if it is unknown. None for a model that
         is not an adapter.
     """
-    files = dict(files)
+    files = {name: data for name, data in files.items() if name not in _NOT_EXPORTED}
     model_config = json.loads(files.get(CONFIG_FILE, b"{}"))
     if ADAPTER not in files:
         gate.write(folder, files)
-        (folder / README_FILE).write_text(_make_model_card(model_config))
         return None
 
     adapter_config = _export_adapter_config(files.pop(ADAPTER), model_config, base)
     files[ADAPTER_CONFIG] = json.dumps(adapter_config, indent=2).encode()
     files.pop(CONFIG_FILE, None)  # transformers would take the folder for a whole model
     gate.write(folder, files)
-    (folder / README_FILE).write_text(_make_model_card(adapter_config))
     return adapter_config["base_model_name_or_path"] or ""
-
-
-def merge_adapter(adapter: Path, base: str, folder: Path) -> None:
-    """Merges an adapter into its base model, which is in memory in the dtype of its files.
-
-    Args:
-        adapter: The adapter's folder.
-        base: The base model's folder, or `owner/name@commit` on the Hub.
-        folder: Gets the merged model.
-
-    Raises:
-        ConfigError: The base model or the adapter cannot be loaded.
-        IntegrityError: Their files do not pass the gate.
-    """
-    from peft import PeftModel
-
-    model = load_model(base, dtype="auto")
-    with adapter_view(adapter, model.config) as view:
-        merged: Any = PeftModel.from_pretrained(model, view).merge_and_unload()
-    merged.save_pretrained(folder)
-    gate.write(folder, gate.read_companions(adapter))
-    (folder / README_FILE).write_text(_make_model_card(merged.config.to_dict()))
 
 
 def copy_model(source: Path, target: Path) -> None:
@@ -340,46 +311,3 @@ def _export_adapter_config(
         return config | {"base_model_name_or_path": base, "revision": None}
     name, _, revision = base.partition("@")
     return config | {"base_model_name_or_path": name, "revision": revision or None}
-
-
-def _make_model_card(config: Mapping[str, Any]) -> str:
-    """Returns a README that shows how to load the adapter or model with this configuration."""
-    class_name = (config.get("architectures") or [""])[0]
-    if "peft_type" in config:
-        library = "peft"
-        code = _peft_example(config)
-    elif class_name:
-        library = "transformers"
-        code = _transformers_example(class_name)
-    else:
-        library = "pytorch"
-        code = (
-            "import safetensors.torch\n\n"
-            f'model.load_state_dict(safetensors.torch.load_file("FOLDER/{WEIGHTS_FILE}"))'
-        )
-    return (
-        f"---\nlibrary_name: {library}\ntags: [decentra]\n---\n\n"
-        "Trained by several people together with decentra.\n\n"
-        f"```python\n{code}\n```\n"
-    )
-
-
-def _peft_example(config: Mapping[str, Any]) -> str:
-    def example(class_name: str, arguments: str) -> str:
-        return f"from peft import {class_name}\n\nmodel = {class_name}.from_pretrained({arguments})"
-
-    names_base = bool(config["base_model_name_or_path"])
-    if names_base and config.get("task_type") == "CAUSAL_LM":
-        return example("AutoPeftModelForCausalLM", "FOLDER")
-    if names_base and config.get("auto_mapping"):
-        return example("AutoPeftModel", "FOLDER")
-    return example("PeftModel", "BASE_MODEL, FOLDER")
-
-
-def _transformers_example(class_name: str) -> str:
-    import transformers
-
-    load = f"model = {class_name}.from_pretrained(FOLDER)"
-    if not hasattr(transformers, class_name):  # the peers defined this class themselves
-        return load
-    return f"from transformers import {class_name}\n\n{load}"

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import math
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack
@@ -85,6 +86,10 @@ def read_json(path: Path) -> dict[str, Any]:
 class TensorFiles:
     """The tensors of a folder. Calling it with a name reads one. Use it in a `with` block.
 
+    Args:
+        folder: The model's folder.
+        only_file: Read this file, such as an adapter's, instead of the model's weights.
+
     Attributes:
         folder: The model's folder.
         files: The names of its safetensors files.
@@ -94,10 +99,10 @@ class TensorFiles:
         IntegrityError: The index or a shard is damaged.
     """
 
-    def __init__(self, folder: Path) -> None:
-        weight_map = _read_weight_map(folder)
+    def __init__(self, folder: Path, only_file: str | None = None) -> None:
+        weight_map = {} if only_file else _read_weight_map(folder)
         self.folder = folder
-        self.files = set(weight_map.values()) or {WEIGHTS_FILE}
+        self.files = set(weight_map.values()) or {only_file or WEIGHTS_FILE}
         self._shard_by_tensor: dict[str, Any] = {}
         with ExitStack() as stack:
             for file_name in sorted(self.files):
@@ -134,6 +139,11 @@ class TensorFiles:
     def shape(self, name: str) -> tuple[int, ...]:
         """Returns the shape of a tensor without reading its values."""
         return tuple(self._shard_by_tensor[name].get_slice(name).get_shape())
+
+    def main_dtype(self) -> torch.dtype:
+        """Returns the dtype of the largest tensor. config.json often names another one."""
+        largest = max(self, key=lambda name: math.prod(self.shape(name)))
+        return self(largest, slice(0, 1)).dtype
 
     def close(self) -> None:
         """Closes the files."""
@@ -174,9 +184,11 @@ def _missing_shard_error(path: Path) -> ConfigError:
 
 
 def save_tensors(path: Path, tensors: dict[str, Tensor]) -> None:
-    """Writes one safetensors file that transformers and PEFT load, and that others may read."""
+    """Writes a safetensors file that transformers and PEFT load, with an ordinary file's mode."""
+    path.touch()
+    mode = path.stat().st_mode
     safetensors.torch.save_file(tensors, path, metadata={"format": "pt"})
-    path.chmod(0o644)  # safetensors lets only the owner read it
+    path.chmod(mode)  # safetensors lets only the owner read it
 
 
 def write_weights(folder: Path, tensors: Iterable[tuple[str, Tensor]]) -> dict[str, str]:

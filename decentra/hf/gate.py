@@ -35,7 +35,7 @@ EXPORTED_TENSORS_FILE = (
     "names.json"  # a `result.ExportedTensor` for each tensor of the exported model
 )
 CHECKPOINT_FORMAT_FILE = (
-    "checkpoint_format.json"  # the tensor names and the dtype of the base's files
+    "checkpoint_format.json"  # the base's tensor names, dtype and name on the Hub
 )
 
 MAX_FILE_BYTES = MAX_TOKENIZER_BYTES  # applies to every file but weights
@@ -531,7 +531,8 @@ def _filter_checkpoint_format(values: Json, _dropped: list[str]) -> Json:
     match values:
         case {"names": list(names), "dtype": str(dtype)}:
             if all(isinstance(name, str) for name in names):
-                return {"names": names, "dtype": dtype}
+                hub = values.get("hub")
+                return {"names": names, "dtype": dtype, "hub": hub if _is_hub_name(hub) else None}
     raise IntegrityError(f"the run's {CHECKPOINT_FORMAT_FILE} has no tensor names and dtype")
 
 

@@ -115,6 +115,16 @@ def download_adapter(source: str) -> Path:
         return _download(name, folder.name, [gate.ADAPTER_WEIGHTS])
 
 
+def download_card(folder: Path, hub: str) -> None:
+    """Adds the model card, if there is one, to a folder that `resolve_model` returned.
+
+    Raises:
+        ConfigError: The Hub lists a card and does not give it.
+    """
+    with _map_hub_errors(f"{hub}: the Hugging Face Hub gives no model card"):
+        _download_if_listed(hub.partition("@")[0], folder, [README_FILE])
+
+
 def _local_folder(source: Path | str) -> Path | None:
     """A run names its model as `owner/name@commit`, and that is never taken for a path."""
     if isinstance(source, Path):

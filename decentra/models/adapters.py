@@ -21,6 +21,7 @@ import torch
 from torch import Tensor, nn
 
 from decentra.errors import ConfigError
+from decentra.hf.adapter_loading import check_tensors_fit
 from decentra.hf.files import save_tensors
 from decentra.hf.gate import ADAPTER_WEIGHTS, MAX_RANK
 from decentra.hf.pretrained import (
@@ -184,16 +185,28 @@ def load_adapter(model: Any, config: Any, folder: Path) -> None:
         model: A model that has been through `add_adapters`.
         config: From `make_lora_config`.
         folder: The adapter's folder.
+
+    Raises:
+        ConfigError: A tensor of the adapter has no place in the model, or one is missing.
     """
+    layers = list(_peft_layers(model.config, config))
+    expected = {}
+    for layer in layers:
+        total_rank = len(layer.paths) * config.r
+        expected[f"{layer.name}.lora_A.weight"] = (total_rank, layer.num_inputs)
+        expected[f"{layer.name}.lora_B.weight"] = (layer.num_outputs, total_rank)
     tensors = safetensors.torch.load_file(folder / ADAPTER_WEIGHTS)
-    for layer in _peft_layers(model.config, config):
+    found = {name: tuple(tensor.shape) for name, tensor in tensors.items()}
+    check_tensors_fit(found, expected, str(folder))
+
+    for layer in layers:
         num_experts = len(layer.paths)
         a_ERI = tensors[f"{layer.name}.lora_A.weight"].view(num_experts, config.r, layer.num_inputs)
         b_ORE = tensors[f"{layer.name}.lora_B.weight"].view(-1, config.r, num_experts)
         for number, path in enumerate(layer.paths):
             lora = model.get_submodule(f"{path}.lora")
             lora.A.copy_(a_ERI[number])
-            lora.B.copy_(b_ORE[..., number])
+            lora.B.copy_(layer.scale * b_ORE[..., number])
 
 
 @dataclass(frozen=True)
@@ -204,11 +217,15 @@ class _PeftLayer:
         name: Its name in PEFT's file.
         paths: Our modules in it: one for each expert, or a single linear layer.
         num_inputs: The inputs of each of these, I.
+        num_outputs: Their outputs, O.
+        scale: The factor by which PEFT multiplies `B @ A`.
     """
 
     name: str
     paths: list[str]
     num_inputs: int
+    num_outputs: int
+    scale: float
 
 
 def _peft_layers(model_config: Any, config: Any) -> Iterator[_PeftLayer]:
@@ -226,7 +243,9 @@ def _peft_layers(model_config: Any, config: Any) -> Iterator[_PeftLayer]:
         if isinstance(layer, ParamWrapper):
             numbers = range(layer.num_experts)
             paths = [f"{path}.{number}.{layer.parameter_name}" for number in numbers]
-        yield _PeftLayer(name, paths, layer.in_features or 0)
+        yield _PeftLayer(
+            name, paths, layer.in_features or 0, layer.out_features or 0, layer.scaling["default"]
+        )
 
 
 def make_lora_merging_reader(read_base: ReadTensor, b_matrices: Mapping[str, Tensor]) -> ReadTensor:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from copy import deepcopy
 from dataclasses import dataclass, field
 from itertools import chain
@@ -31,7 +31,12 @@ from transformers.core_model_loading import (
 
 from decentra.errors import IntegrityError
 from decentra.hf.files import TensorFiles, write_weights
-from decentra.hf.pretrained import build_skeleton, check_fits_weights, load_model_config
+from decentra.hf.pretrained import (
+    build_skeleton,
+    check_fits_weights,
+    find_saved_name,
+    load_model_config,
+)
 from decentra.models.experts import FusedTensor, fused_tensors
 
 ReadTensor = Callable[[str], Tensor]
@@ -190,15 +195,52 @@ def write_model(
 def _file_tensors(skeleton: Any, read: ReadTensor) -> Iterator[tuple[str, Tensor]]:
     """Converts one layer at a time, since a file may join several of its tensors."""
     fused = {tensor.name: tensor for tensor in fused_tensors(skeleton)}
-    layers = defaultdict[str, list[str]](list)
-    for name in _untied_state(skeleton):
-        layer = _LAYER.match(name)
-        layers[layer[0] if layer else name].append(name)
-    for names in layers.values():
+    for names in _group_by_layer(_untied_state(skeleton)):
         state = {}
         for name in names:
             state[name] = _stack(fused[name], read) if name in fused else read(name)
         yield from revert_weight_conversion(skeleton, state).items()
+
+
+def to_saved_names(
+    config: Any,
+    state: Mapping[str, Tensor],
+    saved_names: Collection[str],
+) -> Iterator[tuple[str, Tensor]]:
+    """Yields a model's tensors with the names and shapes that they have in another checkpoint.
+
+    Args:
+        config: The model's configuration.
+        state: The tensors, as in the `state_dict` of transformers. One of two tied ones will do.
+        saved_names: The names in the checkpoint. A tied copy is yielded only if it is among them.
+
+    Raises:
+        IntegrityError: `state` lacks a tensor of the model.
+    """
+    skeleton = build_skeleton(config)
+    sources = _find_sources(skeleton, saved_names)
+    origins = {name: name for name in _untied_state(skeleton)}
+    for copy, original in skeleton.all_tied_weights_keys.items():
+        if copy in sources:
+            origins[copy] = original
+        if original not in state and copy in state:
+            state = {**state, original: state[copy]}
+    missing = set(origins.values()) - state.keys()
+    if missing:
+        raise IntegrityError(f"the model lacks {len(missing)} tensors, such as {min(missing)}")
+
+    for names in _group_by_layer(origins):
+        layer_state = {name: state[origins[name]] for name in names}
+        for name, tensor in revert_weight_conversion(skeleton, layer_state).items():
+            yield find_saved_name(name, saved_names) or name, tensor
+
+
+def _group_by_layer(names: Iterable[str]) -> list[list[str]]:
+    layers = defaultdict[str, list[str]](list)
+    for name in names:
+        layer = _LAYER.match(name)
+        layers[layer[0] if layer else name].append(name)
+    return list(layers.values())
 
 
 def _stack(fused: FusedTensor, read: ReadTensor) -> Tensor:

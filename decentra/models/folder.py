@@ -28,6 +28,7 @@ from decentra.data.tokens import (
 )
 from decentra.errors import ConfigError, IntegrityError
 from decentra.hf import gate
+from decentra.hf.card import escape, front_matter
 from decentra.hf.companions import add_tokenizer_files
 from decentra.hf.files import CONFIG_FILE, README_FILE, TensorFiles, hash_file, read_json
 from decentra.hf.pretrained import build_skeleton, check_is_causal_lm, load_model_config
@@ -218,7 +219,7 @@ def save_checkpoint(
     vocab_size = config.get_text_config().vocab_size
     reads_bytes = manifest.data.tokenizer is None and vocab_size <= MAX_BYTE_VOCAB
     small_files = add_tokenizer_files(files, reads_bytes=reads_bytes)
-    small_files[CONFIG_FILE] = gate.sanitize(CONFIG_FILE, config.to_json_string().encode())
+    small_files[CONFIG_FILE] = gate.sanitize(CONFIG_FILE, _serialize_config(config))
     small_files[README_FILE] = _make_readme(manifest, config, lineage).encode()
 
     with atomic_folder(folder) as draft:
@@ -305,25 +306,29 @@ def _parse_hashes(card: Mapping[str, Any]) -> dict[str, str]:
     return {name: str(digest) for name, digest in files.items()}
 
 
+def _serialize_config(config: Any) -> bytes:
+    """Also writes `rope_theta` at the top level. Ollama looks only there, or takes a default."""
+    settings = json.loads(config.to_json_string())
+    rope_parameters = settings.get("rope_parameters") or {}
+    if "rope_theta" in rope_parameters:
+        settings["rope_theta"] = rope_parameters["rope_theta"]
+    return json.dumps(settings).encode()
+
+
 def _make_readme(manifest: Manifest, config: Any, lineage: Mapping[str, Any]) -> str:
     """Returns the model card for the Hugging Face Hub."""
-    licence = "other" if manifest.licence == "unknown" else manifest.licence.lower()
     steps = [*reversed(lineage.get("steps_before", ())), lineage]
     history = ", ".join(str(step["made_by"]) for step in steps if step.get("made_by"))
     lines = [
-        "---",
-        f"license: {licence}",
-        "library_name: transformers",
-        "tags: [decentra]",
-        "---",
+        front_matter("transformers", manifest.licence),
         "",
-        f"# {manifest.name}",
+        f"# {escape(manifest.name)}",
         "",
-        manifest.description or "Made with decentra.",
+        escape(manifest.description) or "Made with decentra.",
         "",
         f"A model of type `{config.model_type}`; `config.json` has its shape.",
         "",
-        f"How it was made, in order: {history}. `{CARD_FILE}` has the details.",
+        f"How it was made, in order: {escape(history)}. `{CARD_FILE}` has the details.",
         "",
     ]
     return "\n".join(lines)

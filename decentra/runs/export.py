@@ -38,6 +38,7 @@ from decentra.runs.kinds.finetune_experts import ExpertsExporter
 from decentra.runs.kinds.pretrain import PretrainingExporter
 from decentra.runs.reader import RunReader
 from decentra.runs.size_check import check_size
+from decentra.runs.training_record import training_record
 from decentra.runs.weight_average import to_state_dict
 from decentra.runtime import activity
 from decentra.storage.output_folder import OutputFolder
@@ -157,6 +158,8 @@ async def _export(
         details["without"] = asdict(await reset_experts(reader, weights, options.without))
 
     trained = await _fetch_companions(reader, weights, folder)
+    training = training_record(await reader.peers(), details["num_rounds"])
+    trained = replace(trained, training=training)
     if exporter.needs_lineage:
         trained = replace(trained, lineage=await _lineage(reader, details))
     # The exporter writes in this thread, because that is where Ctrl-C arrives.
@@ -170,10 +173,10 @@ async def _export(
             await _write_ensemble(reader, folder, trained, weights, personalised, base=base)
 
     return {
+        "num_parameters": trained.count_parameters(is_merged=options.is_merged),
         "round": details["num_rounds"],
         "kept_rounds": sorted({*choice.kept_rounds, details["num_rounds"]}),
         "choice": choice.reason if reader.manifest.kind.is_finetuning else "",
-        "num_parameters": weights.layout.num_elements,
         "num_averaged": num_averaged,
         "num_bytes": FLOAT_BYTES * weights.layout.num_elements,
         **details,

@@ -27,6 +27,7 @@ from decentra.doctor.forecast import (
 from decentra.doctor.machine import free_memory_bytes
 from decentra.errors import ConfigError, IntegrityError
 from decentra.fragments.layout import LARGE_MODEL_ELEMENTS
+from decentra.hf.adapter_loading import load_single_adapter
 from decentra.hf.export import FROZEN_WEIGHTS_FILE
 from decentra.hf.gate import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from decentra.hf.pretrained import (
@@ -210,8 +211,6 @@ def load_for_inference(source: Path | str) -> Any:
 
 
 def _load_adapted(folder: Path) -> Any:
-    from peft import PeftModel
-
     adapter = load_adapter_config(folder)
     base = adapter.base_model_name_or_path
     if not isinstance(base, str) or not base:
@@ -220,17 +219,13 @@ def _load_adapted(folder: Path) -> Any:
         base = f"{base}@{adapter.revision}"
     adapts_experts = bool(getattr(adapter, "target_parameters", None))
 
-    with adapter_view(folder, load_model_config(base)) as view:
+    with adapter_view(folder, load_model_config(base)):  # refuses before the base model is loaded
         model = _load_fitting(base)
-        if adapts_experts and named_projections(model):  # its experts are packed
-            add_adapters(model, adapter, (folder / ADAPTER_WEIGHTS).stat().st_size)
-            load_adapter(model, adapter, Path(view))
-            return model
-        try:
-            model = PeftModel.from_pretrained(model, view)
-        except (OSError, ValueError, KeyError, RuntimeError) as error:
-            reason = str(error).strip()[:500]
-            raise ConfigError(f"{folder}: PEFT cannot load it: {reason}") from None
+    if adapts_experts and named_projections(model):  # its experts are packed
+        add_adapters(model, adapter, (folder / ADAPTER_WEIGHTS).stat().st_size)
+        load_adapter(model, adapter, folder)
+        return model
+    model = load_single_adapter(model, folder)
     # Unmerged, PEFT would add the adapter to all experts again for each token.
     return model.merge_and_unload() if adapts_experts else model
 

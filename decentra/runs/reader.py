@@ -20,7 +20,7 @@ from decentra.auth.keys import Keypair
 from decentra.averaging.client import AveragingClient
 from decentra.config import Manifest
 from decentra.data.tokens import TOKENIZER_FILE
-from decentra.errors import IntegrityError, Refused
+from decentra.errors import DecentraError, IntegrityError, Refused
 from decentra.gossip.exchange import Exchange
 from decentra.gossip.messages import FetchRequest
 from decentra.hf import gate
@@ -29,7 +29,7 @@ from decentra.ids import Digest, PeerId, short
 from decentra.monitoring.logs import LogEvents
 from decentra.protocol import log, names
 from decentra.protocol.best_weights import KeptRound
-from decentra.protocol.messages import Role, Share, SwarmView
+from decentra.protocol.messages import PeerView, Role, Share, SwarmView
 from decentra.runs.access import HOST, host_exchange, retry
 from decentra.storage.kept_weights import MAX_STATES_BYTES, parse_kept_states
 from decentra.storage.personalised import PersonalisedWeights
@@ -80,6 +80,11 @@ class RunReader(ABC):
         """Returns the fixed shares of all owners of experts."""
         swarm, _ = await self.status()
         return swarm.shares
+
+    async def peers(self) -> Sequence[PeerView]:
+        """Returns the peers, with their counters if the source has them."""
+        swarm, _ = await self.status()
+        return swarm.peers
 
     async def kept_states(self, kept: KeptRound) -> Sequence[log.FragmentState]:
         """Returns the states of all fragments in a kept round, in one attempt."""
@@ -162,6 +167,15 @@ class HostReader(RunReader):
 
     async def status(self) -> tuple[SwarmView, log.RunSummary]:
         return await self.client.status(with_counters=False)
+
+    async def peers(self) -> Sequence[PeerView]:
+        try:
+            swarm, _ = await self.client.status()
+        except DecentraError as error:  # what peers report must not break `pull`
+            what = "reading the peers' losses, which are left out of the model card"
+            self.events.emit("operation-failed", what=what, reason=str(error))
+            swarm, _ = await self.status()
+        return swarm.peers
 
     async def signed_entries(self, after: int, limit: int) -> Sequence[bytes]:
         return await self.client.log(after, limit)

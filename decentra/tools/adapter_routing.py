@@ -19,7 +19,7 @@ from __future__ import annotations
 import json
 import re
 import shutil
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -32,10 +32,12 @@ from decentra.data.questions import GENERAL_QUESTIONS
 from decentra.data.rows import read_rows
 from decentra.errors import ConfigError, IntegrityError
 from decentra.hf import gate
-from decentra.hf.files import README_FILE, hash_file, read_json
+from decentra.hf.adapter_loading import add_isolated_adapter
+from decentra.hf.card import read_licence
+from decentra.hf.files import README_FILE, hash_file, read_json, save_tensors
 from decentra.hf.gate import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from decentra.hf.hub import download_adapter, resolve_model
-from decentra.hf.pretrained import adapter_view, load_model
+from decentra.hf.pretrained import load_model
 from decentra.hf.tokenizer import load_tokenizer
 from decentra.models.folder import atomic_folder, check_target
 from decentra.tools.lineage import Report
@@ -118,10 +120,11 @@ class RoutedAdapterModel:
             if self._peft_model is not None:
                 self._peft_model.base_model.disable_adapter_layers()
             return self.encoder.model
-        if self._peft_model is None or owner not in self._peft_model.peft_config:
-            self._load_adapter(owner)
+        peft_name = _peft_name(list(self._adapters).index(owner))
+        if self._peft_model is None or peft_name not in self._peft_model.peft_config:
+            self._load_adapter(owner, peft_name)
         self._peft_model.base_model.enable_adapter_layers()
-        self._peft_model.set_adapter(owner)
+        self._peft_model.set_adapter(peft_name)
         return self._peft_model
 
     @torch.no_grad()
@@ -131,13 +134,14 @@ class RoutedAdapterModel:
         model = self.activate(owner)
         return float(model(input_ids=tokens_1N, labels=tokens_1N).loss)
 
-    def _load_adapter(self, owner: str) -> None:
+    def _load_adapter(self, owner: str, peft_name: str) -> None:
         folder = self._folder / ADAPTERS_FOLDER / owner
         if hash_file(folder / ADAPTER_WEIGHTS) != self._adapters[owner]["sha256"]:
             raise IntegrityError(
                 f"{folder} is not the adapter that {CARD_FILE} names; it was changed or damaged"
             )
-        self._peft_model = _attach_adapter(self.encoder.model, self._peft_model, owner, folder)
+        model = self.encoder.model if self._peft_model is None else self._peft_model
+        self._peft_model = add_isolated_adapter(model, folder, peft_name)
 
 
 def combine_adapters(
@@ -181,14 +185,14 @@ def combine_adapters(
 
     encoder = _load_encoder(pinned_base, load)
     tensors, thresholds = _encode_examples(encoder, example_files)
-    _check_adapters_fit(encoder.model, adapters, base)  # last, since it changes the model's layers
+    _check_adapters_fit(encoder.model, adapters.values())  # last, since it changes the layers
 
     card: dict[str, Any] = {"base": pinned_base, "parts": {}}
     with atomic_folder(target) as draft:
         for owner, folder in adapters.items():
             _copy_adapter(folder, draft / ADAPTERS_FOLDER / owner)
             card["parts"][owner] = {
-                "licence": _read_licence(folder),
+                "licence": read_licence(folder) or "not said",
                 "sha256": hash_file(folder / ADAPTER_WEIGHTS),
                 "threshold": thresholds[owner],
             }
@@ -389,27 +393,15 @@ def _check_is_lora(folder: Path) -> None:
         )
 
 
-def _check_adapters_fit(model: Any, adapters: Mapping[str, Path], base: str) -> None:
+def _check_adapters_fit(model: Any, folders: Iterable[Path]) -> None:
     """Loads all adapters into the base model."""
-    peft_model = None
-    for owner, folder in adapters.items():
-        try:
-            peft_model = _attach_adapter(model, peft_model, owner, folder)
-        except (RuntimeError, ValueError) as error:
-            raise ConfigError(
-                f"{folder} is an adapter of another model than {base}: {error!s:.200}"
-            ) from None
+    for number, folder in enumerate(folders):
+        model = add_isolated_adapter(model, folder, _peft_name(number))
 
 
-def _attach_adapter(model: Any, peft_model: Any, owner: str, folder: Path) -> Any:
-    """Returns the `PeftModel` around `model`. `peft_model` is None before the first adapter."""
-    from peft import PeftModel
-
-    with adapter_view(folder, model.config) as view:
-        if peft_model is None:
-            return PeftModel.from_pretrained(model, view, adapter_name=owner)
-        peft_model.load_adapter(view, adapter_name=owner)
-        return peft_model
+def _peft_name(number: int) -> str:
+    """An owner's name will not do: it may be a part of another one, or of PEFT's own names."""
+    return f"owner_{number}_"
 
 
 def _copy_adapter(source: Path, target: Path) -> None:
@@ -417,15 +409,6 @@ def _copy_adapter(source: Path, target: Path) -> None:
     for name in (ADAPTER_WEIGHTS, README_FILE):
         if (source / name).is_file():
             shutil.copyfile(source / name, target / name)
-
-
-def _read_licence(folder: Path) -> str:
-    """Returns the licence in an adapter's model card."""
-    readme = ""
-    if (folder / README_FILE).is_file():
-        readme = (folder / README_FILE).read_text("utf-8-sig", errors="replace")
-    match = re.search(r"^license:\s*(\S+)", readme, re.MULTILINE)
-    return match[1] if match else "not said"
 
 
 # ---------------------------------------------------------------- the card
@@ -446,5 +429,5 @@ def _read_card(folder: Path) -> dict[str, Any]:
 
 
 def _write_card_and_states(folder: Path, card: dict[str, Any], tensors: dict[str, Tensor]) -> None:
-    safetensors.torch.save_file(tensors, folder / STATES_FILE)
+    save_tensors(folder / STATES_FILE, tensors)
     (folder / CARD_FILE).write_text(json.dumps(card, indent=1, sort_keys=True))

@@ -29,6 +29,17 @@ SHAPE = {
 }
 
 
+def multimodal(folder: Path) -> Path:
+    """Writes a Qwen3.5 that also reads pictures. `AutoModelForCausalLM` loads only a part of it."""
+    pretrained(folder)  # for its tokenizer
+    text = SHAPE | {"layer_types": ["full_attention"] * 2}
+    vision = {"depth": 1, "hidden_size": 32, "intermediate_size": 32, "num_heads": 2}
+    vision |= {"out_hidden_size": 64, "num_position_embeddings": 16}
+    config = transformers.Qwen3_5Config(text_config=text, vision_config=vision)
+    transformers.Qwen3_5ForConditionalGeneration(config).save_pretrained(folder)
+    return folder
+
+
 def pretrained(folder: Path, kind: str = "llama", **settings: Any) -> Path:
     """Writes a model and its tokenizer into a folder.
 

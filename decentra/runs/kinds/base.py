@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
@@ -11,12 +12,16 @@ from typing import Any, ClassVar
 import safetensors.torch
 from torch import Tensor
 
-from decentra.config import Manifest
+from decentra.config import ADAPTER, Manifest, RunKind
 from decentra.doctor.forecast import Workload
 from decentra.errors import IntegrityError
 from decentra.fragments.layout import Layout
+from decentra.hf.card import ModelCard, TrainingRecord, write_card
+from decentra.hf.export import write_small_files
 from decentra.hf.files import CONFIG_FILE
+from decentra.hf.gate import CHECKPOINT_FORMAT_FILE
 from decentra.hf.pretrained import (
+    build_skeleton,
     check_adapter_limits,
     config_from_bytes,
     load_adapter_config,
@@ -89,6 +94,7 @@ class TrainedModel:
         state: The tensors in its log, fp32, by name.
         frozen: The file with the model's other tensors, if the run has one.
         lineage: How the model was made, for an exporter that `needs_lineage`.
+        training: The rounds and the peers, for the model card.
     """
 
     manifest: Manifest
@@ -96,6 +102,30 @@ class TrainedModel:
     state: Mapping[str, Tensor]
     frozen: Path | None = None
     lineage: Mapping[str, Any] = field(default_factory=dict)
+    training: TrainingRecord = field(default_factory=TrainingRecord)
+
+    def card(self) -> ModelCard:
+        """Returns what the model card says. It has the errors of `checked_config`."""
+        model_class = None
+        if self.manifest.kind is not RunKind.CUSTOM:
+            model_class = type(build_skeleton(self.checked_config())).__name__
+        checkpoint_format = json.loads(self.files.get(CHECKPOINT_FORMAT_FILE, b"{}"))
+        return ModelCard(
+            name=self.manifest.name,
+            description=self.manifest.description,
+            licence=self.manifest.licence,
+            base_model=self.manifest.hub or checkpoint_format.get("hub"),
+            model_class=model_class,
+            training=self.training,
+        )
+
+    def count_parameters(self, *, is_merged: bool) -> int:
+        """Returns the parameters of the exported model, or the trained ones of an adapter."""
+        size = self.manifest.model.size
+        is_whole_model = is_merged or not self.manifest.is_adapter
+        if is_whole_model and self.manifest.kind is not RunKind.CUSTOM:
+            return size.dense_parameters + size.expert_parameters
+        return sum(tensor.numel() for tensor in self.state.values())
 
     def checked_config(self) -> Any:
         """Returns the model's configuration.
@@ -206,3 +236,10 @@ class MergingExporter(Exporter):
         Raises:
             ConfigError: The base model cannot be downloaded or loaded.
         """
+
+
+def write_merged_files(folder: Path, trained: TrainedModel, config_file: bytes) -> None:
+    """Writes the run's small files and the card beside merged weights, with this config.json."""
+    files = {name: data for name, data in trained.files.items() if name != ADAPTER}
+    write_small_files(folder, files | {CONFIG_FILE: config_file}, None)
+    write_card(folder, trained.card())

@@ -19,6 +19,7 @@ from decentra.config import Manifest, ModelSize, RunKind
 from decentra.errors import ConfigError
 from decentra.fragments.flatten import flatten
 from decentra.fragments.layout import Fragment, module_of_custom_parameter
+from decentra.hf.card import write_card
 from decentra.hf.export import list_saved_tensors, write_export
 from decentra.hf.gate import EXPORTED_TENSORS_FILE
 from decentra.ids import DENSE, STATISTICS, ModuleId
@@ -157,4 +158,6 @@ class ModuleExporter(Exporter):
     """Writes the tensors under the names that the organiser's module would save them with."""
 
     def write(self, folder: Path, trained: TrainedModel, base: str | None) -> dict[str, Any]:
-        return {"base": write_export(folder, trained.files, trained.state, trained.frozen, base)}
+        base_name = write_export(folder, trained.files, trained.state, trained.frozen, base)
+        write_card(folder, trained.card())
+        return {"base": base_name}

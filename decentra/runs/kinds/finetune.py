@@ -22,22 +22,32 @@ from decentra.errors import ConfigError
 from decentra.fragments.flatten import slot_views
 from decentra.fragments.layout import Fragment
 from decentra.hf import gate, pretrained
-from decentra.hf.export import FROZEN_WEIGHTS_FILE, merge_adapter
-from decentra.hf.files import CONFIG_FILE, INDEX_FILE, TensorFiles, read_json
+from decentra.hf.card import UNKNOWN_LICENCE, read_licence, write_card
+from decentra.hf.export import FROZEN_WEIGHTS_FILE, write_small_files
+from decentra.hf.files import CONFIG_FILE, INDEX_FILE, TensorFiles, read_json, write_weights
 from decentra.hf.gate import (
     ADAPTER_CONFIG,
+    CHECKPOINT_FORMAT_FILE,
     EXPORTED_TENSORS_FILE,
     GENERATION_CONFIG,
     TEMPLATE_FILE,
     TOKENIZER_CONFIG,
 )
-from decentra.hf.hub import download_weights, resolve_model
+from decentra.hf.hub import download_card, download_weights, resolve_model
 from decentra.hf.tokenizer import PLAIN_TEMPLATE, check_chat_template, load_tokenizer
+from decentra.models.checkpoints import to_saved_names
+from decentra.models.merging import check_is_mergeable, merge_adapter
 from decentra.models.shared import NUM_SAMPLED_ROWS, frozen_matrices, sample_matrix, shared_tensors
 from decentra.models.size import measure_model_size
 from decentra.runs import loading
 from decentra.runs.create import draft_manifest, new_run, read_rules, write_run, zero_fragment
-from decentra.runs.kinds.base import FinetuningLoader, MergingExporter, TrainedModel
+from decentra.runs.kinds.base import (
+    FinetuningLoader,
+    MergingExporter,
+    TrainedModel,
+    write_merged_files,
+)
+from decentra.runs.kinds.checkpoint_format import describe_format, read_format
 from decentra.runs.kinds.custom import (
     ModuleExporter,
     SkeletonValues,
@@ -54,6 +64,7 @@ from decentra.runs.kinds.finetune_experts import (
     untied_config_file,
     why_experts_are_not_shared,
 )
+from decentra.runs.run_dir import RunDir
 from decentra.runs.sft_arguments import check_arguments
 from decentra.runs.size_check import max_weights_bytes
 
@@ -99,6 +110,8 @@ def create_run(
     check_arguments(arguments or {})
     sft = DEFAULT_SCHEDULE | dict(arguments or {})
     base = _open_base(model, is_full=is_full, chat_template=chat_template)
+    if not RunDir(folder).toml.exists():  # otherwise the user wrote the rules by hand
+        settings = [f"licence={json.dumps(_licence_of(base))}", *settings]
 
     reason = why_experts_are_not_shared(base.config)
     if reason is None:
@@ -150,6 +163,13 @@ def _open_base(model: str, *, is_full: bool, chat_template: str | None) -> Pretr
     if hub is None and not is_full:
         files |= _weight_files(source)
     return PretrainedBase(source, hub, config, files)
+
+
+def _licence_of(base: PretrainedBase) -> str:
+    """Returns the licence in the base model's card, which also binds what is made from it."""
+    if base.hub is not None:
+        download_card(base.folder, base.hub)
+    return read_licence(base.folder) or UNKNOWN_LICENCE
 
 
 def _set_chat_template(tokenizer: Any, chat_template: str | None) -> None:
@@ -205,6 +225,7 @@ def _create_dense_run(
         if _has_untied_head(base.config, checkpoint):
             base.config.tie_word_embeddings = False
             files[CONFIG_FILE] = untied_config_file(base.folder)
+        files[CHECKPOINT_FORMAT_FILE] = describe_format(checkpoint, base.hub)
         model, values = _model_for_all_weights(base, checkpoint)
     else:
         model, values = _model_with_new_adapter(base)
@@ -331,13 +352,28 @@ class DenseLoader(FinetuningLoader):
 
 
 class DenseExporter(ModuleExporter, MergingExporter):
-    """Writes the result as for a custom model, and merges an adapter with PEFT."""
+    """Writes an adapter in PEFT's format, or a checkpoint in the format of the base model."""
 
     merges_in_memory = True
 
+    def write(self, folder: Path, trained: TrainedModel, base: str | None) -> dict[str, Any]:
+        if trained.manifest.is_adapter:
+            return super().write(folder, trained, base)
+        base_format = read_format(trained.files)
+        state = trained.all_tensors()
+        for name, tensor in trained.state.items():
+            state[name] = tensor.to(base_format.dtype)
+        write_weights(folder, to_saved_names(trained.checked_config(), state, base_format.names))
+        base_format.warn_of_missing(folder)
+        write_small_files(folder, trained.files, None)
+        write_card(folder, trained.card())
+        return {"base": None}
+
     def write_merged(self, folder: Path, trained: TrainedModel, base: str) -> None:
-        download_weights(base, max_weights_bytes(trained.manifest))  # downloads within this limit
+        check_is_mergeable(pretrained.load_model_config(base))
+        source = download_weights(base, max_weights_bytes(trained.manifest))
         adapter_folder = folder.with_name("adapter")
         adapter_folder.mkdir()
         self.write(adapter_folder, trained, base)
-        merge_adapter(adapter_folder, base, folder)
+        config_file = merge_adapter(adapter_folder, source, folder)
+        write_merged_files(folder, trained, config_file)

@@ -19,7 +19,9 @@ from torch import Tensor
 from decentra.config import ADAPTER, Manifest, RunKind
 from decentra.doctor.forecast import Workload
 from decentra.errors import ConfigError
-from decentra.hf import pretrained
+from decentra.hf import gate, pretrained
+from decentra.hf.adapter_loading import check_tensors_fit
+from decentra.hf.card import write_card
 from decentra.hf.export import write_small_files
 from decentra.hf.files import CONFIG_FILE, read_json
 from decentra.hf.gate import CHECKPOINT_FORMAT_FILE
@@ -47,7 +49,13 @@ from decentra.runs.create import (
     write_run,
     zero_fragment,
 )
-from decentra.runs.kinds.base import FinetuningLoader, MergingExporter, TrainedModel
+from decentra.runs.kinds.base import (
+    FinetuningLoader,
+    MergingExporter,
+    TrainedModel,
+    write_merged_files,
+)
+from decentra.runs.kinds.checkpoint_format import describe_format, read_format
 from decentra.runs.kinds.defaults import (
     ADAPTER_INNER_STEPS,
     ALL_WEIGHTS_DEFAULTS,
@@ -70,7 +78,6 @@ ADAPTER_DEFAULTS = (*OUTER_DEFAULTS, "codec.name=int2", f"rounds.inner_steps={AD
 
 _EXPERT_COUNT_KEYS = ("num_experts", "num_local_experts", "n_routed_experts", "moe_num_experts")
 _ADAPTER_KEYS = ("r", "lora_alpha", "target_modules", "target_parameters", "task_type")
-_DTYPES = {"bfloat16": torch.bfloat16, "float16": torch.float16}
 
 # ---------------------------------------------------------------- creating
 
@@ -181,7 +188,7 @@ def create_experts_run(
         with CheckpointReader(base.folder) as checkpoint:
             skeleton = pretrained.build_skeleton(checkpoint.config)
             weights = _checkpoint_weights(checkpoint, skeleton, trains_dense=sharing.trains_dense)
-            files |= _format_files(checkpoint, base.config, weights)
+            files |= _format_files(checkpoint, base)
             return write_run(run, draft, weights, measure_model_size(skeleton), files)
     adapter = make_lora_config(skeleton, LORA_RANK, with_attention=sharing.trains_dense)
     files[ADAPTER] = pretrained.serialize_adapter_config(adapter)
@@ -244,17 +251,11 @@ def _checkpoint_weights(
     )
 
 
-def _format_files(
-    checkpoint: CheckpointReader, config: Any, weights: InitialWeights
-) -> dict[str, bytes]:
+def _format_files(checkpoint: CheckpointReader, base: PretrainedBase) -> dict[str, bytes]:
     """Returns the files with which the exporter reproduces the format of the base checkpoint."""
-    first_trained = next(iter(weights.shapes))
-    checkpoint_format = {
-        "names": sorted(checkpoint.weights),
-        "dtype": str(checkpoint(first_trained).dtype).removeprefix("torch."),
-    }
-    files = {CHECKPOINT_FORMAT_FILE: json.dumps(checkpoint_format).encode()}
-    if getattr(config, "tie_word_embeddings", False) and not checkpoint.config.tie_word_embeddings:
+    files = {CHECKPOINT_FORMAT_FILE: describe_format(checkpoint.weights, base.hub)}
+    is_declared_tied = getattr(base.config, "tie_word_embeddings", False)
+    if is_declared_tied and not checkpoint.config.tie_word_embeddings:
         files[CONFIG_FILE] = untied_config_file(checkpoint.folder)
     return files
 
@@ -315,45 +316,45 @@ class ExpertsExporter(MergingExporter):
 
     def write(self, folder: Path, trained: TrainedModel, base: str | None) -> dict[str, Any]:
         if trained.manifest.is_adapter:
-            _write_adapter(folder, trained)
-            files = dict(trained.files)
+            config = trained.checked_config()
+            write_adapter(folder, config, _checked_adapter(trained, config), trained.state)
         else:
             _write_checkpoint(folder, trained)
-            files = _without_file(trained.files, CHECKPOINT_FORMAT_FILE)
-        return {"base": write_small_files(folder, files, base)}
+        base_name = write_small_files(folder, trained.files, base)
+        write_card(folder, trained.card())
+        return {"base": base_name}
 
     def write_merged(self, folder: Path, trained: TrainedModel, base: str) -> None:
         source = download_weights(base, max_weights_bytes(trained.manifest))
         with CheckpointReader(source) as checkpoint:
+            _checked_adapter(trained, checkpoint.config)
             read = make_lora_merging_reader(checkpoint, trained.state)
             unused = ((name, checkpoint.weights(name)) for name in checkpoint.unused)
             write_model(
                 folder, checkpoint.config, read, named_like=checkpoint.weights, extra=unused
             )
-        write_small_files(folder, _without_file(trained.files, ADAPTER), None)
+        write_merged_files(folder, trained, gate.read(source, CONFIG_FILE))
 
 
-def _write_adapter(folder: Path, trained: TrainedModel) -> None:
+def _checked_adapter(trained: TrainedModel, config: Any) -> Any:
+    """Returns the run's `LoraConfig`, if each trained tensor has its place in this model."""
     from peft import LoraConfig
 
-    config = trained.checked_config()
     settings = json.loads(trained.files[ADAPTER])
     adapter = LoraConfig(**{key: settings[key] for key in _ADAPTER_KEYS if key in settings})
     pretrained.check_adapter_limits(config, adapter, max_adapter_parameters(trained.manifest))
-    write_adapter(folder, config, adapter, trained.state)
+    found = {name: tuple(tensor.shape) for name, tensor in trained.state.items()}
+    check_tensors_fit(found, adapter_shapes(config, adapter), "the run's adapter")
+    return adapter
 
 
 def _write_checkpoint(folder: Path, trained: TrainedModel) -> None:
     config = trained.checked_config()
     tensors = trained.all_tensors()
-    checkpoint_format = json.loads(trained.files[CHECKPOINT_FORMAT_FILE])
-    dtype = _DTYPES.get(checkpoint_format["dtype"], torch.float32)
+    base_format = read_format(trained.files)
 
     def read(name: str) -> Tensor:
-        return tensors[name].to(dtype) if name in trained.state else tensors[name]
+        return tensors[name].to(base_format.dtype) if name in trained.state else tensors[name]
 
-    write_model(folder, config, read, named_like=checkpoint_format["names"])
-
-
-def _without_file(files: Mapping[str, bytes], excluded: str) -> dict[str, bytes]:
-    return {name: data for name, data in files.items() if name != excluded}
+    write_model(folder, config, read, named_like=base_format.names)
+    base_format.warn_of_missing(folder)

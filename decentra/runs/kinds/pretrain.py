@@ -11,7 +11,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import safetensors.torch
 import torch
 
 from decentra.config import Manifest, PeerConfig, RunKind, TrainSpec
@@ -19,7 +18,8 @@ from decentra.data.domains import embedded_domain_names, held_out_digests
 from decentra.data.tokens import BYTE_TOKENIZER, FileTokenizer, check_vocabulary, load_tokenizer
 from decentra.doctor.forecast import default_workload
 from decentra.errors import ConfigError
-from decentra.hf.files import CONFIG_FILE, read_json
+from decentra.hf.card import write_card
+from decentra.hf.files import CONFIG_FILE, read_json, save_tensors
 from decentra.hf.pretrained import build_skeleton, load_model_config
 from decentra.ids import ROUTER
 from decentra.models.building import read_tensor
@@ -304,6 +304,7 @@ class PretrainingExporter(Exporter):
         config = trained.checked_config()
         read = trained.all_tensors().__getitem__
         save_checkpoint(folder, trained.manifest, config, read, trained.lineage, trained.files)
+        write_card(folder, trained.card())
         return {}
 
     def write_personalised(
@@ -324,4 +325,4 @@ class PretrainingExporter(Exporter):
                 offsets[fragment.id] = torch.zeros(fragment.num_elements)
         state = to_state_dict(layout, offsets)
         tensors = {name: state[name].bfloat16() for name in changed_names}
-        safetensors.torch.save_file(tensors, folder / f"{personalisation.name}.safetensors")
+        save_tensors(folder / f"{personalisation.name}.safetensors", tensors)

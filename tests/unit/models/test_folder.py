@@ -78,6 +78,8 @@ def test_a_merge_with_itself_gives_the_model_back(tmp_path: Path, family: str) -
     merge([source, source], out, MergeConfig(), None)
     written = safetensors.torch.load_file(out / files.WEIGHTS_FILE)
     torch.testing.assert_close(written, tensors, atol=0, rtol=0)
+    if "rope_parameters" in config:
+        config["rope_theta"] = config["rope_parameters"]["rope_theta"]  # where Ollama looks
     assert files.read_json(out / files.CONFIG_FILE) == config
     assert transformers.AutoTokenizer.from_pretrained(out).chat_template == TEMPLATE
 

@@ -21,11 +21,16 @@ from decentra.ipc.model_check import check_parameters
 from decentra.models.building import load_tensors
 from decentra.models.shared import frozen_samples, shared_tensors
 from decentra.recipes import Run, Sharing, create_run, hold_out
-from decentra.runs.export import EXPORTERS
 from decentra.runs.run_dir import RunDir
 from decentra.swarm.callback import _without_adapter
 from tests.unit.pretrained import pretrained
-from tests.unit.runs.without_host import export, fetch, finetuning_run, initial_state, with_state
+from tests.unit.runs.without_host import (
+    export,
+    fetch,
+    finetuning_run,
+    initial_state,
+    merge,
+)
 
 TOKENS_BT = torch.tensor([[1, 5, 9, 42, 7]])
 TEXT_ROWS = Dataset.from_dict({"text": ["one"]})
@@ -318,7 +323,5 @@ def test_the_export_loads_with_transformers_or_peft(
     if is_full:
         return
 
-    merged = tmp_path / "merged"
-    merged.mkdir()
-    EXPORTERS[run.manifest().kind].write_merged(merged, with_state(run, state), str(source))
+    merged = merge(run, state, source)
     torch.testing.assert_close(logits_of_folder(merged), trained_logits, atol=1e-4, rtol=1e-3)

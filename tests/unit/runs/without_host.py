@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from decentra.hf.export import FROZEN_WEIGHTS_FILE
@@ -16,7 +17,7 @@ from decentra.runs.weight_average import to_state_dict
 from decentra.storage.fragment_store import decode_weights
 
 
-def finetuning_run(root: Path, model: Path, **options: Any) -> RunDir:
+def finetuning_run(root: Path, model: Path | str, **options: Any) -> RunDir:
     """Creates a fine-tuning run in `root / "run"`."""
     create_run(root / "run", str(model), **options)
     return RunDir(root / "run")
@@ -53,7 +54,25 @@ def with_state(run: RunDir, state: dict[str, Tensor]) -> TrainedModel:
     return TrainedModel(manifest, files, state, frozen)
 
 
-def export(run: RunDir, state: dict[str, Tensor], base: Path | None = None) -> Path:
+def merge(run: RunDir, state: dict[str, Tensor], base: Path | str) -> Path:
+    """Writes what `decentra pull --merge` would, and returns that folder."""
+    trained = with_state(run, state)
+    folder = run.root.with_name("merged")
+    folder.mkdir()
+    EXPORTERS[trained.manifest.kind].write_merged(folder, trained, str(base))
+    return folder
+
+
+def random_state(run: RunDir, scale: float = 0.1) -> dict[str, Tensor]:
+    """Returns the initial tensors with noise of this standard deviation, in place of training."""
+    generator = torch.Generator().manual_seed(0)
+    state = initial_state(run)
+    for tensor in state.values():
+        tensor.add_(torch.randn(tensor.shape, generator=generator), alpha=scale)
+    return state
+
+
+def export(run: RunDir, state: dict[str, Tensor], base: Path | str | None = None) -> Path:
     """Writes what `decentra pull` would into a folder beside the run, and returns that folder."""
     trained = with_state(run, state)
     folder = run.root.with_name("exported")

@@ -1,0 +1,122 @@
+"""Merges a PEFT adapter into its base model, and writes the result in the format of the base.
+
+Other programs read a folder by its tensor names and the keys of its config.json. `save_pretrained`
+would write those of the installed transformers, and Ollama, for one, then misses `rope_theta`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from decentra.errors import ConfigError
+from decentra.hf import gate
+from decentra.hf.adapter_loading import load_single_adapter
+from decentra.hf.files import CONFIG_FILE, TensorFiles, write_weights
+from decentra.hf.pretrained import load_model
+from decentra.models.checkpoints import to_saved_names
+
+_QUANTIZATION = "quantization_config"
+_MERGEABLE_METHODS = (None, "bitsandbytes", "fp8", "mxfp4")
+
+
+def check_is_mergeable(config: Any) -> None:
+    """Raises ConfigError for a quantised model that transformers cannot dequantise."""
+    method = _quantization_method(config.to_dict())
+    if method not in _MERGEABLE_METHODS:
+        raise ConfigError(
+            f"the base model is quantised with {method}, and an adapter cannot be merged into such "
+            "weights; leave out --merge, and load the adapter with PEFT"
+        )
+
+
+def merge_adapter(adapter: Path, base: Path, folder: Path) -> bytes:
+    """Writes the weights of a base model with an adapter merged into them.
+
+    The model is in memory meanwhile. A quantised one is dequantised, since rounding the merged
+    weights again would lose much of what the adapter has learnt.
+
+    Args:
+        adapter: The adapter's folder.
+        base: The base model's folder, with its weights.
+        folder: Gets the weights.
+
+    Returns:
+        The config.json that goes with them: that of the base model, without its quantisation.
+
+    Raises:
+        ConfigError: The base model cannot be loaded, or the adapter does not fit it.
+        IntegrityError: Their files do not pass the gate.
+    """
+    settings = json.loads(gate.read(base, CONFIG_FILE))
+    method = _quantization_method(settings)
+    with TensorFiles(base) as originals:
+        if method is None:
+            model = load_model(base, dtype=originals.main_dtype())
+        else:
+            model = _load_dequantized(base, method)
+        merged = load_single_adapter(model, adapter).merge_and_unload()
+
+        state = merged.state_dict()
+        if _has_become_untied(merged, state):
+            merged.config.tie_word_embeddings = False
+            settings["tie_word_embeddings"] = False
+        tensors = dict(to_saved_names(merged.config, state, set(originals)))
+        if method is None:
+            write_weights(folder, _with_originals(tensors, originals))
+        else:
+            write_weights(folder, tensors.items())
+
+    for section in _sections(settings):
+        section.pop(_QUANTIZATION, None)
+    return json.dumps(settings, indent=2).encode()
+
+
+def _sections(settings: dict[str, Any]) -> list[dict[str, Any]]:
+    """A multimodal checkpoint may describe its quantisation in `text_config`."""
+    return [settings, *(value for value in settings.values() if isinstance(value, dict))]
+
+
+def _quantization_method(settings: dict[str, Any]) -> str | None:
+    for section in _sections(settings):
+        if section.get(_QUANTIZATION):
+            method: str = section[_QUANTIZATION].get("quant_method", "bitsandbytes")
+            return method
+    return None
+
+
+def _load_dequantized(base: Path, method: str) -> Any:
+    from transformers.quantizers.auto import AUTO_QUANTIZATION_CONFIG_MAPPING
+
+    if method == "bitsandbytes":
+        return load_model(base, dtype="auto").dequantize()
+    dequantizing = AUTO_QUANTIZATION_CONFIG_MAPPING[method](dequantize=True)
+    return load_model(base, dtype="auto", quantization_config=dequantizing)
+
+
+def _has_become_untied(model: Any, state: Mapping[str, Tensor]) -> bool:
+    """An adapter can train one of two tied tensors, such as the head without the embeddings."""
+    tied = model.all_tied_weights_keys
+    return any(not torch.equal(state[copy], state[original]) for copy, original in tied.items())
+
+
+def _with_originals(
+    tensors: Mapping[str, Tensor],
+    originals: TensorFiles,
+) -> Iterator[tuple[str, Tensor]]:
+    """Yields the tensors in the dtypes of the base files, and those that the model does not use."""
+    for name in dict.fromkeys(chain(tensors, originals)):
+        if name not in originals:
+            yield name, tensors[name]
+            continue
+        original = originals(name)
+        merged = tensors.get(name, original)
+        # Loading rounds a tensor whose dtype is wider than that of the others.
+        is_unchanged = torch.equal(merged, original.to(merged.dtype))
+        yield name, original if is_unchanged else merged.to(original.dtype)

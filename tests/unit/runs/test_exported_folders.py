@@ -1,0 +1,225 @@
+"""What `pull` writes has the base model's format, and its card's code loads what was trained."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import safetensors.torch
+import torch
+import transformers
+import yaml
+from torch import Tensor
+
+from decentra.errors import ConfigError
+from decentra.hf.card import ModelCard, PeerResult, TrainingRecord, write_card
+from decentra.hf.files import CONFIG_FILE, README_FILE, WEIGHTS_FILE, read_json, save_tensors
+from decentra.hf.pretrained import count_parameters, load_model
+from decentra.models.shared import shared_tensors
+from decentra.runs.run_dir import RunDir
+from tests.unit.mixtures import save_mixture
+from tests.unit.pretrained import multimodal, pretrained
+from tests.unit.runs.without_host import (
+    export,
+    fetch,
+    finetuning_run,
+    initial_state,
+    merge,
+    random_state,
+    with_state,
+)
+
+TOKENS_BT = torch.tensor([[1, 5, 9, 42, 7]])
+
+
+def logits(model: Any) -> Tensor:
+    with torch.no_grad():
+        return model.float().eval()(input_ids=TOKENS_BT, use_cache=False).logits
+
+
+def tensors_of(folder: Path) -> dict[str, Tensor]:
+    return safetensors.torch.load_file(folder / WEIGHTS_FILE)
+
+
+def format_of(folder: Path) -> dict[str, Any]:
+    return {name: (tensor.shape, tensor.dtype) for name, tensor in tensors_of(folder).items()}
+
+
+def change_config(folder: Path, *removed: str, **changes: Any) -> None:
+    config = read_json(folder / CONFIG_FILE) | changes
+    for key in removed:
+        del config[key]
+    (folder / CONFIG_FILE).write_text(json.dumps(config))
+
+
+def run_card(folder: Path) -> Any:
+    """Runs the code in a folder's card, and returns the model that it loads."""
+    (code,) = re.findall(r"```python\n(.*?)```", (folder / README_FILE).read_text(), re.DOTALL)
+    variables: dict[str, Any] = {"FOLDER": str(folder)}
+    exec(code, variables)
+    assert variables["tokenizer"].chat_template
+    return variables["model"]
+
+
+def metadata_of(folder: Path) -> dict[str, Any]:
+    return yaml.safe_load((folder / README_FILE).read_text().split("---\n")[1])
+
+
+def model_of_peer(run: RunDir, state: dict[str, Tensor]) -> Any:
+    model = fetch(run).model(bits=32)
+    for name, entry in shared_tensors(model).items():
+        entry.tensor.data.copy_(state[name])
+    return model
+
+
+def older_llama(folder: Path) -> Path:
+    """It has `rope_theta` at the top of config.json, and its tied head is in the file."""
+    pretrained(folder, tie_word_embeddings=True)
+    change_config(folder, "rope_parameters", rope_theta=100_000)
+    tensors = tensors_of(folder)
+    tensors["lm_head.weight"] = tensors["model.embed_tokens.weight"].clone()
+    save_tensors(folder / WEIGHTS_FILE, tensors)
+    return folder
+
+
+def gpt2_without_prefix(folder: Path) -> Path:
+    """As the original on the Hub, which was saved without its head."""
+    pretrained(folder, "gpt2", n_embd=64, n_layer=2, n_head=2)
+    tensors = tensors_of(folder)
+    renamed = {name.removeprefix("transformer."): tensor for name, tensor in tensors.items()}
+    save_tensors(folder / WEIGHTS_FILE, renamed)
+    return folder
+
+
+BASES: dict[str, Callable[[Path], Path]] = {
+    "older_llama": older_llama,
+    "gpt2": gpt2_without_prefix,
+    "renamed_head": partial(pretrained, kind="gpt_neox"),
+    "multimodal": multimodal,
+    "mixture": save_mixture,
+}
+
+
+@pytest.mark.parametrize("kind", BASES)
+def test_adapter_and_merged_folder_compute_what_the_peers_trained(
+    kind: str, tmp_path: Path
+) -> None:
+    base = BASES[kind](tmp_path / "base")
+    original = load_model(base)
+    run = finetuning_run(tmp_path, base)
+    state = random_state(run)
+    expected = logits(model_of_peer(run, state))
+    assert (expected - logits(original)).abs().max() > 1e-3
+
+    merged = merge(run, state, base)
+    assert format_of(merged) == format_of(base)
+    assert read_json(merged / CONFIG_FILE).items() <= read_json(base / CONFIG_FILE).items()
+    assert read_json(merged / CONFIG_FILE).keys() == json.loads(run_config(run)).keys()
+    assert len({path.stat().st_mode for path in merged.iterdir()}) == 1
+    assert with_state(run, state).count_parameters(is_merged=True) == count_parameters(original)
+
+    assert type(run_card(merged)) is type(original)
+    for folder in (merged, export(run, state, base)):
+        torch.testing.assert_close(logits(run_card(folder)), expected, atol=1e-4, rtol=1e-3)
+
+
+def run_config(run: RunDir) -> bytes:
+    """Returns the base model's config.json as it has passed the gate."""
+    return (fetch(run).folder / CONFIG_FILE).read_bytes()
+
+
+@pytest.mark.parametrize("kind", BASES)
+def test_all_weights_are_exported_in_the_format_of_the_base(kind: str, tmp_path: Path) -> None:
+    base = BASES[kind](tmp_path / "base")
+    in_16_bits = {name: tensor.bfloat16() for name, tensor in tensors_of(base).items()}
+    save_tensors(base / WEIGHTS_FILE, in_16_bits)
+    run = finetuning_run(tmp_path, base, is_full=True)
+    exported = export(run, initial_state(run))
+    torch.testing.assert_close(tensors_of(exported), in_16_bits, atol=0, rtol=0)
+    assert type(run_card(exported)) is type(load_model(base))
+
+
+def test_merging_keeps_each_dtype_and_the_unused_tensors(tmp_path: Path) -> None:
+    base = pretrained(tmp_path / "base")  # its config.json says float32
+    tensors = {name: tensor.bfloat16() for name, tensor in tensors_of(base).items()}
+    kept = {"model.norm.weight": torch.rand(64), "mtp.fc.weight": torch.rand(4, 4)}
+    save_tensors(base / WEIGHTS_FILE, tensors | kept)
+    run = finetuning_run(tmp_path, base)
+    merged = merge(run, random_state(run), base)
+    assert format_of(merged) == format_of(base)
+    for name, tensor in kept.items():
+        assert tensors_of(merged)[name].equal(tensor)
+
+
+def save_in_4_bits(plain: Path, folder: Path) -> None:
+    quantization = transformers.BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")
+    load_model(plain, quantization_config=quantization).save_pretrained(folder)
+
+
+def save_in_fp8(plain: Path, folder: Path) -> None:
+    tensors = tensors_of(plain)
+    for name in [name for name in tensors if "_proj." in name]:
+        num_blocks = [size // 32 for size in tensors[name].shape]
+        tensors[f"{name}_scale_inv"] = torch.full(num_blocks, 0.001)
+        tensors[name] = (1000 * tensors[name]).to(torch.float8_e4m3fn)
+    save_tensors(folder / WEIGHTS_FILE, tensors)
+    quantization = {"quant_method": "fp8", "weight_block_size": [32, 32]}
+    change_config(folder, quantization_config=quantization)
+
+
+@pytest.mark.parametrize("quantize", [save_in_4_bits, save_in_fp8])
+def test_a_quantised_base_is_dequantised(
+    quantize: Callable[[Path, Path], None], tmp_path: Path
+) -> None:
+    plain = pretrained(tmp_path / "plain")
+    base = pretrained(tmp_path / "base")
+    quantize(plain, base)
+    run = finetuning_run(tmp_path, base)
+    state = random_state(run)
+    merged = merge(run, state, base)
+    assert format_of(merged) == format_of(plain)
+    assert "quantization_config" not in read_json(merged / CONFIG_FILE)
+    expected = logits(run_card(export(run, state, base)))
+    assert (expected - logits(load_model(plain))).abs().max() > 0.1
+    torch.testing.assert_close(logits(run_card(merged)), expected, atol=0.01, rtol=0)
+
+
+def test_a_trained_tensor_without_a_place_stops_the_merge(tmp_path: Path) -> None:
+    base = save_mixture(tmp_path / "base")
+    run = finetuning_run(tmp_path, base)
+    state = initial_state(run) | {"model.layers.9.mlp.lora.B": torch.ones(4, 4)}
+    with pytest.raises(ConfigError, match="no place"):
+        merge(run, state, base)
+
+
+def test_the_card_has_the_licence_of_the_base_model(tmp_path: Path) -> None:
+    base = pretrained(tmp_path / "base")
+    (base / README_FILE).write_text("---\nlicense: llama3.2\n---\nlicense: mit\n")
+    run = finetuning_run(tmp_path, base)
+    metadata = metadata_of(export(run, initial_state(run), base))
+    assert metadata == {"library_name": "peft", "license": "llama3.2", "tags": ["decentra"]}
+
+
+def test_the_card_shows_the_run_and_its_text_adds_no_markup(tmp_path: Path) -> None:
+    anna = PeerResult("anna", initial_loss=3.5, loss=1.25, evaluated_round=40)
+    card = ModelCard(base_model="owner/model@123abc", training=TrainingRecord(42, [anna]))
+    write_card(tmp_path, card)
+    honest = (tmp_path / README_FILE).read_text()
+    assert metadata_of(tmp_path)["base_model"] == "owner/model"
+    assert "round 42" in honest
+    assert "| anna | 3.500 | 1.250 | 40 |" in honest
+
+    hostile = "a|b\n---\n```python\nimport os\n```<img src=x>[here](https://example.org)"
+    training = TrainingRecord(42, [replace(anna, name=hostile)])
+    write_card(tmp_path, ModelCard(hostile, hostile, hostile, hostile, training=training))
+    text = (tmp_path / README_FILE).read_text()
+    assert metadata_of(tmp_path).keys() == {"library_name", "license", "tags"}
+    assert metadata_of(tmp_path)["license"] == "other"
+    for markup in ("|", "`", "<", "[", "://", "\n---"):
+        assert text.count(markup) == honest.count(markup), markup
