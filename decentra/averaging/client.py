@@ -36,6 +36,7 @@ from decentra.errors import (
     Unreachable,
 )
 from decentra.pb import averaging_pb2 as pb
+from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.log import RunSummary, SignedEntries
 from decentra.protocol.messages import Hello, PeerMessage, PeerProgress, Role, SwarmView
 from decentra.protocol.views import merge_views
@@ -277,10 +278,12 @@ class AveragingClient:
             raise RejectedPayload("malformed", detail, peer="the averaging service")
         return merge_views(views), messages[-1]
 
-    async def progress(self) -> list[PeerProgress]:
-        """Returns each peer's steps and losses over time."""
+    async def progress(self) -> tuple[list[PeerProgress], list[PeerEvaluation]]:
+        """Returns each peer's steps and losses over time, and all evaluations."""
         messages = await self._read("ReadProgress", pb.Empty())
-        return [message for message in messages if isinstance(message, PeerProgress)]
+        progress = [message for message in messages if isinstance(message, PeerProgress)]
+        evaluations = [message for message in messages if isinstance(message, PeerEvaluation)]
+        return progress, evaluations
 
     async def log(self, after: int = 0, limit: int = 1000) -> list[bytes]:
         """Returns at most `limit` signed log entries, starting with number `after + 1`."""

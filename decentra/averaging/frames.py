@@ -14,6 +14,7 @@ from decentra.errors import IntegrityError, RejectedPayload
 from decentra.ids import PeerId, RunId, digest_of
 from decentra.pb import averaging_pb2 as pb
 from decentra.protocol import log, serialization
+from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.messages import (
     Dispute,
     Goodbye,
@@ -35,7 +36,14 @@ PEER_MESSAGES_BY_TAG = serialization.classes_by_tag(
     UpdateReport, WitnessReport, Dispute, ReducerComplaint, Heartbeat, Goodbye
 )
 SERVICE_MESSAGES_BY_TAG = serialization.classes_by_tag(
-    log.Head, Plan, SwarmView, Rejected, UpdateRejected, log.RunSummary, PeerProgress
+    log.Head,
+    Plan,
+    SwarmView,
+    Rejected,
+    UpdateRejected,
+    log.RunSummary,
+    PeerProgress,
+    PeerEvaluation,
 )
 
 

@@ -35,6 +35,7 @@ from decentra.errors import ConfigError, PortTaken, Refused, RejectedPayload, Re
 from decentra.ids import PeerId
 from decentra.pb import averaging_pb2 as pb
 from decentra.protocol import log
+from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.messages import Hello, PeerProgress, Rejected, Role
 from decentra.protocol.views import split_view
 from decentra.transport import limits
@@ -97,7 +98,7 @@ class AveragingServer:
     Args:
         identity: The service's keys and certificate.
         service: Makes the decisions and writes the log.
-        progress: Returns each peer's steps and losses over time.
+        progress: Returns each peer's steps, losses and evaluations over time.
 
     Attributes:
         tunnel: Serves a peer's byte stream to the host. The host sets it once its storage peer has
@@ -108,7 +109,7 @@ class AveragingServer:
         self,
         identity: ServiceIdentity,
         service: Service,
-        progress: Callable[[], Iterable[PeerProgress]] = tuple,
+        progress: Callable[[], Iterable[PeerProgress | PeerEvaluation]] = tuple,
     ) -> None:
         self.identity = identity
         self.service = service

@@ -29,6 +29,7 @@ from decentra.protocol.admission import Applicant
 from decentra.protocol.best_weights import KeptRounds
 from decentra.protocol.coordinator import Coordinator, Order
 from decentra.protocol.effects import Effect, Send
+from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.messages import (
     NO_PEER,
     Counters,
@@ -101,7 +102,7 @@ class Service:
         wall_clock: Returns Unix time.
         host: The storage peer beside the service, if there is one.
         weights_until: Finds the host's weights for a rollback.
-        held_out: Returns `log.RunSummary.held_out`.
+        evaluations: Returns `log.RunSummary.evaluations`.
         kept_rounds: Returns `log.RunSummary.kept`.
         process: The id of this process, see `Plan.service_process`.
         coordinator: The state machine. Others may read it; only the service changes it.
@@ -117,7 +118,7 @@ class Service:
     wall_clock: Callable[[], float]
     host: PeerId = NO_PEER
     weights_until: WeightsLookup = lambda _: None
-    held_out: Callable[[], tuple[float, float, float] | None] = lambda: None
+    evaluations: Callable[[], tuple[PeerEvaluation, ...]] = tuple
     kept_rounds: Callable[[], KeptRounds] = KeptRounds
     process: str = field(default_factory=lambda: os.urandom(4).hex())
     coordinator: Coordinator = field(init=False)
@@ -414,7 +415,7 @@ class Service:
             swarm, summary = await self._submit(lambda _: [], answer=self._status)
         swarm = replace(swarm, next_run=b"")
         if with_counters:
-            return swarm, replace(summary, held_out=self.held_out())
+            return swarm, replace(summary, evaluations=self.evaluations())
         summary = replace(summary, kept=self.kept_rounds())
         peers = tuple(replace(peer, counters=Counters(), addresses=()) for peer in swarm.peers)
         return replace(swarm, peers=peers), summary

@@ -205,6 +205,7 @@ async def _open_to_peers(
     pages = serve_host_page(
         running.service,
         running.progress,
+        running.evaluations,
         folder,
         get_invite=lambda: (folder.read(INVITE_FILE) or b"").decode(),
         listen_host=options.listen_host,

@@ -19,6 +19,7 @@ from decentra.averaging.tls import load_or_create_tls
 from decentra.config import Manifest
 from decentra.errors import ConfigError, ManifestMismatch
 from decentra.ids import digest_of
+from decentra.monitoring.evaluation_log import EvaluationLog
 from decentra.monitoring.progress import ProgressLog
 from decentra.runs.run_dir import CERTIFICATE_FILE, LOG_FILE, RUN_PUBLIC_KEY_FILE, RunDir
 from decentra.runtime.event_loop import run_in_background, run_optional_task
@@ -42,7 +43,8 @@ class RunningService:
         server: The gRPC server in front of it.
         port: Where that listens.
         service_task: The task that runs `service`. It ends only with an error, such as a full disk.
-        progress: The peers' losses over time.
+        progress: The peers' training losses over time.
+        evaluations: Their evaluations of the run's weights.
     """
 
     service: Service
@@ -50,6 +52,7 @@ class RunningService:
     port: int
     service_task: asyncio.Task[None]
     progress: ProgressLog
+    evaluations: EvaluationLog
 
 
 @asynccontextmanager
@@ -91,15 +94,23 @@ async def averaging_service(
             heartbeat_s=manifest.rounds.heartbeat_s,
         )
         await asyncio.to_thread(progress.load)
-        service.held_out = progress.held_out
+        evaluations = EvaluationLog(service.coordinator, Folder(run.host), events)
+        await asyncio.to_thread(evaluations.load)
+        service.evaluations = evaluations.newest
 
-        server = AveragingServer(identity, service, progress.read)
+        server = AveragingServer(identity, service, lambda: [*progress.read(), *evaluations.read()])
         port = await server.start(listen)
         stack.push_async_callback(server.close)
         pump = run_in_background(stack, service.run())
         run_optional_task(stack, progress.run(), events)
+        run_optional_task(stack, evaluations.run(), events)
         yield RunningService(
-            service=service, server=server, port=port, service_task=pump, progress=progress
+            service=service,
+            server=server,
+            port=port,
+            service_task=pump,
+            progress=progress,
+            evaluations=evaluations,
         )
 
 

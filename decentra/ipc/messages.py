@@ -57,6 +57,7 @@ from pydantic import TypeAdapter
 from decentra.errors import DecentraError, ExitCode
 from decentra.fragments.layout import Fragment, Transfer
 from decentra.ids import FragmentId
+from decentra.protocol.evaluation import TrainingStats
 from decentra.protocol.serialization import classes_by_tag
 
 # From the trainer to the sidecar.
@@ -73,7 +74,8 @@ class StepReport:
         loss: The newest training loss.
         held_out_loss: The held-out loss of the run's weights when they were last evaluated.
         initial_held_out_loss: The held-out loss of the weights that the run began with.
-        held_out_round: The round of the weights that have `held_out_loss`.
+        held_out_round: The round of the weights that were evaluated last.
+        stats: Further figures for people.
     """
 
     TAG: ClassVar[str] = "steps"
@@ -84,6 +86,7 @@ class StepReport:
     held_out_loss: float | None
     initial_held_out_loss: float | None
     held_out_round: int = 0
+    stats: TrainingStats = field(default_factory=TrainingStats)
 
 
 @dataclass(frozen=True)

@@ -24,6 +24,7 @@ from decentra.ipc import messages
 from decentra.ipc.model_check import check_parameters
 from decentra.ipc.shared_memory import SharedMemory
 from decentra.ipc.trainer_channel import TrainerChannel
+from decentra.protocol.evaluation import TrainingStats
 
 T = TypeVar("T")
 
@@ -45,6 +46,7 @@ class TrainerTotals:
         expert_tokens: The tokens of each expert that it trains.
         held_out_losses: The held-out losses of the run's weights: the newest and the first.
         held_out_round: The round of the weights that were evaluated last.
+        stats: Further figures for people.
     """
 
     num_steps: int = 0
@@ -54,6 +56,7 @@ class TrainerTotals:
     expert_tokens: Mapping[int, int] = field(default_factory=dict)
     held_out_losses: tuple[float | None, float | None] = (None, None)
     held_out_round: int = 0
+    stats: TrainingStats = field(default_factory=TrainingStats)
 
 
 @dataclass(frozen=True)
@@ -97,6 +100,7 @@ class TrainerProxy:
         memory: The vectors through which weights travel, from `start` on.
         totals: The trainer's newest report.
         trained: The fragments that this peer trains.
+        has_evaluated: Set when `totals` has a new evaluation. The peer clears it.
         evaluation_wanted: Set when the trainer waits for `serve_evaluation`. The peer clears it.
         is_paused: True until `start_training`.
         is_done: The trainer has made its planned steps. It may still train on.
@@ -120,6 +124,7 @@ class TrainerProxy:
         self.trained: frozenset[FragmentId] = frozenset()
         self._on_steps: Callable[[], None] = lambda: None
         self.evaluation_wanted = asyncio.Event()
+        self.has_evaluated = asyncio.Event()
         self.is_paused = True
         self.is_done = False
         self.is_finished = False
@@ -252,21 +257,25 @@ class TrainerProxy:
 
     def _record(self, report: messages.StepReport) -> None:
         measured = (_if_finite(report.held_out_loss), _if_finite(report.initial_held_out_loss))
+        if report.held_out_round != self.totals.held_out_round:
+            self.has_evaluated.set()
+        self.totals = replace(
+            self.totals,
+            held_out_losses=measured,
+            held_out_round=report.held_out_round,
+            stats=report.stats,
+        )
         if report.num_steps == self.totals.num_steps:
-            self.totals = replace(
-                self.totals, held_out_losses=measured, held_out_round=report.held_out_round
-            )
             return
         self._throughput.update(report.num_tokens)
         self._routed_tokens = report.expert_tokens
-        self.totals = TrainerTotals(
+        self.totals = replace(
+            self.totals,
             num_steps=report.num_steps,
             num_tokens=report.num_tokens,
             tokens_per_s=self._throughput.tokens_per_s,
             loss=_if_finite(report.loss),
             expert_tokens=self._tokens_of_trained_experts(report),
-            held_out_losses=measured,
-            held_out_round=report.held_out_round,
         )
         self._on_steps()
 

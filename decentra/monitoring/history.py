@@ -6,16 +6,32 @@ import csv
 import io
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from typing import Any
 
 from decentra.errors import ConfigError
 from decentra.ids import DENSE, Digest, FragmentId, PeerId, experts_of, module_of_fragment, short
 from decentra.protocol import log
-from decentra.protocol.messages import PeerProgress
+from decentra.protocol.evaluation import PeerEvaluation
+from decentra.protocol.messages import PeerProgress, ProgressPoint
 from decentra.protocol.names import Subject, SubjectKind
 
-Curve = Sequence[tuple[float, float]]  # points of (Unix time, loss in nats per token)
+Curve = Sequence[tuple[float, float]]  # points of (Unix time or round, value)
+
+CSV_COLUMNS = (
+    "time",
+    "peer",
+    "name",
+    "steps",
+    "tokens",
+    "loss",
+    "epochs",
+    "learning_rate",
+    "round",
+    "held_out_loss",
+    "forgetting",
+)
 
 # ---------------------------------------------------------------- commits
 
@@ -237,43 +253,120 @@ def _round_of(state: log.FragmentState, num_rounds: int) -> int:
 # ---------------------------------------------------------------- losses that peers reported
 
 
-def peer_labels(progress: Sequence[PeerProgress]) -> dict[PeerId, str]:
+def peer_labels(records: Iterable[PeerProgress | PeerEvaluation]) -> dict[PeerId, str]:
     """Returns each peer's name, with its short id added where the name is missing or not unique."""
-    name_counts = Counter(series.name for series in progress)
+    names = {record.peer: record.name for record in records}
+    name_counts = Counter(names.values())
     labels = {}
-    for series in sorted(progress, key=lambda series: (series.name, series.peer)):
-        if series.name and name_counts[series.name] == 1:
-            labels[series.peer] = series.name
-        else:
-            labels[series.peer] = f"{series.name} ({short(series.peer)})".strip()
+    for peer in sorted(names, key=lambda peer: (names[peer], peer)):
+        name = names[peer]
+        is_unique = name and name_counts[name] == 1
+        labels[peer] = name if is_unique else f"{name} ({short(peer)})".strip()
     return labels
 
 
-def loss_curves(progress: Sequence[PeerProgress]) -> dict[str, Curve]:
-    """Returns the loss curve of each peer, by its label."""
-    points = {series.peer: series.points for series in progress}
-    curves: dict[str, Curve] = {}
-    for peer, label in peer_labels(progress).items():
-        curves[label] = [(point.time_s, point.loss) for point in points[peer]]
+@dataclass(frozen=True)
+class RunCurves:
+    """The curves of a run. Each field has one for each peer that reports it, by the peer's label.
+
+    Attributes:
+        held_out: The shared model's loss on the peer's held-out data, by round.
+        forgetting: Its loss on a general text less that of the base model, by round.
+        training: The peer's training loss, by Unix time.
+        learning_rate: Its learning rate, by Unix time.
+    """
+
+    held_out: dict[str, Curve] = field(default_factory=dict)
+    forgetting: dict[str, Curve] = field(default_factory=dict)
+    training: dict[str, Curve] = field(default_factory=dict)
+    learning_rate: dict[str, Curve] = field(default_factory=dict)
+
+
+def run_curves(
+    progress: Sequence[PeerProgress], evaluations: Sequence[PeerEvaluation]
+) -> RunCurves:
+    """Returns the curves that the page and `decentra history` draw."""
+    points_by_peer = {series.peer: series.points for series in progress}
+    evaluations_by_peer: dict[PeerId, list[PeerEvaluation]] = {}
+    for evaluation in evaluations:
+        evaluations_by_peer.setdefault(evaluation.peer, []).append(evaluation)
+
+    curves = RunCurves()
+    for peer, label in peer_labels([*progress, *evaluations]).items():
+        points = points_by_peer.get(peer, ())
+        own = evaluations_by_peer.get(peer, [])
+        _add_curve(curves.held_out, label, _held_out_points(own))
+        _add_curve(curves.forgetting, label, _forgetting_points(own))
+        _add_curve(curves.training, label, [(point.time_s, point.loss) for point in points])
+        rates = [(point.time_s, point.learning_rate) for point in points]
+        _add_curve(curves.learning_rate, label, rates)
     return curves
 
 
-def to_csv(progress: Sequence[PeerProgress]) -> str:
-    """Returns CSV with a header and one row for each peer and time, sorted by time."""
-    rows = []
+def _add_curve(
+    curves: dict[str, Curve], label: str, points: Sequence[tuple[float, float | None]]
+) -> None:
+    known = [(x, value) for x, value in points if value is not None]
+    if known:
+        curves[label] = known
+
+
+def _held_out_points(own: Sequence[PeerEvaluation]) -> list[tuple[float, float | None]]:
+    points: list[tuple[float, float | None]] = [(item.round, item.held_out_loss) for item in own]
+    # A peer that could not evaluate the initial weights gives its first loss in their place.
+    if own and own[0].initial_held_out_loss != own[0].held_out_loss:
+        points.insert(0, (0, own[0].initial_held_out_loss))
+    return points
+
+
+def _forgetting_points(own: Sequence[PeerEvaluation]) -> list[tuple[float, float | None]]:
+    if all(item.stats.forgetting is None for item in own):
+        return []
+    return [(0, 0.0), *((item.round, item.stats.forgetting) for item in own)]
+
+
+def to_csv(progress: Sequence[PeerProgress], evaluations: Sequence[PeerEvaluation] = ()) -> str:
+    """Returns CSV with one row for each sample of a peer and each evaluation, sorted by time."""
+    rows: list[dict[str, Any]] = []
     for series in progress:
-        peer = _escape_formula(series.peer)
-        name = _escape_formula(series.name)
-        for point in series.points:
-            rows.append((point.time_s, peer, name, point.num_steps, point.num_tokens, point.loss))
+        rows += [_sample_row(series, point) for point in series.points]
+    rows += [_evaluation_row(evaluation) for evaluation in evaluations]
 
     output = io.StringIO()
-    writer = csv.writer(output)
-    writer.writerow(("time", "peer", "name", "steps", "tokens", "loss"))
-    for time_s, *values in sorted(rows):
-        timestamp = datetime.fromtimestamp(time_s, UTC)
-        writer.writerow((f"{timestamp:%Y-%m-%dT%H:%M:%SZ}", *values))
+    writer = csv.DictWriter(output, CSV_COLUMNS)
+    writer.writeheader()
+    for row in sorted(rows, key=lambda row: (row["time"], row["peer"])):
+        row["time"] = f"{datetime.fromtimestamp(row['time'], UTC):%Y-%m-%dT%H:%M:%SZ}"
+        row["peer"] = _escape_formula(row["peer"])
+        row["name"] = _escape_formula(row["name"])
+        writer.writerow(row)
     return output.getvalue()
+
+
+def _sample_row(series: PeerProgress, point: ProgressPoint) -> dict[str, Any]:
+    return {
+        "time": point.time_s,
+        "peer": series.peer,
+        "name": series.name,
+        "steps": point.num_steps,
+        "tokens": point.num_tokens,
+        "loss": point.loss,
+        "epochs": point.epochs,
+        "learning_rate": point.learning_rate,
+    }
+
+
+def _evaluation_row(evaluation: PeerEvaluation) -> dict[str, Any]:
+    return {
+        "time": evaluation.time_s,
+        "peer": evaluation.peer,
+        "name": evaluation.name,
+        "epochs": evaluation.stats.epochs,
+        "learning_rate": evaluation.stats.learning_rate,
+        "round": evaluation.round,
+        "held_out_loss": evaluation.held_out_loss,
+        "forgetting": evaluation.stats.forgetting,
+    }
 
 
 def _escape_formula(text: str) -> str:

@@ -27,7 +27,12 @@ RUN_METRICS = (
     PrometheusMetric(
         "held_out_loss",
         "decentra_held_out_loss",
-        "loss of the shared model on held-out text, in nats per token",
+        "loss of the shared model on held-out data, as the median over the peers",
+    ),
+    PrometheusMetric(
+        "forgetting",
+        "decentra_forgetting",
+        "loss of the shared model on a general text, less that of the base model",
     ),
     PrometheusMetric("num_live", "decentra_peers_connected", "peers that are connected now"),
     PrometheusMetric(
@@ -44,7 +49,19 @@ PEER_METRICS = (
     PrometheusMetric(
         "loss",
         "decentra_peer_loss",
-        "training loss on the peer's own text, in nats per token",
+        "training loss on the peer's own data",
+    ),
+    PrometheusMetric(
+        "held_out_loss",
+        "decentra_peer_held_out_loss",
+        "loss of the shared model on the peer's held-out data",
+    ),
+    PrometheusMetric("epochs", "decentra_peer_epochs", "passes through the peer's rows"),
+    PrometheusMetric("learning_rate", "decentra_peer_learning_rate", "of the peer's newest step"),
+    PrometheusMetric(
+        "is_overfitting",
+        "decentra_peer_overfitting",
+        "1 while the model seems to overfit the peer's data",
     ),
     PrometheusMetric("sent_bytes", "decentra_peer_sent_bytes_total", "bytes sent"),
     PrometheusMetric("received_bytes", "decentra_peer_received_bytes_total", "bytes received"),

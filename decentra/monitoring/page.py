@@ -29,9 +29,10 @@ from starlette.routing import Route
 
 from decentra.averaging.service import Service
 from decentra.errors import PortTaken
-from decentra.monitoring.history import Curve, loss_curves
+from decentra.monitoring.evaluation_log import EvaluationLog
+from decentra.monitoring.history import Curve, RunCurves, run_curves
 from decentra.monitoring.metrics import format_metrics
-from decentra.monitoring.progress import SHARED_MODEL_LABEL, ProgressLog
+from decentra.monitoring.progress import ProgressLog
 from decentra.monitoring.snapshot import RunSnapshot, build_snapshot, describe_shares
 from decentra.storage.files import Folder
 from decentra.transport.hostnames import LOOPBACK, join_address
@@ -61,6 +62,14 @@ _PUBLIC_PEER_KEYS = (
     "received_bytes",
     "max_up",
     "experts",
+    "num_rows",
+    "num_held_out_rows",
+    "epochs",
+    "learning_rate",
+    "held_out_loss",
+    "initial_held_out_loss",
+    "forgetting",
+    "is_overfitting",
 )
 _CONTENT_SECURITY_POLICY = (
     "default-src 'none'",
@@ -79,7 +88,7 @@ _SECURITY_HEADERS = {
 _NO_STORE = {"Cache-Control": "no-store"}
 
 GetSnapshot = Callable[[], Awaitable[RunSnapshot]]
-GetCurves = Callable[[], Mapping[str, Curve]]
+GetCurves = Callable[[], RunCurves]
 _Endpoint = Callable[[Request], Awaitable[Response]]
 
 
@@ -87,6 +96,7 @@ _Endpoint = Callable[[Request], Awaitable[Response]]
 async def serve_host_page(
     service: Service,
     progress: ProgressLog,
+    evaluations: EvaluationLog,
     folder: Folder,
     get_invite: Callable[[], str],
     listen_host: str,
@@ -97,7 +107,8 @@ async def serve_host_page(
 
     Args:
         service: The run's averaging service.
-        progress: The losses of its peers.
+        progress: The training losses of its peers.
+        evaluations: Their evaluations.
         folder: Keeps the secrets, so that the URLs survive a restart.
         get_invite: Returns the invite for the organiser's page.
         listen_host: The IP address to listen on.
@@ -118,7 +129,7 @@ async def serve_host_page(
     secret, organiser_secret = _load_or_create_secrets(folder)
     server = serve_page(
         get_snapshot,
-        lambda: loss_curves(progress.read()),
+        lambda: run_curves(progress.read(), evaluations.read()),
         secret,
         listen_host,
         public_host,
@@ -156,7 +167,7 @@ async def serve_page(
 
     Args:
         get_snapshot: Returns the run's current state.
-        get_curves: Returns the loss curves by their label.
+        get_curves: Returns the run's curves.
         secret: The first segment of every path.
         listen_host: The IP address to listen on.
         public_host: The name or address to put in the URL.
@@ -213,7 +224,14 @@ def public_status(status: RunSnapshot) -> dict[str, Any]:
         peers.append({key: value for key, value in peer.items() if key in _PUBLIC_PEER_KEYS})
     return {
         "name": status["name"],
-        "headline": f"{status['headline']} {status['clipping']}".strip(),
+        "headline": status["headline"],
+        "warning": f"{status['overfitting']} {status['clipping']}".strip(),
+        "held_out_loss": status["held_out_loss"],
+        "initial_held_out_loss": status["initial_held_out_loss"],
+        "forgetting": status["forgetting"],
+        "loss_unit": status["loss_unit"],
+        "num_rounds": status["num_rounds"],
+        "num_tokens": status["num_tokens"],
         "reason": "" if status["is_over"] else status["round"]["reason"],
         "is_over": status["is_over"],
         "shares": describe_shares(status),
@@ -318,15 +336,8 @@ class _PageEndpoints:
         return Response(script, media_type=_MEDIA_TYPES[".js"], headers=headers)
 
     async def _losses(self, _request: Request) -> Response:
-        curves = self._get_curves()
-        # The shared model comes first, then the peers that trained longest.
-        labels = sorted(
-            curves, key=lambda label: (label != SHARED_MODEL_LABEL, -len(curves[label]))
-        )
-        body = {
-            "curves": {label: _downsample(curves[label]) for label in labels[:MAX_CURVES]},
-            "shared": SHARED_MODEL_LABEL,
-        }
+        charts = vars(self._get_curves())
+        body = {chart: _longest_curves(curves) for chart, curves in charts.items()}
         return Response(json.dumps(body), media_type="application/json")
 
     async def _invite(self, request: Request) -> Response:
@@ -397,8 +408,13 @@ def _gzipped_plotly() -> bytes:
     return gzip.compress(script.read_bytes(), compresslevel=6)
 
 
+def _longest_curves(curves: Mapping[str, Curve]) -> dict[str, Curve]:
+    labels = sorted(curves, key=lambda label: -len(curves[label]))
+    return {label: _downsample(curves[label]) for label in sorted(labels[:MAX_CURVES])}
+
+
 def _downsample(curve: Curve) -> Curve:
     """Returns at most `MAX_POINTS_PER_CURVE` evenly spaced points, including the newest."""
     stride = max(1, math.ceil(len(curve) / MAX_POINTS_PER_CURVE))
     newest_first = curve[::-stride]
-    return [(round(time_s, 1), round(loss, 4)) for time_s, loss in reversed(newest_first)]
+    return newest_first[::-1]

@@ -1,4 +1,4 @@
-"""Records the peers' losses and counters over time, in bounded space however long a run lasts.
+"""Records the peers' training losses and counters over time, in bounded space.
 
 The records are for people. No decision of the protocol depends on them.
 """
@@ -10,8 +10,7 @@ import json
 import time
 import zlib
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
-from statistics import median
+from dataclasses import astuple, replace
 
 from decentra.ids import PeerId
 from decentra.protocol.messages import PeerProgress, ProgressPoint
@@ -21,26 +20,10 @@ from decentra.storage.files import Folder
 
 PROGRESS_FILE = "progress.log"
 
-# The held-out losses of the shared model and of the initial weights are stored like two more peers.
-SHARED_MODEL = PeerId("shared")
-SHARED_MODEL_LABEL = "shared model, held-out text"
-INITIAL_MODEL = PeerId("first")
-INITIAL_MODEL_LABEL = "initial weights, held-out text"
-
-RECENT_FRACTION = 0.2  # an evaluation counts if it is in this last part of the time since the first
 CLOCK_JUMP_S = 3600.0  # see `ProgressLog._repair_clock_jump`
 MAX_PEERS = 256
 MAX_POINTS_PER_PEER = 1024
 MAX_POINTS = 1 << 15  # the sum over all peers
-
-
-@dataclass(frozen=True)
-class _HeldOutReport:
-    """The held-out losses that a peer measured, and when they first appeared."""
-
-    time_s: float
-    held_out_loss: float
-    initial_loss: float
 
 
 class ProgressLog:
@@ -74,7 +57,6 @@ class ProgressLog:
         self._newest_s = 0.0
         self._names: dict[PeerId, str] = {}
         self._points: dict[PeerId, list[ProgressPoint]] = {}
-        self._reports: dict[PeerId, _HeldOutReport] = {}
         self._last_write_failed = False
         self._file_has_wrong_times = False
 
@@ -107,18 +89,7 @@ class ProgressLog:
     def sample(self) -> None:
         """Takes one sample of all peers."""
         now_s = self._now_s()
-        self._record(self._sample_held_out() + self._sample_trainers(now_s))
-
-    def held_out(self) -> tuple[float, float, float] | None:
-        """Returns the value of `log.RunSummary.held_out`, or None before the first evaluation."""
-        samples = self._sample_held_out()
-        if samples:
-            self._record(samples)
-        shared = self._points.get(SHARED_MODEL)
-        initial = self._points.get(INITIAL_MODEL)
-        if not shared or not initial:
-            return None
-        return shared[-1].loss, initial[-1].loss, shared[-1].time_s
+        self._record(self._sample_trainers(now_s))
 
     # ------------------------------------------------------------ sampling
 
@@ -131,48 +102,16 @@ class ProgressLog:
             # A peer that left since the last sample gets one more point.
             is_active = peer.is_live or counters.num_steps > num_recorded_steps
             if is_active and counters.loss is not None:
-                loss = round(counters.loss, 4)
-                point = ProgressPoint(now_s, counters.num_steps, counters.num_tokens, loss)
+                point = ProgressPoint(
+                    time_s=now_s,
+                    num_steps=counters.num_steps,
+                    num_tokens=counters.num_tokens,
+                    loss=round(counters.loss, 4),
+                    epochs=counters.stats.epochs,
+                    learning_rate=counters.stats.learning_rate,
+                )
                 samples.append(PeerProgress(peer.peer, peer.name, (point,)))
         return samples
-
-    def _sample_held_out(self) -> list[PeerProgress]:
-        """Returns the medians of the recent held-out losses, or nothing if they are unchanged."""
-        self._update_reports()
-        if not self._reports:
-            return []
-
-        newest_s = max(report.time_s for report in self._reports.values())
-        recorded = self._points.get(SHARED_MODEL)
-        since_s = 0.0
-        if recorded:
-            since_s = newest_s - RECENT_FRACTION * (newest_s - recorded[0].time_s)
-        recent = [report for report in self._reports.values() if report.time_s >= since_s]
-        held_out_loss = round(median(report.held_out_loss for report in recent), 4)
-        initial_loss = round(median(report.initial_loss for report in recent), 4)
-        if recorded and recorded[-1].loss == held_out_loss:
-            return []
-        return [
-            PeerProgress(
-                SHARED_MODEL, SHARED_MODEL_LABEL, (ProgressPoint(newest_s, 0, 0, held_out_loss),)
-            ),
-            PeerProgress(
-                INITIAL_MODEL, INITIAL_MODEL_LABEL, (ProgressPoint(newest_s, 0, 0, initial_loss),)
-            ),
-        ]
-
-    def _update_reports(self) -> None:
-        now_s = self._now_s()
-        admitted = {record.peer: record.counters for record in self._peers()}
-        # The report of a revoked peer no longer counts.
-        self._reports = {peer: report for peer, report in self._reports.items() if peer in admitted}
-        for peer, counters in admitted.items():
-            if counters.held_out_loss is None or counters.initial_held_out_loss is None:
-                continue
-            losses = (counters.held_out_loss, counters.initial_held_out_loss)
-            previous = self._reports.get(peer)
-            if previous is None or (previous.held_out_loss, previous.initial_loss) != losses:
-                self._reports[peer] = _HeldOutReport(now_s, *losses)
 
     # ------------------------------------------------------------ time
 
@@ -202,8 +141,6 @@ class ProgressLog:
 
         for points in self._points.values():
             points[:] = [replace(point, time_s=min(point.time_s, now_s)) for point in points]
-        for peer, report in self._reports.items():
-            self._reports[peer] = replace(report, time_s=min(report.time_s, now_s))
         self._newest_s = now_s
         self._file_has_wrong_times = True
 
@@ -250,17 +187,14 @@ class ProgressLog:
             has_dropped = True
         return has_dropped
 
-    def _priority(self, peer: PeerId) -> tuple[bool, bool, int]:
-        """Ranks the held-out curves highest, then present peers, then those with most points."""
+    def _priority(self, peer: PeerId) -> tuple[bool, int]:
+        """Ranks present peers highest, then those with most points."""
         points = self._points[peer]
-        is_held_out = peer in (SHARED_MODEL, INITIAL_MODEL)
         is_present = points[-1].time_s >= self._newest_s
-        return is_held_out, is_present, len(points)
+        return is_present, len(points)
 
     def _encode(self, series: PeerProgress) -> bytes:
-        rows = [
-            (point.time_s, point.num_steps, point.num_tokens, point.loss) for point in series.points
-        ]
+        rows = [astuple(point) for point in series.points]
         body = json.dumps([self._interval_s, series.peer, series.name, rows]).encode()
         # The line break comes first, so that a torn write does not damage the next line.
         return b"\n" + _checksum(body) + b" " + body

@@ -13,22 +13,28 @@ from decentra.auth.invite import Invite
 from decentra.averaging.client import AveragingClient
 from decentra.config import Manifest
 from decentra.ids import PeerId, short
+from decentra.monitoring.evaluations import (
+    EvaluationSummary,
+    describe_evaluation,
+    loss_unit,
+    summarise_evaluations,
+)
 from decentra.monitoring.history import (
     RollbackRecord,
     commit_records,
     count_rounds,
-    loss_curves,
     peer_labels,
     rollback_records,
+    run_curves,
     to_csv,
     tokens_per_expert,
     tokens_per_peer,
 )
-from decentra.monitoring.plot import plot_losses
-from decentra.monitoring.progress import INITIAL_MODEL, SHARED_MODEL
-from decentra.monitoring.snapshot import RunSnapshot, build_snapshot, describe_held_out_loss
+from decentra.monitoring.plot import plot_curves
+from decentra.monitoring.snapshot import RunSnapshot, build_snapshot
 from decentra.monitoring.terminal import format_count
 from decentra.protocol import log
+from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.messages import PeerProgress
 
 ENTRIES_PER_REQUEST = 2000
@@ -44,11 +50,13 @@ class History:
         manifest: The run.
         entries: Its log, verified.
         progress: The losses and counters that its peers reported over time.
+        evaluations: Their evaluations of the run's weights.
     """
 
     manifest: Manifest
     entries: list[log.NumberedEntry]
     progress: list[PeerProgress]
+    evaluations: list[PeerEvaluation]
 
 
 @asynccontextmanager
@@ -93,16 +101,17 @@ async def fetch_history(invite: Invite, earlier: History | None = None) -> Histo
         while batch := await client.log(chain.number, ENTRIES_PER_REQUEST):
             for signed in batch:
                 entries.append(chain.accept(log.without_signature(signed), may_skip=True))
-        progress = await client.progress()
-    return History(manifest, entries, progress)
+        progress, evaluations = await client.progress()
+    return History(manifest, entries, progress, evaluations)
 
 
 def summarise_history(history: History, csv_file: Path | None) -> dict[str, Any]:
     """Returns what `decentra history --json` prints, and writes the losses to `csv_file` if set."""
     if csv_file is not None:
-        csv_file.write_text(to_csv(history.progress))
+        csv_file.write_text(to_csv(history.progress, history.evaluations))
     entries = [logged.entry for logged in history.entries]
     commits = commit_records(entries)
+    evaluation = _summarise_evaluations(history)
     return {
         "ok": True,
         "run": history.manifest.run_id(),
@@ -116,31 +125,41 @@ def summarise_history(history: History, csv_file: Path | None) -> dict[str, Any]
         "csv": None if csv_file is None else str(csv_file),
         "commits": [asdict(commit) for commit in commits],
         "progress": [asdict(series) for series in history.progress],
+        "evaluations": [asdict(item) for item in history.evaluations],
+        "loss_unit": loss_unit(history.manifest),
+        "held_out_loss": evaluation.held_out_loss,
+        "forgetting": evaluation.forgetting,
+        "overfitting": evaluation.warning,
         "rollbacks": [asdict(rollback) for rollback in rollback_records(history.entries)],
     }
 
 
 def describe_history(history: History, totals: Mapping[str, Any]) -> str:
-    """Returns what `decentra history` prints: a plot of the losses, and the run's totals."""
+    """Returns what `decentra history` prints: plots of the losses, and the run's totals."""
+    lines = [
+        plot_curves(history.manifest, run_curves(history.progress, history.evaluations)),
+        f"{totals['num_entries']} log entries verified, {totals['num_rounds']} rounds",
+        f"tokens by peer: {_describe_contributors(history, totals['tokens_per_peer'])}",
+    ]
     experts = [
         f"{expert}: {format_count(num_tokens)}"
         for expert, num_tokens in enumerate(totals["tokens_per_expert"])
     ]
-    lines = [
-        plot_losses(history.manifest, loss_curves(history.progress)),
-        f"{totals['num_entries']} log entries verified, {totals['num_rounds']} rounds",
-        f"tokens by peer: {_describe_contributors(history, totals['tokens_per_peer'])}",
-        f"tokens by expert: {', '.join(experts)}",
-    ]
+    if len(experts) > 1:
+        lines.append(f"tokens by expert: {', '.join(experts)}")
     for rollback in totals["rollbacks"][-MAX_LISTED_ROLLBACKS:]:
         lines.append(str(RollbackRecord(**rollback)))
 
-    points = {series.peer: series.points for series in history.progress}
-    if SHARED_MODEL in points and INITIAL_MODEL in points:
-        current = points[SHARED_MODEL][-1]
-        initial = points[INITIAL_MODEL][-1]
-        lines.append(describe_held_out_loss(current.loss, initial.loss, current.time_s))
+    newest = {evaluation.peer: evaluation for evaluation in history.evaluations}
+    lines += map(describe_evaluation, list(newest.values())[:MAX_LISTED_PEERS])
+    evaluation = _summarise_evaluations(history)
+    lines += [text for text in (evaluation.description, evaluation.warning) if text]
     return "\n".join(lines)
+
+
+def _summarise_evaluations(history: History) -> EvaluationSummary:
+    trainers = [series.name for series in history.progress]
+    return summarise_evaluations(history.evaluations, loss_unit(history.manifest), trainers)
 
 
 def _describe_contributors(history: History, tokens: Mapping[PeerId, int]) -> str:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from datetime import datetime
 from statistics import median
 from typing import TypedDict
 
@@ -24,7 +23,9 @@ from decentra.ids import (
     module_of_fragment,
     short,
 )
+from decentra.monitoring.evaluations import loss_unit, summarise_evaluations
 from decentra.protocol import log
+from decentra.protocol.evaluation import PeerEvaluation, TrainingStats
 from decentra.protocol.log import FragmentState, RunSummary
 from decentra.protocol.messages import PeerView, Role, SwarmView
 
@@ -54,6 +55,15 @@ class PeerSnapshot(TypedDict):
     position: int  # the newest entry whose weights it has; 0 before it has any
     addresses: list[str]
     clipped_share: float  # the fraction of its recent deltas that were clipped
+    num_rows: int | None  # the rows that it trains on
+    num_held_out_rows: int | None
+    epochs: float | None
+    learning_rate: float | None
+    held_out_loss: float | None  # the shared model's loss on its held-out data
+    initial_held_out_loss: float | None
+    held_out_round: int | None  # the round of the weights that it evaluated last
+    forgetting: float | None  # their loss on a general text, less that of the base model
+    is_overfitting: bool
 
 
 class FragmentSnapshot(TypedDict):
@@ -113,9 +123,13 @@ class RunSnapshot(TypedDict):
     num_rounds: int
     min_expert_rounds: int  # the rounds of the expert that has the fewest
     loss: float | None  # the median training loss of the connected trainers
-    held_out_loss: float | None  # the shared model's loss
+    held_out_loss: float | None  # the shared model's loss, as the median over the peers
     initial_held_out_loss: float | None  # the loss of the initial weights
     held_out_at: float | None  # the Unix time of the last evaluation
+    forgetting: float | None  # the median over the peers
+    loss_unit: str  # see `evaluations.loss_unit`
+    evaluation: str  # these figures in words, with the peers whose data they cover
+    overfitting: str  # a warning, or ""
     num_tokens: int
     sent_bytes: int
     received_bytes: int
@@ -132,7 +146,9 @@ def build_snapshot(manifest: Manifest, swarm: SwarmView, summary: RunSummary) ->
     live = [peer for peer in peers if peer["is_live"]]
     trainers = [peer for peer in swarm.peers if peer.is_live and peer.role is Role.TRAINER]
     losses = [peer.counters.loss for peer in trainers if peer.counters.loss is not None]
-    held_out_loss, initial_loss, evaluated_at_s = summary.held_out or (None, None, None)
+    unit = loss_unit(manifest)
+    have_trained = [peer["name"] for peer in peers if peer["num_steps"]]
+    evaluation = summarise_evaluations(summary.evaluations, unit, have_trained)
     experts = _trainable_experts(manifest, states)
     has_fixed_shares = manifest.placement.has_fixed_shares
     # A peer's counters restart with its process, so the log may know of more tokens.
@@ -160,9 +176,13 @@ def build_snapshot(manifest: Manifest, swarm: SwarmView, summary: RunSummary) ->
         num_rounds=log.num_rounds(states),
         min_expert_rounds=_min_rounds(experts, states),
         loss=round(median(losses), 4) if losses else None,
-        held_out_loss=held_out_loss,
-        initial_held_out_loss=initial_loss,
-        held_out_at=evaluated_at_s,
+        held_out_loss=evaluation.held_out_loss,
+        initial_held_out_loss=evaluation.initial_held_out_loss,
+        held_out_at=evaluation.held_out_at,
+        forgetting=evaluation.forgetting,
+        loss_unit=unit,
+        evaluation=evaluation.description or _announce_evaluation(trainers),
+        overfitting=evaluation.warning,
         num_tokens=num_tokens,
         sent_bytes=sum(peer["sent_bytes"] for peer in peers),
         received_bytes=sum(peer["received_bytes"] for peer in peers),
@@ -179,28 +199,63 @@ def _peer_snapshots(swarm: SwarmView, summary: RunSummary) -> list[PeerSnapshot]
     last_old_commit = summary.num_commits - NUM_RECENT_ROUNDS * len(summary.fragment_states)
     participating = {peer for peer, commit in summary.contributed if commit > last_old_commit}
     clipped = dict(summary.clipped)
+    evaluations = {evaluation.peer: evaluation for evaluation in summary.evaluations}
     return [
-        PeerSnapshot(
-            peer=peer.peer,
-            name=peer.name,
-            role=str(peer.role),
-            is_live=peer.is_live,
+        _peer_snapshot(
+            peer,
+            evaluations.get(peer.peer),
             is_participating=peer.peer in participating,
-            experts=list(peer.experts),
-            state=peer.counters.state,
-            num_steps=peer.counters.num_steps,
-            num_tokens=peer.counters.num_tokens,
-            tokens_per_s=round(peer.counters.tokens_per_s, 1),
-            loss=peer.counters.loss,
-            sent_bytes=peer.counters.sent_bytes,
-            received_bytes=peer.counters.received_bytes,
-            max_up=peer.counters.max_upload_bytes_per_s,
-            position=peer.position,
-            addresses=list(peer.addresses),
             clipped_share=clipped.get(peer.peer, 0.0),
         )
         for peer in sorted(swarm.peers, key=lambda peer: (peer.role, peer.name))
     ]
+
+
+def _peer_snapshot(
+    peer: PeerView,
+    evaluation: PeerEvaluation | None,
+    *,
+    is_participating: bool,
+    clipped_share: float,
+) -> PeerSnapshot:
+    counters = peer.counters
+    evaluated = TrainingStats() if evaluation is None else evaluation.stats
+    # A restarted host has no counters of the peers that are gone, but it has their evaluations.
+    stats = counters.stats if counters.num_steps else evaluated
+    return PeerSnapshot(
+        peer=peer.peer,
+        name=peer.name,
+        role=str(peer.role),
+        is_live=peer.is_live,
+        is_participating=is_participating,
+        experts=list(peer.experts),
+        state=counters.state,
+        num_steps=counters.num_steps,
+        num_tokens=counters.num_tokens,
+        tokens_per_s=round(counters.tokens_per_s, 1),
+        loss=counters.loss,
+        sent_bytes=counters.sent_bytes,
+        received_bytes=counters.received_bytes,
+        max_up=counters.max_upload_bytes_per_s,
+        position=peer.position,
+        addresses=list(peer.addresses),
+        clipped_share=clipped_share,
+        num_rows=stats.num_rows,
+        num_held_out_rows=stats.num_held_out_rows,
+        epochs=stats.epochs,
+        learning_rate=stats.learning_rate,
+        held_out_loss=None if evaluation is None else evaluation.held_out_loss,
+        initial_held_out_loss=None if evaluation is None else evaluation.initial_held_out_loss,
+        held_out_round=None if evaluation is None else evaluation.round,
+        forgetting=evaluated.forgetting,
+        is_overfitting=evaluated.is_overfitting,
+    )
+
+
+def _announce_evaluation(trainers: Sequence[PeerView]) -> str:
+    if any(peer.counters.initial_held_out_loss is not None for peer in trainers):
+        return "The first held-out loss comes after the next round."
+    return ""
 
 
 def _module_snapshots(
@@ -280,12 +335,15 @@ def _with_names(reason: str, names: Mapping[PeerId, str]) -> str:
 
 
 def headline(status: RunSnapshot) -> str:
-    """Returns the state of the run in two or three sentences."""
+    """Returns the state of the run and the results of its newest evaluations."""
+    return f"{_describe_state(status)} {status['evaluation']}".strip()
+
+
+def _describe_state(status: RunSnapshot) -> str:
     num_rounds = status["num_rounds"]
     rounds_done = "1 round done" if num_rounds == 1 else f"{num_rounds} rounds done"
     if status["is_over"]:
-        text = f"The run is finished, with {rounds_done}. 'decentra pull' gets the model."
-        return _with_held_out_loss(text, status)
+        return f"The run is finished, with {rounds_done}. 'decentra pull' gets the model."
     if status["is_stopping"]:
         return f"The run is ending: its peers send their last deltas. {rounds_done}."
 
@@ -294,43 +352,12 @@ def headline(status: RunSnapshot) -> str:
     num_downloading = sum(peer["position"] == 0 for peer in trainers)
     if num_training:
         subject = "1 peer trains" if num_training == 1 else f"{num_training} peers train"
-        return _with_held_out_loss(f"{subject}. {rounds_done}.", status)
+        return f"{subject}. {rounds_done}."
     if num_downloading == 1:
         return f"1 peer downloads the model. {rounds_done}."
     if num_downloading:
         return f"{num_downloading} peers download the model. {rounds_done}."
     return f"No peer trains now. {rounds_done}; training continues when a peer joins."
-
-
-def _with_held_out_loss(text: str, status: RunSnapshot) -> str:
-    loss = status["held_out_loss"]
-    initial_loss = status["initial_held_out_loss"]
-    time_s = status["held_out_at"]
-    if loss is None or initial_loss is None or time_s is None:
-        return text
-    return f"{text} {describe_held_out_loss(loss, initial_loss, time_s, is_over=status['is_over'])}"
-
-
-def describe_held_out_loss(
-    loss: float,
-    initial_loss: float,
-    time_s: float,
-    *,
-    is_over: bool = False,
-) -> str:
-    """Returns a sentence that shows whether the shared model improves.
-
-    Args:
-        loss: The shared model's held-out loss, in nats per token.
-        initial_loss: That of the initial weights.
-        time_s: The Unix time of the evaluation.
-        is_over: The run has ended. The loss is then not that of the final weights, which peers
-            evaluate only after they have left.
-    """
-    when = f"{datetime.fromtimestamp(time_s).astimezone():%-d %B, %H:%M}"
-    if is_over:
-        when += ", before the run ended"
-    return f"Held-out loss of the shared model: {loss:.2f} ({when}), at first {initial_loss:.2f}."
 
 
 def describe_clipping(peers: Sequence[PeerSnapshot]) -> str:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
@@ -18,6 +20,9 @@ from decentra.monitoring.snapshot import (
 def render_status(status: RunSnapshot, *, with_modules: bool = False) -> RenderableType:
     """Returns the run's state and a table of its peers, and optionally a table of its modules."""
     sections: list[RenderableType] = [_header(status), Text(), _peers_table(status)]
+    learners = [peer for peer in status["peers"] if _has_learning_figures(peer)]
+    if learners:
+        sections += [Text(), _learning_table(learners, status["loss_unit"])]
     if with_modules:
         sections += [Text(), _modules_table(status)]
     return Group(*sections)
@@ -53,7 +58,7 @@ def _header(status: RunSnapshot) -> Text:
 
     if status["has_fixed_shares"]:
         text.append(f"\n{describe_shares(status)}")
-    elif status["experts_without_peers"] and not status["is_over"]:
+    elif _has_experts(status) and status["experts_without_peers"] and not status["is_over"]:
         experts = ", ".join(map(str, status["experts_without_peers"]))
         text.append(
             f"\nexperts that no peer trains: {experts}; "
@@ -62,14 +67,20 @@ def _header(status: RunSnapshot) -> Text:
         )
     if status["clipping"]:
         text.append(f"\n{status['clipping']}", "yellow")
+    if status["overfitting"]:
+        text.append(f"\n{status['overfitting']}", "yellow")
     return text
+
+
+def _has_experts(status: RunSnapshot) -> bool:
+    return len(status["tokens_per_expert"]) > 1
 
 
 def _peers_table(status: RunSnapshot) -> Table:
     text_columns = ["peer"]
     if not status["is_over"]:
         text_columns.append("state")
-    if len(status["tokens_per_expert"]) > 1:
+    if _has_experts(status):
         text_columns.append("experts")
     number_columns = ["steps", "tokens/s", "loss", "sent", "received"]
 
@@ -98,6 +109,47 @@ def _peer_cells(peer: PeerSnapshot) -> dict[str, RenderableType]:
         "sent": format_bytes(peer["sent_bytes"]),
         "received": format_bytes(peer["received_bytes"]),
     }
+
+
+def _has_learning_figures(peer: PeerSnapshot) -> bool:
+    return peer["num_rows"] is not None or peer["held_out_round"] is not None
+
+
+def _learning_table(peers: Sequence[PeerSnapshot], unit: str) -> Table:
+    """Puts each peer's training loss beside its held-out loss. Empty columns are left out."""
+    rows = [_learning_cells(peer) for peer in peers]
+    columns = [column for column in rows[0] if any(row[column] for row in rows)]
+    table = Table(
+        box=None,
+        pad_edge=False,
+        header_style="dim",
+        caption=f"losses in {unit}" if unit else None,
+        caption_justify="left",
+    )
+    table.add_column("peer")
+    for column in columns:
+        table.add_column(column, justify="right", no_wrap=True)
+    for peer, row in zip(peers, rows, strict=True):
+        name = Text(peer["name"] or short(peer["peer"]))
+        style = "yellow" if peer["is_overfitting"] else None
+        table.add_row(name, *(row[column] for column in columns), style=style)
+    return table
+
+
+def _learning_cells(peer: PeerSnapshot) -> dict[str, str]:
+    return {
+        "rows": "" if peer["num_rows"] is None else format_count(peer["num_rows"]),
+        "epochs": _format_known(peer["epochs"], ".2f"),
+        "learning rate": _format_known(peer["learning_rate"], ".2e"),
+        "train": _format_known(peer["loss"], ".3f"),
+        "held-out": _format_known(peer["held_out_loss"], ".3f"),
+        "at first": _format_known(peer["initial_held_out_loss"], ".3f"),
+        "forgetting": _format_known(peer["forgetting"], "+.3f"),
+    }
+
+
+def _format_known(value: float | None, spec: str) -> str:
+    return "" if value is None else format(value, spec)
 
 
 def _modules_table(status: RunSnapshot) -> Table:

@@ -178,6 +178,7 @@ async def open_peer(
     if agent.trainer_sync is not None:
         run_optional_task(stack, _send_metrics(agent, agent.trainer_sync.trainer), events)
         run_optional_task(stack, _serve_evaluations(agent.trainer_sync), events)
+        run_optional_task(stack, agent.heartbeats.send_evaluations(), events)
         if access.manifest.placement.has_fixed_shares:
             run_optional_task(stack, _save_share_size(agent, root), events)
     return agent

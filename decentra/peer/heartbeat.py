@@ -56,6 +56,14 @@ class HeartbeatSender:
             await asyncio.sleep(interval_s)
             self.send()
 
+    async def send_evaluations(self) -> None:
+        """Sends each evaluation at once. A fast trainer makes several between two heartbeats."""
+        assert self._trainer is not None
+        while True:
+            await self._trainer.has_evaluated.wait()
+            self._trainer.has_evaluated.clear()
+            self.send()
+
     async def watch_machine(self) -> None:
         """Measures how late this process wakes up, and reports when it turns slow or recovers."""
         waiting_share = 0.0
@@ -89,6 +97,7 @@ class HeartbeatSender:
             held_out_loss=loss_or_none(held_out_loss),
             initial_held_out_loss=loss_or_none(initial_held_out_loss),
             held_out_round=clamp_count(totals.held_out_round),
+            stats=totals.stats,
         )
 
     def _describe_state(self) -> str:

@@ -32,14 +32,13 @@ from decentra.protocol.bounds import (
     Expert,
     Fraction,
     Label,
-    Loss,
     Many,
     PerExpert,
     PerFragment,
-    Seconds,
     Text,
     Total,
 )
+from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.messages import NO_DIGEST, NO_PEER, Role, Share, Stamp
 
 GENESIS_HASH = Digest("0" * 64)  # stands for the entry before the first one
@@ -561,8 +560,7 @@ class RunSummary:
         position: The number of the newest entry.
         fragment_states: The states of all fragments.
         contributed: For each peer, the number of the newest commit with a delta of it.
-        held_out: The median held-out loss of the run's weights at its peers, the same for the
-            initial weights, and the Unix time of the measurement.
+        evaluations: The newest evaluation of each trainer.
         reason: What the run is doing or waits for, for people.
         clipped: The peers with clipped deltas, and the fraction of their recent deltas that were.
         kept: The earlier weights that the host has, and the best of them.
@@ -574,7 +572,7 @@ class RunSummary:
     position: Count
     fragment_states: PerFragment[FragmentState]
     contributed: Many[tuple[PeerId, Count]] = ()
-    held_out: tuple[Loss, Loss, Seconds] | None = None
+    evaluations: Many[PeerEvaluation] = ()
     reason: Text = ""
     clipped: Many[tuple[PeerId, Fraction]] = ()
     kept: KeptRounds = NOTHING_KEPT

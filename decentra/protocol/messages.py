@@ -33,6 +33,7 @@ from decentra.protocol.bounds import (
     Signed,
     Text,
 )
+from decentra.protocol.evaluation import TrainingStats
 
 NO_PEER = PeerId("")
 NO_DIGEST = Digest("")
@@ -229,7 +230,8 @@ class Counters:
         max_upload_bytes_per_s: The limit on its upload in bytes per second; 0 if there is none.
         held_out_loss: The loss of the run's weights on its held-out data.
         initial_held_out_loss: The loss of the initial weights on the same data.
-        held_out_round: The round (`log.num_rounds`) of the weights that have `held_out_loss`.
+        held_out_round: The round (`log.num_rounds`) of the weights that it evaluated last.
+        stats: Its rows, epochs and learning rate, and more from its evaluations.
     """
 
     num_steps: Count = 0
@@ -244,6 +246,7 @@ class Counters:
     held_out_loss: Loss | None = None
     initial_held_out_loss: Loss | None = None
     held_out_round: Count = 0
+    stats: TrainingStats = field(default_factory=TrainingStats)
 
 
 @dataclass(frozen=True, slots=True)
@@ -429,6 +432,8 @@ class ProgressPoint:
     num_steps: Count
     num_tokens: Count
     loss: Loss
+    epochs: Rate | None = None
+    learning_rate: Rate | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,9 +5,9 @@ TRL, and joins the run with a `decentra.SwarmCallback`. `finetune.py` is a compl
 """
 
 from decentra.data.rows import read_rows
+from decentra.recipes.evaluation import add_evaluation, hold_out
 from decentra.recipes.finetuning_run import Run, fetch_run
 from decentra.recipes.preparation import PreparedRows
-from decentra.recipes.rows import hold_out
 from decentra.runs.kinds.finetune import create_run
 from decentra.runs.kinds.finetune_experts import Sharing
 
@@ -15,6 +15,7 @@ __all__ = [
     "PreparedRows",
     "Run",
     "Sharing",
+    "add_evaluation",
     "create_run",
     "fetch_run",
     "hold_out",

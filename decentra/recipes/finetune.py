@@ -11,7 +11,7 @@ from typing import Any
 from trl import SFTConfig, SFTTrainer
 
 import decentra
-from decentra.recipes import fetch_run, hold_out
+from decentra.recipes import add_evaluation, fetch_run, hold_out
 
 
 def train(
@@ -49,6 +49,7 @@ def train(
         processing_class=tokenizer,
         callbacks=callbacks,
     )
+    add_evaluation(trainer, run)
     trainer.train()
     return trainer
 

@@ -2,49 +2,17 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import dataclass
 from itertools import groupby
 from typing import Any
 
-from decentra.ids import digest_of
 from decentra.recipes.encoding import IGNORED_LABEL
 from decentra.recipes.rendering import common_prefix_length
-
-MIN_ROWS_TO_HOLD_OUT = 200
-MAX_HELD_OUT_ROWS = 50
-ROWS_PER_HELD_OUT_ROW = 20
-NUM_CANDIDATE_ROWS = 2000  # the held-out rows are chosen among the first ones
 
 
 def is_plain_text(rows: Any) -> bool:
     """Returns whether the rows are texts, which are packed into windows, rather than chats."""
     return "text" in rows.column_names
-
-
-def hold_out(rows: Any) -> tuple[Any, Any]:
-    """Sets aside a few rows on which the shared model is evaluated.
-
-    A hash of their contents chooses them, so a peer holds out the same rows after a restart.
-
-    Returns:
-        The rows to train on, and the held-out rows. The latter are None for fewer than 200 rows.
-    """
-    if len(rows) < MIN_ROWS_TO_HOLD_OUT:
-        return rows, None
-    candidates = rows.select(range(min(len(rows), NUM_CANDIDATE_ROWS)))
-    digests = [_digest_of_row(row) for row in candidates]
-    by_digest = sorted(range(len(digests)), key=digests.__getitem__)
-
-    num_held_out = min(MAX_HELD_OUT_ROWS, len(rows) // ROWS_PER_HELD_OUT_ROW)
-    held_out = set(by_digest[:num_held_out])
-    training = [index for index in range(len(rows)) if index not in held_out]
-    return rows.select(training), rows.select(sorted(held_out))
-
-
-def _digest_of_row(row: dict[str, Any]) -> str:
-    """Prepared rows bring a digest that does not depend on the chat template."""
-    return row.get("digest") or digest_of(json.dumps(row, sort_keys=True, default=str).encode())
 
 
 def is_prepared(rows: Any) -> bool:

@@ -79,6 +79,10 @@ class _ProgressPrinter:
         if "swarm/rounds" in metrics:
             line += f"; rounds {metrics['swarm/rounds']:.0f}, peers {metrics['swarm/peers']:.0f}"
             line += f", {format_bytes(metrics['swarm/sent_bytes'])} sent"
+        if "swarm/held_out_loss" in metrics:
+            line += f"; held-out loss {metrics['swarm/held_out_loss']:.3f}"
+        if metrics.get("swarm/is_overfitting"):
+            line += ", which has risen: the model seems to overfit"
         activity.print_line(line)
 
 

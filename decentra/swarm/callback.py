@@ -2,15 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import fields
+from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any, Literal
 
 from transformers import TrainerCallback
 
+from decentra.runtime import activity
+from decentra.swarm.counting import length_of
 from decentra.swarm.swarm import DEFAULT_STOP_REASON, Swarm
+
+
+@dataclass(frozen=True)
+class Evaluator:
+    """Measures the present weights of a language model. `recipes.add_evaluation` makes one.
+
+    Attributes:
+        held_out_loss: Returns the loss on the held-out rows, or None if there are none.
+        general_loss: Returns the loss on a general text.
+        num_held_out_rows: The number of held-out rows.
+        has_base_weights: The model is the base model before it joins, as with a new adapter.
+    """
+
+    held_out_loss: Callable[[], float | None]
+    general_loss: Callable[[], float]
+    num_held_out_rows: int
+    has_base_weights: bool
 
 
 class SwarmCallback(TrainerCallback):
@@ -33,15 +52,19 @@ class SwarmCallback(TrainerCallback):
 
     Attributes:
         swarm: Set when the training begins. `swarm.reason` says why it ended.
+        evaluator: If it is set before the training, the curves begin with the base model, and each
+            evaluation also measures forgetting.
     """
 
     def __init__(self, invite: str | Path, **options: Any) -> None:
         self.swarm: Swarm | None = None
+        self.evaluator: Evaluator | None = None
         self._invite = invite
         self._options = options
         self._stop_reason = ""
         self._evaluation = ExitStack()  # while it is open, the model holds the run's weights
         self._evaluated_weights: Literal["first", "newest"] | None = None
+        self._has_tried_base = False
 
     def stop(self, reason: str = DEFAULT_STOP_REASON) -> None:
         """Ends the training as `Swarm.stop` does. It may be called before the training begins."""
@@ -50,12 +73,18 @@ class SwarmCallback(TrainerCallback):
             self.swarm.stop(reason)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        has_trained = self.swarm is not None or state.global_step > 0
         if self.swarm is not None:
             self.swarm.leave()  # Ctrl-C interrupted an earlier `train()`
         self.swarm = Swarm(self._invite, kwargs["model"], kwargs["optimizer"], **self._options)
         if self._stop_reason:
             self.swarm.stop(self._stop_reason)
-        self.swarm.join()
+        dataset = getattr(kwargs["train_dataloader"], "dataset", None)
+        self.swarm.update_stats(num_rows=length_of(dataset))
+        if self.evaluator is None:
+            self.swarm.join()
+        else:
+            _join_and_evaluate_base(self.swarm, self.evaluator, has_trained=has_trained)
         _vary_data_order(args, kwargs["train_dataloader"], self.swarm.seed)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
@@ -63,23 +92,27 @@ class SwarmCallback(TrainerCallback):
         assert swarm is not None
         control.should_training_stop |= swarm.is_over
         is_last_step = control.should_training_stop and not swarm.is_over
-        schedules_evaluations = args.do_eval and args.eval_strategy == "no"
-        if schedules_evaluations and (is_last_step or swarm.is_evaluation_due):
-            self._prepare_evaluation(swarm, kwargs["model"])
+        if swarm.stats.num_rows is not None:  # the Trainer cannot count the epochs of a stream
+            swarm.update_stats(epochs=state.epoch)
+        if args.eval_strategy == "no" and (is_last_step or swarm.is_evaluation_due):
+            if args.do_eval:
+                self._prepare_evaluation(swarm, kwargs["model"])
+            elif self.evaluator is not None:
+                self._evaluate_forgetting(swarm)
         if self._evaluated_weights is not None:
             control.should_evaluate = True  # `on_evaluate` finishes, if this step is the last
         elif control.should_training_stop:
             swarm.finish()
 
     def on_evaluate(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        self._evaluation.close()
         if self.swarm is None:
             return
-        if self._evaluated_weights is not None:
+        with self._evaluation:
             loss = kwargs["metrics"].get("eval_loss")
-            if self._evaluated_weights == "newest" and loss is not None:
-                self.swarm.record_evaluation(loss)
-            self.swarm.initial_held_out_loss = self.swarm.initial_held_out_loss or loss
+            if self._evaluated_weights == "first":
+                self.swarm.initial_held_out_loss = loss
+            elif self._evaluated_weights == "newest":
+                self.swarm.record_evaluation(loss, self._measure_general_loss())
             self._evaluated_weights = None
         if control.should_training_stop:  # after the last step, or by early stopping
             self.swarm.finish()
@@ -101,15 +134,44 @@ class SwarmCallback(TrainerCallback):
             self.swarm.finish()
 
     def _prepare_evaluation(self, swarm: Swarm, model: Any) -> None:
-        """Gives the model the run's weights until `on_evaluate`, unless the run is over."""
-        has_run_weights = self._evaluation.enter_context(swarm.run_weights())
-        if not has_run_weights:
-            self._evaluation.close()
-        elif swarm.initial_held_out_loss is None and hasattr(model, "disable_adapter"):
+        """Gives the model the weights to evaluate until `on_evaluate`, unless the run is over."""
+        lacks_initial_loss = swarm.initial_held_out_loss is None and not self._has_tried_base
+        if lacks_initial_loss and hasattr(model, "disable_adapter"):
+            # This is outside the schedule, so the run's weights follow after the next step.
+            self._has_tried_base = True
             self._evaluation.enter_context(_without_adapter(model))
             self._evaluated_weights = "first"
-        else:
+        elif self._evaluation.enter_context(swarm.run_weights()):
             self._evaluated_weights = "newest"
+        else:
+            self._evaluation.close()
+
+    def _evaluate_forgetting(self, swarm: Swarm) -> None:
+        with swarm.run_weights() as has_run_weights:
+            if has_run_weights:
+                swarm.record_evaluation(None, self._measure_general_loss())
+
+    def _measure_general_loss(self) -> float | None:
+        return None if self.evaluator is None else self.evaluator.general_loss()
+
+
+def _join_and_evaluate_base(swarm: Swarm, evaluator: Evaluator, *, has_trained: bool) -> None:
+    """A peer that joins late to train all weights never has the base model, and skips it."""
+
+    def evaluate_base() -> None:
+        with activity.step("evaluating the base model"):
+            swarm.initial_held_out_loss = evaluator.held_out_loss()
+            swarm.update_stats(initial_general_loss=evaluator.general_loss())
+
+    swarm.update_stats(num_held_out_rows=evaluator.num_held_out_rows)
+    if evaluator.has_base_weights and not has_trained:
+        evaluate_base()
+        swarm.join()
+        return
+    swarm.join()
+    with swarm.initial_weights() as has_initial_weights:
+        if has_initial_weights:
+            evaluate_base()
 
 
 def _vary_data_order(args: Any, loader: Any, peer_seed: int) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sized
 from typing import Any
 
 import torch
@@ -30,6 +30,14 @@ class TokenCounter:
             if isinstance(value, Tensor) and value.ndim:
                 self.num_tokens += _count_tokens(value, batch.get("attention_mask"))
                 return
+
+
+def length_of(items: object) -> int | None:
+    """Returns the length of a loader or data set. For a stream it is None, even if `len` raises."""
+    try:
+        return len(items) if isinstance(items, Sized) else None
+    except (TypeError, NotImplementedError):
+        return None
 
 
 def _count_tokens(inputs: Tensor, mask: object) -> int:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import math
 import time
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
@@ -20,15 +22,16 @@ from decentra.ipc.messages import StepReport, StopCalled
 from decentra.ipc.sidecar import DEFAULT_NAME, EXIT_TIMEOUT_S, launch_sidecar
 from decentra.ipc.sidecar_channel import SidecarChannel
 from decentra.models.shared import SharedModel, shared_tensors
+from decentra.protocol.bounds import clamp_count, clamp_rate, loss_or_none
+from decentra.protocol.evaluation import TrainingStats
 from decentra.runtime import activity
-from decentra.swarm.counting import StepCounter
+from decentra.swarm.counting import StepCounter, length_of
+from decentra.swarm.evaluation import EvaluationSchedule, is_overfitting
 from decentra.swarm.session import SidecarSession
 
 Batch = TypeVar("Batch")
 
 DEFAULT_STOP_REASON = "it was asked to stop"
-MIN_EVALUATION_INTERVAL_S = 10.0
-MAX_EVALUATION_FRACTION = 0.02  # of the trainer's time
 
 
 class Swarm:
@@ -70,6 +73,8 @@ class Swarm:
         held_out_loss: The held-out loss of the run's weights, from `evaluate`.
         held_out_curve: The round and the held-out loss of each evaluation during the training.
         initial_held_out_loss: The held-out loss of the weights that the run began with.
+        stats: The rows, epochs and losses on general text that `decentra status` shows.
+            `batches` and `SwarmCallback` fill in what they know; `update_stats` sets more.
 
     Raises:
         ConfigError: The model cannot be shared, or the optimizer is not supported.
@@ -94,6 +99,8 @@ class Swarm:
         self.held_out_loss: float | None = None
         self.held_out_curve: list[tuple[int, float]] = []
         self.initial_held_out_loss: float | None = None
+        self.stats = TrainingStats()
+        self._evaluated_round = 0
 
         # The wrappers of accelerate and of Opacus call no step hooks.
         optimizer = getattr(optimizer, "optimizer", optimizer)
@@ -108,7 +115,7 @@ class Swarm:
         launch = partial(launch_sidecar, str(invite), name, num_experts, options)
         channel = SidecarChannel(launch, timeout_s)
         self._session = SidecarSession(self._model, channel, self._make_report, min_peers)
-        self._evaluations = _EvaluationSchedule()
+        self._evaluations = EvaluationSchedule()
         self._waits_for_others = wait_for_others
         self._hooks = ExitStack()
 
@@ -184,8 +191,28 @@ class Swarm:
         return self._session.seed
 
     def metrics(self) -> dict[str, float]:
-        """Returns the run's peers, rounds and mean loss and this peer's traffic, for logging."""
-        return {f"swarm/{name}": value for name, value in self._session.metrics.items()}
+        """Returns the figures of `decentra status` that are known so far, for logging.
+
+        They are the run's peers, rounds and median training loss, and this peer's traffic, rows,
+        epochs, learning rate, held-out loss and forgetting. `swarm/is_overfitting` is 0 or 1.
+        """
+        stats = self.stats
+        figures = self._session.metrics | {
+            "num_rows": stats.num_rows,
+            "epochs": stats.epochs,
+            "learning_rate": stats.learning_rate,
+            "held_out_loss": self.held_out_loss,
+            "initial_held_out_loss": self.initial_held_out_loss,
+            "general_loss": stats.general_loss,
+            "forgetting": stats.forgetting,
+            "is_overfitting": int(stats.is_overfitting) if self.held_out_curve else None,
+        }
+        return {f"swarm/{name}": value for name, value in figures.items() if value is not None}
+
+    def update_stats(self, **figures: float | None) -> None:
+        """Sets fields of `stats`, such as `num_rows`. Values are brought within their bounds."""
+        bounded: dict[str, Any] = {name: _bounded(name, value) for name, value in figures.items()}
+        self.stats = replace(self.stats, **bounded)
 
     # Joining and leaving.
 
@@ -284,16 +311,20 @@ class Swarm:
             num_steps: This peer is done after so many optimizer steps. Default: after one epoch.
         """
         last_step = None if num_steps is None else self._counter.num_steps + num_steps
+        num_batches = length_of(loader)
+        self.update_stats(num_rows=length_of(getattr(loader, "dataset", None)))
         epoch = 0
         while True:
             sampler: Any = getattr(loader, "sampler", None)
             if hasattr(sampler, "set_epoch"):
                 sampler.set_epoch(epoch)
             is_empty = True
-            for batch in loader:
+            for index, batch in enumerate(loader, start=1):
                 if self.is_over:
                     return
                 is_empty = False
+                if num_batches:
+                    self.update_stats(epochs=epoch + index / num_batches)
                 yield batch
                 if last_step is not None and self._counter.num_steps >= last_step:
                     if not self._waits_for_others:
@@ -331,8 +362,8 @@ class Swarm:
     def evaluate(self, evaluate: Callable[[], float]) -> None:
         """Evaluates the run's weights now and then, so `decentra status` shows their progress.
 
-        Call it after each step; it takes at most 2 % of the time. After the block it evaluates the
-        run's last weights.
+        Call it after each step; it takes 8 % of the time at first, and 2 % in a long run. After
+        the block it evaluates the run's last weights.
 
         Args:
             evaluate: Returns the model's loss on held-out data. While it runs, the model holds the
@@ -348,17 +379,32 @@ class Swarm:
             if has_run_weights:
                 self.record_evaluation(evaluate())
 
-    def record_evaluation(self, held_out_loss: float) -> None:
-        """Reports the held-out loss of the weights that `run_weights` gave the model last."""
+    def record_evaluation(
+        self, held_out_loss: float | None, general_loss: float | None = None
+    ) -> None:
+        """Reports the losses of the weights that `run_weights` gave the model last.
+
+        Args:
+            held_out_loss: On this peer's held-out data, if it has any.
+            general_loss: On a general text, if `stats` has the base model's loss on it.
+        """
+        self._evaluated_round = self._session.evaluated_round
+        self.update_stats(general_loss=general_loss)
+        if held_out_loss is None:
+            return
         self.held_out_loss = float(held_out_loss)
-        self.held_out_curve.append((self._session.evaluated_round, self.held_out_loss))
+        self.held_out_curve.append((self._evaluated_round, self.held_out_loss))
         if self.initial_held_out_loss is None:
             self.initial_held_out_loss = self.held_out_loss
+
+        losses = [loss for _, loss in self.held_out_curve if math.isfinite(loss)]
+        self.update_stats(best_held_out_loss=min(losses, default=None))
+        self.stats = replace(self.stats, is_overfitting=is_overfitting(losses, self.stats.epochs))
 
     @property
     def is_evaluation_due(self) -> bool:
         """Whether an evaluation of the run's weights is due. It never is in a distributed job."""
-        is_due = self._evaluations.is_due(self._session.metrics.get("rounds", 0))
+        is_due = self._evaluations.is_due(time.monotonic(), self._session.metrics.get("rounds", 0))
         return is_due and not self.is_over and self._session.channel.num_ranks == 1
 
     @contextmanager
@@ -375,7 +421,18 @@ class Swarm:
             with self._session.run_weights() as has_run_weights:
                 yield has_run_weights
         finally:
-            self._evaluations.record(began_at, self._session.metrics.get("rounds", 0))
+            num_rounds = self._session.metrics.get("rounds", 0)
+            self._evaluations.record(began_at, time.monotonic(), num_rounds)
+
+    @contextmanager
+    def initial_weights(self) -> Iterator[bool]:
+        """Works like `run_weights`, but does not delay the next evaluation.
+
+        Yields:
+            Whether the model holds the weights of round 0.
+        """
+        with self._session.run_weights() as has_run_weights:
+            yield has_run_weights and self._session.evaluated_round == 0
 
     # Internals.
 
@@ -395,6 +452,8 @@ class Swarm:
     def _after_step(self, num_tokens: int | None = None) -> None:
         if self._session.ending is not None:
             return
+        if self._model.optimizer is not None:
+            self.update_stats(learning_rate=self._model.optimizer.param_groups[0].get("lr"))
         self._counter.count_step(self._session.channel.num_ranks, num_tokens)
         if self._session.channel.is_open:
             with activity.step("waiting for the round"):
@@ -433,25 +492,20 @@ class Swarm:
             loss=_as_float(self.loss),
             held_out_loss=_as_float(self.held_out_loss),
             initial_held_out_loss=_as_float(self.initial_held_out_loss),
-            held_out_round=self.held_out_curve[-1][0] if self.held_out_curve else 0,
+            held_out_round=self._evaluated_round,
+            stats=self.stats,
         )
 
 
-class _EvaluationSchedule:
-    """Spaces the evaluations of the run's weights, so that they take little of the time."""
-
-    def __init__(self) -> None:
-        self.next_at = time.monotonic() + MIN_EVALUATION_INTERVAL_S
-        self._evaluated_round = 0.0
-
-    def is_due(self, num_rounds: float) -> bool:
-        return num_rounds > self._evaluated_round and time.monotonic() >= self.next_at
-
-    def record(self, began_at: float, num_rounds: float) -> None:
-        now = time.monotonic()
-        interval_s = max(MIN_EVALUATION_INTERVAL_S, (now - began_at) / MAX_EVALUATION_FRACTION)
-        self.next_at = now + interval_s
-        self._evaluated_round = num_rounds
+def _bounded(name: str, value: float | None) -> float | None:
+    """Returns the nearest value that this field of `TrainingStats` can have."""
+    if value is None:
+        return None
+    if name.startswith("num_"):
+        return clamp_count(int(value))
+    if name.endswith("_loss"):
+        return loss_or_none(float(value))
+    return clamp_rate(float(value))
 
 
 def _as_float(value: float | None) -> float | None:

@@ -288,7 +288,7 @@ async def check_readers(host: Hosted) -> None:
     )
 
     swarm, summary = await observer.client.status(with_counters=False)
-    assert summary.held_out is None
+    assert summary.evaluations == ()
     assert all(peer.counters == Counters() for peer in swarm.peers)
     log.num_tokens(summary.fragment_states)
 
@@ -297,7 +297,13 @@ async def check_page(host: Hosted) -> None:
     running = host.running
     folder = Folder(host.run.host)
     pages = page.serve_host_page(
-        running.service, running.progress, folder, str, "127.0.0.1", "127.0.0.1"
+        running.service,
+        running.progress,
+        running.evaluations,
+        folder,
+        str,
+        "127.0.0.1",
+        "127.0.0.1",
     )
     async with pages as (address, _):
         first_event = await asyncio.to_thread(download, f"{address}events")

@@ -9,22 +9,24 @@ from typing import Any
 
 import pytest
 
-from decentra.monitoring.progress import INITIAL_MODEL_LABEL, SHARED_MODEL_LABEL
 from decentra.protocol import log
 from decentra.runs.run_dir import RunDir
 from decentra.runs.weight_average import num_averaged_rounds
 from tests.e2e.processes import LocalCluster, final_weights, read_log
 
 NAMES = ("anna", "ben", "cleo")
-CURVE_NAMES = {*NAMES, SHARED_MODEL_LABEL, INITIAL_MODEL_LABEL}
+CURVE_NAMES = {*NAMES, "held-out"}
 MODULES = {"dense", "router", "expert.0", "expert.1", "expert.2", "expert.3"}
 STOP_REASON = "the test is done"
 UNIFORM_LOSS = math.log(256)  # nats per byte of a model that has learned nothing
 
 
 def loss_curves(cluster: LocalCluster, invite: str) -> dict[str, list[dict[str, Any]]]:
-    curves = cluster.run("history", invite)["progress"]
-    return {curve["name"]: curve["points"] for curve in curves}
+    history = cluster.run("history", invite)
+    curves = {curve["name"]: curve["points"] for curve in history["progress"]}
+    if history["evaluations"]:
+        curves["held-out"] = sorted(history["evaluations"], key=lambda point: point["time_s"])
+    return curves
 
 
 def wait_for_losses(cluster: LocalCluster, invite: str, since_s: float) -> None:

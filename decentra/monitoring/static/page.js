@@ -6,6 +6,29 @@ const LOSSES_INTERVAL_MS = 10000;
 const BYTE_UNITS = [["GB", 1e9], ["MB", 1e6], ["kB", 1e3]];
 const TRANSPARENT = "rgba(0,0,0,0)";
 
+const COLORS = [
+  "#4e79a7", "#f28e2b", "#59a14f", "#e15759", "#b07aa1",
+  "#76b7b2", "#edc948", "#ff9da7", "#9c755f", "#bab0ac",
+];
+const CHARTS_BY_ROUND = ["held_out", "forgetting"];
+const MAX_MARKERS = 40; // on one curve
+
+// Each column of the peers' table: its title, its class, and the text of a peer's cell.
+const PEER_COLUMNS = [
+  ["name", "", (peer) => peer.name],
+  ["state", "", (peer) => (peer.is_live ? peer.state || "connecting" : "away")],
+  ["rows", "number", (peer) => formatKnown(peer.num_rows, formatCount)],
+  ["epochs", "number", (peer) => formatKnown(peer.epochs, (value) => value.toFixed(2))],
+  ["learning rate", "number", (peer) => formatKnown(peer.learning_rate, formatRate)],
+  ["train", "number", (peer) => formatKnown(peer.loss, formatLoss)],
+  ["held-out", "number", (peer) => formatKnown(peer.held_out_loss, formatLoss)],
+  ["at first", "number", (peer) => formatKnown(peer.initial_held_out_loss, formatLoss)],
+  ["steps", "number", (peer) => (isTrainer(peer) ? formatCount(peer.num_steps) : "")],
+  ["tokens/s", "number", (peer) => (isTraining(peer) ? formatCount(peer.tokens_per_s) : "")],
+  ["sent", "number", formatUpload],
+  ["received", "number", (peer) => formatBytes(peer.received_bytes)],
+];
+
 let isOver = false;
 
 function element(id) {
@@ -26,10 +49,11 @@ function dataCell(text, className = "") {
   return cell;
 }
 
-function headerCell(text, scope) {
+function headerCell(text, scope, className = "") {
   const cell = document.createElement("th");
   cell.textContent = text;
   cell.scope = scope;
+  cell.className = className;
   return cell;
 }
 
@@ -53,20 +77,72 @@ function formatCount(count) {
   return Math.round(count).toLocaleString("en");
 }
 
-function peerRow(peer) {
-  const isTrainer = peer.role === "trainer";
-  const state = peer.state || "connecting";
-  const uploadLimit = peer.max_up ? ` (at most ${formatBytes(peer.max_up)}/s)` : "";
-  const cells = [
-    dataCell(peer.name),
-    dataCell(peer.is_live ? state : "away"),
-    dataCell(isTrainer ? formatCount(peer.num_steps) : "", "number"),
-    dataCell(isTrainer ? formatCount(peer.tokens_per_s) : "", "number"),
-    dataCell(peer.loss === null ? "" : peer.loss.toFixed(3), "number"),
-    dataCell(formatBytes(peer.sent_bytes) + uploadLimit, "number"),
-    dataCell(formatBytes(peer.received_bytes), "number"),
-  ];
-  return tableRow(cells, peer.is_live ? "" : "away");
+function formatLoss(loss) {
+  return loss.toFixed(3);
+}
+
+function formatRate(rate) {
+  return rate.toExponential(2);
+}
+
+function formatKnown(value, format) {
+  return value === null ? "" : format(value);
+}
+
+function formatUpload(peer) {
+  const limit = peer.max_up ? ` (at most ${formatBytes(peer.max_up)}/s)` : "";
+  return formatBytes(peer.sent_bytes) + limit;
+}
+
+function isTrainer(peer) {
+  return peer.role === "trainer";
+}
+
+function isTraining(peer) {
+  return isTrainer(peer) && peer.is_live;
+}
+
+function tile(title, value, note = "") {
+  const box = document.createElement("div");
+  const [term, figure, detail] = ["dt", "dd", "dd"].map((tag) => document.createElement(tag));
+  term.textContent = title;
+  figure.textContent = value;
+  figure.className = "value";
+  detail.textContent = note;
+  box.append(term, figure, detail);
+  return box;
+}
+
+function showSummary(run) {
+  const tiles = [];
+  if (run.held_out_loss !== null) {
+    const note = formatKnown(run.initial_held_out_loss, (loss) => `at first ${formatLoss(loss)}`);
+    tiles.push(tile("Held-out loss", formatLoss(run.held_out_loss), note));
+  }
+  if (run.forgetting !== null) {
+    const sign = run.forgetting >= 0 ? "+" : "";
+    tiles.push(tile("Forgetting", sign + formatLoss(run.forgetting), "against the base model"));
+  }
+  tiles.push(
+    tile("Rounds", formatCount(run.num_rounds)),
+    tile("Trainers", formatCount(run.peers.filter(isTraining).length), "connected now"),
+    tile("Tokens", formatCount(run.num_tokens)),
+  );
+  element("summary").replaceChildren(...tiles);
+}
+
+function peerRow(peer, columns) {
+  const cells = columns.map(([, className, textOf]) => dataCell(textOf(peer), className));
+  const row = tableRow(cells);
+  row.classList.toggle("away", !peer.is_live);
+  row.classList.toggle("overfitting", peer.is_overfitting);
+  return row;
+}
+
+function showPeers(peers) {
+  const columns = PEER_COLUMNS.filter(([, , textOf]) => peers.some(textOf));
+  const header = tableRow(columns.map(([title, className]) => headerCell(title, "col", className)));
+  element("peers").replaceChildren(header, ...peers.map((peer) => peerRow(peer, columns)));
 }
 
 function expertsRow(trainer, experts) {
@@ -74,11 +150,11 @@ function expertsRow(trainer, experts) {
   const marks = experts.map((expert) => {
     return trained.has(expert) ? dataCell("\u2713", "own") : dataCell("");
   });
-  return tableRow([headerCell(trainer.name, "row"), ...marks]);
+  return tableRow([headerCell(trainer.name, "row"), ...marks], trainer.is_live ? "" : "away");
 }
 
 function showExperts(peers, numExperts) {
-  const trainers = peers.filter((peer) => peer.role === "trainer" && peer.is_live);
+  const trainers = peers.filter((peer) => isTrainer(peer) && peer.experts.length > 0);
   const experts = [...Array(numExperts).keys()];
   const header = tableRow([dataCell(""), ...experts.map((expert) => headerCell(expert, "col"))]);
   const rows = trainers.map((trainer) => expertsRow(trainer, experts));
@@ -94,7 +170,13 @@ function showRun(run) {
   setText("headline", run.headline);
   setText("waits", run.reason.charAt(0).toUpperCase() + run.reason.slice(1));
   setText("shares", run.shares);
-  element("peers").replaceChildren(...run.peers.map(peerRow));
+  setText("warning", run.warning);
+  element("warning").hidden = !run.warning;
+  for (const unit of document.querySelectorAll(".unit")) {
+    unit.textContent = run.loss_unit;
+  }
+  showSummary(run);
+  showPeers(run.peers);
   showExperts(run.peers, run.num_experts);
 }
 
@@ -112,41 +194,60 @@ function escapeHtml(text) {
   return text.replaceAll("&", "&amp;").replaceAll("<", "&lt;");
 }
 
-function lossTrace(label, curve, isShared, color) {
+function trace(label, curve, isByRound, color) {
   return {
     name: escapeHtml(label),
     type: "scatter",
-    mode: isShared ? "lines+markers" : "lines",
-    x: curve.map(([timeS]) => new Date(1000 * timeS)),
-    y: curve.map(([, loss]) => loss),
-    line: isShared ? { width: 4, color } : { width: 1.5 },
+    mode: isByRound && curve.length <= MAX_MARKERS ? "lines+markers" : "lines",
+    x: curve.map(([position]) => (isByRound ? position : new Date(1000 * position))),
+    y: curve.map(([, value]) => value),
+    line: { width: 2, color },
   };
 }
 
 // Plotly modifies the objects that it gets, so each axis needs its own.
-function axisLayout() {
-  return { gridcolor: "rgba(128,128,128,0.25)", zeroline: false };
+function axisLayout(settings) {
+  return { gridcolor: "rgba(128,128,128,0.25)", zeroline: false, automargin: true, ...settings };
 }
 
-async function showLosses() {
-  const response = await fetch("losses");
-  const { curves, shared } = await response.json();
-  const color = getComputedStyle(document.body).color;
+function showChart(id, curves, labels) {
+  const isByRound = CHARTS_BY_ROUND.includes(id);
   const traces = Object.entries(curves).map(([label, curve]) => {
-    return lossTrace(label, curve, label === shared, color);
+    return trace(label, curve, isByRound, COLORS[labels.indexOf(label) % COLORS.length]);
   });
   const layout = {
     paper_bgcolor: TRANSPARENT,
     plot_bgcolor: TRANSPARENT,
-    font: { color },
-    margin: { l: 45, r: 10, t: 10, b: 40 },
-    xaxis: axisLayout(),
-    yaxis: axisLayout(),
-    showlegend: traces.length > 1,
-    legend: { orientation: "h" },
+    font: { color: getComputedStyle(document.body).color },
+    margin: { l: 40, r: 10, t: 10, b: 30 },
+    xaxis: axisLayout({ title: { text: isByRound ? "round" : "time", standoff: 4 } }),
+    yaxis: axisLayout({
+      rangemode: id === "learning_rate" ? "tozero" : "normal",
+      exponentformat: "e",
+    }),
+    showlegend: true,
+    legend: { orientation: "h", y: 1, yanchor: "bottom" },
     hovermode: "x unified",
+    uirevision: id, // keeps the reader's zoom when new points arrive
   };
-  Plotly.react("loss", traces, layout, { displayModeBar: false, responsive: true });
+  Plotly.react(id, traces, layout, { displayModeBar: false, responsive: true });
+}
+
+async function showCurves() {
+  const response = await fetch("losses");
+  const charts = Object.entries(await response.json());
+  const drawn = charts.filter(([, curves]) => Object.keys(curves).length > 0);
+  // A peer has the same colour in all charts.
+  const labels = [...new Set(charts.flatMap(([, curves]) => Object.keys(curves)))].sort();
+  element("no-curves").hidden = drawn.length > 0;
+  // Plotly measures a chart's box, so all boxes must be in place first.
+  for (const chart of charts) {
+    element(chart[0]).parentElement.hidden = !drawn.includes(chart);
+  }
+  for (const [id, curves] of drawn) {
+    showChart(id, curves, labels);
+    Plotly.Plots.resize(id);
+  }
 }
 
 async function showInvite() {
@@ -164,7 +265,7 @@ events.onmessage = (event) => showRun(JSON.parse(event.data));
 events.onerror = showHostAway;
 
 window.addEventListener("load", () => {
-  showLosses();
-  setInterval(showLosses, LOSSES_INTERVAL_MS);
+  showCurves();
+  setInterval(showCurves, LOSSES_INTERVAL_MS);
   showInvite();
 });

@@ -16,8 +16,8 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from decentra.monitoring.history import RunCurves
 from decentra.monitoring.page import _gzipped_plotly, serve_page
-from decentra.monitoring.progress import SHARED_MODEL_LABEL
 
 CHROMIUM = (
     shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
@@ -38,6 +38,14 @@ PEER = {
     "received_bytes": 500,
     "max_up": 625_000.0,
     "experts": [0],
+    "num_rows": 236,
+    "num_held_out_rows": 14,
+    "epochs": 3.1,
+    "learning_rate": 0.002,
+    "held_out_loss": 1.5,
+    "initial_held_out_loss": 2.5,
+    "forgetting": 0.04,
+    "is_overfitting": True,
     "position": 9,
     "addresses": ["/ip4/203.0.113.7/tcp/7420"],
 }
@@ -52,15 +60,20 @@ STATUS: dict[str, Any] = {
     "tokens_per_expert": [5, 0],
     "num_rounds": 96,
     "held_out_loss": 1.5,
+    "initial_held_out_loss": 2.5,
+    "forgetting": 0.04,
+    "loss_unit": "nats per token",
+    "overfitting": "The model seems to overfit.",
     "num_live": 1,
     "num_participating": 1,
     "num_tokens": 5,
     "round": {"reason": "peers train; the newest round was 3 s ago"},
 }
-CURVES = {
-    SHARED_MODEL_LABEL: [(1e9 + step, 2.5 - step / 1000) for step in range(0, 1000, 50)],
-    "anna <b>": [(1e9 + step, 2.0 - step / 2000) for step in range(1000) if not 300 < step < 500],
-}
+CURVES = RunCurves(
+    held_out={"anna <b>": [(0, 2.5), (40, 1.4), (96, 1.5)]},
+    forgetting={"anna <b>": [(0, 0.0), (40, 0.02), (96, 0.04)]},
+    training={"anna <b>": [(1e9 + step, 2.0 - step / 2000) for step in range(1000)]},
+)
 
 
 @dataclass(frozen=True)
@@ -115,14 +128,14 @@ def test_the_page_has_security_headers() -> None:
 def test_browsers_get_no_peer_ids_and_no_addresses() -> None:
     run = json.loads(fetch("/secret/events").body.removeprefix(b"data: "))
     assert run.pop("shares").startswith("Owners of experts: anna <b> 0.")
-    assert run.keys() == {"name", "headline", "reason", "is_over", "num_experts", "peers"}
+    assert "12D3KooW" not in json.dumps(run)
     assert PEER.keys() - run["peers"][0] == {"peer", "position", "addresses"}
 
 
 def test_curves_are_downsampled_and_keep_their_newest_point() -> None:
-    curve = json.loads(fetch("/secret/losses").body)["curves"]["anna <b>"]
+    curve = json.loads(fetch("/secret/losses").body)["training"]["anna <b>"]
     assert len(curve) <= 300
-    assert curve[-1] == [1e9 + 999, 1.5005]
+    assert curve[-1] == [1e9 + 999, pytest.approx(1.5005)]
 
 
 def test_prometheus_can_scrape_the_page() -> None:
@@ -165,7 +178,12 @@ def test_a_phone_draws_the_page_and_follows_the_run() -> None:
     async def check_tab(tab: Any) -> None:
         await tab.get_by_text(STATUS["headline"]).wait_for()
         await tab.get_by_role("cell", name="anna <b>", exact=True).wait_for()  # not read as HTML
-        await tab.locator("#loss .scatterlayer path").first.wait_for(state="attached")
+        for chart in ("held_out", "forgetting", "training"):
+            await tab.locator(f"#{chart} .scatterlayer path").first.wait_for(state="attached")
+        assert await tab.locator("#learning_rate").is_hidden(), "it has no curve"
+        await tab.get_by_role("alert").get_by_text(STATUS["overfitting"]).wait_for()
+        await tab.get_by_role("heading", name="Held-out loss nats per token").wait_for()
+        await tab.get_by_role("cell", name="3.10", exact=True).wait_for()
 
         status["peers"][0]["is_live"] = False
         await tab.get_by_role("cell", name="away", exact=True).wait_for()

@@ -40,7 +40,7 @@ async def test_join_waits_for_min_peers(tmp_path: Path) -> None:
     model = one_weight()
     loop = InProcessSwarm("", model, min_peers=3)
     async with joined(loop, layout_of(model, tmp_path), num_peers=3):
-        assert loop.metrics() == {"swarm/peers": 3}
+        assert loop.metrics()["swarm/peers"] == 3
         assert loop.join() is loop, "a second call does nothing"
 
 

@@ -9,9 +9,9 @@ from decentra.ids import Digest, FragmentId, PeerId, RunId
 from decentra.monitoring.history import (
     CommitRecord,
     commit_records,
-    loss_curves,
     rollback_records,
     rollback_target,
+    run_curves,
     to_csv,
     tokens_per_expert,
     tokens_per_peer,
@@ -122,21 +122,21 @@ def test_peers_with_the_same_name_stay_apart_in_curves_and_csv() -> None:
         PeerProgress(ANNA, "anna", (early,)),
         PeerProgress(PeerId("12D3KooC"), "ben", (early, late)),
     ]
-    assert loss_curves(progress) == {
+    assert run_curves(progress, []).training == {
         "anna (12D3KooA)": [(60.0, 5.5)],
         "anna (12D3KooB)": [(90_000.4, 5.25)],
         "ben": [(60.0, 5.5), (90_000.4, 5.25)],
     }
     assert to_csv(progress).splitlines() == [
-        "time,peer,name,steps,tokens,loss",
-        "1970-01-01T00:01:00Z,12D3KooA,anna,1,64,5.5",
-        "1970-01-01T00:01:00Z,12D3KooC,ben,1,64,5.5",
-        "1970-01-02T01:00:00Z,12D3KooB,anna,2,128,5.25",
-        "1970-01-02T01:00:00Z,12D3KooC,ben,2,128,5.25",
+        "time,peer,name,steps,tokens,loss,epochs,learning_rate,round,held_out_loss,forgetting",
+        "1970-01-01T00:01:00Z,12D3KooA,anna,1,64,5.5,,,,,",
+        "1970-01-01T00:01:00Z,12D3KooC,ben,1,64,5.5,,,,,",
+        "1970-01-02T01:00:00Z,12D3KooB,anna,2,128,5.25,,,,,",
+        "1970-01-02T01:00:00Z,12D3KooC,ben,2,128,5.25,,,,,",
     ]
 
 
 def test_a_name_cannot_become_a_spreadsheet_formula() -> None:
     progress = PeerProgress(ANNA, "=HYPERLINK(1)", (ProgressPoint(60.0, 1, 64, 5.5),))
     _, row = to_csv([progress]).splitlines()
-    assert row == "1970-01-01T00:01:00Z,12D3KooA,'=HYPERLINK(1),1,64,5.5"
+    assert row == "1970-01-01T00:01:00Z,12D3KooA,'=HYPERLINK(1),1,64,5.5,,,,,"

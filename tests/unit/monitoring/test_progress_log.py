@@ -55,43 +55,6 @@ def test_ten_thousand_visitors_do_not_displace_a_peer_that_stays(tmp_path: Path)
     assert len(points[PeerId("anna")]) > 60
 
 
-def test_the_held_out_loss_is_the_median_and_keeps_the_time_of_its_last_change(
-    tmp_path: Path,
-) -> None:
-    host = FakeHost(tmp_path)
-    host.report("anna", Counters(held_out_loss=2.0, initial_held_out_loss=5.0))
-    host.report("ben", Counters(held_out_loss=3.0, initial_held_out_loss=6.0))
-    host.report("cleo", Counters())
-    log = host.open_log()
-    for time_s in (101.0, 102.0):
-        host.now_s = time_s
-        log.sample()
-    assert log.held_out() == (2.5, 5.5, 101.0)
-
-    host.now_s = 200.0
-    after_restart = host.open_log()
-    after_restart.sample()
-    assert after_restart.held_out() == (2.5, 5.5, 101.0)
-
-
-def test_an_evaluation_counts_until_it_is_old(tmp_path: Path) -> None:
-    host = FakeHost(tmp_path)
-    for name in ("anna", "ben"):
-        host.report(name, Counters(held_out_loss=5.0, initial_held_out_loss=6.0), is_live=False)
-    log = host.open_log()
-    evaluations = [
-        (10.0, "anna", 4.0, 4.5),
-        (20.0, "ben", 3.0, 3.0),
-        (100.0, "anna", 2.0, 2.0),
-        (110.0, "ben", 1.0, 1.5),
-    ]
-    for time_s, name, loss, expected_median in evaluations:
-        host.now_s = time_s
-        host.report(name, Counters(held_out_loss=loss, initial_held_out_loss=6.0), is_live=False)
-        log.sample()
-        assert log.held_out() == (expected_median, 6.0, time_s)
-
-
 @pytest.mark.parametrize("wrong_offset_s", [3e7, -1e9])
 def test_one_wrong_clock_reading_spoils_no_other_point(
     tmp_path: Path, wrong_offset_s: float

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import json
-from datetime import datetime
 from typing import Any
 
 import pytest
@@ -12,8 +11,9 @@ from rich.console import Console
 
 from decentra.config import Manifest, ModelSpec
 from decentra.ids import Digest, FragmentId, PeerId
+from decentra.monitoring.history import RunCurves
 from decentra.monitoring.page import public_status
-from decentra.monitoring.plot import plot_losses
+from decentra.monitoring.plot import plot_curves
 from decentra.monitoring.snapshot import RunSnapshot, build_snapshot, headline
 from decentra.monitoring.terminal import format_bytes, format_count, render_status
 from decentra.protocol.admission import Applicant
@@ -38,11 +38,7 @@ DENSE = FragmentId("dense/0")
 EXPERT_0 = FragmentId("expert.0/0")
 FRAGMENTS = (DENSE, FragmentId("router/0"), EXPERT_0, FragmentId("expert.1/0"))
 INITIAL_WEIGHTS = Digest("0" * 64)
-EVALUATED = {
-    "held_out_loss": 1.934,
-    "initial_held_out_loss": 5.6,
-    "held_out_at": datetime(2026, 12, 5, 14, 3).timestamp(),
-}
+EVALUATED = {"evaluation": "Held-out loss: 1.934."}
 
 
 def small_run(*, has_trained: bool) -> RunSnapshot:
@@ -190,8 +186,7 @@ def test_fixed_shares_name_all_owners_and_raise_no_alarm() -> None:
     [
         (
             EVALUATED,
-            "1 peer trains. 0 rounds done. "
-            "Held-out loss of the shared model: 1.93 (5 December, 14:03), at first 5.60.",
+            "1 peer trains. 0 rounds done. Held-out loss: 1.934.",
         ),
         (
             {"peers": [{"role": "trainer", "is_live": True, "position": 0}]},
@@ -208,8 +203,7 @@ def test_fixed_shares_name_all_owners_and_raise_no_alarm() -> None:
         (
             {"is_over": True, **EVALUATED},
             "The run is finished, with 0 rounds done. 'decentra pull' gets the model. "
-            "Held-out loss of the shared model: 1.93 (5 December, 14:03, before the run ended), "
-            "at first 5.60.",
+            "Held-out loss: 1.934.",
         ),
     ],
     ids=["training", "downloading", "idle", "finished", "finished and evaluated"],
@@ -227,14 +221,17 @@ def test_counts_and_sizes_have_three_digits() -> None:
 
 def test_the_plot_has_labels_and_caps_a_diverging_loss() -> None:
     manifest = Manifest(name="$\\frac")
-    curves = {"peer-1": [(0.0, 5.5), (7200.0, 3.0)], "_$x^": [(1.0, 5.4), (9.0, 1e300)]}
-    plot = plot_losses(manifest, curves)
+    curves: dict[str, Any] = {
+        "peer-1": [(0.0, 5.5), (7200.0, 3.0)],
+        "_$x^": [(1.0, 5.4), (9.0, 1e300)],
+    }
+    plot = plot_curves(manifest, RunCurves(training=curves))
     assert "nats per byte" in plot
     assert "minutes since 1970-01-01 00:00 UTC" in plot
     assert "11.1" in plot, "twice the loss of guessing"
     assert "\x1b" not in plot
-    assert plot.splitlines()[-1] == "o peer-1   x _$x^"
+    assert plot.splitlines()[-1] == "o _$x^   x peer-1"
 
 
 def test_a_plot_without_curves_says_so() -> None:
-    assert "no peer has trained yet" in plot_losses(Manifest(name="new"), {})
+    assert "no peer has trained yet" in plot_curves(Manifest(name="new"), RunCurves())

@@ -20,7 +20,7 @@ from decentra.hf.pretrained import load_model, precision_arguments
 from decentra.ipc.model_check import check_parameters
 from decentra.models.building import load_tensors
 from decentra.models.shared import frozen_samples, shared_tensors
-from decentra.recipes import Run, Sharing, create_run, hold_out
+from decentra.recipes import Run, Sharing, create_run
 from decentra.runs.run_dir import RunDir
 from decentra.swarm.callback import _without_adapter
 from tests.unit.pretrained import pretrained
@@ -280,23 +280,6 @@ def test_a_peer_trains_until_the_run_ends_unless_it_sets_epochs(run: Run) -> Non
 def test_invalid_arguments_are_refused(arguments: dict[str, Any], message: str, run: Run) -> None:
     with pytest.raises(ConfigError, match=message):
         run.arguments(TEXT_ROWS, arguments)
-
-
-def test_held_out_rows_are_chosen_by_their_content() -> None:
-    rows = Dataset.from_dict({"text": [f"row {number}" for number in range(400)]})
-    training, held_out = hold_out(rows)
-    assert len(training) == 380
-    assert len(held_out) == 20
-    assert set(training["text"]).isdisjoint(held_out["text"])
-
-    _, held_out_of_reversed = hold_out(rows.select(reversed(range(400))))
-    assert sorted(held_out_of_reversed["text"]) == sorted(held_out["text"])
-
-
-def test_nothing_is_held_out_of_a_small_data_set() -> None:
-    rows = Dataset.from_dict({"text": [f"row {number}" for number in range(199)]})
-    _, held_out = hold_out(rows)
-    assert held_out is None
 
 
 # ---------------------------------------------------------------- exporting

@@ -1,0 +1,177 @@
+"""Records each evaluation that a trainer reports, in bounded space however long a run lasts.
+
+The records are for people. No decision of the protocol depends on them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from statistics import median
+
+from decentra.errors import RejectedPayload
+from decentra.ids import PeerId
+from decentra.protocol import log, serialization
+from decentra.protocol.coordinator import Coordinator
+from decentra.protocol.evaluation import PeerEvaluation, TrainingStats
+from decentra.protocol.roster import PeerRecord
+from decentra.runtime.system import EventSink
+from decentra.storage.files import Folder
+
+EVALUATIONS_FILE = "evaluations.log"
+SAMPLE_INTERVAL_S = 0.5  # trainers evaluate at most once a second
+MAX_PEERS = 64  # the first trainers are recorded, and later ones in the place of those that left
+MAX_POINTS_PER_PEER = 256
+
+_RECORDS_BY_TAG = serialization.classes_by_tag(PeerEvaluation)
+
+
+class EvaluationLog:
+    """Keeps the trainers' evaluations in memory and in a file.
+
+    Args:
+        coordinator: Has the trainers' newest counters.
+        folder: Where the file is.
+        events: Gets a failure to write.
+        wall: Returns the Unix time.
+    """
+
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        folder: Folder,
+        events: EventSink,
+        wall: Callable[[], float] = time.time,
+    ) -> None:
+        self._coordinator = coordinator
+        self._folder = folder
+        self._events = events
+        self._wall = wall
+        self._curves: dict[PeerId, list[PeerEvaluation]] = {}
+        self._must_rewrite = False
+        self._last_write_failed = False
+
+    def load(self) -> None:
+        """Reads the file of earlier processes, skipping damaged lines. Blocks."""
+        content = self._folder.read(EVALUATIONS_FILE) or b""
+        for line in content.split(b"\n"):
+            with suppress(RejectedPayload):
+                self._add(serialization.unpack(line, _RECORDS_BY_TAG))
+
+    def read(self) -> list[PeerEvaluation]:
+        """Returns the evaluations of all peers that are not revoked, each peer's oldest first."""
+        evaluations = []
+        for curve in self._valid_curves():
+            evaluations += curve
+        return evaluations
+
+    def newest(self) -> tuple[PeerEvaluation, ...]:
+        """Returns the newest evaluation of each peer that is not revoked."""
+        self.sample()
+        return tuple(curve[-1] for curve in self._valid_curves())
+
+    async def run(self) -> None:
+        """Samples until it is cancelled. A failing disk is reported once and stops nothing."""
+        while True:
+            await asyncio.sleep(SAMPLE_INTERVAL_S)
+            self.sample()
+
+    def sample(self) -> None:
+        """Records the evaluations that are new."""
+        trainers = self._coordinator.admitted_trainers()
+        present = {trainer.peer for trainer in trainers if trainer.is_live}
+        added = []
+        for trainer in trainers:
+            evaluation = self._new_evaluation(trainer)
+            if evaluation is not None and self._make_room(trainer.peer, present):
+                self._add(evaluation)
+                added.append(evaluation)
+        if added:
+            self._save(added)
+
+    def _valid_curves(self) -> list[list[PeerEvaluation]]:
+        revoked = self._coordinator.revoked
+        return [curve for peer, curve in self._curves.items() if peer not in revoked]
+
+    def _new_evaluation(self, trainer: PeerRecord) -> PeerEvaluation | None:
+        counters = trainer.counters
+        losses = (counters.held_out_loss, counters.stats.general_loss)
+        if losses == (None, None):
+            return None
+        num_rounds = log.num_rounds(self._coordinator.fragment_states.values())
+        evaluation_round = min(counters.held_out_round, num_rounds)  # the peer may lie
+        if trainer.peer in self._curves:
+            last = self._curves[trainer.peer][-1]
+            has_same_losses = losses == (last.held_out_loss, last.stats.general_loss)
+            if has_same_losses and evaluation_round == last.round:
+                return None
+        return PeerEvaluation(
+            peer=trainer.peer,
+            name=trainer.name,
+            time_s=round(self._wall(), 1),
+            round=evaluation_round,
+            held_out_loss=counters.held_out_loss,
+            initial_held_out_loss=counters.initial_held_out_loss,
+            stats=self._with_base_loss(counters.stats),
+        )
+
+    def _with_base_loss(self, stats: TrainingStats) -> TrainingStats:
+        """A late peer may never have had the base model. All peers have the same general text."""
+        reported = [curve[0].stats.initial_general_loss for curve in self._valid_curves()]
+        known = [loss for loss in reported if loss is not None]
+        if stats.initial_general_loss is not None or not known:
+            return stats
+        return replace(stats, initial_general_loss=median(known))
+
+    def _make_room(self, peer: PeerId, present: set[PeerId]) -> bool:
+        """Returns whether the peer may have a curve. It may displace that of an absent peer."""
+        if peer in self._curves or len(self._curves) < MAX_PEERS:
+            return True
+        absent = self._curves.keys() - present
+        if not absent or peer not in present:
+            return False
+        del self._curves[min(absent, key=lambda other: len(self._curves[other]))]
+        self._must_rewrite = True
+        return True
+
+    def _add(self, evaluation: PeerEvaluation) -> None:
+        curve = self._curves.setdefault(evaluation.peer, [])
+        curve.append(evaluation)
+        if len(curve) > MAX_POINTS_PER_PEER:
+            curve[:] = _thin(curve)
+            self._must_rewrite = True
+
+    def _save(self, added: Sequence[PeerEvaluation]) -> None:
+        try:
+            if self._must_rewrite:
+                self._folder.replace(EVALUATIONS_FILE, _encode(self.read()))
+            else:
+                self._folder.append(EVALUATIONS_FILE, _encode(added))
+        except OSError as error:
+            if not self._last_write_failed:
+                reason = f"{EVALUATIONS_FILE}: {error.strerror}; the run continues, free some space"
+                self._events.emit("progress-not-saved", reason=reason)
+            self._last_write_failed = True
+            self._must_rewrite = True
+        else:
+            self._last_write_failed = False
+            self._must_rewrite = False
+
+
+def _thin(curve: Sequence[PeerEvaluation]) -> list[PeerEvaluation]:
+    """Returns at most about half of the points, evenly spread, with the first and the newest."""
+    first, *middle, newest = curve
+    min_gap = max(1.0, 2 * (newest.round - first.round) / MAX_POINTS_PER_PEER)
+    kept = [first]
+    for evaluation in middle:
+        if evaluation.round >= kept[-1].round + min_gap:
+            kept.append(evaluation)
+    return [*kept[: MAX_POINTS_PER_PEER // 2], newest]
+
+
+def _encode(evaluations: Sequence[PeerEvaluation]) -> bytes:
+    # The line break comes first, so that a torn write does not damage the next line.
+    return b"".join(b"\n" + serialization.pack(evaluation) for evaluation in evaluations)

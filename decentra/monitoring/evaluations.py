@@ -1,0 +1,149 @@
+"""Turns the peers' evaluations into the figures and sentences of `status`, page and `history`.
+
+No I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from statistics import median
+
+from decentra.config import Manifest, RunKind
+from decentra.protocol.evaluation import PeerEvaluation
+
+MAX_NAMED_PEERS = 6  # in one sentence
+# An evaluation is out of date if the run has since made as many rounds again, and these on top.
+OUT_OF_DATE_ROUNDS = 20
+
+
+@dataclass(frozen=True)
+class EvaluationSummary:
+    """The state of the shared model. Figures are medians, so that no single peer decides them.
+
+    Attributes:
+        held_out_loss: Its loss on the peers' held-out data.
+        initial_held_out_loss: The loss of the initial weights on the same data.
+        held_out_at: The Unix time of the newest of these evaluations.
+        forgetting: See `TrainingStats.forgetting`.
+        description: These figures, and whose data they cover. Empty without any.
+        warning: Names the peers whose data the model overfits. Empty without any.
+    """
+
+    held_out_loss: float | None
+    initial_held_out_loss: float | None
+    held_out_at: float | None
+    forgetting: float | None
+    description: str
+    warning: str
+
+
+def loss_unit(manifest: Manifest) -> str:
+    """Returns the unit of a run's losses. It is empty if the peers' own scripts define the loss."""
+    if manifest.kind is RunKind.CUSTOM:
+        return ""
+    if manifest.kind.is_finetuning or manifest.data.tokenizer is not None:
+        return "nats per token"
+    return "nats per byte"
+
+
+def summarise_evaluations(
+    evaluations: Iterable[PeerEvaluation], unit: str, trainers: Iterable[str] = ()
+) -> EvaluationSummary:
+    """Summarises the newest evaluation of each peer, unless it is out of date.
+
+    Args:
+        evaluations: Each peer's oldest first.
+        unit: From `loss_unit`.
+        trainers: The names of further peers that have trained, whether they evaluate or not.
+    """
+    newest = list({evaluation.peer: evaluation for evaluation in evaluations}.values())
+    newest.sort(key=lambda evaluation: evaluation.name)
+    newest_round = max((evaluation.round for evaluation in newest), default=0)
+    current = [item for item in newest if 2 * item.round + OUT_OF_DATE_ROUNDS >= newest_round]
+    covered = [item for item in current if item.held_out_loss is not None]
+
+    loss = _median_of(item.held_out_loss for item in covered)
+    initial_loss = _median_of(item.initial_held_out_loss for item in covered)
+    forgetting = _median_of(item.stats.forgetting for item in current)
+    sentences = []
+    if loss is not None:
+        figures = f"{loss:.3f} {unit}".strip()
+        if initial_loss is not None:
+            figures += f", at first {initial_loss:.3f}"
+        sentences.append(f"Held-out loss: {figures} ({_describe_coverage(covered)}).")
+        uncovered = {*trainers, *(item.name for item in newest)} - {item.name for item in covered}
+        if uncovered:
+            sentences.append(f"It does not cover the data of {_join_names(sorted(uncovered))}.")
+    if forgetting is not None:
+        sentences.append(f"Loss on general text: {forgetting:+.3f} against the base model.")
+    return EvaluationSummary(
+        held_out_loss=loss,
+        initial_held_out_loss=initial_loss,
+        held_out_at=max((item.time_s for item in covered), default=None),
+        forgetting=forgetting,
+        description=" ".join(sentences),
+        warning=_describe_overfitting(covered),
+    )
+
+
+def describe_evaluation(evaluation: PeerEvaluation) -> str:
+    """Returns a line with the figures of one evaluation that are known."""
+    stats = evaluation.stats
+    figures = [
+        ("{} rows", stats.num_rows),
+        ("{:.2f} epochs", stats.epochs),
+        ("learning rate {:.2e}", stats.learning_rate),
+        ("held-out {:.3f}", evaluation.held_out_loss),
+        ("forgetting {:+.3f}", stats.forgetting),
+    ]
+    known = [template.format(value) for template, value in figures if value is not None]
+    return f"{evaluation.name} at round {evaluation.round}: {', '.join(known)}"
+
+
+def _median_of(values: Iterable[float | None]) -> float | None:
+    known = [value for value in values if value is not None]
+    return round(median(known), 4) if known else None
+
+
+def _describe_coverage(covered: Sequence[PeerEvaluation]) -> str:
+    names = _join_names([item.name for item in covered])
+    row_counts = [item.stats.num_held_out_rows or 0 for item in covered]
+    data = f"{sum(row_counts)} rows" if all(row_counts) else "the data"
+    whose = f"on {data} of {names}"
+    if len(covered) > 1:
+        whose = f"median of the peers, {whose}"
+
+    oldest = min(item.round for item in covered)
+    newest = max(item.round for item in covered)
+    when = f"round {newest}" if oldest == newest else f"rounds {oldest} to {newest}"
+    return f"{whose}; {when}"
+
+
+def _describe_overfitting(covered: Sequence[PeerEvaluation]) -> str:
+    cases = [_describe_rise(item) for item in covered if item.stats.is_overfitting]
+    if not cases:
+        return ""
+    return (
+        f"The model seems to overfit: the held-out loss has risen for {_join_names(cases)}. "
+        "Earlier weights were better on that data. More rows or a lower learning rate help."
+    )
+
+
+def _describe_rise(evaluation: PeerEvaluation) -> str:
+    stats = evaluation.stats
+    rise = f"to {evaluation.held_out_loss:.3f}"
+    if stats.best_held_out_loss is not None:
+        rise = f"from {stats.best_held_out_loss:.3f} {rise}"
+    if stats.epochs is not None:
+        rise += f" after {stats.epochs:.1f} epochs"
+    return f"{evaluation.name} ({rise})"
+
+
+def _join_names(names: Sequence[str]) -> str:
+    listed = list(names[:MAX_NAMED_PEERS])
+    if len(names) > len(listed):
+        listed.append(f"{len(names) - len(listed)} more")
+    if len(listed) == 1:
+        return listed[0]
+    return f"{', '.join(listed[:-1])} and {listed[-1]}"

@@ -1,0 +1,50 @@
+"""A real fine-tuning peer reports curves of held-out loss and forgetting from its first round."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from decentra.runs.run_dir import RunDir
+from tests.e2e.chats import chat, write_jsonl
+from tests.e2e.processes import LocalCluster
+from tests.unit.pretrained import pretrained
+
+pytestmark = [pytest.mark.slow, pytest.mark.trial]
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("init_options", [(), ("--full",)], ids=["adapter", "all weights"])
+def test_status_history_and_the_peer_agree(init_options: tuple[str, ...], tmp_path: Path) -> None:
+    rows = [chat(f"{number} and {number}?", str(2 * number)) for number in range(100)]
+    data = write_jsonl(tmp_path / "chats.jsonl", rows)
+    with LocalCluster(tmp_path) as cluster:
+        run = RunDir(tmp_path / "run")
+        settings = ("--set", "rounds.min_interval_s=0", "--set", "rounds.inner_steps=5")
+        cluster.run(
+            "init", run.root, "--model", pretrained(tmp_path / "base"), *settings, *init_options
+        )
+        host = cluster.host(run).start()
+        invite = cluster.invite_of(host)
+        options = ["--name", "anna", "--data", str(data), "--max-steps", "150", "--json"]
+        result = cluster.command("anna", "join", invite, *options).start().wait_for_success(400)
+        status = cluster.status(invite)
+        evaluations = cluster.run("history", invite)["evaluations"]
+        host.interrupt()
+
+    rounds = [evaluation["round"] for evaluation in evaluations]
+    assert len(rounds) >= 2
+    assert rounds == sorted(rounds)
+    assert "nats per token" in status["headline"]
+    assert "on 10 rows of anna" in status["headline"]
+
+    (anna,) = [peer for peer in status["peers"] if peer["name"] == "anna"]
+    assert anna["held_out_loss"] == evaluations[-1]["held_out_loss"]
+    assert anna["held_out_loss"] < anna["initial_held_out_loss"]
+    assert anna["initial_held_out_loss"] > evaluations[0]["held_out_loss"], "of the base model"
+    assert anna["num_rows"] == 90
+    assert anna["epochs"] > 1
+    assert anna["forgetting"] != 0
+    for figure in ("num_rows", "epochs", "learning_rate", "forgetting", "initial_held_out_loss"):
+        assert result[f"swarm/{figure}"] == anna[figure]

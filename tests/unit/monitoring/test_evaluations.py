@@ -1,0 +1,183 @@
+"""Evaluations on their way from a real coordinator to `status`, the page and `history`."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from decentra.config import Manifest, ModelSpec, RunKind
+from decentra.ids import Digest, FragmentId, PeerId
+from decentra.monitoring.evaluation_log import EVALUATIONS_FILE, MAX_POINTS_PER_PEER, EvaluationLog
+from decentra.monitoring.evaluations import loss_unit, summarise_evaluations
+from decentra.monitoring.history import run_curves, to_csv
+from decentra.monitoring.page import public_status
+from decentra.monitoring.reader import History, describe_history, summarise_history
+from decentra.monitoring.snapshot import RunSnapshot, build_snapshot
+from decentra.protocol.admission import Applicant
+from decentra.protocol.coordinator import Coordinator
+from decentra.protocol.evaluation import PeerEvaluation, TrainingStats
+from decentra.protocol.log import RunSummary
+from decentra.protocol.messages import Counters, Heartbeat, Hello, Role
+from decentra.storage.files import Folder
+from tests.recorder import Recorder
+from tests.unit.monitoring.test_status import rendered
+
+DENSE = FragmentId("dense/0")
+DENSE_RUN = Manifest(
+    name="dense", model=ModelSpec(num_experts=1), genesis={DENSE: Digest("0" * 64)}
+)
+STATS = TrainingStats(
+    num_rows=236,
+    num_held_out_rows=14,
+    epochs=3.1,
+    learning_rate=0.002,
+    general_loss=3.25,
+    initial_general_loss=3.0,
+    best_held_out_loss=0.88,
+)
+
+
+class EvaluatingRun:
+    """A coordinator with three trainers, and the log of their evaluations."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = Folder(folder)
+        self.coordinator = Coordinator(DENSE_RUN, 0.0)
+        self.coordinator.start()
+        for name in ("dora", "fred", "gus"):
+            peer = PeerId(name)
+            self.coordinator.admit(Applicant(peer, Role.TRAINER, "p", name, "t", 9), 0.0)
+            self.coordinator.handle(peer, Hello(peer, "p", Role.TRAINER, name, position=1), 1.0)
+        self.coordinator.commit(1.0)
+        self.log = self.open_log()
+
+    def open_log(self) -> EvaluationLog:
+        log = EvaluationLog(self.coordinator, self.folder, Recorder())
+        log.load()
+        return log
+
+    def advance_to(self, num_rounds: int) -> None:
+        states: Any = self.coordinator.fragment_states
+        states[DENSE] = replace(states[DENSE], num_updates=num_rounds)
+
+    def report(self, name: str, at_round: int, loss: float | None, **stats: Any) -> None:
+        counters = Counters(
+            num_steps=5,
+            loss=0.4,
+            held_out_loss=loss,
+            initial_held_out_loss=None if loss is None else 4.5,
+            held_out_round=at_round,
+            stats=replace(STATS, **stats),
+        )
+        self.coordinator.handle(PeerId(name), Heartbeat(1, counters), 2.0)
+        self.log.sample()
+
+    def status(self) -> RunSnapshot:
+        states = tuple(self.coordinator.fragment_states.values())
+        summary = RunSummary(0, 1, states, evaluations=self.log.newest())
+        return build_snapshot(DENSE_RUN, self.coordinator.swarm_view(), summary)
+
+    def history(self) -> str:
+        history = History(DENSE_RUN, [], [], self.log.read())
+        return describe_history(history, summarise_history(history, None))
+
+
+@pytest.fixture
+def run(tmp_path: Path) -> EvaluatingRun:
+    run = EvaluatingRun(tmp_path)
+    run.advance_to(12)
+    return run
+
+
+def test_the_headline_says_whose_data_it_covers(run: EvaluatingRun) -> None:
+    run.report("fred", 10, 1.0)
+    run.report("gus", 10, None)
+    headline = run.status()["headline"]
+    assert "1.000 nats per byte, at first 4.500 (on 14 rows of fred; round 10)" in headline
+    assert "does not cover the data of gus." in headline
+    assert "+0.250 against the base model" in headline
+
+    run.report("dora", 12, 2.0)
+    status = run.status()
+    assert status["held_out_loss"] == 1.5
+    assert "on 28 rows of dora and fred; rounds 10 to 12" in status["headline"]
+
+
+def test_all_screens_have_the_same_figures_and_the_same_warning(run: EvaluatingRun) -> None:
+    run.report("fred", 10, 0.88)
+    assert "overfit" not in rendered(run.status()) + run.history()
+
+    run.report("fred", 12, 0.99, is_overfitting=True)
+    status = run.status()
+    assert "fred (from 0.880 to 0.990 after 3.1 epochs)" in status["overfitting"]
+    assert public_status(status)["warning"] == status["overfitting"]
+    for screen in (rendered(status, width=400), run.history()):
+        assert status["overfitting"] in screen
+        assert status["evaluation"] in screen
+        assert all(figure in screen for figure in ("236", "3.10", "2.00e-03", "+0.250"))
+        assert "expert" not in screen
+
+
+def test_curves_begin_with_the_base_model_and_survive_a_restart(run: EvaluatingRun) -> None:
+    run.report("fred", 3, 2.0)
+    run.folder.append(EVALUATIONS_FILE, b"\npeer-evaluation {torn")
+    run.report("fred", 9, 1.0, general_loss=3.5)
+    after_restart = run.open_log()
+    after_restart.sample()
+
+    curves = run_curves([], after_restart.read())
+    assert curves.held_out == {"fred": [(0, 4.5), (3, 2.0), (9, 1.0)]}
+    assert curves.forgetting == {"fred": [(0, 0.0), (3, 0.25), (9, 0.5)]}
+    assert to_csv([], after_restart.read()).splitlines()[-1].endswith(",3.1,0.002,9,1.0,0.5")
+
+
+def test_a_peer_that_never_had_the_base_model_gets_its_loss_from_the_others(
+    run: EvaluatingRun,
+) -> None:
+    run.report("fred", 3, 2.0)
+    run.report("dora", 9, 2.0, general_loss=3.5, initial_general_loss=None)
+    assert run.log.newest()[-1].stats.forgetting == 0.5
+
+
+def test_a_false_round_does_not_put_the_others_out_of_date(run: EvaluatingRun) -> None:
+    run.report("dora", 12, 2.0)
+    run.report("fred", 12, 2.0)
+    run.report("gus", 10**9, 1e9)
+    assert run.status()["held_out_loss"] == 2.0
+    assert len(run.log.read()) == 3
+
+
+def test_a_long_curve_stays_bounded_and_evenly_spread(run: EvaluatingRun) -> None:
+    run.advance_to(1000)
+    for at_round in range(1, 1001):
+        run.report("fred", at_round, 1.0)
+    rounds = [evaluation.round for evaluation in run.open_log().read()]
+    assert len(rounds) <= MAX_POINTS_PER_PEER
+    assert (rounds[0], rounds[-1]) == (1, 1000)
+    assert sum(at_round < 500 for at_round in rounds) > 30
+
+
+def test_the_evaluation_of_a_peer_that_left_long_ago_does_not_count() -> None:
+    evaluations = [
+        PeerEvaluation(PeerId("a"), "anna", 1.0, 5, held_out_loss=4.0),
+        PeerEvaluation(PeerId("b"), "ben", 9.0, 500, held_out_loss=1.0),
+    ]
+    summary = summarise_evaluations(evaluations, unit="")
+    assert summary.held_out_loss == 1.0
+    assert "does not cover the data of anna" in summary.description
+
+
+@pytest.mark.parametrize(
+    ("kind", "unit"),
+    [
+        (RunKind.PRETRAIN, "nats per byte"),
+        (RunKind.FINETUNE, "nats per token"),
+        (RunKind.FINETUNE_EXPERTS, "nats per token"),
+        (RunKind.CUSTOM, ""),
+    ],
+)
+def test_the_unit_follows_the_kind_of_run(kind: RunKind, unit: str) -> None:
+    assert loss_unit(DENSE_RUN.model_copy(update={"kind": kind})) == unit
