@@ -166,16 +166,17 @@ class _DemoProcess:
 
 
 class _CrashScenario:
-    """Kills a peer during the run, restarts it, and notices when its deltas count again."""
+    """Kills the last peer during the run, restarts it, and notices when its deltas count again."""
 
     def __init__(
         self,
-        victim: _DemoProcess,
+        peers: Sequence[_DemoProcess],
         num_rounds: int,
         display: DemoDisplay,
     ) -> None:
-        self.victim = victim
+        self.victim = peers[-1]
         self.phase = CrashPhase.PENDING
+        self._num_peers = len(peers)
         self._num_rounds = num_rounds
         self._display = display
         self._restart_round = 0.0
@@ -187,7 +188,8 @@ class _CrashScenario:
         num_rounds = status["num_rounds"]
         last_contribution = status["contributed"].get(name, 0)
         if self.phase is CrashPhase.PENDING:
-            if num_rounds >= KILL_AT_FRACTION * self._num_rounds and last_contribution:
+            is_due = num_rounds >= KILL_AT_FRACTION * self._num_rounds
+            if is_due and last_contribution and self._have_all_joined(status):
                 self.victim.kill()
                 self._restart_round = num_rounds + max(1, DOWNTIME_FRACTION * self._num_rounds)
                 self._enter(CrashPhase.KILLED, f"{name} is killed (kill -9); the others train on")
@@ -198,6 +200,11 @@ class _CrashScenario:
                 self._enter(CrashPhase.RESTARTED, f"{name} starts again, and catches up")
         elif self.phase is CrashPhase.RESTARTED and last_contribution > self._commit_at_restart:
             self._enter(CrashPhase.REJOINED, f"{name} is back: its work is in the model again")
+
+    def _have_all_joined(self, status: RunSnapshot) -> bool:
+        """A peer that joined after the kill would be given the victim's experts."""
+        trainers = [peer for peer in status["peers"] if peer["role"] == "trainer"]
+        return sum(trainer["is_live"] for trainer in trainers) == self._num_peers
 
     def _enter(self, phase: CrashPhase, message: str) -> None:
         self.phase = phase
@@ -288,7 +295,7 @@ class Demo:
         with activity.step("starting the peers"):
             await self._start_peers(invite, manifest.data.domains)
 
-        crash = _CrashScenario(self._peers[-1], self._num_rounds, self._display)
+        crash = _CrashScenario(self._peers, self._num_rounds, self._display)
         async with reader.read_only_client(invite) as client:
             with activity.step("training"):
                 status = await self._supervise(run, client, crash)
