@@ -167,6 +167,7 @@ class Run:
 
     # ------------------------------------------------------------ the rows
 
+    @activity.step("preparing the rows")
     def prepare_rows(self, data: Sequence[str | Path], own: Mapping[str, Any]) -> PreparedRows:
         """Reads this peer's data, renders it with the run's chat template, and tokenizes it.
 
