@@ -5,8 +5,10 @@ Each exception carries the exit code of the command that it ends.
 
 from __future__ import annotations
 
+import errno
 import re
 import traceback
+from collections.abc import Iterator
 from enum import IntEnum
 
 _COLOUR = re.compile(r"\x1b\[[0-9;]*m")
@@ -171,6 +173,27 @@ def without_escapes(text: str) -> str:
     """Returns untrusted text without the characters that a terminal takes for commands."""
     plain = _COLOUR.sub("", text).replace("\r\n", "\n")
     return _CONTROL.sub("?", plain)
+
+
+def causes_of(error: BaseException | None) -> Iterator[BaseException]:
+    """Yields an error, and then the errors that led to it."""
+    seen = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        yield error
+        error = error.__cause__ or error.__context__
+
+
+def is_disk_full(error: BaseException) -> bool:
+    """Returns whether a full disk or quota caused an error, even if a library wrapped it."""
+    numbers = (errno.ENOSPC, errno.EDQUOT)
+    for cause in causes_of(error):
+        if isinstance(cause, OSError) and cause.errno in numbers:
+            return True
+        # Libraries in Rust, such as safetensors, pass on the text alone.
+        if any(f"(os error {number})" in str(cause) for number in numbers):
+            return True
+    return False
 
 
 def is_raised_by_decentra(error: BaseException) -> bool:

@@ -25,3 +25,19 @@ jobs:
         env:
           PIP_ARGS: --extra-index-url https://download.pytorch.org/whl/cpu
       - run: make trials PYTHON=python
+  # The oldest Python, and the oldest version of each dependency, that pyproject.toml allows.
+  lower-bounds:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    env:
+      UV_TORCH_BACKEND: cpu
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: python -m pip install uv && uv venv --seed --python python .venv
+      - run: uv pip compile pyproject.toml --resolution lowest-direct --no-deps -o /tmp/lowest.txt
+      # Bounds that contradict each other fail here, instead of being raised silently.
+      - run: uv pip install -e '.[dev]' --constraint /tmp/lowest.txt
+      - run: .venv/bin/python -m pytest -n 2 --dist worksteal

@@ -10,7 +10,7 @@ import os
 import sys
 
 from decentra.cli import environment
-from decentra.errors import ConfigError, DecentraError
+from decentra.errors import ConfigError, DecentraError, is_disk_full
 from decentra.runtime import interrupts
 
 # With Python's default of 700, collecting during the imports would add half a second to the start.
@@ -66,7 +66,13 @@ def run() -> int:
 
 def _as_expected_error(error: Exception) -> DecentraError | OSError | None:
     """Returns the error to show to the user, or None for a bug, which deserves a traceback."""
-    if isinstance(error, DecentraError | OSError):
+    if isinstance(error, DecentraError):
+        return error
+    if is_disk_full(error):
+        path = getattr(error, "filename", None)
+        disk = f"the disk of {path}" if path else "the disk that this command writes to"
+        return DecentraError(f"{disk} is full, so the command has stopped. Free some space")
+    if isinstance(error, OSError):
         return error
     if isinstance(error, ModuleNotFoundError) and str(error.name).split(".")[0] == "hivemind":
         return ConfigError(

@@ -88,6 +88,8 @@ def _describe_memory(manifest: Manifest) -> str:
 
 def _lower_precisions(manifest: Manifest) -> list[int]:
     """Returns the values of `--bits` that would save memory in a fine-tuning run."""
+    if manifest.model.size.possible_bits:
+        return []
     if manifest.model.size.expert_parameters:
         return [16, 8, 4]
     return [4] if manifest.is_adapter else []

@@ -45,6 +45,8 @@ DEFAULT_EXPERTS_PER_PEER = 4  # if shares are not fixed
 FAST_UPLINK = "20mbit"  # from this speed on, the default codec is dense
 
 _PINNED_HUB_NAME = re.compile(r"\w[\w.-]{0,95}/\w[\w.-]{0,95}@[0-9a-f]{40}", re.ASCII)
+_Library = Annotated[str, Field(pattern=r"^[a-z_-]{1,40}$")]
+_Version = Annotated[str, Field(pattern=r"^[0-9][0-9A-Za-z.+]{0,63}$")]
 
 
 class RunKind(StrEnum):
@@ -115,6 +117,11 @@ class Manifest(FrozenConfig):
     sft: dict[str, bool | int | float | str | None] | None = Field(
         None,
         description="arguments of trl.SFTConfig for all peers",
+    )
+    libraries: dict[_Library, _Version] = Field(
+        default_factory=dict,
+        max_length=16,
+        description="versions of the libraries with which 'decentra init' built the model",
     )
 
     @model_validator(mode="after")

@@ -17,6 +17,7 @@ _BIT_RATE = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?) ?([kmg])bit", re.IGNORECA
 _BITS_PER_UNIT = {"k": 1e3, "m": 1e6, "g": 1e9}
 
 Count = Annotated[int, Field(le=MAX_COUNT)]
+Bits = Literal[32, 16, 8, 4]
 # From the densest to the sparsest.
 CodecName = Literal[
     "fp32", "int8", "int4", "int2", "topk512", "topk256", "topk128", "topk64", "topk32", "topk16"
@@ -59,6 +60,11 @@ class ModelSize(FrozenConfig):
     hidden_size: Count = Field(0, ge=0)
     vocab_size: Count = Field(256, ge=2)
     layer_activations: Count = Field(0, ge=0, description="activations per token and layer")
+    possible_bits: tuple[Bits, ...] = Field(
+        (),
+        max_length=4,
+        description="for a quantised checkpoint: the precisions in which it loads, highest first",
+    )
     logged_dense: Count = Field(0, ge=0, description="values in the log that all peers train")
     logged_experts: Count = Field(0, ge=0, description="values in the log that belong to experts")
     dense_delta_bytes: Count = Field(0, ge=0, description="an encoded delta of the dense values")

@@ -87,6 +87,9 @@ def default_workload(manifest: Manifest, bits: int = 32) -> Workload:
     batch_size = sft.get("per_device_train_batch_size") or SFT_BATCH_SIZE
     length = sft.get("max_length") or SFT_MAX_LENGTH
     step_tokens = int(batch_size) * int(length)
+    possible_bits = manifest.model.size.possible_bits
+    if possible_bits and bits not in possible_bits:
+        bits = possible_bits[0]
     return Workload(manifest.experts_per_peer, step_tokens, bits, is_checkpointed=True)
 
 
@@ -167,15 +170,22 @@ def fit_to_memory(
         manifest: The run.
         workload: Its `bits` and `place` are ignored.
         free: The free memory of the machine.
-        bits: The user's choice, which is followed whether or not it fits.
+        bits: The user's choice, which is followed whether or not it fits. A quantised checkpoint
+            may not allow it, and it is then ignored.
 
     Raises:
         ConfigError: Nothing fits, or the model cannot have this number of bits.
     """
     is_mixture = manifest.model.size.expert_parameters > 0
-    if bits == 8 and not is_mixture:
+    possible_bits = manifest.model.size.possible_bits
+    if possible_bits and bits not in possible_bits:
+        bits = None
+    if bits == 8 and not is_mixture and not possible_bits:
         raise ConfigError("--bits 8 is for the experts of a mixture; take 32, 16 or 4")
     candidates = _candidates(workload, bits, is_mixture=is_mixture)
+    if possible_bits and not bits:
+        only_bits = min(possible_bits) if workload.has_accelerator else max(possible_bits)
+        candidates = _candidates(workload, only_bits, is_mixture=is_mixture)
     for candidate in candidates:
         need = peer_memory(manifest, candidate)
         if need.device_bytes <= free.device_bytes and need.host_bytes <= free.host_bytes:

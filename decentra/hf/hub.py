@@ -7,19 +7,21 @@ contents pass the gate when they are loaded.
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Collection, Mapping
 from pathlib import Path
 
 from decentra.config import is_pinned_hub_name
-from decentra.errors import ConfigError, DecentraError, IntegrityError
+from decentra.errors import IntegrityError
 from decentra.hf import gate
 from decentra.hf.files import CONFIG_FILE, INDEX_FILE, README_FILE, WEIGHTS_FILE
+from decentra.hf.hub_errors import map_hub_errors
 from decentra.runtime import activity
 from decentra.storage.files import check_free_disk
 
 MAX_COMPANIONS = 64
 LISTING_TIMEOUT_S = 60.0
+NO_MODEL = "no such folder, and the Hugging Face Hub gives no model"
+NO_WEIGHTS = "the Hugging Face Hub gives no weights in safetensors; other formats can hold code"
 
 
 def resolve_model(model: str, *, with_weights: bool) -> tuple[Path, str | None]:
@@ -36,7 +38,7 @@ def resolve_model(model: str, *, with_weights: bool) -> tuple[Path, str | None]:
     local = _local_folder(model)
     if local is not None:
         return local, None
-    with _map_hub_errors(f"{model}: no such folder, and the Hugging Face Hub gives no model"):
+    with map_hub_errors(model, NO_MODEL):
         name, _, revision = model.partition("@")
         folder = _download(name, revision or None, [CONFIG_FILE])
         full_name, file_names = _list_files(name, folder)
@@ -65,7 +67,7 @@ def download_config(source: Path | str) -> Path:
     if local is not None:
         return local
     name, _, revision = str(source).partition("@")
-    with _map_hub_errors(f"{source}: no such folder, and the Hugging Face Hub gives no model"):
+    with map_hub_errors(source, NO_MODEL):
         return _download(name, revision or None, [CONFIG_FILE])
 
 
@@ -85,7 +87,7 @@ def download_weights(source: Path | str, max_bytes: int | None = None) -> Path:
         return local
     name = str(source).partition("@")[0]
     folder = download_config(source)
-    with _map_hub_errors(f"{source}: the Hugging Face Hub gives no weights"):
+    with map_hub_errors(source, NO_WEIGHTS):
         if not (folder / WEIGHTS_FILE).is_file():
             _download_if_listed(name, folder, [INDEX_FILE, gate.GENERATION_CONFIG])
         shards = {WEIGHTS_FILE}
@@ -108,7 +110,7 @@ def download_adapter(source: str) -> Path:
     if local is not None:
         return local
     name, _, revision = source.partition("@")
-    with _map_hub_errors(f"{source}: no such folder, and no adapter on the Hugging Face Hub"):
+    with map_hub_errors(source, "no such folder, and no adapter on the Hugging Face Hub"):
         folder = _download(name, revision or None, [gate.ADAPTER_CONFIG])
         gate.read(folder, gate.ADAPTER_CONFIG)  # refuses an adapter before its weights are fetched
         _download_if_listed(name, folder, [README_FILE])
@@ -121,7 +123,7 @@ def download_card(folder: Path, hub: str) -> None:
     Raises:
         ConfigError: The Hub lists a card and does not give it.
     """
-    with _map_hub_errors(f"{hub}: the Hugging Face Hub gives no model card"):
+    with map_hub_errors(hub, "the Hugging Face Hub gives no model card"):
         _download_if_listed(hub.partition("@")[0], folder, [README_FILE])
 
 
@@ -212,15 +214,3 @@ def _bytes_to_download(name: str, revision: str | None, file_name: str) -> int:
     if is_cached or constants.is_offline_mode():
         return 0
     return get_hf_file_metadata(hf_hub_url(name, file_name, revision=revision)).size or 0
-
-
-@contextmanager
-def _map_hub_errors(problem: str) -> Iterator[None]:
-    """Turns an error of the Hub's client into a ConfigError that starts with `problem`."""
-    try:
-        yield
-    except DecentraError:
-        raise
-    except Exception as error:  # the Hub's client raises errors of a dozen classes
-        reason = " ".join(str(error).split())[:300]
-        raise ConfigError(f"{problem} ({reason})") from None

@@ -24,8 +24,10 @@ from decentra.errors import ConfigError, IntegrityError
 from decentra.fragments.layout import unwrapped_name
 from decentra.hf import gate
 from decentra.hf.files import CONFIG_FILE, INDEX_FILE, WEIGHTS_FILE, TensorFiles, read_json
-from decentra.hf.hub import download_config, download_weights
+from decentra.hf.hub import NO_WEIGHTS, download_config, download_weights
+from decentra.hf.hub_errors import map_hub_errors
 from decentra.hf.limits import run_with_limits
+from decentra.hf.quantization import prepare_loading
 
 MAX_LAYERS = 2048
 BUILD_CPU_S = 60
@@ -70,6 +72,7 @@ def read_first_rows(
     hub: str | None,
     names: Sequence[str],
     num_rows: int,
+    first_row: int = 0,
 ) -> dict[str, Tensor]:
     """Reads the first rows of some matrices, without reading or downloading the other weights.
 
@@ -78,6 +81,7 @@ def read_first_rows(
         hub: The model's `owner/name@commit` on the Hub, or None.
         names: The matrices' names in the model.
         num_rows: The most rows to read of each.
+        first_row: The number of rows to skip.
 
     Returns:
         The rows by name, in the dtype of the file. A name is left out if no file has a
@@ -96,7 +100,7 @@ def read_first_rows(
             data_start = _HEADER_LENGTH_BYTES + header_bytes
             for name in names_in_file:
                 entry = header.get(find_saved_name(name, header), {})
-                rows = _read_rows(file, entry, data_start, num_rows)
+                rows = _read_rows(file, entry, data_start, first_row, num_rows)
                 if rows is not None:
                     rows_by_name[name] = rows
     return rows_by_name
@@ -117,26 +121,30 @@ def _group_by_file(folder: Path, names: Sequence[str]) -> dict[str, list[str]]:
     return names_by_file
 
 
-def _open_weights(path: Path, hub: str | None) -> Any:
+@contextmanager
+def _open_weights(path: Path, hub: str | None) -> Iterator[Any]:
     """Opens a file in the folder, or else the one on the Hub, which is read in ranges."""
     from huggingface_hub import HfFileSystem
 
-    try:
-        if hub is None or path.is_file():
-            return path.open("rb")
-        return HfFileSystem().open(f"{hub}/{path.name}", "rb", cache_type="none")
-    except Exception as error:  # the Hub's client raises errors of a dozen classes
-        reason = "" if isinstance(error, FileNotFoundError) else f" ({str(error).strip()[:200]})"
+    if path.is_file():
+        with path.open("rb") as file:
+            yield file
+        return
+    if hub is None:
         raise ConfigError(
-            f"{hub or path.parent} has no weights in safetensors{reason}; "
+            f"{path.parent} has no weights in safetensors; "
             "convert them, since other formats can hold code"
-        ) from None
+        )
+    with map_hub_errors(hub, NO_WEIGHTS):
+        with HfFileSystem().open(f"{hub}/{path.name}", "rb", cache_type="none") as file:
+            yield file
 
 
 def _read_rows(
     file: BinaryIO,
     entry: Mapping[str, Any],
     data_start: int,
+    first_row: int,
     max_rows: int,
 ) -> Tensor | None:
     """Reads the tensor that an entry of a safetensors header describes, if it is a matrix."""
@@ -144,11 +152,12 @@ def _read_rows(
     if dtype is None or len(entry["shape"]) != 2:
         return None
     total_rows, num_columns = entry["shape"]
-    num_rows = min(max_rows, total_rows)
-    num_bytes = num_rows * num_columns * dtype.itemsize
+    num_rows = min(max_rows, total_rows - first_row)
+    row_bytes = num_columns * dtype.itemsize
+    num_bytes = num_rows * row_bytes
     if not 0 < num_bytes <= MAX_SAMPLE_BYTES:
         return None
-    file.seek(data_start + entry["data_offsets"][0])
+    file.seek(data_start + entry["data_offsets"][0] + first_row * row_bytes)
     data = bytearray(file.read(num_bytes))
     return torch.frombuffer(data, dtype=dtype).view(num_rows, num_columns)
 
@@ -414,6 +423,7 @@ def load_model(source: Path | str, **arguments: Any) -> Any:
     with TensorFiles(folder) as weights:
         shards = [folder / name for name in weights.files]
     check_fits_weights(skeleton, weights)
+    arguments = prepare_loading(config, arguments)
     names = [
         name
         for name in (CONFIG_FILE, INDEX_FILE, gate.GENERATION_CONFIG)

@@ -9,6 +9,7 @@ from torch import nn
 
 from decentra.config import ModelSize
 from decentra.hf.pretrained import count_parameters
+from decentra.hf.quantization import possible_bits
 from decentra.ids import DENSE, ModuleId, expert_module
 from decentra.models.experts import fused_modules, projection_names
 
@@ -52,6 +53,7 @@ def measure_model_size(skeleton: Any, *, with_experts: bool = True) -> ModelSize
         hidden_size=hidden_size,
         vocab_size=vocab_size,
         layer_activations=activations // num_layers + NORM_COPIES * hidden_size,
+        possible_bits=possible_bits(skeleton.config),
     )
 
 

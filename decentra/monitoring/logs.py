@@ -34,6 +34,7 @@ _INFO_EVENTS = frozenset(
         "damaged-file",
         "damaged-weights",
         "disk-full",
+        "disk-state",
         "fetching-model",
         "uploading",
         "leaving",
@@ -74,7 +75,7 @@ _RESOLVES = {
     "committed": "disk-full",
 }
 # Every one of these events is news, even with the same reason as the last.
-_NEVER_REPEATS = ("rolled-back", "share")
+_NEVER_REPEATS = ("disk-state", "rolled-back", "share")
 # The user of a training loop sees only these events.
 _TRAINER_MESSAGES = {
     "training": TRAINING_MESSAGE,
@@ -84,6 +85,7 @@ _TRAINER_MESSAGES = {
     "service-connected": "the run's host answers again",
     "rolled-back": "the run was rolled back to other weights: {reason}",
     "clock-skew": "{reason}",
+    "disk-state": "{reason}",
     "uploading": "{reason}",
     "operation-failed": "{reason}",
     "renamed": "{reason}",

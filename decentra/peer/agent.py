@@ -25,6 +25,7 @@ from decentra.peer.delta_pusher import DeltaPusher
 from decentra.peer.delta_schedule import DeltaSchedule
 from decentra.peer.delta_sender import DeltaSender
 from decentra.peer.departure import Departure
+from decentra.peer.disk_watch import DiskWatch
 from decentra.peer.fetcher import PayloadSources
 from decentra.peer.heartbeat import HeartbeatSender
 from decentra.peer.ports import Ports
@@ -92,6 +93,7 @@ class Agent:
         self._is_leaving = asyncio.Event()
         self._is_in_plan = asyncio.Event()
         self._revoked = set() if revoked is None else revoked
+        self._disk_watch = DiskWatch(ports)
         self._share_notices = ShareNotices(manifest, hello)
 
         self.session = ServiceSession(
@@ -127,6 +129,7 @@ class Agent:
             exchange=self.exchange,
             trainer=trainer,
             sender=self.sender,
+            disk_watch=self._disk_watch,
         )
 
     def _build_exchange(
@@ -240,9 +243,11 @@ class Agent:
             ports=self.ports,
         )
         events = self.ports.events
+        reduce = self._disk_watch.watching(aggregator.step)
+        check = self._disk_watch.watching(witness.step)
         return [
-            run_steps("reduce", aggregator.step, aggregator.wakeup, events, self._is_in_plan),
-            run_steps("check", witness.step, witness.wakeup, events, self._is_in_plan),
+            run_steps("reduce", reduce, aggregator.wakeup, events, self._is_in_plan),
+            run_steps("check", check, witness.wakeup, events, self._is_in_plan),
         ]
 
     def _own_chores(self) -> list[Chore]:
@@ -251,13 +256,15 @@ class Agent:
             self.session.changed, self.replica.fetcher.changed, self.subscriptions.dropped
         )
         chores = [
-            run_steps("follow", self._follow_log, wakeup, events),
+            run_steps("follow", self._disk_watch.watching(self._follow_log), wakeup, events),
             self.session.run(),
             self.heartbeats.send_regularly(self.manifest.rounds.heartbeat_s),
             self.heartbeats.watch_machine(),
+            self._disk_watch.run(),
         ]
         if self.sender is not None and self.trainer_sync is not None:
-            chores.append(run_steps("offer", self.sender.step, self.sender.wakeup, events))
+            offer = self._disk_watch.watching(self.sender.step)
+            chores.append(run_steps("offer", offer, self.sender.wakeup, events))
             chores.append(self._leave_when_done(self.trainer_sync.trainer, self.sender))
         return chores
 

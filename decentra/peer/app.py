@@ -36,6 +36,7 @@ from decentra.runs.access import (
 )
 from decentra.runs.peer_state import BLOBS_DIR, claim_state_dir, save_share_size
 from decentra.runtime.event_loop import StopRequest, locked_dir, run_optional_task
+from decentra.runtime.libraries import naming_differences
 from decentra.runtime.system import EventSink, Worker
 from decentra.storage.files import BlobStore, Folder
 from decentra.storage.personalised import FragmentOffset, PersonalisedStore, PersonalisedWeights
@@ -89,7 +90,8 @@ async def run_peer(
 
         access = await open_access(stack, invite, config, root, events, retry_for_s)
         if trainer is not None:
-            trainer.start(access.layout, access.key.peer_id)
+            with naming_differences(access.manifest.libraries):
+                trainer.start(access.layout, access.key.peer_id)
         agent = await open_peer(stack, access, config, root, events, trainer)
 
         def leave(reason: str) -> None:

@@ -7,6 +7,7 @@ import asyncio
 from decentra.gossip.exchange import Exchange
 from decentra.ipc.trainer_proxy import TrainerProxy, TrainerTotals
 from decentra.peer.delta_sender import DeltaSender
+from decentra.peer.disk_watch import DiskWatch
 from decentra.peer.replica import Replica
 from decentra.peer.session import ServiceSession
 from decentra.peer.tasks import loop_time
@@ -31,12 +32,14 @@ class HeartbeatSender:
         exchange: Exchange,
         trainer: TrainerProxy | None,
         sender: DeltaSender | None,
+        disk_watch: DiskWatch,
     ) -> None:
         self._session = session
         self._replica = replica
         self._exchange = exchange
         self._trainer = trainer
         self._sender = sender
+        self._disk_watch = disk_watch
         self._is_slow = False
 
     def send(self) -> None:
@@ -101,6 +104,8 @@ class HeartbeatSender:
         )
 
     def _describe_state(self) -> str:
+        if self._disk_watch.is_full:
+            return "disk full; its work waits"
         if not self._replica.position:
             return "fetching weights"
         if self._sender is None:

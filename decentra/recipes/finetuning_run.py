@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -25,8 +26,9 @@ from decentra.doctor.forecast import (
 )
 from decentra.doctor.machine import free_memory_bytes
 from decentra.errors import ConfigError
+from decentra.hf.architecture import limit_length
 from decentra.hf.hub import download_weights, resolve_model
-from decentra.hf.pretrained import load_generation_config, load_model_config
+from decentra.hf.pretrained import build_skeleton, load_generation_config, load_model_config
 from decentra.hf.tokenizer import (
     PLAIN_TEMPLATE,
     find_tokenizer_differences,
@@ -42,7 +44,7 @@ from decentra.runs.kinds.finetune_experts import ExpertsLoader
 from decentra.runs.run_dir import read_invite
 from decentra.runs.sft_arguments import check_arguments
 from decentra.runs.size_check import check_size, max_weights_bytes
-from decentra.runtime import activity
+from decentra.runtime import activity, libraries
 
 MAX_ACTIVATIONS_FRACTION = 0.25  # activations that need more of the free memory are checkpointed
 ENDLESS_STEPS = 1_000_000_000  # the end of the run stops the trainer
@@ -92,10 +94,11 @@ class Run:
             ConfigError: The model does not fit this machine. No weights were fetched then.
             IntegrityError: The model is not the one that the run announces.
         """
-        check_size(self.manifest, load_model_config(self._loader.source))
-        if workload is None:
-            workload = self.workload(None, self.arguments(None, {}))
-        return self._loader.load(workload, bits, arguments)
+        with libraries.naming_differences(self.manifest.libraries):
+            check_size(self.manifest, load_model_config(self._loader.source))
+            if workload is None:
+                workload = self.workload(None, self.arguments(None, {}))
+            return self._loader.load(workload, bits, arguments)
 
     def adapted(self, model: Any) -> Any:
         """Returns a base model that you loaded yourself, with the run's adapter on it.
@@ -235,6 +238,8 @@ class Run:
         """
         check_arguments(own)
         arguments = {**self._default_arguments(rows), **(self.manifest.sft or {}), **own}
+        if "max_length" in own:  # `init` has limited the run's
+            arguments = limit_length(load_model_config(self.folder), arguments, SFT_MAX_LENGTH)
         if is_prepared(rows):
             arguments["assistant_only_loss"] = False  # the labels already say what counts
             if not any(arguments.get(key) for key in _TRL_PREPARATION_KEYS):
@@ -272,7 +277,10 @@ class Run:
         """Checkpointing takes a third more time, and saves memory, which is scarce on a GPU."""
         needed_bytes = activation_bytes(self.manifest, self.workload(rows, arguments))
         is_large = needed_bytes > MAX_ACTIVATIONS_FRACTION * free_memory_bytes()
-        return torch.cuda.is_available() or is_large
+        if not (torch.cuda.is_available() or is_large):
+            return False
+        skeleton = build_skeleton(load_model_config(self.folder))
+        return bool(skeleton.supports_gradient_checkpointing)
 
     def workload(
         self, rows: Any, arguments: Mapping[str, Any], num_experts: int | None = None
@@ -308,7 +316,9 @@ def fetch_run(invite: str | Path, *, trust_tokenizer: bool = False) -> Run:
 
     Raises:
         ConfigError: The run cannot be fetched, or does not fine-tune.
+        VersionMismatch: A library is older or newer than decentra allows.
     """
+    libraries.check_supported()
     invite = os.fspath(invite)
     run_id = read_invite(invite).run_id
     manifest = cached_manifest(run_id)
@@ -320,6 +330,11 @@ def fetch_run(invite: str | Path, *, trust_tokenizer: bool = False) -> Run:
         raise ConfigError(
             f"run '{manifest.name}' does not fine-tune a pretrained model: take part with "
             "'decentra join', or put decentra.Swarm(INVITE, model, optimizer) around your own loop"
+        )
+    differences = libraries.describe_differences(manifest.libraries)
+    if differences:
+        warnings.warn(
+            f"{differences}. Peers with other versions may train differently", stacklevel=1
         )
     return Run(model_folder(run_id), manifest, invite, trust_tokenizer)
 

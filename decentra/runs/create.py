@@ -35,14 +35,16 @@ from decentra.hf.export import FROZEN_WEIGHTS_FILE
 from decentra.ids import EXPERTS, Buffer, Digest, ModuleId, digest_of, experts_of
 from decentra.runs.run_dir import MANIFEST_FILE, RunDir
 from decentra.runtime import activity
+from decentra.runtime.libraries import installed_versions
 from decentra.storage.files import BlobStore, Folder
 
 NONCE_BITS = 53  # a JSON number holds this many exactly
 
 _TOML_HEADER = (
     "# The rules of this run, frozen by 'decentra init'. "
-    "To change them make another run: --from this file.\n\n"
+    "To change them make another run: {how}.\n\n"
 )
+_PRETRAINING_SECTIONS = ("model", "data", "train")  # other runs do not read them
 # The keys that `decentra init` computes, in the form that pydantic's `exclude` takes.
 _COMPUTED_KEYS: Any = {
     "nonce": True,
@@ -51,6 +53,7 @@ _COMPUTED_KEYS: Any = {
     "files": True,
     "file_sizes": True,
     "hub": True,
+    "libraries": True,
     "model": {"layout", "num_experts", "is_pretrained", "size"},
     "data": {"held_out", "tokenizer"},
 }
@@ -137,9 +140,16 @@ def _apply_setting(raw: dict[str, Any], setting: str) -> None:
 
 
 def to_toml(manifest: Manifest) -> str:
-    """Returns the contents of `run.toml`: the manifest without its computed keys."""
+    """Returns the contents of `run.toml`: the manifest without computed or unused keys."""
     raw = manifest.model_dump(mode="json", exclude=_COMPUTED_KEYS)
-    return _TOML_HEADER + tomli_w.dumps(_without_nulls(raw))
+    how = "--from this file"
+    if manifest.kind is not RunKind.PRETRAIN:
+        how = "with --set and --sft" if manifest.kind.is_finetuning else "with other settings"
+        for section in _PRETRAINING_SECTIONS:
+            del raw[section]
+    if manifest.kind is RunKind.FINETUNE:
+        del raw["placement"]
+    return _TOML_HEADER.format(how=how) + tomli_w.dumps(_without_nulls(raw))
 
 
 def _without_nulls(table: dict[str, Any]) -> dict[str, Any]:
@@ -337,6 +347,7 @@ def write_run(
     raw = with_round_defaults(manifest, layout).model_dump()
     raw["nonce"] = secrets.randbits(NONCE_BITS)
     raw["genesis"] = genesis
+    raw["libraries"] = installed_versions()
     raw["files"] = writer.file_parts
     raw["file_sizes"] = writer.file_sizes
     manifest = parse_config(Manifest, raw, "init")

@@ -26,7 +26,7 @@ from decentra.monitoring.logs import LogEvents
 from decentra.runs.access import retry
 from decentra.runs.cache import MODEL_MANIFEST, cached_manifest, missing_files, model_folder
 from decentra.runs.reader import RunReader, open_reader
-from decentra.storage.files import Folder
+from decentra.storage.files import Folder, explain_full_disk
 
 LOCK_TIMEOUT_S = 6 * 3600.0  # for another peer on this machine that fetches the same model
 LOCK_POLL_S = 0.2
@@ -88,7 +88,8 @@ async def _fill_cache(invite: Invite, *, with_weights: bool) -> Path:
         manifest = cached_manifest(invite.run_id)
         if manifest is None or (with_weights and missing_files(manifest, folder)):
             async with open_reader(invite) as reader:
-                await _download(reader, folder, with_weights=with_weights)
+                with explain_full_disk(folder, "the download of the model has stopped"):
+                    await _download(reader, folder, with_weights=with_weights)
     return folder
 
 

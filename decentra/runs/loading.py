@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import tempfile
+import warnings
 from dataclasses import replace
 from math import prod
 from pathlib import Path
@@ -40,6 +41,7 @@ from decentra.hf.pretrained import (
     load_model_config,
     precision_arguments,
 )
+from decentra.hf.quantization import saved_quantization
 from decentra.models.adapters import add_adapters, load_adapter
 from decentra.models.building import build_empty, load_tensors
 from decentra.models.checkpoints import CheckpointReader
@@ -84,6 +86,12 @@ def plan(
     free = _free_memory(device)
     workload = replace(workload, has_accelerator=device.type != "cpu")
     workload = fit_to_memory(manifest, workload, free, bits)
+    if bits and bits != workload.bits:
+        warnings.warn(
+            f"--bits {bits} is ignored: the checkpoint is quantised, "
+            f"and loads in {workload.bits} bits",
+            stacklevel=2,
+        )
     need = forecast_resources(manifest, workload)
     print(describe_memory(manifest, workload, free), file=sys.stderr)
     print(
@@ -246,7 +254,7 @@ def _load_fitting(source: Path | str) -> Any:
 def _fit_for_inference(config: Any, device: torch.device) -> Workload:
     """Fits the model as a peer that trains nothing. Its `num_experts` is 0 for a dense model."""
     skeleton = build_skeleton(config)
-    is_quantized = getattr(config, "quantization_config", None) is not None
+    is_quantized = saved_quantization(config) is not None
     model = ModelSpec(size=measure_model_size(skeleton, with_experts=not is_quantized))
     idle = Workload(num_experts=0, step_tokens=1, has_accelerator=device.type != "cpu")
     manifest = Manifest(name="inference", model=model)

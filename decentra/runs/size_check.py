@@ -14,6 +14,7 @@ from decentra.hf.export import MAX_EXPORT_FACTOR
 from decentra.hf.pretrained import build_skeleton, check_is_causal_lm, max_checkpoint_bytes
 from decentra.models.experts import count_experts
 from decentra.models.size import measure_model_size
+from decentra.runtime.libraries import naming_differences
 
 TOLERANCE = 0.01  # versions of transformers may differ in a few small tensors
 EXACT_COUNTS = ("dense_parameters", "expert_parameters", "num_layers", "hidden_size", "vocab_size")
@@ -30,6 +31,11 @@ def check_size(manifest: Manifest, config: Any) -> None:
     Raises:
         IntegrityError: A count differs in a way that makes the memory forecast wrong.
     """
+    with naming_differences(manifest.libraries):
+        _check_size(manifest, config)
+
+
+def _check_size(manifest: Manifest, config: Any) -> None:
     check_is_causal_lm(config)
     announced = manifest.model.size
     has_experts = announced.expert_parameters > 0
@@ -39,7 +45,7 @@ def check_size(manifest: Manifest, config: Any) -> None:
     def mismatch(name: str, count: int, claim: int) -> IntegrityError:
         return IntegrityError(
             f"run '{manifest.name}' announces {name} = {claim}, but its config.json gives {count}. "
-            "Tell its organiser; you may have different versions of transformers"
+            "Tell its organiser"
         )
 
     for name in EXACT_COUNTS:
@@ -52,6 +58,11 @@ def check_size(manifest: Manifest, config: Any) -> None:
     if announced.quantizable_parameters > (1 + TOLERANCE) * real.quantizable_parameters:
         raise mismatch(
             "quantizable_parameters", real.quantizable_parameters, announced.quantizable_parameters
+        )
+    if announced.possible_bits != real.possible_bits:
+        raise IntegrityError(
+            f"run '{manifest.name}' announces another quantisation than its config.json has. "
+            "Tell its organiser"
         )
     if has_experts and count_experts(skeleton) != manifest.model.num_experts:
         raise mismatch("num_experts", count_experts(skeleton), manifest.model.num_experts)

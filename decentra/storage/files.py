@@ -11,11 +11,11 @@ import shutil
 import threading
 import time
 from collections import Counter
-from collections.abc import Container, Sequence
-from contextlib import suppress
+from collections.abc import Container, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from decentra.errors import ConfigError, RejectedPayload
+from decentra.errors import ConfigError, RejectedPayload, is_disk_full
 from decentra.ids import Buffer, Digest, digest_of, is_digest
 from decentra.runtime.system import sync_dir, sync_file
 
@@ -193,6 +193,19 @@ def check_free_disk(folder: Path, num_bytes: int, what: str) -> None:
             f"{what} needs {num_bytes / 1e9:.2f} GB in {folder}, and {free_bytes / 1e9:.2f} GB "
             "are free there. Free some space, or use another disk"
         )
+
+
+@contextmanager
+def explain_full_disk(folder: Path, consequence: str) -> Iterator[None]:
+    """Turns the error of a full disk into a ConfigError that names a folder and a consequence."""
+    try:
+        yield
+    except OSError as error:
+        if not is_disk_full(error):
+            raise
+        raise ConfigError(
+            f"the disk of {folder} is full, so {consequence}. Free some space, and try again"
+        ) from None
 
 
 def _open_private(path: str, flags: int) -> int:

@@ -27,6 +27,7 @@ class MemoryDisk:
         pins: How often each blob is pinned.
         writes_until_crash: The number of writes that still succeed. None means all.
         is_full: Writes that need room fail.
+        root: Names the folder in messages.
     """
 
     files: dict[str, bytes] = field(default_factory=dict)
@@ -35,6 +36,7 @@ class MemoryDisk:
     pins: Counter[str] = field(default_factory=Counter)
     writes_until_crash: int | None = None
     is_full: bool = False
+    root: str = "the-folder"
 
     def lose_power(self) -> None:
         for name in self.unsynced:
@@ -77,6 +79,9 @@ class MemoryDisk:
     def replace(self, name: str, data: bytes) -> None:
         self._write()
         self.files[name] = data
+
+    def delete(self, name: str) -> None:
+        self.files.pop(name, None)
 
     def _write(self, *, needs_room: bool = True) -> None:
         if self.is_full and needs_room:

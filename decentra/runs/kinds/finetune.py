@@ -17,11 +17,12 @@ import torch
 from torch import Tensor
 
 from decentra.config import ADAPTER, Manifest, RunKind
-from decentra.doctor.forecast import Workload
+from decentra.doctor.forecast import SFT_MAX_LENGTH, Workload
 from decentra.errors import ConfigError
 from decentra.fragments.flatten import slot_views
 from decentra.fragments.layout import Fragment
 from decentra.hf import gate, pretrained
+from decentra.hf.architecture import adapter_targets, check_has_plain_head, limit_length
 from decentra.hf.card import UNKNOWN_LICENCE, read_licence, write_card
 from decentra.hf.export import FROZEN_WEIGHTS_FILE, write_small_files
 from decentra.hf.files import CONFIG_FILE, INDEX_FILE, TensorFiles, read_json, write_weights
@@ -34,7 +35,9 @@ from decentra.hf.gate import (
     TOKENIZER_CONFIG,
 )
 from decentra.hf.hub import download_card, download_weights, resolve_model
+from decentra.hf.quantization import check_can_finetune
 from decentra.hf.tokenizer import PLAIN_TEMPLATE, check_chat_template, load_tokenizer
+from decentra.hf.untrained_tokens import is_untrained
 from decentra.models.checkpoints import to_saved_names
 from decentra.models.merging import check_is_mergeable, merge_adapter
 from decentra.models.shared import NUM_SAMPLED_ROWS, frozen_matrices, sample_matrix, shared_tensors
@@ -67,6 +70,7 @@ from decentra.runs.kinds.finetune_experts import (
 from decentra.runs.run_dir import RunDir
 from decentra.runs.sft_arguments import check_arguments
 from decentra.runs.size_check import max_weights_bytes
+from decentra.runtime import libraries
 
 EMBEDDING = "model.embed_tokens.weight"
 HEAD = "lm_head.weight"
@@ -107,22 +111,26 @@ def create_run(
     Raises:
         ConfigError: The model cannot be fine-tuned with these arguments.
     """
+    libraries.check_supported()
     check_arguments(arguments or {})
-    sft = DEFAULT_SCHEDULE | dict(arguments or {})
+    new_run(folder)  # refuses a folder before anything is downloaded
     base = _open_base(model, is_full=is_full, chat_template=chat_template)
+    sft = limit_length(base.config, DEFAULT_SCHEDULE | dict(arguments or {}), SFT_MAX_LENGTH)
     if not RunDir(folder).toml.exists():  # otherwise the user wrote the rules by hand
         settings = [f"licence={json.dumps(_licence_of(base))}", *settings]
 
     reason = why_experts_are_not_shared(base.config)
+    if reason is not None and sharing is not None:
+        raise ConfigError(
+            f"--peers, --num-experts and --shared are for sharing out experts, and {model} "
+            f"has none to share out: {reason or 'it is dense'}. Leave them out"
+        )
+    if is_full and base.hub is not None:
+        pretrained.download_weights_for(base.hub, pretrained.build_skeleton(base.config))
     if reason is None:
         sharing = sharing or Sharing()
         return create_experts_run(
             folder, base, sharing, is_full=is_full, settings=settings, sft=sft
-        )
-    if sharing is not None:
-        raise ConfigError(
-            f"--peers, --num-experts and --shared are for sharing out experts, and {model} "
-            f"has none to share out: {reason or 'it is dense'}. Leave them out"
         )
     if reason:
         warnings.warn(
@@ -134,8 +142,11 @@ def create_run(
 
 
 def _open_base(model: str, *, is_full: bool, chat_template: str | None) -> PretrainedBase:
-    """Checks a pretrained model, and collects the files that peers get from the host."""
-    source, hub = resolve_model(model, with_weights=is_full)
+    """Checks a pretrained model, and collects the files that peers get from the host.
+
+    It downloads no weights, so that a model is refused before that.
+    """
+    source, hub = resolve_model(model, with_weights=False)
     if (source / ADAPTER_CONFIG).is_file():
         raise ConfigError(
             f"{source} is an adapter; "
@@ -149,6 +160,9 @@ def _open_base(model: str, *, is_full: bool, chat_template: str | None) -> Pretr
     config = pretrained.load_model_config(source)
     tokenizer = load_tokenizer(source)
     pretrained.check_is_causal_lm(config)
+    check_can_finetune(config, model, is_full=is_full)
+    skeleton = pretrained.build_skeleton(config)
+    check_has_plain_head(skeleton)
 
     files: dict[str, bytes | Path] = dict(gate.read_companions(source))
     if chat_template is not None or not tokenizer.chat_template:
@@ -162,7 +176,37 @@ def _open_base(model: str, *, is_full: bool, chat_template: str | None) -> Pretr
         files[TOKENIZER_CONFIG] = json.dumps(with_class).encode()
     if hub is None and not is_full:
         files |= _weight_files(source)
-    return PretrainedBase(source, hub, config, files)
+    base = PretrainedBase(source, hub, config, files)
+    _check_end_of_turn(base, skeleton, tokenizer, is_full=is_full)
+    return base
+
+
+def _check_end_of_turn(
+    base: PretrainedBase, skeleton: Any, tokenizer: Any, *, is_full: bool
+) -> None:
+    """Checks that the model can learn to write the token that ends an answer."""
+    from trl.chat_template_utils import get_chat_template_end_of_turn_token_id
+
+    token = get_chat_template_end_of_turn_token_id(tokenizer)
+    if token is None:
+        token = tokenizer.eos_token_id
+    if token is None:
+        return
+    name = repr(tokenizer.convert_ids_to_tokens(token))[:80]
+    remedy = "give --chat-template FILE that ends answers with a token that the model knows"
+    vocab_size = len(skeleton.get_output_embeddings().weight)
+    if token >= vocab_size:
+        raise ConfigError(
+            f"answers end with {name}, which is token {token}, but the model has only "
+            f"{vocab_size} tokens. Take the tokenizer that belongs to it, or {remedy}"
+        )
+    if not is_full and is_untrained(token, skeleton, base.folder, base.hub):
+        warnings.warn(
+            f"answers end with {name}, which is untrained in this model. An adapter cannot learn "
+            "it, so after training on chats the answers would not end. Take the model's "
+            f"instruction-tuned version, or --full, or {remedy}",
+            stacklevel=4,
+        )
 
 
 def _licence_of(base: PretrainedBase) -> str:
@@ -247,14 +291,15 @@ def _model_with_new_adapter(base: PretrainedBase) -> tuple[Any, SkeletonValues]:
     """Builds the model without values. It reads only the few that identify the base model."""
     from peft import LoraConfig
 
+    skeleton = pretrained.build_skeleton(base.config)
     try:
         adapter = LoraConfig(
             r=LORA_RANK,
             lora_alpha=LORA_RANK,
-            target_modules="all-linear",
+            target_modules=adapter_targets(skeleton),
             task_type="CAUSAL_LM",
         )
-        model = pretrained.add_ffa_lora(pretrained.build_skeleton(base.config), adapter)
+        model = pretrained.add_ffa_lora(skeleton, adapter)
     except ValueError as error:
         raise ConfigError(
             "PEFT has no adapter for this model, --full trains all of its weights: "

@@ -26,6 +26,7 @@ from decentra.hf.export import write_small_files
 from decentra.hf.files import CONFIG_FILE, read_json
 from decentra.hf.gate import CHECKPOINT_FORMAT_FILE
 from decentra.hf.hub import download_weights
+from decentra.hf.quantization import saved_quantization
 from decentra.ids import DENSE
 from decentra.models.adapters import (
     add_adapters,
@@ -123,7 +124,7 @@ def why_experts_are_not_shared(config: Any) -> str | None:
     """
     skeleton = pretrained.build_skeleton(config)
     if count_experts(skeleton) > 1:
-        is_quantized = getattr(config, "quantization_config", None) is not None
+        is_quantized = saved_quantization(config) is not None
         return "its checkpoint is quantised" if is_quantized else None
 
     text_config = config.get_text_config()

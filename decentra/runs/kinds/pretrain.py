@@ -18,6 +18,7 @@ from decentra.data.domains import embedded_domain_names, held_out_digests
 from decentra.data.tokens import BYTE_TOKENIZER, FileTokenizer, check_vocabulary, load_tokenizer
 from decentra.doctor.forecast import default_workload
 from decentra.errors import ConfigError
+from decentra.hf.architecture import count_positions
 from decentra.hf.card import write_card
 from decentra.hf.files import CONFIG_FILE, read_json, save_tensors
 from decentra.hf.pretrained import build_skeleton, load_model_config
@@ -205,7 +206,7 @@ def _check_windows(draft: Manifest, config: Any, tokenizer: FileTokenizer | None
 
 
 def _max_positions(config: Any) -> int:
-    return getattr(config.get_text_config(), "max_position_embeddings", None) or UNLIMITED_POSITIONS
+    return count_positions(config) or UNLIMITED_POSITIONS
 
 
 def pretraining_weights(config: Any, read: ReadTensor) -> InitialWeights:

@@ -11,6 +11,7 @@ import pytest
 import torch
 import transformers
 from datasets import Dataset
+from huggingface_hub import constants
 from torch import Tensor, nn
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
@@ -67,7 +68,7 @@ def change_config(folder: Path, **changes: Any) -> None:
 
 
 def test_a_missing_model_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     with pytest.raises(
         ConfigError, match="no such folder, and the Hugging Face Hub gives no model"
     ):

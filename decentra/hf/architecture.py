@@ -1,0 +1,125 @@
+"""What fine-tuning has to know of a model's architecture. It reads skeletons and configurations."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Mapping
+from typing import Any
+
+from torch import nn
+
+from decentra.errors import ConfigError
+
+# The kernels of a Mamba layer read the weights of these directly, and would skip an adapter.
+_READ_BY_MAMBA_KERNELS = ("out_proj", "x_proj", "dt_proj")
+# Other subclasses of `nn.Linear` compute something else, such as a router's choice.
+_LINEAR_CLASSES = ("Linear", "Conv1D", "FalconLinear")
+_POSITION_KEYS = ("max_position_embeddings", "max_seq_len", "max_target_positions")
+
+
+# ---------------------------------------------------------------- layers
+
+
+def adapter_targets(skeleton: Any) -> list[str]:
+    """Returns the names of the linear layers that get a LoRA adapter.
+
+    They are those in the blocks of the text model. Text never reaches a vision or audio tower.
+    """
+    layers: set[nn.Module] = set()
+    _collect_linear_layers(_text_model(skeleton), layers, is_in_block=False)
+    return [name for name, module in skeleton.named_modules() if module in layers]
+
+
+def _text_model(skeleton: Any) -> Any:
+    """Returns the innermost model of transformers that has the token embeddings."""
+    from transformers import PreTrainedModel
+
+    embeddings = skeleton.get_input_embeddings()
+    innermost = skeleton
+    for module in skeleton.modules():
+        if isinstance(module, PreTrainedModel) and embeddings in module.modules():
+            innermost = module
+    return innermost
+
+
+def _collect_linear_layers(module: nn.Module, layers: set[nn.Module], *, is_in_block: bool) -> None:
+    from transformers import PreTrainedModel
+
+    is_mamba = hasattr(module, "A_log") and hasattr(module, "D")
+    is_in_block = is_in_block or isinstance(module, nn.ModuleList)
+    for name, child in module.named_children():
+        is_tower = isinstance(child, PreTrainedModel)
+        if is_tower or (is_mamba and name in _READ_BY_MAMBA_KERNELS):
+            continue
+        if is_in_block and type(child).__name__ in _LINEAR_CLASSES:
+            layers.add(child)
+        _collect_linear_layers(child, layers, is_in_block=is_in_block)
+
+
+def check_has_plain_head(skeleton: Any) -> None:
+    """Raises ConfigError unless TRL can compute the model's loss.
+
+    TRL multiplies the backbone's last hidden states with the output embeddings. It would skip any
+    layer between the two, and train for other logits than the model has.
+    """
+    head = skeleton.get_output_embeddings()
+    backbone = skeleton.base_model
+    if not isinstance(head, nn.Linear):
+        problem = "has no single output layer for tokens"
+    elif backbone is skeleton:
+        problem = "does not name its backbone"
+    elif _has_layers_before_head(skeleton, backbone, head):
+        problem = "has further layers between its backbone and its output layer"
+    else:
+        return
+    raise ConfigError(
+        f"{type(skeleton).__name__} {problem}, so TRL cannot compute its loss. "
+        "Take another model, or train this one in a script of your own, with decentra.Swarm"
+    )
+
+
+def _has_layers_before_head(skeleton: Any, backbone: nn.Module, head: nn.Module) -> bool:
+    known = {*backbone.modules(), head}
+    for name, module in skeleton.named_modules():
+        is_in_head = any(word in name.partition(".")[0] for word in ("head", "cls", "predictions"))
+        if is_in_head and isinstance(module, nn.Linear) and module not in known:
+            return True
+    return False
+
+
+# ---------------------------------------------------------------- positions
+
+
+def count_positions(config: Any) -> int | None:
+    """Returns the number of tokens that a model reads at once, or None if it names no limit."""
+    text_config = config.get_text_config(decoder=True)
+    for key in _POSITION_KEYS:
+        num_positions = getattr(text_config, key, None)
+        if isinstance(num_positions, int) and num_positions > 0:
+            return num_positions
+    return None
+
+
+def limit_length(config: Any, arguments: Mapping[str, Any], default_length: int) -> dict[str, Any]:
+    """Returns arguments of `trl.SFTConfig` whose `max_length` the model has positions for.
+
+    Rotary positions have no hard end, so a length that the user chose for such a model stays.
+
+    Args:
+        config: The model's configuration.
+        arguments: They may lack `max_length`. None as its value means that rows are not cut.
+        default_length: The length that applies if they lack it.
+    """
+    num_positions = count_positions(config)
+    length = arguments.get("max_length", default_length)
+    if num_positions is None or (length is not None and length <= num_positions):
+        return dict(arguments)
+    is_rotary = bool(getattr(config.get_text_config(decoder=True), "rope_parameters", None))
+    if is_rotary and "max_length" in arguments:
+        return dict(arguments)
+    warnings.warn(
+        f"the model has {num_positions} positions, so max_length is {num_positions} "
+        f"instead of {length}; longer rows are cut",
+        stacklevel=2,
+    )
+    return {**arguments, "max_length": num_positions}

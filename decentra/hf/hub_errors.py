@@ -1,0 +1,95 @@
+"""Turns the errors of the Hub's client into messages with the Hub's reason and a remedy."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from http import HTTPStatus
+from typing import Any
+
+from decentra.errors import ConfigError, DecentraError, causes_of, is_disk_full
+
+MAX_REASON_CHARS = 500
+LOG_IN = "log in with 'hf auth login' or set HF_TOKEN"
+
+
+@contextmanager
+def map_hub_errors(source: object, if_missing: str) -> Iterator[None]:
+    """Turns an error of the Hub's client into a ConfigError.
+
+    Args:
+        source: The name on the Hub, with an optional `@revision`.
+        if_missing: What to say if the name may be wrong, or a file is not there.
+    """
+    try:
+        yield
+    except DecentraError:
+        raise
+    except Exception as error:  # the Hub's client raises errors of a dozen classes
+        raise ConfigError(f"{source}: {explain_hub_error(error, source, if_missing)}") from None
+
+
+def explain_hub_error(error: BaseException, source: object, if_missing: str) -> str:
+    """Returns what went wrong, why, and what to do. `map_hub_errors` describes the arguments."""
+    from huggingface_hub import constants, errors
+
+    if is_disk_full(error):
+        return (
+            f"the disk of {constants.HF_HUB_CACHE} is full, so the download has stopped. "
+            "Free some space, or set HF_HOME to a folder on another disk, and try again"
+        )
+    # The client wraps the Hub's answer in errors such as "not found in the cache".
+    causes = list(causes_of(error))
+    for cause in causes:
+        if isinstance(cause, errors.HfHubHTTPError):
+            return _explain_answer(cause, str(source).partition("@")[0], if_missing)
+    if constants.is_offline_mode():
+        return (
+            f"{if_missing}: HF_HUB_OFFLINE is set, and the cache lacks a file. "
+            "Check the name, or unset that variable"
+        )
+    for cause in causes:
+        if _is_network_error(cause):
+            return (
+                f"the Hugging Face Hub at {constants.ENDPOINT} cannot be reached "
+                f"({_one_line(cause)}). Check the network and any proxy, and try again; "
+                "if you meant a folder, check its path"
+            )
+    return f"{if_missing} ({_one_line(error)})"
+
+
+def _explain_answer(error: Any, name: str, if_missing: str) -> str:
+    """Explains a `HfHubHTTPError`."""
+    from huggingface_hub import constants, errors
+
+    status = error.response.status_code
+    reason = f"The Hub says: {_one_line(error.server_message or error)}"
+    if isinstance(error, errors.GatedRepoError):
+        return (
+            f"access is gated. Accept the terms at {constants.ENDPOINT}/{name}, and {LOG_IN}; "
+            f"every peer has to. {reason}"
+        )
+    if isinstance(error, errors.RepositoryNotFoundError):
+        return f"{if_missing}. Check the name; if it is private, {LOG_IN}. {reason}"
+    if isinstance(error, errors.RevisionNotFoundError):
+        return f"the Hugging Face Hub has no such revision; check what follows the @. {reason}"
+    if status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
+        return f"the Hugging Face Hub refuses access; {LOG_IN}, with a valid token. {reason}"
+    if status == HTTPStatus.TOO_MANY_REQUESTS:
+        return (
+            "the rate limit of the Hugging Face Hub is reached. Try again in a few minutes; "
+            f"for a higher limit, {LOG_IN}. {reason}"
+        )
+    if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+        return f"the Hugging Face Hub has a fault ({status}); try again later. {reason}"
+    return f"{if_missing}. {reason}"
+
+
+def _is_network_error(error: BaseException) -> bool:
+    """Goes by the name of the class, since the client's HTTP library differs between versions."""
+    class_names = {base.__name__ for base in type(error).__mro__}
+    return not class_names.isdisjoint({"TransportError", "ConnectionError", "TimeoutError"})
+
+
+def _one_line(reason: object) -> str:
+    return " ".join(str(reason).split())[:MAX_REASON_CHARS] or type(reason).__name__

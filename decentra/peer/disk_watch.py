@@ -1,0 +1,81 @@
+"""Tells the user when this peer's disk is full, and when it has room again."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from decentra.errors import is_disk_full
+from decentra.gossip.exchange import RETRY_S
+from decentra.peer.ports import Ports
+from decentra.peer.tasks import Signal, loop_time
+from decentra.storage.files import Folder
+
+# A small file may fit where an update does not, so the steps must have stopped failing too.
+QUIET_S = 5.0
+PROBE_FILE = "disk-probe"
+PROBE_BYTES = 64 << 10
+
+Step = Callable[[], Awaitable[bool]]
+
+
+class DiskWatch:
+    """Learns from the peer's failed steps that the disk is full.
+
+    Attributes:
+        is_full: A step has failed for lack of space, and no room has been found since.
+    """
+
+    def __init__(self, ports: Ports) -> None:
+        self.is_full = False
+        self._ports = ports
+        self._failed_at_s = 0.0
+        self._became_full = Signal()
+
+    def watching(self, step: Step) -> Step:
+        """Returns a step for `run_steps` that reports a full disk here, and then tries again."""
+
+        async def watched_step() -> bool:
+            try:
+                return await step()
+            except OSError as error:
+                if not is_disk_full(error):
+                    raise
+            self._on_full()
+            await asyncio.sleep(RETRY_S)
+            return True
+
+        return watched_step
+
+    def _on_full(self) -> None:
+        self._failed_at_s = loop_time()
+        if self.is_full:
+            return
+        self.is_full = True
+        self._became_full.set()
+        reason = (
+            f"the disk of {self._ports.disk.root} is full: this peer cannot store the run's "
+            "updates, and its work waits. Free some space; it then continues by itself"
+        )
+        self._ports.events.emit("disk-state", reason=reason)
+
+    async def run(self) -> None:
+        """Looks for room whenever the disk is full, until the task is cancelled."""
+        while True:
+            if not self.is_full:
+                await self._became_full.next().wait()
+            await asyncio.sleep(QUIET_S)
+            has_room = await self._ports.compute(_has_room, self._ports.disk)
+            if has_room and loop_time() >= self._failed_at_s + QUIET_S:
+                self.is_full = False
+                reason = f"the disk of {self._ports.disk.root} has room again; this peer continues"
+                self._ports.events.emit("disk-state", reason=reason)
+
+
+def _has_room(disk: Folder) -> bool:
+    try:
+        disk.replace(PROBE_FILE, bytes(PROBE_BYTES))
+        disk.delete(PROBE_FILE)
+    except OSError:
+        return False
+    return True

@@ -1,0 +1,38 @@
+"""A peer with a full disk says so, on its screen and to the run, and says when that is over."""
+
+from __future__ import annotations
+
+import asyncio
+
+from tests.sim.clock import run
+from tests.sim.invariants import check_all
+from tests.sim.small_run import ANNA, BEN
+from tests.sim.world import start_run
+
+
+def test_a_full_disk_is_announced_once_and_so_is_its_end() -> None:
+    async def scenario() -> None:
+        world = await start_run(ANNA, BEN)
+        disk = world.machines[ANNA].disk
+
+        def notices() -> list[str]:
+            return [event.fields["reason"] for event in world.events if event.name == "disk-state"]
+
+        def state_in_run() -> str:
+            return world.coordinator.state.roster.peers[ANNA].counters.state
+
+        disk.is_full = True
+        await asyncio.sleep(40)
+        (notice,) = notices()
+        assert f"the disk of {disk.root} is full" in notice
+        assert "its work waits" in notice
+        assert state_in_run().startswith("disk full")
+
+        disk.is_full = False
+        await world.until(lambda: state_in_run() == "training")
+        assert len(notices()) == 2
+        assert "has room again" in notices()[1]
+        await world.until_rounds(2, 30)
+        check_all(world)
+
+    run(scenario())
