@@ -15,25 +15,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decentra.errors import ConfigError
 from decentra.hf import gate
 from decentra.hf.adapter_loading import load_single_adapter
 from decentra.hf.files import CONFIG_FILE, TensorFiles, write_weights
-from decentra.hf.pretrained import load_model
+from decentra.hf.pretrained import load_model, load_model_config
+from decentra.hf.quantization import saved_quantization
 from decentra.models.checkpoints import to_saved_names
-
-_QUANTIZATION = "quantization_config"
-_MERGEABLE_METHODS = (None, "bitsandbytes", "fp8", "mxfp4")
-
-
-def check_is_mergeable(config: Any) -> None:
-    """Raises ConfigError for a quantised model that transformers cannot dequantise."""
-    method = _quantization_method(config.to_dict())
-    if method not in _MERGEABLE_METHODS:
-        raise ConfigError(
-            f"the base model is quantised with {method}, and an adapter cannot be merged into such "
-            "weights; leave out --merge, and load the adapter with PEFT"
-        )
 
 
 def merge_adapter(adapter: Path, base: Path, folder: Path) -> bytes:
@@ -55,12 +42,12 @@ def merge_adapter(adapter: Path, base: Path, folder: Path) -> bytes:
         IntegrityError: Their files do not pass the gate.
     """
     settings = json.loads(gate.read(base, CONFIG_FILE))
-    method = _quantization_method(settings)
+    is_plain = saved_quantization(load_model_config(base)) is None
     with TensorFiles(base) as originals:
-        if method is None:
+        if is_plain:
             model = load_model(base, dtype=originals.main_dtype())
         else:
-            model = _load_dequantized(base, method)
+            model = _load_dequantized(base)
         merged = load_single_adapter(model, adapter).merge_and_unload()
 
         state = merged.state_dict()
@@ -68,13 +55,13 @@ def merge_adapter(adapter: Path, base: Path, folder: Path) -> bytes:
             merged.config.tie_word_embeddings = False
             settings["tie_word_embeddings"] = False
         tensors = dict(to_saved_names(merged.config, state, set(originals)))
-        if method is None:
+        if is_plain:
             write_weights(folder, _with_originals(tensors, originals))
         else:
             write_weights(folder, tensors.items())
 
     for section in _sections(settings):
-        section.pop(_QUANTIZATION, None)
+        section.pop("quantization_config", None)
     return json.dumps(settings, indent=2).encode()
 
 
@@ -83,21 +70,11 @@ def _sections(settings: dict[str, Any]) -> list[dict[str, Any]]:
     return [settings, *(value for value in settings.values() if isinstance(value, dict))]
 
 
-def _quantization_method(settings: dict[str, Any]) -> str | None:
-    for section in _sections(settings):
-        if section.get(_QUANTIZATION):
-            method: str = section[_QUANTIZATION].get("quant_method", "bitsandbytes")
-            return method
-    return None
-
-
-def _load_dequantized(base: Path, method: str) -> Any:
-    from transformers.quantizers.auto import AUTO_QUANTIZATION_CONFIG_MAPPING
-
-    if method == "bitsandbytes":
-        return load_model(base, dtype="auto").dequantize()
-    dequantizing = AUTO_QUANTIZATION_CONFIG_MAPPING[method](dequantize=True)
-    return load_model(base, dtype="auto", quantization_config=dequantizing)
+def _load_dequantized(base: Path) -> Any:
+    model = load_model(base, dtype="auto")  # dequantises FP8 and MXFP4 itself
+    if getattr(model, "is_quantized", False):
+        return model.dequantize()
+    return model
 
 
 def _has_become_untied(model: Any, state: Mapping[str, Tensor]) -> bool:

@@ -39,7 +39,7 @@ from decentra.hf.quantization import check_can_finetune
 from decentra.hf.tokenizer import PLAIN_TEMPLATE, check_chat_template, load_tokenizer
 from decentra.hf.untrained_tokens import is_untrained
 from decentra.models.checkpoints import to_saved_names
-from decentra.models.merging import check_is_mergeable, merge_adapter
+from decentra.models.merging import merge_adapter
 from decentra.models.shared import NUM_SAMPLED_ROWS, frozen_matrices, sample_matrix, shared_tensors
 from decentra.models.size import measure_model_size
 from decentra.runs import loading
@@ -415,7 +415,7 @@ class DenseExporter(ModuleExporter, MergingExporter):
         return {"base": None}
 
     def write_merged(self, folder: Path, trained: TrainedModel, base: str) -> None:
-        check_is_mergeable(pretrained.load_model_config(base))
+        check_can_finetune(pretrained.load_model_config(base), base, is_full=False)
         source = download_weights(base, max_weights_bytes(trained.manifest))
         adapter_folder = folder.with_name("adapter")
         adapter_folder.mkdir()
