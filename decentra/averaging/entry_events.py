@@ -32,6 +32,8 @@ class EntryReporter:
                 self.events.emit("run-stopping", reason=entry.reason)
             case log.Ended():
                 self.events.emit("run-over", reason=entry.reason)
+            case log.Resumed():
+                self.events.emit("run-resumed", number=num_rounds)
             case log.Admitted(peer, role, name):
                 self.events.emit("admitted", peer=short(peer), name=name, role=str(role))
             case log.Placed(peer, experts):

@@ -13,6 +13,7 @@ from decentra.errors import ConfigError, Refused, Unreachable
 from decentra.ids import Digest, FragmentId, PeerId, digest_of, is_peer_id
 from decentra.protocol import log
 from decentra.protocol.coordinator import Order
+from decentra.protocol.messages import ResumePoint
 from decentra.protocol.names import Subject, SubjectKind, is_invite_id
 from decentra.protocol.run_state import RunState
 
@@ -32,18 +33,22 @@ class OrderHandler:
         submit: Gives an order to the coordinator, and returns once its entries are on disk.
         store_next_run_order: Stores the signed order to go on in another run.
         weights_until: Finds the weights for a rollback.
+        wall_clock: Returns Unix time.
     """
 
     state: RunState
     submit: Callable[[Order], Awaitable[None]]
     store_next_run_order: Callable[[bytes], Awaitable[None]]
     weights_until: WeightsLookup
+    wall_clock: Callable[[], float]
 
     async def carry_out(self, kind: str, argument: str) -> str:
         """Carries out an order. See `Service.command`."""
         match kind:
             case "stop":
                 return await self._stop(argument)
+            case "resume":
+                return await self._resume()
             case "next":
                 return await self._go_on_as_next_run(argument)
             case "rollback":
@@ -61,6 +66,19 @@ class OrderHandler:
         reason = without_invites(argument)
         await self.submit(log.Stopping(reason))
         return f"the run ends: {reason}"
+
+    async def _resume(self) -> str:
+        state = self.state
+        if not state.is_stopping:
+            return "the run has not ended, so peers can join it as it is"
+        if not state.is_over:
+            raise Refused(
+                "the run is still ending; resume it once 'decentra status' says that it is "
+                "finished, for which its host has to run"
+            )
+        point = ResumePoint(state.num_rounds, state.num_tokens, self.wall_clock())
+        await self.submit(log.Resumed(point))
+        return f"the run goes on after round {point.num_rounds}; peers join with the same invite"
 
     async def _go_on_as_next_run(self, argument: str) -> str:
         """The argument is a signed `credentials.NextRun` in hex. The peers verify it."""
@@ -134,4 +152,4 @@ class OrderHandler:
 
     def _check_not_over(self) -> None:
         if self.state.is_over:
-            raise Refused("the run is over already, and does not change any more")
+            raise Refused("the run is over already; 'decentra resume' continues it")

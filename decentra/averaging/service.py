@@ -445,9 +445,9 @@ class Service:
         """Carries out an order of the organiser.
 
         Args:
-            kind: "stop", "revoke", "rollback" or "next" (go on in another run).
-            argument: For these kinds: the reason, a `names.Subject`, the number of an entry, or
-                the signed order in hex.
+            kind: "stop", "resume", "revoke", "rollback" or "next" (go on in another run).
+            argument: For these kinds: the reason, nothing, a `names.Subject`, the number of an
+                entry, or the signed order in hex.
 
         Returns:
             A sentence that says what was done.
@@ -461,6 +461,7 @@ class Service:
             submit=self._order,
             store_next_run_order=self._store_next_run_order,
             weights_until=self.weights_until,
+            wall_clock=self.wall_clock,
         )
         return await handler.carry_out(kind, argument)
 

@@ -14,6 +14,7 @@ from decentra.cli import (  # noqa: F401
     join,
     model,
     pull,
+    resume,
     revoke,
     rollback,
     show,

@@ -34,7 +34,7 @@ GROUPS = {
     },
     "Organisers": {
         "invite, revoke": "create another invite; revoke an invite or a peer",
-        "stop": "end the run",
+        "stop, resume": "end the run; continue a run that has ended",
         "history": "plot each peer's loss, and verify the run's log",
         "rollback": "continue from earlier weights",
         "bootstrap": "run another node where peers find each other",

@@ -132,7 +132,13 @@ def _print_as_text(
     paragraphs = [f"bootstrap {addresses.bootstrap}\naveraging service {addresses.service}"]
     if addresses.page_url:
         paragraphs.append(f"a page with the invite, for you alone: {addresses.organiser_page_url}")
-    if addresses.invite is None:
+    if addresses.end_reason is not None:
+        resume_command = shell_command("decentra", "resume", run_dir)
+        paragraphs.append(
+            f"The run is over ({addresses.end_reason}), and the host only serves its model.\n"
+            f"To continue it, run {resume_command}; peers then join with the same invite."
+        )
+    elif addresses.invite is None:
         paragraphs.append("run.key is not here: make invites where it is, with 'decentra invite'")
     else:
         invite_command = shell_command("decentra", "invite", run_dir)

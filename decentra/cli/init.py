@@ -45,8 +45,9 @@ def init(
         int | None,
         typer.Option(
             min=1,
-            help="how many peers you expect. A pretrained mixture's experts are split between "
-            "them (default: 4); from scratch, this chooses the batch size",
+            help="how many peers you expect. Fine-tuning does not end before they have trained "
+            "(default: 2), and a mixture's experts are split between them (default: 4); "
+            "from scratch, this chooses the batch size",
         ),
     ] = None,
     num_experts: Annotated[
@@ -114,6 +115,8 @@ def init(
             raise ConfigError(
                 "init: --from, --config and --tokenizer are for runs from scratch; leave them out"
             )
+        if peers is not None:
+            defaults.append(f"stop.peers={peers}")
         sharing = None
         if peers or num_experts or shared:
             sharing = Sharing(peers or DEFAULT_NUM_PEERS, num_experts, shared)

@@ -154,7 +154,10 @@ def _describe_data(manifest: Manifest) -> str:
 
 
 def _describe_end(manifest: Manifest) -> str:
-    limits = manifest.stop.model_dump(exclude_none=True)
-    if not limits:
-        return "when the organiser says so"
-    return ", ".join(f"{name} {value}" for name, value in limits.items())
+    limits = manifest.stop.model_dump(include={"rounds", "tokens", "date"}, exclude_none=True)
+    ends = [f"{name} {value}" for name, value in limits.items()]
+    if manifest.ends_when_converged:
+        ends.append(
+            f"when no peer's loss improves any more (expected peers: {manifest.stop.peers})"
+        )
+    return ", ".join(ends) or "when the organiser says so"

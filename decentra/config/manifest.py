@@ -6,6 +6,7 @@ The names of its fields are hashed into the run's id, so renaming one changes th
 from __future__ import annotations
 
 import json
+import math
 import re
 from enum import StrEnum
 from typing import Annotated, Any, Literal
@@ -214,6 +215,24 @@ class Manifest(FrozenConfig):
         if isinstance(lr, float) and lr > 0:
             return lr
         return None
+
+    @property
+    def ends_when_converged(self) -> bool:
+        """Whether each trainer lowers its own learning rate, and the run ends when all have."""
+        has_length = self.stop.rounds is not None or self.stop.tokens is not None
+        return self.kind.is_finetuning and self.stop.when_converged and not has_length
+
+    @property
+    def full_rate_rms(self) -> float:
+        """The usual RMS of a delta at the peak learning rate; 0 unless `ends_when_converged`.
+
+        In such a run most deltas may be far shorter than that of an honest peer which still
+        improves, so they are no measure of it. Under Adam a weight walks at random, by about the
+        learning rate in a step.
+        """
+        if not self.ends_when_converged:
+            return 0.0
+        return (self.inner_lr or 0.0) * math.sqrt(self.rounds.inner_steps)
 
     def outer_optimizer_of(self, fragment: FragmentId) -> OuterSpec:
         """Returns the outer optimizer of a fragment.

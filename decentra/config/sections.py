@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from typing import Annotated, Literal
 
@@ -12,6 +13,7 @@ from decentra.ids import MAX_EXPERTS, Digest
 MAX_COUNT = 1 << 50  # the product of a few such counts still fits a float
 MAX_DOMAIN_BYTES = 64 << 20
 MIN_UPLINK_BYTES_PER_S = 1000
+MIN_LR_FACTOR = 0.1  # at the end of a decay
 
 _BIT_RATE = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?) ?([kmg])bit", re.IGNORECASE)
 _BITS_PER_UNIT = {"k": 1e3, "m": 1e6, "g": 1e9}
@@ -150,6 +152,12 @@ class TrainSpec(FrozenConfig):
         False,
         description="also train early exits, so that the first layers are a smaller model",
     )
+
+    def lr_factor(self, progress: float) -> float:
+        """Returns the factor on the learning rate at this `StopSpec.progress` of a run."""
+        if not self.decay_fraction:
+            return 1.0
+        return min(1.0, max(MIN_LR_FACTOR, (1.0 - progress) / self.decay_fraction))
 
 
 class RoundSpec(FrozenConfig):
@@ -299,8 +307,22 @@ class AdmissionSpec(FrozenConfig):
 
 
 class StopSpec(FrozenConfig):
-    """The limits of a run. At the first one, peers send their last deltas and leave."""
+    """The limits of a run. At the first one, peers send their last deltas and leave.
+
+    Rounds and tokens count from the start of the run, or from its newest `decentra resume`.
+    """
 
     rounds: int | None = Field(None, ge=1, description="committed rounds")
     tokens: int | None = Field(None, ge=1, description="tokens that all peers trained on")
     date: float | None = Field(None, description="Unix time in seconds")
+    when_converged: bool = Field(
+        True,
+        description="fine-tuning without `rounds` and `tokens`: end when no peer improves any more",
+    )
+    peers: int = Field(2, ge=1, le=4096, description="so many peers train before such an end")
+
+    def progress(self, num_rounds: float, num_tokens: float) -> float:
+        """Returns the fraction of the nearer limit that these counts are; 0 without a limit."""
+        by_rounds = num_rounds / (self.rounds or math.inf)
+        by_tokens = num_tokens / (self.tokens or math.inf)
+        return max(by_rounds, by_tokens)

@@ -46,6 +46,7 @@ ADVERTISEMENT_TTL_S = 300.0
 # At the start the node knows few others, so it advertises more often.
 NUM_EARLY_ADVERTISEMENTS = 6
 EARLY_ADVERTISE_INTERVAL_S = 10.0
+RESUME_POLL_S = 0.2
 
 
 @dataclass(frozen=True)
@@ -79,6 +80,7 @@ class HostAddresses:
         service: The host:port of the averaging service.
         page_url: The web page. Empty if there is none.
         organiser_page_url: The same page with the invite.
+        end_reason: Why the run has ended; None if peers can join it.
     """
 
     invite: Invite | None
@@ -86,6 +88,7 @@ class HostAddresses:
     service: str
     page_url: str
     organiser_page_url: str
+    end_reason: str | None = None
 
 
 async def run_host(
@@ -136,7 +139,7 @@ async def run_host(
             stack, _advertise_service(node, manifest.run_id(), addresses.service), events
         )
         stop.on_stop(agent.leave)
-        storage_task = run_in_background(stack, _serve_weights(agent, stop, events))
+        storage_task = run_in_background(stack, _serve_weights(agent, running, stop))
         tasks = (storage_task, running.service_task)
         finished, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         for task in finished:
@@ -213,7 +216,9 @@ async def _open_to_peers(
         port=options.page_port,
     )
     page_url, organiser_page_url = await stack.enter_async_context(pages)
-    return HostAddresses(invite, bootstrap, service, page_url, organiser_page_url)
+    state = running.service.coordinator.state
+    end_reason = state.stop_reason if state.is_over else None
+    return HostAddresses(invite, bootstrap, service, page_url, organiser_page_url, end_reason)
 
 
 async def open_storage_peer(
@@ -280,16 +285,27 @@ async def _admit_storage_peer(running: RunningService, run: RunDir, listen_host:
     return RunAccess(invite, manifest, layout, key, chain, client, process)
 
 
-async def _serve_weights(agent: Agent, stop: StopRequest, events: EventSink) -> None:
+async def _serve_weights(agent: Agent, running: RunningService, stop: StopRequest) -> None:
     # This also runs if the run is over: a host that was killed at the end lacks the last updates.
     await agent.run()
-    if not stop.event.is_set():
+    while not stop.event.is_set():
         reason = (
             "the run is over and the host still serves its model; "
-            "press Ctrl-C when all peers have pulled it"
+            "press Ctrl-C when all peers have pulled it, or continue it with 'decentra resume'"
         )
-        events.emit("still-serving", reason=reason)
-    await stop.event.wait()
+        running.service.events.emit("still-serving", reason=reason)
+        if await _wait_for_resume(running, stop):
+            await agent.rejoin()
+
+
+async def _wait_for_resume(running: RunningService, stop: StopRequest) -> bool:
+    """Returns True once the run is resumed, or False once the host is to stop."""
+    while not stop.event.is_set():
+        if not running.service.coordinator.is_over:
+            return True
+        with suppress(TimeoutError):
+            await asyncio.wait_for(stop.event.wait(), RESUME_POLL_S)
+    return False
 
 
 def _public_multiaddress(listen_addresses: Sequence[str], public_host: str) -> str:

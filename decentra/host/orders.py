@@ -45,6 +45,10 @@ class Organiser:
         """Ends the run. The peers see `reason`."""
         return await self._send("stop", reason)
 
+    async def resume(self) -> str:
+        """Continues a run that has ended."""
+        return await self._send("resume", "")
+
     async def continue_as(self, next_run: Invite) -> str:
         """Ends the run, and gives its peers the invite to the next one."""
         order = sign_statement(self._key, self._run_id, NextRun(next_run.encode()))

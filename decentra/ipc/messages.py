@@ -76,6 +76,7 @@ class StepReport:
         initial_held_out_loss: The held-out loss of the weights that the run began with.
         held_out_round: The round of the weights that were evaluated last.
         stats: Further figures for people.
+        has_converged: See `Swarm`.
     """
 
     TAG: ClassVar[str] = "steps"
@@ -87,6 +88,7 @@ class StepReport:
     initial_held_out_loss: float | None
     held_out_round: int = 0
     stats: TrainingStats = field(default_factory=TrainingStats)
+    has_converged: bool = False
 
 
 @dataclass(frozen=True)

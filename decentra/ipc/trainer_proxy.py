@@ -104,6 +104,7 @@ class TrainerProxy:
         evaluation_wanted: Set when the trainer waits for `serve_evaluation`. The peer clears it.
         is_paused: True until `start_training`.
         is_done: The trainer has made its planned steps. It may still train on.
+        has_converged: See `Swarm`.
         is_finished: The trainer makes no further step.
         waits_for_others: The trainer wants to stay until all peers are done.
     """
@@ -127,6 +128,7 @@ class TrainerProxy:
         self.has_evaluated = asyncio.Event()
         self.is_paused = True
         self.is_done = False
+        self.has_converged = False
         self.is_finished = False
         self.waits_for_others = True
 
@@ -256,6 +258,7 @@ class TrainerProxy:
                 self._on_steps()
 
     def _record(self, report: messages.StepReport) -> None:
+        self.has_converged = report.has_converged
         measured = (_if_finite(report.held_out_loss), _if_finite(report.initial_held_out_loss))
         if report.held_out_round != self.totals.held_out_round:
             self.has_evaluated.set()

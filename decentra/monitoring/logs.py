@@ -55,6 +55,7 @@ _INFO_EVENTS = frozenset(
         "renamed",
         "rolled-back",
         "run-over",
+        "run-resumed",
         "run-stopping",
         "service-away",
         "service-connected",

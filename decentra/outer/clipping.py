@@ -134,9 +134,14 @@ class Clipper:
 
     It remembers each trainer's last deltas, so the median is that of all trainers even in a round
     that only some of them are in.
+
+    Attributes:
+        fragment: The fragment.
+        min_usual_rms: The median length counts as at least this, see `Manifest.full_rate_rms`.
     """
 
     fragment: Fragment
+    min_usual_rms: float = 0.0
     # The parts of each trainer's last deltas, newest last.
     _history: dict[PeerId, deque[list[_Measured]]] = field(default_factory=dict)
 
@@ -180,7 +185,8 @@ class Clipper:
         newest = [history[-1][index] for history in self._history.values()]
         votes = [vote for vote in newest if vote.num_tokens]
         if len(votes) >= MIN_VOTERS:
-            return _clip_part(part, measured, votes, _influence_caps(deltas, cosine_sums))
+            caps = _influence_caps(deltas, cosine_sums)
+            return _clip_part(part, measured, votes, caps, self.min_usual_rms)
 
         # Without a median, tokens are the weights. But a peer that has trained alone for a long
         # time must not take over.
@@ -307,10 +313,12 @@ def _clip_part(
     deltas: Mapping[PeerId, _Measured],
     votes: Collection[_Measured],
     caps: Mapping[PeerId, float],
+    min_usual_rms: float = 0.0,
 ) -> _PartWeights:
     """Lowers each weight until the delta's influence is within its cap."""
     usual_tokens = median_low(vote.num_tokens for vote in votes)
-    usual_norm = median_low(vote.norm for vote in votes)
+    median_norm = median_low(vote.norm for vote in votes)
+    usual_norm = max(median_norm, min_usual_rms * math.sqrt(part.num_elements))
     # A sparse codec leaves some tensors out, so each may have at least its share of the length.
     even_norms_T = usual_norm * (_sizes(part) / part.num_elements).sqrt()
     median_norms_T = torch.stack([vote.norms_T for vote in votes]).median(dim=0).values

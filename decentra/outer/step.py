@@ -43,6 +43,7 @@ DENSE_CODEC = "int4"
 MIN_COSINE = 0.01
 ORTHOGONAL_GAIN = 3.0  # `stretch` lengthens a mean by at most this, apart from small tensors
 LENGTH_SLACK = 2.0
+DECAYED_FRACTION = 0.25  # of `Manifest.full_rate_rms`
 
 
 @dataclass(frozen=True)
@@ -175,8 +176,8 @@ def is_plausible(
     """
     update = magnitude_of(update_N, fragment)
     delta = magnitude_of(delta_N, fragment)
-    if not delta.rms:
-        return True
+    if delta.rms <= DECAYED_FRACTION * manifest.full_rate_rms:
+        return True  # it is too short to show in an update
     outer = manifest.outer_optimizer_of(fragment.id)
     gain = ORTHOGONAL_GAIN if outer.rule == "orthogonal" else max(1.0, outer.lr)
     if update.ratio_to(delta) > LENGTH_SLACK * gain * step_fraction:

@@ -191,6 +191,19 @@ class Agent:
         if self.leave_reason:
             return self.leave_reason
         await self.replica.load()
+        return await self._take_part()
+
+    async def rejoin(self) -> str:
+        """Like `run`, for a storage peer that left at the end of a run which is now resumed."""
+        assert self.sender is None, "a trainer's loop has ended with the run"
+        self.leave_reason = ""
+        self._is_leaving.clear()
+        self.view.swarm = replace(self.view.swarm, is_stopping=False, is_over=False)
+        for peer in self.view.peers:
+            self.reducer.forget_peer(peer)  # its last reminder may still wait for a round
+        return await self._take_part()
+
+    async def _take_part(self) -> str:
         try:
             async with asyncio.TaskGroup() as group:
                 chores = self._chores_for_others() + self._own_chores()
@@ -342,6 +355,9 @@ class Agent:
             self.reducer.forget_merged()
             self.heartbeats.send()
             self._announce_other_name(message)
+        has_stopped_training = self.sender is not None and self.view.swarm.is_stopping
+        if has_stopped_training and message.resumed != self.view.swarm.resumed:
+            self.leave("the run has ended and was resumed; join again to train on")
         self._revoked.update(message.revoked)
         for peer in (*message.revoked, *message.gone):
             self.reducer.forget_peer(PeerId(peer))

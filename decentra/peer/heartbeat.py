@@ -50,6 +50,7 @@ class HeartbeatSender:
             is_done=self._sender is not None and self._sender.has_sent_all,
             missing_weights=self._replica.missing_weights(),
             is_slow=self._is_slow,
+            has_converged=self._has_converged,
         )
         self._session.send(heartbeat)
 
@@ -103,6 +104,10 @@ class HeartbeatSender:
             stats=totals.stats,
         )
 
+    @property
+    def _has_converged(self) -> bool:
+        return self._trainer is not None and self._trainer.has_converged
+
     def _describe_state(self) -> str:
         if self._disk_watch.is_full:
             return "disk full; its work waits"
@@ -112,6 +117,8 @@ class HeartbeatSender:
             state = "stores the model"
         elif self._sender.has_sent_all:
             state = "done"
+        elif self._has_converged:
+            state = "converged"
         else:
             state = "training"
         if not self._session.is_open:

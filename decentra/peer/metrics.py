@@ -10,7 +10,11 @@ from decentra.protocol.messages import Role
 
 
 def collect_metrics(agent: Agent) -> dict[str, float]:
-    """Returns the run as this peer sees it. `loss` is missing until a trainer has reported one."""
+    """Returns the run as this peer sees it.
+
+    `loss` is missing until a trainer has reported one. `progress` is the part of `stop.rounds` or
+    `stop.tokens` that is done, and is missing while that is 0.
+    """
     view = agent.view
     trainers = [peer for peer in view.peers.values() if peer.is_live and peer.role is Role.TRAINER]
     fragment_states = agent.replica.log.fragment_states.values()
@@ -22,6 +26,13 @@ def collect_metrics(agent: Agent) -> dict[str, float]:
         "sent_bytes": agent.exchange.sent_bytes,
         "received_bytes": agent.exchange.received_bytes,
     }
+    resumed = view.swarm.resumed
+    progress = agent.manifest.stop.progress(
+        metrics["rounds"] - resumed.num_rounds,
+        metrics["run_tokens"] - resumed.num_tokens,
+    )
+    if progress > 0:
+        metrics["progress"] = progress
     losses = [peer.counters.loss for peer in trainers if peer.counters.loss is not None]
     if losses:
         metrics["loss"] = median(losses)

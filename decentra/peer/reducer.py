@@ -216,6 +216,8 @@ class Reducer:
         """
         fragment = store.fragment
         clipper = self._clippers.pop(fragment.id, None)
+        if clipper is None:
+            clipper = Clipper(fragment, self._manifest.full_rate_rms)
         return MergeJob(
             manifest=self._manifest,
             store=store,
@@ -224,7 +226,7 @@ class Reducer:
             takes_turns=takes_turns,
             limit=limit,
             remainder=self._remainder_for(store),
-            clipper=Clipper(fragment) if clipper is None else clipper,
+            clipper=clipper,
         )
 
     def finish_merge(self, job: MergeJob, result: MergeResult) -> None:

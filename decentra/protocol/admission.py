@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from decentra.errors import ConfigError, DuplicateProcess, NotAdmitted, Refused, Revoked, RunOver
 from decentra.ids import PeerId, short
 from decentra.protocol import log, names, placement
+from decentra.protocol.ending import describe_over
 from decentra.protocol.membership import Membership
 from decentra.protocol.messages import NO_PEER, Hello, Role
 from decentra.protocol.roster import PeerRecord
@@ -58,7 +59,7 @@ def admit(membership: Membership, applicant: Applicant, now: float) -> log.Admit
 
     _check_not_revoked(state, applicant.peer)
     if state.is_over and not is_observer and not is_host:
-        raise RunOver(f"the run is over ({state.stop_reason}); 'decentra pull' gets its result")
+        raise RunOver(describe_over(state.stop_reason or ""))
     # An admitted peer needs no valid invite. It stays in until it is revoked, or the invite that
     # it came with.
     token = applicant.token if record is None else record.token

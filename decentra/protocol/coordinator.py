@@ -54,7 +54,7 @@ from decentra.protocol.run_state import RunState
 from decentra.protocol.scheduler import Scheduler
 from decentra.protocol.views import ViewFeed
 
-Order = log.Stopping | log.Revocation | log.Rollback | log.Ended
+Order = log.Stopping | log.Revocation | log.Rollback | log.Ended | log.Resumed
 
 
 class Coordinator:
@@ -87,7 +87,7 @@ class Coordinator:
         self.scheduler = Scheduler(self.membership, Plan(service_process), secret)
         self.committer = Committer(self.state, self.scheduler)
         self.recovery = Recovery(self.membership)
-        self.ending = Ending(self.membership, committed_at=now)
+        self.ending = Ending(self.membership, started_at=now, committed_at=now)
         self.views = ViewFeed(self.membership)
         self.clipping = ClippingHistory()
 
@@ -195,6 +195,8 @@ class Coordinator:
                 return self._write(self.recovery.effective(order))
             case log.Ended() if not self.is_over:
                 return self._write(replace(order, reason=self.state.stop_reason or order.reason))
+            case log.Resumed() if self.is_over:
+                return self._write(order)
         return []
 
     def tick(self, wall_s: float, now: float) -> list[Effect]:
@@ -289,6 +291,7 @@ class Coordinator:
         self.scheduler.on_entry(entry, moved)
         self.committer.on_moved(moved)
         self.recovery.on_entry(entry, moved)
+        self.ending.on_entry(entry)
         self.views.on_entry(entry)
 
     def head(self, peer: PeerId, digest: Digest) -> log.Head:
@@ -367,4 +370,4 @@ class Coordinator:
 
     def waits_for(self, now: float) -> str:
         """Returns a sentence for people that says what the run is doing, or what it waits for."""
-        return describe_wait(self.committer, self.recovery, self.ending.committed_at, now)
+        return describe_wait(self.committer, self.recovery, self.ending, now)

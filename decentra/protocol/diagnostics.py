@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from dataclasses import dataclass, field
 
-from decentra.ids import PeerId, short
+from decentra.ids import PeerId
 from decentra.protocol import log
 from decentra.protocol.committer import Committer
+from decentra.protocol.ending import Ending
+from decentra.protocol.names import list_peers
 from decentra.protocol.recovery import Recovery
 
 NUM_RECENT_DELTAS = 32  # `ClippingHistory` keeps this number for each trainer
 LATE_WITNESS_S = 1.0  # a witness is named once an update has waited this long
-MAX_NAMED_PEERS = 8
 
 
 @dataclass
@@ -42,7 +43,7 @@ class ClippingHistory:
         return tuple(fractions)
 
 
-def describe_wait(committer: Committer, recovery: Recovery, committed_at: float, now: float) -> str:
+def describe_wait(committer: Committer, recovery: Recovery, ending: Ending, now: float) -> str:
     """Returns a sentence that says what the run is doing, or what it waits for."""
     membership = recovery.membership
     state = membership.state
@@ -59,20 +60,27 @@ def describe_wait(committer: Committer, recovery: Recovery, committed_at: float,
             "waits for one that does, or for 'decentra rollback'"
         )
     if state.is_stopping:
-        awaited = _list_peers(unfinished) or "the host to get the last weights"
+        awaited = list_peers(unfinished) or "the host to get the last weights"
         return f"the run is ending; waits for {awaited}"
     if not trainers:
         return "no peer trains"
     if not any(trainer.has_weights for trainer in trainers):
-        return f"waits for {_list_peers(trainer.peer for trainer in trainers)} to get the weights"
+        return f"waits for {list_peers(trainer.peer for trainer in trainers)} to get the weights"
     if not unfinished:
         return "all peers have done their steps"
     witnesses = _late_witnesses(committer, now)
     if witnesses:
-        return f"waits for {_list_peers(witnesses)} to check an update"
+        return f"waits for {list_peers(witnesses)} to check an update"
     if any(fragment_state.num_updates for fragment_state in state.fragment_states.values()):
-        return f"peers train; the newest round was {max(0.0, now - committed_at):.0f} s ago"
+        return _describe_training(ending, now)
     return "peers train"
+
+
+def _describe_training(ending: Ending, now: float) -> str:
+    age_s = max(0.0, now - ending.committed_at)
+    text = f"peers train; the newest round was {age_s:.0f} s ago"
+    awaited = ending.waits_for(now)
+    return f"{text}. The run's end waits for {awaited}" if awaited else text
 
 
 def _late_witnesses(committer: Committer, now: float) -> set[PeerId]:
@@ -84,7 +92,3 @@ def _late_witnesses(committer: Committer, now: float) -> set[PeerId]:
         if assignment.witness and assignment.fragment in committer.pending:
             witnesses.add(assignment.witness)
     return witnesses
-
-
-def _list_peers(peers: Iterable[PeerId]) -> str:
-    return ", ".join(sorted(map(short, peers))[:MAX_NAMED_PEERS])

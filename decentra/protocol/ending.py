@@ -1,7 +1,7 @@
 """When a run stops, and when it is over. No I/O, no clock, no randomness.
 
 A run ends in two steps. After `log.Stopping`, trainers make no more steps and offer their last
-deltas. After `log.Ended`, peers delete their weights.
+deltas. After `log.Ended`, peers leave. Only `log.Resumed` lets them in again.
 """
 
 from __future__ import annotations
@@ -9,9 +9,18 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from decentra.protocol import log
+from decentra.protocol.convergence import CONVERGED, why_not_converged
 from decentra.protocol.membership import Membership
 
 DATE_GRACE_S = 60.0  # a wall clock that is wrong for a moment does not end a run
+
+
+def describe_over(reason: str) -> str:
+    """Returns the message for a peer that wants to join a run that has ended for this reason."""
+    return (
+        f"the run is over ({reason}); 'decentra pull' gets its result, "
+        "and its organiser can continue it with 'decentra resume'"
+    )
 
 
 @dataclass
@@ -20,10 +29,12 @@ class Ending:
 
     Attributes:
         membership: The peers.
+        started_at: When the service started.
         committed_at: When the newest commit was made, or else when the service started.
     """
 
     membership: Membership
+    started_at: float = 0.0
     committed_at: float = 0.0
     _stopping_since: float | None = None
     _past_date_since: float | None = None
@@ -39,18 +50,34 @@ class Ending:
         if state.is_stopping:
             return None
         stop = state.manifest.stop
-        if stop.date is None or wall_s < stop.date:
+        # A run that was resumed after its last day goes on without one.
+        if stop.date is None or not state.resumed.time_s < stop.date <= wall_s:
             self._past_date_since = None
         elif self._past_date_since is None:
             self._past_date_since = now
 
-        if stop.rounds is not None and state.num_rounds >= stop.rounds:
+        num_rounds = state.num_rounds - state.resumed.num_rounds
+        num_tokens = state.num_tokens - state.resumed.num_tokens
+        if stop.rounds is not None and num_rounds >= stop.rounds:
             return log.Stopping(f"it was made for {stop.rounds} rounds")
-        if stop.tokens is not None and state.num_tokens >= stop.tokens:
+        if stop.tokens is not None and num_tokens >= stop.tokens:
             return log.Stopping(f"{state.num_tokens} tokens are trained")
         if self._past_date_since is not None and now >= self._past_date_since + DATE_GRACE_S:
             return log.Stopping("the run's last day is over")
+        if state.manifest.ends_when_converged and not self.waits_for(now):
+            return log.Stopping(CONVERGED)
         return None
+
+    def waits_for(self, now: float) -> str:
+        """Returns what the run's own end waits for; empty if it is due, or the run has none."""
+        if not self.membership.state.manifest.ends_when_converged:
+            return ""
+        return why_not_converged(self.membership, self.started_at, now)
+
+    def on_entry(self, entry: log.Entry) -> None:
+        """Forgets the previous end when the run is resumed."""
+        if isinstance(entry, log.Resumed):
+            self._stopping_since = None
 
     def due_end(self, now: float) -> log.Ended | None:
         """Returns the last entry, once the trainers are done and the host has the last weights.

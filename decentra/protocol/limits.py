@@ -73,9 +73,12 @@ def next_limit(
     if limit is not None:
         rms = limit.rms + (rms - limit.rms) / NUM_AVERAGED
         peak = limit.peak + (peak - limit.peak) / NUM_AVERAGED
+    # All trainers so far may have converged, and a newcomer still needs steps of the first size.
+    floor = first_limit(manifest) or Magnitude()
+    if manifest.ends_when_converged:
+        rms = max(rms, floor.rms)
+        peak = max(peak, floor.peak)
     if others:
-        # The others may have converged, and a newcomer still needs steps of the first size.
-        floor = first_limit(manifest) or Magnitude()
         max_rms = EXPERT_SPREAD * median_low(other.rms for other in others)
         max_peak = EXPERT_SPREAD * median_low(other.peak for other in others)
         rms = min(rms, max(floor.rms, max_rms))

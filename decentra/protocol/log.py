@@ -39,7 +39,15 @@ from decentra.protocol.bounds import (
     Total,
 )
 from decentra.protocol.evaluation import PeerEvaluation
-from decentra.protocol.messages import NO_DIGEST, NO_PEER, Role, Share, Stamp
+from decentra.protocol.messages import (
+    NEVER_RESUMED,
+    NO_DIGEST,
+    NO_PEER,
+    ResumePoint,
+    Role,
+    Share,
+    Stamp,
+)
 
 GENESIS_HASH = Digest("0" * 64)  # stands for the entry before the first one
 MAX_ENTRY_BYTES = 8 << 20
@@ -181,7 +189,7 @@ class Stopping:
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """The last entry.
+    """The run is over. Its weights stay as they are, unless `Resumed` follows.
 
     Attributes:
         reason: For people.
@@ -193,6 +201,15 @@ class Ended:
 
     reason: Text
     next_run: Digest = NO_DIGEST
+
+
+@dataclass(frozen=True, slots=True)
+class Resumed:
+    """The organiser continues a run that has ended. The manifest's `stop` counts from `point`."""
+
+    TAG: ClassVar[str] = "resumed"
+
+    point: ResumePoint
 
 
 @dataclass(frozen=True, slots=True)
@@ -244,6 +261,8 @@ class Checkpoint:
         revoked: The ids of revoked peers and invites.
         stop_reason: Why the run is ending; None if it is not.
         shares: The fixed shares, oldest first.
+        resumed: See `Resumed`.
+        contributors: See `RunState`.
     """
 
     TAG: ClassVar[str] = "checkpoint"
@@ -255,9 +274,22 @@ class Checkpoint:
     revoked: Many[Label] = ()
     stop_reason: Text | None = None
     shares: Many[Share] = ()
+    resumed: ResumePoint = NEVER_RESUMED
+    contributors: Many[PeerId] = ()
 
 
-Entry = Started | Admitted | Placed | Revocation | Commit | Rollback | Stopping | Ended | Checkpoint
+Entry = (
+    Started
+    | Admitted
+    | Placed
+    | Revocation
+    | Commit
+    | Rollback
+    | Stopping
+    | Ended
+    | Resumed
+    | Checkpoint
+)
 _ENTRY_CLASSES = serialization.classes_by_tag(*get_args(Entry))
 
 

@@ -63,6 +63,7 @@ class Membership:
             newest_process=hello.process,
             missing_weights=hello.missing_weights,
             is_slow=False,
+            has_converged=False,
         )
         self.roster.put(record)
         self.version += 1
@@ -92,6 +93,7 @@ class Membership:
             is_done=heartbeat.is_done,
             missing_weights=heartbeat.missing_weights,
             is_slow=heartbeat.is_slow,
+            has_converged=heartbeat.has_converged,
         )
         affects_plan = _affects_plan(before, after)
         self.roster.put(after, announce=affects_plan)

@@ -32,6 +32,7 @@ from decentra.protocol.bounds import (
     ShortText,
     Signed,
     Text,
+    Total,
 )
 from decentra.protocol.evaluation import TrainingStats
 
@@ -84,6 +85,18 @@ class MissingWeights:
     fragment: FragmentId
     entry: Count = 0
     weights: Digest = NO_DIGEST
+
+
+@dataclass(frozen=True, slots=True)
+class ResumePoint:
+    """The rounds, tokens and Unix time at which a run was last resumed; all 0 if it never was."""
+
+    num_rounds: Count = 0
+    num_tokens: Total = 0
+    time_s: Seconds = 0.0
+
+
+NEVER_RESUMED = ResumePoint()
 
 
 # ---------------------------------------------------------------- peer -> service
@@ -259,6 +272,7 @@ class Heartbeat:
         is_done: It has made all its steps, and the log has their progress.
         missing_weights: The fragments whose newest weights it does not have.
         is_slow: Its machine sleeps now and then, or is too busy to reduce for others.
+        has_converged: Its loss has stopped improving, and its learning rate has decayed.
     """
 
     TAG: ClassVar[str] = "heartbeat"
@@ -268,6 +282,7 @@ class Heartbeat:
     is_done: bool = False
     missing_weights: PerFragment[MissingWeights] = ()
     is_slow: bool = False
+    has_converged: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -366,13 +381,14 @@ class SwarmView:
         gone: Peers that left long ago, and that views leave out from now on.
         is_incremental: The view adds to the previous ones. Otherwise it replaces them.
         is_stopping: The run is ending or over.
-        is_over: The log has its last entry.
+        is_over: The run has ended.
         reason: Why the run ends.
         revoked: The ids of all revoked peers and invites. A change that adds none may omit them.
         next_run: A signed `credentials.NextRun`. Only the peers of the run get it.
         host: The storage peer beside the service, which every peer can reach.
         shares: All fixed shares, oldest first, also those of absent owners. A change that alters
             none omits them.
+        resumed: The limits of the manifest's `stop` count from here.
     """
 
     TAG: ClassVar[str] = "swarm-view"
@@ -387,6 +403,7 @@ class SwarmView:
     next_run: Signed = b""
     host: PeerId = NO_PEER
     shares: Many[Share] = ()
+    resumed: ResumePoint = NEVER_RESUMED
 
 
 @dataclass(frozen=True, slots=True)

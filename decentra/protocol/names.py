@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import lru_cache
@@ -20,6 +20,7 @@ from decentra.protocol.bounds import MAX_NAME_CHARS
 
 HOST_NAME = "host"
 MAX_NAME_BYTES = 200  # `pull --ensemble` uses a name as a file name
+MAX_LISTED_PEERS = 8
 MAX_SUFFIX_NUMBER = 9  # after "anna-9" the end of the peer's id is appended
 
 _NOT_IN_FILE_NAMES = frozenset('/\\<>:"|?*')
@@ -151,3 +152,8 @@ class Subject:
 def is_invite_id(text: str) -> bool:
     """Returns whether the text has the form of the id that `decentra invite` prints."""
     return _INVITE_ID.fullmatch(text) is not None
+
+
+def list_peers(peers: Iterable[PeerId]) -> str:
+    """Returns the short ids of a few of these peers, which `status` replaces with their names."""
+    return ", ".join(sorted(map(short, peers))[:MAX_LISTED_PEERS])

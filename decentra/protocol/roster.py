@@ -32,6 +32,7 @@ class PeerRecord(PeerView):
             Unlike `process`, it outlasts the stream.
         missing_weights: The fragments whose newest weights it does not have.
         is_slow: See `Heartbeat`.
+        has_converged: See `Heartbeat`.
     """
 
     token: str = ""
@@ -41,6 +42,7 @@ class PeerRecord(PeerView):
     newest_process: str = ""
     missing_weights: tuple[MissingWeights, ...] = ()
     is_slow: bool = False
+    has_converged: bool = False
 
     @property
     def has_weights(self) -> bool:

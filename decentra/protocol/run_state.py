@@ -13,7 +13,7 @@ from decentra.config import Manifest
 from decentra.errors import IntegrityError
 from decentra.ids import Digest, FragmentId, PeerId, short
 from decentra.protocol import log, names
-from decentra.protocol.messages import NO_DIGEST, Share
+from decentra.protocol.messages import NEVER_RESUMED, NO_DIGEST, ResumePoint, Share
 from decentra.protocol.roster import Roster, name_key
 
 ENTRIES_PER_CHECKPOINT = 1000
@@ -35,8 +35,12 @@ class RunState:
         shares: The fixed shares, oldest first. A share outlasts its owner's presence, row and
             admission.
         stop_reason: Why the run ends; None until it does.
-        is_over: The log has its last entry.
+        is_over: The run has ended, and has not been resumed since.
         next_run: See `log.Ended`.
+        resumed: See `log.Resumed`.
+        contributors: The trainers with a delta in the log since then, without the revoked ones.
+            Only a run that ends when it has converged keeps them, and only as many as can take
+            part at a time.
         checkpoint_at: The number of the entry after which the next checkpoint is due.
     """
 
@@ -51,6 +55,8 @@ class RunState:
     stop_reason: str | None = None
     is_over: bool = False
     next_run: Digest = NO_DIGEST
+    resumed: ResumePoint = NEVER_RESUMED
+    contributors: set[PeerId] = field(default_factory=set)
     checkpoint_at: int = field(default_factory=lambda: ENTRIES_PER_CHECKPOINT)
 
     @property
@@ -107,20 +113,39 @@ class RunState:
                     self._set_share(entry.peer, entry.experts)
             case log.Revocation():
                 self.revoked.add(entry.subject)
+                self.contributors.discard(PeerId(entry.subject))
             case log.Commit():
                 self.num_commits += 1
                 self.roster.record_commit(entry, self.num_commits)
+                self._add_contributors(entry)
             case log.Stopping():
                 self.stop_reason = self.stop_reason or entry.reason
             case log.Ended():
                 self.stop_reason = self.stop_reason or entry.reason
                 self.is_over = True
                 self.next_run = entry.next_run
+            case log.Resumed():
+                self._resume(entry)
             case log.Checkpoint():
                 self._load(entry)
         moved = log.fragment_states_after(self.fragment_states, self.number, entry)
         self.fragment_states.update(moved)
         return moved
+
+    def _add_contributors(self, commit: log.Commit) -> None:
+        if not self.manifest.ends_when_converged:
+            return
+        max_contributors = max(self.manifest.admission.max_peers, self.manifest.stop.peers)
+        for sender in commit.senders:
+            if len(self.contributors) < max_contributors:
+                self.contributors.add(sender.peer)
+
+    def _resume(self, entry: log.Resumed) -> None:
+        self.stop_reason = None
+        self.is_over = False
+        self.next_run = NO_DIGEST
+        self.resumed = entry.point
+        self.contributors = set()
 
     def _set_share(self, peer: PeerId, experts: tuple[int, ...]) -> None:
         if peer in self.shares:
@@ -146,6 +171,8 @@ class RunState:
             revoked=tuple(sorted(self.revoked)),
             stop_reason=self.stop_reason,
             shares=tuple(self.shares.values()),
+            resumed=self.resumed,
+            contributors=tuple(sorted(self.contributors)),
         )
 
     def checkpoint_soon(self) -> None:
@@ -153,7 +180,13 @@ class RunState:
 
         It waits for as many entries as it has items, so it adds at most one item to each entry.
         """
-        tables = (self.fragment_states, self.invite_uses, self.revoked, self.shares)
+        tables = (
+            self.fragment_states,
+            self.invite_uses,
+            self.revoked,
+            self.shares,
+            self.contributors,
+        )
         num_items = sum(len(table) for table in tables)
         self.checkpoint_at = min(self.checkpoint_at, self.number + num_items)
 
@@ -164,6 +197,10 @@ class RunState:
         self.revoked.update(checkpoint.revoked)
         self.shares = {share.peer: share for share in checkpoint.shares}
         self.stop_reason = checkpoint.stop_reason
+        # No checkpoint is written while a run is over, so a restored host has missed a resume.
+        self.is_over = False
+        self.resumed = checkpoint.resumed
+        self.contributors = set(checkpoint.contributors)
         self.checkpoint_at = self.number + ENTRIES_PER_CHECKPOINT
 
     # ------------------------------------------------------------ names

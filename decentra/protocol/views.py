@@ -33,7 +33,7 @@ class ViewFeed:
 
     def on_entry(self, entry: log.Entry) -> None:
         """Notes what the next change has to carry because of an entry."""
-        if isinstance(entry, log.Revocation | log.Stopping | log.Ended):
+        if isinstance(entry, log.Revocation | log.Stopping | log.Ended | log.Resumed):
             self._has_run_changed = True
         if isinstance(entry, log.Ended):
             # Peers keep their weights if the host lacks the last ones.
@@ -82,6 +82,7 @@ class ViewFeed:
             reason=state.stop_reason or "",
             next_run=self.next_run_order if has_next_run else b"",
             host=self.membership.host,
+            resumed=state.resumed,
         )
 
 

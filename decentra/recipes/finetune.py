@@ -12,6 +12,7 @@ from trl import SFTConfig, SFTTrainer
 
 import decentra
 from decentra.recipes import add_evaluation, fetch_run, hold_out
+from decentra.recipes.schedule import add_schedule
 
 
 def train(
@@ -21,7 +22,7 @@ def train(
     bits: int | None = None,
     num_experts: int | None = None,
     trust_tokenizer: bool = False,
-    **arguments: Any,
+    **own: Any,
 ) -> SFTTrainer:
     """Trains until the run ends, and returns the trainer.
 
@@ -32,14 +33,14 @@ def train(
         bits: The precision of frozen weights; default: the highest that fits.
         num_experts: The share of a mixture that the callback asks for; default: the run's.
         trust_tokenizer: Use the run's tokenizer and chat template even if the Hub's differ.
-        **arguments: Arguments of `SFTConfig`, which override those of the run.
+        **own: Arguments of `SFTConfig`, which override those of the run.
     """
     run = fetch_run(invite, trust_tokenizer=trust_tokenizer)
     tokenizer = run.tokenizer()
-    prepared = run.prepare_rows(data, arguments)
+    prepared = run.prepare_rows(data, own)
     print(prepared.report, file=sys.stderr)
     rows, held_out = hold_out(prepared.rows)
-    arguments = run.arguments(rows, {"do_eval": held_out is not None} | arguments)
+    arguments = run.arguments(rows, {"do_eval": held_out is not None} | own)
     workload = run.workload(rows, arguments, num_experts)
     trainer = SFTTrainer(
         model=run.model(bits, workload),
@@ -50,6 +51,7 @@ def train(
         callbacks=callbacks,
     )
     add_evaluation(trainer, run)
+    add_schedule(trainer, run.manifest, own)  # the rate decays, and the run ends by itself
     trainer.train()
     return trainer
 

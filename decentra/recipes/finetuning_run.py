@@ -264,6 +264,7 @@ class Run:
         has_cuda = torch.cuda.is_available()
         return {
             "output_dir": str(self.folder.with_name("training")),
+            "lr_scheduler_type": "constant_with_warmup",  # `recipes.schedule` adds the decay
             "save_strategy": "no",
             "report_to": "none",
             "bf16": has_cuda and torch.cuda.is_bf16_supported(),

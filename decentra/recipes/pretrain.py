@@ -33,7 +33,6 @@ from decentra.swarm.swarm import Swarm
 LOSS_DECAY = 0.95  # the decay of the moving average of the training loss
 NUM_EVAL_WINDOWS = 16  # the same windows of each held-out text are evaluated every time
 MAX_NON_FINITE_STEPS = 5  # in a row; joining again restores the run's weights
-MIN_LR_FACTOR = 0.1  # at the end of the decay
 
 
 def _load_run_tokenizer(manifest: Manifest) -> Tokenizer:
@@ -64,9 +63,7 @@ def resolve_device(name: str) -> torch.device:
     return torch.device(name)
 
 
-def learning_rate(
-    manifest: Manifest, num_steps: int, run_rounds: float, run_tokens: float
-) -> float:
+def learning_rate(manifest: Manifest, num_steps: int, progress: float) -> float:
     """Returns the inner learning rate for a peer's next step.
 
     The warm-up follows the peer's own steps, because its optimizer's moments are new. The decay
@@ -76,18 +73,11 @@ def learning_rate(
     Args:
         manifest: The run's manifest.
         num_steps: The steps that this peer has made.
-        run_rounds: The rounds that the run has committed.
-        run_tokens: The tokens that all peers have trained on.
+        progress: The run's `StopSpec.progress`.
     """
     train = manifest.train
     warmup = min(1.0, (num_steps + 1) / max(1, train.warmup_steps))
-    decay = 1.0
-    if train.decay_fraction:
-        progress_by_rounds = run_rounds / (manifest.stop.rounds or math.inf)
-        progress_by_tokens = run_tokens / (manifest.stop.tokens or math.inf)
-        remaining = 1.0 - max(progress_by_rounds, progress_by_tokens)
-        decay = min(1.0, max(MIN_LR_FACTOR, remaining / train.decay_fraction))
-    return train.lr * decay * warmup
+    return train.lr * train.lr_factor(progress) * warmup
 
 
 def optimizer_for(model: nn.Module, manifest: Manifest) -> torch.optim.Optimizer:
@@ -208,10 +198,8 @@ def train(
         swarm.initial_held_out_loss = initial_held_out_loss
         batches = map(source.next_batch, repeat(manifest.train.batch_size))
         for batch_BT1 in swarm.batches(batches, config.max_steps):
-            metrics = swarm.metrics()
-            run_rounds = metrics.get("swarm/rounds", 0)
-            run_tokens = metrics.get("swarm/run_tokens", 0)
-            lr = learning_rate(manifest, tracker.num_steps, run_rounds, run_tokens)
+            progress = swarm.metrics().get("swarm/progress", 0.0)
+            lr = learning_rate(manifest, tracker.num_steps, progress)
             loss = backward(model, batch_BT1.to(device), manifest.train)
             if loss is None:
                 tracker.add_non_finite()

@@ -18,11 +18,13 @@ from decentra.auth.invite import Invite
 from decentra.config import RunKind
 from decentra.doctor.forecast import FLOAT_BYTES
 from decentra.doctor.machine import check_resources
-from decentra.errors import ConfigError
+from decentra.errors import ConfigError, DecentraError, RunOver
 from decentra.hf import gate
 from decentra.hf.files import INDEX_FILE
 from decentra.ipc.messages import FilesFetched, send_to_trainer
 from decentra.monitoring.logs import LogEvents
+from decentra.monitoring.reader import read_only_client
+from decentra.protocol.ending import describe_over
 from decentra.runs.access import retry
 from decentra.runs.cache import MODEL_MANIFEST, cached_manifest, missing_files, model_folder
 from decentra.runs.reader import RunReader, open_reader
@@ -30,6 +32,7 @@ from decentra.storage.files import Folder, explain_full_disk
 
 LOCK_TIMEOUT_S = 6 * 3600.0  # for another peer on this machine that fetches the same model
 LOCK_POLL_S = 0.2
+STATUS_TIMEOUT_S = 3.0
 
 
 async def fetch_model(
@@ -72,13 +75,27 @@ async def fetch_for_trainer(invite: Invite, socket_fd: int, retry_for_s: float) 
         invite: Leads to the run.
         socket_fd: The file descriptor of the sidecar's channel to the trainer.
         retry_for_s: How long to retry while the host does not answer.
+
+    Raises:
+        RunOver: The run has ended, so the trainer need not load its model.
     """
     await fetch_model(invite, retry_for_s)
+    await _check_not_over(invite)
     manifest = cached_manifest(invite.run_id)
     if manifest is not None and manifest.kind is RunKind.PRETRAIN:
         # The frozen weights of such a run are a few buffers at most.
         await fetch_model(invite, retry_for_s, with_weights=True)
     send_to_trainer(socket_fd, FilesFetched())
+
+
+async def _check_not_over(invite: Invite) -> None:
+    try:
+        async with asyncio.timeout(STATUS_TIMEOUT_S), read_only_client(invite) as client:
+            swarm, _ = await client.status(with_counters=False)
+    except (DecentraError, TimeoutError):
+        return  # the peer's admission meets the same obstacle, and reports it
+    if swarm.is_over:
+        raise RunOver(describe_over(swarm.reason))
 
 
 async def _fill_cache(invite: Invite, *, with_weights: bool) -> Path:

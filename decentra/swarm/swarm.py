@@ -68,6 +68,8 @@ class Swarm:
 
     Attributes:
         loss: Set it now and then, and `decentra status` and `decentra history` show it.
+        has_converged: Set it when training improves this peer's loss no more. A fine-tuning run
+            ends when all its peers have converged.
         expert_tokens: Set it to the total tokens routed to each expert of a mixture. By default
             every expert counts all tokens.
         held_out_loss: The held-out loss of the run's weights, from `evaluate`.
@@ -95,6 +97,7 @@ class Swarm:
         options: Sequence[str] = (),
     ) -> None:
         self.loss: float | None = None
+        self.has_converged = False
         self.expert_tokens: Mapping[int, int] = {}
         self.held_out_loss: float | None = None
         self.held_out_curve: list[tuple[int, float]] = []
@@ -490,6 +493,7 @@ class Swarm:
             num_tokens=self._counter.num_tokens,
             expert_tokens=dict(self.expert_tokens),
             loss=_as_float(self.loss),
+            has_converged=bool(self.has_converged),
             held_out_loss=_as_float(self.held_out_loss),
             initial_held_out_loss=_as_float(self.initial_held_out_loss),
             held_out_round=self._evaluated_round,

@@ -34,7 +34,7 @@ def _find_messages() -> Iterator[type]:
     for module in MESSAGE_MODULES:
         for value in vars(module).values():
             is_defined_here = is_dataclass(value) and value.__module__ == module.__name__
-            if is_defined_here and value not in NOT_MESSAGES:
+            if is_defined_here and isinstance(value, type) and value not in NOT_MESSAGES:
                 yield value
 
 

@@ -17,9 +17,11 @@ from decentra.compression.packet import decode_packet, encode_packet
 from decentra.config import Manifest, parse_config
 from decentra.fragments.layout import Fragment, Slot, build_layout
 from decentra.fragments.magnitude import Magnitude
-from decentra.ids import FragmentId, PeerId, expert_module
+from decentra.ids import Digest, FragmentId, PeerId, expert_module
 from decentra.outer.clipping import MAX_INFLUENCE, Clipper, WeightedDelta, magnitude_of
 from decentra.outer.step import is_plausible, make_update
+from decentra.protocol.limits import first_limit, next_limit
+from decentra.protocol.log import FragmentState
 from tests.attacks import ATTACKS, Attack
 
 FRAGMENT = build_layout([("up.weight", (64, 128)), ("norm.weight", (16,))])[FragmentId("dense/0")]
@@ -165,3 +167,18 @@ def test_trainers_distinguish_an_honest_update_from_a_forged_one(rule: str) -> N
     shrunk_gains_N[:16] = -10.0
     for forged_N in (-update_N, 0 * update_N, 5 * update_N, shrunk_gains_N):
         assert not is_plausible(FRAGMENT, manifest, forged_N, own_N)
+
+
+def test_peers_that_have_converged_neither_hold_back_nor_dispute_one_that_improves() -> None:
+    sections = {"sft": {"learning_rate": 1.0}, "rounds": {"inner_steps": 1}}
+    manifest = parse_config(Manifest, {"name": "m", "kind": "finetune", **sections}, "test")
+    deltas = {peer: as_delta(0.01 * noise(seed)) for seed, peer in enumerate(HONEST)}
+    converged_N = deltas[HONEST[0]].delta.dense()
+    deltas[MALLORY] = as_delta(noise(9))
+    clipper = Clipper(FRAGMENT, manifest.full_rate_rms)
+    assert not clipper.clip(deltas).deltas[MALLORY].is_clipped
+    assert is_plausible(FRAGMENT, manifest, update_of(clipper, deltas), converged_N)
+    assert clipper.clip(deltas | {MALLORY: as_delta(10 * noise(9))}).deltas[MALLORY].is_clipped
+
+    state = FragmentState(FRAGMENT.id, Digest("weights"), limit=first_limit(manifest))
+    assert next_limit(manifest, state, Magnitude(1e-9, 1e-9)) == first_limit(manifest)

@@ -120,7 +120,8 @@ class Peer:
     def train(self, num_steps: int) -> None:
         for _ in range(num_steps):
             num_rounds = self.num_steps / self.manifest.rounds.inner_steps
-            lr = learning_rate(self.manifest, self.num_steps, num_rounds, 0)
+            progress = self.manifest.stop.progress(num_rounds, 0)
+            lr = learning_rate(self.manifest, self.num_steps, progress)
             batch_BT1 = self.source.next_batch(self.batch_size)
             loss = backward(self.model, batch_BT1, self.manifest.train)
             if loss is not None:

@@ -172,7 +172,7 @@ def attack_pretraining(rows_RT1: Tensor, uplink: str) -> dict[str, Any]:
     rows_RT1 = rows_RT1[: manifest.rounds.inner_steps * BATCH_SIZE]
     for step, batch_RT1 in enumerate(rows_RT1.split(BATCH_SIZE)):
         pretrain.backward(model, batch_RT1, manifest.train)
-        pretrain.optimizer_step(optimizer, pretrain.learning_rate(manifest, step, 0, 0))
+        pretrain.optimizer_step(optimizer, pretrain.learning_rate(manifest, step, 0))
     delta = decoded_delta(run, before, dict(model.named_parameters()))
     return recovered_tokens(run, delta[EMBEDDING], rows_RT1)
 

@@ -74,6 +74,7 @@ class SimTrainer:
         self.trained = frozenset[FragmentId]()
         self.is_paused = True
         self.is_done = False
+        self.has_converged = False
         self.is_finished = False
         self.waits_for_others = True
 

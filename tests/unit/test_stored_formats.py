@@ -22,7 +22,7 @@ from decentra.fragments.layout import build_layout
 from decentra.fragments.magnitude import Magnitude
 from decentra.ids import Digest, FragmentId, PeerId
 from decentra.protocol import log
-from decentra.protocol.messages import Role, Share
+from decentra.protocol.messages import ResumePoint, Role, Share
 from decentra.storage.fragment_store import digest_of_weights
 
 STORED = Path(__file__).parent / "stored"
@@ -45,6 +45,7 @@ ENTRIES: list[log.Entry] = [
     log.Checkpoint(MANIFEST.run_id(), (STATE,), 1, shares=(Share(ANNA, "anna", (0, 1)),)),
     log.Stopping("enough"),
     log.Ended("enough"),
+    log.Resumed(ResumePoint(1, 9, 1e9)),
 ]
 
 

@@ -74,7 +74,7 @@ from decentra.runtime import libraries
 
 EMBEDDING = "model.embed_tokens.weight"
 HEAD = "lm_head.weight"
-DEFAULT_SCHEDULE = {"lr_scheduler_type": "constant_with_warmup", "warmup_steps": 10}
+DEFAULT_SCHEDULE = {"warmup_steps": 10}
 # An adapter's learning rate is this divided by the hidden size (tests/bench/LOG.md,
 # 21 December 2026).
 ADAPTER_LR_SCALE = 1.2
@@ -120,9 +120,10 @@ def create_run(
         settings = [f"licence={json.dumps(_licence_of(base))}", *settings]
 
     reason = why_experts_are_not_shared(base.config)
-    if reason is not None and sharing is not None:
+    needs_experts = sharing is not None and (sharing.num_experts or sharing.trains_dense)
+    if reason is not None and needs_experts:
         raise ConfigError(
-            f"--peers, --num-experts and --shared are for sharing out experts, and {model} "
+            f"--num-experts and --shared are for sharing out experts, and {model} "
             f"has none to share out: {reason or 'it is dense'}. Leave them out"
         )
     if is_full and base.hub is not None:

@@ -6,7 +6,7 @@ from decentra.config import StopSpec
 from decentra.protocol import log
 from decentra.protocol.coordinator import Coordinator
 from decentra.protocol.ending import DATE_GRACE_S
-from decentra.protocol.messages import Counters, Heartbeat, Role
+from decentra.protocol.messages import Counters, Heartbeat, ResumePoint, Role
 from tests.unit.protocol.coordinating import (
     ANNA,
     BEN,
@@ -81,3 +81,12 @@ def test_a_run_ends_only_when_the_host_has_the_last_weights() -> None:
     last_entry = coordinator.fragment_states[DENSE].entry
     coordinator.handle(HOST, Heartbeat(last_entry, Counters()), 1.0)
     assert is_over_at(coordinator, 1.0)
+
+
+def test_a_run_that_is_resumed_after_its_last_day_goes_on() -> None:
+    coordinator, _ = started(manifest().model_copy(update={"stop": StopSpec(date=1e9)}))
+    coordinator.command(log.Ended("the run's last day is over"), 0.0)
+    coordinator.command(log.Resumed(ResumePoint(time_s=2e9)), 0.0)
+    coordinator.tick(wall_s=2e9, now=0.0)
+    coordinator.tick(wall_s=2e9, now=DATE_GRACE_S)
+    assert not coordinator.state.is_stopping

@@ -89,7 +89,7 @@ def test_a_quantised_mixture_is_fine_tuned_like_a_dense_model_with_a_warning(
     quantized = config | {"quantization_config": {"quant_method": "fp8"}}
     (base / "config.json").write_text(json.dumps(quantized))
     with pytest.raises(ConfigError, match="none to share out: its checkpoint is quantised"):
-        create_run(tmp_path / "run", str(base), sharing=Sharing(2))
+        create_run(tmp_path / "run", str(base), sharing=Sharing(2, num_experts=2))
     with pytest.warns(UserWarning, match="are not shared out"):
         manifest = create_run(tmp_path / "run", str(base))
     assert manifest.kind is RunKind.FINETUNE

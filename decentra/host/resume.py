@@ -1,0 +1,68 @@
+"""Continues a run that has ended, whether or not its host is running."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import ExitStack
+from typing import Any
+
+from decentra.errors import ConfigError, Unreachable
+from decentra.host.orders import Organiser
+from decentra.host.service import RunningService, averaging_service
+from decentra.runs.run_dir import LOG_FILE, RunDir
+from decentra.runtime.event_loop import locked_dir
+from decentra.runtime.system import shell_command
+from decentra.transport.hostnames import LOOPBACK, join_address
+
+ORDER_TIMEOUT_S = 20.0
+
+
+class _NoEvents:
+    """The `EventSink` of a service that runs for one order, whose answer says all."""
+
+    def emit(self, event: str, **fields: Any) -> None:
+        pass
+
+
+async def resume_run(run: RunDir, services: Sequence[str] | None = None) -> str:
+    """Resumes a run, and returns a sentence that says what was done.
+
+    If the run's log is in this folder and no host has it open, the service runs just for this.
+
+    Args:
+        run: The run's directory.
+        services: The host:port of the averaging service, if it is on another machine.
+
+    Raises:
+        ConfigError: The directory has no run, or no host has run in it.
+        Refused: The run is still ending.
+        Unreachable: The host runs, but does not answer.
+    """
+    manifest = run.manifest()
+    with ExitStack() as stack:
+        has_log = (run.host / LOG_FILE).exists()
+        if services or not has_log or not _try_to_lock(stack, run):
+            return await Organiser(run, services).resume()
+        listen = join_address(LOOPBACK, 0)
+        async with averaging_service(run, manifest, listen, _NoEvents()) as running:
+            answer = await _give_order(running)
+    return f"{answer}. Start its host as before: {shell_command('decentra', 'host', run.root)}"
+
+
+def _try_to_lock(stack: ExitStack, run: RunDir) -> bool:
+    """Locks the host's folder until the stack closes. Returns False if a host has the lock."""
+    try:
+        stack.enter_context(locked_dir(run.host))
+    except ConfigError:
+        return False
+    return True
+
+
+async def _give_order(running: RunningService) -> str:
+    try:
+        async with asyncio.timeout(ORDER_TIMEOUT_S):
+            return await running.service.command("resume", "")
+    except TimeoutError:
+        reason = running.service.blocked_reason or "its disk is too slow"
+        raise Unreachable(f"the run was not resumed: {reason}") from None
