@@ -1,7 +1,7 @@
 """Compares the common model of a run with the ensemble of its peers' personalised weights.
 
     python -m tests.bench.parts [--json] [--seeds 3] [--peers 4] [--merges 48] [--common-text 0.0]
-                                [--set data.seq_len=512 ...] [--draw docs/whole.png]
+                                [--set data.seq_len=512 ...] [--draw docs/ensemble.png]
 
 Real peers with different texts train a small mixture of experts. Both models are evaluated on the
 same held-out windows of the four embedded domains.

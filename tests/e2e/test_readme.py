@@ -17,8 +17,8 @@ from tests.unit.mixtures import save_mixture
 from tests.unit.pretrained import pretrained
 
 SECTIONS = (
-    "With friends",
-    "Fine-tune a model that exists",
+    "Train from scratch",
+    "Fine-tune a model together",
     "Share out the experts of a mixture",
 )
 INVITE_PATTERN = re.compile(r"decentra2_[\w-]+")
