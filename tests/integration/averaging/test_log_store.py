@@ -231,8 +231,8 @@ def test_the_database_of_another_program_is_refused(path: Path) -> None:
 
 def test_a_newer_format_is_refused(path: Path) -> None:
     LogStore(path).close()
-    execute(path, "PRAGMA user_version = 9")
-    with pytest.raises(VersionMismatch, match="format 9"):
+    execute(path, "PRAGMA user_version = 9999")
+    with pytest.raises(VersionMismatch, match="format 9999"):
         LogStore(path)
 
 

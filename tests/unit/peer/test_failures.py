@@ -65,7 +65,7 @@ def test_new_weights_wake_the_other_tasks_even_if_the_state_cannot_be_saved() ->
         ben = world.start(BEN, Role.STORAGE)
         await world.until_rounds(1)
         ben.disk.replace = raise_disk_full
-        await world.until(lambda: world.events_of(BEN, "operation-failed"))
+        await world.until(lambda: world.events_of(BEN, "disk-state"))
 
         replica = world.agent(BEN).replica
         progressed = replica.progressed.next()
