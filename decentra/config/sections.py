@@ -319,7 +319,7 @@ class StopSpec(FrozenConfig):
         True,
         description="fine-tuning without `rounds` and `tokens`: end when no peer improves any more",
     )
-    peers: int = Field(2, ge=1, le=4096, description="so many peers train before such an end")
+    peers: int = Field(2, ge=1, le=4096, description="peers that must train before that end")
 
     def progress(self, num_rounds: float, num_tokens: float) -> float:
         """Returns the fraction of the nearer limit that these counts are; 0 without a limit."""

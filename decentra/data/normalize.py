@@ -85,7 +85,11 @@ def normalize_row(raw: Any, columns: Columns, *, is_chat: bool) -> dict[str, Any
 
 
 def _first_value(raw: dict[str, Any], keys: tuple[str, ...]) -> Any:
-    return next((raw[key] for key in keys if raw.get(key) not in (None, "", [])), None)
+    for key in keys:
+        value = raw.get(key)
+        if value not in (None, "", []):
+            return value
+    return None
 
 
 def _parse(value: Any) -> Any:

@@ -35,7 +35,7 @@ class Tally:
 
 @dataclass
 class RowReport:
-    """What happened to the rows of one peer. As a string it is a summary for the user.
+    """The counts of a peer's rows. As a string it is a summary for the user.
 
     Attributes:
         num_read: All rows in the files.

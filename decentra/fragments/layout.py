@@ -255,7 +255,14 @@ def _slots_by_module(
     slots: list[tuple[ModuleId, Slot]] = []
     for name, shape in parameters:
         slots += _slots_of_parameter(name, tuple(shape), module_of(name))
-    slots.sort(key=lambda pair: (experts_of(pair[0]), pair[1].name, pair[1].shape))
+
+    def by_expert_and_name(
+        pair: tuple[ModuleId, Slot],
+    ) -> tuple[tuple[int, ...], str, tuple[int, ...]]:
+        module, slot = pair
+        return experts_of(module), slot.name, slot.shape
+
+    slots.sort(key=by_expert_and_name)
 
     num_slots = Counter(experts_of(module) for module, _ in slots)
     group_modules = {}

@@ -1,4 +1,4 @@
-"""What fine-tuning has to know of a model's architecture. It reads skeletons and configurations."""
+"""Inspects a model's architecture for fine-tuning, from its skeleton and its configuration."""
 
 from __future__ import annotations
 

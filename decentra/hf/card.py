@@ -15,7 +15,7 @@ from typing import Any
 from decentra.hf.files import CONFIG_FILE, README_FILE, WEIGHTS_FILE, read_json
 from decentra.hf.gate import ADAPTER_CONFIG, TOKENIZER_CONFIG
 
-UNKNOWN_LICENCE = "unknown"  # the Hub's own word for it
+UNKNOWN_LICENCE = "unknown"  # the Hub's identifier
 MAX_FRONT_MATTER_CHARS = 1 << 16
 
 _LICENCE_ID = re.compile(r"[a-z0-9][a-z0-9.+_-]{0,63}")
@@ -44,7 +44,7 @@ class PeerResult:
 
 @dataclass(frozen=True)
 class TrainingRecord:
-    """Who trained a model, and up to which round."""
+    """The peers that trained a model, and its round."""
 
     num_rounds: int = 0
     peers: Sequence[PeerResult] = ()
@@ -52,7 +52,7 @@ class TrainingRecord:
 
 @dataclass(frozen=True)
 class ModelCard:
-    """What a card says beyond what the model's folder shows.
+    """The facts for a card that the model's folder does not contain.
 
     Attributes:
         name: The run's name.
@@ -133,7 +133,7 @@ def read_licence(folder: Path) -> str | None:
 
 
 def _yaml_string(word: str) -> str:
-    """YAML would take a word such as "1.0" or "no" for a number or a boolean."""
+    """YAML would parse a bare "1.0" or "no" as a number or a boolean."""
     is_other_type = word[0].isdigit() or word in ("null", "true", "false", "yes", "no", "on", "off")
     return json.dumps(word) if is_other_type else word
 

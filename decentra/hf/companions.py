@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from functools import cache
 
 from decentra.config import Manifest
-from decentra.data.tokens import NUM_BYTE_TOKENS, TOKENIZER_FILE
+from decentra.data.tokens import TOKENIZER_FILE
 from decentra.errors import IntegrityError
 from decentra.hf import gate
 from decentra.hf.gate import MAX_SMALL_FILES_BYTES, TOKENIZER_CONFIG
@@ -109,15 +109,10 @@ def _count_parts(num_bytes: int) -> int:
 def _make_byte_tokenizer() -> bytes:
     """Returns a tokenizer.json in which each byte is the token with its own value as the id."""
     from tokenizers import Tokenizer, decoders, models, pre_tokenizers
+    from transformers.convert_slow_tokenizer import bytes_to_unicode
 
-    # The byte-level alphabet of GPT-2: a printable byte stands for itself, and the others for the
-    # characters from 256 on, in order.
-    printable = [*range(ord("!"), ord("~") + 1), *range(0xA1, 0xAD), *range(0xAE, 0x100)]
-    unprintable = [byte for byte in range(NUM_BYTE_TOKENS) if byte not in printable]
-    vocabulary = {chr(byte): byte for byte in printable}
-    for code_point, byte in enumerate(unprintable, start=NUM_BYTE_TOKENS):
-        vocabulary[chr(code_point)] = byte
-
+    alphabet = bytes_to_unicode()  # type: ignore[no-untyped-call]
+    vocabulary = {character: byte for byte, character in alphabet.items()}
     tokenizer = Tokenizer(models.BPE(vocabulary, []))
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
     tokenizer.decoder = decoders.ByteLevel()

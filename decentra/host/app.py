@@ -233,7 +233,7 @@ async def open_storage_peer(
 
     Its p2p node is also the bootstrap node.
     """
-    from decentra.host.weight_keeper import WeightKeeper
+    from decentra.host.weight_archiver import WeightArchiver
     from decentra.peer.app import open_peer
 
     await asyncio.to_thread(check_genesis, run.genesis, running.service.manifest)
@@ -251,9 +251,9 @@ async def open_storage_peer(
         ) from None
     if running.service.manifest.kind.is_finetuning:
         state = running.service.coordinator.state
-        keeper = WeightKeeper(run.host, state, agent.replica.weights, events)
-        running.service.kept_rounds = keeper.kept_rounds
-        run_optional_task(stack, keeper.run(), events)
+        archiver = WeightArchiver(run.host, state, agent.replica.weights, events)
+        running.service.kept_rounds = archiver.kept_rounds
+        run_optional_task(stack, archiver.run(), events)
     running.server.tunnel = agent.exchange.serve
     running.service.weights_until = agent.replica.weights_until
     return agent

@@ -24,7 +24,7 @@ class PresenceReporter:
 
     events: EventSink
     host: PeerId
-    _names: dict[PeerId, str] = field(default_factory=dict)  # of the connected peers
+    _names: dict[PeerId, str] = field(default_factory=dict)  # connected peers only
 
     async def run(self, get_peers: Callable[[], Iterable[PeerView]]) -> None:
         """Follows the peers until it is cancelled."""

@@ -57,7 +57,7 @@ PEER_METRICS = (
         "loss of the shared model on the peer's held-out data",
     ),
     PrometheusMetric("epochs", "decentra_peer_epochs", "passes through the peer's rows"),
-    PrometheusMetric("learning_rate", "decentra_peer_learning_rate", "of the peer's newest step"),
+    PrometheusMetric("learning_rate", "decentra_peer_learning_rate", "current learning rate"),
     PrometheusMetric(
         "is_overfitting",
         "decentra_peer_overfitting",

@@ -232,7 +232,7 @@ def public_status(status: RunSnapshot) -> dict[str, Any]:
         "loss_unit": status["loss_unit"],
         "num_rounds": status["num_rounds"],
         "num_tokens": status["num_tokens"],
-        "reason": "" if status["is_over"] else status["round"]["reason"],
+        "reason": "" if status["is_over"] else status["waits_for"],
         "is_over": status["is_over"],
         "shares": describe_shares(status),
         "num_experts": len(status["tokens_per_expert"]),

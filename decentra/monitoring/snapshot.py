@@ -92,13 +92,6 @@ class ShareSnapshot(TypedDict):
     is_live: bool
 
 
-class RoundSnapshot(TypedDict):
-    """The round in progress."""
-
-    number: int  # the commits so far
-    reason: str  # what the run waits for
-
-
 class RunSnapshot(TypedDict):
     """The state of a run at one moment."""
 
@@ -111,7 +104,8 @@ class RunSnapshot(TypedDict):
     reason: str  # why the run stops
     num_live: int
     num_participating: int
-    round: RoundSnapshot
+    num_commits: int  # log entries with updates; a round may take several
+    waits_for: str
     peers: list[PeerSnapshot]
     modules: list[ModuleSnapshot]
     contributed: dict[str, int]  # by peer name: the newest commit that has a delta of it
@@ -164,7 +158,8 @@ def build_snapshot(manifest: Manifest, swarm: SwarmView, summary: RunSummary) ->
         reason=swarm.reason,
         num_live=len(live),
         num_participating=sum(peer["is_participating"] for peer in live),
-        round=RoundSnapshot(number=summary.num_commits, reason=_with_names(summary.reason, names)),
+        num_commits=summary.num_commits,
+        waits_for=_with_names(summary.reason, names),
         peers=peers,
         modules=_module_snapshots(states, trainers),
         contributed={names.get(peer, peer): commit for peer, commit in summary.contributed},

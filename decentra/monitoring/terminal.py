@@ -52,7 +52,7 @@ def _header(status: RunSnapshot) -> Text:
     if status["reason"]:
         text.append(f" ({status['reason']})", "dim")
     if not status["is_over"]:
-        waits_for = status["round"]["reason"]
+        waits_for = status["waits_for"]
         text.append(f"\n{waits_for[:1].upper()}{waits_for[1:]}", "dim")
     text.append(f"\nrun {status['run'][:12]}: {format_count(status['num_tokens'])} tokens", "dim")
 

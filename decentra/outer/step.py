@@ -43,7 +43,7 @@ DENSE_CODEC = "int4"
 MIN_COSINE = 0.01
 ORTHOGONAL_GAIN = 3.0  # `stretch` lengthens a mean by at most this, apart from small tensors
 LENGTH_SLACK = 2.0
-DECAYED_FRACTION = 0.25  # of `Manifest.full_rate_rms`
+DECAYED_FRACTION = 0.25  # relative to `Manifest.full_rate_rms`
 
 
 @dataclass(frozen=True)

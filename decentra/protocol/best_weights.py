@@ -26,7 +26,7 @@ from decentra.ids import Digest
 from decentra.protocol.bounds import Count, Fraction, Loss, Many
 
 CLEAR_GAIN = 0.01
-EQUAL_GAIN = 0.003  # of two rounds whose gains differ by less, the later one wins
+EQUAL_GAIN = 0.003  # if two gains differ by less, the later round wins
 # How far a peer's gain counts above and below the median.
 MAX_PRAISE = 0.02
 MAX_OBJECTION = 0.15

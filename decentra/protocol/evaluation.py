@@ -1,4 +1,4 @@
-"""What trainers report about their learning. Nothing verifies it. No I/O."""
+"""The trainers' reports of their losses. Nothing verifies them. No I/O."""
 
 from __future__ import annotations
 

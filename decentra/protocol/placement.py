@@ -187,7 +187,12 @@ def give_back(
 
 
 def _least_busy(placement: Placement, group: Group) -> PeerId:
-    return min(placement, key=lambda peer: (len(placement[peer]), rendezvous(peer, str(group[0]))))
+    """Returns the peer with the fewest experts. A hash breaks ties."""
+    first_expert = str(group[0])
+    ranks = {}
+    for peer, experts in placement.items():
+        ranks[peer] = (len(experts), rendezvous(peer, first_expert))
+    return min(ranks, key=ranks.__getitem__)
 
 
 def _count_holders(holdings: Iterable[Collection[int]]) -> Counter[int]:

@@ -17,14 +17,14 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-FLOOR = 0.1  # of the peak rate
+FLOOR = 0.1  # relative to the peak rate
 # A loss improves if it falls by this fraction, and by this many nats.
 MIN_RELATIVE_GAIN = 0.005
 MIN_GAIN = 0.005
 PATIENCE_POINTS = 3
 MIN_PATIENCE_STEPS = 20
 EARLY_PATIENCE_STEPS = 100  # for a peer whose epoch is longer
-DECAY_FRACTION = 0.25  # of the steps before the decay
+DECAY_FRACTION = 0.25  # relative to the steps before the decay
 MIN_DECAY_STEPS = 10
 # The cap, for a loss that never levels off or is never measured, is the larger of these.
 MAX_EPOCHS = 10
@@ -86,7 +86,7 @@ class PlateauSchedule:
         self.has_held_out = has_held_out
         self._epoch_steps = max(1, epoch_steps)
         self._plateau = Plateau()
-        self._loss_step = 0  # of the newest training loss
+        self._loss_step = 0  # the step with the newest training loss
         self._kept_loss = math.inf  # the training loss at the best point
 
     def add_training_loss(self, step: int, loss: float) -> None:

@@ -61,7 +61,7 @@ class _DecayOnPlateau(TrainerCallback):
         self._joined = joined
         self._sets_rate = sets_rate
         self._schedule = PlateauSchedule(epoch_steps=1, has_held_out=has_held_out)
-        self._point_round = -1.0  # of the newest point that the schedule got
+        self._point_round = -1.0  # the round of the schedule's newest point
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         epoch_steps = math.ceil(len(kwargs["train_dataloader"]) / args.gradient_accumulation_steps)

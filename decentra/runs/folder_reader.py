@@ -47,7 +47,7 @@ USE_THE_HOST = "Pull with the invite while the host runs, or from the organiser'
 
 @dataclass(frozen=True)
 class _StoredRun:
-    """What a folder has of a run.
+    """The parts of a run that a folder contains.
 
     Attributes:
         root: The folder with the state file.

@@ -392,7 +392,9 @@ def thin_snapshots(
     while len(kept) > max_snapshots:
         ages = [newest_entry - entry for entry, _ in kept]
         # Drop the snapshot whose two neighbours are closest in age.
-        closeness = {i: ages[i + 1] / max(1, ages[i - 1]) for i in range(1, len(kept) - 1)}
+        closeness = {}
+        for index in range(1, len(kept) - 1):
+            closeness[index] = ages[index + 1] / max(1, ages[index - 1])
         del kept[max(closeness, key=closeness.__getitem__, default=1)]
     return tuple(kept)
 

@@ -255,7 +255,7 @@ class SidecarSession:
         self.channel.send(messages.TrainerHello(shapes, frozen, self._make_report()))
 
     def _restart_sidecar(self) -> None:
-        if not self._model.is_attached:  # it never got far, so another one would fail, too
+        if not self._model.is_attached:  # it never got far, so a restart would also fail
             self.ending = messages.SidecarEnded(
                 "the process that exchanges weights ended before it had any; its output says why"
             )

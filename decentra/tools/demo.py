@@ -58,7 +58,7 @@ RESULT_FILE = "decentra-demo.json"
 INVITE_FILE = "invite.txt"
 MODEL_FOLDER = "model"
 INITIAL_MODEL_FOLDER = "initial-model"
-# Of what the host prints, these keys hold the invite or lead to it.
+# These keys of the host's output hold the invite or lead to it.
 SECRET_KEYS = ("invite", "organiser_page")
 HOST_OPTIONS = "--address 127.0.0.1 --listen 127.0.0.1 --bootstrap-port 0 --service-port 0 --json"
 PEER_OPTIONS = "--listen /ip4/127.0.0.1/tcp/0 --threads 1 --json"
@@ -66,7 +66,7 @@ PEER_OPTIONS = "--listen /ip4/127.0.0.1/tcp/0 --threads 1 --json"
 
 @dataclass(frozen=True)
 class DemoResult:
-    """What `decentra demo --json` prints. Losses are held-out, in nats per token."""
+    """The output of `decentra demo --json`. Losses are held-out, in nats per token."""
 
     ok: bool
     dir: str
@@ -196,7 +196,7 @@ class _CrashScenario:
         elif self.phase is CrashPhase.KILLED:
             if num_rounds >= self._restart_round:
                 await self.victim.start()
-                self._commit_at_restart = status["round"]["number"]
+                self._commit_at_restart = status["num_commits"]
                 self._enter(CrashPhase.RESTARTED, f"{name} starts again, and catches up")
         elif self.phase is CrashPhase.RESTARTED and last_contribution > self._commit_at_restart:
             self._enter(CrashPhase.REJOINED, f"{name} is back: its work is in the model again")

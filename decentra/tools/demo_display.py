@@ -24,7 +24,7 @@ BAR_WIDTH = 32
 
 
 class CrashPhase(Enum):
-    """What has happened to the peer that the demo kills. The value is its state for people."""
+    """The state of the peer that the demo kills. The value is shown to the user."""
 
     PENDING = ""
     KILLED = "killed"

@@ -106,4 +106,4 @@ def test_names_that_contain_the_ids_of_others_are_not_expanded_in_the_status() -
         views.append(PeerView(peer, name, Role.TRAINER, is_live=True))
     summary = RunSummary(0, 1, (), reason=f"waits for {short(peers[0])}")
     status = build_snapshot(manifest(), SwarmView(tuple(views)), summary)
-    assert status["round"]["reason"] == f"waits for {views[0].name}"
+    assert status["waits_for"] == f"waits for {views[0].name}"

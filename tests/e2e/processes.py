@@ -355,11 +355,11 @@ class LocalCluster:
 
     def wait_for_deltas(self, invite: str, *names: str) -> None:
         """Waits until each named peer has a delta in a round that is committed after this call."""
-        current_round = self.status(invite)["round"]["number"]
+        num_commits = self.status(invite)["num_commits"]
 
         def have_all_contributed() -> bool:
-            last_rounds = self.status(invite)["contributed"]
-            return all(last_rounds.get(name, 0) > current_round for name in names)
+            last_commits = self.status(invite)["contributed"]
+            return all(last_commits.get(name, 0) > num_commits for name in names)
 
         self.wait_for(f"deltas of {names}", have_all_contributed, poll_s=STATUS_POLL_S)
 

@@ -48,7 +48,7 @@ def test_a_run_ends_by_itself_and_is_resumed_with_and_without_its_host(tmp_path:
         assert "goes on" in cluster.run("resume", run.root)["answer"]
         anna = join(cluster, invite, "anna")
         cluster.wait_for("anna to converge again", lambda: ": converged" in anna.err, 300)
-        assert "1 more of the 2 expected peers" in cluster.run("status", invite)["round"]["reason"]
+        assert "1 more of the 2 expected peers" in cluster.run("status", invite)["waits_for"]
         cluster.run("stop", run.root)
         assert anna.wait_for_success(120)["num_steps"] > MIN_PATIENCE_STEPS
 

@@ -45,7 +45,7 @@ def assert_status_is_complete(status: dict[str, Any], run: RunDir) -> None:
     roles = {peer["name"]: peer["role"] for peer in status["peers"]}
     assert roles == {"host": "storage", "anna": "trainer", "ben": "trainer", "cleo": "trainer"}
     assert {row["module"] for row in status["modules"]} == MODULES
-    assert status["round"]["reason"], "the status says what the round waits for"
+    assert status["waits_for"], "the status says what the round waits for"
 
 
 @pytest.mark.slow

@@ -106,7 +106,7 @@ class BlockCodec:
         """Checks the scales, and returns the values without dequantizing them yet."""
         num_elements = total_length(spans)
         scales_M = np.frombuffer(data, "<f4", _num_blocks(num_elements)).astype(np.float32)
-        if not scales_M.max(initial=0.0) <= self.max_scale:  # NaN fails this, too
+        if not scales_M.max(initial=0.0) <= self.max_scale:  # this also rejects NaN
             raise RejectedPayload(
                 "not-finite", f"an {self.name} block holds infinite or NaN values"
             )

@@ -118,7 +118,7 @@ def test_a_delta_of_one_expert_counts_but_completes_no_round() -> None:
     assert status["num_participating"] == 1
     assert status["tokens_per_expert"] == [500, 0]
     assert status["loss"] == 2.5
-    assert status["round"]["number"] == 1
+    assert status["num_commits"] == 1
     assert status["contributed"] == {"trainer": 1}
     assert status["num_rounds"] == 0
     assert status["min_expert_rounds"] == 0
@@ -141,8 +141,8 @@ def test_the_snapshot_is_json_and_says_who_trains_what() -> None:
 def test_the_snapshot_says_what_the_run_waits_for_with_names_instead_of_ids() -> None:
     waiting = small_run(has_trained=False)
     training = small_run(has_trained=True)
-    assert waiting["round"]["reason"] == "waits for trainer to get the weights"
-    assert training["round"]["reason"] == "peers train; the newest round was 2 s ago"
+    assert waiting["waits_for"] == "waits for trainer to get the weights"
+    assert training["waits_for"] == "peers train; the newest round was 2 s ago"
 
 
 def test_a_finished_run_has_no_state_column() -> None:

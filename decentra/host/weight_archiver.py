@@ -37,7 +37,7 @@ MIN_FREE_COPIES = 3
 
 @dataclass(frozen=True)
 class Evidence:
-    """What the choice of the best weights rests on. No I/O.
+    """The data from which the best weights are chosen. No I/O.
 
     Attributes:
         contributors: The peers with deltas in the log, oldest first, without the revoked ones.
@@ -89,21 +89,24 @@ def _with_point(contributor: Contributor, counters: Counters) -> Contributor:
         curve = ()  # the peer came back with other rows, whose losses are not comparable
     if len(curve) >= MAX_CURVE_POINTS:
         # The point with the closest neighbours goes, so the curve keeps an even density.
-        gaps = {i: curve[i + 1][0] - curve[i - 1][0] for i in range(1, len(curve) - 1)}
+        rounds = [round_number for round_number, _loss in curve]
+        gaps = {}
+        for index in range(1, len(rounds) - 1):
+            gaps[index] = rounds[index + 1] - rounds[index - 1]
         dropped = min(gaps, key=gaps.__getitem__)
         curve = curve[:dropped] + curve[dropped + 1 :]
     point = (counters.held_out_round, counters.held_out_loss)
     return Contributor(contributor.first_round, (*curve, point), initial_loss)
 
 
-class WeightKeeper:
+class WeightArchiver:
     """Copies the storage peer's weights now and then.
 
     Args:
         root: The host's folder.
         state: The run's state at the service, which is only read.
         weights: The storage peer's weights.
-        events: Is told when weights cannot be kept.
+        events: Gets an event when weights cannot be kept.
     """
 
     def __init__(

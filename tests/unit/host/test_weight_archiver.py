@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from decentra.host.weight_keeper import Evidence
+from decentra.host.weight_archiver import Evidence
 from decentra.ids import Digest, FragmentId, PeerId
 from decentra.protocol import log
 from decentra.protocol.messages import Counters, Role
