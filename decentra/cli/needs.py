@@ -99,7 +99,7 @@ def _describe_traffic(manifest: Manifest, forecast: Mapping[str, float]) -> str:
     rounds = manifest.rounds
     sent = format_bytes(forecast["up_bytes_per_round"])
     received = format_bytes(forecast["down_bytes_per_round"])
-    text = f"every {rounds.inner_steps} steps a peer sends about {sent} and receives {received}"
+    text = f"every {rounds.inner_steps} steps a peer sends up to {sent} and receives {received}"
     if rounds.min_interval_s:
         text += (
             f". Rounds are at least {rounds.min_interval_s:g} s apart for an uplink of {rounds.up} "

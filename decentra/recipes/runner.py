@@ -86,7 +86,7 @@ class _ProgressPrinter:
         activity.print_line(line)
 
 
-@activity.announce("preparing the data")
+@activity.announce("taking part in the run")
 def run_recipe(
     invite: str,
     manifest: Manifest,

@@ -95,7 +95,7 @@ def plan(
     need = forecast_resources(manifest, workload)
     print(describe_memory(manifest, workload, free), file=sys.stderr)
     print(
-        f"it keeps up to {format_bytes(need['disk_bytes'])} on disk; a round sends about "
+        f"it keeps up to {format_bytes(need['disk_bytes'])} on disk; a round sends up to "
         f"{format_bytes(need['up_bytes_per_round'])} "
         f"and receives {format_bytes(need['down_bytes_per_round'])}",
         file=sys.stderr,
