@@ -67,7 +67,7 @@ STATUS: dict[str, Any] = {
     "num_live": 1,
     "num_participating": 1,
     "num_tokens": 5,
-    "round": {"reason": "peers train; the newest round was 3 s ago"},
+    "waits_for": "peers train; the newest round was 3 s ago",
 }
 CURVES = RunCurves(
     held_out={"anna <b>": [(0, 2.5), (40, 1.4), (96, 1.5)]},
