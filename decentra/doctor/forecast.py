@@ -33,6 +33,7 @@ SFT_TILE_VOCAB = 32768
 # Sizes of processes without weights, measured on Linux.
 PEER_PROCESS_BYTES = 0.9e9  # the trainer with transformers and TRL, and its sidecar
 HOST_PROCESS_BYTES = 0.5e9
+RANK_PROCESS_BYTES = 0.6e9  # a further trainer, which has no sidecar; not measured
 DEVICE_CONTEXT_BYTES = 0.5e9  # an accelerator's runtime; not measured
 # These count fp32 copies of the values concerned.
 TRAINER_COPIES = 4.0  # the weights, their gradient and two moments
@@ -56,6 +57,7 @@ class Workload:
         place: Where frozen experts are. Without an accelerator, "device" is main memory.
         is_checkpointed: Activations are computed again in the backward pass.
         has_accelerator: It computes on a device with memory of its own, in 16 bits.
+        num_shards: The ranks among which FSDP2 divides the weights, except the packed ones.
     """
 
     num_experts: int
@@ -64,6 +66,7 @@ class Workload:
     place: Place = "device"
     is_checkpointed: bool = False
     has_accelerator: bool = False
+    num_shards: int = 1
 
 
 @dataclass(frozen=True)
@@ -78,15 +81,22 @@ class Memory:
         return self.device_bytes + self.host_bytes
 
 
-def default_workload(manifest: Manifest, bits: int = 32) -> Workload:
-    """Returns the workload of a peer on a CPU with default settings and rows of full length."""
+def default_batch(manifest: Manifest) -> tuple[int, int]:
+    """Returns the rows of the run's batch, and the tokens of a row of full length."""
     if not manifest.kind.is_finetuning:
-        step_tokens = manifest.train.batch_size * manifest.data.seq_len
-        return Workload(manifest.experts_per_peer, step_tokens, bits)
+        return manifest.train.batch_size, manifest.data.seq_len
     sft = manifest.sft or {}
     batch_size = sft.get("per_device_train_batch_size") or SFT_BATCH_SIZE
     length = sft.get("max_length") or SFT_MAX_LENGTH
-    step_tokens = int(batch_size) * int(length)
+    return int(batch_size), int(length)
+
+
+def default_workload(manifest: Manifest, bits: int = 32) -> Workload:
+    """Returns the workload of a peer on a CPU with default settings and rows of full length."""
+    batch_size, length = default_batch(manifest)
+    step_tokens = batch_size * length
+    if not manifest.kind.is_finetuning:
+        return Workload(manifest.experts_per_peer, step_tokens, bits)
     possible_bits = manifest.model.size.possible_bits
     if possible_bits and bits not in possible_bits:
         bits = possible_bits[0]
@@ -115,21 +125,24 @@ def activation_bytes(manifest: Manifest, workload: Workload) -> float:
 
 
 def peer_memory(manifest: Manifest, workload: Workload) -> Memory:
-    """Returns the memory of a peer's two processes."""
+    """Returns the memory of a peer's sidecar and of its trainer, or of its first rank."""
     size = manifest.model.size
     share = workload.num_experts / manifest.model.num_experts
     num_trained = size.logged_dense + share * size.logged_experts
     num_of_others = (1 - share) * size.logged_experts
 
     trainer_bytes = FLOAT_BYTES * TRAINER_COPIES * num_trained
-    trainer_bytes += activation_bytes(manifest, workload)
     frozen_share = 1 - share
     if manifest.is_adapter:
         frozen_share = 1.0
         # Each B has an A of about its size, and other peers' B are there without a gradient.
         trainer_bytes += FLOAT_BYTES * (num_trained + 2 * num_of_others)
+    trainer_bytes /= workload.num_shards
     if manifest.is_adapter or not size.logged_dense:
-        trainer_bytes += _frozen_dense_bytes(size, workload)
+        frozen_dense_bytes = _frozen_dense_bytes(size, workload)
+        is_packed = workload.bits < 16 and not size.expert_parameters
+        trainer_bytes += frozen_dense_bytes / (1 if is_packed else workload.num_shards)
+    trainer_bytes += activation_bytes(manifest, workload)
     frozen_bytes = frozen_share * size.expert_parameters * BYTES_PER_WEIGHT[workload.bits]
 
     num_in_sidecar = num_trained if _is_large(size) else num_trained + num_of_others

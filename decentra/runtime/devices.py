@@ -1,0 +1,100 @@
+"""Asks torch about this machine's accelerators. No other module does, and this one decides nothing.
+
+Reading an accelerator starts its driver, after which a process must not fork a sidecar.
+"""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+
+import torch
+
+# Schedulers such as Slurm grant devices through these. torch counts from 0 among the granted ones.
+VISIBILITY_VARIABLES = (
+    "CUDA_VISIBLE_DEVICES",
+    "HIP_VISIBLE_DEVICES",
+    "ROCR_VISIBLE_DEVICES",
+    "ZE_AFFINITY_MASK",
+)
+_FIRST_CUDA_WITH_BF16 = 8  # the compute capability of Ampere; older cards emulate bf16 slowly
+_ROCM_WITHOUT_BF16 = ("gfx8", "gfx900", "gfx906", "gfx10")  # before CDNA and RDNA 3
+
+
+@dataclass(frozen=True)
+class Accelerator:
+    """One GPU or the like.
+
+    Attributes:
+        device: torch's name for it, such as "cuda:1". AMD's cards are "cuda" too.
+        name: The product's name.
+        free_bytes: Its free memory.
+        has_bf16: It computes in bf16 without emulation.
+        shares_memory: Its memory is the machine's main memory, as on a Mac.
+    """
+
+    device: str
+    name: str
+    free_bytes: int
+    has_bf16: bool = True
+    shares_memory: bool = False
+
+
+def visible_devices() -> list[str]:
+    """Returns torch's names for the accelerators that this process may use."""
+    accelerator = torch.accelerator.current_accelerator(check_available=True)
+    if accelerator is None:
+        return []
+    return [f"{accelerator.type}:{index}" for index in range(torch.accelerator.device_count())]
+
+
+def describe_visibility() -> str:
+    """Returns the variables that limit the visible devices, as `NAME=value`; "" without any."""
+    names = [name for name in VISIBILITY_VARIABLES if name in os.environ]
+    return " ".join(f"{name}={os.environ[name]}" for name in names)
+
+
+def read_accelerator(device: str) -> Accelerator:
+    """Returns the facts of one of `visible_devices`. That takes some memory on it.
+
+    Raises:
+        RuntimeError: Its driver fails, or another process has it for itself.
+    """
+    parsed = torch.device(device)
+    if parsed.type == "mps":
+        free_bytes = torch.mps.recommended_max_memory() - torch.mps.driver_allocated_memory()
+        return Accelerator(device, "Apple GPU", free_bytes, shares_memory=True)
+
+    free_bytes, _total_bytes = torch.accelerator.get_memory_info(parsed.index)
+    backend = torch.get_device_module(parsed.type)
+    properties = backend.get_device_properties(parsed.index)
+    if parsed.type != "cuda":
+        has_bf16 = backend.is_bf16_supported()
+    elif torch.version.hip:
+        has_bf16 = not properties.gcnArchName.startswith(_ROCM_WITHOUT_BF16)
+    else:
+        has_bf16 = properties.major >= _FIRST_CUDA_WITH_BF16
+    shares_memory = bool(getattr(properties, "is_integrated", False))
+    return Accelerator(device, properties.name, free_bytes, has_bf16, shares_memory)
+
+
+def activate(device: str) -> torch.device:
+    """Makes a device the current one, so that no library touches another, and returns it."""
+    parsed = torch.device(device)
+    if parsed.type != "cpu" and torch.accelerator.device_count() > 1:
+        torch.accelerator.set_device_index(parsed.index)
+    return parsed
+
+
+def is_out_of_memory(error: BaseException) -> bool:
+    """Returns whether an allocation of torch failed. Only some backends have a type for that."""
+    if isinstance(error, torch.OutOfMemoryError):
+        return True
+    signs = ("out of memory", "can't allocate memory", "_ALLOC_FAILED", "Invalid buffer size")
+    return isinstance(error, RuntimeError) and any(sign in str(error) for sign in signs)
+
+
+def release_cached_memory(device: torch.device) -> None:
+    """Gives the memory that torch holds for later tensors back to the device."""
+    if device.type != "cpu":
+        torch.get_device_module(device.type).empty_cache()

@@ -1,0 +1,145 @@
+"""The device plan over a table of real machines and models."""
+
+from __future__ import annotations
+
+import pytest
+
+from decentra.config import Manifest, ModelSize, ModelSpec, RunKind
+from decentra.config.manifest import ADAPTER
+from decentra.doctor.finding import GIB
+from decentra.doctor.forecast import peer_memory
+from decentra.doctor.plan import Machine, PlanRequest, plan_device
+from decentra.errors import ConfigError
+from decentra.runtime.devices import Accelerator
+
+
+def cards(name: str, *free_gib: float, has_bf16: bool = True) -> tuple[Accelerator, ...]:
+    return tuple(
+        Accelerator(f"cuda:{index}", name, int(gib * GIB), has_bf16)
+        for index, gib in enumerate(free_gib)
+    )
+
+
+def mac(free_gib: int, for_gpu_gib: int) -> Machine:
+    gpu = Accelerator("mps:0", "Apple GPU", for_gpu_gib * GIB, shares_memory=True)
+    return Machine(free_gib * GIB, (gpu,))
+
+
+MACHINES = {
+    "laptop": Machine(12 * GIB),
+    "T4": Machine(11 * GIB, cards("Tesla T4", 14.6, has_bf16=False)),
+    "RTX 3060": Machine(28 * GIB, cards("RTX 3060", 11.2)),
+    "RX 7900 XTX": Machine(28 * GIB, cards("Radeon RX 7900 XTX", 23.5)),
+    "two RTX 4090": Machine(60 * GIB, cards("RTX 4090", 22.8, 23.4)),
+    "two RTX 4090, one busy": Machine(60 * GIB, cards("RTX 4090", 3.0, 23.4)),
+    "MacBook 16": mac(11, 10),
+    "MacBook 64": mac(54, 48),
+    "Slurm": Machine(200 * GIB, cards("A100", 39.0, 39.0), "CUDA_VISIBLE_DEVICES=2,3"),
+}
+
+
+def llama(billions: float, num_layers: int, hidden_size: int, *, is_adapter: bool) -> Manifest:
+    num_parameters = int(billions * 1e9)
+    vocab_size = 128_256
+    size = ModelSize(
+        dense_parameters=num_parameters,
+        quantizable_parameters=num_parameters - 2 * vocab_size * hidden_size,
+        num_layers=num_layers,
+        hidden_size=hidden_size,
+        vocab_size=vocab_size,
+        layer_activations=20 * hidden_size,
+        logged_dense=num_parameters // 400 if is_adapter else num_parameters,
+    )
+    files = {ADAPTER: ()} if is_adapter else {}
+    return Manifest(name="a", kind=RunKind.FINETUNE, model=ModelSpec(size=size), files=files)
+
+
+RUNS = {
+    "1B adapter": llama(1.2, 16, 2048, is_adapter=True),
+    "3B adapter": llama(3.2, 28, 3072, is_adapter=True),
+    "8B adapter": llama(8.0, 32, 4096, is_adapter=True),
+    "2B full": llama(2.0, 24, 2048, is_adapter=False),
+}
+BOTH = ("cuda:0", "cuda:1")
+
+
+@pytest.mark.parametrize(
+    ("machine", "run", "devices", "precision", "strategy", "bits"),
+    [
+        ("laptop", "1B adapter", ("cpu",), "fp32", "single", 32),
+        ("laptop", "3B adapter", ("cpu",), "fp32", "single", 4),
+        ("T4", "3B adapter", ("cuda:0",), "fp16", "single", 16),
+        ("T4", "8B adapter", ("cuda:0",), "fp16", "single", 4),
+        ("RTX 3060", "3B adapter", ("cuda:0",), "bf16", "single", 16),
+        ("RTX 3060", "8B adapter", ("cuda:0",), "bf16", "single", 4),
+        ("RX 7900 XTX", "8B adapter", ("cuda:0",), "bf16", "single", 16),
+        ("two RTX 4090", "8B adapter", BOTH, "bf16", "ddp", 16),
+        ("two RTX 4090", "2B full", BOTH, "bf16", "fsdp", 16),
+        ("two RTX 4090, one busy", "8B adapter", ("cuda:1",), "bf16", "single", 16),
+        ("MacBook 16", "3B adapter", ("mps:0",), "bf16", "single", 16),
+        ("MacBook 64", "8B adapter", ("mps:0",), "bf16", "single", 16),
+        ("Slurm", "2B full", BOTH, "bf16", "ddp", 16),
+    ],
+)
+def test_a_machine_gets_a_plan_that_fits_and_keeps_the_batch(
+    machine: str, run: str, devices: tuple[str, ...], precision: str, strategy: str, bits: int
+) -> None:
+    plan = plan_device(MACHINES[machine], RUNS[run], PlanRequest())
+
+    assert (plan.devices, plan.precision, plan.strategy) == (devices, precision, strategy)
+    assert plan.workload.bits == bits
+    assert plan.num_ranks == len(devices)
+    assert plan.micro_batch_size * plan.accumulation_steps == 8
+    need = peer_memory(RUNS[run], plan.workload)
+    for accelerator in MACHINES[machine].accelerators:
+        assert accelerator.device not in devices or need.device_bytes < accelerator.free_bytes
+    assert need.host_bytes < MACHINES[machine].free_bytes
+
+
+def test_the_micro_batch_shrinks_before_frozen_weights_lose_bits() -> None:
+    plan = plan_device(MACHINES["RTX 3060"], RUNS["3B adapter"], PlanRequest())
+    assert plan.workload.bits == 16
+    assert plan.micro_batch_size < 8
+    assert any("micro-batches" in reason for reason in plan.reasons)
+
+
+def test_short_rows_need_neither_accumulation_nor_checkpointing() -> None:
+    plan = plan_device(MACHINES["RX 7900 XTX"], RUNS["1B adapter"], PlanRequest(length=128))
+    assert plan.accumulation_steps == 1
+    assert not plan.workload.is_checkpointed
+
+
+def test_a_mac_counts_its_memory_once() -> None:
+    with pytest.raises(ConfigError, match="more memory"):
+        plan_device(mac(7, 10), RUNS["8B adapter"], PlanRequest())
+
+
+def test_the_cpu_can_be_asked_for_on_a_machine_with_gpus() -> None:
+    plan = plan_device(MACHINES["two RTX 4090"], RUNS["3B adapter"], PlanRequest(device="cpu"))
+    assert (plan.devices, plan.precision, plan.workload.bits) == (("cpu",), "fp32", 32)
+
+
+def test_devices_count_among_those_that_the_scheduler_granted() -> None:
+    plan = plan_device(MACHINES["Slurm"], RUNS["8B adapter"], PlanRequest(device="cuda:1"))
+    assert (plan.devices, plan.strategy) == (("cuda:1",), "single")
+    with pytest.raises(ConfigError, match="count from 0 among those of CUDA_VISIBLE_DEVICES=2,3"):
+        plan_device(MACHINES["Slurm"], RUNS["8B adapter"], PlanRequest(device="cuda:3"))
+
+
+@pytest.mark.parametrize("device", ["gpu", "mps", "cuda:x", "cuda:-1", ""])
+def test_a_device_that_the_machine_lacks_is_refused_with_the_choices(device: str) -> None:
+    with pytest.raises(ConfigError, match="expected one of auto, cpu, cuda:0"):
+        plan_device(MACHINES["T4"], RUNS["1B adapter"], PlanRequest(device=device))
+
+
+def test_ranks_on_several_nodes_share_a_model_that_one_node_cannot_hold() -> None:
+    run = llama(8.0, 32, 4096, is_adapter=False)
+    with pytest.raises(ConfigError, match="more memory"):
+        plan_device(MACHINES["Slurm"], run, PlanRequest())
+    plan = plan_device(MACHINES["Slurm"], run, PlanRequest(num_ranks=8))
+    assert (plan.devices, plan.strategy, plan.num_ranks) == (BOTH, "fsdp", 8)
+
+
+def test_requested_bits_are_followed_even_if_they_do_not_fit() -> None:
+    plan = plan_device(MACHINES["RTX 3060"], RUNS["8B adapter"], PlanRequest(bits=16))
+    assert plan.workload.bits == 16
