@@ -37,7 +37,7 @@ RANK_PROCESS_BYTES = 0.6e9  # a further trainer, which has no sidecar; not measu
 DEVICE_CONTEXT_BYTES = 0.5e9  # an accelerator's runtime; not measured
 # These count fp32 copies of the values concerned.
 TRAINER_COPIES = 4.0  # the weights, their gradient and two moments
-SIDECAR_COPIES = 2.0  # the committed weights and the vectors in flight
+SIDECAR_COPIES = 2.0  # the committed weights and the vectors that the trainer copies into
 DISK_COPIES = 5.0  # two snapshots, the updates since, and one being written; measured 4.7
 HOST_DISK_COPIES = DISK_COPIES + 5.0  # also the initial weights and four older snapshots
 LOGITS_COPIES = 3.0  # the logits, their softmax and its gradient

@@ -43,11 +43,12 @@ _ROUTER_NAME = re.compile(r"\.mlp\.gate\.weight$")
 # The parts that DDP, Opacus, torch.compile and PEFT's first adapter add to a name.
 _WRAPPER_NAMES = re.compile(r"^(?:_?module\.)+|_orig_mod\.|\.default(?=\.|$)")
 
-Transfer = Literal["snapshot", "shift", "load", "swap"]
+Transfer = Literal["snapshot", "shift", "load", "load-packed", "swap"]
 """A way to move values between a model and a fragment's vector.
 
 "snapshot" copies the weights into the vector. "shift" adds the vector to the weights. "load"
-replaces the weights with the vector. "swap" exchanges the two.
+replaces the weights with the vector. "load-packed" does so for frozen experts, which the vector has
+in their few bits (`models.packing`). "swap" exchanges the weights and the vector.
 """
 
 

@@ -22,7 +22,8 @@ vector for each fragment. The trainer reads its messages only between two optimi
                         <- StepLimit
                         <- TransferRequest   "snapshot" for a delta, "shift" by an update
     RequestServed    ->
-                        <- HoldSteps         only for a large model, around its transfers
+    SpareMemory      ->                      every few seconds
+                        <- HoldSteps         only if memory is short, around the transfers
                         <- ReleaseSteps
 
     Evaluation
@@ -99,12 +100,26 @@ class TrainerHello:
         shapes: The shape of each shared tensor, by name.
         frozen: Samples of some frozen matrices, from `models.shared.frozen_samples`.
         report: What the trainer has trained beside earlier sidecars.
+        packed_bits: The bits of each matrix that the sidecar is to pack while it is frozen.
     """
 
     TAG: ClassVar[str] = "hello"
     shapes: dict[str, tuple[int, ...]]
     frozen: dict[str, str]
     report: StepReport
+    packed_bits: dict[str, int] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class SpareMemory:
+    """The host memory that is free at the peak of a step.
+
+    Attributes:
+        num_bytes: None if steps take an accelerator's memory, so that holding them frees none.
+    """
+
+    TAG: ClassVar[str] = "spare"
+    num_bytes: int | None
 
 
 @dataclass(frozen=True)
@@ -218,7 +233,7 @@ class StepLimit:
 
 @dataclass(frozen=True)
 class HoldSteps:
-    """No step until `ReleaseSteps`: a large model's vectors need the memory of its gradients."""
+    """No step until `ReleaseSteps`: the vectors need the memory that a step would take."""
 
     TAG: ClassVar[str] = "hold"
 
@@ -277,7 +292,13 @@ class StopCalled:
 
 
 TrainerMessage = (
-    TrainerHello | StepReport | RequestServed | EvaluationWanted | StepsDone | TrainerFinished
+    TrainerHello
+    | StepReport
+    | SpareMemory
+    | RequestServed
+    | EvaluationWanted
+    | StepsDone
+    | TrainerFinished
 )
 SidecarMessage = (
     FilesFetched

@@ -12,6 +12,7 @@ import tempfile
 import threading
 from collections.abc import Collection
 from dataclasses import dataclass
+from math import ceil
 
 import torch
 from torch import Tensor
@@ -58,44 +59,59 @@ class SharedMemory:
     A vector is *lent* to the trainer from a request until the answer. Values that are put
     meanwhile wait in private memory.
 
-    Attributes:
-        is_large: Whether the pages go back to the system whenever no vector is in use.
+    A vector is either *kept* in memory, or its pages go back to the system after each use. Fresh
+    pages cost the trainer about twenty times as much as the copy into them. At first all are kept.
     """
 
     def __init__(self, memory_fd: int, layout: Layout) -> None:
-        self.is_large = layout.is_large
         self._mapping = _map_and_close(memory_fd, layout.num_elements)
         memory_M = torch.frombuffer(self._mapping, dtype=torch.float32)
         vectors = torch.split(memory_M, [fragment.num_elements for fragment in layout.fragments])
         ids = [fragment.id for fragment in layout.fragments]
         self._vectors = dict(zip(ids, vectors, strict=True))
+        self._transient: frozenset[FragmentId] = frozenset()  # the vectors that are not kept
         self._lent: set[FragmentId] = set()
         # Vectors with values that the trainer has not been asked to apply yet.
         self._pending: dict[FragmentId, Transfer] = {}
         self._deferred: dict[FragmentId, _DeferredPut] = {}
         self._lock = threading.RLock()
 
+    @property
+    def num_extra_elements(self) -> int:
+        """The number of values that are in flight outside the kept vectors."""
+        with self._lock:
+            in_use = self._transient & (self._lent | self._pending.keys())
+            return sum(len(self._vectors[fragment]) for fragment in (*in_use, *self._deferred))
+
+    def keep_only(self, fragments: Collection[FragmentId]) -> None:
+        """Keeps these vectors in memory from now on, and no others."""
+        with self._lock:
+            were_transient = self._transient
+            self._transient = frozenset(self._vectors.keys() - fragments)
+            self._free_unused(self._transient - were_transient)
+
     def put(self, transfer: Transfer, fragment: FragmentId, values_N: Tensor) -> None:
         """Stores values that the trainer applies after the next `lend`.
 
         Args:
-            transfer: "load" replaces the live weights, and all that was put before. "shift" adds
-                to them.
+            transfer: "load" replaces the live weights, and all that was put before. So does
+                "load-packed". "shift" adds to them.
             fragment: The fragment whose weights change.
-            values_N: fp32 [N]. They are copied.
+            values_N: fp32 [N], or fewer if they are packed. They are copied.
         """
         with self._lock:
             if fragment in self._lent:
                 self._defer(transfer, fragment, values_N)
-            elif transfer == "load" or fragment not in self._pending:
-                self._vectors[fragment].copy_(values_N)
+            elif transfer != "shift" or fragment not in self._pending:
+                self._vectors[fragment][: len(values_N)].copy_(values_N)
                 self._pending[fragment] = transfer
             else:
+                assert self._pending[fragment] != "load-packed", "only exact weights are shifted"
                 self._vectors[fragment].add_(values_N)
 
     def _defer(self, transfer: Transfer, fragment: FragmentId, values_N: Tensor) -> None:
         earlier = self._deferred.get(fragment)
-        if transfer == "load" or earlier is None:
+        if transfer != "shift" or earlier is None:
             self._deferred[fragment] = _DeferredPut(transfer, values_N.clone())
         else:
             self._deferred[fragment] = _DeferredPut(earlier.transfer, earlier.values_N + values_N)
@@ -131,9 +147,21 @@ class SharedMemory:
             for fragment in self._deferred.keys() & fragments:
                 deferred = self._deferred.pop(fragment)
                 self.put(deferred.transfer, fragment, deferred.values_N)
-            is_idle = not self._lent and not self._pending
-            if self.is_large and is_idle and sys.platform == "linux":
-                self._mapping.madvise(mmap.MADV_REMOVE)
+            self._free_unused(self._transient.intersection(fragments))
+
+    def _free_unused(self, fragments: frozenset[FragmentId]) -> None:
+        """Gives back the pages of these vectors, except those that a neighbour has a part of."""
+        if sys.platform != "linux":
+            return
+        for fragment in fragments - self._lent - self._pending.keys():
+            vector_N = self._vectors[fragment]
+            start_bytes = FLOAT_BYTES * int(vector_N.storage_offset())
+            first_page = ceil(start_bytes / mmap.PAGESIZE)
+            num_pages = (start_bytes + vector_N.nbytes) // mmap.PAGESIZE - first_page
+            if num_pages > 0:
+                self._mapping.madvise(
+                    mmap.MADV_REMOVE, first_page * mmap.PAGESIZE, num_pages * mmap.PAGESIZE
+                )
 
     def live(self, fragment: FragmentId) -> Tensor:
         """Returns a snapshot with all that was put since it was requested, fp32 [N], read-only."""

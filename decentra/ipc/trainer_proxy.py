@@ -19,8 +19,10 @@ from torch import Tensor
 
 from decentra.errors import TrainingError
 from decentra.fragments.layout import Layout
+from decentra.fragments.vectors import FLOAT_BYTES
 from decentra.ids import FragmentId, PeerId, experts_of, module_of_fragment
 from decentra.ipc import messages
+from decentra.ipc.memory_policy import describe_holding, must_hold_steps
 from decentra.ipc.model_check import check_parameters
 from decentra.ipc.shared_memory import SharedMemory
 from decentra.ipc.trainer_channel import TrainerChannel
@@ -32,6 +34,7 @@ HELLO_TIMEOUT_S = 600.0  # the trainer may read a large model from disk first
 HOLD_TIMEOUT_S = 60.0  # for the trainer to reach the end of a step
 RATE_WINDOW_S = 2.0
 MAX_LINE_BYTES = 64 << 20
+MAX_IN_FLIGHT_ELEMENTS = 1 << 25  # see `wait_for_room`
 
 
 @dataclass(frozen=True)
@@ -107,6 +110,9 @@ class TrainerProxy:
         has_converged: See `Swarm`.
         is_finished: The trainer makes no further step.
         waits_for_others: The trainer wants to stay until all peers are done.
+        holds_steps: The trainer stands still during exchanges, as `memory_policy` explains. That
+            of a large model does so until it has measured its memory.
+        on_memory_notice: Gets a sentence for the user when memory becomes short, or suffices again.
     """
 
     layout: Layout
@@ -131,7 +137,11 @@ class TrainerProxy:
         self.has_converged = False
         self.is_finished = False
         self.waits_for_others = True
+        self.holds_steps = False
+        self.on_memory_notice: Callable[[str], None] = lambda _notice: None
 
+        self._has_announced_holding = False
+        self._has_final_weights = False
         self._channel = TrainerChannel(reader, writer, self._dispatch, on_gone)
         self._memory_fd = memory_fd
         self._hello = hello
@@ -142,7 +152,7 @@ class TrainerProxy:
         # The optimizer changes these. A tensor with rows of own experts may also have foreign rows.
         self._changing: list[FragmentId] = []
         self._reserve_lock = asyncio.Lock()
-        self._hold_lock = asyncio.Lock()
+        self._exchange_lock = asyncio.Lock()
         self._pending_requests: set[asyncio.Task[None]] = set()
 
     # Life cycle.
@@ -182,6 +192,8 @@ class TrainerProxy:
         self._seed = zlib.crc32(peer.encode())
         self.layout = layout
         self.memory = SharedMemory(self._memory_fd, layout)
+        self.holds_steps = layout.is_large
+        self._choose_kept_vectors()
         self._channel.send(messages.MemoryLayout(layout.fragments))
 
     async def start_training(self) -> None:
@@ -207,10 +219,11 @@ class TrainerProxy:
 
     async def _send_final_weights(self, weights: Mapping[FragmentId, Tensor]) -> None:
         # In a large model, the fragments that the optimizer leaves alone are up to date already.
-        fragments = tuple(self._changing if self.memory.is_large else weights)
+        fragments = tuple(self._changing if self.layout.is_large else weights)
         # While vectors are reserved, all that is put would need a second copy.
         async with self._reserve_lock:
-            self.memory.is_large = False  # keeps the pages: the trainer may load them again
+            self._has_final_weights = True
+            self.memory.keep_only(fragments)  # the trainer may load them again
             self._channel.send(messages.FinalWeights(fragments))
             for fragment in fragments:
                 await asyncio.to_thread(self.memory.put, "load", fragment, weights[fragment])
@@ -246,6 +259,8 @@ class TrainerProxy:
                 self._record(message)
             case messages.RequestServed():
                 self._record(message.report)
+            case messages.SpareMemory():
+                self._adapt_to_memory(message.num_bytes)
             case messages.EvaluationWanted():
                 self.evaluation_wanted.set()
             case messages.StepsDone():
@@ -291,6 +306,43 @@ class TrainerProxy:
             return dict.fromkeys(experts, report.num_tokens)
         return {expert: report.expert_tokens.get(expert, 0) for expert in experts}
 
+    # Memory.
+
+    def _adapt_to_memory(self, spare_bytes: int | None) -> None:
+        if not self.layout.is_large:
+            return
+        vector_bytes = FLOAT_BYTES * sum(self.layout[id_].num_elements for id_ in self._changing)
+        was_holding = self.holds_steps
+        self.holds_steps = must_hold_steps(spare_bytes, vector_bytes, is_holding=was_holding)
+        self._choose_kept_vectors()
+        if self.holds_steps == self._has_announced_holding:
+            return
+        self._has_announced_holding = self.holds_steps
+        if not self.holds_steps:
+            self.on_memory_notice("there is enough memory now, so training goes on in exchanges")
+            return
+        assert spare_bytes is not None
+        freed_bytes = 0 if was_holding else vector_bytes
+        self.on_memory_notice(describe_holding(spare_bytes + freed_bytes, vector_bytes))
+
+    def _choose_kept_vectors(self) -> None:
+        """A large model keeps at most those of its trained fragments, as its forecast says."""
+        if self.layout.is_large and not self._has_final_weights:
+            self.memory.keep_only(() if self.holds_steps else self._changing)
+
+    async def wait_for_room(self) -> None:
+        """Waits for the trainer if `MAX_IN_FLIGHT_ELEMENTS` are outside the kept vectors."""
+        if self.memory.num_extra_elements >= MAX_IN_FLIGHT_ELEMENTS:
+            await self.wait_until_applied()
+
+    def packed_bits_of(self, fragment: FragmentId) -> dict[str, int]:
+        """Returns the bits of each matrix of a fragment that the trainer wants to get packed."""
+        bits = self._hello.packed_bits
+        if not bits or fragment in self._changing:
+            return {}
+        names = [slot.name for slot in self.layout[fragment].slots]
+        return {name: bits[name] for name in names if name in bits}
+
     # Instructions for the trainer.
 
     def set_step_limit(self, limit: int | None) -> None:
@@ -319,6 +371,7 @@ class TrainerProxy:
         for fragment in self.layout.fragments:
             if any(slot.name in own_names for slot in fragment.slots):
                 self._changing.append(fragment.id)
+        self._choose_kept_vectors()
 
         foreign_names = tuple(name for name in self.layout.shapes if name not in own_names)
         self._channel.send(messages.ForeignTensors(foreign_names, tuple(foreign_fragments)))
@@ -348,7 +401,7 @@ class TrainerProxy:
     async def _read(
         self, fragments: frozenset[FragmentId], use: Callable[[bool], Awaitable[T]]
     ) -> T:
-        async with self._reserve_lock, self.hold_steps(), self._reserved(fragments):
+        async with self._reserve_lock, self.exchanging(), self._reserved(fragments):
             answer = await self._channel.request_transfers(dict.fromkeys(fragments, "snapshot"))
             return await use(answer.is_replaced)
 
@@ -380,17 +433,20 @@ class TrainerProxy:
             self.send_pending()
 
     @asynccontextmanager
-    async def hold_steps(self) -> AsyncIterator[None]:
-        """Keeps the trainer of a large model between two steps, where it has no gradients.
+    async def exchanging(self) -> AsyncIterator[None]:
+        """Surrounds a snapshot with its encoding, or the applying of updates.
 
-        If the trainer does not stop within `HOLD_TIMEOUT_S`, as in a long evaluation, the block
-        runs without it.
+        If `holds_steps`, the trainer stays between two steps meanwhile. If it does not get there
+        within `HOLD_TIMEOUT_S`, as in a long evaluation, the block runs without it.
         """
-        if not self.memory.is_large or self.is_paused:
+        if not self.layout.is_large or self.is_paused:
             yield
             return
         # One at a time: what is put while the vectors are lent would need a second copy.
-        async with self._hold_lock:
+        async with self._exchange_lock:
+            if not self.holds_steps:
+                yield
+                return
             self._channel.send(messages.HoldSteps())
             try:
                 is_holding = await self._wait_for_end_of_step()

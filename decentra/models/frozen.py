@@ -19,7 +19,7 @@ from decentra.storage.mapped import mapped_zeros
 
 NF4_BLOCK_SIZE = 64  # values that share one scale
 INT8_MAX = 127
-_DTYPES = {32: torch.float32, 16: torch.bfloat16, 8: torch.int8, 4: torch.uint8}
+DTYPES_BY_BITS = {32: torch.float32, 16: torch.bfloat16, 8: torch.int8, 4: torch.uint8}
 
 
 @dataclass(frozen=True)
@@ -59,11 +59,8 @@ class FrozenMatrix(nn.Module):
         self.shape = shape
         self.storage = storage
         num_rows, num_columns = shape
-        num_scales = 1
-        if storage.bits == 4:
-            num_scales = math.ceil(num_columns / NF4_BLOCK_SIZE)
-            num_columns = num_scales * NF4_BLOCK_SIZE // 2  # two values in a byte
-        self.values = self._allocate((num_rows, num_columns), _DTYPES[storage.bits], device)
+        num_columns, num_scales = packed_widths(num_columns, storage.bits)
+        self.values = self._allocate((num_rows, num_columns), DTYPES_BY_BITS[storage.bits], device)
         self.scales: nn.Parameter | None = None
         if storage.bits <= 8:
             self.scales = self._allocate((num_rows, num_scales), torch.float32, device)
@@ -91,8 +88,13 @@ class FrozenMatrix(nn.Module):
         if self.scales is None:
             self.values[rows] = exact_RI
             return
-        pack = _pack_nf4 if self.storage.bits == 4 else _pack_int8
-        values, scales = pack(exact_RI.float())
+        values, scales = pack_rows(exact_RI, self.storage.bits)
+        self.write_packed(values, scales, rows)
+
+    @torch.no_grad()
+    def write_packed(self, values: Tensor, scales: Tensor, rows: slice) -> None:
+        """Replaces some rows by what `pack_rows` has returned for them."""
+        assert self.scales is not None, "only 8 and 4 bits are packed"
         self.values[rows] = values
         self.scales[rows] = scales
 
@@ -126,6 +128,20 @@ class _FrozenProduct(torch.autograd.Function):
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor, None]:
         (grad_TO,) = grads
         return grad_TO @ ctx.matrix.unpack(grad_TO.dtype, grad_TO.device), None
+
+
+def packed_widths(num_columns: int, bits: int) -> tuple[int, int]:
+    """Returns how many values and scales are stored for a row of this length."""
+    if bits != 4:
+        return num_columns, 1
+    num_scales = math.ceil(num_columns / NF4_BLOCK_SIZE)
+    return num_scales * NF4_BLOCK_SIZE // 2, num_scales  # two values in a byte
+
+
+def pack_rows(exact_RI: Tensor, bits: int) -> tuple[Tensor, Tensor]:
+    """Returns the values and the scales of rows in 8 or 4 bits, with their `packed_widths`."""
+    pack = _pack_nf4 if bits == 4 else _pack_int8
+    return pack(exact_RI.float())
 
 
 def _pack_int8(exact_RI: Tensor) -> tuple[Tensor, Tensor]:

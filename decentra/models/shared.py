@@ -1,6 +1,6 @@
 """The tensors of a trainer's model that peers share, and how values get out of and into them.
 
-No I/O. Shapes: M elements of all shared tensors, N of a fragment.
+No I/O. Shapes: M elements of all shared tensors, N of a fragment, W words of a packed one.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ from decentra.fragments.layout import APPROXIMATE_MARK, Fragment, Slot, Transfer
 from decentra.ids import DENSE, STATISTICS, FragmentId, ModuleId
 from decentra.models.experts import Projection
 from decentra.models.frozen import FrozenMatrix
+from decentra.models.packing import is_worth_packing, packed_views, slot_sizes
+from decentra.models.staging import copy_to_host, to_device
 
 # Samples of frozen matrices reveal a trainer with another base model.
 NUM_SAMPLED_MATRICES = 16
@@ -53,7 +55,8 @@ class SharedTensor:
         key: Its attribute name there.
         module: `DENSE` for a parameter, `STATISTICS` for a running statistic.
         carry: For a 16-bit tensor, the fp32 remainder that rounding has lost. Without it, the next
-            delta would undo the part of an update that the tensor is too coarse to hold.
+            delta would undo the part of an update that the tensor is too coarse to hold. It is in
+            host memory, because it is twice as large as the tensor.
     """
 
     owner: nn.Module
@@ -100,13 +103,12 @@ class SharedTensor:
         """Replaces the rows with fp32 values."""
         tensor = self.tensor
         exact = values.to(tensor.device)
-        tensor[rows] = exact.to(tensor.dtype)
+        tensor[rows] = exact
         if tensor.dtype not in (torch.bfloat16, torch.float16):
             return
         if self.carry is None:
-            self.carry = torch.zeros_like(tensor, dtype=torch.float32)
-        self.carry = self.carry.to(tensor.device)
-        self.carry[rows] = exact - tensor[rows]
+            self.carry = torch.zeros_like(tensor, dtype=torch.float32, device="cpu")
+        self.carry[rows].copy_(exact - tensor[rows])
 
     def swap(self, values: Tensor, rows: Rows) -> None:
         """Exchanges the rows with `values`."""
@@ -131,6 +133,18 @@ class SharedExpertMatrix(SharedTensor):
 
     def end_training(self) -> None:
         self.owner.freeze()
+
+    @property
+    def packed_bits(self) -> int | None:
+        """The bits of its frozen copy, if the sidecar is to pack it. A GPU is faster by itself."""
+        bits = self.owner.storage.bits
+        is_on_cpu = self.owner.weight.device.type == "cpu"
+        return bits if is_on_cpu and is_worth_packing(self.shape, bits) else None
+
+    def load_packed(self, values: Tensor, scales: Tensor, rows: Rows) -> None:
+        """Replaces rows of the frozen copy."""
+        assert self.owner.frozen is not None, "a trained expert gets exact weights"
+        self.owner.frozen.write_packed(values, scales, rows if rows is not ... else slice(None))
 
     def copy_to(self, values: Tensor, rows: Rows) -> None:
         if self.owner.frozen is None:
@@ -346,6 +360,7 @@ class _AttachedFragment:
 
     vector_N: Tensor
     slots: list[_AttachedSlot]
+    packed_sizes: list[int]  # the words of each slot in a "load-packed"
 
 
 class SharedModel:
@@ -356,6 +371,7 @@ class SharedModel:
         shared: Its shared tensors, from `shared_tensors`.
         optimizer: Its optimizer, if known. State that would be stale is dropped from it.
         overwrites: Tells whether the user has replaced the trained weights.
+        packed_bits: The bits of each matrix that the sidecar packs while it is frozen, by name.
     """
 
     def __init__(
@@ -368,6 +384,10 @@ class SharedModel:
         self.shared = shared
         self.optimizer = optimizer
         self.overwrites = OverwriteDetector(list(shared.values()))
+        self.packed_bits: dict[str, int] = {}
+        for name, tensor in shared.items():
+            if isinstance(tensor, SharedExpertMatrix) and tensor.packed_bits is not None:
+                self.packed_bits[name] = tensor.packed_bits
         self._fragments: dict[FragmentId, _AttachedFragment] = {}
         self._foreign_names: frozenset[str] = frozenset()  # only other peers train these
         self._frozen_names: set[str] = set()  # this class has cleared their `requires_grad`
@@ -379,12 +399,18 @@ class SharedModel:
         """Whether the fragments have vectors."""
         return bool(self._fragments)
 
+    @property
+    def is_on_cpu(self) -> bool:
+        """Whether a step takes host memory, and not that of an accelerator."""
+        return any(shared.tensor.device.type == "cpu" for shared in self.shared.values())
+
     def attach(self, fragments: Sequence[Fragment], memory_M: Tensor) -> None:
         """Gives each fragment its vector: the next part of `memory_M`, fp32 [M]."""
         vectors = torch.split(memory_M, [fragment.num_elements for fragment in fragments])
         for fragment, vector_N in zip(fragments, vectors, strict=True):
             slots = [_AttachedSlot.of(slot) for slot in fragment.slots]
-            self._fragments[fragment.id] = _AttachedFragment(vector_N, slots)
+            packed_sizes = slot_sizes(fragment.slots, self.packed_bits)
+            self._fragments[fragment.id] = _AttachedFragment(vector_N, slots, packed_sizes)
 
     def detach(self) -> None:
         """Drops all references to the memory."""
@@ -426,6 +452,9 @@ class SharedModel:
             fragment: The fragment to do it with.
             broadcast: Overwrites a vector with rank 0's on all ranks.
         """
+        if transfer == "load-packed":
+            self._load_packed(self._fragments[fragment], broadcast)
+            return
         vector_N = self._fragments[fragment].vector_N
         slots = self._fragments[fragment].slots
         if transfer != "snapshot":
@@ -438,7 +467,7 @@ class SharedModel:
         if transfer == "snapshot" and device != vector_N.device:
             on_device_N = torch.empty_like(vector_N, device=device)
         else:
-            on_device_N = vector_N.to(device)
+            on_device_N = to_device(vector_N, device)
 
         for slot in slots:
             shared = self.shared[slot.name]
@@ -454,7 +483,21 @@ class SharedModel:
                 case "swap":
                     shared.swap(values, slot.rows)
         if transfer in ("snapshot", "swap") and on_device_N is not vector_N:
-            vector_N.copy_(on_device_N)
+            copy_to_host(on_device_N, vector_N)
+
+    def _load_packed(
+        self, fragment: _AttachedFragment, broadcast: Callable[[Tensor], None]
+    ) -> None:
+        packed_W = fragment.vector_N[: sum(fragment.packed_sizes)]
+        broadcast(packed_W)
+        slot_words = torch.split(packed_W, fragment.packed_sizes)
+        for slot, words_W in zip(fragment.slots, slot_words, strict=True):
+            shared = self.shared[slot.name]
+            if isinstance(shared, SharedExpertMatrix) and slot.name in self.packed_bits:
+                values, scales = packed_views(words_W, slot.shape, self.packed_bits[slot.name])
+                shared.load_packed(values, scales, slot.rows)
+            else:
+                shared.load(words_W.view(slot.shape), slot.rows)
 
     def find_new_parameters(self) -> list[str]:
         """Returns the names of parameters that are trained but not shared, each only once.

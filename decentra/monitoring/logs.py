@@ -40,6 +40,7 @@ _INFO_EVENTS = frozenset(
         "leaving",
         "log-lost",
         "log-restored",
+        "memory-state",
         "committed",
         "operation-failed",
         "p2p-crowded",
@@ -76,7 +77,7 @@ _RESOLVES = {
     "committed": "disk-full",
 }
 # Every one of these events is news, even with the same reason as the last.
-_NEVER_REPEATS = ("disk-state", "rolled-back", "share")
+_NEVER_REPEATS = ("disk-state", "memory-state", "rolled-back", "share")
 # The user of a training loop sees only these events.
 _TRAINER_MESSAGES = {
     "training": TRAINING_MESSAGE,
@@ -87,6 +88,7 @@ _TRAINER_MESSAGES = {
     "rolled-back": "the run was rolled back to other weights: {reason}",
     "clock-skew": "{reason}",
     "disk-state": "{reason}",
+    "memory-state": "{reason}",
     "uploading": "{reason}",
     "operation-failed": "{reason}",
     "renamed": "{reason}",

@@ -92,6 +92,7 @@ async def run_peer(
         if trainer is not None:
             with naming_differences(access.manifest.libraries):
                 trainer.start(access.layout, access.key.peer_id)
+            trainer.on_memory_notice = lambda notice: events.emit("memory-state", reason=notice)
         agent = await open_peer(stack, access, config, root, events, trainer)
 
         def leave(reason: str) -> None:

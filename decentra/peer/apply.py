@@ -5,7 +5,7 @@ The table in `delta_tracker` says how the live weights move. Shapes: N elements 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 import torch
@@ -16,6 +16,7 @@ from decentra.errors import IntegrityError, RejectedPayload
 from decentra.ids import FragmentId
 from decentra.ipc.shared_memory import SharedMemory
 from decentra.ipc.trainer_proxy import TrainerProgress
+from decentra.models.packing import pack_fragment
 from decentra.outer.step import is_plausible
 from decentra.peer.delta_tracker import DeltaTracker
 from decentra.protocol import log
@@ -32,11 +33,13 @@ class LiveFragment:
         tracker: A copy of the fragment's tracker, which the job changes. None if this peer does
             not train the fragment.
         progress: The trainer's steps and tokens so far.
+        packed_bits: The bits of each matrix that the trainer wants to get packed, by name.
     """
 
     memory: SharedMemory | None
     tracker: DeltaTracker | None
     progress: TrainerProgress
+    packed_bits: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -174,7 +177,16 @@ def _reload_live(
         live.tracker.forget(live.progress if drops_progress else None)
         live.tracker.forget_personalisation()
     if live.memory is not None:
-        live.memory.put("load", change.fragment, store.values_N)
+        put_weights(live.memory, store, live.packed_bits)
+
+
+def put_weights(memory: SharedMemory, store: FragmentStore, packed_bits: Mapping[str, int]) -> None:
+    """Hands committed weights to the trainer, in the form in which it only has to copy them."""
+    fragment = store.fragment
+    if packed_bits:
+        memory.put("load-packed", fragment.id, pack_fragment(fragment, store.values_N, packed_bits))
+    else:
+        memory.put("load", fragment.id, store.values_N)
 
 
 def _shift_live(live: LiveFragment, change: PendingChange, difference_N: Tensor) -> bool:

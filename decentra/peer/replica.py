@@ -226,8 +226,8 @@ class Replica:
             await asyncio.shield(self._apply_batch(ready))
             return
         by_fragment = {item.change.fragment: item for item in ready}
-        # Hold the trainer first and take the lock second, as the delta sender does.
-        async with self._trainer_sync.trainer.hold_steps():
+        # Begin the exchange first and take the lock second, as the delta sender does.
+        async with self._trainer_sync.trainer.exchanging():
             async for fragments in self._trainer_sync.batches(by_fragment):
                 batch = [by_fragment[fragment] for fragment in fragments]
                 await asyncio.shield(self._apply_batch(batch))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from functools import partial
@@ -14,15 +14,13 @@ from decentra.errors import DecentraError
 from decentra.fragments.vectors import as_bytes, read_floats
 from decentra.ids import FragmentId, is_trained
 from decentra.ipc.shared_memory import SharedMemory
-from decentra.ipc.trainer_proxy import TrainerProxy
-from decentra.peer.apply import LiveFragment
+from decentra.ipc.trainer_proxy import MAX_IN_FLIGHT_ELEMENTS, TrainerProxy
+from decentra.peer.apply import LiveFragment, put_weights
 from decentra.peer.delta_tracker import DeltaTracker, keep_in_memory
 from decentra.peer.ports import Ports
 from decentra.peer.weight_table import WeightTable
 from decentra.storage.files import BlobStore
-from decentra.storage.fragment_store import digest_of_weights
-
-MAX_IN_FLIGHT_ELEMENTS = 1 << 25  # about the most that the trainer is handed at a time
+from decentra.storage.fragment_store import FragmentStore, digest_of_weights
 
 
 class TrainerSync:
@@ -60,6 +58,7 @@ class TrainerSync:
             memory=None if self.trainer.is_paused else self.trainer.memory,
             tracker=copy(self._trackers.get(fragment)),
             progress=self.trainer.progress_of(fragment),
+            packed_bits=self.trainer.packed_bits_of(fragment),
         )
 
     async def follow_placement(self, experts: tuple[int, ...]) -> None:
@@ -99,7 +98,9 @@ class TrainerSync:
         """Replaces the live weights of these fragments with the committed ones."""
         async for batch in self.batches(fragments):
             async with self._weights.lock:
-                await self._copy_weights(_load_weights, batch)
+                stores = [self._weights[fragment] for fragment in batch]
+                bits = [self.trainer.packed_bits_of(fragment) for fragment in batch]
+                await self._ports.compute(_load_weights, self.trainer.memory, stores, bits)
             self.trainer.send_pending()
 
     async def discard_progress(self, fragments: Collection[FragmentId]) -> None:
@@ -115,37 +116,30 @@ class TrainerSync:
             await self.trainer.serve_evaluation(self._fill)
 
     async def batches(self, fragments: Iterable[FragmentId]) -> AsyncIterator[list[FragmentId]]:
-        """Yields a few fragments at a time, each time the trainer has taken in the previous ones.
+        """Yields a few fragments at a time, each time there is room for them.
 
-        So the shared memory holds only what is in flight, and not the whole model.
+        So a vector that is not kept in memory takes memory only while it is in flight.
         """
         batch: list[FragmentId] = []
         num_elements = 0
         for fragment in list(fragments):
             if num_elements >= MAX_IN_FLIGHT_ELEMENTS:
+                await self.trainer.wait_for_room()
                 yield batch
-                await self.trainer.wait_until_applied()
                 batch = []
                 num_elements = 0
             batch.append(fragment)
             num_elements += self._weights.layout[fragment].num_elements
         if batch:
+            await self.trainer.wait_for_room()
             yield batch
 
     async def _fill(self, fragments: Collection[FragmentId]) -> int:
         """Copies committed weights for an evaluation, and returns their round."""
         async with self._weights.lock:
-            await self._copy_weights(_fill_weights, fragments)
+            values = {fragment: self._weights[fragment].values_N for fragment in fragments}
+            await self._ports.compute(_fill_weights, self.trainer.memory, values)
             return self._weights.num_rounds()
-
-    async def _copy_weights(
-        self,
-        job: Callable[[SharedMemory, Mapping[FragmentId, Tensor]], None],
-        fragments: Collection[FragmentId],
-    ) -> None:
-        assert self._weights.lock.locked()
-        values = {fragment: self._weights[fragment].values_N for fragment in fragments}
-        await self._ports.compute(job, self.trainer.memory, values)
 
     def _new_tracker(self, fragment: FragmentId) -> DeltaTracker:
         keep_on_disk = partial(_keep_on_disk, self._ports.blobs)
@@ -157,9 +151,11 @@ class TrainerSync:
         )
 
 
-def _load_weights(memory: SharedMemory, values: Mapping[FragmentId, Tensor]) -> None:
-    for fragment, values_N in values.items():
-        memory.put("load", fragment, values_N)
+def _load_weights(
+    memory: SharedMemory, stores: Sequence[FragmentStore], bits: Sequence[Mapping[str, int]]
+) -> None:
+    for store, packed_bits in zip(stores, bits, strict=True):
+        put_weights(memory, store, packed_bits)
 
 
 def _fill_weights(memory: SharedMemory, values: Mapping[FragmentId, Tensor]) -> None:

@@ -19,8 +19,11 @@ from decentra.ipc.sidecar_channel import SidecarChannel
 from decentra.models.shared import SharedModel, frozen_samples
 from decentra.runtime import activity
 from decentra.runtime.system import trim_memory
+from decentra.swarm.spare_memory import spare_memory_bytes
 
 REPORT_INTERVAL_S = 0.02
+MEMORY_INTERVAL_S = 5.0
+MIN_STEPS_FOR_PEAK = 2  # the second step is the first that has optimizer state from its start
 POLL_S = 1.0  # how often a waiting trainer checks whether `Swarm.stop` was called
 RANK_SYNC_STEPS = 8  # the ranks of a distributed job agree on their next events this often
 MAX_NAMED_PARAMETERS = 3  # in a warning
@@ -40,6 +43,7 @@ class _Conversation:
         final_fragments: From `FinalWeights`.
         reported_steps: The steps in the last report.
         reported_at: The `time.monotonic` of the last periodic report.
+        memory_due_at: The `time.monotonic` from which the next `SpareMemory` is due.
     """
 
     has_weights: bool = False
@@ -51,6 +55,7 @@ class _Conversation:
     final_fragments: tuple[FragmentId, ...] | None = None
     reported_steps: int = 0
     reported_at: float = 0.0
+    memory_due_at: float = 0.0
 
     @property
     def forbids_steps(self) -> bool:
@@ -113,6 +118,9 @@ class SidecarSession:
     def after_step(self, num_steps: int) -> None:
         """Reports the step, and serves all requests. It waits if the sidecar asks for that."""
         now = time.monotonic()
+        if now >= self._conversation.memory_due_at and num_steps >= MIN_STEPS_FOR_PEAK:
+            self._conversation.memory_due_at = now + MEMORY_INTERVAL_S
+            self._send_spare_memory()
         if now > self._conversation.reported_at + REPORT_INTERVAL_S:
             self._conversation.reported_at = now
             self._send_report()
@@ -252,7 +260,8 @@ class SidecarSession:
         self._conversation = _Conversation()
         self.channel.open(sum(math.prod(shape) for shape in shapes.values()))
         frozen = frozen_samples(model.model, model.shared)
-        self.channel.send(messages.TrainerHello(shapes, frozen, self._make_report()))
+        hello = messages.TrainerHello(shapes, frozen, self._make_report(), model.packed_bits)
+        self.channel.send(hello)
 
     def _restart_sidecar(self) -> None:
         if not self._model.is_attached:  # it never got far, so a restart would also fail
@@ -322,6 +331,10 @@ class SidecarSession:
         report = self._make_report()
         self._conversation.reported_steps = report.num_steps
         self.channel.send(messages.RequestServed(number, report, is_replaced))
+
+    def _send_spare_memory(self) -> None:
+        num_bytes = spare_memory_bytes() if self._model.is_on_cpu else None
+        self.channel.send(messages.SpareMemory(num_bytes))
 
     def _send_report(self) -> None:
         report = self._make_report()

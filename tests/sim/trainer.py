@@ -146,8 +146,14 @@ class SimTrainer:
         finally:
             self._snapshot = {}
 
-    def hold_steps(self) -> AbstractAsyncContextManager[None]:
+    def exchanging(self) -> AbstractAsyncContextManager[None]:
         return nullcontext()
+
+    async def wait_for_room(self) -> None:
+        pass
+
+    def packed_bits_of(self, _fragment: FragmentId) -> dict[str, int]:
+        return {}
 
     def send_pending(self) -> None:
         pass

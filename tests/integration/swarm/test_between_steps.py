@@ -232,14 +232,17 @@ async def test_a_trainer_evaluates_the_runs_weights_and_goes_on_with_its_own(
 
 
 @in_event_loop
-async def test_the_runs_weights_may_arrive_while_a_large_model_is_on_hold(tmp_path: Path) -> None:
+async def test_the_runs_weights_may_arrive_while_a_large_model_is_on_hold(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("decentra.fragments.layout.LARGE_MODEL_ELEMENTS", 0)
     model = one_weight()
     async with paired(model, layout_of(model, tmp_path)) as pair, asyncio.timeout(DEADLINE_S):
-        pair.proxy.memory.is_large = True
+        assert pair.proxy.holds_steps
         pair.loop.make_evaluation_due()
         measuring = in_thread(pair.loop.evaluate, model.weight.item)
         await pair.proxy.evaluation_wanted.wait()
-        async with pair.proxy.hold_steps():
+        async with pair.proxy.exchanging():
             showing = asyncio.create_task(pair.show(7.0))
             await wait_until(lambda: model.weight.item() == 7.0)
         await showing

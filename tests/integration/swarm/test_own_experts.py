@@ -19,6 +19,7 @@ from decentra.models.building import build_empty
 from decentra.models.checkpoints import tensor_shapes
 from decentra.models.experts import Projection, named_projections
 from decentra.models.frozen import FrozenMatrix, FrozenStorage
+from decentra.models.packing import pack_fragment
 from decentra.models.scratch import make_config
 from decentra.models.size import assign_modules
 from tests.integration.swarm.harness import Pair, in_event_loop, in_thread, paired
@@ -44,7 +45,13 @@ class MixturePeer:
 
     async def load(self, fragments: Collection[FragmentId]) -> None:
         for fragment in fragments:
-            self.pair.put("load", self.run_weights[fragment], fragment)
+            exact_N = self.run_weights[fragment]
+            bits = self.pair.proxy.packed_bits_of(fragment)
+            if bits:
+                packed_W = pack_fragment(self.pair.layout[fragment], exact_N, bits)
+                self.pair.put("load-packed", packed_W, fragment)
+            else:
+                self.pair.put("load", exact_N, fragment)
         await self.pair.settle()
 
     async def assign(self, experts: Collection[int]) -> None:
@@ -97,6 +104,7 @@ async def test_only_own_experts_have_exact_weights_gradients_and_optimizer_state
 @in_event_loop
 async def test_rounding_does_not_add_up_in_a_frozen_copy(bits: int) -> None:
     async with owner_of_expert_0(bits) as peer:
+        assert bool(peer.pair.proxy.packed_bits_of(EXPERT_1)) == (bits <= 8)
         exact_N = peer.run_weights[EXPERT_1]
         for _ in range(5):
             exact_N += 1e-3 * torch.randn_like(exact_N)

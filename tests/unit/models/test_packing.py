@@ -1,0 +1,44 @@
+"""A trainer that copies a packed fragment has the frozen copy that it would have packed itself."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from torch import nn
+
+from decentra.fragments.layout import build_layout
+from decentra.models.experts import Projection
+from decentra.models.frozen import FrozenStorage
+from decentra.models.packing import pack_fragment
+from decentra.models.shared import SharedModel, shared_tensors
+
+
+@pytest.mark.parametrize("bits", [8, 4])
+@pytest.mark.parametrize("shape", [(3, 13), (5, 70), (1100, 1001)])  # the last is cut into rows
+def test_a_packed_load_equals_an_exact_one(bits: int, shape: tuple[int, int]) -> None:
+    vectors = {}
+    states = []
+    for is_packed in (False, True):
+        storage = FrozenStorage(bits)
+        # The rows of the second matrix would grow if they were packed.
+        matrices = [
+            Projection(size, True, storage, torch.device("cpu")) for size in (shape, (2, 1))
+        ]
+        module = nn.ModuleList(matrices)
+        model = SharedModel(module, shared_tensors(module), None)
+        assert model.packed_bits == {"0.weight": bits}
+        layout = build_layout((name, shared.shape) for name, shared in model.shared.items())
+        memory_M = torch.zeros(layout.num_elements)
+        model.attach(layout.fragments, memory_M)
+        model.leave_to_others(["0.weight", "1.weight"])
+
+        sizes = [fragment.num_elements for fragment in layout.fragments]
+        for fragment, vector_N in zip(layout.fragments, memory_M.split(sizes), strict=True):
+            values = vectors.setdefault(fragment.id, torch.randn_like(vector_N))
+            if is_packed:
+                values = pack_fragment(fragment, values, model.packed_bits)
+            vector_N[: len(values)] = values
+            model.transfer("load-packed" if is_packed else "load", fragment.id, lambda _: None)
+        assert all(matrix.frozen is not None and matrix.read().any() for matrix in matrices)
+        states.append(module.state_dict())
+    torch.testing.assert_close(*states, rtol=0, atol=0)
