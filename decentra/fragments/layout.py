@@ -40,8 +40,10 @@ APPROXIMATE_MARK = "~"  # begins a sample in `Layout.frozen` that is from a quan
 
 _EXPERT_NAME = re.compile(r"\.mlp\.experts\.(\d+)\.")
 _ROUTER_NAME = re.compile(r"\.mlp\.gate\.weight$")
-# The parts that DDP, Opacus, torch.compile and PEFT's first adapter add to a name.
-_WRAPPER_NAMES = re.compile(r"^(?:_?module\.)+|_orig_mod\.|\.default(?=\.|$)")
+# The parts that DDP, Opacus, torch.compile, checkpointing and PEFT's first adapter add to a name.
+_WRAPPER_NAMES = re.compile(
+    r"^(?:_?module\.)+|_orig_mod\.|_checkpoint_wrapped_module\.|\.default(?=\.|$)"
+)
 
 Transfer = Literal["snapshot", "shift", "load", "load-packed", "swap"]
 """A way to move values between a model and a fragment's vector.

@@ -283,11 +283,14 @@ class SidecarEnded:
 class SidecarGone:
     """The sidecar closed its socket without a last message."""
 
+    TAG: ClassVar[str] = "gone"
+
 
 @dataclass(frozen=True)
 class StopCalled:
     """The user called `Swarm.stop`."""
 
+    TAG: ClassVar[str] = "stop"
     reason: str
 
 
@@ -318,9 +321,10 @@ TrainerEvent = SidecarMessage | SidecarGone | StopCalled
 
 _TRAINER_MESSAGES = classes_by_tag(*get_args(TrainerMessage))
 _SIDECAR_MESSAGES = classes_by_tag(*get_args(SidecarMessage))
+_TRAINER_EVENTS = classes_by_tag(*get_args(TrainerEvent))
 
 
-def encode_line(message: TrainerMessage | SidecarMessage) -> bytes:
+def encode_line(message: TrainerMessage | TrainerEvent) -> bytes:
     """Returns the message's tag, a space, its fields as JSON, and a line feed.
 
     This differs from `serialization.pack`, whose parser is made for strangers: it refuses NaN and
@@ -340,6 +344,12 @@ def decode_sidecar_message(line: bytes) -> SidecarMessage:
     """Parses a line from the sidecar. Raises ValueError if it is no such message."""
     message: SidecarMessage = _decode(line, _SIDECAR_MESSAGES)
     return message
+
+
+def decode_trainer_event(line: bytes) -> TrainerEvent:
+    """Parses a line from rank 0. Raises ValueError if it is no such event."""
+    event: TrainerEvent = _decode(line, _TRAINER_EVENTS)
+    return event
 
 
 def send_to_trainer(socket_fd: int, message: SidecarMessage) -> None:

@@ -6,7 +6,7 @@ No I/O. Shapes: M elements of all shared tensors, N of a fragment, W words of a 
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import ceil, prod
 from types import EllipsisType
@@ -19,10 +19,12 @@ from torch.nn.modules.batchnorm import _NormBase
 from decentra.errors import ConfigError
 from decentra.fragments.layout import APPROXIMATE_MARK, Fragment, Slot, Transfer, unwrapped_name
 from decentra.ids import DENSE, STATISTICS, FragmentId, ModuleId
+from decentra.models import sharding
 from decentra.models.experts import Projection
 from decentra.models.frozen import FrozenMatrix
 from decentra.models.packing import is_worth_packing, packed_views, slot_sizes
 from decentra.models.staging import copy_to_host, to_device
+from decentra.runtime.ranks import Ranks
 
 # Samples of frozen matrices reveal a trainer with another base model.
 NUM_SAMPLED_MATRICES = 16
@@ -33,14 +35,10 @@ NUM_WATCHED_TENSORS = 8
 NUM_WATCHED_VALUES = 64  # in each watched tensor
 
 _FLOAT_DTYPES = (torch.float32, torch.float16, torch.bfloat16, torch.float64)
-# The attribute that each framework sets on a sharded parameter.
-_SHARDING_ATTRIBUTES = {
-    "device_mesh": "a DTensor (FSDP2)",
-    "_fsdp_flattened": "FSDP",
-    "ds_id": "DeepSpeed ZeRO-3",
-}
+# The attribute that marks a parameter of each framework whose shards cannot be shared.
+_SHARDING_ATTRIBUTES = {"_fsdp_flattened": "FSDP1", "ds_id": "DeepSpeed ZeRO-3"}
 
-Rows = slice | EllipsisType  # some rows of a tensor, or `...` for all
+Rows = slice | EllipsisType | sharding.Box  # some rows of a tensor, or `...` for all
 
 
 @dataclass
@@ -144,7 +142,9 @@ class SharedExpertMatrix(SharedTensor):
     def load_packed(self, values: Tensor, scales: Tensor, rows: Rows) -> None:
         """Replaces rows of the frozen copy."""
         assert self.owner.frozen is not None, "a trained expert gets exact weights"
-        self.owner.frozen.write_packed(values, scales, rows if rows is not ... else slice(None))
+        self.owner.frozen.write_packed(
+            values, scales, rows if isinstance(rows, slice) else slice(None)
+        )
 
     def copy_to(self, values: Tensor, rows: Rows) -> None:
         if self.owner.frozen is None:
@@ -164,6 +164,54 @@ class SharedExpertMatrix(SharedTensor):
             self.owner.write(values, rows if isinstance(rows, slice) else slice(None))
 
 
+@dataclass
+class _Shard(SharedTensor):
+    """This rank's part of a DTensor, as a tensor of its own."""
+
+    @property
+    def tensor(self) -> Tensor:
+        return sharding.local_part(super().tensor)
+
+
+@dataclass
+class ShardedTensor(SharedTensor):
+    """A parameter of FSDP2. Each rank reads and writes only its own part, and asks no other rank.
+
+    Attributes:
+        model: The model that has the parameter.
+    """
+
+    model: nn.Module
+    _shard: _Shard = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._shard = _Shard(self.owner, self.key, self.module)
+
+    @property
+    def tensor(self) -> Tensor:
+        if not sharding.is_sharded(super().tensor):
+            sharding.reshard(self.model)
+        return super().tensor
+
+    def copy_to(self, values: Tensor, rows: Rows) -> None:
+        """Leaves zeros for the other ranks' values, as `Ranks.assemble` expects."""
+        values.zero_()
+        if sharding.is_first_replica(self.tensor):
+            overlap = self._overlap(rows)
+            self._shard.copy_to(values[overlap.in_box], overlap.in_shard)
+
+    def shift(self, values: Tensor, rows: Rows) -> None:
+        overlap = self._overlap(rows)
+        self._shard.shift(values[overlap.in_box], overlap.in_shard)
+
+    def load(self, values: Tensor, rows: Rows) -> None:
+        overlap = self._overlap(rows)
+        self._shard.load(values[overlap.in_box], overlap.in_shard)
+
+    def _overlap(self, rows: Rows) -> sharding.Overlap:
+        return sharding.find_overlap(self.tensor, (rows,) if isinstance(rows, slice) else ())
+
+
 def shared_tensors(
     model: nn.Module, parameters: Iterable[Tensor] | None = None, *, may_be_empty: bool = False
 ) -> dict[str, SharedTensor]:
@@ -175,8 +223,10 @@ def shared_tensors(
         may_be_empty: Accepts tensors on the meta device.
 
     Raises:
-        ConfigError: There is nothing to share, or a tensor is sharded, complex or without values.
+        ConfigError: There is nothing to share, or a tensor is complex, without values, or sharded
+            in another way than by FSDP2.
     """
+    sharding.reshard(model)
     chosen_ids = _ids_of_chosen(model, parameters)
     remaining_ids = set(chosen_ids)  # tied weights are shared once, under their first name
     shared: dict[str, SharedTensor] = {}
@@ -185,9 +235,7 @@ def shared_tensors(
         for key, parameter in owner.named_parameters(recurse=False):
             if id(parameter) in remaining_ids:
                 remaining_ids.remove(id(parameter))
-                is_expert = isinstance(owner, Projection) and key == "weight"
-                kind: Any = SharedExpertMatrix if is_expert else SharedTensor
-                tensors.append(kind(owner, key, DENSE))
+                tensors.append(_shared_parameter(model, owner, key))
         if _has_shared_statistics(owner, chosen_ids):
             tensors.append(SharedTensor(owner, "running_mean", STATISTICS))
             tensors.append(SharedTensor(owner, "running_var", STATISTICS))
@@ -198,6 +246,22 @@ def shared_tensors(
     if not any(tensor.module == DENSE for tensor in shared.values()):
         raise ConfigError("nothing to share: no parameter of the model has requires_grad")
     return shared
+
+
+def _shared_parameter(model: nn.Module, owner: nn.Module, key: str) -> SharedTensor:
+    is_sharded = sharding.is_sharded(getattr(owner, key))
+    if not isinstance(owner, Projection) or key != "weight":
+        if is_sharded:
+            return ShardedTensor(owner, key, DENSE, model)
+        return SharedTensor(owner, key, DENSE)
+    if not is_sharded:
+        return SharedExpertMatrix(owner, key, DENSE)
+    if owner.frozen is not None:
+        raise ConfigError(
+            "FSDP2 fixes the shapes of parameters, so a packed expert could never be trained: "
+            "call decentra.models.experts.unfreeze_experts(model) before fully_shard"
+        )
+    return ShardedTensor(owner, key, DENSE, model)
 
 
 def _ids_of_chosen(model: nn.Module, parameters: Iterable[object] | None) -> set[int]:
@@ -228,14 +292,16 @@ def _check_shareable(name: str, tensor: Tensor, *, may_be_empty: bool) -> None:
     for attribute, framework in _SHARDING_ATTRIBUTES.items():
         if hasattr(tensor, attribute):
             problems.append(f"is a shard of {framework}")
+    if sharding.is_sharded(tensor) and sharding.describe_unsupported(tensor):
+        problems.append(sharding.describe_unsupported(tensor))
     if tensor.is_complex():
         problems.append("is complex")
     if tensor.is_meta and not may_be_empty:
         problems.append("has no values yet")
     if problems:
         raise ConfigError(
-            f"parameter {name} {problems[0]}; peers share whole tensors of real numbers: "
-            "use DDP, or parameters="
+            f"parameter {name} {problems[0]}; peers share tensors of real numbers, "
+            "whole or sharded by FSDP2: use DDP, fully_shard, or parameters="
         )
 
 
@@ -270,7 +336,7 @@ def frozen_samples(model: nn.Module, shared: Mapping[str, SharedTensor]) -> dict
     for name, (layer, parameter) in frozen_matrices(model, shared).items():
         width = getattr(layer, "in_features", None)
         if parameter.dtype in _FLOAT_DTYPES:
-            samples[name] = sample_matrix(parameter)
+            samples[name] = sample_matrix(sharding.gather_corner(parameter, NUM_SAMPLED_ROWS))
         elif isinstance(width, int):
             unit_vectors = torch.eye(min(NUM_SAMPLED_ROWS, width), width, device=parameter.device)
             bias = 0.0 if layer.bias is None else layer.bias
@@ -329,7 +395,7 @@ class OverwriteDetector:
     def _samples(self) -> Iterator[Tensor]:
         """Samples several tensors, because a step changes hardly any row of an embedding."""
         for shared in self._watched:
-            values = shared.tensor.detach().reshape(-1)
+            values = sharding.local_part(shared.tensor).detach().reshape(-1)
             if len(values):
                 yield values[:: ceil(len(values) / NUM_WATCHED_VALUES)]
 
@@ -404,9 +470,8 @@ class SharedModel:
         """Whether a step takes host memory, and not that of an accelerator."""
         return any(shared.tensor.device.type == "cpu" for shared in self.shared.values())
 
-    def attach(self, fragments: Sequence[Fragment], memory_M: Tensor) -> None:
-        """Gives each fragment its vector: the next part of `memory_M`, fp32 [M]."""
-        vectors = torch.split(memory_M, [fragment.num_elements for fragment in fragments])
+    def attach(self, fragments: Sequence[Fragment], vectors: Sequence[Tensor]) -> None:
+        """Gives each fragment its vector, fp32 [N]."""
         for fragment, vector_N in zip(fragments, vectors, strict=True):
             slots = [_AttachedSlot.of(slot) for slot in fragment.slots]
             packed_sizes = slot_sizes(fragment.slots, self.packed_bits)
@@ -442,23 +507,21 @@ class SharedModel:
         self.overwrites.watch([self.shared[name] for name in trained_names])
 
     @torch.no_grad()
-    def transfer(
-        self, transfer: Transfer, fragment: FragmentId, broadcast: Callable[[Tensor], None]
-    ) -> None:
+    def transfer(self, transfer: Transfer, fragment: FragmentId, ranks: Ranks) -> None:
         """Moves weights between the model and a fragment's vector.
 
         Args:
             transfer: What to do.
             fragment: The fragment to do it with.
-            broadcast: Overwrites a vector with rank 0's on all ranks.
+            ranks: All of them make this call. The vector that counts is rank 0's.
         """
         if transfer == "load-packed":
-            self._load_packed(self._fragments[fragment], broadcast)
+            self._load_packed(self._fragments[fragment], ranks)
             return
         vector_N = self._fragments[fragment].vector_N
         slots = self._fragments[fragment].slots
         if transfer != "snapshot":
-            broadcast(vector_N)
+            ranks.broadcast(vector_N)
         if transfer == "load":
             self._resume_training(slots)
 
@@ -484,12 +547,24 @@ class SharedModel:
                     shared.swap(values, slot.rows)
         if transfer in ("snapshot", "swap") and on_device_N is not vector_N:
             copy_to_host(on_device_N, vector_N)
+        if transfer in ("snapshot", "swap"):
+            self._assemble_shards(vector_N, slots, ranks)
 
-    def _load_packed(
-        self, fragment: _AttachedFragment, broadcast: Callable[[Tensor], None]
+    def _assemble_shards(
+        self, vector_N: Tensor, slots: Sequence[_AttachedSlot], ranks: Ranks
     ) -> None:
+        """Completes rank 0's vector. Of tensors that every rank has whole, it keeps its own."""
+        whole = [slot for slot in slots if not isinstance(self.shared[slot.name], ShardedTensor)]
+        if len(whole) == len(slots):
+            return
+        if not ranks.is_first:
+            for slot in whole:
+                slot.view(vector_N).zero_()
+        ranks.assemble(vector_N)
+
+    def _load_packed(self, fragment: _AttachedFragment, ranks: Ranks) -> None:
         packed_W = fragment.vector_N[: sum(fragment.packed_sizes)]
-        broadcast(packed_W)
+        ranks.broadcast(packed_W)
         slot_words = torch.split(packed_W, fragment.packed_sizes)
         for slot, words_W in zip(fragment.slots, slot_words, strict=True):
             shared = self.shared[slot.name]
@@ -529,5 +604,5 @@ class SharedModel:
             return
         state = self.optimizer.state.get(tensor, {})
         moments = [value for value in state.values() if isinstance(value, Tensor)]
-        if not all(moment.isfinite().all() for moment in moments):
+        if not all(sharding.local_part(moment).isfinite().all() for moment in moments):
             del self.optimizer.state[tensor]

@@ -25,7 +25,6 @@ REPORT_INTERVAL_S = 0.02
 MEMORY_INTERVAL_S = 5.0
 MIN_STEPS_FOR_PEAK = 2  # the second step is the first that has optimizer state from its start
 POLL_S = 1.0  # how often a waiting trainer checks whether `Swarm.stop` was called
-RANK_SYNC_STEPS = 8  # the ranks of a distributed job agree on their next events this often
 MAX_NAMED_PARAMETERS = 3  # in a warning
 
 
@@ -124,8 +123,6 @@ class SidecarSession:
         if now > self._conversation.reported_at + REPORT_INTERVAL_S:
             self._conversation.reported_at = now
             self._send_report()
-        if self.channel.num_ranks > 1 and num_steps % RANK_SYNC_STEPS:
-            return
         while self.ending is None:
             must_wait = self._must_wait_for_round(num_steps)
             if must_wait and self._conversation.reported_steps != num_steps:
@@ -172,7 +169,7 @@ class SidecarSession:
     def load_final_weights(self) -> None:
         """Loads the run's last weights again. The loop may have trained on since they arrived."""
         for fragment in self.final_fragments:
-            self._model.transfer("load", fragment, self.channel.broadcast)
+            self._model.transfer("load", fragment, self.channel.ranks)
 
     def close(self, timeout_s: float) -> None:
         """Ends the session, and waits up to `timeout_s` for the sidecar to exit."""
@@ -218,7 +215,7 @@ class SidecarSession:
         conversation = self._conversation
         match event:
             case messages.MemoryLayout():
-                self._model.attach(event.fragments, self.channel.memory_M)
+                self._model.attach(event.fragments, self.channel.vectors_of(event.fragments))
             case messages.ForeignTensors():
                 self._model.leave_to_others(event.names)
                 conversation.foreign_fragments = frozenset(event.fragments)
@@ -290,7 +287,7 @@ class SidecarSession:
 
     def _serve_transfers(self, request: messages.TransferRequest) -> None:
         for fragment, transfer in request.transfers.items():
-            self._model.transfer(transfer, fragment, self.channel.broadcast)
+            self._model.transfer(transfer, fragment, self.channel.ranks)
         overwrites = self._model.overwrites
         self._answer(request.number, is_replaced=overwrites.is_replaced)
         for fragment, transfer in request.transfers.items():
@@ -306,7 +303,7 @@ class SidecarSession:
 
     def _swap(self, request: messages.EvaluationRequest) -> None:
         for fragment in request.fragments:
-            self._model.transfer("swap", fragment, self.channel.broadcast)
+            self._model.transfer("swap", fragment, self.channel.ranks)
 
     def _warn_of_unshared_parameters(self) -> None:
         names = self._model.find_new_parameters()

@@ -21,6 +21,7 @@ from decentra.ids import STATISTICS
 from decentra.ipc.messages import StepReport, StopCalled
 from decentra.ipc.sidecar import DEFAULT_NAME, EXIT_TIMEOUT_S, launch_sidecar
 from decentra.ipc.sidecar_channel import SidecarChannel
+from decentra.models.sharding import is_sharded
 from decentra.models.shared import SharedModel, shared_tensors
 from decentra.protocol.bounds import clamp_count, clamp_rate, loss_or_none
 from decentra.protocol.evaluation import TrainingStats
@@ -50,7 +51,8 @@ class Swarm:
     stay as they are.
 
     A checkpoint that you load inside the block is not shared: at the next exchange the model gets
-    the run's weights again. In a DDP job, make a `Swarm` on every rank; together they are one peer.
+    the run's weights again. With DDP or FSDP2, make a `Swarm` on every rank and call its methods
+    on all of them; together they are one peer.
 
     Args:
         invite: The invite that `decentra host` printed, or a file with it.
@@ -153,6 +155,8 @@ class Swarm:
         from decentra.hf.export import collect_model_files
         from decentra.runs.kinds.custom import create_custom_run
 
+        if any(map(is_sharded, model.parameters())):
+            raise ConfigError("the model is sharded: create the run before you call fully_shard")
         create_custom_run(
             Path(folder),
             model,
@@ -268,6 +272,7 @@ class Swarm:
             and not self._model.overwrites.is_unchanged()
         )
         try:
+            has_missed_steps = session.channel.ranks.is_true_on_any(has_missed_steps)
             if has_missed_steps:
                 self._after_step()
             if session.ending is None:
@@ -406,9 +411,11 @@ class Swarm:
 
     @property
     def is_evaluation_due(self) -> bool:
-        """Whether an evaluation of the run's weights is due. It never is in a distributed job."""
+        """Whether an evaluation of the run's weights is due. Ask on every rank."""
+        if self.is_over:
+            return False
         is_due = self._evaluations.is_due(time.monotonic(), self._session.metrics.get("rounds", 0))
-        return is_due and not self.is_over and self._session.channel.num_ranks == 1
+        return self._session.channel.ranks.is_true_on_any(is_due)
 
     @contextmanager
     def run_weights(self) -> Iterator[bool]:
@@ -457,7 +464,7 @@ class Swarm:
             return
         if self._model.optimizer is not None:
             self.update_stats(learning_rate=self._model.optimizer.param_groups[0].get("lr"))
-        self._counter.count_step(self._session.channel.num_ranks, num_tokens)
+        self._counter.count_step(self._session.channel.ranks.num_ranks, num_tokens)
         if self._session.channel.is_open:
             with activity.step("waiting for the round"):
                 self._session.after_step(self._counter.num_steps)

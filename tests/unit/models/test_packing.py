@@ -11,6 +11,7 @@ from decentra.models.experts import Projection
 from decentra.models.frozen import FrozenStorage
 from decentra.models.packing import pack_fragment
 from decentra.models.shared import SharedModel, shared_tensors
+from decentra.runtime.ranks import Ranks
 
 
 @pytest.mark.parametrize("bits", [8, 4])
@@ -29,7 +30,8 @@ def test_a_packed_load_equals_an_exact_one(bits: int, shape: tuple[int, int]) ->
         assert model.packed_bits == {"0.weight": bits}
         layout = build_layout((name, shared.shape) for name, shared in model.shared.items())
         memory_M = torch.zeros(layout.num_elements)
-        model.attach(layout.fragments, memory_M)
+        sizes = [fragment.num_elements for fragment in layout.fragments]
+        model.attach(layout.fragments, torch.split(memory_M, sizes))
         model.leave_to_others(["0.weight", "1.weight"])
 
         sizes = [fragment.num_elements for fragment in layout.fragments]
@@ -38,7 +40,7 @@ def test_a_packed_load_equals_an_exact_one(bits: int, shape: tuple[int, int]) ->
             if is_packed:
                 values = pack_fragment(fragment, values, model.packed_bits)
             vector_N[: len(values)] = values
-            model.transfer("load-packed" if is_packed else "load", fragment.id, lambda _: None)
+            model.transfer("load-packed" if is_packed else "load", fragment.id, Ranks())
         assert all(matrix.frozen is not None and matrix.read().any() for matrix in matrices)
         states.append(module.state_dict())
     torch.testing.assert_close(*states, rtol=0, atol=0)

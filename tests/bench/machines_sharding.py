@@ -1,0 +1,93 @@
+"""Measures a peer of two ranks, on the CPU with gloo. `tests.bench.machines` runs it."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import decentra
+from decentra.fragments.layout import build_layout
+from decentra.fragments.vectors import FLOAT_BYTES
+from decentra.ids import DENSE
+from decentra.runs.run_dir import RunDir
+from tests.bench.launcher import Launcher
+from tests.bench.measure import report_progress
+from tests.bench.ranks_peer import make_mixture, make_stack
+
+TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
+PEER_MODULE = ("-m", "tests.bench.ranks_peer")
+TIMEOUT_S = 1200.0
+INNER_STEPS = 10
+# The peers wait for each round, so two runs have the same rounds however busy the machine is.
+SETTINGS = ("rounds.min_interval_s=0", "rounds.overlap=false")
+NUM_LARGE_LAYERS = 72  # 302 M parameters
+ALLOWED_FRAGMENTS = 3
+ALLOWED_EXTRA_MB = 100
+
+
+def measure(folder: Path, *, is_quick: bool) -> dict[str, Any]:
+    """Compares a run that has a peer of two FSDP2 ranks with one that has DDP ranks instead."""
+    num_steps = 20 if is_quick else 200
+    fsdp = train_beside_plain_peer(folder / "fsdp", "fsdp", num_steps)
+    ddp = train_beside_plain_peer(folder / "ddp", "ddp", num_steps)
+    return {
+        "fsdp_over_ddp": fsdp[0]["loss"] / ddp[0]["loss"],
+        "weights_equal": have_equal_weights(fsdp) and have_equal_weights(ddp),
+        "fsdp_loss": fsdp[0]["loss"],
+        "ddp_loss": ddp[0]["loss"],
+        "initial_loss": fsdp[0]["initial_loss"],
+    }
+
+
+def train_beside_plain_peer(folder: Path, strategy: str, num_steps: int) -> list[dict[str, Any]]:
+    """Returns the results of both ranks and of the plain peer."""
+    run = RunDir(folder / "run")
+    decentra.Swarm.create(run.root, make_mixture(), inner_steps=INNER_STEPS, settings=SETTINGS)
+    with Launcher(folder) as launcher:
+        _, invite = launcher.start_host(run)
+        arguments = [*PEER_MODULE, "--steps", str(num_steps), invite]
+        job = launcher.start("job", [*TORCHRUN, *arguments, "job", "--strategy", strategy])
+        plain = launcher.start("plain", [sys.executable, *arguments, "plain"])
+        results = _results_of(job, launcher.log_path("job"))
+        results += _results_of(plain, launcher.log_path("plain"))
+    report_progress(f"{strategy}: {results}")
+    return results
+
+
+def have_equal_weights(results: list[dict[str, Any]]) -> bool:
+    return len(results) == 3 and len({result["weights"] for result in results}) == 1
+
+
+def measure_memory(folder: Path, *, is_quick: bool) -> dict[str, Any]:
+    """Returns the most memory that `Swarm` adds to the second rank, from its import to its end."""
+    num_layers = 1 if is_quick else NUM_LARGE_LAYERS
+    run = RunDir(folder / "run")
+    model = make_stack(num_layers)
+    shapes = [(name, tuple(value.shape)) for name, value in model.named_parameters()]
+    decentra.Swarm.create(run.root, model, inner_steps=2, settings=SETTINGS)
+    del model
+    with Launcher(folder) as launcher:
+        _, invite = launcher.start_host(run)
+        options = ["--strategy", "fsdp", "--steps", "2", "--layers", str(num_layers)]
+        job = launcher.start("job", [*TORCHRUN, *PEER_MODULE, invite, "job", *options])
+        results = _results_of(job, launcher.log_path("job"))
+
+    second = next(result for result in results if result["rank"] == 1)
+    layout = build_layout(shapes, module_of=lambda _name: DENSE)
+    fragment_mb = FLOAT_BYTES * max(fragment.num_elements for fragment in layout.fragments) / 1e6
+    return {
+        "second_rank_mb": second["added_bytes"] / 1e6,
+        "second_rank_allowed_mb": ALLOWED_FRAGMENTS * fragment_mb + ALLOWED_EXTRA_MB,
+        "sharded_params": layout.num_elements,
+        "sharded_rounds": second["num_rounds"],
+    }
+
+
+def _results_of(process: subprocess.Popen[str], log: Path) -> list[dict[str, Any]]:
+    output, _ = process.communicate(timeout=TIMEOUT_S)
+    if process.returncode != 0:
+        raise SystemExit(f"a peer ended with {process.returncode}: {log.read_text()[-6000:]}")
+    return [json.loads(line) for line in output.splitlines() if line.startswith("{")]

@@ -1,0 +1,104 @@
+"""Checks on four gloo ranks that a sharded model gives and takes the values of a whole one.
+
+`test_ranks.py` starts it. It exits with 0 if all checks hold on all ranks.
+"""
+
+from __future__ import annotations
+
+import copy
+import sys
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+import torch
+import torch.distributed as dist
+import torch.multiprocessing
+from torch import Tensor, nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import Shard
+
+from decentra.errors import ConfigError
+from decentra.fragments.layout import Fragment, Transfer, build_layout
+from decentra.ids import DENSE, EXPERTS, ModuleId
+from decentra.models.shared import SharedModel, frozen_samples, shared_tensors
+from decentra.runtime.ranks import Ranks
+
+NUM_RANKS = 4
+TRANSFERS: tuple[Transfer, ...] = ("snapshot", "load", "shift", "swap", "swap", "snapshot")
+
+
+def make_model(dtype: torch.dtype) -> nn.Module:
+    """Some shards of these layers are short or empty. The first layer is frozen."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(8, 20), nn.Linear(20, 5), nn.BatchNorm1d(5), nn.Linear(5, 2))
+    model[0].requires_grad_(False)
+    return model.to(dtype).eval()
+
+
+def module_of(name: str) -> ModuleId:
+    """Each row of one matrix goes into a fragment of its own."""
+    return EXPERTS if name == "1.weight" else DENSE
+
+
+def attach(model: nn.Module) -> tuple[SharedModel, dict[Fragment, Tensor]]:
+    shared = SharedModel(model, shared_tensors(model), optimizer=None)
+    shapes = [(name, tensor.shape) for name, tensor in shared.shared.items()]
+    fragments = build_layout(shapes, module_of=module_of).fragments
+    vectors = [torch.empty(fragment.num_elements) for fragment in fragments]
+    shared.attach(fragments, vectors)
+    return shared, dict(zip(fragments, vectors, strict=True))
+
+
+def check_transfers(ranks: Ranks, dtype: torch.dtype, shard: Callable[[Any], object]) -> None:
+    whole_model = make_model(dtype)
+    sharded_model = copy.deepcopy(whole_model)
+    shard(sharded_model)
+    whole, whole_vectors = attach(whole_model)
+    sharded, vectors = attach(sharded_model)
+    assert frozen_samples(sharded_model, sharded.shared) == frozen_samples(
+        whole_model, whole.shared
+    )
+
+    inputs = torch.randn(3, 8, dtype=dtype)
+    for transfer in TRANSFERS:
+        for fragment, vector_N in vectors.items():
+            whole_vectors[fragment].uniform_(0.1, 1.0)
+            vector_N[:] = whole_vectors[fragment] if ranks.is_first else torch.nan
+            whole.transfer(transfer, fragment.id, Ranks())
+            sharded.transfer(transfer, fragment.id, ranks)
+            assert not ranks.is_first or torch.equal(vector_N, whole_vectors[fragment]), transfer
+        with torch.no_grad():  # FSDP2 now leaves gathered copies in the model
+            assert torch.equal(sharded_model(inputs), whole_model(inputs)), transfer
+        assert not sharded.find_new_parameters()
+
+
+def check_all(rank: int, store_path: str) -> None:
+    store = dist.FileStore(store_path, NUM_RANKS)
+    dist.init_process_group("gloo", store=store, rank=rank, world_size=NUM_RANKS)
+    ranks = Ranks.connect()
+    grid = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicas", "shards"))
+
+    def by_columns(parameter: Tensor) -> Shard:
+        return Shard(1 if parameter.shape[-1] == 20 and parameter.ndim == 2 else 0)
+
+    check_transfers(ranks, torch.float32, fully_shard)
+    check_transfers(ranks, torch.bfloat16, fully_shard)
+    check_transfers(ranks, torch.float32, lambda model: fully_shard(model[1]))
+    check_transfers(ranks, torch.float32, lambda model: fully_shard(model, mesh=grid))
+    check_transfers(
+        ranks, torch.float32, lambda model: fully_shard(model, shard_placement_fn=by_columns)
+    )
+
+    on_two_ranks = make_model(torch.float32)
+    fully_shard(on_two_ranks, mesh=grid["shards"])
+    with pytest.raises(ConfigError, match="lies on 2 of the job's 4 ranks"):
+        shared_tensors(on_two_ranks)
+    dist.barrier()
+
+
+if __name__ == "__main__":
+    torch.multiprocessing.start_processes(  # type: ignore[attr-defined, no-untyped-call]
+        check_all, (sys.argv[1],), NUM_RANKS, start_method="fork"
+    )
