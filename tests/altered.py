@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from decentra.cli.main import main
 from decentra.config import TrainSpec
 from decentra.models.scratch import TrainingLoss, training_loss
-from decentra.recipes import pretrain
+from decentra.recipes import gradients
 
 UNALTERED = ("-m", "decentra.cli.main")
 
@@ -47,7 +47,7 @@ def alter(*, pad_s: str = "0", nan_steps: str = "", climbs: str = "") -> None:
             return TrainingLoss(total * float("nan"), cross_entropy * float("nan"))
         return TrainingLoss(total, cross_entropy)
 
-    pretrain.training_loss = altered_loss
+    gradients.training_loss = altered_loss
 
 
 if __name__ == "__main__":

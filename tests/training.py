@@ -11,6 +11,8 @@ from decentra.data.windows import WindowSampler
 from decentra.models.experts import unfreeze_experts
 from decentra.models.optimizer import make_optimizer
 from decentra.models.scratch import training_loss
+from decentra.recipes.gradients import Backward
+from decentra.recipes.micro_batches import MicroBatcher
 
 WARMUP_STEPS = 10
 
@@ -39,3 +41,9 @@ def train(
         optimizer.step()
         optimizer.zero_grad()
     model.eval()
+
+
+def backward(model: Any, tokens_BT1: torch.Tensor, settings: TrainSpec) -> float | None:
+    """Computes the gradients of a whole batch in fp32, as a peer on a CPU does."""
+    batcher = MicroBatcher(len(tokens_BT1), tokens_BT1.device)
+    return Backward(model, settings, batcher, "fp32")(tokens_BT1)

@@ -12,7 +12,8 @@ from decentra.auth.invite import Invite
 from decentra.cli.app import JsonOpt, app, parse_invite_argument
 from decentra.cli.output import print_json
 from decentra.doctor.finding import Finding, Level, exit_code, to_json
-from decentra.errors import ExitCode
+from decentra.errors import ConfigError, ExitCode
+from decentra.runtime import activity
 
 _COLOURS = {
     Level.OK: "green",
@@ -40,6 +41,14 @@ def doctor(
             help="state directory; default: the user state directory, by run and name",
         ),
     ] = None,
+    trains: Annotated[
+        bool,
+        typer.Option(
+            "--train",
+            help="instead, train a tiny swarm on this machine's device, and print a report",
+        ),
+    ] = False,
+    device: Annotated[str, typer.Option(help="the device for --train, as for join")] = "auto",
     as_json: JsonOpt = False,
 ) -> None:
     """Check this machine, and with an invite also its connection to the run.
@@ -49,16 +58,46 @@ def doctor(
     from decentra.doctor.examine import examine
     from decentra.runtime.event_loop import run_once
 
-    invite = None if invite_source is None else parse_invite_argument(invite_source)
-    state_dir = state_dir_to_check(invite, name, chosen_dir)
-    findings = run_once(lambda: examine(state_dir, invite))
+    if trains and invite_source is not None:
+        raise ConfigError("--train makes a run of its own; leave out the invite")
+    if device != "auto" and not trains:
+        raise ConfigError("--device is for --train; without it, all devices are listed")
+
+    if trains:
+        findings = _train(device)
+    else:
+        invite = None if invite_source is None else parse_invite_argument(invite_source)
+        state_dir = state_dir_to_check(invite, name, chosen_dir)
+        findings = run_once(lambda: examine(state_dir, invite))
     if as_json:
         print_json(to_json(findings))
+    elif trains:
+        _print_report(findings)
     else:
         _print_findings(findings)
     code = exit_code(findings)
     if code is not ExitCode.OK:
         raise typer.Exit(int(code))
+
+
+def _train(device: str) -> list[Finding]:
+    with activity.step(activity.LOADING_LIBRARIES):
+        from decentra.runtime.event_loop import run_once
+        from decentra.tools.training_check import check_training
+
+    with activity.announce("training a tiny swarm"):
+        return run_once(lambda: check_training(device))
+
+
+def _print_report(findings: Sequence[Finding]) -> None:
+    """Prints plain text in a Markdown fence, which no terminal wraps or colours."""
+    print("Paste this into an issue; it also helps to know that a device works:\n\n```")
+    for finding in findings:
+        print(f"{finding.check:<12}{finding.level:<6}{finding.detail}")
+    print("```")
+    for finding in findings:
+        if finding.level is not Level.OK and finding.fix:
+            print(f"{finding.check}: {finding.fix}")
 
 
 def state_dir_to_check(invite: Invite | None, name: str, chosen_dir: Path | None) -> Path:

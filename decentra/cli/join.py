@@ -84,7 +84,7 @@ DomainOpt = Annotated[str | None, typer.Option(help="train on one embedded domai
 SharedFractionOpt = Annotated[
     float | None, typer.Option(help="fraction of common text; default: the run's")
 ]
-DeviceOpt = Annotated[str | None, typer.Option(help="auto, cpu, cuda, cuda:N")]
+DeviceOpt = Annotated[str | None, typer.Option(help="auto, cpu, mps, cuda, or one GPU: cuda:N")]
 ThreadsOpt = Annotated[int | None, typer.Option(help="number of torch threads for training")]
 OutboundOnlyOpt = Annotated[
     bool,

@@ -13,6 +13,9 @@ from decentra.doctor.forecast import (
     forecast_resources,
     peer_memory,
 )
+from decentra.doctor.plan import PlanRequest
+from decentra.doctor.survey import plan_here
+from decentra.errors import ConfigError
 from decentra.monitoring.terminal import format_bytes, format_count
 
 
@@ -50,6 +53,7 @@ def describe_needs(manifest: Manifest) -> dict[str, str]:
     topics = {}
     if manifest.kind is not RunKind.CUSTOM:
         topics["memory"] = _describe_memory(manifest)
+        topics["here"] = _describe_plan(manifest)
     topics["traffic"] = _describe_traffic(manifest, forecast)
     topics["disk"] = _describe_disk(manifest, forecast)
     topics["host"] = _describe_host(forecast)
@@ -83,7 +87,15 @@ def _describe_memory(manifest: Manifest) -> str:
         alternatives.append(f"{format_gib(memory.total_bytes)} in {bits} bits")
     if alternatives:
         text += f"; {', '.join(alternatives)}"
-    return f"{text}. That is on a CPU with rows of full length; 'join' computes it for its machine"
+    return f"{text}. That is on a CPU with rows of full length"
+
+
+def _describe_plan(manifest: Manifest) -> str:
+    """Returns how `join` would train on this machine, with rows of full length."""
+    try:
+        return "; ".join(plan_here(manifest, PlanRequest()).reasons)
+    except ConfigError as error:
+        return f"this machine could not train: {error}"
 
 
 def _lower_precisions(manifest: Manifest) -> list[int]:

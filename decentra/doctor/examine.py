@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 from pathlib import Path
 
 from decentra.auth.invite import Invite
 from decentra.config import Manifest, RunKind
 from decentra.doctor import machine, network
 from decentra.doctor.finding import Finding, Level, failure
-from decentra.errors import DecentraError
+from decentra.errors import ConfigError, DecentraError
 
 HOST_PORTS = (7410, 7411)  # the default ports of the bootstrap node and the averaging service
 
@@ -25,6 +24,7 @@ async def examine(state_dir: Path, invite: Invite | None) -> list[Finding]:
     findings = await asyncio.to_thread(machine.check_disk, state_dir)
     findings += machine.check_keys(state_dir)
     findings.append(machine.check_memory())
+    findings.append(await asyncio.to_thread(_check_accelerators))
     if invite is None:
         findings += await asyncio.to_thread(machine.check_ports, HOST_PORTS)
 
@@ -57,13 +57,29 @@ def _check_run(manifest: Manifest) -> list[Finding]:
 
 
 def _check_memory_for_run(manifest: Manifest) -> Finding:
-    from decentra.doctor.forecast import default_workload, forecast_resources
+    from decentra.doctor.plan import PlanRequest
+    from decentra.doctor.survey import plan_here
 
-    smallest_workload = replace(default_workload(manifest, bits=4), num_experts=1, place="disk")
-    return machine.check_memory_for_run(
-        min_bytes=int(forecast_resources(manifest, smallest_workload)["memory_bytes"]),
-        recommended_bytes=int(forecast_resources(manifest)["memory_bytes"]),
-    )
+    check = "memory for this run"
+    try:
+        plan = plan_here(manifest, PlanRequest())
+    except ConfigError as error:
+        # Rows may be shorter than the run allows, and a peer may take fewer experts.
+        fix = "'decentra join' plans again, for your rows and options"
+        try:
+            plan_here(manifest, PlanRequest(num_experts=1, length=1))
+        except ConfigError:
+            return Finding(check, Level.FAIL, str(error), "take a machine with more memory")
+        return Finding(check, Level.WARN, str(error), fix)
+    return Finding(check, Level.OK, "; ".join(plan.reasons))
+
+
+def _check_accelerators() -> Finding:
+    try:
+        from decentra.doctor.survey import check_accelerators
+    except (ImportError, OSError) as error:
+        return Finding("device", Level.FAIL, f"torch does not load: {error}", "install it again")
+    return check_accelerators()
 
 
 def _check_embedded_text(manifest: Manifest) -> Finding:

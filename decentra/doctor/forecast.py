@@ -5,14 +5,13 @@ Arithmetic on the manifest only. `docs/experts.md` compares these figures with m
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Literal
 
 from decentra.compression.codec import CODECS, SPARSE_CODECS
 from decentra.compression.packet import max_packet_bytes
 from decentra.config import CodecSpec, Manifest, ModelSize, RunKind, bytes_per_s
 from decentra.doctor.finding import format_gib
-from decentra.errors import ConfigError
 from decentra.fragments.layout import LARGE_MODEL_ELEMENTS, Fragment, Layout
 from decentra.ids import experts_of
 from decentra.outer.step import DENSE_CODEC, codec_of_deltas
@@ -170,68 +169,6 @@ def _frozen_dense_bytes(size: ModelSize, workload: Workload) -> float:
 def _is_large(size: ModelSize) -> bool:
     """Mirrors `Layout.is_large`: a process then maps the experts of others from disk."""
     return size.logged_dense + size.logged_experts > LARGE_MODEL_ELEMENTS
-
-
-def fit_to_memory(
-    manifest: Manifest, workload: Workload, free: Memory, bits: int | None
-) -> Workload:
-    """Chooses the bits and the place of frozen weights.
-
-    It takes the device with the most bits that fit, then host memory, then mapped files.
-
-    Args:
-        manifest: The run.
-        workload: Its `bits` and `place` are ignored.
-        free: The free memory of the machine.
-        bits: The user's choice, which is followed whether or not it fits. A quantised checkpoint
-            may not allow it, and it is then ignored.
-
-    Raises:
-        ConfigError: Nothing fits, or the model cannot have this number of bits.
-    """
-    is_mixture = manifest.model.size.expert_parameters > 0
-    possible_bits = manifest.model.size.possible_bits
-    if possible_bits and bits not in possible_bits:
-        bits = None
-    if bits == 8 and not is_mixture and not possible_bits:
-        raise ConfigError("--bits 8 is for the experts of a mixture; take 32, 16 or 4")
-    candidates = _candidates(workload, bits, is_mixture=is_mixture)
-    if possible_bits and not bits:
-        only_bits = min(possible_bits) if workload.has_accelerator else max(possible_bits)
-        candidates = _candidates(workload, only_bits, is_mixture=is_mixture)
-    for candidate in candidates:
-        need = peer_memory(manifest, candidate)
-        if need.device_bytes <= free.device_bytes and need.host_bytes <= free.host_bytes:
-            return candidate
-
-    smallest = candidates[-1]
-    if bits:
-        return smallest
-    remedies = "a smaller batch"
-    if is_mixture:
-        remedies = "a smaller batch or length, fewer experts (--num-experts)"
-    raise ConfigError(
-        f"{describe_memory(manifest, smallest, free)}. "
-        f"Close other programs, or take {remedies}, or a machine with more memory"
-    )
-
-
-def _candidates(workload: Workload, bits: int | None, *, is_mixture: bool) -> list[Workload]:
-    """Returns the ways to keep frozen weights, the preferred one first."""
-    places: tuple[Place, ...] = ("device", "host", "disk") if is_mixture else ("device",)
-    if bits:
-        return [replace(workload, bits=bits, place=place) for place in places]
-
-    precisions = [16, 8, 4] if workload.has_accelerator else [32, 16, 8, 4]
-    if not is_mixture:
-        # A dense model in 16 bits also computes in them, which takes a CPU many times as long.
-        precisions = [precisions[0], 4]
-    candidates = []
-    for place in places:
-        for precision in precisions:
-            if place != "disk" or precision <= 16:
-                candidates.append(replace(workload, bits=precision, place=place))
-    return candidates
 
 
 def describe_memory(manifest: Manifest, workload: Workload, free: Memory | None = None) -> str:

@@ -135,23 +135,6 @@ def check_memory() -> Finding:
     )
 
 
-def check_memory_for_run(min_bytes: int, recommended_bytes: int) -> Finding:
-    """Checks that there is enough memory for a particular run.
-
-    Args:
-        min_bytes: What a peer needs to train one expert.
-        recommended_bytes: What it needs to train the run's usual number of experts.
-    """
-    return _check_capacity(
-        "memory for this run",
-        free_memory_bytes(),
-        label="available",
-        min_bytes=min_bytes,
-        recommended_bytes=recommended_bytes,
-        fix="close other programs, or join with fewer --bits or a smaller --num-experts",
-    )
-
-
 def free_memory_bytes(groups: Path = OWN_CGROUPS_FILE, cgroups: Path = CGROUP_ROOT) -> int:
     """Returns how much memory this process may use in total, including what it uses now.
 

@@ -12,7 +12,7 @@ Every rank takes the run's batch in each step, whatever the micro-batch.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
@@ -183,7 +183,8 @@ def _free_memory(machine: Machine, accelerators: list[Accelerator]) -> Memory:
     return Memory(device_bytes, machine.free_bytes)
 
 
-def _precision_of(accelerators: list[Accelerator]) -> Precision:
+def precision_of(accelerators: Sequence[Accelerator]) -> Precision:
+    """Returns what these accelerators compute in together; without any, what a CPU does."""
     if not accelerators:
         return "fp32"
     return "bf16" if all(accelerator.has_bf16 for accelerator in accelerators) else "fp16"
@@ -217,7 +218,7 @@ def _candidates(
             )
             yield DevicePlan(
                 devices=devices,
-                precision=_precision_of(accelerators),
+                precision=precision_of(accelerators),
                 strategy=strategy,
                 num_ranks=num_ranks,
                 micro_batch_size=micro_batch_size,
@@ -347,7 +348,7 @@ def _explain_batch(plan: DevicePlan) -> str:
     if plan.accumulation_steps == 1:
         return ""
     return (
-        f"to save memory, it takes a batch in {plan.accumulation_steps} "
+        f"to fit the memory, a batch has to be taken in {plan.accumulation_steps} "
         f"micro-batches of {plan.micro_batch_size}"
     )
 

@@ -376,27 +376,29 @@ def load_generation_config(folder: Path) -> Any:
         raise ConfigError(f"{folder / gate.GENERATION_CONFIG}: {str(error)[:500]}") from None
 
 
-def precision_arguments(bits: int) -> dict[str, Any]:
+def precision_arguments(
+    bits: int, device: torch.device | None = None, compute_dtype: torch.dtype = torch.float32
+) -> dict[str, Any]:
     """Returns the arguments of `from_pretrained` for weights of this size.
 
     Args:
-        bits: 32 (fp32), 16 (bf16) or 4 (NF4 with double quantisation, arXiv 2305.14314).
+        bits: 32 (fp32), 16, or 4 (NF4 with double quantisation, arXiv 2305.14314).
+        device: Where the model computes; default: the CPU.
+        compute_dtype: What the device computes in. Weights of 16 bits are bf16 unless it is fp16.
 
     Raises:
         ConfigError: bitsandbytes is needed and not installed.
     """
-    has_cuda = torch.cuda.is_available()
-    placement = {"device_map": {"": 0}} if has_cuda else {}
+    # Without a map, transformers would put a quantised model on whichever accelerator it finds.
+    placement = {"device_map": {"": device or torch.device("cpu")}}
     if bits != 4:
-        dtype = torch.float32 if bits == 32 else torch.bfloat16
-        return {"dtype": dtype, **placement}
+        half = torch.float16 if compute_dtype == torch.float16 else torch.bfloat16
+        return {"dtype": torch.float32 if bits == 32 else half, **placement}
 
     from transformers import BitsAndBytesConfig
 
     if find_spec("bitsandbytes") is None:
         raise ConfigError("4 bits need the package bitsandbytes: pip install bitsandbytes")
-    # A CPU takes many times as long to compute in 16 bits.
-    compute_dtype = torch.bfloat16 if has_cuda else torch.float32
     quantization = BitsAndBytesConfig(  # type: ignore[no-untyped-call]
         load_in_4bit=True,
         bnb_4bit_quant_type="nf4",

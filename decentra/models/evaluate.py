@@ -37,14 +37,13 @@ def evaluate(
     """
     all_windows_WT1 = split_into_windows(tokens_N, seq_len)
     windows_WT1 = all_windows_WT1[evenly_spaced_indices(len(all_windows_WT1), max_windows)]
-    device = next(model.parameters()).device
     total_nats = 0.0
     was_training = model.training
     model.eval()
     try:
         with torch.inference_mode():
             for batch_BT1 in torch.split(windows_WT1, batch_size):
-                total_nats += float(window_losses(model, batch_BT1.to(device)).sum())
+                total_nats += float(window_losses(model, batch_BT1).sum())
     finally:
         model.train(was_training)
     return total_nats / len(windows_WT1)
@@ -53,10 +52,11 @@ def evaluate(
 def window_losses(model: nn.Module, tokens_BT1: Tensor) -> Tensor:
     """Returns the cross entropy of each window in nats per token, float64 [B] on the CPU."""
     check_tokens(model, tokens_BT1)
+    tokens_BT1 = tokens_BT1.to(next(model.parameters()).device)
     logits_BTV = model(tokens_BT1[:, :-1], use_cache=False).logits.float()
     targets_BT = tokens_BT1[:, 1:]
     nats = F.cross_entropy(logits_BTV.flatten(0, 1), targets_BT.flatten(), reduction="none")
-    return nats.view_as(targets_BT).double().mean(dim=1).cpu()
+    return nats.view_as(targets_BT).cpu().double().mean(dim=1)  # Apple's GPU has no float64
 
 
 def check_tokens(model: Any, tokens: Tensor) -> None:

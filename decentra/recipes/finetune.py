@@ -13,12 +13,14 @@ from trl import SFTConfig, SFTTrainer
 import decentra
 from decentra.recipes import add_evaluation, fetch_run, hold_out
 from decentra.recipes.schedule import add_schedule
+from decentra.recipes.trainer_devices import add_memory_fallback, on_planned_device
 
 
 def train(
     invite: str,
     data: list[str],
     callbacks: list[Any],
+    device: str = "auto",
     bits: int | None = None,
     num_experts: int | None = None,
     trust_tokenizer: bool = False,
@@ -30,6 +32,7 @@ def train(
         invite: The invite, or a file with it.
         data: Files or folders with this peer's rows.
         callbacks: The trainer's callbacks. One of them is a `decentra.SwarmCallback`.
+        device: "auto", "cpu", "mps", "cuda" or "cuda:N".
         bits: The precision of frozen weights; default: the highest that fits.
         num_experts: The share of a mixture that the callback asks for; default: the run's.
         trust_tokenizer: Use the run's tokenizer and chat template even if the Hub's differ.
@@ -40,16 +43,17 @@ def train(
     prepared = run.prepare_rows(data, own)
     print(prepared.report, file=sys.stderr)
     rows, held_out = hold_out(prepared.rows)
-    arguments = run.arguments(rows, {"do_eval": held_out is not None} | own)
-    workload = run.workload(rows, arguments, num_experts)
+    plan = run.plan(rows, own, device=device, bits=bits, num_experts=num_experts)
+    arguments = run.arguments(rows, {"do_eval": held_out is not None} | own, plan)
     trainer = SFTTrainer(
-        model=run.model(bits, workload),
-        args=SFTConfig(**arguments),
+        model=run.model(plan=plan),
+        args=on_planned_device(SFTConfig(**arguments), plan),
         train_dataset=rows,
         eval_dataset=held_out,  # the shared model is evaluated on these rows
         processing_class=tokenizer,
         callbacks=callbacks,
     )
+    add_memory_fallback(trainer)
     add_evaluation(trainer, run)
     add_schedule(trainer, run.manifest, own)  # the rate decays, and the run ends by itself
     trainer.train()

@@ -7,24 +7,17 @@ import subprocess
 import sys
 import warnings
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-import torch
-
 from decentra.auth.invite import is_invite
 from decentra.config import Manifest, RunKind
 from decentra.data.rows import iterate_rows, load_rows
-from decentra.doctor.forecast import (
-    SFT_BATCH_SIZE,
-    SFT_MAX_LENGTH,
-    Workload,
-    activation_bytes,
-    default_workload,
-)
-from decentra.doctor.machine import free_memory_bytes
+from decentra.doctor.forecast import SFT_BATCH_SIZE, SFT_MAX_LENGTH
+from decentra.doctor.plan import DevicePlan, PlanRequest, Precision, precision_of
+from decentra.doctor.survey import read_machine
 from decentra.errors import ConfigError
 from decentra.hf.architecture import limit_length
 from decentra.hf.hub import download_weights, resolve_model
@@ -41,14 +34,16 @@ from decentra.runs.cache import cached_manifest, missing_files, model_folder
 from decentra.runs.kinds.base import FinetuningLoader
 from decentra.runs.kinds.finetune import DenseLoader
 from decentra.runs.kinds.finetune_experts import ExpertsLoader
+from decentra.runs.loading import plan_process
 from decentra.runs.run_dir import read_invite
 from decentra.runs.sft_arguments import check_arguments
 from decentra.runs.size_check import check_size, max_weights_bytes
 from decentra.runtime import activity, libraries
 
-MAX_ACTIVATIONS_FRACTION = 0.25  # activations that need more of the free memory are checkpointed
 ENDLESS_STEPS = 1_000_000_000  # the end of the run stops the trainer
 
+_BATCH_SIZE = "per_device_train_batch_size"
+_ACCUMULATION = "gradient_accumulation_steps"
 _CHECKPOINTING_KEYS = ("activation_checkpointing", "gradient_checkpointing")
 _TRL_PREPARATION_KEYS = ("packing", "eval_packing", "shuffle_dataset")
 _LOADERS: dict[RunKind, type[FinetuningLoader]] = {
@@ -77,7 +72,7 @@ class Run:
 
     @activity.step("loading the model")
     def model(
-        self, bits: int | None = None, workload: Workload | None = None, **arguments: Any
+        self, bits: int | None = None, plan: DevicePlan | None = None, **arguments: Any
     ) -> Any:
         """Returns the model to train, and prints the memory that training it takes.
 
@@ -86,8 +81,8 @@ class Run:
 
         Args:
             bits: The precision of frozen weights: 32, 16, 4, or for experts also 8. Default: the
-                highest that fits.
-            workload: From `workload`. Default: the run's share, batch size and length.
+                highest that fits. A plan has its own.
+            plan: From `plan`. Default: one for the run's share, batch size and length.
             **arguments: Arguments of `from_pretrained`, such as `attn_implementation`.
 
         Raises:
@@ -96,9 +91,11 @@ class Run:
         """
         with libraries.naming_differences(self.manifest.libraries):
             check_size(self.manifest, load_model_config(self._loader.source))
-            if workload is None:
-                workload = self.workload(None, self.arguments(None, {}))
-            return self._loader.load(workload, bits, arguments)
+            if plan is None:
+                # Weights in a precision of the caller's own are not for the plan to refuse.
+                has_own_precision = "quantization_config" in arguments or "dtype" in arguments
+                plan = self.plan(None, {}, bits=bits or (16 if has_own_precision else None))
+            return self._loader.load(plan, arguments)
 
     def adapted(self, model: Any) -> Any:
         """Returns a base model that you loaded yourself, with the run's adapter on it.
@@ -193,7 +190,8 @@ class Run:
             )
         rows = load_rows(data, own.get("dataset_text_field"))
         is_text = is_plain_text(rows)
-        arguments = self.arguments(None, {"packing": is_text, **(self.manifest.sft or {}), **own})
+        with_packing = {"packing": is_text, **(self.manifest.sft or {}), **own}
+        arguments = self._merge_arguments(None, with_packing)
         folder = self.folder.with_name("rows")
         encoder = self._make_encoder(arguments)
         return encode_rows(iterate_rows(rows), encoder, folder, num_rows=len(rows), is_text=is_text)
@@ -224,7 +222,55 @@ class Run:
 
     # ------------------------------------------------------------ the training arguments
 
-    def arguments(self, rows: Any, own: Mapping[str, Any]) -> dict[str, Any]:
+    def plan(
+        self,
+        rows: Any,
+        own: Mapping[str, Any],
+        *,
+        device: str = "auto",
+        bits: int | None = None,
+        num_experts: int | None = None,
+    ) -> DevicePlan:
+        """Returns how this process should train on its machine, for `model` and `arguments`.
+
+        Args:
+            rows: This peer's prepared rows. Others, or None, are assumed to have the full length.
+            own: This peer's arguments for `trl.SFTConfig`.
+            device: "auto", "cpu", "mps", "cuda" or "cuda:N".
+            bits: The precision of frozen weights; default: the highest that fits.
+            num_experts: The size of its share of the experts; default: the run's.
+
+        Raises:
+            ConfigError: The machine lacks the device, or the model does not fit.
+            IntegrityError: The model is not the one that the run announces.
+        """
+        with libraries.naming_differences(self.manifest.libraries):
+            check_size(self.manifest, load_model_config(self._loader.source))
+        arguments = self._merge_arguments(rows, own)
+        length = arguments.get("max_length", SFT_MAX_LENGTH)
+        if is_prepared(rows) and not arguments.get("packing"):
+            max_row_tokens = count_max_tokens(rows)
+            length = min(length or max_row_tokens, max_row_tokens)
+        request = PlanRequest(
+            device="cpu" if own.get("use_cpu") else device,
+            bits=bits,
+            num_experts=num_experts or None,
+            batch_size=arguments.get(_BATCH_SIZE, SFT_BATCH_SIZE),
+            length=length or SFT_MAX_LENGTH,
+            is_checkpointed=self._required_checkpointing(own),
+        )
+        return plan_process(self.manifest, request)
+
+    def _required_checkpointing(self, own: Mapping[str, Any]) -> bool | None:
+        """Returns None if neither the peer nor the model decides."""
+        if any(key in own for key in _CHECKPOINTING_KEYS):
+            return any(own.get(key) for key in _CHECKPOINTING_KEYS)
+        skeleton = build_skeleton(load_model_config(self.folder))
+        return None if skeleton.supports_gradient_checkpointing else False
+
+    def arguments(
+        self, rows: Any, own: Mapping[str, Any], plan: DevicePlan | None = None
+    ) -> dict[str, Any]:
         """Returns the arguments for `trl.SFTConfig`.
 
         Without `max_steps` or `num_train_epochs`, the peer trains until the run ends.
@@ -232,10 +278,30 @@ class Run:
         Args:
             rows: This peer's data set, or None if it is not known yet.
             own: This peer's arguments. They override the run's, which override the defaults.
+            plan: From `plan`; it may split the batch. Without one, the batch stays whole, and an
+                accelerator checkpoints activations.
 
         Raises:
             ConfigError: An argument is invalid, or the schedule needs a number of steps.
         """
+        arguments = self._merge_arguments(rows, own)
+        if plan is None:
+            machine = read_machine("cpu" if own.get("use_cpu") else "auto")
+            precision = precision_of(machine.accelerators)
+            is_checkpointed = precision != "fp32" and self._required_checkpointing(own) is None
+        else:
+            precision = plan.precision
+            is_checkpointed = plan.workload.is_checkpointed
+            arguments[_BATCH_SIZE] = plan.micro_batch_size
+            arguments[_ACCUMULATION] = arguments.get(_ACCUMULATION, 1) * plan.accumulation_steps
+        if not any(key in own for key in _CHECKPOINTING_KEYS):
+            arguments["activation_checkpointing"] = is_checkpointed
+        batch_size = arguments.get(_BATCH_SIZE, SFT_BATCH_SIZE)
+        arguments.setdefault("per_device_eval_batch_size", batch_size)
+        return _precision_arguments(precision, own) | arguments
+
+    def _merge_arguments(self, rows: Any, own: Mapping[str, Any]) -> dict[str, Any]:
+        """Returns the arguments that do not depend on the machine."""
         check_arguments(own)
         arguments = {**self._default_arguments(rows), **(self.manifest.sft or {}), **own}
         if "max_length" in own:  # `init` has limited the run's
@@ -244,10 +310,6 @@ class Run:
             arguments["assistant_only_loss"] = False  # the labels already say what counts
             if not any(arguments.get(key) for key in _TRL_PREPARATION_KEYS):
                 arguments.setdefault("dataset_kwargs", {"skip_prepare_dataset": True})
-        batch_size = arguments.get("per_device_train_batch_size", SFT_BATCH_SIZE)
-        arguments.setdefault("per_device_eval_batch_size", batch_size)
-        if not any(key in own for key in _CHECKPOINTING_KEYS):
-            arguments["activation_checkpointing"] = self._should_checkpoint(rows, arguments)
 
         has_end = "max_steps" in own or "num_train_epochs" in own
         if rows is not None and not has_end:
@@ -261,49 +323,26 @@ class Run:
         return arguments
 
     def _default_arguments(self, rows: Any) -> dict[str, Any]:
-        has_cuda = torch.cuda.is_available()
         return {
             "output_dir": str(self.folder.with_name("training")),
             "lr_scheduler_type": "constant_with_warmup",  # `recipes.schedule` adds the decay
             "save_strategy": "no",
             "report_to": "none",
-            "bf16": has_cuda and torch.cuda.is_bf16_supported(),
-            "dataloader_pin_memory": has_cuda,
             "packing": rows is not None and is_plain_text(rows),
             "packing_strategy": "wrapped",
             "prediction_loss_only": True,  # the logits of the held-out rows would fill the memory
         }
 
-    def _should_checkpoint(self, rows: Any, arguments: Mapping[str, Any]) -> bool:
-        """Checkpointing takes a third more time, and saves memory, which is scarce on a GPU."""
-        needed_bytes = activation_bytes(self.manifest, self.workload(rows, arguments))
-        is_large = needed_bytes > MAX_ACTIVATIONS_FRACTION * free_memory_bytes()
-        if not (torch.cuda.is_available() or is_large):
-            return False
-        skeleton = build_skeleton(load_model_config(self.folder))
-        return bool(skeleton.supports_gradient_checkpointing)
 
-    def workload(
-        self, rows: Any, arguments: Mapping[str, Any], num_experts: int | None = None
-    ) -> Workload:
-        """Returns how this peer trains, from which `model` plans its memory.
-
-        Args:
-            rows: This peer's prepared rows. Others, or None, are assumed to have the full length.
-            arguments: From `arguments`.
-            num_experts: The size of its share of the experts; default: the run's.
-        """
-        length = arguments.get("max_length", SFT_MAX_LENGTH)
-        if is_prepared(rows) and not arguments.get("packing"):
-            max_row_tokens = count_max_tokens(rows)
-            length = min(length or max_row_tokens, max_row_tokens)
-        batch_size = arguments.get("per_device_train_batch_size", SFT_BATCH_SIZE)
-        return replace(
-            default_workload(self.manifest),
-            num_experts=num_experts or self.manifest.experts_per_peer,
-            step_tokens=batch_size * (length or SFT_MAX_LENGTH),
-            is_checkpointed=any(arguments.get(key) for key in _CHECKPOINTING_KEYS),
-        )
+def _precision_arguments(precision: Precision, own: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the defaults of `SFTConfig` for a device. Only a CPU computes in fp32."""
+    has_own_choice = own.get("bf16") or own.get("fp16")
+    return {
+        "use_cpu": precision == "fp32",
+        "bf16": precision == "bf16" and not has_own_choice,
+        "fp16": precision == "fp16" and not has_own_choice,
+        "dataloader_pin_memory": False,  # a batch of tokens is too small to gain from it
+    }
 
 
 def fetch_run(invite: str | Path, *, trust_tokenizer: bool = False) -> Run:

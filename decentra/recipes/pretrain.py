@@ -11,22 +11,23 @@ from collections.abc import Callable
 from itertools import repeat
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 
-from decentra.config import DataSpec, Manifest, PeerConfig, TrainSpec
+from decentra.config import DataSpec, Manifest, PeerConfig
 from decentra.data.domains import embedded_domain_names, read_embedded_domain
 from decentra.data.tokens import BYTE_TOKENIZER, TOKENIZER_FILE, Tokenizer, load_tokenizer
 from decentra.data.windows import make_window_sampler
-from decentra.errors import ConfigError, TrainingError
+from decentra.errors import TrainingError
 from decentra.hf.tokenizer import check_tokenizer_file
 from decentra.ids import PeerId
 from decentra.models.evaluate import evaluate
 from decentra.models.experts import tokens_per_expert
 from decentra.models.optimizer import make_optimizer
-from decentra.models.scratch import training_loss
+from decentra.recipes.gradients import Backward
+from decentra.recipes.micro_batches import MicroBatcher
 from decentra.runs.cache import model_folder
-from decentra.runs.kinds.pretrain import load_pretraining_model
-from decentra.runs.loading import default_device
+from decentra.runs.kinds.pretrain import load_pretraining_model, plan_request
+from decentra.runs.loading import own_device, plan_process
 from decentra.runtime import activity
 from decentra.swarm.swarm import Swarm
 
@@ -42,25 +43,6 @@ def _load_run_tokenizer(manifest: Manifest) -> Tokenizer:
     tokenizer = load_tokenizer(model_folder(manifest.run_id()) / TOKENIZER_FILE, digest)
     check_tokenizer_file(tokenizer.data)
     return tokenizer
-
-
-def resolve_device(name: str) -> torch.device:
-    """Returns the device "cpu", "cuda" or "cuda:N". "auto" prefers CUDA.
-
-    Raises:
-        ConfigError: The name is none of these, or this machine lacks the device.
-    """
-    if name == "auto":
-        return default_device()
-    device_type, _, index = name.partition(":")
-    if device_type not in ("cpu", "cuda") or (index and not index.isdecimal()):
-        raise ConfigError(f"device: expected 'auto', 'cpu', 'cuda' or 'cuda:N', got {name[:40]!r}")
-    if device_type == "cuda" and int(index or 0) >= torch.cuda.device_count():
-        raise ConfigError(
-            f"device '{name}': this machine has {torch.cuda.device_count()} CUDA devices; "
-            "use 'auto' or 'cpu'"
-        )
-    return torch.device(name)
 
 
 def learning_rate(manifest: Manifest, num_steps: int, progress: float) -> float:
@@ -89,24 +71,6 @@ def optimizer_for(model: nn.Module, manifest: Manifest) -> torch.optim.Optimizer
     return optimizer
 
 
-def backward(model: nn.Module, tokens_BT1: Tensor, train: TrainSpec) -> float | None:
-    """Computes and clips the gradients of one batch.
-
-    Returns:
-        The cross entropy in nats per token. If the loss or a gradient is not finite, it returns
-        None and discards the gradients.
-    """
-    device_type = tokens_BT1.device.type
-    with torch.autocast(device_type, dtype=torch.bfloat16, enabled=device_type == "cuda"):
-        loss = training_loss(model, tokens_BT1, train)
-    loss.total.backward()  # type: ignore[no-untyped-call]
-    norm = nn.utils.clip_grad_norm_(model.parameters(), train.grad_clip)
-    if math.isfinite(norm.item()) and math.isfinite(loss.total.item()):
-        return loss.cross_entropy.item()
-    model.zero_grad()
-    return None
-
-
 def optimizer_step(optimizer: torch.optim.Optimizer, lr: float) -> None:
     """Makes an optimizer step with this learning rate."""
     for group in optimizer.param_groups:
@@ -117,8 +81,11 @@ def optimizer_step(optimizer: torch.optim.Optimizer, lr: float) -> None:
 class _HeldOutLoss:
     """Evaluates a model on the held-out parts of the run's embedded domains."""
 
-    def __init__(self, model: nn.Module, data: DataSpec, tokenizer: Tokenizer) -> None:
+    def __init__(
+        self, model: nn.Module, data: DataSpec, tokenizer: Tokenizer, batcher: MicroBatcher
+    ) -> None:
         self._model = model
+        self._batcher = batcher
         self._seq_len = data.seq_len
         names = [name for name in data.domains if name in embedded_domain_names()]
         self._texts = [
@@ -133,7 +100,8 @@ class _HeldOutLoss:
     def __call__(self) -> float:
         losses = []
         for text in self._texts:
-            losses.append(evaluate(self._model, text, self._seq_len, max_windows=NUM_EVAL_WINDOWS))
+            loss = evaluate(self._model, text, self._seq_len, self._batcher.size, NUM_EVAL_WINDOWS)
+            losses.append(loss)
         return sum(losses) / len(losses)
 
 
@@ -182,13 +150,16 @@ def train(
         TrainingError: The loss is no longer finite.
     """
     torch.set_num_threads(config.threads)
-    device = resolve_device(config.device)
+    plan = plan_process(manifest, plan_request(manifest, config))
+    device = own_device(plan)
     tokenizer = _load_run_tokenizer(manifest)
     # Each process draws its own order, so a restart does not read the same text first again.
     source = make_window_sampler(manifest, config, PeerId(os.urandom(8).hex()), tokenizer)
-    model = load_pretraining_model(manifest, config, device).train()
+    model = load_pretraining_model(manifest, config, plan).train()
     optimizer = optimizer_for(model, manifest)
-    held_out_loss = _HeldOutLoss(model, manifest.data, tokenizer)
+    batcher = MicroBatcher(plan.micro_batch_size, device, plan.num_ranks)
+    backward = Backward(model, manifest.train, batcher, plan.precision)
+    held_out_loss = _HeldOutLoss(model, manifest.data, tokenizer, batcher)
     initial_held_out_loss = None
     if held_out_loss.has_texts and not manifest.model.is_pretrained:
         initial_held_out_loss = held_out_loss()
@@ -200,7 +171,7 @@ def train(
         for batch_BT1 in swarm.batches(batches, config.max_steps):
             progress = swarm.metrics().get("swarm/progress", 0.0)
             lr = learning_rate(manifest, tracker.num_steps, progress)
-            loss = backward(model, batch_BT1.to(device), manifest.train)
+            loss = backward(batch_BT1.to(device))
             if loss is None:
                 tracker.add_non_finite()
                 continue

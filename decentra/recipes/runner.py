@@ -179,7 +179,6 @@ def _finetune(
 
     datasets.disable_progress_bars()
     logging.disable_progress_bar()  # type: ignore[no-untyped-call]
-    select_gpu(config.device)
     trust_tokenizer = config.trust_tokenizer or ask_about_tokenizer(invite)
     callback = _printing_callback(invite, swarm_options)
     signals.training = callback
@@ -190,6 +189,7 @@ def _finetune(
                 invite,
                 data=list(config.data),
                 callbacks=[callback],
+                device=config.device,
                 bits=config.bits,
                 num_experts=expected_share_size(manifest, config),
                 trust_tokenizer=trust_tokenizer,
@@ -232,33 +232,7 @@ def _trainer_arguments(config: PeerConfig) -> dict[str, Any]:
     arguments: dict[str, Any] = {"disable_tqdm": True}
     if config.max_steps:
         arguments["max_steps"] = config.max_steps
-    if config.device == "cpu":
-        arguments["use_cpu"] = True
     return arguments | config.sft
-
-
-def select_gpu(device: str) -> None:
-    """For "cuda:N", hides all other GPUs, because the Trainer uses all that it sees.
-
-    As in torch, N counts among the GPUs that are visible now, such as those a scheduler granted.
-
-    Raises:
-        ConfigError: `CUDA_VISIBLE_DEVICES` has no such GPU.
-    """
-    if not device.startswith("cuda:"):
-        return
-    index = device.removeprefix("cuda:")
-    granted = os.environ.get("CUDA_VISIBLE_DEVICES")
-    if granted is None:
-        os.environ["CUDA_VISIBLE_DEVICES"] = index
-        return
-    gpus = [gpu.strip() for gpu in granted.split(",") if gpu.strip()]
-    if not index.isdecimal() or int(index) >= len(gpus):
-        raise ConfigError(
-            f"device '{device}': CUDA_VISIBLE_DEVICES={granted} leaves {len(gpus)} GPUs, "
-            "which are counted from 0"
-        )
-    os.environ["CUDA_VISIBLE_DEVICES"] = gpus[int(index)]
 
 
 def ask_about_tokenizer(invite: str) -> bool:

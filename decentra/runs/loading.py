@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import tempfile
 import warnings
@@ -17,15 +18,9 @@ from safetensors import safe_open
 
 from decentra.config import Manifest, ModelSpec
 from decentra.doctor.finding import format_gib
-from decentra.doctor.forecast import (
-    Memory,
-    Workload,
-    describe_memory,
-    fit_to_memory,
-    forecast_resources,
-    peer_memory,
-)
-from decentra.doctor.machine import free_memory_bytes
+from decentra.doctor.forecast import FLOAT_BYTES, Workload, forecast_resources, peer_memory
+from decentra.doctor.plan import DevicePlan, PlanRequest, Precision, plan_device
+from decentra.doctor.survey import plan_here, read_machine
 from decentra.errors import ConfigError, IntegrityError
 from decentra.fragments.layout import LARGE_MODEL_ELEMENTS
 from decentra.hf.adapter_loading import load_single_adapter
@@ -43,57 +38,51 @@ from decentra.hf.pretrained import (
 )
 from decentra.hf.quantization import saved_quantization
 from decentra.models.adapters import add_adapters, load_adapter
-from decentra.models.building import build_empty, load_tensors
+from decentra.models.building import CPU, build_empty, load_tensors
 from decentra.models.checkpoints import CheckpointReader
 from decentra.models.experts import count_experts, named_projections
 from decentra.models.frozen import FrozenStorage
 from decentra.models.size import measure_model_size
 from decentra.monitoring.terminal import format_bytes
-from decentra.runtime import activity
+from decentra.runtime import activity, devices
 
 NOTABLE_GROWTH = 1.1  # users are not warned if their memory grows by a smaller factor
+MAX_EXACT_MODEL_FRACTION = 0.5  # of an accelerator's free memory; the rest is for logits
+DTYPES: dict[Precision, torch.dtype] = {
+    "fp32": torch.float32,
+    "bf16": torch.bfloat16,
+    "fp16": torch.float16,
+}
+_IDLE = PlanRequest(num_experts=0, batch_size=1, length=1, is_checkpointed=False, num_ranks=1)
 
 
-def default_device() -> torch.device:
-    """Returns the GPU if there is one, else the CPU."""
-    return torch.device("cuda" if torch.cuda.is_available() else "cpu")
-
-
-def _free_memory(device: torch.device) -> Memory:
-    device_bytes = 0
-    if device.type == "cuda":
-        device_bytes, _total_bytes = torch.cuda.mem_get_info(device.index)
-    return Memory(device_bytes, free_memory_bytes())
-
-
-def plan(
-    manifest: Manifest, workload: Workload, device: torch.device, bits: int | None
-) -> Workload:
-    """Chooses the bits and the place of frozen weights, and prints what the peer needs.
-
-    Args:
-        manifest: The run's manifest.
-        workload: How the peer trains.
-        device: The device that it trains on.
-        bits: The user's choice of precision; default: the highest that fits.
-
-    Returns:
-        The workload with its `bits`, `place` and `has_accelerator` set.
+def plan_process(manifest: Manifest, request: PlanRequest) -> DevicePlan:
+    """Returns the plan for a process that is about to train: alone, or as a rank of torchrun.
 
     Raises:
-        ConfigError: The model does not fit this machine.
+        ConfigError: The machine lacks the requested device, or the model does not fit.
     """
-    free = _free_memory(device)
-    workload = replace(workload, has_accelerator=device.type != "cpu")
-    workload = fit_to_memory(manifest, workload, free, bits)
-    if bits and bits != workload.bits:
+    num_ranks = request.num_ranks or int(os.environ.get("WORLD_SIZE", "1"))
+    plan = plan_here(manifest, replace(request, num_ranks=num_ranks))
+    if request.bits and request.bits != plan.workload.bits:
         warnings.warn(
-            f"--bits {bits} is ignored: the checkpoint is quantised, "
-            f"and loads in {workload.bits} bits",
+            f"--bits {request.bits} is ignored: the checkpoint is quantised, "
+            f"and loads in {plan.workload.bits} bits",
             stacklevel=2,
         )
-    need = forecast_resources(manifest, workload)
-    print(describe_memory(manifest, workload, free), file=sys.stderr)
+    return plan
+
+
+def own_device(plan: DevicePlan) -> torch.device:
+    """Returns the device of this process in a plan, and makes it the current one."""
+    local_rank = int(os.environ.get("LOCAL_RANK", "0"))
+    return devices.activate(plan.devices[local_rank % len(plan.devices)])
+
+
+def print_plan(manifest: Manifest, plan: DevicePlan) -> None:
+    """Prints the reasons of a plan, and the disk and the traffic that the peer needs."""
+    need = forecast_resources(manifest, plan.workload)
+    print(*plan.reasons, sep="\n", file=sys.stderr)
     print(
         f"it keeps up to {format_bytes(need['disk_bytes'])} on disk; a round sends up to "
         f"{format_bytes(need['up_bytes_per_round'])} "
@@ -101,7 +90,6 @@ def plan(
         file=sys.stderr,
         flush=True,
     )
-    return workload
 
 
 def print_adoption_notice(manifest: Manifest, workload: Workload) -> None:
@@ -130,10 +118,9 @@ def storage_of(workload: Workload, folder: Path) -> FrozenStorage:
     )
 
 
-def compute_dtype(device: torch.device) -> torch.dtype:
-    """Returns the dtype of frozen dense weights. A CPU takes many times as long in 16 bits."""
-    has_bf16 = device.type == "cuda" and torch.cuda.is_bf16_supported()
-    return torch.bfloat16 if has_bf16 else torch.float32
+def loading_arguments(plan: DevicePlan) -> dict[str, Any]:
+    """Returns the arguments of `from_pretrained` for a plan's device, precision and bits."""
+    return precision_arguments(plan.workload.bits, own_device(plan), DTYPES[plan.precision])
 
 
 def load_base(folder: Path, storage: FrozenStorage, **arguments: Any) -> Any:
@@ -239,24 +226,46 @@ def _load_adapted(folder: Path) -> Any:
 
 
 def _load_fitting(source: Path | str) -> Any:
-    device = default_device()
-    dtype = compute_dtype(device)
     config = load_model_config(source)
-    workload = _fit_for_inference(config, device)
-    fits_unpacked = workload.bits >= 8 * dtype.itemsize and workload.place == "device"
-    if fits_unpacked or not workload.num_experts:
-        return load_model(source, **precision_arguments(workload.bits))
-    storage = storage_of(workload, Path(tempfile.gettempdir()))
-    folder = download_weights_for(source, build_skeleton(config))
-    return load_base(folder, storage, device=device, dtype=dtype)
-
-
-def _fit_for_inference(config: Any, device: torch.device) -> Workload:
-    """Fits the model as a peer that trains nothing. Its `num_experts` is 0 for a dense model."""
+    plan = plan_inference(config)
+    dtype = DTYPES[plan.precision]
     skeleton = build_skeleton(config)
+    has_experts = saved_quantization(config) is None and count_experts(skeleton) > 0
+    fits_unpacked = plan.workload.bits >= 8 * dtype.itemsize and plan.workload.place == "device"
+    if fits_unpacked or not has_experts:
+        return load_model(source, **loading_arguments(plan))
+    storage = storage_of(plan.workload, Path(tempfile.gettempdir()))
+    folder = download_weights_for(source, skeleton)
+    return load_base(folder, storage, device=own_device(plan), dtype=dtype)
+
+
+def plan_inference(config: Any) -> DevicePlan:
+    """Plans for a peer that trains nothing: on the best accelerator, or if it must on the CPU.
+
+    Raises:
+        ConfigError: The model does not fit this machine.
+    """
+    manifest = _idle_run(config)
+    try:
+        return plan_here(manifest, _IDLE)
+    except ConfigError:
+        return plan_here(manifest, replace(_IDLE, device="cpu"))
+
+
+def device_for_exact_model(config: Any) -> torch.device:
+    """Returns the best accelerator if the model fits it in fp32, else the CPU."""
+    machine = read_machine()
+    manifest = _idle_run(config)
+    plan = plan_device(machine, manifest, replace(_IDLE, bits=32))
+    size = manifest.model.size
+    model_bytes = FLOAT_BYTES * (size.dense_parameters + size.expert_parameters)
+    free_bytes = max((each.free_bytes for each in machine.accelerators), default=0)
+    fits = model_bytes <= MAX_EXACT_MODEL_FRACTION * free_bytes
+    return own_device(plan) if fits else CPU
+
+
+def _idle_run(config: Any) -> Manifest:
+    """Returns a run in which nothing of this model is trained."""
     is_quantized = saved_quantization(config) is not None
-    model = ModelSpec(size=measure_model_size(skeleton, with_experts=not is_quantized))
-    idle = Workload(num_experts=0, step_tokens=1, has_accelerator=device.type != "cpu")
-    manifest = Manifest(name="inference", model=model)
-    workload = fit_to_memory(manifest, idle, _free_memory(device), None)
-    return replace(workload, num_experts=0 if is_quantized else count_experts(skeleton))
+    size = measure_model_size(build_skeleton(config), with_experts=not is_quantized)
+    return Manifest(name="inference", model=ModelSpec(size=size))

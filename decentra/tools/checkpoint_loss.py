@@ -13,7 +13,7 @@ from decentra.errors import DataError
 from decentra.models.ensemble import load_ensemble
 from decentra.models.evaluate import evaluate
 from decentra.models.folder import open_checkpoint
-from decentra.runs.loading import load_for_inference
+from decentra.runs.loading import device_for_exact_model, load_for_inference
 from decentra.tools import adapter_routing
 from decentra.tools.inference import check_model_folder
 from decentra.tools.losses import build_for_evaluation
@@ -44,7 +44,8 @@ def evaluate_checkpoint(folder: Path, texts: Sequence[str] = ()) -> dict[str, An
     with open_checkpoint(folder) as checkpoint:
         manifest = checkpoint.manifest
         tokenizer = checkpoint.tokenizer()
-        model = build_for_evaluation(checkpoint.config, checkpoint)
+        device = device_for_exact_model(checkpoint.config)
+        model = build_for_evaluation(checkpoint.config, checkpoint, device)
     text_names = texts or _embedded_domains_of(manifest.data)
     if not text_names:
         raise DataError(f"run '{manifest.name}' has no embedded domains; give a text with --text")

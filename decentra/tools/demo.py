@@ -8,12 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
-import signal
-import sys
 import time
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -28,10 +24,11 @@ from decentra.runs.export import pull
 from decentra.runs.kinds.pretrain import create_pretraining_run
 from decentra.runs.run_dir import RunDir
 from decentra.runtime import activity
-from decentra.runtime.event_loop import StopRequest, die_with_parent
+from decentra.runtime.event_loop import StopRequest
 from decentra.storage.files import Folder
 from decentra.storage.output_folder import OutputFolder
 from decentra.tools.checkpoint_loss import evaluate_checkpoint
+from decentra.tools.child_command import HOST_OPTIONS, PEER_OPTIONS, ChildCommand
 from decentra.tools.demo_display import CRASH_STYLES, CrashPhase, DemoDisplay, DemoProgress
 
 DEMO_SETTINGS = (
@@ -50,18 +47,12 @@ STARTUP_POLL_S = 0.2
 STATUS_POLL_S = 1.0
 START_TIMEOUT_S = 120.0
 PEER_EXIT_TIMEOUT_S = 60.0
-SHUTDOWN_TIMEOUT_S = 10.0
 DEADLINE_S = 1500.0
-NUM_TAIL_LINES = 8
 
 RESULT_FILE = "decentra-demo.json"
 INVITE_FILE = "invite.txt"
 MODEL_FOLDER = "model"
 INITIAL_MODEL_FOLDER = "initial-model"
-# These keys of the host's output hold the invite or lead to it.
-SECRET_KEYS = ("invite", "organiser_page")
-HOST_OPTIONS = "--address 127.0.0.1 --listen 127.0.0.1 --bootstrap-port 0 --service-port 0 --json"
-PEER_OPTIONS = "--listen /ip4/127.0.0.1/tcp/0 --threads 1 --json"
 
 
 @dataclass(frozen=True)
@@ -88,89 +79,12 @@ class DemoResult:
     sent_bytes_per_peer: int
 
 
-class _DemoProcess:
-    """A decentra command in a child process. Its output goes to files."""
-
-    def __init__(self, name: str, arguments: Sequence[object], log_dir: Path) -> None:
-        self.name = name
-        self._arguments = [str(argument) for argument in arguments]
-        self._stdout_file = log_dir / f"{name}.out"
-        self._stderr_file = log_dir / f"{name}.log"
-        self._process: asyncio.subprocess.Process | None = None
-
-    @property
-    def exit_code(self) -> int | None:
-        """The exit code, or None if the process has not ended."""
-        return None if self._process is None else self._process.returncode
-
-    async def start(self, *, prints_secrets: bool = False) -> None:
-        """Starts the command. With `prints_secrets`, only `read_json` gets its stdout."""
-        environment = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"}
-        command = [sys.executable, "-m", "decentra.cli.main", *self._arguments]
-        with self._stdout_file.open("ab") as stdout, self._stderr_file.open("ab") as stderr:
-            self._process = await asyncio.create_subprocess_exec(
-                *command,
-                stdin=asyncio.subprocess.DEVNULL,
-                stdout=asyncio.subprocess.PIPE if prints_secrets else stdout,
-                stderr=stderr,
-                env=environment,
-                start_new_session=True,
-                preexec_fn=die_with_parent,
-            )
-
-    async def read_json(self, timeout_s: float) -> dict[str, Any]:
-        """Returns the next line of stdout, and saves it without `SECRET_KEYS`.
-
-        The result is empty if the process ends first, or after the timeout.
-        """
-        assert self._process is not None
-        assert self._process.stdout is not None
-        line = b""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                line = await self._process.stdout.readline()
-        printed: dict[str, Any] = json.loads(line or "{}")
-        public = {key: value for key, value in printed.items() if key not in SECRET_KEYS}
-        self._stdout_file.write_text(f"{json.dumps(public)}\n")
-        return printed
-
-    def kill(self) -> None:
-        assert self._process is not None
-        self._process.kill()
-
-    async def wait(self, timeout_s: float) -> None:
-        """Returns when the process has ended, or after the timeout."""
-        assert self._process is not None
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                await self._process.wait()
-
-    async def shut_down(self) -> None:
-        """Sends Ctrl-C, and kills the process if that does not end it in time."""
-        if self._process is None or self.exit_code is not None:
-            return
-        self._process.send_signal(signal.SIGINT)
-        await self.wait(SHUTDOWN_TIMEOUT_S)
-        if self.exit_code is None:
-            self.kill()
-
-    def last_json(self) -> dict[str, Any]:
-        """Returns the last JSON object on stdout, or an empty one."""
-        lines = self._stdout_file.read_text().splitlines()
-        json_lines = [line for line in lines if line.startswith("{")]
-        return json.loads(json_lines[-1]) if json_lines else {}
-
-    def log_tail(self) -> str:
-        lines = self._stderr_file.read_text(errors="replace").splitlines()
-        return "\n".join(lines[-NUM_TAIL_LINES:])
-
-
 class _CrashScenario:
     """Kills the last peer during the run, restarts it, and notices when its deltas count again."""
 
     def __init__(
         self,
-        peers: Sequence[_DemoProcess],
+        peers: Sequence[ChildCommand],
         num_rounds: int,
         display: DemoDisplay,
     ) -> None:
@@ -237,9 +151,9 @@ class Demo:
         self._domain_of: dict[str, str] = {}
         self._start_s = time.monotonic()
         self._first_round_s: float | None = None
-        self._peers: list[_DemoProcess] = []
+        self._peers: list[ChildCommand] = []
         host_arguments = ["host", root / "run", *HOST_OPTIONS.split()]
-        self._host = _DemoProcess("host", host_arguments, root / "logs")
+        self._host = ChildCommand("host", host_arguments, root / "logs")
 
     async def run(
         self,
@@ -322,7 +236,7 @@ class Demo:
             domain = domains[index % len(domains)]
             arguments = ["join", self._root / INVITE_FILE, *PEER_OPTIONS.split()]
             arguments += ["--name", name, "--dir", self._root / name, "--domain", domain]
-            peer = _DemoProcess(name, arguments, self._root / "logs")
+            peer = ChildCommand(name, arguments, self._root / "logs")
             self._peers.append(peer)
             self._domain_of[name] = domain
             await peer.start()
@@ -444,7 +358,7 @@ async def _evaluate_folder(folder: Path) -> dict[str, Any]:
         return await asyncio.to_thread(evaluate_checkpoint, folder)
 
 
-async def _wait_until_training(peer: _DemoProcess) -> None:
+async def _wait_until_training(peer: ChildCommand) -> None:
     deadline_s = time.monotonic() + START_TIMEOUT_S
     while peer.exit_code is None and time.monotonic() < deadline_s:
         if TRAINING_MESSAGE in peer.log_tail():

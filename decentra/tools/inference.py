@@ -17,7 +17,7 @@ from decentra.hf.tokenizer import check_chat_template, load_tokenizer
 from decentra.models.ensemble import find_personalised_files, load_ensemble
 from decentra.models.folder import CARD_FILE, open_checkpoint, verify
 from decentra.models.generate import generate
-from decentra.runs.loading import load_for_inference
+from decentra.runs.loading import device_for_exact_model, load_for_inference
 from decentra.tools import adapter_routing
 from decentra.tools.losses import build_for_evaluation
 
@@ -109,7 +109,8 @@ def _encode_prompt(tokenizer: Any, prompt: str) -> Tensor:
 def _best_of_ensemble(folder: Path, prompt_T: Tensor, report: Callable[[str], None]) -> Any:
     """Returns the ensemble's model with the weights that predict the prompt best."""
     with open_checkpoint(folder) as checkpoint:
-        model = build_for_evaluation(checkpoint.config, checkpoint)
+        device = device_for_exact_model(checkpoint.config)
+        model = build_for_evaluation(checkpoint.config, checkpoint, device)
     ensemble = load_ensemble(folder, model, checkpoint.manifest.data.seq_len)
     assert ensemble is not None
     peer = ensemble.choose(prompt_T)

@@ -5,25 +5,27 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+import torch
 from torch import nn
 
 from decentra.data.tokens import Tokens
 from decentra.hf.pretrained import build_skeleton
-from decentra.models.building import build_empty, load_tensors
+from decentra.models.building import CPU, build_empty, load_tensors
 from decentra.models.checkpoints import ReadTensor, tensor_shapes
 from decentra.models.evaluate import evaluate
 
 NUM_EVAL_WINDOWS = 64  # from each text, where models are compared with each other
 
 
-def build_for_evaluation(config: Any, read: ReadTensor) -> Any:
+def build_for_evaluation(config: Any, read: ReadTensor, device: torch.device = CPU) -> Any:
     """Returns a model in fp32 and in evaluation mode, with frozen experts.
 
     Args:
         config: A configuration of transformers.
         read: Returns each tensor of `tensor_shapes`.
+        device: Where it computes.
     """
-    model = build_empty(config)
+    model = build_empty(config, device=device)
     load_tensors(model, tensor_shapes(build_skeleton(config)), read)
     return model.eval()
 

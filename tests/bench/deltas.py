@@ -14,9 +14,10 @@ from decentra.config import Manifest, PeerConfig, parse_config
 from decentra.data.windows import make_window_sampler
 from decentra.fragments.flatten import flatten
 from decentra.ids import FragmentId, PeerId, digest_of
-from decentra.recipes.pretrain import backward, optimizer_for, optimizer_step
+from decentra.recipes.pretrain import optimizer_for, optimizer_step
 from tests.bench.lab import layout_for, start_weights, trainable_model
 from tests.bench.measure import report_progress
+from tests.training import backward
 
 # A model of about 11 million parameters.
 SHAPE: dict[str, Any] = {

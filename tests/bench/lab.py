@@ -43,11 +43,12 @@ from decentra.peer.delta_tracker import DeltaTracker
 from decentra.protocol.limits import limit_of, next_limit
 from decentra.protocol.log import FragmentState
 from decentra.protocol.messages import Stamp
-from decentra.recipes.pretrain import backward, learning_rate, optimizer_for, optimizer_step
+from decentra.recipes.pretrain import learning_rate, optimizer_for, optimizer_step
 from decentra.runs.create import add_layout
 from decentra.runs.kinds.pretrain import pretraining_weights
 from decentra.runs.weight_average import to_state_dict
 from tests.bench.measure import describe_machine, make_parser, print_result
+from tests.training import backward
 
 DOMAINS = ("code", "prose", "headers", "math")
 

@@ -43,6 +43,7 @@ from decentra.runs.run_dir import RunDir
 from peers.differential_privacy import EPSILON, make_private, private_step
 from tests.bench import lab
 from tests.bench.measure import describe_machine, make_parser, print_result
+from tests.training import backward
 
 VOCAB_SIZE = 4096
 BATCH_SIZE = 8
@@ -171,7 +172,7 @@ def attack_pretraining(rows_RT1: Tensor, uplink: str) -> dict[str, Any]:
     optimizer = pretrain.optimizer_for(model, manifest)
     rows_RT1 = rows_RT1[: manifest.rounds.inner_steps * BATCH_SIZE]
     for step, batch_RT1 in enumerate(rows_RT1.split(BATCH_SIZE)):
-        pretrain.backward(model, batch_RT1, manifest.train)
+        backward(model, batch_RT1, manifest.train)
         pretrain.optimizer_step(optimizer, pretrain.learning_rate(manifest, step, 0))
     delta = decoded_delta(run, before, dict(model.named_parameters()))
     return recovered_tokens(run, delta[EMBEDDING], rows_RT1)

@@ -11,13 +11,14 @@ import torch
 
 from decentra.config import Manifest, TrainSpec, parse_config
 from decentra.models.scratch import build_model, make_config
-from decentra.recipes import pretrain
+from decentra.recipes import gradients
 from tests.altered import alter
 from tests.bench import all as suite
 from tests.bench.codec import measure_codec
 from tests.bench.deltas import TINY, bench_manifest
 from tests.bench.lab import layout_for, start_weights, train_together
 from tests.bench.round import NO_TORCHFT
+from tests.training import backward
 
 QUICK_COMMANDS = suite.benchmark_commands(is_quick=True)
 WITH_REAL_SWARMS = ("real_size", "control", "finetune", "unequal", "round", "strangers")
@@ -98,15 +99,15 @@ def test_the_table_shows_a_round_with_its_codec_and_its_rivals() -> None:
 
 
 def test_a_padded_step_takes_longer_and_has_the_same_loss(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pretrain, "training_loss", pretrain.training_loss)  # undoes `alter` later
+    monkeypatch.setattr(gradients, "training_loss", gradients.training_loss)  # undoes `alter` later
     model = build_model(make_config(TINY), 0)
     tokens_BT1 = torch.zeros(1, 4, dtype=torch.int64)
-    plain_loss = pretrain.backward(model, tokens_BT1, TrainSpec())
+    plain_loss = backward(model, tokens_BT1, TrainSpec())
     assert plain_loss is not None
 
     alter(pad_s="0.5")
     start_s = time.perf_counter()
-    assert pretrain.backward(model, tokens_BT1, TrainSpec()) == plain_loss
+    assert backward(model, tokens_BT1, TrainSpec()) == plain_loss
     assert time.perf_counter() - start_s >= 0.5
 
 

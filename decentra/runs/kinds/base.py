@@ -13,7 +13,7 @@ import safetensors.torch
 from torch import Tensor
 
 from decentra.config import ADAPTER, Manifest, RunKind
-from decentra.doctor.forecast import Workload
+from decentra.doctor.plan import DevicePlan
 from decentra.errors import IntegrityError
 from decentra.fragments.layout import Layout
 from decentra.hf.card import ModelCard, TrainingRecord, write_card
@@ -41,8 +41,7 @@ class FinetuningLoader(ABC):
     Attributes:
         manifest: The run's manifest.
         folder: The run's fetched files.
-        fetch_weights: Downloads the frozen weights. It is called only after the model is known
-            to fit this machine.
+        fetch_weights: Downloads the frozen weights.
     """
 
     manifest: Manifest
@@ -57,7 +56,7 @@ class FinetuningLoader(ABC):
         return self.folder
 
     @abstractmethod
-    def load(self, workload: Workload, bits: int | None, arguments: dict[str, Any]) -> Any:
+    def load(self, plan: DevicePlan, arguments: dict[str, Any]) -> Any:
         """Returns the model to train. `Run.model` describes the arguments."""
 
     @abstractmethod

@@ -17,7 +17,8 @@ import torch
 from torch import Tensor
 
 from decentra.config import ADAPTER, Manifest, RunKind
-from decentra.doctor.forecast import SFT_MAX_LENGTH, Workload
+from decentra.doctor.forecast import SFT_MAX_LENGTH
+from decentra.doctor.plan import DevicePlan
 from decentra.errors import ConfigError
 from decentra.fragments.flatten import slot_views
 from decentra.fragments.layout import Fragment
@@ -374,11 +375,11 @@ def _model_for_all_weights(
 class DenseLoader(FinetuningLoader):
     """Loads the model with transformers, and adds its adapter with PEFT."""
 
-    def load(self, workload: Workload, bits: int | None, arguments: dict[str, Any]) -> Any:
+    def load(self, plan: DevicePlan, arguments: dict[str, Any]) -> Any:
         user_chose_precision = "quantization_config" in arguments or "dtype" in arguments
         if not user_chose_precision:
-            workload = loading.plan(self.manifest, workload, loading.default_device(), bits)
-            arguments = pretrained.precision_arguments(workload.bits) | arguments
+            loading.print_plan(self.manifest, plan)
+            arguments = loading.loading_arguments(plan) | arguments
         self.fetch_weights()
         if self.manifest.is_adapter:
             return self.add_adapter(pretrained.load_model(self.source, **arguments))

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from decentra.config import ADAPTER, Manifest, RunKind
-from decentra.doctor.forecast import Workload
+from decentra.doctor.plan import DevicePlan
 from decentra.errors import ConfigError
 from decentra.hf import gate, pretrained
 from decentra.hf.adapter_loading import check_tensors_fit
@@ -273,17 +273,16 @@ def untied_config_file(folder: Path) -> bytes:
 class ExpertsLoader(FinetuningLoader):
     """Builds the model with separate tensors for each expert, and packs the frozen ones."""
 
-    def load(self, workload: Workload, bits: int | None, arguments: dict[str, Any]) -> Any:
-        device = loading.default_device()
-        workload = loading.plan(self.manifest, workload, device, bits)
+    def load(self, plan: DevicePlan, arguments: dict[str, Any]) -> Any:
+        loading.print_plan(self.manifest, plan)
         if "quantization_config" in arguments:
             raise ConfigError("quantization_config would leave out the experts: give bits instead")
         self.fetch_weights()
 
-        storage = loading.storage_of(workload, self.folder)
+        storage = loading.storage_of(plan.workload, self.folder)
         trains_dense = self.manifest.model.size.logged_dense > 0 and not self.manifest.is_adapter
-        dtype = torch.float32 if trains_dense else loading.compute_dtype(device)
-        arguments = {"device": device, "dtype": dtype} | arguments
+        dtype = torch.float32 if trains_dense else loading.DTYPES[plan.precision]
+        arguments = {"device": loading.own_device(plan), "dtype": dtype} | arguments
         if self.manifest.is_adapter:
             model = loading.load_base(download_weights(self.source), storage, **arguments)
             add_adapters(model, self.adapter_config(), max_adapter_parameters(self.manifest))

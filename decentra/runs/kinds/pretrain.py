@@ -6,7 +6,6 @@ import json
 import warnings
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -16,7 +15,7 @@ import torch
 from decentra.config import Manifest, PeerConfig, RunKind, TrainSpec
 from decentra.data.domains import embedded_domain_names, held_out_digests
 from decentra.data.tokens import BYTE_TOKENIZER, FileTokenizer, check_vocabulary, load_tokenizer
-from decentra.doctor.forecast import default_workload
+from decentra.doctor.plan import DevicePlan, PlanRequest
 from decentra.errors import ConfigError
 from decentra.hf.architecture import count_positions
 from decentra.hf.card import write_card
@@ -259,37 +258,52 @@ def _write(
 # ---------------------------------------------------------------- loading
 
 
+def plan_request(manifest: Manifest, peer: PeerConfig) -> PlanRequest:
+    """Returns what a peer of a pretraining run asks of the device plan.
+
+    Raises:
+        IntegrityError: The run's model is not the one that the manifest announces.
+    """
+    config = load_model_config(model_folder(manifest.run_id()))
+    check_size(manifest, config)
+    can_checkpoint = build_skeleton(config).supports_gradient_checkpointing
+    if manifest.train.elastic:  # its hooks are gone when a layer is computed again
+        can_checkpoint = False
+    return PlanRequest(
+        device=peer.device,
+        bits=peer.bits,
+        num_experts=expected_share_size(manifest, peer),
+        is_checkpointed=None if can_checkpoint else False,
+    )
+
+
 @activity.step("building the model")
-def load_pretraining_model(manifest: Manifest, peer: PeerConfig, device: torch.device) -> Any:
-    """Builds the model that a peer trains, and prints the memory that training it takes.
+def load_pretraining_model(manifest: Manifest, peer: PeerConfig, plan: DevicePlan) -> Any:
+    """Builds the model that a peer trains, and prints the plan.
 
     Args:
         manifest: A run whose files have been fetched.
         peer: The peer's settings.
-        device: The device that it trains on.
+        plan: The answer to `plan_request`.
 
     Returns:
         The model. From scratch it has the run's initial weights, otherwise zeros. `Swarm` then
         loads the newest weights into it.
-
-    Raises:
-        ConfigError: The model does not fit this machine.
-        IntegrityError: It is not the model that the manifest announces.
     """
-    folder = model_folder(manifest.run_id())
-    config = load_model_config(folder)
-    check_size(manifest, config)
-
-    num_experts = expected_share_size(manifest, peer)
-    workload = replace(default_workload(manifest), num_experts=num_experts)
-    workload = loading.plan(manifest, workload, device, peer.bits)
+    loading.print_plan(manifest, plan)
     if peer.experts is None and peer.num_experts is None:
-        loading.print_adoption_notice(manifest, workload)
+        loading.print_adoption_notice(manifest, plan.workload)
 
-    storage = loading.storage_of(workload, folder)
+    folder = model_folder(manifest.run_id())
+    storage = loading.storage_of(plan.workload, folder)
+    device = loading.own_device(plan)
     if manifest.model.is_pretrained:
-        return loading.build_untrained(folder, storage, device=device)
-    return build_model(config, manifest.seed, storage, device)
+        model = loading.build_untrained(folder, storage, device=device)
+    else:
+        model = build_model(load_model_config(folder), manifest.seed, storage, device)
+    if plan.workload.is_checkpointed:
+        model.activation_checkpointing_enable()
+    return model
 
 
 # ---------------------------------------------------------------- exporting

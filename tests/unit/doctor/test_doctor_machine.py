@@ -87,16 +87,6 @@ def test_an_unwritable_disk_fails() -> None:
     assert "--dir" in finding.fix
 
 
-def test_memory_is_compared_with_the_minimum_and_the_recommendation() -> None:
-    little_bytes = 10**6
-    huge_bytes = 10**15
-    assert machine.check_memory_for_run(little_bytes, 2 * little_bytes).level is Level.OK
-    assert machine.check_memory_for_run(little_bytes, huge_bytes).level is Level.WARN
-    too_small = machine.check_memory_for_run(huge_bytes, huge_bytes)
-    assert too_small.level is Level.FAIL
-    assert "at least" in too_small.detail
-
-
 @given(st.floats(-1e6, 1e6))
 def test_the_clock_is_fine_exactly_within_the_tolerance(offset_s: float) -> None:
     is_fine = check_clock(offset_s).level is Level.OK

@@ -45,8 +45,9 @@ def train(run_dir: RunDir, bits: int | None = None, **own: Any) -> Any:
     """Makes one step as `join` does, and checks that it moves every matrix of the adapter."""
     run = fetch(run_dir)
     own |= {"max_steps": 1, "warmup_steps": 0, "use_cpu": True, "disable_tqdm": True}
-    arguments = run.arguments(LONG_ROWS, own)
-    model = run.model(bits, run.workload(LONG_ROWS, arguments))
+    plan = run.plan(LONG_ROWS, own, bits=bits)
+    arguments = run.arguments(LONG_ROWS, own, plan)
+    model = run.model(plan=plan)
     check_against_layout(model, run_dir.layout(run.manifest))
     config = trl.SFTConfig(**arguments)
     trl.SFTTrainer(model, config, train_dataset=LONG_ROWS, processing_class=run.tokenizer()).train()

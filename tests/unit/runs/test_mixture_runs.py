@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import replace
+from math import ceil
 from pathlib import Path
 from typing import Any
 
@@ -16,17 +17,18 @@ from torch import Tensor
 
 from decentra.config import Manifest, PeerConfig, RunKind, parse_config
 from decentra.doctor.forecast import (
-    Memory,
+    Workload,
     default_workload,
-    fit_to_memory,
     forecast_resources,
     peer_memory,
 )
+from decentra.doctor.plan import USABLE_DEVICE_FRACTION, Machine, PlanRequest, plan_device
 from decentra.errors import ConfigError
 from decentra.hf.pretrained import load_model
 from decentra.recipes import Sharing, create_run
 from decentra.runs.kinds.pretrain import create_pretraining_run
 from decentra.runs.peer_state import expected_share_size, save_share_size
+from decentra.runtime.devices import Accelerator
 from tests.unit.mixtures import save_mixture
 from tests.unit.pretrained import SHAPE, pretrained
 from tests.unit.runs.without_host import export, fetch, finetuning_run, initial_state
@@ -126,13 +128,15 @@ def test_memory_and_upload_grow_linearly_with_the_share(manifest: Manifest) -> N
 def test_frozen_experts_lose_bits_before_they_leave_the_device(
     manifest: Manifest,
 ) -> None:
-    workload = replace(default_workload(manifest), has_accelerator=True)
+    request = PlanRequest(batch_size=1, is_checkpointed=True)
+    workload = Workload(manifest.experts_per_peer, 1024, is_checkpointed=True, has_accelerator=True)
     for bits, place in [(16, "device"), (8, "device"), (4, "device"), (16, "host"), (16, "disk")]:
-        free = peer_memory(manifest, replace(workload, bits=bits, place=place))
-        chosen = fit_to_memory(manifest, workload, free, None)
+        need = peer_memory(manifest, replace(workload, bits=bits, place=place))
+        gpu = Accelerator("cuda:0", "GPU", ceil(need.device_bytes / USABLE_DEVICE_FRACTION))
+        chosen = plan_device(Machine(ceil(need.host_bytes), (gpu,)), manifest, request).workload
         assert (chosen.bits, chosen.place) == (bits, place)
     with pytest.raises(ConfigError, match="--num-experts"):
-        fit_to_memory(manifest, workload, Memory(0, 0), None)
+        plan_device(Machine(0), manifest, request)
 
 
 def test_a_returning_peer_plans_for_the_share_that_it_owns(

@@ -1,0 +1,159 @@
+"""Trains a tiny mixture in a real swarm on this machine, for `decentra doctor --train`.
+
+One peer trains on the user's device and one on the CPU, which is the reference. Both end with the
+run's weights, so they must measure the same loss on the same text.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import platform
+import tempfile
+import time
+from importlib.metadata import version
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from decentra.doctor.finding import Finding, Level
+from decentra.doctor.plan import PlanRequest
+from decentra.doctor.survey import check_accelerators, plan_here
+from decentra.runs.kinds.pretrain import create_pretraining_run
+from decentra.runtime import activity
+from decentra.storage.files import Folder
+from decentra.tools.child_command import HOST_OPTIONS, PEER_OPTIONS, ChildCommand
+
+SETTINGS = (
+    'name="doctor"',
+    'model.config={"num_hidden_layers": 2, "hidden_size": 64, "num_experts": 4}',
+    "data.seq_len=64",
+    'data.domains=["prose"]',
+    "train.warmup_steps=1",
+    "placement.experts_per_peer=2",
+    "rounds.up=1gbit",
+    "rounds.inner_steps=4",
+    "rounds.overlap=false",  # so that the faster peer does not end the run alone
+    "stop.rounds=3",
+)
+LIBRARIES = ("decentra", "torch", "transformers")
+START_TIMEOUT_S = 120.0
+TRAINING_TIMEOUT_S = 600.0
+POLL_S = 0.2
+MAX_LOSS_DIFFERENCE = 0.02  # relative; frozen experts have 16 bits on an accelerator
+NUM_LOG_LINES = 25
+_FIX = "please report this; until it is fixed, 'join --device cpu' may work"
+
+
+async def check_training(device: str) -> list[Finding]:
+    """Returns the findings of a short training. They name no user, address or invite.
+
+    Args:
+        device: As for `decentra join --device`.
+
+    Raises:
+        ConfigError: The machine lacks the device, or the memory for even this model.
+    """
+    findings = [_describe_software(), check_accelerators()]
+    with tempfile.TemporaryDirectory(prefix="decentra-doctor-") as folder:
+        root = Path(folder)
+        with activity.step("creating the run"):
+            run, _ = await asyncio.to_thread(create_pretraining_run, root / "run", None, SETTINGS)
+        plan = plan_here(run.manifest(), PlanRequest(device=device))
+        findings.append(Finding("plan", Level.OK, "; ".join(plan.reasons)))
+        return findings + await _run_swarm(root, device)
+
+
+def _describe_software() -> Finding:
+    parts = [f"{name} {version(name)}" for name in LIBRARIES]
+    if torch.version.cuda:
+        parts.append(f"CUDA {torch.version.cuda}")
+    if torch.version.hip:
+        parts.append(f"ROCm {torch.version.hip}")
+    parts += [f"Python {platform.python_version()}", platform.platform()]
+    return Finding("software", Level.OK, ", ".join(parts))
+
+
+async def _run_swarm(root: Path, device: str) -> list[Finding]:
+    start_s = time.monotonic()
+    host = ChildCommand("host", ["host", root / "run", *HOST_OPTIONS.split()], root)
+    tested = _make_peer(root, "tested", device)
+    reference = _make_peer(root, "reference", "cpu")
+    try:
+        with activity.step("starting the host"):
+            await host.start(prints_secrets=True)
+            invite = (await host.read_json(START_TIMEOUT_S)).get("invite")
+        if not invite:
+            return [_describe_failure(host)]
+        Folder(root).replace("invite", invite.encode())
+        with activity.step("training two peers"):
+            await tested.start()
+            await reference.start()
+            failed = await _wait_for_end(host, [tested, reference])
+    finally:
+        shutdowns = [process.shut_down() for process in (host, tested, reference)]
+        await asyncio.gather(*shutdowns, return_exceptions=True)
+    if failed is not None:
+        return [_describe_failure(failed)]
+    return compare_peers(tested.last_json(), reference.last_json(), time.monotonic() - start_s)
+
+
+def _make_peer(root: Path, name: str, device: str) -> ChildCommand:
+    arguments = ["join", root / "invite", *PEER_OPTIONS.split(), "--min-peers", "2"]
+    arguments += ["--name", name, "--dir", root / name, "--device", device]
+    return ChildCommand(name, arguments, root)
+
+
+async def _wait_for_end(host: ChildCommand, peers: list[ChildCommand]) -> ChildCommand | None:
+    """Returns the process that failed or took too long, if any."""
+    deadline_s = time.monotonic() + TRAINING_TIMEOUT_S
+    while True:
+        failed = [process for process in (*peers, host) if process.exit_code]
+        if failed:
+            return failed[0]
+        running = [peer for peer in peers if peer.exit_code is None]
+        if not running:
+            return None
+        if time.monotonic() > deadline_s:
+            return running[0]
+        await asyncio.sleep(POLL_S)
+
+
+def _describe_failure(process: ChildCommand) -> Finding:
+    log = process.log_tail(NUM_LOG_LINES).replace(str(Path.home()), "~")
+    detail = f"process '{process.name}' failed or took too long. The end of its log:\n{log}"
+    return Finding("training", Level.FAIL, detail, _FIX)
+
+
+def compare_peers(
+    tested: dict[str, Any], reference: dict[str, Any], duration_s: float
+) -> list[Finding]:
+    """Judges the output of `join --json` on a device by that of a peer on the CPU."""
+    initial_loss = tested["initial_held_out_loss"]
+    loss = tested["held_out_loss"]
+    reference_loss = reference["held_out_loss"]
+    has_equal_weights = tested["weights"] == reference["weights"]
+    return [
+        _judge(
+            "training",
+            tested["num_steps"] > 0 and loss < initial_loss,
+            f"{tested['num_steps']} steps, {duration_s:.0f} s in all; "
+            f"the held-out loss went from {initial_loss:.3f} to {loss:.3f}",
+        ),
+        _judge(
+            "weights",
+            has_equal_weights,
+            f"{'equal to' if has_equal_weights else 'NOT equal to'} those of a peer on the CPU",
+        ),
+        _judge(
+            "arithmetic",
+            abs(loss - reference_loss) <= MAX_LOSS_DIFFERENCE * reference_loss,
+            f"the final loss is {loss:.4f} on the device and {reference_loss:.4f} on the CPU",
+        ),
+    ]
+
+
+def _judge(check: str, is_right: bool, detail: str) -> Finding:
+    if is_right:
+        return Finding(check, Level.OK, detail)
+    return Finding(check, Level.FAIL, detail, _FIX)
