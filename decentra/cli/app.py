@@ -90,6 +90,16 @@ def configure_logging(verbose: bool = False, log_json: bool = False) -> None:
     set_up_logging(is_verbose=verbose, is_json=log_json)
 
 
+def configure_plain_logging(verbose: bool = False, log_json: bool = False) -> None:
+    """Sets up sentences for people, unless `--verbose` or `--log-json` asks for the log."""
+    from decentra.monitoring.logs import set_up_plain_logging
+
+    if verbose or log_json:
+        configure_logging(verbose, log_json)
+    else:
+        set_up_plain_logging()
+
+
 def disable_progress_bars() -> None:
     """Turns off the progress bars of transformers."""
     from transformers.utils import logging

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -9,6 +10,7 @@ import typer
 
 from decentra.cli.app import JsonOpt, LogJsonOpt, RunDirArg, VerboseOpt, app, configure_logging
 from decentra.cli.output import how_to_join, print_json, print_note
+from decentra.runtime import activity
 from decentra.runtime.system import shell_command
 
 if TYPE_CHECKING:
@@ -85,7 +87,10 @@ def host(
     )
     has_custom_loops = run.manifest().kind is RunKind.CUSTOM
 
+    starting = ExitStack()
+
     def announce(addresses: HostAddresses) -> None:
+        starting.close()
         if as_json:
             _print_as_json(addresses)
         else:
@@ -93,9 +98,12 @@ def host(
             screen.keep_visible(_reminder(addresses, has_custom_loops=has_custom_loops))
 
     events = LogEvents(peer="host")
-    reason = run_main(
-        lambda stop: run_host(run, options, stop=stop, events=events, on_ready=announce)
-    )
+    with starting:
+        if not log_json:
+            starting.enter_context(activity.announce("starting the host"))
+        reason = run_main(
+            lambda stop: run_host(run, options, stop=stop, events=events, on_ready=announce)
+        )
     print_note(f"host ended: {reason}")
 
 

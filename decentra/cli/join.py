@@ -24,6 +24,7 @@ from decentra.cli.app import (
     VerboseOpt,
     app,
     configure_logging,
+    configure_plain_logging,
     parse_integers,
     parse_invite_argument,
     parse_sft_arguments,
@@ -380,7 +381,7 @@ def _save_model(invite: Invite, root: Path, options: _PeerOptions) -> str | None
     from decentra.runtime.system import shell_command
 
     interrupts.listen()
-    configure_logging(options.verbose, options.log_json)
+    configure_plain_logging(options.verbose, options.log_json)
     manifest = cached_manifest(invite.run_id)
     assert manifest is not None
     _print("the run is over; saving its model")

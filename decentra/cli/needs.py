@@ -56,7 +56,7 @@ def describe_needs(manifest: Manifest) -> dict[str, str]:
         topics["here"] = _describe_plan(manifest)
     topics["traffic"] = _describe_traffic(manifest, forecast)
     topics["disk"] = _describe_disk(manifest, forecast)
-    topics["host"] = _describe_host(forecast)
+    topics["host"] = _describe_host(manifest, forecast)
     return topics
 
 
@@ -131,10 +131,12 @@ def _describe_disk(manifest: Manifest, forecast: Mapping[str, float]) -> str:
     return text
 
 
-def _describe_host(forecast: Mapping[str, float]) -> str:
+def _describe_host(manifest: Manifest, forecast: Mapping[str, float]) -> str:
+    traffic = f"it receives {format_bytes(forecast['host_down_bytes_per_round'])} a round"
+    if manifest.rounds.reducers == "host":
+        traffic += " from each peer"
     return (
         f"{format_gib(forecast['host_memory_bytes'])} of memory "
         f"and up to {format_bytes(forecast['host_disk_bytes'])} of disk; "
-        f"it receives {format_bytes(forecast['host_down_bytes_per_round'])} a round, "
-        f"and sends {format_bytes(forecast['first_download_bytes'])} to a new peer"
+        f"{traffic}, and sends {format_bytes(forecast['first_download_bytes'])} to a new peer"
     )

@@ -14,7 +14,7 @@ from decentra.cli.app import (
     JsonOpt,
     VerboseOpt,
     app,
-    configure_logging,
+    configure_plain_logging,
     parse_invite_argument,
 )
 from decentra.cli.output import print_json
@@ -78,7 +78,7 @@ def pull(
 
     A fine-tuning run gives its best weights, and a run from scratch the mean of its last ones.
     """
-    configure_logging(verbose)
+    configure_plain_logging(verbose)
     with activity.step(activity.LOADING_LIBRARIES):
         from decentra.protocol.removal import Removal
         from decentra.runs import export
@@ -124,7 +124,7 @@ def fetch_model(
 
     `decentra.recipes.fetch_run` calls this, so that a trainer's process needs no network code.
     """
-    configure_logging()
+    configure_plain_logging()
     from decentra.runs import fetch
     from decentra.runtime.event_loop import run_once
 

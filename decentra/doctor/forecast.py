@@ -228,7 +228,7 @@ def _update_over_delta(manifest: Manifest) -> float:
 
 
 def up_bytes_per_round(manifest: Manifest, num_experts: int | None = None) -> float:
-    """Estimates the maximum number of bytes that a peer sends in a round.
+    """Estimates the maximum number of bytes that a peer sends in a round, if peers are reducers.
 
     Where all peers train a fragment, each sends its delta, and as a reducer one update's worth.
     The only owner of an expert is its reducer: it sends no delta, but the update to all others.
@@ -251,6 +251,25 @@ def up_bytes_per_round(manifest: Manifest, num_experts: int | None = None) -> fl
     return dense_bytes + expert_factor * share * size.expert_delta_bytes
 
 
+def _round_traffic(manifest: Manifest, num_experts: int) -> dict[str, float]:
+    """Returns the bytes that a peer with this share and the host transfer in a round."""
+    size = manifest.model.size
+    update_bytes = _update_over_delta(manifest) * (size.dense_delta_bytes + size.expert_delta_bytes)
+    if manifest.rounds.reducers != "host":
+        return {
+            "up_bytes_per_round": up_bytes_per_round(manifest, num_experts),
+            "down_bytes_per_round": update_bytes + size.dense_delta_bytes,
+            "host_down_bytes_per_round": update_bytes,
+        }
+    share = num_experts / manifest.model.num_experts
+    delta_bytes = size.dense_delta_bytes + share * size.expert_delta_bytes
+    return {
+        "up_bytes_per_round": delta_bytes,
+        "down_bytes_per_round": update_bytes,
+        "host_down_bytes_per_round": delta_bytes,  # from each peer
+    }
+
+
 def forecast_resources(manifest: Manifest, workload: Workload | None = None) -> dict[str, float]:
     """Returns the bytes of memory, disk and traffic of a peer and of the host.
 
@@ -261,8 +280,6 @@ def forecast_resources(manifest: Manifest, workload: Workload | None = None) -> 
     size = manifest.model.size
     num_logged = size.logged_dense + size.logged_experts
     num_mapped = size.logged_experts if _is_large(size) else 0
-    up_bytes = up_bytes_per_round(manifest, workload.num_experts)
-    update_bytes = _update_over_delta(manifest) * (size.dense_delta_bytes + size.expert_delta_bytes)
     num_in_host_memory = SIDECAR_COPIES * (num_logged - num_mapped)
     num_on_host_disk = HOST_DISK_COPIES * num_logged + num_mapped
     files_bytes = manifest.file_bytes
@@ -271,14 +288,13 @@ def forecast_resources(manifest: Manifest, workload: Workload | None = None) -> 
     figures = {
         "memory_bytes": peer_memory(manifest, workload).total_bytes,
         "disk_bytes": FLOAT_BYTES * (DISK_COPIES * num_logged + num_mapped) + files_bytes,
-        "up_bytes_per_round": up_bytes,
-        "down_bytes_per_round": update_bytes + size.dense_delta_bytes,
         "first_download_bytes": FLOAT_BYTES * num_logged + manifest.file_bytes,
         "host_memory_bytes": HOST_PROCESS_BYTES + FLOAT_BYTES * num_in_host_memory,
         "host_disk_bytes": FLOAT_BYTES * num_on_host_disk + manifest.file_bytes,
-        "host_down_bytes_per_round": update_bytes,
+        **_round_traffic(manifest, workload.num_experts),
     }
     if manifest.rounds.min_interval_s:
+        up_bytes = figures["up_bytes_per_round"]
         figures["up_mb_per_hour"] = up_bytes / manifest.rounds.min_interval_s * HOUR_S / 1e6
     return figures
 

@@ -32,7 +32,7 @@ class PeerResult:
     Attributes:
         name: The peer's name.
         initial_loss: The loss of the initial weights on its held-out data, in nats per token.
-        loss: The same for the run's weights, at its last evaluation.
+        loss: The same for the run's weights, at its evaluation nearest to the exported ones.
         evaluated_round: The round of those weights.
     """
 
@@ -154,7 +154,10 @@ def _training_sections(training: TrainingRecord) -> list[str]:
             _format_figure(peer.evaluated_round, "d"),
         ]
         rows.append(f"| {' | '.join(cells)} |")
-    remark = "Each peer measured the losses on its own held-out data, in nats per token."
+    remark = (
+        "Each peer measured the losses of the shared weights on its own held-out data, "
+        "in nats per token."
+    )
     return ["## Training", summary, "\n".join(rows), remark]
 
 

@@ -2,7 +2,7 @@
 
 When the run is created, `list_saved_tensors` and `collect_model_files` record how the model saves
 itself. `write_export` then writes the trained tensors under those names, with the configuration
-files as they were. It builds no model, so it also exports an architecture that no library knows.
+files that it had. It builds no model, so it also exports an architecture that no library knows.
 """
 
 from __future__ import annotations
@@ -232,6 +232,9 @@ def write_small_files(folder: Path, files: Mapping[str, bytes], base: str | None
     files = {name: data for name, data in files.items() if name not in _NOT_EXPORTED}
     model_config = json.loads(files.get(CONFIG_FILE, b"{}"))
     if ADAPTER not in files:
+        readable_config = with_older_rope_keys(model_config)
+        if readable_config != model_config:
+            files[CONFIG_FILE] = json.dumps(readable_config, indent=2).encode()
         gate.write(folder, files)
         return None
 
@@ -240,6 +243,23 @@ def write_small_files(folder: Path, files: Mapping[str, bytes], base: str | None
     files.pop(CONFIG_FILE, None)  # transformers would take the folder for a whole model
     gate.write(folder, files)
     return adapter_config["base_model_name_or_path"] or ""
+
+
+def with_older_rope_keys(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns a config.json that has its `rope_parameters` also under the keys of transformers 4.
+
+    Ollama reads only `rope_theta` and `rope_scaling`, and silently takes defaults without them.
+    """
+    result = dict(settings)
+    if isinstance(settings.get("text_config"), dict):
+        result["text_config"] = with_older_rope_keys(settings["text_config"])
+    rope = settings.get("rope_parameters")
+    if not isinstance(rope, dict) or "rope_theta" not in rope:
+        return result
+    result["rope_theta"] = rope["rope_theta"]
+    if rope.get("rope_type", "default") != "default" and not settings.get("rope_scaling"):
+        result["rope_scaling"] = rope  # transformers takes it instead, so it must be complete
+    return result
 
 
 def copy_model(source: Path, target: Path) -> None:

@@ -251,7 +251,8 @@ async def open_storage_peer(
         ) from None
     if running.service.manifest.kind.is_finetuning:
         state = running.service.coordinator.state
-        archiver = WeightArchiver(run.host, state, agent.replica.weights, events)
+        weights = agent.replica.weights
+        archiver = WeightArchiver(run.host, state, running.evaluations, weights, events)
         running.service.kept_rounds = archiver.kept_rounds
         run_optional_task(stack, archiver.run(), events)
     running.server.tunnel = agent.exchange.serve

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import math
 import shutil
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -15,10 +16,11 @@ from pathlib import Path
 from decentra.errors import IntegrityError, RejectedPayload
 from decentra.fragments.vectors import FLOAT_BYTES, as_bytes
 from decentra.ids import PeerId
+from decentra.monitoring.evaluation_log import EvaluationLog
 from decentra.peer.weight_table import WeightTable
 from decentra.protocol import best_weights, log, serialization
 from decentra.protocol.best_weights import Contributor, KeptRounds
-from decentra.protocol.messages import Counters
+from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.roster import PeerRecord
 from decentra.protocol.run_state import RunState
 from decentra.runtime.system import EventSink
@@ -29,7 +31,6 @@ EVIDENCE_FILE = "kept-evidence.json"
 MAX_EVIDENCE_BYTES = 1 << 24
 POLL_S = 0.25
 MAX_CONTRIBUTORS = 256  # the newest ones
-MAX_CURVE_POINTS = 256
 SAME_ROWS = 0.005  # two initial losses on the same rows differ by less than this fraction
 # Weights are kept only if the disk has room for this many copies: the run's own snapshots need it.
 MIN_FREE_COPIES = 3
@@ -37,16 +38,16 @@ MIN_FREE_COPIES = 3
 
 @dataclass(frozen=True)
 class Evidence:
-    """The data from which the best weights are chosen. No I/O.
+    """What the choice of the best weights needs beside the peers' evaluations. No I/O.
 
     Attributes:
-        contributors: The peers with deltas in the log, oldest first, without the revoked ones.
+        joined: The round of the first delta of each peer that is not revoked, oldest first.
         num_resets: The sum of all `FragmentState.num_resets`, which grows with a rollback.
         first_round: The first round after the newest rollback. Earlier weights may hold what the
             organiser wanted to undo, so they never win.
     """
 
-    contributors: Mapping[PeerId, Contributor] = field(default_factory=dict)
+    joined: Mapping[PeerId, int] = field(default_factory=dict)
     num_resets: int = 0
     first_round: int = 0
 
@@ -56,47 +57,42 @@ class Evidence:
         peers: Iterable[PeerRecord],
         revoked: Collection[str],
     ) -> Evidence:
-        """Returns the evidence after the log's newest entry and the peers' newest heartbeats."""
+        """Returns the evidence after the log's newest entry."""
         newest_round = log.num_rounds(fragment_states)
         num_resets = sum(state.num_resets for state in fragment_states)
-        contributors = dict(self.contributors)
-        first_round = self.first_round
-        if num_resets != self.num_resets:
-            first_round = newest_round + 1
-            for peer, contributor in contributors.items():
-                contributors[peer] = replace(contributor, curve=())
+        first_round = self.first_round if num_resets == self.num_resets else newest_round + 1
 
+        joined = dict(self.joined)
         for record in peers:
-            if not record.contributed or record.token in revoked:
-                contributors.pop(record.peer, None)
-                continue
-            contributor = contributors.get(record.peer, Contributor(newest_round))
-            if first_round <= record.counters.held_out_round <= newest_round:
-                contributor = _with_point(contributor, record.counters)
-            contributors[record.peer] = contributor
-
-        admitted = [item for item in contributors.items() if item[0] not in revoked]
+            if record.contributed and record.token not in revoked:
+                joined.setdefault(record.peer, newest_round)
+            else:
+                joined.pop(record.peer, None)
+        admitted = [item for item in joined.items() if item[0] not in revoked]
         return Evidence(dict(admitted[-MAX_CONTRIBUTORS:]), num_resets, first_round)
 
+    def contributors(self, evaluations: Iterable[PeerEvaluation]) -> list[Contributor]:
+        """Returns the peers of `joined` with their curves. Each peer's evaluations are in order."""
+        by_peer = defaultdict(list)
+        for evaluation in evaluations:
+            if evaluation.round >= self.first_round:
+                by_peer[evaluation.peer].append(evaluation)
+        return [Contributor(first, _curve_of(by_peer[peer])) for peer, first in self.joined.items()]
 
-def _with_point(contributor: Contributor, counters: Counters) -> Contributor:
-    """Adds a peer's newest held-out loss, unless its curve has reached that round already."""
-    curve = contributor.curve
-    if counters.held_out_loss is None or (curve and counters.held_out_round <= curve[-1][0]):
-        return contributor
-    initial_loss = counters.initial_held_out_loss
-    if not math.isclose(initial_loss or 0, contributor.initial_loss or 0, rel_tol=SAME_ROWS):
-        curve = ()  # the peer came back with other rows, whose losses are not comparable
-    if len(curve) >= MAX_CURVE_POINTS:
-        # The point with the closest neighbours goes, so the curve keeps an even density.
-        rounds = [round_number for round_number, _loss in curve]
-        gaps = {}
-        for index in range(1, len(rounds) - 1):
-            gaps[index] = rounds[index + 1] - rounds[index - 1]
-        dropped = min(gaps, key=gaps.__getitem__)
-        curve = curve[:dropped] + curve[dropped + 1 :]
-    point = (counters.held_out_round, counters.held_out_loss)
-    return Contributor(contributor.first_round, (*curve, point), initial_loss)
+
+def _curve_of(evaluations: Iterable[PeerEvaluation]) -> tuple[tuple[int, float], ...]:
+    """Returns a peer's held-out losses on its newest rows. It cannot rewrite an earlier round."""
+    curve: list[tuple[int, float]] = []
+    previous_initial_loss = 0.0
+    for evaluation in evaluations:
+        if evaluation.held_out_loss is None or (curve and evaluation.round <= curve[-1][0]):
+            continue
+        initial_loss = evaluation.initial_held_out_loss or 0.0
+        if not math.isclose(initial_loss, previous_initial_loss, rel_tol=SAME_ROWS):
+            curve = []  # the peer came back with other rows, whose losses are not comparable
+        previous_initial_loss = initial_loss
+        curve.append((evaluation.round, evaluation.held_out_loss))
+    return tuple(curve)
 
 
 class WeightArchiver:
@@ -105,25 +101,34 @@ class WeightArchiver:
     Args:
         root: The host's folder.
         state: The run's state at the service, which is only read.
+        evaluations: The peers' held-out losses.
         weights: The storage peer's weights.
         events: Gets an event when weights cannot be kept.
     """
 
     def __init__(
-        self, root: Path, state: RunState, weights: WeightTable, events: EventSink
+        self,
+        root: Path,
+        state: RunState,
+        evaluations: EvaluationLog,
+        weights: WeightTable,
+        events: EventSink,
     ) -> None:
         self._folder = Folder(root)
         self._state = state
+        self._evaluations = evaluations
         self._weights = weights
         self._events = events
         self._store = KeptStore(root, self._load_index())
         self._evidence = self._load_evidence()
+        self._indexed: tuple[PeerEvaluation, ...] = ()  # the newest behind the choice on disk
         self._failure = ""
 
     def kept_rounds(self) -> KeptRounds:
         """Returns what is kept, and the best of it by the newest evidence."""
         evidence = self._newest_evidence()
-        contributors = evidence.contributors.values()
+        self._evaluations.sample()
+        contributors = evidence.contributors(self._evaluations.read())
         return replace(
             self._store.index,
             best=best_weights.choose_best(self._candidates(evidence), contributors),
@@ -148,10 +153,14 @@ class WeightArchiver:
             IntegrityError: The storage peer's weights are damaged.
         """
         evidence = self._newest_evidence()
+        evaluations = self._evaluations.newest()
+        has_news = evidence != self._evidence or evaluations != self._indexed
         if evidence != self._evidence:
             data = serialization.to_bytes(evidence)
             self._evidence = evidence
             await asyncio.to_thread(self._folder.replace, EVIDENCE_FILE, data)
+        if has_news:
+            self._indexed = evaluations
             await asyncio.to_thread(self._store.save, self.kept_rounds())
         if self._is_due():
             await self._make_room()
@@ -196,7 +205,7 @@ class WeightArchiver:
         has_room = len(rounds) < best_weights.max_kept_rounds(self._weights_bytes)
         if len(rounds) < best_weights.MIN_KEPT_ROUNDS or (has_room and self._has_free_disk()):
             return
-        contributors = self._evidence.contributors.values()
+        contributors = self._evidence.contributors(self._evaluations.read())
         protected = best_weights.most_promising(self._candidates(self._evidence), contributors)
         dropped = best_weights.least_needed(rounds, self._state.num_rounds, protected)
         index = self._store.index

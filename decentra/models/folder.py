@@ -30,6 +30,7 @@ from decentra.errors import ConfigError, IntegrityError
 from decentra.hf import gate
 from decentra.hf.card import escape, front_matter
 from decentra.hf.companions import add_tokenizer_files
+from decentra.hf.export import with_older_rope_keys
 from decentra.hf.files import CONFIG_FILE, README_FILE, TensorFiles, hash_file, read_json
 from decentra.hf.pretrained import build_skeleton, check_is_causal_lm, load_model_config
 from decentra.hf.tokenizer import check_tokenizer_file
@@ -307,12 +308,8 @@ def _parse_hashes(card: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _serialize_config(config: Any) -> bytes:
-    """Also writes `rope_theta` at the top level. Ollama looks only there, or takes a default."""
     settings = json.loads(config.to_json_string())
-    rope_parameters = settings.get("rope_parameters") or {}
-    if "rope_theta" in rope_parameters:
-        settings["rope_theta"] = rope_parameters["rope_theta"]
-    return json.dumps(settings).encode()
+    return json.dumps(with_older_rope_keys(settings)).encode()
 
 
 def _make_readme(manifest: Manifest, config: Any, lineage: Mapping[str, Any]) -> str:

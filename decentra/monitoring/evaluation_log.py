@@ -1,6 +1,6 @@
 """Records each evaluation that a trainer reports, in bounded space however long a run lasts.
 
-The records are for people. No decision of the protocol depends on them.
+People see the records, and the host chooses the best weights by them. The log does not need them.
 """
 
 from __future__ import annotations
@@ -29,6 +29,21 @@ MAX_POINTS_PER_PEER = 256
 _RECORDS_BY_TAG = serialization.classes_by_tag(PeerEvaluation)
 
 
+def read_evaluations(folder: Folder) -> list[PeerEvaluation]:
+    """Returns the evaluations that a host's or a peer's folder has, skipping damaged lines."""
+    content = folder.read(EVALUATIONS_FILE) or b""
+    evaluations = []
+    for line in content.split(b"\n"):
+        with suppress(RejectedPayload):
+            evaluations.append(serialization.unpack(line, _RECORDS_BY_TAG))
+    return evaluations
+
+
+def write_evaluations(folder: Folder, evaluations: Sequence[PeerEvaluation]) -> None:
+    """Replaces the evaluations in a folder. Raises OSError if the disk is full."""
+    folder.replace(EVALUATIONS_FILE, _encode(evaluations))
+
+
 class EvaluationLog:
     """Keeps the trainers' evaluations in memory and in a file.
 
@@ -55,11 +70,9 @@ class EvaluationLog:
         self._last_write_failed = False
 
     def load(self) -> None:
-        """Reads the file of earlier processes, skipping damaged lines. Blocks."""
-        content = self._folder.read(EVALUATIONS_FILE) or b""
-        for line in content.split(b"\n"):
-            with suppress(RejectedPayload):
-                self._add(serialization.unpack(line, _RECORDS_BY_TAG))
+        """Reads the file of earlier processes. Blocks."""
+        for evaluation in read_evaluations(self._folder):
+            self._add(evaluation)
 
     def read(self) -> list[PeerEvaluation]:
         """Returns the evaluations of all peers that are not revoked, each peer's oldest first."""
@@ -147,7 +160,7 @@ class EvaluationLog:
     def _save(self, added: Sequence[PeerEvaluation]) -> None:
         try:
             if self._must_rewrite:
-                self._folder.replace(EVALUATIONS_FILE, _encode(self.read()))
+                write_evaluations(self._folder, self.read())
             else:
                 self._folder.append(EVALUATIONS_FILE, _encode(added))
         except OSError as error:

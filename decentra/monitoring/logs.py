@@ -156,6 +156,23 @@ def set_up_trainer_logging(file: Path) -> None:
     )
 
 
+def set_up_plain_logging() -> None:
+    """Prints the events of a short command, such as `pull`, as sentences."""
+    set_up_logging(is_verbose=False, is_json=False)
+    structlog.configure(processors=[RepeatFilter(), _render_plainly])
+
+
+def _render_plainly(_logger: object, _level: str, raw_fields: Mapping[str, Any]) -> str:
+    fields = redacted(raw_fields)
+    event = fields["event"]
+    reason = _reason_of(fields)
+    if event == "fetching-model":
+        return f"downloading {fields['file']}: part {fields['part']}"
+    if "what" in fields:
+        return f"an error while {fields['what']}: {reason}"
+    return reason or event
+
+
 def redacted(fields: Mapping[str, Any]) -> dict[str, Any]:
     """Returns an event's fields without keys, tokens, invites and terminal escapes."""
     return {

@@ -11,6 +11,7 @@ from decentra.auth.invite import Invite
 from decentra.config import Manifest
 from decentra.errors import IntegrityError, Refused, Unreachable
 from decentra.fragments.vectors import as_bytes
+from decentra.monitoring.evaluation_log import write_evaluations
 from decentra.monitoring.logs import LogEvents
 from decentra.peer import state_dir
 from decentra.protocol.best_weights import KeptRounds
@@ -18,6 +19,7 @@ from decentra.runs import export
 from decentra.runs.fetch_weights import fetch_weights
 from decentra.runs.reader import open_reader
 from decentra.runtime.event_loop import locked_dir
+from decentra.storage.files import Folder
 from decentra.storage.kept_weights import KEPT_DIR, KeptStore
 
 
@@ -56,11 +58,12 @@ async def save_final_model(invite: Invite, manifest: Manifest, root: Path) -> di
 
 
 async def keep_best_weights(invite: Invite, root: Path) -> None:
-    """Copies the host's choice, so that a pull from the state directory gives the same weights."""
+    """Copies the host's choice, so that a pull from the state directory gives the same folder."""
     shutil.rmtree(root / KEPT_DIR, ignore_errors=True)
     store = KeptStore(root, KeptRounds())
     store.save(store.index)
     async with open_reader(invite) as reader:
+        write_evaluations(Folder(root), await reader.evaluations())
         _, summary = await reader.status()
         if summary.kept.best is not None:
             weights, _ = await fetch_weights(reader, at_round=summary.kept.best.round)

@@ -51,6 +51,7 @@ class HeartbeatSender:
             missing_weights=self._replica.missing_weights(),
             is_slow=self._is_slow,
             has_converged=self._has_converged,
+            is_leaving=self._is_leaving,
         )
         self._session.send(heartbeat)
 
@@ -107,6 +108,11 @@ class HeartbeatSender:
     @property
     def _has_converged(self) -> bool:
         return self._trainer is not None and self._trainer.has_converged
+
+    @property
+    def _is_leaving(self) -> bool:
+        trainer = self._trainer
+        return trainer is not None and trainer.is_finished and not trainer.waits_for_others
 
     def _describe_state(self) -> str:
         if self._disk_watch.is_full:

@@ -13,7 +13,8 @@ def collect_metrics(agent: Agent) -> dict[str, float]:
     """Returns the run as this peer sees it.
 
     `loss` is missing until a trainer has reported one. `progress` is the part of `stop.rounds` or
-    `stop.tokens` that is done, and is missing while that is 0.
+    `stop.tokens` that is done, and is missing while that is 0. So are `resumed_at_round`, the round
+    of the newest `decentra resume`, and `rollbacks`.
     """
     view = agent.view
     trainers = [peer for peer in view.peers.values() if peer.is_live and peer.role is Role.TRAINER]
@@ -33,6 +34,11 @@ def collect_metrics(agent: Agent) -> dict[str, float]:
     )
     if progress > 0:
         metrics["progress"] = progress
+    if resumed.num_rounds > 0:
+        metrics["resumed_at_round"] = resumed.num_rounds
+    num_rollbacks = max((state.num_resets for state in fragment_states), default=0)
+    if num_rollbacks > 0:
+        metrics["rollbacks"] = num_rollbacks
     losses = [peer.counters.loss for peer in trainers if peer.counters.loss is not None]
     if losses:
         metrics["loss"] = median(losses)

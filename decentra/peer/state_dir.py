@@ -10,6 +10,7 @@ from decentra.auth.invite import Invite, parse_invite
 from decentra.config import Manifest
 from decentra.errors import ConfigError, DecentraError, IntegrityError
 from decentra.ids import digest_of
+from decentra.monitoring.evaluation_log import EVALUATIONS_FILE
 from decentra.peer.tasks import report_failure
 from decentra.runs.peer_state import BLOBS_DIR, LAYOUT_FILE, LOG_COPY_FILE, RUN_KEY_FILE, SHARE_FILE
 from decentra.runtime.system import EventSink
@@ -50,7 +51,7 @@ def bind_to_run(root: Path, invite: Invite, *, is_chosen_by_user: bool) -> None:
     if is_same_run:
         return
     delete_weights(root)
-    for name in (LAYOUT_FILE, LOG_COPY_FILE, SHARE_FILE):
+    for name in (LAYOUT_FILE, LOG_COPY_FILE, SHARE_FILE, EVALUATIONS_FILE):
         folder.delete(name)
     folder.replace(RUN_FILE, invite.run_id.encode())
 

@@ -6,13 +6,16 @@ which its loss was lower then. Earlier weights beat the newest only if all of th
 
 | condition | protects against |
 |---|---|
-| each peer's deltas have been in the log for some rounds | weights from before a newcomer |
-| two peers have a curve, unless one trains alone | one peer's claim |
-| most peers gain clearly | noise, and a peer that praises bad weights |
+| most peers' deltas had been in the log for some rounds | weights from before the newcomers |
+| two of those peers have a curve, unless one trains alone | one peer's claim |
+| most of them gain clearly | noise, and a peer that praises bad weights |
 | the mean gain is clear, with bounds around the median | giving up one peer for small gains |
 
-One peer's figures can thus only favour later weights, and cost the others a few percent at most.
-Among just two peers, either can insist on the newest weights. So can a peer that comes late.
+In that mean, a peer that came later loses `NEWCOMER_OBJECTION`, whatever it reports.
+
+One peer can thus only favour later weights. That costs two others about 6 % of their loss at most,
+or 11 % if it comes late. Of just two peers, either can insist on the newest weights: when they
+disagree, nothing tells which one is right.
 """
 
 from __future__ import annotations
@@ -30,6 +33,7 @@ EQUAL_GAIN = 0.003  # if two gains differ by less, the later round wins
 # How far a peer's gain counts above and below the median.
 MAX_PRAISE = 0.02
 MAX_OBJECTION = 0.15
+NEWCOMER_OBJECTION = 0.3  # larger, because the weights have learnt none of its data
 MIN_LOSS_SCALE = 0.1  # nats; fractions of a smaller loss are noise
 LEARNING_ROUNDS = 4  # after a peer's first delta, before its data counts as learnt
 MIN_CURVES = 2
@@ -60,11 +64,13 @@ class BestRound:
         round: Their round.
         gain: The fraction by which their held-out loss is lower, in the bounded mean over peers.
         num_peers: The number of these peers.
+        num_newcomers: The peers whose data these weights have not learnt, since they came later.
     """
 
     round: Count
     gain: Fraction
     num_peers: Count
+    num_newcomers: Count = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,12 +100,30 @@ class Contributor:
     Attributes:
         first_round: The round of its first delta.
         curve: Rounds in rising order, each with the peer's held-out loss of that round's weights.
-        initial_loss: Its loss of the initial weights, which changes with its held-out rows.
     """
 
     first_round: Count
     curve: Many[tuple[Count, Loss]] = ()
-    initial_loss: Loss | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class _Comparison:
+    """The weights of a round against the newest ones.
+
+    Attributes:
+        round: The round.
+        gains: Those of the peers that had trained by then, and have a curve that reaches it.
+        num_newcomers: The peers that had not trained for `LEARNING_ROUNDS` by then.
+    """
+
+    round: int
+    gains: Sequence[float]
+    num_newcomers: int
+
+    @property
+    def score(self) -> float:
+        newcomer_share = self.num_newcomers / (self.num_newcomers + len(self.gains))
+        return _bounded_mean(self.gains) - NEWCOMER_OBJECTION * newcomer_share
 
 
 def is_evaluated(contributors: Collection[Contributor]) -> bool:
@@ -116,15 +140,16 @@ def choose_best(rounds: Sequence[int], contributors: Collection[Contributor]) ->
         contributors: The peers that are not revoked.
     """
     clear = []
-    for candidate, gains in _gains_by_round(rounds, contributors).items():
-        gain = _bounded_mean(gains)
-        if min(gain, median_low(gains)) >= CLEAR_GAIN:
-            clear.append(BestRound(candidate, min(gain, 1.0), len(gains)))
+    for comparison in _compare(rounds, contributors):
+        if min(comparison.score, median_low(comparison.gains)) >= CLEAR_GAIN:
+            clear.append(comparison)
     if not clear:
         return None
-    largest_gain = max(best.gain for best in clear)
-    about_equal = [best for best in clear if best.gain >= largest_gain - EQUAL_GAIN]
-    return max(about_equal, key=lambda best: best.round)
+    top_score = max(comparison.score for comparison in clear)
+    about_equal = [comparison for comparison in clear if comparison.score >= top_score - EQUAL_GAIN]
+    best = max(about_equal, key=lambda comparison: comparison.round)
+    gain = min(_bounded_mean(best.gains), 1.0)
+    return BestRound(best.round, gain, len(best.gains), best.num_newcomers)
 
 
 def most_promising(rounds: Sequence[int], contributors: Collection[Contributor]) -> int | None:
@@ -132,25 +157,28 @@ def most_promising(rounds: Sequence[int], contributors: Collection[Contributor])
     best = choose_best(rounds, contributors)
     if best is not None:
         return best.round
-    gains = _gains_by_round(rounds, contributors)
-    return max(gains, key=lambda kept: (_bounded_mean(gains[kept]), kept), default=None)
+    scores = {comparison.round: comparison.score for comparison in _compare(rounds, contributors)}
+    return max(scores, key=lambda kept: (scores[kept], kept), default=None)
 
 
-def _gains_by_round(
-    rounds: Sequence[int], contributors: Collection[Contributor]
-) -> dict[int, list[float]]:
-    """Returns the peers' gains at each round that may win."""
+def _compare(rounds: Sequence[int], contributors: Collection[Contributor]) -> list[_Comparison]:
+    """Returns a comparison for each round that may win."""
     if not is_evaluated(contributors):
-        return {}
-    learnt_round = LEARNING_ROUNDS + max(contributor.first_round for contributor in contributors)
-    curves = [_smoothed(peer.curve) for peer in contributors if len(peer.curve) > 1]
-    gains_by_round = {}
+        return []
+    curves = [_smoothed(peer.curve) for peer in contributors]
+    comparisons = []
     for candidate in rounds:
-        # A peer whose curve ends earlier knows nothing about these weights.
-        gains = [_gain(curve, candidate) for curve in curves if curve[-1][0] >= candidate]
-        if candidate >= learnt_round and len(gains) >= min(MIN_CURVES, len(contributors)):
-            gains_by_round[candidate] = gains
-    return gains_by_round
+        gains = []
+        num_newcomers = 0
+        for peer, curve in zip(contributors, curves, strict=True):
+            if candidate < peer.first_round + LEARNING_ROUNDS:
+                num_newcomers += 1
+            # A peer whose curve ends earlier knows nothing about these weights.
+            elif len(curve) > 1 and curve[-1][0] >= candidate:
+                gains.append(_gain(curve, candidate))
+        if len(gains) > num_newcomers and len(gains) >= min(MIN_CURVES, len(contributors)):
+            comparisons.append(_Comparison(candidate, gains, num_newcomers))
+    return comparisons
 
 
 def _smoothed(curve: Sequence[tuple[int, float]]) -> list[tuple[int, float]]:

@@ -7,8 +7,8 @@ converged when all of these hold:
 |---|---|
 | no present trainer still improves | beside a peer with more data, or a newcomer |
 | `stop.peers` trainers have a delta in the log | before the expected peers have come |
-| no trainer that still improved has just gone | while a peer or the host restarts |
-| two such trainers have converged or made their steps | by one peer's claim |
+| no trainer that still improved has just gone | while a peer or the host restarts, also by Ctrl-C |
+| two such trainers have converged, made their steps or left in order | by one peer's claim |
 | one that has converged is present | after all have left, or made their `--max-steps` |
 
 Claims are not in the log. After a restart, the service knows only those of the peers that are back.
@@ -22,6 +22,7 @@ from decentra.protocol.names import list_peers
 from decentra.protocol.roster import PeerRecord
 
 CONVERGED = "no peer's loss improves any more"
+HOW_TO_END = "'decentra stop' ends it now"
 MIN_CLAIMS = 2  # unless the organiser expects a single peer
 ABSENCE_LEASES = 8  # an absent trainer is waited for this many times `rounds.lease_s`
 
@@ -40,28 +41,38 @@ def why_not_converged(membership: Membership, started_at: float, now: float) -> 
     present = membership.present_trainers()
     improving = [trainer.peer for trainer in present if not _is_settled(trainer)]
 
-    awaited = []
+    newcomers = f"{num_missing} more of the {num_expected} expected peers to train"
+    if improving and num_missing > 0:
+        return f"{list_peers(improving)} to converge, and for {newcomers}"
     if improving:
-        awaited.append(f"{list_peers(improving)} to converge")
+        return f"{list_peers(improving)} to converge"
     if num_missing > 0:
-        awaited.append(f"{num_missing} more of the {num_expected} expected peers to train")
-    if awaited:
-        return ", and for ".join(awaited)
+        return f"{newcomers}; {HOW_TO_END}"
 
-    settled = {peer for peer in state.contributors if _is_settled(state.roster.peers.get(peer))}
-    absent = state.contributors - settled
+    records = {peer: state.roster.peers.get(peer) for peer in state.contributors}
+    absent = [peer for peer, record in records.items() if not _is_settled(record)]
     may_return = [peer for peer in absent if _has_just_gone(membership, peer, started_at, now)]
     if may_return:
         return f"{list_peers(may_return)} to come back"
-    if len(settled) < min(MIN_CLAIMS, num_expected):
-        return "a second peer to converge, or for 'decentra stop'"
+    lost = [peer for peer in absent if not _has_left_in_order(records[peer])]
+    if len(records) - len(lost) < min(MIN_CLAIMS, num_expected):
+        return (
+            f"{list_peers(lost)} to come back and converge, "
+            f"since one peer's losses never end a run; {HOW_TO_END}"
+        )
     if not any(trainer.has_converged for trainer in present):
         return "a peer to converge"
     return ""
 
 
 def _is_settled(trainer: PeerRecord | None) -> bool:
-    return trainer is not None and (trainer.has_converged or trainer.is_done)
+    if trainer is None:
+        return False
+    return trainer.has_converged or (trainer.is_done and not trainer.is_leaving)
+
+
+def _has_left_in_order(trainer: PeerRecord | None) -> bool:
+    return trainer is not None and trainer.is_leaving
 
 
 def _has_just_gone(membership: Membership, peer: PeerId, started_at: float, now: float) -> bool:

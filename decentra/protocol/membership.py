@@ -64,6 +64,7 @@ class Membership:
             missing_weights=hello.missing_weights,
             is_slow=False,
             has_converged=False,
+            is_leaving=False,
         )
         self.roster.put(record)
         self.version += 1
@@ -94,6 +95,7 @@ class Membership:
             missing_weights=heartbeat.missing_weights,
             is_slow=heartbeat.is_slow,
             has_converged=heartbeat.has_converged,
+            is_leaving=heartbeat.is_leaving,
         )
         affects_plan = _affects_plan(before, after)
         self.roster.put(after, announce=affects_plan)

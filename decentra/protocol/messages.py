@@ -273,6 +273,7 @@ class Heartbeat:
         missing_weights: The fragments whose newest weights it does not have.
         is_slow: Its machine sleeps now and then, or is too busy to reduce for others.
         has_converged: Its loss has stopped improving, and its learning rate has decayed.
+        is_leaving: It stops without waiting for the others, as after Ctrl-C. It may start again.
     """
 
     TAG: ClassVar[str] = "heartbeat"
@@ -283,6 +284,7 @@ class Heartbeat:
     missing_weights: PerFragment[MissingWeights] = ()
     is_slow: bool = False
     has_converged: bool = False
+    is_leaving: bool = False
 
 
 @dataclass(frozen=True, slots=True)

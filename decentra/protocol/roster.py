@@ -33,6 +33,7 @@ class PeerRecord(PeerView):
         missing_weights: The fragments whose newest weights it does not have.
         is_slow: See `Heartbeat`.
         has_converged: See `Heartbeat`.
+        is_leaving: See `Heartbeat`.
     """
 
     token: str = ""
@@ -43,6 +44,7 @@ class PeerRecord(PeerView):
     missing_weights: tuple[MissingWeights, ...] = ()
     is_slow: bool = False
     has_converged: bool = False
+    is_leaving: bool = False
 
     @property
     def has_weights(self) -> bool:

@@ -15,7 +15,7 @@ flooding (arXiv 2002.08709). Trials: tests/bench/LOG.md, "a small peer beside a 
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 FLOOR = 0.1  # relative to the peak rate
 # A loss improves if it falls by this fraction, and by this many nats.
@@ -68,43 +68,44 @@ class Plateau:
         return has_waited and self.num_stale_points >= PATIENCE_POINTS
 
 
+@dataclass
 class PlateauSchedule:
     """Turns a peer's losses into a factor on its learning rate.
 
-    Args:
-        epoch_steps: The optimizer steps of one pass through the peer's rows.
-        has_held_out: Whether `add_point` gets held-out losses. Otherwise it gets `training_loss`.
-
     Attributes:
+        epoch_steps: The optimizer steps of one pass through the peer's rows; at least 1.
+        has_held_out: Whether `add_point` gets held-out losses. Otherwise it gets `training_loss`.
         training_loss: The smoothed training loss; None before the first one.
+        loss_step: The step with the newest training loss.
+        kept_loss: The training loss at the best point.
+        plateau: Follows the curve that decides.
         decay_step: The step at which the decay began; None until then.
     """
 
-    def __init__(self, epoch_steps: int, *, has_held_out: bool) -> None:
-        self.training_loss: float | None = None
-        self.decay_step: int | None = None
-        self.has_held_out = has_held_out
-        self._epoch_steps = max(1, epoch_steps)
-        self._plateau = Plateau()
-        self._loss_step = 0  # the step with the newest training loss
-        self._kept_loss = math.inf  # the training loss at the best point
+    epoch_steps: int
+    has_held_out: bool
+    training_loss: float | None = None
+    loss_step: int = 0
+    kept_loss: float = math.inf
+    plateau: Plateau = field(default_factory=Plateau)
+    decay_step: int | None = None
 
     def add_training_loss(self, step: int, loss: float) -> None:
         """Adds the mean training loss of the steps since the previous call."""
         if not math.isfinite(loss):
             return
-        weight = min(1.0, (step - self._loss_step) / SMOOTHING_STEPS)
+        weight = min(1.0, (step - self.loss_step) / SMOOTHING_STEPS)
         previous = loss if self.training_loss is None else self.training_loss
         self.training_loss = previous + weight * (loss - previous)
-        self._loss_step = step
-        if self._kept_loss == math.inf:  # the first point may stay the best one
-            self._kept_loss = loss
+        self.loss_step = step
+        if self.kept_loss == math.inf:  # the first point may stay the best one
+            self.kept_loss = loss
 
     def add_point(self, step: int, loss: float) -> None:
         """Adds a point of the curve that decides."""
-        has_improved = self._plateau.add(step, loss)
+        has_improved = self.plateau.add(step, loss)
         if has_improved and self.training_loss is not None:
-            self._kept_loss = self.training_loss
+            self.kept_loss = self.training_loss
 
     def advance(self, step: int) -> float:
         """Returns the factor on the learning rate after this many steps."""
@@ -112,7 +113,7 @@ class PlateauSchedule:
             self.decay_step = step
         if not self.has_converged(step):
             return 1.0 - (1.0 - FLOOR) * self._decayed_fraction(step)
-        is_being_forgotten = self.training_loss is None or self.training_loss > self._kept_loss
+        is_being_forgotten = self.training_loss is None or self.training_loss > self.kept_loss
         return FLOOR if is_being_forgotten else 0.0
 
     def has_converged(self, step: int) -> bool:
@@ -120,13 +121,13 @@ class PlateauSchedule:
         return self._decayed_fraction(step) >= 1.0
 
     def _should_decay(self, step: int) -> bool:
-        cap_steps = max(MIN_CAP_STEPS, MAX_EPOCHS * self._epoch_steps)
+        cap_steps = max(MIN_CAP_STEPS, MAX_EPOCHS * self.epoch_steps)
         # A held-out loss that improves proves that the rows are not learnt by heart yet.
-        cap_start = self._plateau.best_step if self.has_held_out else 0
-        return step >= cap_start + cap_steps or self._plateau.is_reached(step, self._epoch_steps)
+        cap_start = self.plateau.best_step if self.has_held_out else 0
+        return step >= cap_start + cap_steps or self.plateau.is_reached(step, self.epoch_steps)
 
     def _decayed_fraction(self, step: int) -> float:
         if self.decay_step is None:
             return 0.0
-        decay_steps = min(self._epoch_steps, DECAY_FRACTION * self.decay_step)
+        decay_steps = min(self.epoch_steps, DECAY_FRACTION * self.decay_step)
         return (step - self.decay_step) / max(MIN_DECAY_STEPS, decay_steps)

@@ -158,7 +158,8 @@ async def _export(
         details["without"] = asdict(await reset_experts(reader, weights, options.without))
 
     trained = await _fetch_companions(reader, weights, folder)
-    training = training_record(await reader.peers(), details["num_rounds"])
+    swarm, _ = await reader.status()
+    training = training_record(swarm.peers, await reader.evaluations(), details["num_rounds"])
     trained = replace(trained, training=training)
     if exporter.needs_lineage:
         trained = replace(trained, lineage=await _lineage(reader, details))

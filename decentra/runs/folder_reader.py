@@ -24,9 +24,11 @@ from decentra.gossip.messages import FetchRequest
 from decentra.hf import gate
 from decentra.hf.companions import small_files_to_fetch
 from decentra.ids import Digest, FragmentId, PeerId, short
+from decentra.monitoring.evaluation_log import read_evaluations
 from decentra.monitoring.logs import LogEvents
 from decentra.protocol import log
 from decentra.protocol.best_weights import KeptRound, KeptRounds
+from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.messages import PeerView, Role, Share, SwarmView
 from decentra.protocol.run_state import RunState
 from decentra.runs import peer_state
@@ -96,6 +98,10 @@ class FolderReader(RunReader):
     async def signed_personalised(self) -> Sequence[bytes]:
         store = PersonalisedStore(Folder(self.stored.root), self.stored.blobs, self.swarm.revoked)
         return list(store.statements().values())
+
+    async def evaluations(self) -> Sequence[PeerEvaluation]:
+        evaluations = read_evaluations(Folder(self.stored.root))
+        return [item for item in evaluations if item.peer not in self.swarm.revoked]
 
     async def kept_states(self, kept: KeptRound) -> Sequence[log.FragmentState]:
         states = await super().kept_states(kept)

@@ -29,7 +29,8 @@ from decentra.ids import Digest, PeerId, short
 from decentra.monitoring.logs import LogEvents
 from decentra.protocol import log, names
 from decentra.protocol.best_weights import KeptRound
-from decentra.protocol.messages import PeerView, Role, Share, SwarmView
+from decentra.protocol.evaluation import PeerEvaluation
+from decentra.protocol.messages import Role, Share, SwarmView
 from decentra.runs.access import HOST, host_exchange, retry
 from decentra.storage.kept_weights import MAX_STATES_BYTES, parse_kept_states
 from decentra.storage.personalised import PersonalisedWeights
@@ -72,6 +73,10 @@ class RunReader(ABC):
     async def signed_personalised(self) -> Sequence[bytes]:
         """Returns the signed statements of all personalised weights that the source has."""
 
+    @abstractmethod
+    async def evaluations(self) -> Sequence[PeerEvaluation]:
+        """Returns the evaluations of the peers that are not revoked, each peer's oldest first."""
+
     async def retry(self, request: Callable[[], Awaitable[T]]) -> T:
         """Makes a request, and repeats it for as long as that may help."""
         return await request()
@@ -80,11 +85,6 @@ class RunReader(ABC):
         """Returns the fixed shares of all owners of experts."""
         swarm, _ = await self.status()
         return swarm.shares
-
-    async def peers(self) -> Sequence[PeerView]:
-        """Returns the peers, with their counters if the source has them."""
-        swarm, _ = await self.status()
-        return swarm.peers
 
     async def kept_states(self, kept: KeptRound) -> Sequence[log.FragmentState]:
         """Returns the states of all fragments in a kept round, in one attempt."""
@@ -168,14 +168,14 @@ class HostReader(RunReader):
     async def status(self) -> tuple[SwarmView, log.RunSummary]:
         return await self.client.status(with_counters=False)
 
-    async def peers(self) -> Sequence[PeerView]:
+    async def evaluations(self) -> Sequence[PeerEvaluation]:
         try:
-            swarm, _ = await self.client.status()
+            _, evaluations = await self.client.progress()
         except DecentraError as error:  # what peers report must not break `pull`
             what = "reading the peers' losses, which are left out of the model card"
             self.events.emit("operation-failed", what=what, reason=str(error))
-            swarm, _ = await self.status()
-        return swarm.peers
+            return ()
+        return evaluations
 
     async def signed_entries(self, after: int, limit: int) -> Sequence[bytes]:
         return await self.client.log(after, limit)

@@ -47,11 +47,14 @@ def choose_round(
 
     best = kept.best
     if best is not None and best.round in earlier:
-        peers = "1 peer" if best.num_peers == 1 else f"{best.num_peers} peers"
+        peers = _count_peers(best.num_peers)
         reason = (
             f"round {best.round} has the best weights: the held-out loss of {peers} was "
             f"{best.gain:.1%} lower than at the end. 'pull --last' gives round {newest_round}"
         )
+        if best.num_newcomers:
+            newcomers = _count_peers(best.num_newcomers)
+            reason += f", which has also learnt from {newcomers} that came later"
         return RoundChoice(earlier[best.round], reason, rounds)
 
     why = "no earlier ones are clearly better on the peers' held-out rows"
@@ -60,3 +63,7 @@ def choose_round(
     if not earlier and best is None and not kept.is_evaluated:
         why = "no earlier ones are kept here"
     return RoundChoice(None, f"round {newest_round} has the newest weights, and {why}", rounds)
+
+
+def _count_peers(num_peers: int) -> str:
+    return "1 peer" if num_peers == 1 else f"{num_peers} peers"

@@ -5,27 +5,32 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from decentra.hf.card import PeerResult, TrainingRecord
+from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.messages import PeerView, Role
 
 
-def training_record(peers: Sequence[PeerView], num_rounds: int) -> TrainingRecord:
-    """Returns the trainers by name, each with its newest evaluation.
+def training_record(
+    peers: Sequence[PeerView], evaluations: Sequence[PeerEvaluation], num_rounds: int
+) -> TrainingRecord:
+    """Returns the trainers by name, each with its evaluation that is nearest to the weights.
 
     Args:
-        peers: The run's peers, with their counters.
+        peers: The run's peers.
+        evaluations: Each peer's oldest first. They may be of further peers, which have left.
         num_rounds: The round of the exported weights.
     """
-    results = [_result_of(peer) for peer in peers if peer.role is Role.TRAINER]
-    return TrainingRecord(num_rounds, sorted(results, key=lambda result: result.name))
+    results = {peer.peer: PeerResult(peer.name) for peer in peers if peer.role is Role.TRAINER}
+    for evaluation in evaluations:
+        if evaluation.held_out_loss is None:
+            results[evaluation.peer] = PeerResult(evaluation.name)
 
-
-def _result_of(peer: PeerView) -> PeerResult:
-    counters = peer.counters
-    if counters.held_out_loss is None:
-        return PeerResult(peer.name)
-    return PeerResult(
-        name=peer.name,
-        initial_loss=counters.initial_held_out_loss,
-        loss=counters.held_out_loss,
-        evaluated_round=counters.held_out_round,
-    )
+    measured = [item for item in evaluations if item.held_out_loss is not None]
+    farthest_first = sorted(measured, key=lambda item: -abs(item.round - num_rounds))
+    for evaluation in farthest_first:
+        results[evaluation.peer] = PeerResult(
+            name=evaluation.name,
+            initial_loss=evaluation.initial_held_out_loss,
+            loss=evaluation.held_out_loss,
+            evaluated_round=evaluation.round,
+        )
+    return TrainingRecord(num_rounds, sorted(results.values(), key=lambda result: result.name))

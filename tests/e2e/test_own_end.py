@@ -23,9 +23,9 @@ ROWS = {
 }
 
 
-def join(cluster: LocalCluster, invite: str, name: str) -> Command:
+def join(cluster: LocalCluster, invite: str, name: str, *own_options: str) -> Command:
     data = write_jsonl(cluster.root / name / "chats.jsonl", ROWS[name])
-    options = ["--name", name, "--data", str(data), "--json"]
+    options = ["--name", name, "--data", str(data), "--json", *own_options]
     label = f"{name}-{len(cluster.commands)}"  # so that each process has its own output
     return cluster.command(label, "join", invite, *options).start()
 
@@ -49,8 +49,18 @@ def test_a_run_ends_by_itself_and_is_resumed_with_and_without_its_host(tmp_path:
         anna = join(cluster, invite, "anna")
         cluster.wait_for("anna to converge again", lambda: ": converged" in anna.err, 300)
         assert "1 more of the 2 expected peers" in cluster.run("status", invite)["waits_for"]
+        anna.interrupt()
+        assert anna.last_json()["num_steps"] > MIN_PATIENCE_STEPS
+
+        anna = join(cluster, invite, "anna")
+        ben = join(cluster, invite, "ben", "--max-steps", "1000000")
+        cluster.wait_for("anna to be converged", lambda: ": converged" in anna.err, 300)
+        assert "the decayed learning rate that it had" in anna.err
+        cluster.wait_for("ben to train", lambda: "; held-out loss" in ben.err, 300)
+        ben.interrupt()
+        assert "ben to come back" in cluster.run("status", invite)["waits_for"]
         cluster.run("stop", run.root)
-        assert anna.wait_for_success(120)["num_steps"] > MIN_PATIENCE_STEPS
+        assert anna.wait_for_success(120)["model"]
 
         host.interrupt()
         assert "Start its host" in cluster.run("resume", run.root)["answer"]

@@ -10,6 +10,7 @@ import torch
 
 from decentra.compression.packet import decode_packet, encode_packet
 from decentra.ids import digest_of
+from decentra.monitoring.evaluation_log import read_evaluations
 from decentra.peer.final_model import keep_best_weights
 from decentra.protocol import log
 from decentra.protocol.messages import Counters, Heartbeat
@@ -56,6 +57,7 @@ async def report_loss(host: Hosted, guest: Guest, number: int) -> None:
     service = host.running.service
     service.deliver(guest.key.peer_id, Heartbeat(0, counters))
     await until(lambda: service.coordinator.peers[guest.key.peer_id].counters == counters)
+    host.running.evaluations.sample()
 
 
 def test_pull_gives_the_best_weights_with_and_without_the_host(
@@ -65,11 +67,16 @@ def test_pull_gives_the_best_weights_with_and_without_the_host(
     run = finetuning_run(tmp_path, pretrained(tmp_path / "base"))
     weights = {}
 
-    async def assert_pulls(source: Any, expected_round: int, **options: Any) -> dict[str, Any]:
+    async def assert_pulls(
+        source: Any, expected_round: int, *, has_losses: bool = True, **options: Any
+    ) -> dict[str, Any]:
         pulled = await export.pull(source, tmp_path / "model", **options)
         assert pulled["round"] == expected_round
         assert pulled["weights"] == weights[expected_round]
         assert pulled["kept_rounds"] == list(LOSSES)
+        if has_losses:
+            card = (tmp_path / "model" / "README.md").read_text()
+            assert f"| anna | 5.000 | {LOSSES[expected_round]:.3f} | {expected_round} |" in card
         return pulled
 
     async def scenario() -> None:
@@ -90,6 +97,7 @@ def test_pull_gives_the_best_weights_with_and_without_the_host(
             copied = read_kept_rounds(Folder(tmp_path / "peer"))
             assert [kept.round for kept in copied.rounds] == [BEST_ROUND]
             assert copied.best == host.running.service.kept_rounds().best
+            assert read_evaluations(Folder(tmp_path / "peer")) == host.running.evaluations.read()
 
         await assert_pulls(run.root, BEST_ROUND)
         await assert_pulls(run.root, LAST_ROUND, is_last=True)
@@ -98,6 +106,6 @@ def test_pull_gives_the_best_weights_with_and_without_the_host(
             await assert_pulls(host.invite(), BEST_ROUND)
             for name in ("anna", "ben"):
                 await host.order("revoke", name)
-            await assert_pulls(host.invite(), LAST_ROUND)
+            await assert_pulls(host.invite(), LAST_ROUND, has_losses=False)
 
     run_scenario(scenario())

@@ -34,6 +34,17 @@ def test_a_peer_with_fewer_experts_needs_less_memory_and_upload() -> None:
     assert half["up_mb_per_hour"] == pytest.approx(half["up_bytes_per_round"] * 360 / 1e6)
 
 
+def test_a_peer_sends_only_its_delta_if_the_host_reduces() -> None:
+    size = ModelSize(dense_delta_bytes=130_000)
+    sent_bytes = {}
+    for reducers in ("host", "peers"):
+        rounds = RoundSpec(reducers=reducers)
+        manifest = Manifest(name="a", model=ModelSpec(size=size), rounds=rounds)
+        sent_bytes[reducers] = forecast_resources(manifest)["up_bytes_per_round"]
+    assert sent_bytes["host"] == 130_000
+    assert sent_bytes["peers"] >= 2 * 130_000
+
+
 def test_a_learning_rate_that_is_too_high_for_a_pretrained_model_gives_a_warning() -> None:
     def warning(lr: float, *, is_pretrained: bool) -> str:
         model = ModelSpec(is_pretrained=is_pretrained, size=ModelSize(hidden_size=512))

@@ -80,6 +80,8 @@ def test_a_merge_with_itself_gives_the_model_back(tmp_path: Path, family: str) -
     torch.testing.assert_close(written, tensors, atol=0, rtol=0)
     if "rope_parameters" in config:
         config["rope_theta"] = config["rope_parameters"]["rope_theta"]  # where Ollama looks
+        if config["rope_parameters"]["rope_type"] != "default":
+            config["rope_scaling"] = config["rope_parameters"]
     assert files.read_json(out / files.CONFIG_FILE) == config
     assert transformers.AutoTokenizer.from_pretrained(out).chat_template == TEMPLATE
 

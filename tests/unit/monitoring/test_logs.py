@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +18,15 @@ from decentra.monitoring.logs import (
     RepeatFilter,
     TrainerLogRenderer,
     set_up_logging,
+    set_up_plain_logging,
 )
+
+
+@pytest.fixture(autouse=True)
+def default_logging() -> Iterator[None]:
+    """Later tests must not log to a stream that `capsys` has closed."""
+    yield
+    structlog.reset_defaults()
 
 
 def passes(repeat_filter: RepeatFilter, event: str, **fields: Any) -> bool:
@@ -43,6 +52,19 @@ def test_people_see_one_line_for_a_recovered_model_and_every_failure(
     stderr = capsys.readouterr().err
     assert len(stderr.splitlines()) == num_lines
     assert "a full disk" in stderr
+
+
+def test_a_short_command_prints_sentences(capsys: pytest.CaptureFixture[str]) -> None:
+    set_up_plain_logging()
+    events = LogEvents(run="12345678")
+    events.emit("reading-folder", reason="no host answers \x1b[2J")
+    events.emit("fetching-model", file="model.safetensors", part="1 of 2")
+    events.emit("operation-failed", what="reading the losses", reason="a timeout")
+    assert capsys.readouterr().err.splitlines() == [
+        "no host answers ?[2J",
+        "downloading model.safetensors: part 1 of 2",
+        "an error while reading the losses: a timeout",
+    ]
 
 
 def test_a_long_outage_is_logged_once_an_hour_and_a_new_one_at_once() -> None:

@@ -70,9 +70,24 @@ def test_a_single_curve_does_not_decide_for_peers_without_one() -> None:
     assert best_round([peer(overfitting), Contributor(1)]) == 30
 
 
-def test_weights_from_before_a_newcomer_do_not_win() -> None:
+def test_a_newcomer_is_not_given_up_for_a_small_gain() -> None:
+    slightly_overfitting = peers(lambda number: 4.0 + overfitting(number), 2)  # by 8 %
     newcomer = Contributor(first_round=20)
-    assert best_round([*peers(overfitting, 2), newcomer]) >= 20 + best_weights.LEARNING_ROUNDS
+    assert best_round(slightly_overfitting) < 20
+    assert best_round([*slightly_overfitting, newcomer]) >= 20 + best_weights.LEARNING_ROUNDS
+
+
+def test_a_latecomer_cannot_force_weights_that_are_much_worse() -> None:
+    best = choose_best(ROUNDS, [*peers(overfitting, 2), Contributor(first_round=29)])
+    assert best is not None
+    assert 12 <= best.round <= 14
+    assert best.num_newcomers == 1
+
+
+@pytest.mark.parametrize("num_early", [1, 2])
+def test_weights_from_before_half_of_the_peers_do_not_win(num_early: int) -> None:
+    newcomers = [Contributor(first_round=29)] * num_early
+    assert best_round([*peers(overfitting, num_early), *newcomers]) == 30
 
 
 def test_a_peer_that_still_learns_much_outweighs_two_that_lose_little() -> None:

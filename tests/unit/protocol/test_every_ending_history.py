@@ -20,6 +20,7 @@ from decentra.protocol.messages import NO_PEER, Counters, Goodbye, Heartbeat, Re
 from tests.unit.protocol.coordinating import ANNA, BEN, CLEO, Disk, greet, manifest, merge, started
 
 PEERS = (ANNA, BEN, CLEO)
+UNSETTLED = ("", "interrupt")  # the claims of a peer that would gain from more training
 MAX_EVENTS = 3  # after the beginning; each further event takes several times as long
 
 
@@ -30,7 +31,7 @@ class Event(NamedTuple):
 
 @dataclass(frozen=True)
 class Account:
-    """What a trainer has done. Its `claim` is "converge", "finish" or empty."""
+    """What a trainer has done. Its `claim` is "converge", "finish", "interrupt" or empty."""
 
     is_present: bool = True
     has_trained: bool = False
@@ -70,7 +71,7 @@ class History:
                 continue
             yield Event("join", peer)  # a present peer restarts
             if account.is_present:
-                for kind in ("train", "converge", "finish", "leave", "revoke"):
+                for kind in ("train", "converge", "finish", "interrupt", "leave", "revoke"):
                     yield Event(kind, peer)
         yield Event("wait")
         yield Event("restart the host")
@@ -83,9 +84,11 @@ class History:
         accounts = [account for account in self.accounts.values() if not account.is_revoked]
         claims = [account.claim for account in accounts if account.is_present]
         trained = [account for account in accounts if account.has_trained]
-        if "" in claims or "converge" not in claims or len(trained) < self.rules.stop.peers:
+        if "converge" not in claims or len(trained) < self.rules.stop.peers:
             return False
-        if any(account.has_just_gone and not account.claim for account in trained):
+        if any(claim in UNSETTLED for claim in claims):
+            return False
+        if any(account.has_just_gone and account.claim in UNSETTLED for account in trained):
             return False
         return sum(bool(account.claim) for account in trained) >= min(2, self.rules.stop.peers)
 
@@ -101,7 +104,7 @@ class History:
             case "train":
                 self._note(peer, has_trained=True)
                 return merge(self.coordinator, self.coordinator.number, peer, now=self.now)
-            case "converge" | "finish":
+            case "converge" | "finish" | "interrupt":
                 self._note(peer, claim=kind)
                 return self._send_heartbeat(peer)
             case "leave":
@@ -121,7 +124,8 @@ class History:
         heartbeat = Heartbeat(
             position=self.coordinator.number,
             counters=Counters(),
-            is_done=claim == "finish",
+            is_done=claim in ("finish", "interrupt"),
+            is_leaving=claim == "interrupt",
             has_converged=claim == "converge",
         )
         return self.coordinator.handle(peer, heartbeat, self.now)
@@ -203,3 +207,10 @@ def test_status_says_what_the_end_waits_for() -> None:
     history = History(finetuning(peers=3), beginning(ANNA, BEN))
     expected = "The run's end waits for ben to converge, and for 1 more of the 3 expected peers"
     assert expected in history.coordinator.waits_for(0.0)
+
+
+def test_status_names_a_lost_peer_and_the_way_to_end_without_it() -> None:
+    history = History(finetuning(), (*beginning(ANNA, BEN), Event("leave", BEN), Event("wait")))
+    sentence = history.coordinator.waits_for(history.now)
+    assert "waits for ben to come back" in sentence
+    assert "'decentra stop' ends it now" in sentence

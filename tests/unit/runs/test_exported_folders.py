@@ -19,6 +19,7 @@ from torch import Tensor
 
 from decentra.errors import ConfigError
 from decentra.hf.card import ModelCard, PeerResult, TrainingRecord, write_card
+from decentra.hf.export import with_older_rope_keys
 from decentra.hf.files import CONFIG_FILE, README_FILE, WEIGHTS_FILE, read_json, save_tensors
 from decentra.hf.pretrained import count_parameters, load_model
 from decentra.models.shared import shared_tensors
@@ -119,8 +120,9 @@ def test_adapter_and_merged_folder_compute_what_the_peers_trained(
 
     merged = merge(run, state, base)
     assert format_of(merged) == format_of(base)
-    assert read_json(merged / CONFIG_FILE).items() <= read_json(base / CONFIG_FILE).items()
-    assert read_json(merged / CONFIG_FILE).keys() == json.loads(run_config(run)).keys()
+    settings = read_json(merged / CONFIG_FILE)
+    assert settings.items() <= with_older_rope_keys(read_json(base / CONFIG_FILE)).items()
+    assert settings.keys() - {"rope_theta"} == json.loads(run_config(run)).keys() - {"rope_theta"}
     assert len({path.stat().st_mode for path in merged.iterdir()}) == 1
     assert with_state(run, state).count_parameters(is_merged=True) == count_parameters(original)
 
@@ -143,6 +145,20 @@ def test_all_weights_are_exported_in_the_format_of_the_base(kind: str, tmp_path:
     exported = export(run, initial_state(run))
     torch.testing.assert_close(tensors_of(exported), in_16_bits, atol=0, rtol=0)
     assert type(run_card(exported)) is type(load_model(base))
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+def test_rope_parameters_are_also_where_ollama_looks(is_full: bool, tmp_path: Path) -> None:
+    rope = {"rope_type": "linear", "factor": 2.0, "rope_theta": 777.0}
+    base = pretrained(tmp_path / "base", rope_parameters=rope)
+    assert "rope_theta" not in read_json(base / CONFIG_FILE)
+    run = finetuning_run(tmp_path, base, is_full=is_full)
+    state = initial_state(run)
+    folder = export(run, state) if is_full else merge(run, state, base)
+    settings = read_json(folder / CONFIG_FILE)
+    assert settings["rope_theta"] == 777.0
+    assert settings["rope_scaling"]["factor"] == 2.0
+    assert run_card(folder).config.rope_parameters == rope
 
 
 def test_merging_keeps_each_dtype_and_the_unused_tensors(tmp_path: Path) -> None:
