@@ -553,6 +553,10 @@ def add_ffa_lora(model: Any, config: Any) -> Any:
             parameter.requires_grad_(False)
             if not parameter.is_meta:
                 parameter.copy_(draw_lora_a(unwrapped_name(name), parameter.shape))
+    # Otherwise PEFT unfreezes A whenever it switches adapters, as TRL does for a reference model.
+    for layer in adapted.modules():
+        if hasattr(layer, "lora_A"):
+            layer.frozen_peft_weight_names = {adapted.active_adapter: ("lora_A",)}
     return adapted
 
 

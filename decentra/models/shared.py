@@ -81,7 +81,7 @@ class SharedTensor:
         """Copies the exact values of the rows into `values`, fp32 of the rows' shape."""
         values.copy_(self.tensor[rows])
         if self.carry is not None:
-            values.add_(self.carry[rows].to(values.device))
+            values.add_(to_device(self.carry[rows], values.device))
 
     def shift(self, values: Tensor, rows: Rows) -> None:
         """Adds fp32 values to the rows. A variance does not go below zero."""
@@ -92,7 +92,7 @@ class SharedTensor:
             return
         exact = values.to(tensor.device) + tensor[rows]
         if self.carry is not None:
-            exact += self.carry[rows].to(exact.device)
+            exact += to_device(self.carry[rows], exact.device)
         if is_variance:
             exact.clamp_(min=0)
         self.load(exact, rows)
@@ -106,7 +106,7 @@ class SharedTensor:
             return
         if self.carry is None:
             self.carry = torch.zeros_like(tensor, dtype=torch.float32, device="cpu")
-        self.carry[rows].copy_(exact - tensor[rows])
+        copy_to_host(exact - tensor[rows], self.carry[rows])
 
     def swap(self, values: Tensor, rows: Rows) -> None:
         """Exchanges the rows with `values`."""
@@ -437,6 +437,7 @@ class SharedModel:
         shared: Its shared tensors, from `shared_tensors`.
         optimizer: Its optimizer, if known. State that would be stale is dropped from it.
         overwrites: Tells whether the user has replaced the trained weights.
+        foreign_fragments: From `leave_to_others`.
         packed_bits: The bits of each matrix that the sidecar packs while it is frozen, by name.
     """
 
@@ -450,6 +451,7 @@ class SharedModel:
         self.shared = shared
         self.optimizer = optimizer
         self.overwrites = OverwriteDetector(list(shared.values()))
+        self.foreign_fragments: frozenset[FragmentId] = frozenset()
         self.packed_bits: dict[str, int] = {}
         for name, tensor in shared.items():
             if isinstance(tensor, SharedExpertMatrix) and tensor.packed_bits is not None:
@@ -488,12 +490,19 @@ class SharedModel:
         self._frozen_names = set()
         self.detach()
 
-    def leave_to_others(self, names: Collection[str]) -> None:
+    def leave_to_others(
+        self, names: Collection[str], fragments: Collection[FragmentId] = ()
+    ) -> None:
         """Stops training these tensors, and frees their gradients and optimizer state.
 
         A tensor that is no longer among them is trained from its next load on, which brings its
         exact values.
+
+        Args:
+            names: The tensors that only other peers train.
+            fragments: The fragments that only they train. These may have rows of other tensors.
         """
+        self.foreign_fragments = frozenset(fragments)
         self._foreign_names = frozenset(names)
         for name in self._foreign_names - self._frozen_names:
             shared = self.shared[name]
@@ -542,7 +551,8 @@ class SharedModel:
                     shared.shift(values, slot.rows)
                 case "load":
                     shared.load(values, slot.rows)
-                    self._drop_diverged_state(shared.tensor)
+                    if fragment not in self.foreign_fragments:  # those are loaded in each round
+                        self._drop_diverged_state(shared.tensor)
                 case "swap":
                     shared.swap(values, slot.rows)
         if transfer in ("snapshot", "swap") and on_device_N is not vector_N:

@@ -61,23 +61,23 @@ class StagingBuffers:
         return self._buffers_2P[self._turn, :num_elements]
 
 
-def to_device(host_N: Tensor, device: torch.device) -> Tensor:
-    """Returns a vector, fp32 [N], on the device. For the CPU that is the vector itself."""
+def to_device(on_host: Tensor, device: torch.device) -> Tensor:
+    """Returns an fp32 tensor on the device. For the CPU that is the tensor itself."""
     buffers = _pinned_buffers(device)
     if buffers is None:
-        return host_N.to(device)
-    device_N = torch.empty_like(host_N, device=device)
-    buffers.upload(host_N, device_N)
-    return device_N
+        return on_host.to(device)
+    on_device = torch.empty(on_host.shape, dtype=torch.float32, device=device)
+    buffers.upload(on_host.reshape(-1), on_device.view(-1))
+    return on_device
 
 
-def copy_to_host(device_N: Tensor, host_N: Tensor) -> None:
-    """Copies a vector, fp32 [N], from its device into host memory."""
-    buffers = _pinned_buffers(device_N.device)
-    if buffers is None:
-        host_N.copy_(device_N)
+def copy_to_host(on_device: Tensor, on_host: Tensor) -> None:
+    """Copies a tensor from its device into an fp32 tensor of the same shape in host memory."""
+    buffers = _pinned_buffers(on_device.device)
+    if buffers is None or not on_host.is_contiguous():
+        on_host.copy_(on_device)
     else:
-        buffers.download(device_N, host_N)
+        buffers.download(on_device.reshape(-1), on_host.view(-1))
 
 
 @cache

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any, Literal
 
+import torch
 from transformers import TrainerCallback
 
 from decentra.runtime import activity
 from decentra.swarm.counting import length_of
 from decentra.swarm.swarm import DEFAULT_STOP_REASON, Swarm
+
+NUM_SEEDS = 1 << 64  # that torch accepts
 
 
 @dataclass(frozen=True)
@@ -43,8 +47,8 @@ class SwarmCallback(TrainerCallback):
     weights. With `load_best_model_at_end`, the trainer ends with its own best checkpoint instead.
 
     With `do_eval` and no `eval_strategy`, the trainer evaluates the run's weights now and then, and
-    `decentra status` shows their progress. Peers draw their data in different orders, unless the
-    script sets a seed.
+    `decentra status` shows their progress. Peers draw their data in different orders, and sample
+    different completions, unless the script sets a seed.
 
     Args:
         invite: The invite that `decentra host` printed, or a file with it.
@@ -73,6 +77,12 @@ class SwarmCallback(TrainerCallback):
             self.swarm.stop(reason)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        if getattr(args, "sync_ref_model", False):
+            warnings.warn(
+                "with sync_ref_model each peer moves its own reference model, and one that joins "
+                "late begins with another than the others have: leave it out in a run",
+                stacklevel=2,
+            )
         has_trained = self.swarm is not None or state.global_step > 0
         if self.swarm is not None:
             self.swarm.leave()  # Ctrl-C interrupted an earlier `train()`
@@ -85,7 +95,7 @@ class SwarmCallback(TrainerCallback):
             self.swarm.join()
         else:
             _join_and_evaluate_base(self.swarm, self.evaluator, has_trained=has_trained)
-        _vary_data_order(args, kwargs["train_dataloader"], self.swarm.seed)
+        _vary_randomness(args, kwargs["train_dataloader"], self.swarm.seed)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         swarm = self.swarm
@@ -174,13 +184,25 @@ def _join_and_evaluate_base(swarm: Swarm, evaluator: Evaluator, *, has_trained: 
             evaluate_base()
 
 
-def _vary_data_order(args: Any, loader: Any, peer_seed: int) -> None:
-    """Gives this peer its own order of the data, unless the script has chosen a seed."""
+def _vary_randomness(args: Any, loader: Any, peer_seed: int) -> None:
+    """Gives this peer its own order of the data and its own samples, unless the script has a seed.
+
+    Seeds are shifted and not replaced, so those of a job's ranks stay equal or different.
+    """
     default_seed = next(field.default for field in fields(args) if field.name == "seed")
+    if args.seed != default_seed:
+        return
+    torch.manual_seed((torch.initial_seed() + peer_seed) % NUM_SEEDS)  # for sampling and dropout
+    if args.data_seed is not None:
+        return
     batch_sampler = getattr(loader, "batch_sampler", None)
+    batch_sampler = getattr(batch_sampler, "batch_sampler", batch_sampler)  # that of all ranks
     sampler: Any = getattr(batch_sampler, "sampler", None)
-    if hasattr(sampler, "initial_seed") and args.data_seed is None and args.seed == default_seed:
+    generator = getattr(sampler, "generator", None)
+    if hasattr(sampler, "initial_seed"):
         sampler.initial_seed += peer_seed
+    elif generator is not None:  # as in GRPOTrainer
+        generator.manual_seed((generator.initial_seed() + peer_seed) % NUM_SEEDS)
 
 
 @contextmanager

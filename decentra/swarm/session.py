@@ -37,7 +37,6 @@ class _Conversation:
         is_training: Enough peers have joined as well.
         is_on_hold: Between `HoldSteps` and `ReleaseSteps`.
         step_limit: From `StepLimit`.
-        foreign_fragments: From `ForeignTensors`.
         evaluation: The request whose weights are in the model now.
         final_fragments: From `FinalWeights`.
         reported_steps: The steps in the last report.
@@ -49,7 +48,6 @@ class _Conversation:
     is_training: bool = False
     is_on_hold: bool = False
     step_limit: int | None = None
-    foreign_fragments: frozenset[FragmentId] = frozenset()
     evaluation: messages.EvaluationRequest | None = None
     final_fragments: tuple[FragmentId, ...] | None = None
     reported_steps: int = 0
@@ -217,8 +215,7 @@ class SidecarSession:
             case messages.MemoryLayout():
                 self._model.attach(event.fragments, self.channel.vectors_of(event.fragments))
             case messages.ForeignTensors():
-                self._model.leave_to_others(event.names)
-                conversation.foreign_fragments = frozenset(event.fragments)
+                self._model.leave_to_others(event.names, event.fragments)
             case messages.StartTraining():
                 self.seed = event.seed
                 conversation.has_weights = True
@@ -291,7 +288,7 @@ class SidecarSession:
         overwrites = self._model.overwrites
         self._answer(request.number, is_replaced=overwrites.is_replaced)
         for fragment, transfer in request.transfers.items():
-            if transfer == "load" and fragment not in self._conversation.foreign_fragments:
+            if transfer == "load" and fragment not in self._model.foreign_fragments:
                 overwrites.is_replaced = False  # the model trains on the run's weights again
 
     def _serve_evaluation(self, request: messages.EvaluationRequest) -> None:

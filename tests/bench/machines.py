@@ -7,6 +7,8 @@ Parts, and their main figures:
                               over that of the same run with DDP.
               weights_equal   All ranks and peers of each run end with the same weights.
     memory    second_rank_mb  What `Swarm` adds to the second FSDP2 rank at 300 M parameters.
+    pause     pause_over_copy The time that the trainer of `num_params` parameters stands still in a
+                              round, over that of one copy of its weights.
 """
 
 from __future__ import annotations
@@ -14,13 +16,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from tests.bench import machines_sharding
+from tests.bench import machines_pause, machines_sharding
 from tests.bench.commands import scratch_folder
 from tests.bench.measure import describe_machine, make_parser, print_result, report_progress
 
 PARTS: dict[str, Callable[..., dict[str, Any]]] = {
     "sharding": machines_sharding.measure,
     "memory": machines_sharding.measure_memory,
+    "pause": machines_pause.measure,
 }
 
 
