@@ -2,6 +2,9 @@
 
 `join` runs as two processes. This one trains, without gRPC or p2p. It forks a sidecar
 for those before the training begins. `decentra.Swarm` starts only the sidecar, with `--attach`.
+
+With several devices each has a process, a rank, that trains. Rank 0 has the sidecar, prints, and
+owns the state directory. `join` starts the ranks itself, unless torchrun has started it as one.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, NoReturn
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -32,11 +35,12 @@ from decentra.cli.app import (
 from decentra.cli.output import print_json
 from decentra.cli.privacy import JOIN_NOTICE
 from decentra.errors import ConfigError, DecentraError
-from decentra.runtime import activity
+from decentra.runtime import activity, job
 
 if TYPE_CHECKING:
     from decentra.auth.invite import Invite
     from decentra.config import Manifest, PeerConfig
+    from decentra.ipc.sidecar import SidecarProcess
     from decentra.recipes.runner import TrainingOutcome
     from decentra.runtime.event_loop import StopRequest
 
@@ -86,6 +90,17 @@ SharedFractionOpt = Annotated[
     float | None, typer.Option(help="fraction of common text; default: the run's")
 ]
 DeviceOpt = Annotated[str | None, typer.Option(help="auto, cpu, mps, cuda, or one GPU: cuda:N")]
+RanksOpt = Annotated[
+    int | None,
+    typer.Option(help="processes that train as one peer; default: one for each GPU"),
+]
+StrategyOpt = Annotated[
+    str | None,
+    typer.Option(help="how several ranks hold the model: ddp or fsdp; default: ddp where it fits"),
+]
+MaxRestartsOpt = Annotated[
+    int | None, typer.Option(help="how often the ranks start again if one dies; default: 3")
+]
 ThreadsOpt = Annotated[int | None, typer.Option(help="number of torch threads for training")]
 OutboundOnlyOpt = Annotated[
     bool,
@@ -157,6 +172,9 @@ def join(
     domain: DomainOpt = None,
     shared_fraction: SharedFractionOpt = None,
     device: DeviceOpt = None,
+    ranks: RanksOpt = None,
+    strategy: StrategyOpt = None,
+    max_restarts: MaxRestartsOpt = None,
     threads: ThreadsOpt = None,
     listen: ListenOpt = None,
     announce: AnnounceOpt = None,
@@ -189,6 +207,9 @@ def join(
         "domain": domain,
         "shared_fraction": shared_fraction,
         "device": device,
+        "ranks": ranks,
+        "strategy": strategy,
+        "max_restarts": max_restarts,
         "threads": threads,
         "listen": listen,
         "announce": announce,
@@ -211,6 +232,13 @@ def join(
         _run_attached_sidecar(invite, options, parse_integers(attach, "--attach"))
         return
 
+    if job.FOLDER_VARIABLE in os.environ:
+        _leave_with_launcher()
+    if job.rank() > 0:
+        with job.silenced():
+            _train_beside_first_rank(invite, options.config)
+        return
+
     began_at = time.monotonic()
     with activity.announce(activity.LOADING_LIBRARIES):
         parsed_invite = parse_invite_argument(invite)
@@ -223,7 +251,8 @@ def join(
     if next_invite_file and not outcome.signal_name:
         if follow or not options.config.data:
             _join_next_run(invite, next_invite_file)
-        _print_next_run(next_invite_file)
+        else:
+            _print_next_run(next_invite_file)
     _print_outcome(outcome, model, seconds=round(time.monotonic() - began_at, 1), as_json=as_json)
 
 
@@ -355,11 +384,16 @@ def _train(invite: str, parsed_invite: Invite, options: _PeerOptions) -> Trainin
             manifest = cached_manifest(parsed_invite.run_id)
             assert manifest is not None
             _check_options(manifest, config)
+        if not job.is_rank():
+            with activity.announce("looking at this machine's devices"):
+                _launch_ranks_if_several(invite, parsed_invite, config, sidecar)
+        _warn_of_ignored_launch_options(config)
         if config.data:
             _print(JOIN_NOTICE)
 
         # Only now, so that the sidecar does not carry the libraries of the training.
         with activity.announce(activity.LOADING_LIBRARIES):
+            job.connect(config.device)
             from decentra.recipes.runner import run_recipe
 
         restart_options = _options_of_this_command(invite)
@@ -368,6 +402,63 @@ def _train(invite: str, parsed_invite: Invite, options: _PeerOptions) -> Trainin
         )
     finally:
         sidecar.close(ABORT_TIMEOUT_S)
+        job.disconnect()
+
+
+def _launch_ranks_if_several(
+    invite: str, parsed_invite: Invite, config: PeerConfig, sidecar: SidecarProcess
+) -> None:
+    """Returns only if this process is to train alone."""
+    from decentra.cli.launcher import launch_ranks
+    from decentra.doctor.survey import choose_ranks
+    from decentra.ipc.sidecar import ABORT_TIMEOUT_S
+
+    num_ranks, variables = choose_ranks(config.device, config.ranks)
+    if num_ranks == 1:
+        return
+    sidecar.close(ABORT_TIMEOUT_S)
+    _print(f"starting {num_ranks} ranks, which train as one peer; --ranks 1 starts only one")
+    launch_ranks(
+        parsed_invite.encode(),
+        _options_of_this_command(invite),
+        num_ranks=num_ranks,
+        max_restarts=config.max_restarts,
+        variables={"OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", "1"), **variables},
+    )
+
+
+def _warn_of_ignored_launch_options(config: PeerConfig) -> None:
+    if job.FOLDER_VARIABLE in os.environ:
+        return
+    if job.is_rank() and config.ranks is not None:
+        _print("--ranks is ignored: under torchrun, its --nproc-per-node counts")
+    if "max_restarts" in config.model_fields_set:
+        reason = "give it to torchrun instead" if job.is_rank() else "one rank trains"
+        _print(f"--max-restarts is ignored: {reason}")
+
+
+def _leave_with_launcher() -> None:
+    """A rank has a session of its own, so it would outlive a launcher that is killed."""
+    from decentra.runtime.event_loop import die_with_parent
+
+    die_with_parent()
+
+
+def _train_beside_first_rank(invite: str, config: PeerConfig) -> None:
+    from decentra.recipes.finetuning_run import fetch_in_subprocess
+    from decentra.recipes.runner import run_recipe
+    from decentra.runs.cache import cached_manifest
+
+    run_id = parse_invite_argument(invite).run_id
+    job.connect(config.device)  # rank 0 comes when it has the run's files
+    try:
+        if cached_manifest(run_id) is None:  # this node has a disk of its own
+            fetch_in_subprocess(invite)
+        manifest = cached_manifest(run_id)
+        assert manifest is not None
+        run_recipe(invite, manifest, config, sidecar=None, restart_options=())
+    finally:
+        job.disconnect()
 
 
 @activity.announce("saving the model")
@@ -397,9 +488,14 @@ def _save_model(invite: Invite, root: Path, options: _PeerOptions) -> str | None
     return str(summary["dir"])
 
 
-def _join_next_run(invite: str, next_invite_file: str) -> NoReturn:
-    """Replaces this process with the same command for the next run."""
+def _join_next_run(invite: str, next_invite_file: str) -> None:
+    """Replaces this process with the same command for the next run. A rank cannot, and returns."""
+    if job.num_ranks() > 1 and not job.leave_note(job.NEXT_INVITE_NOTE, next_invite_file):
+        _print(f"the run goes on as another one; start this job again with {next_invite_file}")
+        return
     _print("the run goes on as another one; this peer follows")
+    if job.num_ranks() > 1:
+        return
     words = [next_invite_file if word == invite else word for word in sys.argv[1:]]
     os.execv(sys.executable, [sys.executable, "-P", "-m", "decentra.cli.main", *words])
 

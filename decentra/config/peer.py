@@ -28,6 +28,17 @@ class PeerConfig(FrozenConfig):
     )
     role: Literal["trainer", "storage", "observer"] = "trainer"
     device: str = "auto"
+    ranks: int | None = Field(
+        None,
+        ge=1,
+        le=64,
+        description="processes that train on this machine; default: one for each GPU",
+    )
+    strategy: Literal["ddp", "fsdp"] | None = Field(
+        None,
+        description="how several ranks hold the model; default: ddp where it fits",
+    )
+    max_restarts: int = Field(3, ge=0, description="how often the ranks start again if one dies")
     threads: int = Field(1, ge=1, le=1024, description="torch threads of the trainer")
     experts: tuple[int, ...] | None = Field(
         None,

@@ -56,7 +56,8 @@ class Workload:
         place: Where frozen experts are. Without an accelerator, "device" is main memory.
         is_checkpointed: Activations are computed again in the backward pass.
         has_accelerator: It computes on a device with memory of its own, in 16 bits.
-        num_shards: The ranks among which FSDP2 divides the weights, except the packed ones.
+        num_shards: The ranks among which FSDP2 divides the weights, except experts below an
+            adapter.
     """
 
     num_experts: int
@@ -143,6 +144,8 @@ def peer_memory(manifest: Manifest, workload: Workload) -> Memory:
         trainer_bytes += frozen_dense_bytes / (1 if is_packed else workload.num_shards)
     trainer_bytes += activation_bytes(manifest, workload)
     frozen_bytes = frozen_share * size.expert_parameters * BYTES_PER_WEIGHT[workload.bits]
+    if not manifest.is_adapter:
+        frozen_bytes /= workload.num_shards
 
     num_in_sidecar = num_trained if _is_large(size) else num_trained + num_of_others
     host_bytes = PEER_PROCESS_BYTES + FLOAT_BYTES * SIDECAR_COPIES * num_in_sidecar

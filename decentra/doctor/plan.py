@@ -117,9 +117,11 @@ def plan_device(machine: Machine, manifest: Manifest, request: PlanRequest) -> D
         ConfigError: The machine lacks the requested device, the model cannot have the requested
             bits, or nothing fits.
     """
-    accelerators = _choose_accelerators(machine, request)
+    accelerators = choose_accelerators(machine, request)
     free = _free_memory(machine, accelerators)
     candidates = list(_candidates(manifest, request, accelerators, free))
+    if not candidates:
+        raise ConfigError("FSDP2 cannot shard quantised weights: take --strategy ddp")
     fitting = (plan for plan in candidates if _fits(manifest, plan, free, accelerators))
     plan = next(fitting, None)
     if plan is None:
@@ -141,8 +143,12 @@ def plan_device(machine: Machine, manifest: Manifest, request: PlanRequest) -> D
 # ---------------------------------------------------------------- devices
 
 
-def _choose_accelerators(machine: Machine, request: PlanRequest) -> list[Accelerator]:
-    """Returns the accelerators to train on; none for the CPU."""
+def choose_accelerators(machine: Machine, request: PlanRequest) -> list[Accelerator]:
+    """Returns the accelerators to train on; none for the CPU.
+
+    Raises:
+        ConfigError: The machine lacks the requested device.
+    """
     if request.device == "cpu":
         return []
     named = [each for each in machine.accelerators if is_named(each.device, request.device)]
@@ -155,7 +161,8 @@ def _choose_accelerators(machine: Machine, request: PlanRequest) -> list[Acceler
     if request.num_ranks == 1:
         return [best]
     if request.num_ranks is not None:
-        return named[: request.num_ranks]
+        freest = sorted(named, key=lambda each: -each.free_bytes)[: request.num_ranks]
+        return [each for each in named if each in freest]
     min_free_bytes = MIN_PEER_FRACTION * best.free_bytes
     alike = [each for each in named if each.has_bf16 == best.has_bf16]
     return [each for each in alike if each.free_bytes >= min_free_bytes]
@@ -260,9 +267,22 @@ def _layouts(
 
     for place in places:
         for strategy in strategies:
+            if strategy == "fsdp" and is_mixture and not manifest.is_adapter:
+                if place == "device":  # FSDP2 shards all experts, so none is packed
+                    yield place, strategy, 32
+                continue
             for bits in all_bits:
+                if strategy == "fsdp" and _is_quantised(manifest, bits):
+                    continue
                 if place != "disk" or bits <= 16 or len(all_bits) == 1:
                     yield place, strategy, bits
+
+
+def _is_quantised(manifest: Manifest, bits: int) -> bool:
+    """Returns whether a dense base model is loaded in a format that FSDP2 cannot shard."""
+    size = manifest.model.size
+    is_dense_base = manifest.is_adapter and not size.expert_parameters
+    return is_dense_base and (bits < 16 or bool(size.possible_bits))
 
 
 def _possible_bits(manifest: Manifest, bits: int | None, *, has_accelerator: bool) -> list[int]:

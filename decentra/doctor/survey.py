@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import warnings
+from dataclasses import replace
 
 import torch
 
@@ -14,12 +15,14 @@ from decentra.doctor.plan import (
     DevicePlan,
     Machine,
     PlanRequest,
+    choose_accelerators,
     describe_accelerator,
     is_named,
     plan_device,
     precision_of,
 )
-from decentra.runtime import devices
+from decentra.errors import ConfigError
+from decentra.runtime import devices, job
 
 _DRIVER_TOOLS = ("nvidia-smi", "rocm-smi")  # a machine that has one probably has a GPU
 
@@ -51,6 +54,72 @@ def plan_here(manifest: Manifest, request: PlanRequest) -> DevicePlan:
         ConfigError: The machine lacks the requested device, or the run does not fit.
     """
     return plan_device(read_machine(request.device), manifest, request)
+
+
+def choose_ranks(device: str, num_ranks: int | None) -> tuple[int, dict[str, str]]:
+    """Returns how many ranks to start on this machine, and the variables that grant their devices.
+
+    Args:
+        device: The value of `--device`.
+        num_ranks: The user's choice; default: one for each accelerator that is worth using.
+
+    Raises:
+        ConfigError: The machine lacks the requested device, or has too few.
+    """
+    if num_ranks == 1:
+        return 1, {}
+    request = PlanRequest(device=device, num_ranks=num_ranks)
+    chosen = [each.device for each in choose_accelerators(read_machine(device), request)]
+    if not chosen:
+        return num_ranks or 1, {}
+    _check_device_for_each(num_ranks or len(chosen), chosen)
+    return len(chosen), devices.narrowed_visibility(chosen)
+
+
+def plan_job(manifest: Manifest, request: PlanRequest) -> DevicePlan:
+    """Returns the plan for a rank of torchrun, with its own device only. All ranks call it.
+
+    Each reads its own device, and all plan for the weakest one. So they get the same plan.
+
+    Raises:
+        ConfigError: A node has fewer devices than ranks, or the run does not fit.
+    """
+    ranks = job.connect(request.device)
+    machine = read_machine(_device_of_rank(request.device))
+    own = machine.accelerators[0] if machine.accelerators else None
+    num_experts = manifest.experts_per_peer if request.num_experts is None else request.num_experts
+    facts = [
+        machine.free_bytes // (1 if own else job.num_local_ranks()),
+        own.free_bytes if own else 0,
+        bool(own and own.has_bf16),
+        -num_experts,  # only rank 0 has the state folder, which knows the share
+    ]
+    host_bytes, device_bytes, has_bf16, least_experts = ranks.minimum(facts)
+    machine = replace(machine, free_bytes=host_bytes)
+    if own is not None:
+        weakest = replace(own, free_bytes=device_bytes, has_bf16=bool(has_bf16))
+        machine = replace(machine, accelerators=(weakest,))
+    request = replace(request, num_experts=-least_experts, num_ranks=ranks.num_ranks)
+    return plan_device(machine, manifest, request)
+
+
+def _device_of_rank(name: str) -> str:
+    """Returns this rank's accelerator among those that `--device` names, or else that name."""
+    if name == "cpu":
+        return name
+    named = [device for device in devices.visible_devices() if is_named(device, name)]
+    if not named:
+        return name
+    _check_device_for_each(job.num_local_ranks(), named)
+    return named[job.local_rank() % len(named)]
+
+
+def _check_device_for_each(num_ranks: int, usable: list[str]) -> None:
+    if len(usable) < num_ranks:
+        raise ConfigError(
+            f"{num_ranks} ranks on this machine need a device each, "
+            f"but they can use only {', '.join(usable)}: start fewer, or take --device cpu"
+        )
 
 
 def check_accelerators() -> Finding:

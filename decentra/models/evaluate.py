@@ -41,7 +41,7 @@ def evaluate(
     was_training = model.training
     model.eval()
     try:
-        with torch.inference_mode():
+        with torch.no_grad():  # FSDP2 could not train on weights gathered in inference mode
             for batch_BT1 in torch.split(windows_WT1, batch_size):
                 total_nats += float(window_losses(model, batch_BT1).sum())
     finally:

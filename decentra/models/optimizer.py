@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from decentra.config import TrainSpec
+from decentra.models.sharding import local_part
 from decentra.outer.aggregation import is_hidden_matrix, orthogonalise
 
 # These three were chosen in trials: tests/bench/LOG.md, 22 December 2026.
@@ -91,7 +92,10 @@ class BlockOrthogonalizer:
 
 
 def _split_into_blocks(matrix: Tensor, state: dict[str, Tensor]) -> list[_RowBlock]:
-    tensors = (matrix.data, state["exp_avg"], state["exp_avg_sq"])
+    """Of a sharded matrix, each rank takes the rows that it has."""
+    tensors = [local_part(each) for each in (matrix.data, state["exp_avg"], state["exp_avg_sq"])]
+    if not tensors[0].numel():
+        return []
     pieces = (torch.split(tensor, BLOCK_ROWS) for tensor in tensors)
     return [_RowBlock(state["step"], *rows) for rows in zip(*pieces, strict=True)]
 

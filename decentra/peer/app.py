@@ -35,6 +35,7 @@ from decentra.runs.access import (
     track_service_address,
 )
 from decentra.runs.peer_state import BLOBS_DIR, claim_state_dir, save_share_size
+from decentra.runtime import job
 from decentra.runtime.event_loop import StopRequest, locked_dir, run_optional_task
 from decentra.runtime.libraries import naming_differences
 from decentra.runtime.system import EventSink, Worker
@@ -47,6 +48,7 @@ if TYPE_CHECKING:
 METRICS_EVERY_S = 1.0
 SWEEP_EVERY_S = 300.0
 UPLOAD_TIMEOUT_S = 90.0  # for personalised weights; less than the trainer waits for its sidecar
+PREDECESSOR_EXIT_S = 30.0  # when a job restarts, the sidecar of its dead rank may still be leaving
 FOLDER_IN_USE = (
     "a peer of this name takes part from this machine already; "
     "give this one another --name or --dir"
@@ -85,7 +87,8 @@ async def run_peer(
         config = config.model_copy(update={"name": config.name or default_peer_name()})
         events = LogEvents(run=invite.run_id[:8], peer=config.name)
         began_s = time.monotonic()
-        stack.enter_context(locked_dir(root, FOLDER_IN_USE))
+        wait_s = PREDECESSOR_EXIT_S if job.is_rank() else 0.0
+        stack.enter_context(locked_dir(root, FOLDER_IN_USE, wait_s))
         state_dir.bind_to_run(root, invite, is_chosen_by_user=config.dir is not None)
 
         access = await open_access(stack, invite, config, root, events, retry_for_s)

@@ -11,9 +11,11 @@ from typing import Any
 from trl import SFTConfig, SFTTrainer
 
 import decentra
+from decentra.doctor.plan import Strategy
 from decentra.recipes import add_evaluation, fetch_run, hold_out
 from decentra.recipes.schedule import add_schedule
 from decentra.recipes.trainer_devices import add_memory_fallback, on_planned_device
+from decentra.recipes.trainer_ranks import distribute
 
 
 def train(
@@ -24,6 +26,7 @@ def train(
     bits: int | None = None,
     num_experts: int | None = None,
     trust_tokenizer: bool = False,
+    strategy: Strategy | None = None,
     **own: Any,
 ) -> SFTTrainer:
     """Trains until the run ends, and returns the trainer.
@@ -36,6 +39,7 @@ def train(
         bits: The precision of frozen weights; default: the highest that fits.
         num_experts: The share of a mixture that the callback asks for; default: the run's.
         trust_tokenizer: Use the run's tokenizer and chat template even if the Hub's differ.
+        strategy: How the ranks of torchrun hold the model; default: "ddp" where it fits.
         **own: Arguments of `SFTConfig`, which override those of the run.
     """
     run = fetch_run(invite, trust_tokenizer=trust_tokenizer)
@@ -43,7 +47,7 @@ def train(
     prepared = run.prepare_rows(data, own)
     print(prepared.report, file=sys.stderr)
     rows, held_out = hold_out(prepared.rows)
-    plan = run.plan(rows, own, device=device, bits=bits, num_experts=num_experts)
+    plan = run.plan(rows, own, device=device, bits=bits, num_experts=num_experts, strategy=strategy)
     arguments = run.arguments(rows, {"do_eval": held_out is not None} | own, plan)
     trainer = SFTTrainer(
         model=run.model(plan=plan),
@@ -53,6 +57,7 @@ def train(
         processing_class=tokenizer,
         callbacks=callbacks,
     )
+    distribute(trainer, plan)
     add_memory_fallback(trainer)
     add_evaluation(trainer, run)
     add_schedule(trainer, run.manifest, own)  # the rate decays, and the run ends by itself

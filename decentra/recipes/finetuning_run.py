@@ -16,7 +16,7 @@ from decentra.auth.invite import is_invite
 from decentra.config import Manifest, RunKind
 from decentra.data.rows import iterate_rows, load_rows
 from decentra.doctor.forecast import SFT_BATCH_SIZE, SFT_MAX_LENGTH
-from decentra.doctor.plan import DevicePlan, PlanRequest, Precision, precision_of
+from decentra.doctor.plan import DevicePlan, PlanRequest, Precision, Strategy, precision_of
 from decentra.doctor.survey import read_machine
 from decentra.errors import ConfigError
 from decentra.hf.architecture import limit_length
@@ -34,11 +34,12 @@ from decentra.runs.cache import cached_manifest, missing_files, model_folder
 from decentra.runs.kinds.base import FinetuningLoader
 from decentra.runs.kinds.finetune import DenseLoader
 from decentra.runs.kinds.finetune_experts import ExpertsLoader
-from decentra.runs.loading import plan_process
+from decentra.runs.loading import plan_process, shard_if_planned
 from decentra.runs.run_dir import read_invite
 from decentra.runs.sft_arguments import check_arguments
 from decentra.runs.size_check import check_size, max_weights_bytes
 from decentra.runtime import activity, libraries
+from decentra.runtime.ranks import Ranks
 
 ENDLESS_STEPS = 1_000_000_000  # the end of the run stops the trainer
 
@@ -95,7 +96,9 @@ class Run:
                 # Weights in a precision of the caller's own are not for the plan to refuse.
                 has_own_precision = "quantization_config" in arguments or "dtype" in arguments
                 plan = self.plan(None, {}, bits=bits or (16 if has_own_precision else None))
-            return self._loader.load(plan, arguments)
+            model = self._loader.load(plan, arguments)
+        shard_if_planned(model, self.manifest, plan)
+        return model
 
     def adapted(self, model: Any) -> Any:
         """Returns a base model that you loaded yourself, with the run's adapter on it.
@@ -115,9 +118,10 @@ class Run:
     @activity.step("downloading the model")
     def _fetch_weights(self) -> None:
         """Fetches the model's frozen weights from the host or the Hub."""
-        if missing_files(self.manifest, self.folder):
-            _fetch_in_subprocess(self.invite, "--weights")
-        download_weights(self._loader.source, max_weights_bytes(self.manifest))
+        with Ranks.connect().first_rank_first():
+            if missing_files(self.manifest, self.folder):
+                fetch_in_subprocess(self.invite, "--weights")
+            download_weights(self._loader.source, max_weights_bytes(self.manifest))
 
     # ------------------------------------------------------------ the tokenizer
 
@@ -230,6 +234,7 @@ class Run:
         device: str = "auto",
         bits: int | None = None,
         num_experts: int | None = None,
+        strategy: Strategy | None = None,
     ) -> DevicePlan:
         """Returns how this process should train on its machine, for `model` and `arguments`.
 
@@ -239,6 +244,7 @@ class Run:
             device: "auto", "cpu", "mps", "cuda" or "cuda:N".
             bits: The precision of frozen weights; default: the highest that fits.
             num_experts: The size of its share of the experts; default: the run's.
+            strategy: How the ranks of torchrun hold the model; default: "ddp" where it fits.
 
         Raises:
             ConfigError: The machine lacks the device, or the model does not fit.
@@ -258,6 +264,7 @@ class Run:
             batch_size=arguments.get(_BATCH_SIZE, SFT_BATCH_SIZE),
             length=length or SFT_MAX_LENGTH,
             is_checkpointed=self._required_checkpointing(own),
+            strategy=strategy,
         )
         return plan_process(self.manifest, request)
 
@@ -363,7 +370,7 @@ def fetch_run(invite: str | Path, *, trust_tokenizer: bool = False) -> Run:
     run_id = read_invite(invite).run_id
     manifest = cached_manifest(run_id)
     if manifest is None:
-        _fetch_in_subprocess(invite)
+        fetch_in_subprocess(invite)
         manifest = cached_manifest(run_id)
     assert manifest is not None
     if not manifest.kind.is_finetuning:
@@ -379,7 +386,7 @@ def fetch_run(invite: str | Path, *, trust_tokenizer: bool = False) -> Run:
     return Run(model_folder(run_id), manifest, invite, trust_tokenizer)
 
 
-def _fetch_in_subprocess(invite: str, *options: str) -> None:
+def fetch_in_subprocess(invite: str, *options: str) -> None:
     """Runs `decentra fetch-model`. gRPC must stay out of processes that fork DataLoaders."""
     argument = invite
     stdin = ""

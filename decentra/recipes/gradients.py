@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from decentra.config import TrainSpec
 from decentra.doctor.plan import Precision
 from decentra.models.scratch import training_loss
+from decentra.models.sharding import is_sharded
 from decentra.recipes.micro_batches import MicroBatcher
 from decentra.runs.loading import DTYPES
 
@@ -97,7 +98,8 @@ class Backward:
         if self._loss_scale != 1.0:
             for parameter in parameters:
                 parameter.grad.div_(self._loss_scale)
-        return float(nn.utils.clip_grad_norm_(parameters, self._train.grad_clip).item())
+        norm: Any = nn.utils.clip_grad_norm_(parameters, self._train.grad_clip)
+        return float((norm.full_tensor() if is_sharded(norm) else norm).item())
 
     def _grow_loss_scale(self) -> None:
         self._num_finite_steps += 1

@@ -12,7 +12,7 @@ from typing import TypeVar
 import torch
 
 from decentra.errors import TrainingError
-from decentra.runtime import activity, devices
+from decentra.runtime import activity, devices, job
 
 Result = TypeVar("Result")
 
@@ -24,10 +24,11 @@ class MicroBatcher:
         size: The rows of one forward pass, at first.
         device: Where the model computes.
         num_ranks: With several, a rank cannot start again: the others wait in its collectives.
+            It ends, and the launcher of `decentra join` starts all ranks with a smaller size.
     """
 
     def __init__(self, size: int, device: torch.device, num_ranks: int = 1) -> None:
-        self.size = size
+        self.size = min(size, job.max_micro_batch_size() or size)
         self._device = device
         self._num_ranks = num_ranks
 
@@ -54,13 +55,19 @@ class MicroBatcher:
             devices.release_cached_memory(self._device)
 
     def _shrink(self, error: RuntimeError) -> None:
-        if self.size == 1 or self._num_ranks > 1:
+        smaller_size = self.size // 2
+        if smaller_size and job.leave_note(job.MICRO_BATCH_NOTE, str(smaller_size)):
+            raise TrainingError(
+                f"{self._device} ran out of memory; "
+                f"the peer starts again with micro-batches of {smaller_size}"
+            ) from error
+        if not smaller_size or self._num_ranks > 1:
             raise TrainingError(
                 f"{self._device} ran out of memory with micro-batches of {self.size}. "
                 "Close other programs that use it, or join with fewer --bits, "
                 "fewer experts (--num-experts) or shorter rows"
             ) from error
-        self.size //= 2
+        self.size = smaller_size
         activity.print_line(
             f"{self._device} ran out of memory; "
             f"the same batch is now taken in micro-batches of {self.size}"

@@ -23,6 +23,7 @@ from decentra.ids import PeerId
 from decentra.models.evaluate import evaluate
 from decentra.models.experts import tokens_per_expert
 from decentra.models.optimizer import make_optimizer
+from decentra.models.parallel import FollowingDDP
 from decentra.recipes.gradients import Backward
 from decentra.recipes.micro_batches import MicroBatcher
 from decentra.runs.cache import model_folder
@@ -153,12 +154,13 @@ def train(
     plan = plan_process(manifest, plan_request(manifest, config))
     device = own_device(plan)
     tokenizer = _load_run_tokenizer(manifest)
-    # Each process draws its own order, so a restart does not read the same text first again.
+    # Each process draws its own order, so neither ranks nor restarts read the same text.
     source = make_window_sampler(manifest, config, PeerId(os.urandom(8).hex()), tokenizer)
     model = load_pretraining_model(manifest, config, plan).train()
     optimizer = optimizer_for(model, manifest)
     batcher = MicroBatcher(plan.micro_batch_size, device, plan.num_ranks)
-    backward = Backward(model, manifest.train, batcher, plan.precision)
+    replicated = FollowingDDP(model, device) if plan.strategy == "ddp" else model
+    backward = Backward(replicated, manifest.train, batcher, plan.precision)
     held_out_loss = _HeldOutLoss(model, manifest.data, tokenizer, batcher)
     initial_held_out_loss = None
     if held_out_loss.has_texts and not manifest.model.is_pretrained:
@@ -177,7 +179,8 @@ def train(
                 continue
             tracker.add(loss)
             swarm.loss = tracker.mean_loss
-            swarm.expert_tokens = dict(enumerate(tokens_per_expert(model)))
+            tokens_E = [plan.num_ranks * count for count in tokens_per_expert(model)]
+            swarm.expert_tokens = dict(enumerate(tokens_E))
             optimizer_step(optimizer, lr)  # the swarm exchanges weights in a hook after the step
             on_step(tracker.num_steps, tracker.mean_loss)
             if held_out_loss.has_texts:

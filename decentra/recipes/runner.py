@@ -22,6 +22,7 @@ from decentra.monitoring.terminal import format_bytes
 from decentra.recipes.finetuning_run import fetch_run
 from decentra.runs.peer_state import expected_share_size
 from decentra.runtime import activity, interrupts
+from decentra.runtime.ranks import Ranks, is_failed_collective, lost_rank_error
 from decentra.swarm.swarm import Swarm
 
 if TYPE_CHECKING:
@@ -92,7 +93,7 @@ def run_recipe(
     manifest: Manifest,
     config: PeerConfig,
     *,
-    sidecar: SidecarProcess,
+    sidecar: SidecarProcess | None,
     restart_options: Sequence[str],
 ) -> TrainingOutcome:
     """Trains until the run is over, the peer has made its steps, or a signal arrives.
@@ -101,7 +102,7 @@ def run_recipe(
         invite: The invite or its file, as `fork_sidecar` got it.
         manifest: The run, whose files the sidecar has fetched.
         config: This peer's settings.
-        sidecar: From `fork_sidecar`.
+        sidecar: From `fork_sidecar`; None on other ranks than the first.
         restart_options: Options of `decentra join` for a new sidecar, in case this one is killed.
 
     Raises:
@@ -119,8 +120,13 @@ def run_recipe(
     except DecentraError:
         if not signals.signal_name:
             raise
-        sidecar.close(ABORT_TIMEOUT_S)  # the signal came while the swarm was joining
+        if sidecar is not None:
+            sidecar.close(ABORT_TIMEOUT_S)  # the signal came while the swarm was joining
         interrupts.end()
+    except RuntimeError as failure:
+        if is_failed_collective(failure):
+            raise lost_rank_error(failure) from failure
+        raise
     if not outcome.swarm.result and not outcome.signal_name:
         error = DecentraError(outcome.swarm.reason)
         error.exit_code = outcome.swarm.exit_code
@@ -179,8 +185,9 @@ def _finetune(
 
     datasets.disable_progress_bars()
     logging.disable_progress_bar()  # type: ignore[no-untyped-call]
-    trust_tokenizer = config.trust_tokenizer or ask_about_tokenizer(invite)
-    callback = _printing_callback(invite, swarm_options)
+    ranks = Ranks.connect()
+    trust_tokenizer = ranks.is_true_on_any(config.trust_tokenizer or ask_about_tokenizer(invite))
+    callback = _printing_callback(invite, swarm_options, ranks)
     signals.training = callback
     try:
         # The Trainer prints its logs to stdout, as Python dictionaries.
@@ -190,6 +197,7 @@ def _finetune(
                 data=list(config.data),
                 callbacks=[callback],
                 device=config.device,
+                strategy=config.strategy,
                 bits=config.bits,
                 num_experts=expected_share_size(manifest, config),
                 trust_tokenizer=trust_tokenizer,
@@ -208,7 +216,7 @@ def _finetune(
     return TrainingOutcome(swarm, trainer.state.global_step, losses, signals.signal_name)
 
 
-def _printing_callback(invite: str, swarm_options: dict[str, Any]) -> SwarmCallback:
+def _printing_callback(invite: str, swarm_options: dict[str, Any], ranks: Ranks) -> SwarmCallback:
     # Importing the Trainer's callbacks is slow, and pretraining does not need them.
     from decentra.swarm.callback import SwarmCallback
 
@@ -217,7 +225,8 @@ def _printing_callback(invite: str, swarm_options: dict[str, Any]) -> SwarmCallb
     class PrintingCallback(SwarmCallback):
         def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
             super().on_step_end(args, state, control, **kwargs)
-            control.should_log |= printer.is_due  # a single step may take a minute
+            # A single step may take a minute. Logging is a collective call.
+            control.should_log |= ranks.is_true_on_any(printer.is_due)
 
         def on_log(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
             super().on_log(args, state, control, **kwargs)

@@ -13,6 +13,7 @@ from decentra.ids import Digest, RunId, digest_of
 from decentra.recipes.plateau import PlateauSchedule
 from decentra.runs.cache import run_state_dir
 from decentra.runtime import activity
+from decentra.runtime.ranks import Ranks
 from decentra.storage.files import Folder
 
 NUM_SAMPLED_ROWS = 256
@@ -46,6 +47,8 @@ def digest_of_setup(rows: Any, epoch_steps: int, learning_rate: float) -> Digest
 class ScheduleFile:
     """The file of one peer in one run. A failure is reported once, and stops no training.
 
+    In a distributed job the file is rank 0's, and all ranks load it together.
+
     Args:
         run: The run's id.
         peer_seed: `Swarm.seed`, which follows from the peer's id.
@@ -54,9 +57,18 @@ class ScheduleFile:
     def __init__(self, run: RunId, peer_seed: int) -> None:
         self._path = run_state_dir(run) / f".schedule-{peer_seed}.json"
         self._has_failed = False
+        self._ranks = Ranks.connect()
 
     def load(self, setup: Digest) -> SavedSchedule | None:
         """Returns the schedule of an earlier process with this setup, if there is one."""
+        saved = self._read(setup) if self._ranks.is_first else None
+        saved_fields = None if saved is None else asdict(saved)
+        text = self._ranks.broadcast_bytes(json.dumps(saved_fields).encode())
+        if self._ranks.is_first or json.loads(text) is None:
+            return saved
+        return TypeAdapter(SavedSchedule).validate_python(json.loads(text))
+
+    def _read(self, setup: Digest) -> SavedSchedule | None:
         try:
             saved = TypeAdapter(SavedSchedule).validate_python(json.loads(self._path.read_bytes()))
         except FileNotFoundError:
@@ -68,6 +80,8 @@ class ScheduleFile:
 
     def save(self, saved: SavedSchedule) -> None:
         """Replaces the file."""
+        if not self._ranks.is_first:
+            return
         try:
             Folder(self._path.parent).replace(self._path.name, json.dumps(asdict(saved)).encode())
         except (OSError, ConfigError) as error:

@@ -46,6 +46,8 @@ class _SplittingStep:
         self._global_step = -1
         self._done: list[Batch] = []  # their gradients are in the model
         self._pending: list[Batch] = []
+        if self._batcher.size < args.per_device_train_batch_size:
+            self._limit_evaluation_batches()
 
     def __call__(self, model: Any, inputs: Batch, num_items_in_batch: Any = None) -> Tensor:
         if self._global_step != self._trainer.state.global_step:
@@ -63,12 +65,13 @@ class _SplittingStep:
             model.zero_grad()
             self._pending = self._done + self._pending
             self._done = []
-            args = self._trainer.args
-            args.per_device_eval_batch_size = min(
-                args.per_device_eval_batch_size, self._batcher.size
-            )
+            self._limit_evaluation_batches()
 
         return self._batcher.run(compute, discard)
+
+    def _limit_evaluation_batches(self) -> None:
+        args = self._trainer.args
+        args.per_device_eval_batch_size = min(args.per_device_eval_batch_size, self._batcher.size)
 
     def _backward(self, model: Any, batch: Batch, num_items_in_batch: Any) -> Tensor:
         # A loss that is a mean over its own rows is divided by this number. Others are divided by

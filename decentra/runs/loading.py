@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 import tempfile
 import warnings
@@ -20,7 +19,7 @@ from decentra.config import Manifest, ModelSpec
 from decentra.doctor.finding import format_gib
 from decentra.doctor.forecast import FLOAT_BYTES, Workload, forecast_resources, peer_memory
 from decentra.doctor.plan import DevicePlan, PlanRequest, Precision, plan_device
-from decentra.doctor.survey import plan_here, read_machine
+from decentra.doctor.survey import plan_here, plan_job, read_machine
 from decentra.errors import ConfigError, IntegrityError
 from decentra.fragments.layout import LARGE_MODEL_ELEMENTS
 from decentra.hf.adapter_loading import load_single_adapter
@@ -42,9 +41,10 @@ from decentra.models.building import CPU, build_empty, load_tensors
 from decentra.models.checkpoints import CheckpointReader
 from decentra.models.experts import count_experts, named_projections
 from decentra.models.frozen import FrozenStorage
+from decentra.models.parallel import shard_model
 from decentra.models.size import measure_model_size
 from decentra.monitoring.terminal import format_bytes
-from decentra.runtime import activity, devices
+from decentra.runtime import activity, devices, job
 
 NOTABLE_GROWTH = 1.1  # users are not warned if their memory grows by a smaller factor
 MAX_EXACT_MODEL_FRACTION = 0.5  # of an accelerator's free memory; the rest is for logits
@@ -62,12 +62,18 @@ def plan_process(manifest: Manifest, request: PlanRequest) -> DevicePlan:
     Raises:
         ConfigError: The machine lacks the requested device, or the model does not fit.
     """
-    num_ranks = request.num_ranks or int(os.environ.get("WORLD_SIZE", "1"))
-    plan = plan_here(manifest, replace(request, num_ranks=num_ranks))
+    if job.num_ranks() > 1:
+        plan = plan_job(manifest, request)
+    else:
+        plan = plan_here(manifest, replace(request, num_ranks=1))
+    if request.strategy and plan.num_ranks == 1:
+        warnings.warn(f"--strategy {request.strategy} is ignored: one rank trains", stacklevel=2)
     if request.bits and request.bits != plan.workload.bits:
+        cause = "the checkpoint is quantised, and loads"
+        if plan.strategy == "fsdp":
+            cause = "FSDP2 shards all experts"
         warnings.warn(
-            f"--bits {request.bits} is ignored: the checkpoint is quantised, "
-            f"and loads in {plan.workload.bits} bits",
+            f"--bits {request.bits} is ignored: {cause} in {plan.workload.bits} bits",
             stacklevel=2,
         )
     return plan
@@ -75,8 +81,18 @@ def plan_process(manifest: Manifest, request: PlanRequest) -> DevicePlan:
 
 def own_device(plan: DevicePlan) -> torch.device:
     """Returns the device of this process in a plan, and makes it the current one."""
-    local_rank = int(os.environ.get("LOCAL_RANK", "0"))
-    return devices.activate(plan.devices[local_rank % len(plan.devices)])
+    return devices.activate(plan.device)
+
+
+def building_device(plan: DevicePlan) -> torch.device:
+    """Returns where a model is built. One that is to be sharded may not fit this rank's device."""
+    return CPU if plan.strategy == "fsdp" else own_device(plan)
+
+
+def shard_if_planned(model: Any, manifest: Manifest, plan: DevicePlan) -> None:
+    """Shards a model from the `building_device` over the devices of all ranks."""
+    if plan.strategy == "fsdp":
+        shard_model(model, own_device(plan), trains_whole_experts=not manifest.is_adapter)
 
 
 def print_plan(manifest: Manifest, plan: DevicePlan) -> None:
@@ -120,7 +136,7 @@ def storage_of(workload: Workload, folder: Path) -> FrozenStorage:
 
 def loading_arguments(plan: DevicePlan) -> dict[str, Any]:
     """Returns the arguments of `from_pretrained` for a plan's device, precision and bits."""
-    return precision_arguments(plan.workload.bits, own_device(plan), DTYPES[plan.precision])
+    return precision_arguments(plan.workload.bits, building_device(plan), DTYPES[plan.precision])
 
 
 def load_base(folder: Path, storage: FrozenStorage, **arguments: Any) -> Any:

@@ -56,6 +56,7 @@ class Step:
 # No lock guards these, because a forked child could inherit it while it is held.
 _steps: list[Step] = []  # the innermost is last
 _printed_at = time.monotonic()  # before the first line: about when the command started
+_is_muted = False
 
 
 @contextmanager
@@ -72,6 +73,12 @@ def step(name: str) -> Iterator[None]:
 def pause() -> AbstractContextManager[None]:
     """Prints no steps during a block, for example while the user answers a question."""
     return step("")
+
+
+def mute() -> None:
+    """Makes `announce` print nothing in this process from now on."""
+    global _is_muted
+    _is_muted = True
 
 
 def current_step() -> Step | None:
@@ -111,7 +118,7 @@ def _print_steps(has_ended: threading.Event) -> None:
     while not has_ended.wait(POLL_S):
         now = time.monotonic()
         current = current_step()
-        if current is None or not current.is_due(now, now - _printed_at):
+        if _is_muted or current is None or not current.is_due(now, now - _printed_at):
             continue
         current.is_announced = True
         _printed_at = now

@@ -6,6 +6,7 @@ Reading an accelerator starts its driver, after which a process must not fork a 
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import torch
@@ -52,6 +53,20 @@ def describe_visibility() -> str:
     """Returns the variables that limit the visible devices, as `NAME=value`; "" without any."""
     names = [name for name in VISIBILITY_VARIABLES if name in os.environ]
     return " ".join(f"{name}={os.environ[name]}" for name in names)
+
+
+def narrowed_visibility(chosen: Sequence[str]) -> dict[str, str]:
+    """Returns the variable with which a child process sees only these of `visible_devices`."""
+    name = "CUDA_VISIBLE_DEVICES"
+    if chosen[0].startswith("xpu"):
+        name = "ZE_AFFINITY_MASK"
+    elif "HIP_VISIBLE_DEVICES" in os.environ:
+        name = "HIP_VISIBLE_DEVICES"
+    indices = [device.partition(":")[2] for device in chosen]
+    if name in os.environ:
+        granted = [each.strip() for each in os.environ[name].split(",")]
+        indices = [granted[int(index)] for index in indices]
+    return {name: ",".join(indices)}
 
 
 def read_accelerator(device: str) -> Accelerator:

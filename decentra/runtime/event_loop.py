@@ -155,13 +155,16 @@ def die_with_parent() -> None:
 
 @contextmanager
 def locked_dir(
-    path: Path, in_use_message: str = "another process works here; give this one another --dir"
+    path: Path,
+    in_use_message: str = "another process works here; give this one another --dir",
+    wait_s: float = 0.0,
 ) -> Iterator[None]:
     """Creates a state directory, and locks it for this process.
 
     Args:
         path: The directory.
         in_use_message: The message for the user if another process holds the lock.
+        wait_s: How long that process may take to release it.
 
     Raises:
         ConfigError: The directory is in use or cannot be written.
@@ -169,7 +172,7 @@ def locked_dir(
     lock = FileLock(path / "lock")
     try:
         path.mkdir(parents=True, exist_ok=True)
-        lock.acquire(blocking=False)
+        lock.acquire(timeout=wait_s)
     except Timeout:
         raise ConfigError(
             f"{in_use_message} (state directory {path} is in use by another process)"

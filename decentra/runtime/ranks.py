@@ -6,7 +6,7 @@ collectives of the training. Nothing is pickled.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
@@ -68,12 +68,26 @@ class Ranks:
 
     def is_true_on_any(self, claim: bool) -> bool:
         """Returns whether the claim holds on at least one rank."""
+        (is_false_on_all,) = self.minimum([not claim])
+        return not is_false_on_all
+
+    def minimum(self, values: Sequence[int]) -> list[int]:
+        """Returns the least of all ranks' values, for each place in the sequence."""
         if self.group is None:
-            return claim
-        count = torch.tensor([int(claim)])
+            return list(values)
+        least = torch.tensor(values, dtype=torch.int64)
         with _naming_lost_ranks():
-            dist.all_reduce(count, group=self.group)
-        return bool(count)
+            dist.all_reduce(least, dist.ReduceOp.MIN, self.group)
+        return least.tolist()
+
+    @contextmanager
+    def first_rank_first(self) -> Iterator[None]:
+        """Runs a block on rank 0 and then on the others, which find what it has downloaded."""
+        if not self.is_first:
+            self.minimum([0])
+        yield
+        if self.is_first:
+            self.minimum([0])
 
     def assemble(self, parts_N: Tensor) -> None:
         """Completes rank 0's vector with the parts of the other ranks, and spoils theirs.
@@ -95,10 +109,15 @@ def _naming_lost_ranks() -> Iterator[None]:
         raise lost_rank_error(error) from error
 
 
+def is_failed_collective(error: RuntimeError) -> bool:
+    """Returns whether torch raised this because of another rank. gloo's errors have no type."""
+    return isinstance(error, dist.DistError) or "gloo" in str(error).lower()
+
+
 def lost_rank_error(cause: RuntimeError) -> TrainingError:
     """Returns the error for a collective call that has failed."""
     reason = str(cause).partition("\n")[0][:300]
     return TrainingError(
         "another rank of this peer has ended or cannot be reached, so the peer leaves the run; "
-        f"its output says why, and torchrun's --max-restarts starts the peer again ({reason})"
+        f"--max-restarts starts it again ({reason})"
     )

@@ -2,17 +2,27 @@
 
 from __future__ import annotations
 
+import os
+import signal
+import socket
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import psutil
 import pytest
 
+from decentra.runs.run_dir import RunDir
 from tests.bench import machines_sharding
-from tests.e2e.processes import LocalCluster
+from tests.e2e.chats import chat, write_jsonl
+from tests.e2e.command_line import repeat_option
+from tests.e2e.processes import Command, LocalCluster
+from tests.unit.mixtures import save_mixture
+from tests.unit.pretrained import pretrained
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
-DEADLINE_S = 240.0  # several processes import transformers at once
+DEADLINE_S = 400.0  # several processes import transformers at once
 
 
 @pytest.fixture
@@ -35,3 +45,166 @@ def test_a_loop_with_fsdp2_and_a_plain_one_end_with_equal_weights(tmp_path: Path
     for result in results:
         assert result["loss"] < 0.8 * result["initial_loss"]
         assert result["num_evaluations"] > 0
+
+
+def ranks_of(job: Command) -> dict[int, psutil.Process]:
+    children = psutil.Process(job.process.pid).children()
+    return {int(child.environ()["RANK"]): child for child in children}
+
+
+def wait_for_training(cluster: LocalCluster, host: Command, job: Command, num_starts: int) -> None:
+    """Waits until the job has printed its first step so many times, and for two more rounds."""
+
+    def has_begun() -> bool:
+        assert job.is_running, job.tail()
+        return job.err.count("step 1: loss") >= num_starts
+
+    cluster.wait_for("the job's first step", has_begun, DEADLINE_S)
+    cluster.wait_for_rounds(host, 2, DEADLINE_S)
+
+
+@pytest.mark.trial
+@pytest.mark.parametrize("strategy", ["ddp", "fsdp"])
+def test_join_starts_ranks_whose_share_grows(strategy: str, cluster: LocalCluster) -> None:
+    """The plain peer leaves early, so the ranks adopt its experts while they train."""
+    run = cluster.init()
+    host = cluster.host(run).start()
+    invite = cluster.invite_of(host)
+    options = ("--ranks", "2", "--strategy", strategy, "--min-peers", "2", "--max-restarts", "0")
+    job = cluster.peer("join", invite, "job", *options).start()
+    plain = cluster.peer("join", invite, "plain", "--min-peers", "2", "--max-steps", "15").start()
+    wait_for_training(cluster, host, job, num_starts=1)
+    assert sorted(ranks_of(job)) == [0, 1]
+    assert all(invite not in rank.cmdline() for rank in ranks_of(job).values())
+    assert len(plain.wait_for_success(DEADLINE_S)["experts"]) == 2
+
+    def has_adopted() -> bool:
+        assert job.is_running, job.tail()
+        return len(cluster.peers_by_name(invite)["job"]["experts"]) == 4
+
+    cluster.wait_for("the job to adopt all experts", has_adopted, DEADLINE_S, poll_s=1.0)
+    cluster.wait_for_rounds(host, 4, DEADLINE_S)
+    job.signal(signal.SIGINT)
+    result = job.wait_for_success(DEADLINE_S)
+    assert result["reason"] == "Ctrl-C"
+    assert result["losses"][-1] < result["losses"][0]
+    assert len(job.out.splitlines()) == 1, "only rank 0 prints"
+    assert "Traceback" not in job.err
+    host.interrupt()
+    cluster.assert_nothing_left()
+
+
+@pytest.mark.trial
+@pytest.mark.parametrize(("launcher", "victim"), [("join", 0), ("torchrun", 1)])
+def test_a_peer_whose_rank_dies_comes_back(
+    launcher: str, victim: int, cluster: LocalCluster
+) -> None:
+    run = cluster.init()
+    host = cluster.host(run).start()
+    invite = cluster.invite_of(host)
+    job = cluster.peer("join", invite, "job", "--ranks", "2", "--strategy", "fsdp")
+    if launcher == "torchrun":
+        job.launcher = (*machines_sharding.TORCHRUN, "--max-restarts", "1")
+    wait_for_training(cluster, host, job.start(), num_starts=1)
+    job.num_kills += 1
+    ranks_of(job)[victim].kill()
+
+    wait_for_training(cluster, host, job, num_starts=2)
+    assert set(cluster.peers_by_name(invite)) == {"host", "job"}
+    cluster.run("stop", run.root)
+    result = job.wait_for_success(DEADLINE_S)
+    assert result["weights"] == cluster.run("pull", invite, cluster.root / "model")["weights"]
+    host.interrupt()
+    cluster.assert_nothing_left()
+
+
+# Python runs a module `sitecustomize` at its start, also in the ranks that a launcher starts.
+SMALL_SECOND_DEVICE = """
+import os
+
+if os.environ.get("RANK") == "1":
+    import torch
+
+    def limit_memory(module, inputs):
+        if isinstance(module, torch.nn.Embedding) and module.training and len(inputs[0]) > 2:
+            raise torch.OutOfMemoryError("CUDA out of memory")
+
+    torch.nn.modules.module.register_module_forward_pre_hook(limit_memory)
+"""
+
+
+@pytest.mark.trial
+def test_ranks_that_run_out_of_memory_go_on_with_smaller_micro_batches(
+    cluster: LocalCluster,
+) -> None:
+    invite = cluster.invite_of(cluster.host(cluster.init()).start())
+    site = cluster.root / "site"
+    site.mkdir()
+    (site / "sitecustomize.py").write_text(SMALL_SECOND_DEVICE)
+    options = ("--ranks", "2", "--max-restarts", "0", "--max-steps", "10")
+    job = cluster.peer("join", invite, "job", *options)
+    job.env["PYTHONPATH"] = os.pathsep.join([str(site), *sys.path])
+
+    result = job.start().wait_for_success(DEADLINE_S)
+    assert "rank 1: cpu ran out of memory; the peer starts again with micro-batches of 2" in job.err
+    assert result["held_out_loss"] < result["initial_held_out_loss"]
+
+
+def host_finetuning(cluster: LocalCluster, model: str, *options: str) -> tuple[Command, str]:
+    """Returns the host of a run, and a file with enough rows to hold some out."""
+    folder = cluster.root / "base"
+    base = pretrained(folder) if model == "dense" else save_mixture(folder, "qwen3_moe")
+    run = RunDir(cluster.root / "run")
+    settings = repeat_option("--set", ["rounds.min_interval_s=0", "rounds.inner_steps=3"])
+    cluster.run("init", run.root, "--model", base, *settings, *options)
+    chats = [chat(f"dog {number}?", "lazy") for number in range(100)]
+    return cluster.host(run).start(), str(write_jsonl(cluster.root / "chats.jsonl", chats))
+
+
+FINETUNING = ("--max-steps", "12", "--sft", "learning_rate=0.01", "--sft", "warmup_steps=1")
+
+
+@pytest.mark.trial
+@pytest.mark.parametrize(
+    ("model", "init_options", "strategy"),
+    [
+        ("dense", (), "fsdp"),
+        ("mixture", ("--peers", "2"), "fsdp"),
+        ("mixture", ("--peers", "2", "--full"), "ddp"),
+        ("mixture", ("--peers", "2", "--full"), "fsdp"),
+    ],
+)
+def test_ranks_fine_tune_as_one_peer(
+    model: str, init_options: tuple[str, ...], strategy: str, cluster: LocalCluster
+) -> None:
+    host, data = host_finetuning(cluster, model, *init_options)
+    invite = cluster.invite_of(host)
+    options = ("--ranks", "2", "--strategy", strategy, "--max-restarts", "0", "--data", data)
+    job = cluster.peer("join", invite, "job", *options, *FINETUNING).start()
+    result = job.wait_for_success(DEADLINE_S)
+    assert result["held_out_loss"] < result["initial_held_out_loss"]
+    assert result["weights"] == cluster.run("pull", invite, cluster.root / "model")["weights"]
+
+
+@pytest.mark.trial
+def test_two_nodes_with_disks_of_their_own_are_one_peer(cluster: LocalCluster) -> None:
+    host, data = host_finetuning(cluster, "dense")
+    invite = cluster.invite_of(host)
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    nodes = []
+    for number in range(2):
+        node = cluster.peer("join", invite, f"node{number}", "--data", data, *FINETUNING)
+        torchrun = f"-m torch.distributed.run --nnodes 2 --node-rank {number} --master-port {port}"
+        node.launcher = (sys.executable, *torchrun.split())
+        node.env["XDG_CACHE_HOME"] = str(cluster.root / f"cache{number}")
+        node.env["XDG_STATE_HOME"] = str(cluster.root / f"state{number}")
+        node.env["DECENTRA_MAX_MICRO_BATCH"] = "4"
+        nodes.append(node.start())
+
+    result = nodes[0].wait_for_success(DEADLINE_S)
+    nodes[1].wait_for_success(DEADLINE_S)
+    assert result["held_out_loss"] < result["initial_held_out_loss"]
+    assert "each of 2 ranks holds the whole model" in nodes[0].err
+    assert not nodes[1].out
+    assert not (cluster.root / "node1").exists(), "only rank 0 has a state directory"

@@ -282,7 +282,7 @@ class ExpertsLoader(FinetuningLoader):
         storage = loading.storage_of(plan.workload, self.folder)
         trains_dense = self.manifest.model.size.logged_dense > 0 and not self.manifest.is_adapter
         dtype = torch.float32 if trains_dense else loading.DTYPES[plan.precision]
-        arguments = {"device": loading.own_device(plan), "dtype": dtype} | arguments
+        arguments = {"device": loading.building_device(plan), "dtype": dtype} | arguments
         if self.manifest.is_adapter:
             model = loading.load_base(download_weights(self.source), storage, **arguments)
             add_adapters(model, self.adapter_config(), max_adapter_parameters(self.manifest))

@@ -274,6 +274,7 @@ def plan_request(manifest: Manifest, peer: PeerConfig) -> PlanRequest:
         bits=peer.bits,
         num_experts=expected_share_size(manifest, peer),
         is_checkpointed=None if can_checkpoint else False,
+        strategy=peer.strategy,
     )
 
 
@@ -296,13 +297,14 @@ def load_pretraining_model(manifest: Manifest, peer: PeerConfig, plan: DevicePla
 
     folder = model_folder(manifest.run_id())
     storage = loading.storage_of(plan.workload, folder)
-    device = loading.own_device(plan)
+    device = loading.building_device(plan)
     if manifest.model.is_pretrained:
         model = loading.build_untrained(folder, storage, device=device)
     else:
         model = build_model(load_model_config(folder), manifest.seed, storage, device)
     if plan.workload.is_checkpointed:
         model.activation_checkpointing_enable()
+    loading.shard_if_planned(model, manifest, plan)
     return model
 
 

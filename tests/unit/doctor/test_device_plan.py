@@ -10,7 +10,7 @@ from decentra.doctor.finding import GIB
 from decentra.doctor.forecast import peer_memory
 from decentra.doctor.plan import Machine, PlanRequest, plan_device
 from decentra.errors import ConfigError
-from decentra.runtime.devices import Accelerator
+from decentra.runtime.devices import Accelerator, narrowed_visibility
 
 
 def cards(name: str, *free_gib: float, has_bf16: bool = True) -> tuple[Accelerator, ...]:
@@ -143,3 +143,23 @@ def test_ranks_on_several_nodes_share_a_model_that_one_node_cannot_hold() -> Non
 def test_requested_bits_are_followed_even_if_they_do_not_fit() -> None:
     plan = plan_device(MACHINES["RTX 3060"], RUNS["8B adapter"], PlanRequest(bits=16))
     assert plan.workload.bits == 16
+
+
+def test_fsdp2_is_refused_for_a_quantised_model() -> None:
+    request = PlanRequest(bits=4, strategy="fsdp")
+    with pytest.raises(ConfigError, match="cannot shard quantised"):
+        plan_device(MACHINES["two RTX 4090"], RUNS["8B adapter"], request)
+
+
+def test_fewer_ranks_than_cards_take_the_freest() -> None:
+    machine = Machine(200 * GIB, cards("A100", 3.0, 38.0, 2.0, 39.0))
+    plan = plan_device(machine, RUNS["8B adapter"], PlanRequest(num_ranks=2))
+    assert plan.devices == ("cuda:1", "cuda:3")
+
+
+def test_ranks_see_only_the_chosen_ones_of_the_granted_devices(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.delenv("HIP_VISIBLE_DEVICES", raising=False)
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4, 6,GPU-7f")
+    assert narrowed_visibility(["cuda:0", "cuda:2"]) == {"CUDA_VISIBLE_DEVICES": "4,GPU-7f"}
