@@ -28,12 +28,13 @@ from decentra.protocol.messages import (
     UpdateReport,
     WitnessReport,
 )
+from decentra.protocol.shards import ShardGrant, ShardReport
 from decentra.transport import limits
 from decentra.transport.protobuf import dump, parse
 
 LOG_KIND = "log"
 PEER_MESSAGES_BY_TAG = serialization.classes_by_tag(
-    UpdateReport, WitnessReport, Dispute, ReducerComplaint, Heartbeat, Goodbye
+    UpdateReport, WitnessReport, Dispute, ReducerComplaint, Heartbeat, ShardReport, Goodbye
 )
 SERVICE_MESSAGES_BY_TAG = serialization.classes_by_tag(
     log.Head,
@@ -41,6 +42,7 @@ SERVICE_MESSAGES_BY_TAG = serialization.classes_by_tag(
     SwarmView,
     Rejected,
     UpdateRejected,
+    ShardGrant,
     log.RunSummary,
     PeerProgress,
     PeerEvaluation,

@@ -7,13 +7,16 @@ import asyncio
 from decentra.ids import PeerId
 from decentra.protocol import log
 from decentra.protocol.messages import Plan, Rejected, SwarmView, UpdateRejected
+from decentra.protocol.shards import ShardGrant
 from decentra.protocol.views import merge_views, split_view
 
 # Enough for the entries that a peer gets when it connects, and one batch of the service on top.
 MAX_WAITING_ENTRIES = 768
 MAX_WAITING_VIEWS = 64  # more are merged into one
 
-ServiceMessage = log.Head | log.SignedEntries | Rejected | UpdateRejected | SwarmView | Plan
+ServiceMessage = (
+    log.Head | log.SignedEntries | Rejected | UpdateRejected | SwarmView | Plan | ShardGrant
+)
 
 
 class Mailbox:
@@ -35,6 +38,7 @@ class Mailbox:
         self.reason = ""
         self._entries: list[log.Head | bytes] = []
         self._plan: Plan | None = None
+        self._grant: ShardGrant | None = None
         self._views: list[SwarmView] = []
         # The newest for each reason and each fragment. A reducer waits for every fragment's answer.
         self._rejections: dict[str, Rejected | UpdateRejected] = {}
@@ -53,13 +57,15 @@ class Mailbox:
             self.close("")
         self._wake.set()
 
-    def put(self, message: Plan | SwarmView | Rejected | UpdateRejected) -> None:
+    def put(self, message: Plan | SwarmView | Rejected | UpdateRejected | ShardGrant) -> None:
         """Adds a message, which may replace an older one."""
         if self.is_closed:
             return
         match message:
             case Plan():
                 self._plan = message
+            case ShardGrant():
+                self._grant = message
             case SwarmView():
                 self._views.append(message)
                 if len(self._views) > MAX_WAITING_VIEWS:
@@ -74,8 +80,8 @@ class Mailbox:
         """Waits for messages, and takes all of them.
 
         Returns:
-            The head, the entries, the rejections, the views and the plan, in this order. The list
-            is empty if the mailbox is closed and nothing is left.
+            The head, the entries, the rejections, the views, the plan and the shards, in this
+            order. The list is empty if the mailbox is closed and nothing is left.
         """
         await self._wake.wait()
         messages: list[ServiceMessage] = []
@@ -88,11 +94,14 @@ class Mailbox:
             messages += split_view(merge_views(self._views))
         if self._plan is not None:
             messages.append(self._plan)
+        if self._grant is not None:
+            messages.append(self._grant)
 
         self._entries = []
         self._rejections = {}
         self._views = []
         self._plan = None
+        self._grant = None
         if not self.is_closed:
             self._wake.clear()
         return messages

@@ -42,6 +42,7 @@ from decentra.protocol.messages import (
     Role,
     SwarmView,
 )
+from decentra.protocol.shards import ShardReport
 from decentra.runtime.system import EventSink, backoff
 from decentra.storage.log_store import LogStore
 
@@ -325,7 +326,7 @@ class Service:
 
     def deliver(self, peer: PeerId, message: PeerMessage) -> None:
         """Queues a message from a peer's stream."""
-        will_be_repeated = isinstance(message, Heartbeat | ReducerComplaint)
+        will_be_repeated = isinstance(message, Heartbeat | ReducerComplaint | ShardReport)
         if will_be_repeated and self._queue.qsize() >= MAX_QUEUED_JOBS:
             return
         self._queue.put_nowait(_Job(partial(self.coordinator.handle, peer, message)))
@@ -432,6 +433,7 @@ class Service:
             contributed=tuple((peer, number) for peer, number in sorted(contributed) if number),
             reason=self.blocked_reason or coordinator.waits_for(_now()),
             clipped=coordinator.clipped_fractions(),
+            num_passes=coordinator.dealer.num_passes(),
         )
         return coordinator.swarm_view(), summary
 

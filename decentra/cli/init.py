@@ -81,6 +81,19 @@ def init(
         Path | None,
         typer.Option(help="from scratch: a tokenizer.json; default: bytes are the tokens"),
     ] = None,
+    dataset: Annotated[
+        list[str] | None,
+        typer.Option(
+            help="a public data set in Parquet, of which peers read disjoint shards: a name on "
+            "the Hugging Face Hub, or the http(s) URL of a folder or a file; repeatable for files"
+        ),
+    ] = None,
+    dataset_config: Annotated[
+        str | None, typer.Option(help="its configuration; default: its own")
+    ] = None,
+    dataset_split: Annotated[
+        str | None, typer.Option(help="its split; default: train, or all files at a URL")
+    ] = None,
     source: Annotated[
         Path | None,
         typer.Option(
@@ -110,7 +123,10 @@ def init(
     defaults = [] if upload is None else [f'rounds.up="{upload}"']
     settings = settings or []
 
-    if model is not None and not continues_pretraining(model):
+    is_finetuning = model is not None and not continues_pretraining(model)
+    defaults += _dataset_settings(dataset, dataset_config, dataset_split, is_finetuning)
+
+    if model is not None and is_finetuning:
         if source or tokenizer or config:
             raise ConfigError(
                 "init: --from, --config and --tokenizer are for runs from scratch; leave them out"
@@ -154,6 +170,19 @@ def init(
         print_json(_to_json(run_dir, manifest))
     else:
         _print_summary(run_dir, manifest, model)
+
+
+def _dataset_settings(
+    names: list[str] | None, config: str | None, split: str | None, is_finetuning: bool
+) -> list[str]:
+    from decentra.runs.dataset_listing import list_dataset
+
+    if not names:
+        if config or split:
+            raise ConfigError("init: --dataset-config and --dataset-split need --dataset")
+        return []
+    dataset = list_dataset(names, config, split, needs_text=not is_finetuning)
+    return [f"dataset={dataset.model_dump_json()}", "data.domains=[]"]
 
 
 def _batch_size_for(num_peers: int) -> int:
@@ -200,6 +229,8 @@ def _print_summary(run_dir: Path, manifest: Manifest, model: str | None) -> None
 
     print(f"run {manifest.run_id()[:12]} '{manifest.name}' in {run_dir}")
     print(describe_model(manifest, model))
+    if manifest.dataset is not None:
+        print(f"data set {manifest.dataset.describe()}")
     for topic, text in describe_needs(manifest).items():
         print(f"{topic}: {text}")
     if manifest.kind is RunKind.PRETRAIN:

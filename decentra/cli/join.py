@@ -32,6 +32,7 @@ from decentra.cli.app import (
     parse_invite_argument,
     parse_sft_arguments,
 )
+from decentra.cli.dataset import agree_on_dataset
 from decentra.cli.output import print_json
 from decentra.cli.privacy import JOIN_NOTICE
 from decentra.errors import ConfigError, DecentraError
@@ -81,8 +82,15 @@ NumExpertsOpt = Annotated[
 DataOpt = Annotated[
     list[Path] | None,
     typer.Option(
-        help="text, JSONL or Parquet, file or folder; repeatable; default: embedded text. "
+        help="text, JSONL or Parquet, file or folder; repeatable; default: the run's. "
         "The organiser and other peers can learn it: see 'decentra show'"
+    ),
+]
+DatasetOpt = Annotated[
+    str | None,
+    typer.Option(
+        help="where to read the run's public data set: its URL, which you thereby allow, "
+        "a mirror, or a folder with a copy"
     ),
 ]
 DomainOpt = Annotated[str | None, typer.Option(help="train on one embedded domain")]
@@ -169,6 +177,7 @@ def join(
     experts: ExpertsOpt = None,
     num_experts: NumExpertsOpt = None,
     data: DataOpt = None,
+    dataset: DatasetOpt = None,
     domain: DomainOpt = None,
     shared_fraction: SharedFractionOpt = None,
     device: DeviceOpt = None,
@@ -204,6 +213,7 @@ def join(
         "experts": None if experts is None else parse_integers(experts, "--experts"),
         "num_experts": num_experts,
         "data": [str(path) for path in data or ()],
+        "dataset": dataset,
         "domain": domain,
         "shared_fraction": shared_fraction,
         "device": device,
@@ -249,7 +259,7 @@ def join(
         model = _save_model(parsed_invite, state_root, options)
     next_invite_file = outcome.swarm.result.get("next_invite_file")
     if next_invite_file and not outcome.signal_name:
-        if follow or not options.config.data:
+        if follow or not (options.config.data or options.config.dataset):
             _join_next_run(invite, next_invite_file)
         else:
             _print_next_run(next_invite_file)
@@ -347,7 +357,7 @@ def _check_finetuning_options(manifest: Manifest, config: PeerConfig) -> None:
             "--experts and --num-experts are for runs that share out the experts of a mixture; "
             "in this one all peers train the same weights"
         )
-    if not config.data:
+    if not config.data and manifest.dataset is None:
         raise ConfigError(
             "this run fine-tunes a pretrained model on its peers' own data: give yours with --data"
         )
@@ -384,6 +394,7 @@ def _train(invite: str, parsed_invite: Invite, options: _PeerOptions) -> Trainin
             manifest = cached_manifest(parsed_invite.run_id)
             assert manifest is not None
             _check_options(manifest, config)
+        config = agree_on_dataset(manifest, config)
         if not job.is_rank():
             with activity.announce("looking at this machine's devices"):
                 _launch_ranks_if_several(invite, parsed_invite, config, sidecar)
@@ -418,9 +429,12 @@ def _launch_ranks_if_several(
         return
     sidecar.close(ABORT_TIMEOUT_S)
     _print(f"starting {num_ranks} ranks, which train as one peer; --ranks 1 starts only one")
+    options = _options_of_this_command(invite)
+    if config.dataset is not None:  # the user may have agreed to it just now
+        options += ["--dataset", config.dataset]
     launch_ranks(
         parsed_invite.encode(),
-        _options_of_this_command(invite),
+        options,
         num_ranks=num_ranks,
         max_restarts=config.max_restarts,
         variables={"OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", "1"), **variables},

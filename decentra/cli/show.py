@@ -95,6 +95,7 @@ def _to_json(invite: Invite, manifest: Manifest, clock_offset_s: float) -> dict[
         "num_parameters": size.logged_dense + size.logged_experts,
         "num_parameters_trained": size.logged_dense + round(expert_fraction * size.logged_experts),
         "data": manifest.data.model_dump(mode="json", exclude={"held_out"}),
+        "dataset": None if manifest.dataset is None else manifest.dataset.model_dump(mode="json"),
         "inner_steps": manifest.rounds.inner_steps,
         "codec": manifest.codec_name,
         **forecast_resources(manifest),
@@ -143,6 +144,8 @@ def _describe_organiser(invite: Invite, manifest: Manifest) -> str:
 def _describe_data(manifest: Manifest) -> str:
     from decentra.config import RunKind
 
+    if manifest.dataset is not None:
+        return manifest.dataset.describe()
     if manifest.kind is not RunKind.PRETRAIN:
         return "each peer's own"
     data = manifest.data

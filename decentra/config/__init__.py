@@ -4,7 +4,8 @@
 `PeerConfig` holds the settings of one machine.
 """
 
-from decentra.config.manifest import ADAPTER, Manifest, RunKind, is_pinned_hub_name
+from decentra.config.dataset import DatasetFile, DatasetSpec, is_pinned_hub_name
+from decentra.config.manifest import ADAPTER, Manifest, RunKind
 from decentra.config.parse import load_toml, manifest_from_bytes, parse_config
 from decentra.config.peer import PeerConfig
 from decentra.config.sections import (
@@ -28,6 +29,8 @@ __all__ = [
     "CodecName",
     "CodecSpec",
     "DataSpec",
+    "DatasetFile",
+    "DatasetSpec",
     "Manifest",
     "ModelSize",
     "ModelSpec",

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import json
 import math
-import re
 from enum import StrEnum
 from typing import Annotated, Any, Literal
 
 from pydantic import Field, model_validator
 
+from decentra.config.dataset import DatasetSpec, is_pinned_hub_name
 from decentra.config.expert_groups import even_shares, fixed_groups, movable_groups
 from decentra.config.sections import (
     AdmissionSpec,
@@ -45,7 +45,6 @@ ADAPTER = "adapter/adapter_config.json"  # a run has this file if its peers trai
 DEFAULT_EXPERTS_PER_PEER = 4  # if shares are not fixed
 FAST_UPLINK = "20mbit"  # from this speed on, the default codec is dense
 
-_PINNED_HUB_NAME = re.compile(r"\w[\w.-]{0,95}/\w[\w.-]{0,95}@[0-9a-f]{40}", re.ASCII)
 _Library = Annotated[str, Field(pattern=r"^[a-z_-]{1,40}$")]
 _Version = Annotated[str, Field(pattern=r"^[0-9][0-9A-Za-z.+]{0,63}$")]
 
@@ -92,6 +91,7 @@ class Manifest(FrozenConfig):
     kind: RunKind = Field(RunKind.PRETRAIN, description="how peers train")
     model: ModelSpec = ModelSpec()
     data: DataSpec = DataSpec()
+    dataset: DatasetSpec | None = Field(None, description="the public data set that peers read")
     train: TrainSpec = TrainSpec()
     rounds: RoundSpec = RoundSpec()
     outer: OuterSpec = OuterSpec()
@@ -281,11 +281,6 @@ class Manifest(FrozenConfig):
         """
         split = fixed_groups if self.placement.has_fixed_shares else movable_groups
         return tuple(split(self.model.num_experts, self.placement, max_size=self.experts_per_peer))
-
-
-def is_pinned_hub_name(text: str) -> bool:
-    """Returns whether a text is `owner/name@commit`, one revision of a model on the Hub."""
-    return _PINNED_HUB_NAME.fullmatch(text) is not None and ".." not in text
 
 
 def _check_printable(key: str, value: Any) -> None:

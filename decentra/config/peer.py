@@ -53,6 +53,10 @@ class PeerConfig(FrozenConfig):
         (),
         description="files or folders of text, JSONL or Parquet; default: the embedded domains",
     )
+    dataset: str | None = Field(
+        None,
+        description="where to read the run's data set: its URL, a mirror, or a folder with a copy",
+    )
     domain: str | None = Field(
         None,
         description="the embedded domain to train on; default: all of them",

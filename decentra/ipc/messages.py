@@ -20,6 +20,7 @@ vector for each fragment. The trainer reads its messages only between two optimi
     StepReport       ->                      after a step, at most 50 times a second
                         <- RunMetrics        about every second, while the host answers
                         <- StepLimit
+                        <- ShardGrant        only if the reports have `shards`
                         <- TransferRequest   "snapshot" for a delta, "shift" by an update
     RequestServed    ->
     SpareMemory      ->                      every few seconds
@@ -60,6 +61,7 @@ from decentra.fragments.layout import Fragment, Transfer
 from decentra.ids import FragmentId
 from decentra.protocol.evaluation import TrainingStats
 from decentra.protocol.serialization import classes_by_tag
+from decentra.protocol.shards import ShardGrant, ShardReport
 
 # From the trainer to the sidecar.
 
@@ -78,6 +80,7 @@ class StepReport:
         held_out_round: The round of the weights that were evaluated last.
         stats: Further figures for people.
         has_converged: See `Swarm`.
+        shards: How far it has read the run's data set; None if it does not read it.
     """
 
     TAG: ClassVar[str] = "steps"
@@ -90,6 +93,7 @@ class StepReport:
     held_out_round: int = 0
     stats: TrainingStats = field(default_factory=TrainingStats)
     has_converged: bool = False
+    shards: ShardReport | None = None
 
 
 @dataclass(frozen=True)
@@ -312,6 +316,7 @@ SidecarMessage = (
     | EvaluationRequest
     | RunMetrics
     | StepLimit
+    | ShardGrant
     | HoldSteps
     | ReleaseSteps
     | FinalWeights

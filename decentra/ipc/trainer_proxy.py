@@ -27,6 +27,7 @@ from decentra.ipc.model_check import check_parameters
 from decentra.ipc.shared_memory import SharedMemory
 from decentra.ipc.trainer_channel import TrainerChannel
 from decentra.protocol.evaluation import TrainingStats
+from decentra.protocol.shards import ShardGrant, ShardReport
 
 T = TypeVar("T")
 
@@ -108,6 +109,7 @@ class TrainerProxy:
         is_paused: True until `start_training`.
         is_done: The trainer has made its planned steps. It may still train on.
         has_converged: See `Swarm`.
+        shard_report: See `StepReport.shards`.
         is_finished: The trainer makes no further step.
         waits_for_others: The trainer wants to stay until all peers are done.
         holds_steps: The trainer stands still during exchanges, as `memory_policy` explains. That
@@ -135,6 +137,7 @@ class TrainerProxy:
         self.is_paused = True
         self.is_done = False
         self.has_converged = False
+        self.shard_report: ShardReport | None = None
         self.is_finished = False
         self.waits_for_others = True
         self.holds_steps = False
@@ -274,6 +277,7 @@ class TrainerProxy:
 
     def _record(self, report: messages.StepReport) -> None:
         self.has_converged = report.has_converged
+        self.shard_report = report.shards
         measured = (_if_finite(report.held_out_loss), _if_finite(report.initial_held_out_loss))
         if report.held_out_round != self.totals.held_out_round:
             self.has_evaluated.set()
@@ -355,6 +359,11 @@ class TrainerProxy:
         """Sends metrics, unless they would pile up behind a trainer that does not read."""
         if not self._channel.is_congested:
             self._channel.send(messages.RunMetrics(dict(metrics)))
+
+    def send_grant(self, grant: ShardGrant) -> None:
+        """Passes the service's grant on. The service repeats it until the trainer has it."""
+        if not self._channel.is_congested:
+            self._channel.send(grant)
 
     async def set_trained(self, trained: frozenset[FragmentId]) -> None:
         """Makes the trainer train these fragments. A new one is trained from its next load on."""

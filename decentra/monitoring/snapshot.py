@@ -115,6 +115,7 @@ class RunSnapshot(TypedDict):
     experts_without_owner: list[int]
     tokens_per_expert: list[int]
     num_rounds: int
+    num_passes: float | None  # how often the run's public data set has been read, if it has one
     min_expert_rounds: int  # the rounds of the expert that has the fewest
     loss: float | None  # the median training loss of the connected trainers
     held_out_loss: float | None  # the shared model's loss, as the median over the peers
@@ -169,6 +170,7 @@ def build_snapshot(manifest: Manifest, swarm: SwarmView, summary: RunSummary) ->
         experts_without_owner=_without_owner(experts, swarm) if has_fixed_shares else [],
         tokens_per_expert=_tokens_per_expert(manifest, states),
         num_rounds=log.num_rounds(states),
+        num_passes=summary.num_passes,
         min_expert_rounds=_min_rounds(experts, states),
         loss=round(median(losses), 4) if losses else None,
         held_out_loss=evaluation.held_out_loss,
@@ -331,7 +333,15 @@ def _with_names(reason: str, names: Mapping[PeerId, str]) -> str:
 
 def headline(status: RunSnapshot) -> str:
     """Returns the state of the run and the results of its newest evaluations."""
-    return f"{_describe_state(status)} {status['evaluation']}".strip()
+    sentences = [_describe_state(status), _describe_pass(status), status["evaluation"]]
+    return " ".join(sentence for sentence in sentences if sentence)
+
+
+def _describe_pass(status: RunSnapshot) -> str:
+    if status["num_passes"] is None:
+        return ""
+    num_complete, thousandths = divmod(int(1000 * status["num_passes"]), 1000)
+    return f"Pass {num_complete + 1} over the data set: {thousandths / 10:.1f}% read."
 
 
 def _describe_state(status: RunSnapshot) -> str:

@@ -34,6 +34,7 @@ from decentra.peer.replica import Replica
 from decentra.peer.reports import ReportSender
 from decentra.peer.request_handler import RequestHandler
 from decentra.peer.session import ServiceSession
+from decentra.peer.shard_reporter import report_shards
 from decentra.peer.share_notices import ShareNotices
 from decentra.peer.subscriptions import UpdateSubscriptions
 from decentra.peer.tasks import Signal, loop_time, run_steps
@@ -43,6 +44,7 @@ from decentra.peer.weight_table import WeightTable
 from decentra.peer.witness import Witness
 from decentra.protocol import log
 from decentra.protocol.messages import Goodbye, Hello, Plan, Rejected, SwarmView, UpdateRejected
+from decentra.protocol.shards import ShardGrant
 
 Chore = Coroutine[Any, Any, None]
 
@@ -233,6 +235,8 @@ class Agent:
             return
         self.leave_reason = reason
         self.heartbeats.send()
+        if self.trainer_sync is not None and self.trainer_sync.trainer.shard_report is not None:
+            self.session.send(self.trainer_sync.trainer.shard_report)
         self.session.send(Goodbye(reason, is_crash))
         self._is_leaving.set()
 
@@ -279,6 +283,9 @@ class Agent:
             offer = self._disk_watch.watching(self.sender.step)
             chores.append(run_steps("offer", offer, self.sender.wakeup, events))
             chores.append(self._leave_when_done(self.trainer_sync.trainer, self.sender))
+        if self.trainer_sync is not None and self.manifest.dataset is not None:
+            trainer = self.trainer_sync.trainer
+            chores.append(report_shards(self.manifest.dataset, trainer, self.session))
         return chores
 
     async def _follow_log(self) -> bool:
@@ -339,6 +346,8 @@ class Agent:
                 self._on_plan(message)
             case UpdateRejected():
                 self._on_update_rejected(message)
+            case ShardGrant() if self.trainer_sync is not None:
+                self.trainer_sync.trainer.send_grant(message)
             case Rejected():
                 self.ports.events.emit("rejected", reason=message.reason, detail=message.detail)
 

@@ -10,6 +10,7 @@ The coordinator itself only routes. Its parts decide, and return the entries tha
 |---|---|
 | `RunState` | nothing: it is what follows from the log |
 | `admission`, `Membership`, `ExpertPlacer` | who may join, who is present, who trains what |
+| `ShardDealer` | who reads which shard of a public data set |
 | `Scheduler` | who reduces and witnesses each fragment, and whose turn it is |
 | `Committer` | which updates count |
 | `Recovery` | when lost weights are given up |
@@ -28,6 +29,7 @@ from decentra.ids import Digest, FragmentId, PeerId
 from decentra.protocol import admission, log
 from decentra.protocol.admission import Applicant
 from decentra.protocol.committer import Committer
+from decentra.protocol.dealer import ShardDealer
 from decentra.protocol.diagnostics import ClippingHistory, describe_wait
 from decentra.protocol.effects import Effect, Send, Write
 from decentra.protocol.ending import Ending
@@ -52,6 +54,7 @@ from decentra.protocol.recovery import Recovery
 from decentra.protocol.roster import PeerRecord, Roster, RowLoader, no_rows
 from decentra.protocol.run_state import RunState
 from decentra.protocol.scheduler import Scheduler
+from decentra.protocol.shards import ShardReport
 from decentra.protocol.views import ViewFeed
 
 Order = log.Stopping | log.Revocation | log.Rollback | log.Ended | log.Resumed
@@ -84,6 +87,7 @@ class Coordinator:
         self.state = RunState(manifest, Roster(load_row))
         self.membership = Membership(self.state, host)
         self.placer = ExpertPlacer(self.membership)
+        self.dealer = ShardDealer(self.state, started_at=now)
         self.scheduler = Scheduler(self.membership, Plan(service_process), secret)
         self.committer = Committer(self.state, self.scheduler)
         self.recovery = Recovery(self.membership)
@@ -169,6 +173,8 @@ class Coordinator:
         match message:
             case Heartbeat():
                 self.membership.on_heartbeat(peer, message)
+            case ShardReport():
+                return self._on_shard_report(peer, message, now)
             case UpdateReport():
                 return list(self.committer.on_update_report(peer, message, now))
             case WitnessReport():
@@ -206,6 +212,7 @@ class Coordinator:
         self.state.roster.evict_absent()
         self.clipping.keep_only(self.peers)
         effects += self._rebalance_experts(now)
+        effects += self._write(self.dealer.due_save(now))
         effects += self._write(self.recovery.due_rollback(now))
         self.committer.check_deadlines(now)
         self.scheduler.expire_doubts(now)
@@ -242,6 +249,13 @@ class Coordinator:
         self.membership.on_goodbye(peer, goodbye)
         abandoned = () if goodbye.is_crash else self.peers[peer].experts
         return self._rebalance_experts(now, abandoned)
+
+    def _on_shard_report(self, peer: PeerId, report: ShardReport, now: float) -> list[Effect]:
+        effects = self._write(self.dealer.on_report(peer, report, now))
+        grant = self.dealer.grant_for(peer, report)
+        if grant is not None:
+            effects.append(Send(peer, grant))
+        return effects
 
     def _rebalance_experts(self, now: float, abandoned: Collection[int] = ()) -> list[Effect]:
         effects = []
@@ -291,6 +305,7 @@ class Coordinator:
         self.scheduler.on_entry(entry, moved)
         self.committer.on_moved(moved)
         self.recovery.on_entry(entry, moved)
+        self.dealer.on_entry(entry)
         self.ending.on_entry(entry)
         self.views.on_entry(entry)
 

@@ -8,6 +8,7 @@ from decentra.ids import PeerId
 from decentra.protocol import log
 from decentra.protocol.messages import Rejected, UpdateRejected
 from decentra.protocol.roster import PeerRow
+from decentra.protocol.shards import ShardGrant
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +29,7 @@ class Send:
     """Send a message to one peer."""
 
     peer: PeerId
-    message: Rejected | UpdateRejected
+    message: Rejected | UpdateRejected | ShardGrant
 
 
 Effect = Write | Send

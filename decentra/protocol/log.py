@@ -35,6 +35,7 @@ from decentra.protocol.bounds import (
     Many,
     PerExpert,
     PerFragment,
+    Rate,
     Text,
     Total,
 )
@@ -48,6 +49,7 @@ from decentra.protocol.messages import (
     Share,
     Stamp,
 )
+from decentra.protocol.shards import DealtShard
 
 GENESIS_HASH = Digest("0" * 64)  # stands for the entry before the first one
 MAX_ENTRY_BYTES = 8 << 20
@@ -89,6 +91,15 @@ class Placed:
 
     peer: PeerId
     experts: PerExpert[Expert]
+
+
+@dataclass(frozen=True, slots=True)
+class Dealt:
+    """These shards of the run's data set have these readers and positions from now on."""
+
+    TAG: ClassVar[str] = "dealt"
+
+    shards: Many[DealtShard]
 
 
 @dataclass(frozen=True, slots=True)
@@ -263,6 +274,8 @@ class Checkpoint:
         shares: The fixed shares, oldest first.
         resumed: See `Resumed`.
         contributors: See `RunState`.
+        num_dealt_shards: See `shards.ShardTable`.
+        unfinished_shards: See `shards.ShardTable`.
     """
 
     TAG: ClassVar[str] = "checkpoint"
@@ -276,12 +289,15 @@ class Checkpoint:
     shares: Many[Share] = ()
     resumed: ResumePoint = NEVER_RESUMED
     contributors: Many[PeerId] = ()
+    num_dealt_shards: Count = 0
+    unfinished_shards: Many[DealtShard] = ()
 
 
 Entry = (
     Started
     | Admitted
     | Placed
+    | Dealt
     | Revocation
     | Commit
     | Rollback
@@ -596,6 +612,7 @@ class RunSummary:
         reason: What the run is doing or waits for, for people.
         clipped: The peers with clipped deltas, and the fraction of their recent deltas that were.
         kept: The earlier weights that the host has, and the best of them.
+        num_passes: How often the run's data set has been read; None if it has none.
     """
 
     TAG: ClassVar[str] = "run-summary"
@@ -608,3 +625,4 @@ class RunSummary:
     reason: Text = ""
     clipped: Many[tuple[PeerId, Fraction]] = ()
     kept: KeptRounds = NOTHING_KEPT
+    num_passes: Rate | None = None

@@ -35,6 +35,7 @@ from decentra.protocol.bounds import (
     Total,
 )
 from decentra.protocol.evaluation import TrainingStats
+from decentra.protocol.shards import ShardReport
 
 NO_PEER = PeerId("")
 NO_DIGEST = Digest("")
@@ -304,7 +305,14 @@ class Goodbye:
 
 
 PeerMessage = (
-    Hello | UpdateReport | WitnessReport | Dispute | ReducerComplaint | Heartbeat | Goodbye
+    Hello
+    | UpdateReport
+    | WitnessReport
+    | Dispute
+    | ReducerComplaint
+    | Heartbeat
+    | ShardReport
+    | Goodbye
 )
 
 

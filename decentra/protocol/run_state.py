@@ -15,6 +15,7 @@ from decentra.ids import Digest, FragmentId, PeerId, short
 from decentra.protocol import log, names
 from decentra.protocol.messages import NEVER_RESUMED, NO_DIGEST, ResumePoint, Share
 from decentra.protocol.roster import Roster, name_key
+from decentra.protocol.shards import ShardTable
 
 ENTRIES_PER_CHECKPOINT = 1000
 
@@ -41,6 +42,7 @@ class RunState:
         contributors: The trainers with a delta in the log since then, without the revoked ones.
             Only a run that ends when it has converged keeps them, and only as many as can take
             part at a time.
+        shards: Who reads which shards of the run's data set.
         checkpoint_at: The number of the entry after which the next checkpoint is due.
     """
 
@@ -57,6 +59,7 @@ class RunState:
     next_run: Digest = NO_DIGEST
     resumed: ResumePoint = NEVER_RESUMED
     contributors: set[PeerId] = field(default_factory=set)
+    shards: ShardTable = field(default_factory=ShardTable)
     checkpoint_at: int = field(default_factory=lambda: ENTRIES_PER_CHECKPOINT)
 
     @property
@@ -111,6 +114,8 @@ class RunState:
                 self.roster.place(entry)
                 if self.manifest.placement.has_fixed_shares:
                     self._set_share(entry.peer, entry.experts)
+            case log.Dealt() if self.manifest.dataset is not None:
+                self.shards.apply(self.manifest.dataset, entry.shards)
             case log.Revocation():
                 self.revoked.add(entry.subject)
                 self.contributors.discard(PeerId(entry.subject))
@@ -173,6 +178,8 @@ class RunState:
             shares=tuple(self.shares.values()),
             resumed=self.resumed,
             contributors=tuple(sorted(self.contributors)),
+            num_dealt_shards=self.shards.num_dealt,
+            unfinished_shards=tuple(self.shards.unfinished.values()),
         )
 
     def checkpoint_soon(self) -> None:
@@ -186,6 +193,7 @@ class RunState:
             self.revoked,
             self.shares,
             self.contributors,
+            self.shards.unfinished,
         )
         num_items = sum(len(table) for table in tables)
         self.checkpoint_at = min(self.checkpoint_at, self.number + num_items)
@@ -201,6 +209,8 @@ class RunState:
         self.is_over = False
         self.resumed = checkpoint.resumed
         self.contributors = set(checkpoint.contributors)
+        unfinished = {shard.number: shard for shard in checkpoint.unfinished_shards}
+        self.shards = ShardTable(checkpoint.num_dealt_shards, unfinished)
         self.checkpoint_at = self.number + ENTRIES_PER_CHECKPOINT
 
     # ------------------------------------------------------------ names

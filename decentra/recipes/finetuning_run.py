@@ -187,20 +187,21 @@ class Run:
             DataError: The data cannot be read, or no row is usable.
             IntegrityError: The tokenizer or the template exceeds the limits.
         """
+        rows = load_rows(data, own.get("dataset_text_field"))
+        is_text = is_plain_text(rows)
+        folder = self.folder.with_name("rows")
+        encoder = self.row_encoder(own, is_text=is_text)
+        return encode_rows(iterate_rows(rows), encoder, folder, num_rows=len(rows), is_text=is_text)
+
+    def row_encoder(self, own: Mapping[str, Any], *, is_text: bool) -> RowEncoder:
+        """Returns what `prepare_rows` encodes plain text or other rows with, and raises as it."""
         if own.get("chat_template_path"):
             raise ConfigError(
                 "--sft chat_template_path: all peers use the run's chat template; "
                 "the organiser sets it with 'init --chat-template FILE'"
             )
-        rows = load_rows(data, own.get("dataset_text_field"))
-        is_text = is_plain_text(rows)
         with_packing = {"packing": is_text, **(self.manifest.sft or {}), **own}
         arguments = self._merge_arguments(None, with_packing)
-        folder = self.folder.with_name("rows")
-        encoder = self._make_encoder(arguments)
-        return encode_rows(iterate_rows(rows), encoder, folder, num_rows=len(rows), is_text=is_text)
-
-    def _make_encoder(self, arguments: Mapping[str, Any]) -> RowEncoder:
         tokenizer = self.tokenizer()
         if arguments.get("eos_token") in tokenizer.get_vocab():  # TRL refuses any other
             tokenizer.eos_token = arguments["eos_token"]

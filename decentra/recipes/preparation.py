@@ -75,7 +75,7 @@ def encode_rows(
     types["digest"] = Value("string")
     if is_text:
         types["text"] = Value("string")
-    path = _make_private_folder(folder) / "rows.arrow"
+    path = make_private_folder(folder) / "rows.arrow"
     report = RowReport()
     progress = RowProgress()
     with ArrowWriter(features=Features(types), path=str(path)) as writer:
@@ -83,7 +83,7 @@ def encode_rows(
             encoded_rows = _encode_with_limits(batch, encoder, path.with_name("batch.jsonl"))
             columns: dict[str, list[Any]] = {name: [] for name in types}
             for row, encoded in zip(batch, encoded_rows, strict=True):
-                _add_to_report(report, row.origin, encoded)
+                add_to_report(report, row.origin, encoded)
                 _add_to_columns(columns, row, encoded)
             writer.write_batch(columns)
             progress.update(f"preparing rows: {report.num_read} of {num_rows}")
@@ -94,7 +94,15 @@ def encode_rows(
     return PreparedRows(Dataset.from_file(str(path)), report)
 
 
-def _make_private_folder(parent: Path) -> Path:
+def encode_lazily(
+    rows: Iterable[StoredRow], encoder: RowEncoder, folder: Path
+) -> Iterator[EncodedRow]:
+    """Yields one result for each row, within the same limits. `folder` holds one batch."""
+    for batch in _make_batches(rows):
+        yield from _encode_with_limits(batch, encoder, folder / "batch.jsonl")
+
+
+def make_private_folder(parent: Path) -> Path:
     """Returns a folder that is removed at exit. It also removes those of killed processes."""
     parent.mkdir(parents=True, exist_ok=True)
     for other in parent.glob("process-*-*"):
@@ -160,7 +168,8 @@ def _encode_with_limits(
             yield EncodedRow(**json.loads(line))
 
 
-def _add_to_report(report: RowReport, origin: str, encoded: EncodedRow) -> None:
+def add_to_report(report: RowReport, origin: str, encoded: EncodedRow) -> None:
+    """Counts a row, and what became of it."""
     report.num_read += 1
     if encoded.skip_reason is not None:
         count_row(report.left_out, encoded.skip_reason, origin)

@@ -7,15 +7,15 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from itertools import repeat
 
 import torch
 from torch import nn
 
-from decentra.config import DataSpec, Manifest, PeerConfig
+from decentra.config import Manifest, PeerConfig
 from decentra.data.domains import embedded_domain_names, read_embedded_domain
-from decentra.data.tokens import BYTE_TOKENIZER, TOKENIZER_FILE, Tokenizer, load_tokenizer
+from decentra.data.tokens import BYTE_TOKENIZER, TOKENIZER_FILE, Tokenizer, Tokens, load_tokenizer
 from decentra.data.windows import make_window_sampler
 from decentra.errors import TrainingError
 from decentra.hf.tokenizer import check_tokenizer_file
@@ -26,6 +26,7 @@ from decentra.models.optimizer import make_optimizer
 from decentra.models.parallel import FollowingDDP
 from decentra.recipes.gradients import Backward
 from decentra.recipes.micro_batches import MicroBatcher
+from decentra.recipes.public_rows import PublicText
 from decentra.runs.cache import model_folder
 from decentra.runs.kinds.pretrain import load_pretraining_model, plan_request
 from decentra.runs.loading import own_device, plan_process
@@ -79,19 +80,41 @@ def optimizer_step(optimizer: torch.optim.Optimizer, lr: float) -> None:
     optimizer.step()
 
 
+class _LocalText:
+    """The peer's own text and the embedded domains, with the interface of `PublicText`."""
+
+    def __init__(self, manifest: Manifest, config: PeerConfig, tokenizer: Tokenizer) -> None:
+        # Each process draws its own order, so neither ranks nor restarts read the same text.
+        order = PeerId(os.urandom(8).hex())
+        self._sampler = make_window_sampler(manifest, config, order, tokenizer)
+        data = manifest.data
+        names = [name for name in data.domains if name in embedded_domain_names()]
+        self.held_out = [
+            tokenizer.encode(read_embedded_domain(name, data).held_out) for name in names
+        ]
+
+    def batches(self, _swarm: Swarm, batch_size: int) -> Iterator[torch.Tensor]:
+        return map(self._sampler.next_batch, repeat(batch_size))
+
+
+def _open_text(
+    manifest: Manifest, config: PeerConfig, tokenizer: Tokenizer
+) -> _LocalText | PublicText:
+    if manifest.dataset is None or config.data:
+        return _LocalText(manifest, config, tokenizer)
+    return PublicText(manifest.dataset, config.dataset, tokenizer, manifest.data.seq_len)
+
+
 class _HeldOutLoss:
-    """Evaluates a model on the held-out parts of the run's embedded domains."""
+    """Evaluates a model on held-out texts."""
 
     def __init__(
-        self, model: nn.Module, data: DataSpec, tokenizer: Tokenizer, batcher: MicroBatcher
+        self, model: nn.Module, texts: Sequence[Tokens], seq_len: int, batcher: MicroBatcher
     ) -> None:
         self._model = model
         self._batcher = batcher
-        self._seq_len = data.seq_len
-        names = [name for name in data.domains if name in embedded_domain_names()]
-        self._texts = [
-            tokenizer.encode(read_embedded_domain(name, data).held_out) for name in names
-        ]
+        self._seq_len = seq_len
+        self._texts = texts
 
     @property
     def has_texts(self) -> bool:
@@ -154,14 +177,13 @@ def train(
     plan = plan_process(manifest, plan_request(manifest, config))
     device = own_device(plan)
     tokenizer = _load_run_tokenizer(manifest)
-    # Each process draws its own order, so neither ranks nor restarts read the same text.
-    source = make_window_sampler(manifest, config, PeerId(os.urandom(8).hex()), tokenizer)
+    source = _open_text(manifest, config, tokenizer)
     model = load_pretraining_model(manifest, config, plan).train()
     optimizer = optimizer_for(model, manifest)
     batcher = MicroBatcher(plan.micro_batch_size, device, plan.num_ranks)
     replicated = FollowingDDP(model, device) if plan.strategy == "ddp" else model
     backward = Backward(replicated, manifest.train, batcher, plan.precision)
-    held_out_loss = _HeldOutLoss(model, manifest.data, tokenizer, batcher)
+    held_out_loss = _HeldOutLoss(model, source.held_out, manifest.data.seq_len, batcher)
     initial_held_out_loss = None
     if held_out_loss.has_texts and not manifest.model.is_pretrained:
         initial_held_out_loss = held_out_loss()
@@ -169,7 +191,7 @@ def train(
     tracker = _LossTracker()
     with join(model, optimizer) as swarm:
         swarm.initial_held_out_loss = initial_held_out_loss
-        batches = map(source.next_batch, repeat(manifest.train.batch_size))
+        batches = source.batches(swarm, manifest.train.batch_size)
         for batch_BT1 in swarm.batches(batches, config.max_steps):
             progress = swarm.metrics().get("swarm/progress", 0.0)
             lr = learning_rate(manifest, tracker.num_steps, progress)

@@ -195,6 +195,7 @@ def _finetune(
             trainer = train(
                 invite,
                 data=list(config.data),
+                dataset=config.dataset,
                 callbacks=[callback],
                 device=config.device,
                 strategy=config.strategy,

@@ -7,6 +7,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from pydantic import TypeAdapter
+from torch.utils.data import IterableDataset
 
 from decentra.errors import ConfigError
 from decentra.ids import Digest, RunId, digest_of
@@ -40,7 +41,8 @@ class SavedSchedule:
 def digest_of_setup(rows: Any, epoch_steps: int, learning_rate: float) -> Digest:
     """Returns a digest of a sample of a peer's rows, its steps in an epoch, and its peak rate."""
     stride = max(1, len(rows) // NUM_SAMPLED_ROWS)
-    sample = [rows[index] for index in range(0, len(rows), stride)]
+    is_stream = isinstance(rows, IterableDataset)  # the run's data set, which never changes
+    sample = [] if is_stream else [rows[index] for index in range(0, len(rows), stride)]
     return digest_of(repr((len(rows), epoch_steps, learning_rate, sample)).encode())
 
 

@@ -17,6 +17,7 @@ from decentra.ids import FragmentId
 from decentra.ipc import messages
 from decentra.ipc.sidecar_channel import SidecarChannel
 from decentra.models.shared import SharedModel, frozen_samples
+from decentra.protocol.shards import ShardCursor, ShardGrant
 from decentra.runtime import activity
 from decentra.runtime.system import trim_memory
 from decentra.swarm.spare_memory import spare_memory_bytes
@@ -25,6 +26,7 @@ REPORT_INTERVAL_S = 0.02
 MEMORY_INTERVAL_S = 5.0
 MIN_STEPS_FOR_PEAK = 2  # the second step is the first that has optimizer state from its start
 POLL_S = 1.0  # how often a waiting trainer checks whether `Swarm.stop` was called
+CONDITION_POLL_S = 0.05
 MAX_NAMED_PARAMETERS = 3  # in a warning
 
 
@@ -72,6 +74,7 @@ class SidecarSession:
         seed: From `StartTraining`.
         metrics: From the newest `RunMetrics`.
         evaluated_round: The round of the weights that `run_weights` swapped in last.
+        cursor: The place in the run's data set, if the trainer reads it.
         stop_request: Set from any thread or signal handler to end the training.
         stop: The request to stop, once all ranks know it.
         ending: Why the session has ended; None until then.
@@ -88,6 +91,7 @@ class SidecarSession:
         self.seed = 0
         self.metrics: dict[str, float] = {}
         self.evaluated_round = 0
+        self.cursor: ShardCursor | None = None
         self.stop_request: messages.StopCalled | None = None
         self.stop: messages.StopCalled | None = None
         self.ending: messages.SidecarEnded | None = None
@@ -151,6 +155,18 @@ class SidecarSession:
         finally:
             self._swap(request)
             self._answer(request.number)
+
+    def serve_until(self, condition: Callable[[], bool]) -> bool:
+        """Serves requests until the condition holds. Returns False if the training ends first."""
+        while not condition():
+            if self.ending is not None or self.stop is not None:
+                return False
+            self._send_report()
+            event = self._receive(CONDITION_POLL_S)
+            if event is not None:
+                self._dispatch(event)
+                self._wait()
+        return True
 
     def announce_done(self) -> None:
         """Tells the sidecar, once, that the planned steps are made."""
@@ -228,6 +244,8 @@ class SidecarSession:
                 self.metrics = event.values
                 self._warn_of_unshared_parameters()
                 self._start_training_if_ready()
+            case ShardGrant() if self.cursor is not None:
+                self.cursor.on_grant(event)
             case messages.StepLimit():
                 conversation.step_limit = event.max_steps
             case messages.HoldSteps():

@@ -25,6 +25,7 @@ from decentra.models.sharding import is_sharded
 from decentra.models.shared import SharedModel, shared_tensors
 from decentra.protocol.bounds import clamp_count, clamp_rate, loss_or_none
 from decentra.protocol.evaluation import TrainingStats
+from decentra.protocol.shards import ShardCursor
 from decentra.runtime import activity
 from decentra.swarm.counting import StepCounter, length_of
 from decentra.swarm.evaluation import EvaluationSchedule, is_overfitting
@@ -365,6 +366,31 @@ class Swarm:
             )
         self._after_step(num_tokens)
 
+    def wait_for_shard(self, cursor: ShardCursor) -> bool:
+        """Keeps a cursor supplied with shards of the run's public data set, from this call on.
+
+        Call it before each row, on every rank. `recipes.public_rows` does.
+
+        Returns:
+            Whether the cursor has unread rows. It has none only if the training is over.
+        """
+        self._session.cursor = cursor
+        if not cursor.unread():
+            with activity.step("waiting for the host to deal a shard of the data set"):
+                self.wait_until(lambda: bool(cursor.unread()))
+        return bool(cursor.unread())
+
+    def wait_until(self, condition: Callable[[], bool]) -> bool:
+        """Waits between two steps, as for data. Exchanges go on, and `stop` is noticed.
+
+        Args:
+            condition: It is asked several times a second, and has to agree on all ranks.
+
+        Returns:
+            True once the condition holds; False if the training is over before that.
+        """
+        return self._session.serve_until(condition)
+
     # Evaluation.
 
     def evaluate(self, evaluate: Callable[[], float]) -> None:
@@ -495,6 +521,7 @@ class Swarm:
             self._session.close(timeout_s)
 
     def _make_report(self) -> StepReport:
+        cursor = self._session.cursor
         return StepReport(
             num_steps=self._counter.num_steps,
             num_tokens=self._counter.num_tokens,
@@ -505,6 +532,7 @@ class Swarm:
             initial_held_out_loss=_as_float(self.initial_held_out_loss),
             held_out_round=self._evaluated_round,
             stats=self.stats,
+            shards=None if cursor is None else cursor.report(),
         )
 
 

@@ -9,6 +9,9 @@ Parts, and their main figures:
     memory    second_rank_mb  What `Swarm` adds to the second FSDP2 rank at 300 M parameters.
     pause     pause_over_copy The time that the trainer of `num_params` parameters stands still in a
                               round, over that of one copy of its weights.
+    rows      rows_twice      The fraction of a public data set that four peers read twice in one
+                              pass, while one is restarted and one is gone for good.
+              rows_missed     The fraction that none of them reads.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from tests.bench import machines_pause, machines_sharding
+from tests.bench import machines_pause, machines_rows, machines_sharding
 from tests.bench.commands import scratch_folder
 from tests.bench.measure import describe_machine, make_parser, print_result, report_progress
 
@@ -24,6 +27,7 @@ PARTS: dict[str, Callable[..., dict[str, Any]]] = {
     "sharding": machines_sharding.measure,
     "memory": machines_sharding.measure_memory,
     "pause": machines_pause.measure,
+    "rows": machines_rows.measure,
 }
 
 

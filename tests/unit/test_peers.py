@@ -15,8 +15,9 @@ from decentra.config import Manifest, PeerConfig, StopSpec, load_toml
 from decentra.data.windows import make_window_sampler
 from decentra.errors import DecentraError
 from decentra.gossip.address import parse_multiaddr
+from decentra.hf.pretrained import build_skeleton
 from decentra.ids import PeerId
-from decentra.models.scratch import DEFAULT_CONFIG
+from decentra.models.scratch import DEFAULT_CONFIG, make_config
 from decentra.runs.kinds.pretrain import create_pretraining_run
 from tests.unit.cli_lines import commands_in_comments, find_problem
 
@@ -25,6 +26,7 @@ torch.set_num_threads(1)
 PEERS = Path(__file__).parents[2] / "peers"
 CONFIGS = ("trainer-cpu.toml", "trainer-gpu.toml", "private-data.toml")
 HOST_TOML = PEERS / "host.toml"
+RECIPE = PEERS / "fineweb-edu.toml"
 COMMENTED_FILES = sorted(path.name for path in PEERS.iterdir() if path.suffix in (".toml", ".py"))
 
 # `init` computes these keys of the manifest, or they have no value by default.
@@ -33,6 +35,7 @@ KEYS_NOT_SHOWN = {
     "codec.name",
     "data.held_out",
     "data.tokenizer",
+    "dataset",
     "file_sizes",
     "files",
     "format",
@@ -65,7 +68,17 @@ def dotted_keys(settings: dict[str, Any]) -> set[str]:
 
 
 def test_every_toml_file_is_tested() -> None:
-    assert {path.name for path in PEERS.glob("*.toml")} == {HOST_TOML.name, *CONFIGS}
+    assert {path.name for path in PEERS.glob("*.toml")} == {HOST_TOML.name, RECIPE.name, *CONFIGS}
+
+
+def test_the_recipe_states_the_size_of_its_model() -> None:
+    values = load_toml(Manifest, RECIPE).model.config | {"vocab_size": 49_152}
+    config = make_config(values)
+    sizes = {name: each.numel() for name, each in build_skeleton(config).named_parameters()}
+    num_in_experts = sum(size for name, size in sizes.items() if ".experts." in name)
+    num_unused = num_in_experts * (1 - config.num_experts_per_tok / config.num_experts)
+    assert f"has {sum(sizes.values()) / 1e6:.0f} M parameters" in RECIPE.read_text()
+    assert f"uses {(sum(sizes.values()) - num_unused) / 1e6:.0f} M of them" in RECIPE.read_text()
 
 
 def test_host_toml_has_the_default_values() -> None:

@@ -23,6 +23,7 @@ from decentra.fragments.magnitude import Magnitude
 from decentra.ids import Digest, FragmentId, PeerId
 from decentra.protocol import log
 from decentra.protocol.messages import ResumePoint, Role, Share
+from decentra.protocol.shards import DealtShard
 from decentra.storage.fragment_store import digest_of_weights
 
 STORED = Path(__file__).parent / "stored"
@@ -39,6 +40,7 @@ ENTRIES: list[log.Entry] = [
     log.Started(MANIFEST.run_id(), ((DENSE, Digest("w0")),)),
     log.Admitted(ANNA, Role.TRAINER, "anna", "invite"),
     log.Placed(ANNA, (0, 1)),
+    log.Dealt((DealtShard(0, ANNA, 7), DealtShard(1, ANNA))),
     log.Commit((log.CommittedDelta(ANNA, "process", 1, 9),), (UPDATE,)),
     log.Rollback(((DENSE, Digest("w0")),), "back"),
     log.Revocation(ANNA, "it lied"),

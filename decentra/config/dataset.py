@@ -1,0 +1,144 @@
+"""The public data set of a run, as the manifest names it. The organiser may be hostile.
+
+Its rows are those of all files in order. The last ones are held out, and the others are cut into
+shards. Shard numbers never end: each pass has `num_shards` of them, in an order of its own.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from functools import cached_property
+from typing import Annotated, Literal
+
+from pydantic import Field, model_validator
+
+from decentra.config.sections import FrozenConfig
+from decentra.ids import digest_of
+
+MAX_FILES = 4096
+MAX_FILE_BYTES = 1 << 40
+MAX_FILE_ROWS = 1 << 36
+MAX_HELD_OUT_ROWS = 64
+
+# What a peer reads at most: the columns that `data.normalize` knows, and `content` for `text`.
+Column = Literal[
+    "text",
+    "content",
+    "messages",
+    "conversations",
+    "prompt",
+    "completion",
+    "instruction",
+    "input",
+    "context",
+    "output",
+    "response",
+    "history",
+    "system",
+    "tools",
+    "chat_template_kwargs",
+]
+
+_PINNED_HUB_NAME = re.compile(r"\w[\w.-]{0,95}/\w[\w.-]{0,95}@[0-9a-f]{40}", re.ASCII)
+# No user name, query or escape can hide the host, and no second URL can follow.
+_HOST = r"(?:[A-Za-z0-9][A-Za-z0-9.-]{0,252}|\[[0-9A-Fa-f:]{2,39}\])(?::[0-9]{1,5})?"
+_SEGMENT = r"[\w~][\w.~=+-]*"
+_FOLDER_URL = re.compile(rf"https?://{_HOST}/(?:{_SEGMENT}/)*", re.ASCII)
+_FILE_NAME = re.compile(rf"(?:{_SEGMENT}/)*{_SEGMENT}\.parquet", re.ASCII)
+
+_Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9_][A-Za-z0-9_.+=-]{0,99}$")]
+
+
+def is_pinned_hub_name(text: str) -> bool:
+    """Returns whether a text is `owner/name@commit`, one revision of a repository on the Hub."""
+    return _PINNED_HUB_NAME.fullmatch(text) is not None and ".." not in text
+
+
+def is_folder_url(text: str) -> bool:
+    """Returns whether a text is a plain http(s) URL that ends with a slash."""
+    return _FOLDER_URL.fullmatch(text) is not None
+
+
+def is_parquet_name(text: str) -> bool:
+    """Returns whether a text is the plain path of a Parquet file, which stays in its folder."""
+    return _FILE_NAME.fullmatch(text) is not None
+
+
+class DatasetFile(FrozenConfig):
+    """One Parquet file. A peer refuses a file with another size or number of rows."""
+
+    name: str = Field(max_length=150)
+    num_bytes: int = Field(ge=1, le=MAX_FILE_BYTES)
+    num_rows: int = Field(ge=1, le=MAX_FILE_ROWS)
+
+    @model_validator(mode="after")
+    def _check(self) -> DatasetFile:
+        if not is_parquet_name(self.name):
+            raise ValueError(f"expected a name such as data/000.parquet, got {self.name!r}")
+        return self
+
+
+class DatasetSpec(FrozenConfig):
+    """A public data set. `decentra init --dataset` computes all fields."""
+
+    source: str = Field(
+        max_length=400,
+        description="owner/name@commit on the Hugging Face Hub, or the http(s) URL of a folder",
+    )
+    config: _Name | None = Field(None, description="the configuration that chose the files")
+    split: _Name | None = Field(None, description="the split that chose the files")
+    columns: tuple[Column, ...] = Field(min_length=1, max_length=16)
+    num_held_out_rows: int = Field(0, ge=0, le=MAX_HELD_OUT_ROWS)
+    num_shards: int = Field(ge=1)
+    files: tuple[DatasetFile, ...] = Field(min_length=1, max_length=MAX_FILES)
+
+    @model_validator(mode="after")
+    def _check(self) -> DatasetSpec:
+        if not (is_pinned_hub_name(self.source) or self.is_url):
+            raise ValueError(
+                "source: expected owner/name@commit with 40 hex digits, or a plain http(s) URL "
+                f"that ends with a slash, got {self.source!r:.80}"
+            )
+        if self.num_shards > self.num_training_rows:
+            raise ValueError(f"{self.num_shards} shards need as many rows that are not held out")
+        return self
+
+    @property
+    def is_url(self) -> bool:
+        """Whether the files are on a server of the organiser's choice, instead of the Hub."""
+        return is_folder_url(self.source)
+
+    @cached_property
+    def num_rows(self) -> int:
+        return sum(file.num_rows for file in self.files)
+
+    @property
+    def num_training_rows(self) -> int:
+        return self.num_rows - self.num_held_out_rows
+
+    @property
+    def held_out_rows(self) -> range:
+        """The rows that are in no shard."""
+        return range(self.num_training_rows, self.num_rows)
+
+    def rows_of_shard(self, number: int) -> range:
+        """Returns the rows of a shard, of which there is at least one.
+
+        Files are often sorted by date or topic, so a pass goes through them in long strides.
+        """
+        pass_number, position = divmod(number, self.num_shards)
+        draw = int(digest_of(f"pass {pass_number}".encode()), 16)
+        stride = round(self.num_shards * (math.sqrt(5) - 1) / 2)  # spreads most evenly
+        while math.gcd(stride, self.num_shards) != 1:
+            stride += 1
+        index = (draw + position * stride) % self.num_shards
+        num_rows = self.num_training_rows
+        return range(index * num_rows // self.num_shards, (index + 1) * num_rows // self.num_shards)
+
+    def describe(self) -> str:
+        """Returns one line for people."""
+        names = ", ".join(name for name in (self.source, self.config, self.split) if name)
+        size_mb = sum(file.num_bytes for file in self.files) / 1e6
+        size = f"{size_mb:.1f} MB" if size_mb < 1000 else f"{size_mb / 1000:.1f} GB"
+        return f"{names}: {self.num_rows:,} rows in {size}, {self.num_held_out_rows} held out"

@@ -1,0 +1,246 @@
+"""Reads rows of a run's public data set by their numbers. `parquet_worker` does the work."""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import subprocess
+import sys
+import threading
+import time
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from decentra.config import DatasetSpec
+from decentra.config.dataset import is_folder_url
+from decentra.data.normalize import (
+    MESSAGES,
+    PROMPT_COMPLETION,
+    TEXT,
+    Columns,
+    UnusableRow,
+    is_conversation,
+    normalize_row,
+)
+from decentra.data.parquet_worker import MAX_ROW_CHARS, Block, BlockRequest, WorkerSetup
+from decentra.data.rows import StoredRow
+from decentra.errors import ConfigError, DataError, without_escapes
+from decentra.runtime import activity
+
+MAX_MEMORY_BYTES = 3 << 30  # of the worker
+BLOCK_TIMEOUT_S = 3600.0
+WATCH_INTERVAL_S = 0.05
+DOWNLOADING = "downloading rows of the data set"
+
+
+def hub_folder_url(pinned_name: str) -> str:
+    """Returns the URL below which the Hub has the files of the data set `owner/name@commit`."""
+    from huggingface_hub import constants
+
+    name, _, commit = pinned_name.partition("@")
+    return f"{constants.ENDPOINT}/datasets/{name}/resolve/{commit}/"
+
+
+def describe_url_risk(dataset: DatasetSpec) -> str:
+    """Returns what a user has to know before a peer reads from the organiser's URL."""
+    return (
+        f"the run's data set is at {dataset.source}. That server sees your address, and if it is "
+        "in your own network, the run learns what it holds"
+    )
+
+
+def locate(dataset: DatasetSpec, own_choice: str | None) -> str:
+    """Returns the URL or the path of the folder from which this peer reads the files.
+
+    Args:
+        dataset: The run's data set.
+        own_choice: `PeerConfig.dataset`. Only this can name a local folder or allow a URL.
+
+    Raises:
+        ConfigError: The user has not allowed the run's URL, or names a place that is none.
+    """
+    if own_choice is None and dataset.is_url:
+        raise ConfigError(
+            f"{describe_url_risk(dataset)}. To agree, give 'join' the option "
+            f"--dataset {dataset.source}; or train on your own --data"
+        )
+    if own_choice is None:
+        return hub_folder_url(dataset.source)
+    if dataset.is_url and own_choice.startswith(dataset.source):
+        return dataset.source
+    url = own_choice.removesuffix("/") + "/"
+    if is_folder_url(url):
+        return url
+    folder = Path(own_choice).expanduser()
+    if not folder.is_dir():
+        raise ConfigError(
+            f"--dataset {own_choice}: expected the folder that has {dataset.files[0].name}, "
+            "as a path or a plain http(s) URL"
+        )
+    return str(folder.absolute())
+
+
+def trained_columns(names: tuple[str, ...]) -> Columns | None:
+    """Returns the columns that rows with these columns become; None if they cannot be used."""
+    if is_conversation(dict.fromkeys(names)):
+        return MESSAGES
+    if set(PROMPT_COMPLETION) <= set(names):
+        return PROMPT_COMPLETION
+    return TEXT if "text" in names or "content" in names else None
+
+
+class _WorkerProcess:
+    """Runs `parquet_worker` under limits of memory and time. It has one request at a time."""
+
+    def __init__(self, setup: WorkerSetup, max_memory_bytes: int) -> None:
+        self._process = subprocess.Popen(
+            [sys.executable, "-P", "-m", "decentra.data.parquet_worker"],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+            start_new_session=True,  # Ctrl-C is for the trainer, which may still need rows
+        )
+        self._deadline = 0.0
+        self.close = weakref.finalize(self, _end_worker, self._process)
+        limit = (psutil.Process(self._process.pid), max_memory_bytes)
+        threading.Thread(target=_limit_memory, args=limit, daemon=True).start()
+        self.send(setup.model_dump_json())
+
+    def send(self, line: str) -> None:
+        assert self._process.stdin is not None
+        self._deadline = time.monotonic() + BLOCK_TIMEOUT_S
+        with suppress(BrokenPipeError):  # `receive` reports it
+            self._process.stdin.write(f"{line}\n".encode())
+            self._process.stdin.flush()
+
+    def has_answer(self, wait_s: float = 0.0) -> bool:
+        """Returns whether `receive` would return at once."""
+        assert self._process.stdout is not None
+        poll = select.poll()
+        poll.register(self._process.stdout, select.POLLIN)
+        if poll.poll(1000 * wait_s):
+            return True
+        if time.monotonic() > self._deadline:
+            self._process.kill()
+        return False
+
+    def receive(self) -> bytes:
+        """Returns a line, which lacks its end if the worker has exceeded a limit."""
+        assert self._process.stdout is not None
+        while not self.has_answer(WATCH_INTERVAL_S):
+            continue
+        return self._process.stdout.readline()
+
+
+def _limit_memory(worker: psutil.Process, max_bytes: int) -> None:
+    """Watches from outside: pyarrow holds the worker's GIL, and macOS enforces no RLIMIT_AS."""
+    with suppress(psutil.NoSuchProcess):
+        while worker.is_running() and worker.memory_info().rss <= max_bytes:
+            time.sleep(WATCH_INTERVAL_S)
+        worker.kill()
+
+
+def _end_worker(worker: subprocess.Popen[bytes]) -> None:
+    with suppress(BrokenPipeError), worker:  # closes the pipes, and waits
+        worker.kill()
+
+
+class DatasetReader:
+    """Reads blocks of rows. Its worker can fetch the next block while the caller trains.
+
+    Args:
+        dataset: The run's data set.
+        location: From `locate`. None on a rank that gets its rows from another one.
+        share: Takes the first rank's bytes, and returns them on all ranks.
+        max_memory_bytes: The most that the worker may take.
+    """
+
+    def __init__(
+        self,
+        dataset: DatasetSpec,
+        location: str | None,
+        share: Callable[[bytes], bytes] = bytes,
+        max_memory_bytes: int = MAX_MEMORY_BYTES,
+    ) -> None:
+        self.dataset = dataset
+        self._share = share
+        self._max_memory_bytes = max_memory_bytes
+        self._requested: range | None = None
+        self._worker: _WorkerProcess | None = None
+        if location is not None:
+            setup = WorkerSetup(dataset=dataset, location=location, parent=os.getpid())
+            self._worker = _WorkerProcess(setup, max_memory_bytes)
+
+    def prefetch(self, rows: range) -> None:
+        """Begins to fetch what `read` will return for these rows, unless the worker is busy."""
+        if self._requested is None and self._worker is not None:
+            self._requested = rows
+            self._worker.send(BlockRequest(start=rows.start, stop=rows.stop).model_dump_json())
+
+    def is_ready(self, rows: range) -> bool:
+        """Has these rows fetched. Returns, alike on all ranks, whether `read` need not wait."""
+        is_ready = False
+        if self._worker is not None:
+            if self._requested not in (None, rows) and self._worker.has_answer():
+                self._receive()
+            self.prefetch(rows)
+            is_ready = self._requested == rows and self._worker.has_answer()
+        return self._share(bytes([is_ready])) == bytes([True])
+
+    @activity.step(DOWNLOADING)
+    def read(self, rows: range) -> list[StoredRow]:
+        """Returns the first of these rows, at least one.
+
+        Raises:
+            DataError: They cannot be fetched, or their file is not what the run announces.
+        """
+        if self._requested not in (None, rows):
+            self._receive()
+        self.prefetch(rows)
+        answer = self._share(self._receive())
+        if not answer.endswith(b"\n"):
+            raise DataError(
+                f"row {rows.start} of the data set takes more than {self._max_memory_bytes >> 20} "
+                f"MiB or {BLOCK_TIMEOUT_S:g} s to fetch and decode; ask the run's organiser"
+            )
+        block = Block.model_validate_json(answer)
+        if block.error:
+            raise DataError(f"the run's data set: {without_escapes(block.error)}")
+        numbered = enumerate(block.rows, rows.start)
+        return [self._normalize(text, f"row {number}") for number, text in numbered]
+
+    def read_all(self, rows: range) -> list[StoredRow]:
+        """Like `read`, but returns all rows. Use it for a few."""
+        result: list[StoredRow] = []
+        while len(result) < len(rows):
+            result += self.read(rows[len(result) :])
+        return result
+
+    def close(self) -> None:
+        """Ends the worker. That also happens when this object or its process goes away."""
+        if self._worker is not None:
+            self._worker.close()
+
+    def _normalize(self, text: str | None, origin: str) -> StoredRow:
+        if text is None:
+            return StoredRow(origin, {}, f"longer than {MAX_ROW_CHARS} characters")
+        raw: dict[str, Any] = json.loads(text)
+        raw.setdefault("text", raw.get("content"))
+        columns = trained_columns(self.dataset.columns) or TEXT
+        is_chat = columns == MESSAGES or isinstance(raw.get(columns[0]), list)
+        try:
+            values = normalize_row(raw, columns, is_chat=is_chat and columns != TEXT)
+        except UnusableRow as error:
+            return StoredRow(origin, {}, str(error))
+        filled = {name: value for name, value in values.items() if value is not None}
+        return StoredRow(origin, filled, None)
+
+    def _receive(self) -> bytes:
+        self._requested = None
+        return b"" if self._worker is None else self._worker.receive()

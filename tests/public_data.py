@@ -1,0 +1,143 @@
+"""Parquet files behind a local HTTP server, which can also stand in for the Hugging Face Hub."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+from urllib.parse import parse_qs, unquote, urlsplit
+
+import pyarrow
+import pyarrow.parquet
+
+COMMIT = "1" * 40
+ROW_MARK = re.compile(r"<(\d{6})>")
+
+_RESOLVE = re.compile(r"/datasets/[^/]+/[^/]+/resolve/[^/]+/(.*)")
+_API = re.compile(r"/api/datasets/([^/]+/[^/]+)(?:/(revision|tree|paths-info)/[^/]+/?(.*))?")
+
+
+def numbered_text(number: int, num_chars: int = 31) -> str:
+    """Returns a text in which `ROW_MARK` finds the number."""
+    return f"<{number:06d}> the quick brown fox".ljust(num_chars, ".")
+
+
+def write_parquet(
+    folder: Path, rows: Sequence[dict[str, Any]], num_files: int = 1, group_rows: int = 50
+) -> None:
+    """Spreads rows over the files train-0.parquet, train-1.parquet and so on."""
+    folder.mkdir(parents=True, exist_ok=True)
+    for index in range(num_files):
+        part = rows[index * len(rows) // num_files : (index + 1) * len(rows) // num_files]
+        table = pyarrow.Table.from_pylist(list(part))
+        path = folder / f"train-{index}.parquet"
+        pyarrow.parquet.write_table(table, path, row_group_size=group_rows)
+
+
+@dataclass
+class FileServer:
+    """Serves a folder: plainly, and as every data set repository of a Hub.
+
+    Attributes:
+        folder: The files.
+        has_ranges: It sends parts of files, which Python's own server does not.
+        url: Its address, with a slash at the end.
+        redirect: If it is set, every request is sent there.
+        num_faults: So many of the next requests get "503 Service Unavailable".
+        headers: The names of all request headers so far, in lower case.
+    """
+
+    folder: Path
+    has_ranges: bool = True
+    url: str = ""
+    redirect: str = ""
+    num_faults: int = 0
+    headers: set[str] = field(default_factory=set)
+
+    def answer(self, request: BaseHTTPRequestHandler) -> tuple[int, dict[str, str], bytes]:
+        """Returns the status, the headers and the body."""
+        self.headers.update(name.lower() for name in request.headers)
+        if self.redirect:
+            return 302, {"Location": self.redirect}, b""
+        if self.num_faults:
+            self.num_faults -= 1
+            return 503, {}, b""
+        url_path = unquote(urlsplit(request.path).path)
+        api_call = _API.fullmatch(url_path)
+        if api_call is not None:
+            return self._answer_api(request, *api_call.groups())
+        in_repository = _RESOLVE.fullmatch(url_path)
+        path = self.folder / (url_path[1:] if in_repository is None else in_repository[1])
+        if path.is_dir():
+            links = [f'<a href="{file.name}">{file.name}</a>' for file in path.iterdir()]
+            return 200, {}, "\n".join(links).encode()
+        if not path.is_file():
+            return 404, {"X-Error-Code": "EntryNotFound"}, b""
+        data = path.read_bytes()
+        wanted = re.fullmatch(r"bytes=(\d+)-(\d+)", request.headers.get("Range", ""))
+        if wanted is None or not self.has_ranges:
+            return 200, {"ETag": hashlib.sha256(data).hexdigest()}, data
+        content_range = f"bytes {wanted[1]}-{wanted[2]}/{len(data)}"
+        return 206, {"Content-Range": content_range}, data[int(wanted[1]) : int(wanted[2]) + 1]
+
+    def _answer_api(
+        self, request: BaseHTTPRequestHandler, name: str, call: str | None, below: str | None
+    ) -> tuple[int, dict[str, str], bytes]:
+        result: Any = {"id": name, "sha": COMMIT}
+        if call == "tree":
+            folder = self.folder / (below or "")
+            if not folder.is_dir():
+                return 404, {"X-Error-Code": "EntryNotFound"}, b""
+            is_recursive = "recursive=true" in request.path.lower()
+            result = [self._entry(path) for path in folder.glob("**/*" if is_recursive else "*")]
+        elif call == "paths-info":
+            form = parse_qs(request.rfile.read(int(request.headers["Content-Length"])).decode())
+            paths = [self.folder / path for path in form["paths"]]
+            result = [self._entry(path) for path in paths if path.exists()]
+        return 200, {}, json.dumps(result).encode()
+
+    def _entry(self, path: Path) -> dict[str, Any]:
+        return {
+            "type": "directory" if path.is_dir() else "file",
+            "path": str(path.relative_to(self.folder)),
+            "size": path.stat().st_size,
+            "oid": COMMIT,
+        }
+
+
+@contextmanager
+def serve_files(folder: Path, *, has_ranges: bool = True) -> Iterator[FileServer]:
+    """Runs a `FileServer` on a free port of loopback."""
+    files = FileServer(folder, has_ranges)
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            status, headers, body = files.answer(self)
+            self.send_response(status)
+            headers |= {"Content-Length": str(len(body)), "X-Repo-Commit": COMMIT}
+            for name, value in headers.items():
+                self.send_header(name, value)
+            with suppress(ConnectionError):
+                self.end_headers()
+                self.wfile.write(b"" if self.command == "HEAD" else body)
+
+        do_HEAD = do_GET
+        do_POST = do_GET
+
+        def log_message(self, *_: Any) -> None:
+            pass
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        files.url = f"http://127.0.0.1:{server.server_port}/"
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        try:
+            yield files
+        finally:
+            server.shutdown()

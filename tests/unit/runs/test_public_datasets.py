@@ -1,0 +1,139 @@
+"""`init --dataset` lists and pins Parquet files, and peers read rows of them by number."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import datasets
+import pytest
+from huggingface_hub import HfFileSystem, constants
+
+from decentra.config import DatasetSpec, Manifest, load_toml
+from decentra.data.parquet_worker import MAX_ROW_CHARS
+from decentra.data.public import DatasetReader, locate
+from decentra.data.remote_file import RemoteFile
+from decentra.errors import ConfigError, DataError
+from decentra.recipes.public_rows import pack
+from decentra.runs.dataset_listing import list_dataset
+from decentra.runs.run_dir import RunDir
+from tests.e2e.in_process import decentra
+from tests.public_data import COMMIT, FileServer, numbered_text, serve_files, write_parquet
+from tests.unit.cli_lines import commands_in_comments
+from tests.unit.pretrained import pretrained
+
+RECIPE = Path(__file__).parents[3] / "peers" / "fineweb-edu.toml"
+TEXTS = [numbered_text(number) for number in range(300)]
+# The layout of FineWeb-Edu: several configurations, each with one split.
+CARD = """---
+configs:
+- config_name: default
+  data_files:
+  - split: train
+    path: data/*/*
+- config_name: sample-10BT
+  data_files:
+  - split: train
+    path: sample/10BT/*
+---
+"""
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> Iterator[FileServer]:
+    rows = [{"text": text, "id": "unused", "score": 3.5} for text in TEXTS]
+    write_parquet(tmp_path / "files/sample/10BT", rows, num_files=3, group_rows=40)
+    write_parquet(tmp_path / "files/data/2024", rows[:10])
+    (tmp_path / "files/README.md").write_text(CARD)
+    with serve_files(tmp_path / "files") as files:
+        yield files
+
+
+@pytest.fixture
+def hub(server: FileServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FileServer:
+    endpoint = server.url.removesuffix("/")
+    file_url = endpoint + "/{repo_id}/resolve/{revision}/{filename}"
+    monkeypatch.setattr(constants, "ENDPOINT", endpoint)
+    monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", file_url)
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
+    monkeypatch.setattr(datasets.config, "HF_ENDPOINT", endpoint)
+    monkeypatch.setattr(datasets.config, "HF_HUB_OFFLINE", False)
+    monkeypatch.setattr(datasets.config, "HF_DATASETS_CACHE", tmp_path / "cache")
+    monkeypatch.setenv("HF_TOKEN", "hf_secret")
+    HfFileSystem.clear_instance_cache()
+    return server
+
+
+def read_texts(dataset: DatasetSpec, own_choice: str | None) -> list[str]:
+    with closing(DatasetReader(dataset, locate(dataset, own_choice))) as reader:
+        reader.prefetch(range(7, 9))  # a block that is not needed after all
+        return [row.values["text"] for row in reader.read_all(range(dataset.num_rows))]
+
+
+@pytest.mark.parametrize("has_ranges", [True, False])
+def test_rows_come_in_order_from_any_server(server: FileServer, has_ranges: bool) -> None:
+    server.has_ranges = has_ranges
+    dataset = list_dataset([f"{server.url}sample"], "10BT", "train", needs_text=True)
+    assert dataset.source == f"{server.url}sample/10BT/"
+    assert dataset.columns == ("text",)
+    assert dataset.held_out_rows == range(286, 300)
+    assert read_texts(dataset, dataset.source) == TEXTS
+
+
+def test_a_peer_may_read_a_copy_of_its_own(server: FileServer) -> None:
+    urls = [f"{server.url}sample/10BT/train-{index}.parquet" for index in range(2)]
+    dataset = list_dataset(urls, None, None, needs_text=True)
+    server.redirect = "http://127.0.0.1:1/"
+    assert read_texts(dataset, str(server.folder / "sample/10BT")) == TEXTS[:200]
+
+
+def test_a_fault_of_the_server_is_waited_out(server: FileServer) -> None:
+    server.num_faults = 1
+    with RemoteFile(f"{server.url}README.md", None, retry_for_s=60) as file:
+        assert file.read() == CARD.encode()
+    with pytest.raises(DataError, match="404"):
+        RemoteFile(f"{server.url}missing", None, retry_for_s=60)
+
+
+def test_chats_are_normalised_and_bad_rows_have_a_reason(server: FileServer) -> None:
+    outputs = ["b", None, "b" * MAX_ROW_CHARS]
+    write_parquet(
+        server.folder / "chats", [{"instruction": "a", "output": text} for text in outputs]
+    )
+    with pytest.raises(DataError, match="expected text"):
+        list_dataset([f"{server.url}chats/"], None, None, needs_text=True)
+    dataset = list_dataset([f"{server.url}chats/*.parquet"], None, None, needs_text=False)
+    with closing(DatasetReader(dataset, dataset.source)) as reader:
+        chat, empty, long = reader.read_all(range(3))
+    assert [turn["content"] for turn in chat.values["messages"]] == ["a", "b"]
+    assert empty.skip_reason == "no instruction or no output"
+    assert long.skip_reason == f"longer than {MAX_ROW_CHARS} characters"
+
+
+def test_packing_loses_no_token() -> None:
+    sequences = [{"input_ids": [0, 1]}, {"input_ids": [2, 3, 4, 5, 6, 7]}, {"input_ids": [8]}]
+    assert list(pack(sequences, 3, overlap=1)) == [[0, 1, 2], [2, 3, 4], [4, 5, 6], [6, 7, 8]]
+
+
+def test_the_recipe_makes_a_run_on_a_pinned_hub_data_set(
+    hub: FileServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The recipe's own command, with a stand-in for the Hub, a tiny tokenizer and one layer."""
+    monkeypatch.chdir(pretrained(tmp_path / "model"))  # it has a tokenizer.json
+    command = next(line for line in commands_in_comments(RECIPE.read_text()) if "init" in line)
+    words = command.replace("peers/", f"{RECIPE.parent}/").split()[1:]
+    result = decentra(*words, "--set", "model.config.num_hidden_layers=1")
+    assert result.code == 0, result.err
+
+    run = RunDir(Path(words[1]))
+    dataset = run.manifest().dataset
+    assert dataset is not None
+    assert dataset.source == f"HuggingFaceFW/fineweb-edu@{COMMIT}"
+    assert (dataset.config, dataset.split) == ("sample-10BT", "train")
+    assert load_toml(Manifest, run.toml).dataset == dataset
+    assert read_texts(dataset, None) == TEXTS
+    with pytest.raises(ConfigError, match="has no split test"):
+        list_dataset(["HuggingFaceFW/fineweb-edu"], None, "test", needs_text=True)
+    assert "authorization" not in hub.headers
