@@ -10,6 +10,8 @@ from hypothesis import settings
 
 # gRPC warns about the fork before each p2p daemon. The fork is harmless, because exec follows.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
+# No test may open a port at the real router of the network that it runs in.
+os.environ["DECENTRA_NO_UPNP"] = "1"
 # A full collection walks all of torch and transformers. The `decentra` command does the same.
 gc.set_threshold(50_000)
 

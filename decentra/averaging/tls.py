@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from decentra.errors import ConfigError, Unreachable
 from decentra.storage.files import Folder
 from decentra.transport.hostnames import split_address
+from decentra.transport.reach import Scope, describe_limit, scope_of
 
 # This is not a real host name. Clients pin the certificate itself, so the name only has to be the
 # same on both sides. The certificate also covers the names below it, which are tickets.
@@ -130,9 +131,14 @@ async def fetch_certificate(address: str, ticket: str, timeout_s: float) -> byte
             )
     except (OSError, UnicodeError) as error:
         reason = f"no answer within {timeout_s:g} s" if isinstance(error, TimeoutError) else error
+        advice = "is it running, is the port open and forwarded?"
+        if scope_of(host) in (Scope.LOCAL_NETWORK, Scope.SHARED_NETWORK):
+            advice = (
+                f"is it running? This address {describe_limit([address])}; "
+                "from elsewhere, ask the organiser for an invite with a public address"
+            )
         raise Unreachable(
-            f"no averaging service answers at {address} ({reason}); "
-            "is it running, is the port open and forwarded?"
+            f"no averaging service answers at {address} ({reason}); {advice}"
         ) from None
 
     certificate_der = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)

@@ -72,7 +72,7 @@ def _print_result(result: DemoResult) -> None:
     print_table(_summary(result))
     print("\nTo fine-tune a real model with other people, run this where they can reach you:")
     print("  decentra init tuned --model HuggingFaceTB/SmolLM2-135M-Instruct")
-    print("  decentra host tuned --address YOUR_PUBLIC_NAME")
+    print("  decentra host tuned")
     print("Then send them the invite that it prints.")
 
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -14,6 +15,10 @@ from decentra.cli.output import print_json
 from decentra.doctor.finding import Finding, Level, exit_code, to_json
 from decentra.errors import ConfigError, ExitCode
 from decentra.runtime import activity
+from decentra.runtime.system import shell_command
+
+if TYPE_CHECKING:
+    from decentra.doctor.own_host import OwnHost
 
 _COLOURS = {
     Level.OK: "green",
@@ -53,6 +58,8 @@ def doctor(
 ) -> None:
     """Check this machine, and with an invite also its connection to the run.
 
+    Given the run's folder, it also checks whether others can reach the host.
+
     The exit code is 0 if all is well, 3 if another machine does not answer, and 1 otherwise.
     """
     from decentra.doctor.examine import examine
@@ -68,7 +75,8 @@ def doctor(
     else:
         invite = None if invite_source is None else parse_invite_argument(invite_source)
         state_dir = state_dir_to_check(invite, name, chosen_dir)
-        findings = run_once(lambda: examine(state_dir, invite))
+        own_host = None if invite_source is None else _own_host(invite_source)
+        findings = run_once(lambda: examine(state_dir, invite, own_host))
     if as_json:
         print_json(to_json(findings))
     elif trains:
@@ -78,6 +86,24 @@ def doctor(
     code = exit_code(findings)
     if code is not ExitCode.OK:
         raise typer.Exit(int(code))
+
+
+def _own_host(invite_source: str) -> OwnHost | None:
+    """Returns the run's host if the user named the run's folder, and not an invite."""
+    from decentra.doctor.own_host import OwnHost
+    from decentra.runs.run_dir import RunDir
+
+    folder = os.path.expanduser(invite_source.strip())
+    if not os.path.isdir(folder):
+        return None
+    run = RunDir(Path(folder))
+    service_port = run.service_port()
+    return OwnHost(
+        services=run.public_services(),
+        port=service_port.port,
+        is_forwarded=service_port.is_forwarded,
+        start_command=shell_command("decentra", "host", folder),
+    )
 
 
 def _train(device: str) -> list[Finding]:

@@ -11,7 +11,7 @@ INTRODUCTION = """Fine-tune a language model together, each on their own machine
 
 \b
   decentra init tuned --model HuggingFaceTB/SmolLM2-135M-Instruct
-  decentra host tuned --address YOUR_PUBLIC_NAME
+  decentra host tuned
   decentra join INVITE --data my-chats.jsonl
   decentra pull INVITE my-model
 

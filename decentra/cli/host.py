@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
+from urllib.parse import urlsplit
 
 import typer
 
@@ -14,6 +15,7 @@ from decentra.runtime import activity
 from decentra.runtime.system import shell_command
 
 if TYPE_CHECKING:
+    from decentra.config import Manifest
     from decentra.host.app import HostAddresses
 
 BOOTSTRAP_PORT = 7410
@@ -26,8 +28,19 @@ def host(
     run_dir: RunDirArg,
     address: Annotated[
         str | None,
-        typer.Option(help="public name or address of this machine; default: its local address"),
+        typer.Option(
+            help="public name or address of this machine, with :PORT if a tunnel changes the "
+            "service's port; default: the router's address, or else the local one"
+        ),
     ] = None,
+    no_upnp: Annotated[
+        bool,
+        typer.Option(
+            "--no-upnp",
+            envvar="DECENTRA_NO_UPNP",
+            help="do not ask the router to open ports",
+        ),
+    ] = False,
     bootstrap_port: Annotated[
         int,
         typer.Option(min=0, max=MAX_PORT, help="port of the bootstrap node; 0: any"),
@@ -62,7 +75,8 @@ def host(
     """
     from decentra.config import RunKind
     from decentra.host.app import HostOptions, run_host
-    from decentra.host.interfaces import local_address, wildcard_address
+    from decentra.host.entrance import choose_address
+    from decentra.host.interfaces import wildcard_address
     from decentra.monitoring.host_screen import HostScreen
     from decentra.monitoring.logs import LogEvents
     from decentra.runs.run_dir import RunDir
@@ -76,24 +90,26 @@ def host(
         screen.install()
 
     run = RunDir(run_dir)
-    public_host = normalise_host(address or local_address())
+    choice = choose_address(address, listen, allows_upnp=not no_upnp)
     options = HostOptions(
-        public_host=public_host,
-        listen_host=normalise_host(listen or wildcard_address(public_host)),
+        address=choice,
+        listen_host=normalise_host(listen or wildcard_address(choice.host)),
         bootstrap_port=bootstrap_port,
         service_port=service_port,
         invite_uses=uses,
         page_port=page_port,
     )
-    has_custom_loops = run.manifest().kind is RunKind.CUSTOM
+    manifest = run.manifest()
+    has_custom_loops = manifest.kind is RunKind.CUSTOM
 
     starting = ExitStack()
 
     def announce(addresses: HostAddresses) -> None:
         starting.close()
         if as_json:
-            _print_as_json(addresses)
+            _print_as_json(addresses, manifest)
         else:
+            _print_network(addresses, manifest, options.listen_host)
             _print_as_text(addresses, run_dir, uses, has_custom_loops=has_custom_loops)
             screen.keep_visible(_reminder(addresses, has_custom_loops=has_custom_loops))
 
@@ -107,17 +123,52 @@ def host(
     print_note(f"host ended: {reason}")
 
 
-def _print_as_json(addresses: HostAddresses) -> None:
+def _print_as_json(addresses: HostAddresses, manifest: Manifest) -> None:
+    from decentra.doctor.forecast import forecast_resources
+
+    entrance = addresses.entrance
     print_json(
         {
             "ok": True,
             "invite": None if addresses.invite is None else addresses.invite.encode(),
-            "bootstrap": [addresses.bootstrap],
-            "services": [addresses.service],
+            "bootstrap": list(addresses.bootstrap),
+            "services": list(entrance.services),
+            "forwarded_ports": list(entrance.forwarded_ports),
+            "router": entrance.notice,
+            "warning": entrance.warning,
+            "host_up_bytes_per_round": forecast_resources(manifest)["host_up_bytes_per_round"],
             "page": addresses.page_url,
             "organiser_page": addresses.organiser_page_url,
         }
     )
+
+
+def _print_network(addresses: HostAddresses, manifest: Manifest, listen_host: str) -> None:
+    from decentra.cli.needs import describe_host_uplink
+
+    entrance = addresses.entrance
+    lines = [
+        f"bootstrap {', '.join(addresses.bootstrap)}",
+        f"averaging service {', '.join(entrance.services)}",
+        f"the host's uplink: {describe_host_uplink(manifest)}",
+    ]
+    if addresses.page_url:
+        lines.append(f"a page with the invite, for you alone: {addresses.organiser_page_url}")
+        lines += _explain_page_port(addresses.page_url, listen_host)
+    print("\n" + "\n".join(lines), flush=True)
+
+
+def _explain_page_port(page_url: str, listen_host: str) -> list[str]:
+    """Returns a line for a page whose address may be that of a router or a tunnel, or none."""
+    from decentra.host.interfaces import is_own_address
+    from decentra.transport.hostnames import LOOPBACK, join_address
+
+    url = urlsplit(page_url)
+    if url.port is None or is_own_address(str(url.hostname)):
+        return []
+    local_host = LOOPBACK if listen_host in ("0.0.0.0", "::") else listen_host
+    local_url = url._replace(netloc=join_address(local_host, url.port)).geturl()
+    return [f"if port {url.port} is not forwarded, this machine has the page at {local_url}"]
 
 
 def _reminder(addresses: HostAddresses, *, has_custom_loops: bool) -> str:
@@ -137,9 +188,10 @@ def _print_as_text(
     *,
     has_custom_loops: bool,
 ) -> None:
-    paragraphs = [f"bootstrap {addresses.bootstrap}\naveraging service {addresses.service}"]
-    if addresses.page_url:
-        paragraphs.append(f"a page with the invite, for you alone: {addresses.organiser_page_url}")
+    entrance = addresses.entrance
+    paragraphs = []
+    if entrance.notice or entrance.warning:
+        paragraphs.append(f"{entrance.notice} {entrance.warning}".strip())
     if addresses.end_reason is not None:
         resume_command = shell_command("decentra", "resume", run_dir)
         paragraphs.append(

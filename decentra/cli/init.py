@@ -169,7 +169,7 @@ def init(
     if as_json:
         print_json(_to_json(run_dir, manifest))
     else:
-        _print_summary(run_dir, manifest, model)
+        _print_summary(run_dir, manifest, model, peers)
 
 
 def _dataset_settings(
@@ -221,7 +221,9 @@ def _to_json(run_dir: Path, manifest: Manifest) -> dict[str, Any]:
     }
 
 
-def _print_summary(run_dir: Path, manifest: Manifest, model: str | None) -> None:
+def _print_summary(
+    run_dir: Path, manifest: Manifest, model: str | None, num_peers: int | None
+) -> None:
     from decentra.cli.needs import describe_model, describe_needs
     from decentra.config import RunKind
     from decentra.doctor.forecast import lr_warning
@@ -231,7 +233,7 @@ def _print_summary(run_dir: Path, manifest: Manifest, model: str | None) -> None
     print(describe_model(manifest, model))
     if manifest.dataset is not None:
         print(f"data set {manifest.dataset.describe()}")
-    for topic, text in describe_needs(manifest).items():
+    for topic, text in describe_needs(manifest, num_peers).items():
         print(f"{topic}: {text}")
     if manifest.kind is RunKind.PRETRAIN:
         print(f"a step reads {manifest.train.batch_size} windows of text (--peers)")
@@ -239,4 +241,4 @@ def _print_summary(run_dir: Path, manifest: Manifest, model: str | None) -> None
     if warning:
         print_note(warning)
     print(f"keep {RunDir(run_dir).run_key_file} safe: it is the only proof that this run is yours")
-    print(f"next: {shell_command('decentra', 'host', run_dir, '--address', 'YOUR_PUBLIC_NAME')}")
+    print(f"next: {shell_command('decentra', 'host', run_dir)}")

@@ -33,6 +33,7 @@ def invite(
     """Create an invite. This needs run.key, but no network."""
     from decentra.auth.credentials import token_of
     from decentra.runs.run_dir import RunDir
+    from decentra.transport.reach import describe_limit
 
     if role is not None and role not in ROLES:
         raise ConfigError(f"--role expects trainer, storage or observer, got {role!r}")
@@ -54,10 +55,17 @@ def invite(
     created = run.make_invite(uses, days, bootstrap=bootstrap_nodes, services=services, role=role)
     encoded = created.encode()
     token_id = token_of(created).id
+    limit = describe_limit(services)
+    warning = (
+        f"This invite {limit}; 'decentra host' names the ways to change that." if limit else ""
+    )
     if as_json:
-        print_json({"ok": True, "invite": encoded, "token": token_id, "uses": uses, "days": days})
+        result = {"ok": True, "invite": encoded, "token": token_id, "uses": uses, "days": days}
+        print_json({**result, "warning": warning})
         return
     print(encoded)
     peers = "1 peer" if uses == 1 else f"{uses} peers"
     revoke_command = shell_command("decentra", "revoke", run_dir, f"invite:{token_id}")
     print_note(f"valid for {peers} and {days:g} days; revoke it with: {revoke_command}")
+    if warning:
+        print_note(warning)

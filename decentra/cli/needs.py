@@ -1,20 +1,19 @@
-"""Describes a run's model and the resources that it needs, for `init` and `show`."""
+"""Describes a run's model and the resources that it needs, for `init`, `show` and `host`."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
 from decentra.compression.codec import SPARSE_CODECS
-from decentra.config import Manifest, RunKind
+from decentra.config import Manifest, RunKind, bytes_per_s
 from decentra.doctor.finding import format_gib
 from decentra.doctor.forecast import (
     default_workload,
     describe_memory,
+    expected_peers,
     forecast_resources,
     peer_memory,
 )
-from decentra.doctor.plan import PlanRequest
-from decentra.doctor.survey import plan_here
 from decentra.errors import ConfigError
 from decentra.monitoring.terminal import format_bytes, format_count
 
@@ -47,8 +46,8 @@ def describe_model(manifest: Manifest, base: str | None = None) -> str:
     return text
 
 
-def describe_needs(manifest: Manifest) -> dict[str, str]:
-    """Returns what a peer and the host need, by topic."""
+def describe_needs(manifest: Manifest, num_peers: int | None = None) -> dict[str, str]:
+    """Returns what a peer and the host need, by topic. `num_peers` is the expected number."""
     forecast = forecast_resources(manifest)
     topics = {}
     if manifest.kind is not RunKind.CUSTOM:
@@ -57,7 +56,37 @@ def describe_needs(manifest: Manifest) -> dict[str, str]:
     topics["traffic"] = _describe_traffic(manifest, forecast)
     topics["disk"] = _describe_disk(manifest, forecast)
     topics["host"] = _describe_host(manifest, forecast)
+    topics["host's uplink"] = describe_host_uplink(manifest, num_peers)
     return topics
+
+
+def describe_host_uplink(manifest: Manifest, num_peers: int | None = None) -> str:
+    """Returns what the host sends, for `num_peers` trainers or as many as the run expects."""
+    num_peers = num_peers or expected_peers(manifest)
+    forecast = forecast_resources(manifest)
+    rounds = manifest.rounds
+    update_bytes = forecast["host_up_bytes_per_round"]
+    text = f"it sends about {format_bytes(update_bytes)} a round to each peer"
+    if rounds.reducers != "host":
+        text = (
+            "about that of one peer if peers can connect to each other. "
+            f"If they cannot, as behind home routers, {text}"
+        )
+    if rounds.min_interval_s:
+        mbit_per_s = 8 * num_peers * update_bytes / rounds.min_interval_s / 1e6
+        peers = "1 peer" if num_peers == 1 else f"{num_peers} peers"
+        text += f": {mbit_per_s:.1f} Mbit/s for {peers} if rounds come as often as they may"
+    download_bytes = forecast["first_download_bytes"]
+    duration = _format_duration(download_bytes / bytes_per_s(rounds.up))
+    return f"{text}. A new peer gets {format_bytes(download_bytes)}, {duration} at {rounds.up}"
+
+
+def _format_duration(duration_s: float) -> str:
+    if duration_s < 120:
+        return f"{max(duration_s, 1):.0f} s"
+    if duration_s < 7200:
+        return f"{duration_s / 60:.0f} minutes"
+    return f"{duration_s / 3600:.1f} hours"
 
 
 def _describe_task(manifest: Manifest, base: str) -> str:
@@ -92,6 +121,10 @@ def _describe_memory(manifest: Manifest) -> str:
 
 def _describe_plan(manifest: Manifest) -> str:
     """Returns how `join` would train on this machine, with rows of full length."""
+    # These load libraries that `host` has no use for.
+    from decentra.doctor.plan import PlanRequest
+    from decentra.doctor.survey import plan_here
+
     try:
         return "; ".join(plan_here(manifest, PlanRequest()).reasons)
     except ConfigError as error:
@@ -138,5 +171,5 @@ def _describe_host(manifest: Manifest, forecast: Mapping[str, float]) -> str:
     return (
         f"{format_gib(forecast['host_memory_bytes'])} of memory "
         f"and up to {format_bytes(forecast['host_disk_bytes'])} of disk; "
-        f"{traffic}, and sends {format_bytes(forecast['first_download_bytes'])} to a new peer"
+        f"{traffic}"
     )

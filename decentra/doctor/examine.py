@@ -9,17 +9,21 @@ from decentra.auth.invite import Invite
 from decentra.config import Manifest, RunKind
 from decentra.doctor import machine, network
 from decentra.doctor.finding import Finding, Level, failure
+from decentra.doctor.own_host import OwnHost, check_reach, explain_silence
 from decentra.errors import ConfigError, DecentraError
 
 HOST_PORTS = (7410, 7411)  # the default ports of the bootstrap node and the averaging service
 
 
-async def examine(state_dir: Path, invite: Invite | None) -> list[Finding]:
+async def examine(
+    state_dir: Path, invite: Invite | None, own_host: OwnHost | None = None
+) -> list[Finding]:
     """Runs all checks. This takes a few seconds, and about two minutes at most.
 
     Args:
         state_dir: Where the peer keeps its state. It need not exist.
         invite: The run that this machine wants to join. With None it is checked as a host.
+        own_host: The run's host, if it belongs on this machine.
     """
     findings = await asyncio.to_thread(machine.check_disk, state_dir)
     findings += machine.check_keys(state_dir)
@@ -32,13 +36,17 @@ async def examine(state_dir: Path, invite: Invite | None) -> list[Finding]:
         findings.append(node_finding)
         if invite is None:
             return findings
-        findings += await network.check_bootstrap(invite.bootstrap, node)
+        bootstrap_findings = await network.check_bootstrap(invite.bootstrap, node)
 
     service_findings, manifest = await network.check_service(invite)
-    findings += service_findings
     if manifest is not None:
-        findings += await asyncio.to_thread(_check_run, manifest)
-    return findings
+        findings += network.beside_working_service(bootstrap_findings) + service_findings
+        if own_host is not None:
+            findings.append(await check_reach(own_host, invite))
+        return findings + await asyncio.to_thread(_check_run, manifest)
+    if own_host is not None and service_findings[-1].level is Level.UNREACHABLE:
+        return [*findings, *service_findings[:-1], explain_silence(own_host)]
+    return findings + bootstrap_findings + service_findings
 
 
 def _check_run(manifest: Manifest) -> list[Finding]:

@@ -20,6 +20,7 @@ FLOAT_BYTES = 4
 BYTES_PER_WEIGHT = {32: 4.0, 16: 2.0, 8: 1.01, 4: 0.5625}  # with their scales
 SPARSE_SHARE = 0.85  # the size of a typical sparse packet, relative to the largest one
 HOUR_S = 3600.0
+USUAL_NUM_PEERS = 4
 SMALL_ROUND_BYTES = 400_000  # for a delta of all fragments
 # The learning rates that suit narrower models are too high for wider ones.
 LARGE_HIDDEN_SIZE = 256
@@ -263,6 +264,7 @@ def _round_traffic(manifest: Manifest, num_experts: int) -> dict[str, float]:
             "up_bytes_per_round": up_bytes_per_round(manifest, num_experts),
             "down_bytes_per_round": update_bytes + size.dense_delta_bytes,
             "host_down_bytes_per_round": update_bytes,
+            "host_up_bytes_per_round": update_bytes,  # to each peer, if they cannot connect
         }
     share = num_experts / manifest.model.num_experts
     delta_bytes = size.dense_delta_bytes + share * size.expert_delta_bytes
@@ -270,6 +272,7 @@ def _round_traffic(manifest: Manifest, num_experts: int) -> dict[str, float]:
         "up_bytes_per_round": delta_bytes,
         "down_bytes_per_round": update_bytes,
         "host_down_bytes_per_round": delta_bytes,  # from each peer
+        "host_up_bytes_per_round": update_bytes,  # to each peer
     }
 
 
@@ -300,6 +303,13 @@ def forecast_resources(manifest: Manifest, workload: Workload | None = None) -> 
         up_bytes = figures["up_bytes_per_round"]
         figures["up_mb_per_hour"] = up_bytes / manifest.rounds.min_interval_s * HOUR_S / 1e6
     return figures
+
+
+def expected_peers(manifest: Manifest) -> int:
+    """Returns the number of trainers that the run was made for, or a usual one."""
+    if manifest.placement.num_shares is not None:
+        return manifest.placement.num_shares
+    return manifest.stop.peers if manifest.kind.is_finetuning else USUAL_NUM_PEERS
 
 
 def _with_reducers(manifest: Manifest) -> Manifest:

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 from decentra.auth.invite import Invite
 from decentra.doctor.finding import Finding, Level, failure
 from decentra.errors import ConfigError, DecentraError, Refused, Unreachable
+from decentra.transport.reach import Scope, describe_limit, widest_scope
 
 if TYPE_CHECKING:
     from decentra.auth.credentials import TrustChain
@@ -34,6 +35,7 @@ _ASK_FOR_INVITE = "ask the organiser for a new invite"
 _ASK_ABOUT_HOST = (
     "ask the organiser whether 'decentra host' runs and its port is open; try another network"
 )
+_ASK_ABOUT_PORT = "ask the organiser whether that port leads to the bootstrap node"
 _DO_NOT_JOIN = (
     "do not join; this may be another service or another version, "
     "so ask the organiser over another channel"
@@ -130,6 +132,21 @@ def _unreachable_as_warning(finding: Finding) -> Finding:
     return finding
 
 
+def beside_working_service(findings: Sequence[Finding]) -> list[Finding]:
+    """Returns the findings of `check_bootstrap` for a run whose averaging service answers.
+
+    That one port is enough, and one node may have several addresses. So silence is no problem.
+    """
+    others = [finding for finding in findings if finding.fix != _ASK_ABOUT_HOST]
+    if any(finding.level is Level.OK for finding in others):
+        return others
+    others = [_unreachable_as_warning(finding) for finding in others]
+    if len(others) == len(findings):
+        return others
+    detail = "no p2p port answers, and none is needed: all traffic goes through the host's one port"
+    return [*others, Finding("bootstrap", Level.OK, detail)]
+
+
 async def _check_bootstrap_node(multiaddress: str, node: GossipNode | None) -> Finding:
     from decentra.gossip.address import parse_multiaddr
 
@@ -154,9 +171,8 @@ async def _check_bootstrap_node(multiaddress: str, node: GossipNode | None) -> F
     try:
         await node.connect(address.peer, (multiaddress,), HANDSHAKE_TIMEOUT_S)
     except DecentraError as error:
-        return _unreachable_node(
-            f"{address.dial} is open, but the node of the invite is not behind it: {error}"
-        )
+        detail = f"{address.dial} is open, but the node of the invite is not behind it: {error}"
+        return Finding("bootstrap", Level.UNREACHABLE, detail, _ASK_ABOUT_PORT)
     return Finding("bootstrap", Level.OK, f"{address.dial} is {address.peer} ({latency})")
 
 
@@ -191,7 +207,8 @@ async def check_service(
     try:
         manifest, channel = await client.describe()
     except DecentraError as error:
-        findings.append(failure("averaging service", error, _fix_for_service_error(error)))
+        fix = _fix_for_service_error(error, invite.services)
+        findings.append(failure("averaging service", error, fix))
         return findings, None
     finally:
         await client.close()
@@ -206,12 +223,17 @@ async def check_service(
     return findings, manifest
 
 
-def _fix_for_service_error(error: DecentraError) -> str:
+def _fix_for_service_error(error: DecentraError, services: Sequence[str]) -> str:
     if isinstance(error, Refused):
         return _ASK_FOR_INVITE
-    if isinstance(error, Unreachable):
-        return _ASK_ABOUT_HOST
-    return _DO_NOT_JOIN
+    if not isinstance(error, Unreachable):
+        return _DO_NOT_JOIN
+    if widest_scope(services) in (Scope.LOCAL_NETWORK, Scope.SHARED_NETWORK):
+        return (
+            f"this invite {describe_limit(services)}. If you are there, ask the organiser whether "
+            "'decentra host' runs; if not, ask for an invite with a public address"
+        )
+    return _ASK_ABOUT_HOST
 
 
 def _check_token(invite: Invite, trust: TrustChain, now_s: float) -> Finding:

@@ -17,13 +17,14 @@ from decentra.auth.keys import load_or_create_key
 from decentra.averaging.client import AveragingClient
 from decentra.config import PeerConfig
 from decentra.errors import DecentraError, PortTaken
+from decentra.host.entrance import AddressChoice, Entrance, open_entrance
 from decentra.host.presence import PresenceReporter
 from decentra.host.service import IDENTITY_KEY_FILE, RunningService, averaging_service
 from decentra.ids import RunId
 from decentra.protocol.messages import PeerView, Role
 from decentra.protocol.names import HOST_NAME
 from decentra.runs.peer_state import BLOBS_DIR
-from decentra.runs.run_dir import INVITE_FILE, RunDir, check_genesis
+from decentra.runs.run_dir import INVITE_FILE, RunDir, ServicePort, check_genesis
 from decentra.runtime import interrupts
 from decentra.runtime.event_loop import (
     StopRequest,
@@ -37,6 +38,7 @@ from decentra.storage.kept_weights import KEPT_DIR
 from decentra.transport.hostnames import join_address, listen_multiaddresses, multiaddress
 
 if TYPE_CHECKING:
+    from decentra.gossip.address import Address
     from decentra.gossip.node import GossipNode
     from decentra.peer.agent import Agent
     from decentra.runs.access import RunAccess
@@ -54,7 +56,7 @@ class HostOptions:
     """Where a host listens, and how many peers it invites.
 
     Attributes:
-        public_host: The name or address under which others reach this machine.
+        address: The name or address under which others reach this machine.
         listen_host: The IP address to listen on.
         bootstrap_port: The port of the bootstrap node. 0 takes any free one.
         service_port: The port of the averaging service. 0 takes any free one.
@@ -62,7 +64,7 @@ class HostOptions:
         page_port: The port of the web page. 0 takes any free one, and None prefers the usual one.
     """
 
-    public_host: str
+    address: AddressChoice
     listen_host: str
     bootstrap_port: int
     service_port: int
@@ -76,16 +78,16 @@ class HostAddresses:
 
     Attributes:
         invite: None if the run key is not on this machine.
-        bootstrap: The multiaddress of the bootstrap node.
-        service: The host:port of the averaging service.
+        bootstrap: The multiaddresses of the bootstrap node.
+        entrance: The addresses of the averaging service, and what the organiser should know.
         page_url: The web page. Empty if there is none.
         organiser_page_url: The same page with the invite.
         end_reason: Why the run has ended; None if peers can join it.
     """
 
     invite: Invite | None
-    bootstrap: str
-    service: str
+    bootstrap: tuple[str, ...]
+    entrance: Entrance
     page_url: str
     organiser_page_url: str
     end_reason: str | None = None
@@ -128,16 +130,15 @@ async def run_host(
         agent = await open_storage_peer(
             stack, running, run, options.listen_host, options.bootstrap_port, events
         )
-        addresses = await _open_to_peers(stack, running, agent, run, options)
+        addresses = await _open_to_peers(stack, running, agent, run, options, events)
         on_ready(addresses)
         presence = PresenceReporter(events, running.service.host)
         run_optional_task(stack, presence.run(lambda: _peers_of(running)), events)
 
         network: Any = agent.ports.network  # a storage peer always has a p2p node
         node = network.gossip.node
-        run_optional_task(
-            stack, _advertise_service(node, manifest.run_id(), addresses.service), events
-        )
+        service = addresses.entrance.services[0]
+        run_optional_task(stack, _advertise_service(node, manifest.run_id(), service), events)
         stop.on_stop(agent.leave)
         storage_task = run_in_background(stack, _serve_weights(agent, running, stop))
         tasks = (storage_task, running.service_task)
@@ -150,8 +151,8 @@ async def run_host(
 def current_invite(
     run: RunDir,
     uses: int,
-    bootstrap: str,
-    service: str,
+    bootstrap: tuple[str, ...],
+    services: tuple[str, ...],
     revoked: Collection[str] = (),
 ) -> Invite:
     """Returns the host's invite. It reuses the previous one if it can, so restarts add no invites.
@@ -159,17 +160,17 @@ def current_invite(
     Args:
         run: The run's directory, with the run key.
         uses: How many peers may use the invite.
-        bootstrap: The multiaddress of the bootstrap node.
-        service: The host:port of the averaging service.
+        bootstrap: The multiaddresses of the bootstrap node.
+        services: The host:port addresses of the averaging service.
         revoked: The ids of revoked invites.
     """
     previous = run.printed_invite()
-    if previous and previous.bootstrap == (bootstrap,) and previous.services == (service,):
+    if previous and previous.bootstrap == bootstrap and previous.services == services:
         token = token_of(previous)
         never_expires = token.expires_at_s == 0
         if token.uses == uses and never_expires and token.id not in revoked:
             return previous
-    invite = run.make_invite(uses, bootstrap=(bootstrap,), services=(service,))
+    invite = run.make_invite(uses, bootstrap=bootstrap, services=services)
     Folder(run.host).replace(INVITE_FILE, invite.encode().encode())
     return invite
 
@@ -193,16 +194,19 @@ async def _open_to_peers(
     agent: Agent,
     run: RunDir,
     options: HostOptions,
+    events: EventSink,
 ) -> HostAddresses:
-    """Makes the invite and starts the web page."""
+    """Asks the router for ports, makes the invite and starts the web page."""
     from decentra.monitoring.page import serve_host_page
 
-    bootstrap = _public_multiaddress(agent.hello.addresses, options.public_host)
-    service = join_address(options.public_host, running.port)
+    node = _node_address(agent.hello.addresses, options.address.host)
+    entrance = await open_entrance(stack, options.address, running.port, node.port, events)
+    run.save_service_port(ServicePort(running.port, is_forwarded=bool(entrance.forwarded_ports)))
+    bootstrap = tuple(f"{multiaddress(host, node.port)}/p2p/{node.peer}" for host in entrance.hosts)
     invite = None
     if run.run_key_file.exists():
         revoked = running.service.coordinator.revoked
-        invite = current_invite(run, options.invite_uses, bootstrap, service, revoked)
+        invite = current_invite(run, options.invite_uses, bootstrap, entrance.services, revoked)
 
     folder = Folder(run.host)
     pages = serve_host_page(
@@ -212,13 +216,13 @@ async def _open_to_peers(
         folder,
         get_invite=lambda: (folder.read(INVITE_FILE) or b"").decode(),
         listen_host=options.listen_host,
-        public_host=options.public_host,
+        public_host=entrance.hosts[-1],  # the router is not asked for the page's port
         port=options.page_port,
     )
     page_url, organiser_page_url = await stack.enter_async_context(pages)
     state = running.service.coordinator.state
     end_reason = state.stop_reason if state.is_over else None
-    return HostAddresses(invite, bootstrap, service, page_url, organiser_page_url, end_reason)
+    return HostAddresses(invite, bootstrap, entrance, page_url, organiser_page_url, end_reason)
 
 
 async def open_storage_peer(
@@ -309,15 +313,14 @@ async def _wait_for_resume(running: RunningService, stop: StopRequest) -> bool:
     return False
 
 
-def _public_multiaddress(listen_addresses: Sequence[str], public_host: str) -> str:
-    """Returns the bootstrap address for invites: the node's port at the host's public name."""
+def _node_address(listen_addresses: Sequence[str], public_host: str) -> Address:
+    """Returns an address of the bootstrap node, in the family of `public_host` if it has one."""
     from decentra.gossip.address import parse_multiaddr
 
     addresses = [parse_multiaddr(address) for address in listen_addresses]
     is_ipv6 = ":" in public_host
     same_family = [address for address in addresses if (address.kind == "ip6") == is_ipv6]
-    chosen = (same_family or addresses)[0]
-    return f"{multiaddress(public_host, chosen.port)}/p2p/{chosen.peer}"
+    return (same_family or addresses)[0]
 
 
 async def _advertise_service(node: GossipNode, run_id: RunId, service: str) -> None:

@@ -22,6 +22,16 @@ def local_address() -> str:
     return "127.0.0.1"
 
 
+def is_own_address(host: str) -> bool:
+    """Returns whether `host` is an IP address of this machine. A name is not looked up."""
+    with suppress(OSError):
+        family, *_, address = socket.getaddrinfo(host, 0, flags=socket.AI_NUMERICHOST)[0]
+        with socket.socket(family, socket.SOCK_STREAM) as probe:
+            probe.bind(address)
+        return True
+    return False
+
+
 def wildcard_address(public_host: str) -> str:
     """Returns the address to listen on so that `public_host` can be reached.
 

@@ -55,6 +55,7 @@ _INFO_EVENTS = frozenset(
         "rejected",
         "renamed",
         "rolled-back",
+        "router-state",
         "run-over",
         "run-resumed",
         "run-stopping",
@@ -77,7 +78,7 @@ _RESOLVES = {
     "committed": "disk-full",
 }
 # Every one of these events is news, even with the same reason as the last.
-_NEVER_REPEATS = ("disk-state", "memory-state", "rolled-back", "share")
+_NEVER_REPEATS = ("disk-state", "memory-state", "rolled-back", "router-state", "share")
 # The user of a training loop sees only these events.
 _TRAINER_MESSAGES = {
     "training": TRAINING_MESSAGE,

@@ -27,7 +27,7 @@ from decentra.monitoring.evaluations import loss_unit, summarise_evaluations
 from decentra.protocol import log
 from decentra.protocol.evaluation import PeerEvaluation, TrainingStats
 from decentra.protocol.log import FragmentState, RunSummary
-from decentra.protocol.messages import PeerView, Role, SwarmView
+from decentra.protocol.messages import PeerView, Role, Route, SwarmView
 
 SCHEMA_VERSION = 5
 NUM_RECENT_ROUNDS = 2  # a peer participates if one of these rounds has a delta of it
@@ -54,6 +54,8 @@ class PeerSnapshot(TypedDict):
     max_up: float  # its upload limit in bytes per second; 0 if it has none
     position: int  # the newest entry whose weights it has; 0 before it has any
     addresses: list[str]
+    route: str | None  # "direct", "relayed" or "through host"; None for the host and absent peers
+    num_reduced_fragments: int  # the fragments that it is the reducer of
     clipped_share: float  # the fraction of its recent deltas that were clipped
     num_rows: int | None  # the rows that it trains on
     num_held_out_rows: int | None
@@ -131,6 +133,7 @@ class RunSnapshot(TypedDict):
     log_entries: int
     headline: str  # see `headline`
     clipping: str  # see `describe_clipping`
+    traffic: str  # see `describe_traffic`
 
 
 def build_snapshot(manifest: Manifest, swarm: SwarmView, summary: RunSummary) -> RunSnapshot:
@@ -186,6 +189,7 @@ def build_snapshot(manifest: Manifest, swarm: SwarmView, summary: RunSummary) ->
         log_entries=summary.position,
         headline="",
         clipping=describe_clipping(peers),
+        traffic="" if swarm.is_over else describe_traffic(live, swarm.host),
     )
     status["headline"] = headline(status)
     return status
@@ -236,6 +240,8 @@ def _peer_snapshot(
         max_up=counters.max_upload_bytes_per_s,
         position=peer.position,
         addresses=list(peer.addresses),
+        route=str(counters.route) if counters.route and peer.is_live else None,
+        num_reduced_fragments=counters.num_reduced_fragments if peer.is_live else 0,
         clipped_share=clipped_share,
         num_rows=stats.num_rows,
         num_held_out_rows=stats.num_held_out_rows,
@@ -379,6 +385,25 @@ def describe_clipping(peers: Sequence[PeerSnapshot]) -> str:
         "Such a peer is much faster than the others, pulls against them, or sends false deltas. "
         "A run with outer.merge = 'mean' clips nothing."
     )
+
+
+def describe_traffic(live_peers: Sequence[PeerSnapshot], host: PeerId) -> str:
+    """Returns whose links carry the traffic of other peers, or "" if the peers carry their own."""
+    routes = [peer["route"] for peer in live_peers]
+    reducers = [peer["peer"] for peer in live_peers if peer["num_reduced_fragments"]]
+    sentences = []
+    if reducers == [host]:
+        sentences.append("The host is the only reducer, so all deltas and updates pass its link.")
+    elif Route.THROUGH_HOST in routes:
+        peers = _count_peers(routes.count(Route.THROUGH_HOST))
+        sentences.append(f"The host passes on deltas and updates for {peers}.")
+    if Route.RELAYED in routes:
+        sentences.append(f"A relay carries traffic of {_count_peers(routes.count(Route.RELAYED))}.")
+    return " ".join(sentences)
+
+
+def _count_peers(num_peers: int) -> str:
+    return "1 peer" if num_peers == 1 else f"{num_peers} peers"
 
 
 def describe_shares(status: RunSnapshot) -> str:

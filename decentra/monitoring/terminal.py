@@ -55,6 +55,8 @@ def _header(status: RunSnapshot) -> Text:
         waits_for = status["waits_for"]
         text.append(f"\n{waits_for[:1].upper()}{waits_for[1:]}", "dim")
     text.append(f"\nrun {status['run'][:12]}: {format_count(status['num_tokens'])} tokens", "dim")
+    if status["traffic"]:
+        text.append(f"\n{status['traffic']}", "dim")
 
     if status["has_fixed_shares"]:
         text.append(f"\n{describe_shares(status)}")
@@ -80,6 +82,8 @@ def _peers_table(status: RunSnapshot) -> Table:
     text_columns = ["peer"]
     if not status["is_over"]:
         text_columns.append("state")
+    if any(peer["route"] for peer in status["peers"]):
+        text_columns.append("route")
     if _has_experts(status):
         text_columns.append("experts")
     number_columns = ["steps", "tokens/s", "loss", "sent", "received"]
@@ -102,6 +106,7 @@ def _peer_cells(peer: PeerSnapshot) -> dict[str, RenderableType]:
     return {
         "peer": Text(peer["name"] or short(peer["peer"]), "bold" if is_live else "dim"),
         "state": state if is_live else "away",
+        "route": peer["route"] or "",
         "experts": format_experts(peer["experts"]),
         "steps": format_count(peer["num_steps"]) if is_trainer else "",
         "tokens/s": f"{peer['tokens_per_s']:.0f}" if is_trainer and is_live else "",

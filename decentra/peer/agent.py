@@ -33,6 +33,7 @@ from decentra.peer.reducer import Reducer
 from decentra.peer.replica import Replica
 from decentra.peer.reports import ReportSender
 from decentra.peer.request_handler import RequestHandler
+from decentra.peer.routes import RouteWatch
 from decentra.peer.session import ServiceSession
 from decentra.peer.shard_reporter import report_shards
 from decentra.peer.share_notices import ShareNotices
@@ -63,6 +64,7 @@ class Agent:
         pacer: Limits the rate of uploads.
         revoked: The ids of revoked peers and invites. The agent adds those that it learns of.
         was_admitted: An earlier process of this peer took part in the run.
+        routes: Knows by which way this peer's traffic goes.
 
     Attributes:
         session: The stream to the service.
@@ -87,6 +89,7 @@ class Agent:
         pacer: Pacer | None = None,
         revoked: set[str] | None = None,
         was_admitted: bool = False,
+        routes: RouteWatch | None = None,
     ) -> None:
         self.manifest = manifest
         self.hello = hello
@@ -132,6 +135,7 @@ class Agent:
             trainer=trainer,
             sender=self.sender,
             disk_watch=self._disk_watch,
+            routes=routes,
         )
 
     def _build_exchange(

@@ -22,6 +22,7 @@ from decentra.peer.agent import Agent
 from decentra.peer.delta_tracker import DeltaTracker
 from decentra.peer.metrics import collect_metrics
 from decentra.peer.ports import Ports
+from decentra.peer.routes import RouteWatch
 from decentra.peer.tasks import TRANSIENT_ERRORS, report_failure
 from decentra.peer.trainer_sync import TrainerSync
 from decentra.protocol.bounds import valid_addresses
@@ -146,9 +147,11 @@ async def open_peer(
     log_copy = None
     if not is_host:
         log_copy = stack.enter_context(closing(state_dir.open_log_copy(root, events)))
+    network = PeerNetwork(gossip, access.client, lambda: agent.view.swarm.host, events)
+    routes = RouteWatch(network)
     ports = Ports(
         service=access.client,
-        network=PeerNetwork(gossip, access.client, lambda: agent.view.swarm.host),
+        network=network,
         blobs=host_blobs or BlobStore(root / BLOBS_DIR),
         disk=Folder(root),
         log_copy=log_copy,
@@ -175,7 +178,9 @@ async def open_peer(
         pacer=None if config.up is None else Pacer(bytes_per_s(config.up)),
         revoked=access.trust.revoked,
         was_admitted=access.is_returning,
+        routes=routes,
     )
+    run_optional_task(stack, routes.run(), events)
     run_optional_task(stack, _sweep_blobs(ports), events)
     if gossip is not None:
         await gossip.serve(agent.exchange.serve)

@@ -9,6 +9,7 @@ from decentra.ipc.trainer_proxy import TrainerProxy, TrainerTotals
 from decentra.peer.delta_sender import DeltaSender
 from decentra.peer.disk_watch import DiskWatch
 from decentra.peer.replica import Replica
+from decentra.peer.routes import RouteWatch
 from decentra.peer.session import ServiceSession
 from decentra.peer.tasks import loop_time
 from decentra.protocol.bounds import clamp_count, clamp_rate, loss_or_none
@@ -22,7 +23,10 @@ RECOVERED_SHARE = SLOW_SHARE / 4  # ... and is slow until the share falls to thi
 
 
 class HeartbeatSender:
-    """Builds and sends this peer's heartbeats. `trainer` and `sender` are None at storage peers."""
+    """Builds and sends this peer's heartbeats.
+
+    `trainer` and `sender` are None at storage peers, and `routes` on a simulated network.
+    """
 
     def __init__(
         self,
@@ -33,6 +37,7 @@ class HeartbeatSender:
         trainer: TrainerProxy | None,
         sender: DeltaSender | None,
         disk_watch: DiskWatch,
+        routes: RouteWatch | None = None,
     ) -> None:
         self._session = session
         self._replica = replica
@@ -40,6 +45,7 @@ class HeartbeatSender:
         self._trainer = trainer
         self._sender = sender
         self._disk_watch = disk_watch
+        self._routes = routes
         self._is_slow = False
 
     def send(self) -> None:
@@ -49,7 +55,7 @@ class HeartbeatSender:
             counters=self.counters(),
             is_done=self._sender is not None and self._sender.has_sent_all,
             missing_weights=self._replica.missing_weights(),
-            is_slow=self._is_slow,
+            is_slow=self._is_slow or self._needs_tunnel,
             has_converged=self._has_converged,
             is_leaving=self._is_leaving,
         )
@@ -89,6 +95,7 @@ class HeartbeatSender:
         expert_tokens = sorted(totals.expert_tokens.items())
         held_out_loss, initial_held_out_loss = totals.held_out_losses
         pacer = self._exchange.up
+        view = self._session.view
         return Counters(
             num_steps=clamp_count(totals.num_steps),
             num_tokens=clamp_count(totals.num_tokens),
@@ -103,7 +110,13 @@ class HeartbeatSender:
             initial_held_out_loss=loss_or_none(initial_held_out_loss),
             held_out_round=clamp_count(totals.held_out_round),
             stats=totals.stats,
+            route=None if self._routes is None else self._routes.route(view),
+            num_reduced_fragments=len(view.fragments_to_reduce()),
         )
+
+    @property
+    def _needs_tunnel(self) -> bool:
+        return self._routes is not None and self._routes.needs_tunnel(self._session.view)
 
     @property
     def _has_converged(self) -> bool:

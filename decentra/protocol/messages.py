@@ -56,6 +56,14 @@ class Role(StrEnum):
         return nouns[self.value]
 
 
+class Route(StrEnum):
+    """Who carries a peer's deltas and updates between it and their reducers."""
+
+    DIRECT = "direct"
+    RELAYED = "relayed"
+    THROUGH_HOST = "through host"
+
+
 @dataclass(frozen=True, slots=True)
 class Stamp:
     """Identifies a delta among those of its trainer.
@@ -246,6 +254,8 @@ class Counters:
         initial_held_out_loss: The loss of the initial weights on the same data.
         held_out_round: The round (`log.num_rounds`) of the weights that it evaluated last.
         stats: Its rows, epochs and learning rate, and more from its evaluations.
+        route: The least direct way to its current reducers; None for the host, and if unknown.
+        num_reduced_fragments: The fragments that it is the reducer of.
     """
 
     num_steps: Count = 0
@@ -261,6 +271,8 @@ class Counters:
     initial_held_out_loss: Loss | None = None
     held_out_round: Count = 0
     stats: TrainingStats = field(default_factory=TrainingStats)
+    route: Route | None = None
+    num_reduced_fragments: Count = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -272,7 +284,8 @@ class Heartbeat:
         counters: Its work so far.
         is_done: It has made all its steps, and the log has their progress.
         missing_weights: The fragments whose newest weights it does not have.
-        is_slow: Its machine sleeps now and then, or is too busy to reduce for others.
+        is_slow: It would be a poor reducer: its machine sleeps now and then or is too busy, or the
+            host cannot call it.
         has_converged: Its loss has stopped improving, and its learning rate has decayed.
         is_leaving: It stops without waiting for the others, as after Ctrl-C. It may start again.
     """

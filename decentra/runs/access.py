@@ -36,7 +36,7 @@ from decentra.fragments.layout import Layout, unpack_layout
 from decentra.gossip.exchange import Exchange
 from decentra.gossip.messages import FetchRequest
 from decentra.ids import PeerId, RunId, digest_of
-from decentra.protocol.messages import Role
+from decentra.protocol.messages import Role, Route
 from decentra.runs.peer_state import CREDENTIALS_FILE, KEY_FILE, LAYOUT_FILE, MANIFEST_FILE
 from decentra.runtime.system import EventSink, backoff
 from decentra.storage.files import Folder
@@ -55,6 +55,8 @@ MAX_RETRY_PAUSE_S = 5.0
 CONNECTED_LOOKUP_S = 30.0
 DISCONNECTED_LOOKUP_S = 5.0
 MAX_SERVICE_ADDRESSES = 8
+# A dial of a port that a router drops takes seconds, which not every request should wait for.
+REDIAL_HOST_S = 300.0
 GENERIC_USER_NAMES = frozenset(
     {"root", "user", "admin", "ubuntu", "debian", "ec2-user", "pi", "jovyan", "runner", "docker"}
 )
@@ -232,6 +234,10 @@ class PeerNetwork:
         gossip: The p2p network, or None if this peer has no node.
         client: Opens the tunnel.
         host: Returns the id of the host's storage peer.
+        events: Is told when p2p fails and the tunnel works.
+
+    Attributes:
+        has_used_tunnel: The newest stream to the host is a tunnel.
     """
 
     def __init__(
@@ -239,8 +245,12 @@ class PeerNetwork:
         gossip: GossipNetwork | None,
         client: AveragingClient,
         host: Callable[[], PeerId],
+        events: EventSink | None = None,
     ) -> None:
         self.gossip = gossip
+        self.has_used_tunnel = False
+        self._events = events
+        self._redial_host_at_s = 0.0
         self._client = client
         self._host = host
 
@@ -250,15 +260,47 @@ class PeerNetwork:
         Raises:
             Unreachable: No stream could be opened.
         """
-        if self.gossip is not None:
-            try:
-                return await self.gossip.open(peer, addresses)
-            except Unreachable:
-                if peer != self._host():
-                    raise
-        if peer != self._host():
+        if peer == self._host():
+            return await self._open_to_host(peer, addresses)
+        if self.gossip is None:
             raise Unreachable("this peer reaches the host only")
-        return await self._client.open_tunnel(), True
+        return await self.gossip.open(peer, addresses)
+
+    async def _open_to_host(self, host: PeerId, addresses: Sequence[str]) -> tuple[Any, bool]:
+        if self.gossip is not None and await self._may_dial(host):
+            try:
+                opened = await self.gossip.open(host, addresses)
+            except Unreachable:
+                self._redial_host_at_s = time.monotonic() + REDIAL_HOST_S
+            else:
+                self.has_used_tunnel = False
+                return opened
+
+        tunnel = await self._client.open_tunnel()
+        if not self.has_used_tunnel and self.gossip is not None and self._events is not None:
+            reason = "p2p does not reach the host, so this peer uses the host's service port"
+            self._events.emit("through-host", reason=reason)
+        self.has_used_tunnel = True
+        return tunnel, True
+
+    async def _may_dial(self, host: PeerId) -> bool:
+        if time.monotonic() >= self._redial_host_at_s:
+            return True
+        try:
+            # The node keeps dialling its bootstrap nodes, so it may be connected by now.
+            return host in await self.connections()
+        except Unreachable:
+            return False
+
+    async def connections(self) -> dict[PeerId, Route]:
+        """Returns the peers that are connected over p2p now, each with the kind of connection.
+
+        Raises:
+            Unreachable: p2pd does not answer.
+        """
+        if self.gossip is None:
+            return {}
+        return dict.fromkeys(await self.gossip.node.daemon.peers(), Route.DIRECT)
 
     def release(self, peer: PeerId, stream: Any) -> None:
         """Keeps a p2p stream for reuse, and closes a tunnel."""

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import time
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from decentra.auth.invite import PREFIX, Invite, is_invite, parse_invite
@@ -23,6 +24,7 @@ DAY_S = 86_400
 MANIFEST_FILE = "manifest.json"
 # Files in the host's folder.
 INVITE_FILE = "invite"
+PORT_FILE = "port.json"
 LOG_FILE = "log.db"
 CERTIFICATE_FILE = "certificate"
 RUN_PUBLIC_KEY_FILE = "run.public"
@@ -31,6 +33,14 @@ MAX_INVITE_FILE_BYTES = 1 << 20
 MAX_QUOTED_CHARS = 40  # a longer text that is not a path may be a piece of an invite
 
 _MULTIADDRESS_HOST = re.compile(r"^/[^/]+/[^/]+")
+
+
+@dataclass(frozen=True)
+class ServicePort:
+    """The port that the averaging service listens on, and whether a router agreed to forward it."""
+
+    port: int
+    is_forwarded: bool = False
 
 
 class RunDir:
@@ -101,9 +111,26 @@ class RunDir:
             )
         bootstrap = [_loopback_multiaddress(address) for address in saved.bootstrap]
         bootstrap += saved.bootstrap
-        services = [_loopback_address(address) for address in saved.services]
-        services += saved.services
+        services = [join_address(LOOPBACK, self.service_port().port), *saved.services]
         return tuple(dict.fromkeys(bootstrap)), tuple(dict.fromkeys(services))
+
+    def public_services(self) -> tuple[str, ...]:
+        """Returns the service addresses in the host's last invite; none if there is no invite."""
+        saved = self._saved_invite()
+        return () if saved is None else saved.services
+
+    def save_service_port(self, service_port: ServicePort) -> None:
+        """Records where the service listens. A tunnel or a router may give others another port."""
+        Folder(self.host).replace(PORT_FILE, json.dumps(asdict(service_port)).encode())
+
+    def service_port(self) -> ServicePort:
+        """Returns the saved port. If that is lost, it is the one in the invite, or else 0."""
+        try:
+            saved = json.loads(Folder(self.host).read(PORT_FILE) or b"")
+            return ServicePort(int(saved["port"]), bool(saved["is_forwarded"]))
+        except (ValueError, KeyError, TypeError):
+            services = self.public_services()
+            return ServicePort(split_address(services[0])[1] if services else 0)
 
     def printed_invite(self) -> Invite | None:
         """Returns the invite that the host printed last, or None if it is missing or invalid."""
@@ -167,11 +194,6 @@ class RunDir:
 
 def _loopback_multiaddress(address: str) -> str:
     return _MULTIADDRESS_HOST.sub(f"/ip4/{LOOPBACK}", address)
-
-
-def _loopback_address(address: str) -> str:
-    _, port = split_address(address)
-    return join_address(LOOPBACK, port)
 
 
 def check_genesis(folder: Path, manifest: Manifest) -> None:

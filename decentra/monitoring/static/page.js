@@ -17,6 +17,7 @@ const MAX_MARKERS = 40; // on one curve
 const PEER_COLUMNS = [
   ["name", "", (peer) => peer.name],
   ["state", "", (peer) => (peer.is_live ? peer.state || "connecting" : "away")],
+  ["route", "", (peer) => peer.route ?? ""],
   ["rows", "number", (peer) => formatKnown(peer.num_rows, formatCount)],
   ["epochs", "number", (peer) => formatKnown(peer.epochs, (value) => value.toFixed(2))],
   ["learning rate", "number", (peer) => formatKnown(peer.learning_rate, formatRate)],
@@ -169,6 +170,7 @@ function showRun(run) {
   setText("name", run.name);
   setText("headline", run.headline);
   setText("waits", run.reason.charAt(0).toUpperCase() + run.reason.slice(1));
+  setText("traffic", run.traffic);
   setText("shares", run.shares);
   setText("warning", run.warning);
   element("warning").hidden = !run.warning;

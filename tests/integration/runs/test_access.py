@@ -186,12 +186,12 @@ def test_a_host_needs_the_run_key_only_to_sign_a_new_certificate(
 
 def test_a_restarted_host_prints_the_same_invite_unless_something_changed(run: RunDir) -> None:
     service_identity(run, run.manifest())  # creates the host's folder
-    bootstrap = "/ip4/127.0.0.1/tcp/1"
-    service = "127.0.0.1:2"
+    bootstrap = ("/ip4/127.0.0.1/tcp/1",)
+    service = ("127.0.0.1:2",)
     first = current_invite(run, 3, bootstrap, service)
     assert current_invite(run, 3, bootstrap, service) == first
     assert run.invite() == first
-    assert current_invite(run, 3, bootstrap, "127.0.0.1:3") != first
+    assert current_invite(run, 3, bootstrap, ("127.0.0.1:3",)) != first
 
     second = current_invite(run, 5, bootstrap, service)
     assert token_of(second).uses == 5

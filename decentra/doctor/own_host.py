@@ -1,0 +1,82 @@
+"""Checks on the host's machine whether the host runs, and whether others can reach it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from decentra.auth.credentials import TrustChain
+from decentra.auth.invite import Invite
+from decentra.doctor.finding import Finding, Level
+from decentra.errors import DecentraError
+from decentra.transport.hostnames import split_address
+from decentra.transport.reach import Scope, describe_limit, format_ways_out, widest_scope
+
+CHECK = "reach"
+
+
+@dataclass(frozen=True)
+class OwnHost:
+    """A host on this machine, as of its last start.
+
+    Attributes:
+        services: The `host:port` addresses in its invite, the widest first.
+        port: The port that its averaging service listens on.
+        is_forwarded: The router had agreed to forward that port.
+        start_command: Starts it.
+    """
+
+    services: Sequence[str]
+    port: int
+    is_forwarded: bool
+    start_command: str
+
+
+def explain_silence(host: OwnHost) -> Finding:
+    """Returns the finding for a host whose service does not even answer on its own machine."""
+    detail = f"the host is down: nothing of this run answers at port {host.port} of this machine"
+    return Finding("averaging service", Level.UNREACHABLE, detail, host.start_command)
+
+
+async def check_reach(host: OwnHost, invite: Invite) -> Finding:
+    """Checks the address that others get, of a host that is known to run.
+
+    From inside its network this is no proof either way, and the finding says so.
+    """
+    service = host.services[0]
+    ways = f"do one of these, the easiest first:\n{format_ways_out(host.port)}"
+    limit = describe_limit(host.services)
+    if widest_scope(host.services) is Scope.SHARED_NETWORK:
+        return Finding(CHECK, Level.OK, f"the invite's address {service} {limit}")
+    if limit:
+        detail = f"the host runs, but others cannot reach you from elsewhere: {service} {limit}"
+        return Finding(CHECK, Level.WARN, detail, f"for peers elsewhere, {ways}")
+
+    if await _answers(service, invite):
+        detail = f"the host answers at {service}; a firewall may still keep other machines out"
+        return Finding(CHECK, Level.OK, detail)
+    proof = "a peer's 'decentra doctor INVITE' tells for sure"
+    if host.is_forwarded:
+        _, public_port = split_address(service)
+        detail = (
+            f"the host runs, and the router agreed to forward port {public_port}; "
+            f"{service} does not answer from inside, which is so with many routers"
+        )
+        return Finding(CHECK, Level.WARN, detail, proof)
+    detail = f"the host runs, but it seems that others cannot reach you: {service} does not answer"
+    fix = f"some routers forward a port only for callers outside, so {proof}. If it fails, {ways}"
+    return Finding(CHECK, Level.UNREACHABLE, detail, fix)
+
+
+async def _answers(service: str, invite: Invite) -> bool:
+    from decentra.averaging.client import AveragingClient
+
+    trust = TrustChain(invite.run_id, invite.run_public)
+    client = AveragingClient((service,), trust, token=invite.token)
+    try:
+        await client.describe()
+    except DecentraError:
+        return False
+    finally:
+        await client.close()
+    return True

@@ -1,0 +1,151 @@
+"""Decides at which addresses peers enter the host, and what the organiser has to know of them."""
+
+from __future__ import annotations
+
+from contextlib import AsyncExitStack
+from dataclasses import dataclass, replace
+from functools import partial
+
+from decentra.errors import ConfigError, Refused, Unreachable
+from decentra.host.forwarding import NoPublicAddress, PortForwarding
+from decentra.host.interfaces import local_address
+from decentra.runtime.event_loop import run_optional_task
+from decentra.runtime.system import EventSink
+from decentra.transport.hostnames import MAX_PORT, join_address, normalise_host, split_address
+from decentra.transport.reach import Scope, describe_limit, format_ways_out, scope_of
+
+
+@dataclass(frozen=True)
+class AddressChoice:
+    """What the organiser has said about the host's address.
+
+    Attributes:
+        host: The name or address for the invite, unless the router has a better one.
+        port: The service's port there, if a tunnel changes it.
+        is_given: The organiser named `host`. Otherwise it is this machine's local address.
+        asks_router: Whether to ask the router for ports.
+    """
+
+    host: str
+    port: int | None = None
+    is_given: bool = True
+    asks_router: bool = False
+
+
+def choose_address(address: str | None, listen: str | None, *, allows_upnp: bool) -> AddressChoice:
+    """Interprets the host's options. The router is asked only where a port of it can be of use.
+
+    Args:
+        address: A name or an address, which may end in ":PORT". None stands for the local address.
+        listen: The IP address to listen on. None stands for all.
+        allows_upnp: False keeps the router out of it.
+
+    Raises:
+        ConfigError: `address` or `listen` is malformed.
+    """
+    local_host = local_address()
+    is_behind_router = scope_of(local_host) is Scope.LOCAL_NETWORK and ":" not in local_host
+    hears_router = listen is None or normalise_host(listen) in ("0.0.0.0", "::", local_host)
+    may_ask = allows_upnp and is_behind_router and hears_router
+    if not address:
+        return AddressChoice(local_host, is_given=False, asks_router=may_ask)
+    has_port = address.count(":") == 1 or "]:" in address
+    if has_port:
+        host, port = split_address(address.strip())
+        if port == 0:
+            raise ConfigError(f"--address {address}: expected a port from 1 to {MAX_PORT}")
+        return AddressChoice(normalise_host(host), port)
+    host = normalise_host(address)
+    return AddressChoice(host, asks_router=may_ask and scope_of(host) is Scope.INTERNET)
+
+
+@dataclass(frozen=True)
+class Entrance:
+    """Where peers reach the host.
+
+    Attributes:
+        hosts: Its names or addresses, the widest first.
+        services: The `host:port` of the averaging service at each of them.
+        forwarded_ports: The TCP ports that the router has opened.
+        notice: What the router did, for the organiser. Empty if there is nothing to say.
+        warning: Who cannot use these addresses, and what helps. Empty if all can.
+    """
+
+    hosts: tuple[str, ...]
+    services: tuple[str, ...]
+    forwarded_ports: tuple[int, ...] = ()
+    notice: str = ""
+    warning: str = ""
+
+
+async def open_entrance(
+    stack: AsyncExitStack,
+    choice: AddressChoice,
+    service_port: int,
+    p2p_port: int,
+    events: EventSink,
+) -> Entrance:
+    """Returns the host's addresses, after asking the router if `choice` says so.
+
+    Args:
+        stack: Closes the router's ports.
+        choice: The organiser's wishes.
+        service_port: The port that the averaging service listens on.
+        p2p_port: The port that the bootstrap node listens on.
+        events: Gets later news of the router.
+    """
+    service = join_address(choice.host, choice.port or service_port)
+    plain = Entrance(hosts=(choice.host,), services=(service,))
+    if not choice.asks_router:
+        return replace(plain, warning=_warning(choice, service, service_port))
+
+    from decentra.host.upnp import find_router
+
+    local_host = local_address()
+    forwarding = PortForwarding(partial(find_router, local_host), events)
+    stack.push_async_callback(forwarding.close)
+    name = choice.host if choice.is_given else None
+    try:
+        await forwarding.open(service_port, p2p_port, name)
+    except (Unreachable, Refused) as error:
+        can_forward = not isinstance(error, NoPublicAddress)
+        notice = f"No port was opened at the router: {error}."
+        if choice.is_given:
+            notice += f" Peers need a forwarded port or a tunnel at {service}."
+        warning = _warning(choice, service, service_port, can_forward=can_forward)
+        return replace(plain, notice=notice, warning=warning)
+    run_optional_task(stack, forwarding.keep_open(), events)
+
+    # Many routers do not lead from their own network back into it, so the local address stays.
+    public_host = name or forwarding.public_host
+    public_service = join_address(public_host, forwarding.public_ports[service_port])
+    return Entrance(
+        hosts=(public_host, local_host),
+        services=(public_service, join_address(local_host, service_port)),
+        forwarded_ports=tuple(forwarding.public_ports.values()),
+        notice=_describe_forwarding(forwarding),
+    )
+
+
+def _describe_forwarding(forwarding: PortForwarding) -> str:
+    ports = list(forwarding.public_ports.values())
+    noun = "port" if len(ports) == 1 else "ports"
+    notice = (
+        f"Your router has opened TCP {noun} {' and '.join(map(str, ports))} "
+        f"at {forwarding.public_host} until this host ends (UPnP; --no-upnp turns this off)."
+    )
+    if not forwarding.has_lease:
+        notice += " If the host is killed, remove that on the router's page."
+    return notice
+
+
+def _warning(choice: AddressChoice, service: str, port: int, *, can_forward: bool = True) -> str:
+    limit = describe_limit([service])
+    if not limit:
+        return ""
+    warning = f"The invite {limit}, because its address is {choice.host}."
+    is_intended = choice.is_given and scope_of(choice.host) is not Scope.LOCAL_NETWORK
+    if is_intended:
+        return warning
+    ways = format_ways_out(port, can_forward=can_forward)
+    return f"{warning} For peers elsewhere, do one of these, the easiest first:\n{ways}"

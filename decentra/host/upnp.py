@@ -1,0 +1,269 @@
+"""Finds the router of a home network, and has it forward TCP ports (UPnP IGD 1 and 2).
+
+async-upnp-client speaks the protocol. Any device in the network may answer, so this module limits
+what that library gets to read: a few small documents, from the address that answered. The caller
+sets the deadline.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import logging
+import re
+import socket
+from collections.abc import Iterator, Mapping
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, replace
+from typing import Any
+from urllib.parse import urlsplit
+
+import aiohttp
+from async_upnp_client.client import UpnpDevice, UpnpRequester, UpnpService
+from async_upnp_client.client_factory import UpnpFactory
+from async_upnp_client.const import HttpRequest, HttpResponse
+from async_upnp_client.exceptions import UpnpActionError
+from async_upnp_client.ssdp import build_ssdp_search_packet
+
+from decentra.errors import Refused, Unreachable
+from decentra.transport.reach import Scope, scope_of
+
+SEARCH_TARGET = ("239.255.255.250", 1900)
+MAX_ANSWER_DELAY_S = 1  # devices answer a search after a random time of up to this
+SEARCH_S = MAX_ANSWER_DELAY_S + 0.5
+REQUEST_S = 2.0
+LEASE_S = 1200  # a port of a host that was killed closes after this time
+MAX_DEVICES = 4
+MAX_DOCUMENTS = 32  # that describe one device
+MAX_DOCUMENT_BYTES = 256 << 10
+MAX_REASON_CHARS = 120
+DESCRIPTION = "decentra"  # what the router's own page calls the port
+
+_GATEWAY_TYPE = "urn:schemas-upnp-org:device:InternetGatewayDevice"
+_LOCATION = re.compile(rb"^location:[ \t]*(http://[!-~]{1,200})\s*$", re.IGNORECASE | re.MULTILINE)
+_ONLY_PERMANENT_LEASES = 725  # an error code of the standard
+
+# The library's warnings quote what a device has sent.
+logging.getLogger("async_upnp_client").setLevel(logging.CRITICAL)
+
+
+@dataclass
+class UpnpRouter:
+    """A router that forwards ports to this machine.
+
+    Its methods raise `Refused` if it declines, and `Unreachable` for any other failure.
+
+    Attributes:
+        device_id: Stays the same when the router restarts.
+        local_host: This machine's address in the router's network.
+        service: The router's connection to the internet.
+        lease_s: How long a port stays open after `forward`; 0 if the router knows no such limit.
+    """
+
+    device_id: str
+    local_host: str
+    service: UpnpService
+    lease_s: int = LEASE_S
+
+    async def public_host(self) -> str | None:
+        """Returns the router's IPv4 address on the internet, or None if it has none there."""
+        with _router_errors():
+            answer = await self._call("GetExternalIPAddress")
+        try:
+            address = ipaddress.IPv4Address(str(answer.get("NewExternalIPAddress")).strip())
+        except ValueError:
+            return None
+        return str(address) if address.is_global and not address.is_multicast else None
+
+    async def forward(self, public_port: int, local_port: int) -> None:
+        """Opens a port, or renews its lease."""
+        with _router_errors():
+            try:
+                await self._add_mapping(public_port, local_port)
+            except UpnpActionError as error:
+                if error.error_code != _ONLY_PERMANENT_LEASES:
+                    raise
+                self.lease_s = 0
+                await self._add_mapping(public_port, local_port)
+
+    async def close_port(self, public_port: int) -> None:
+        """Undoes `forward`."""
+        with _router_errors():
+            await self._call("DeletePortMapping", **_mapping_key(public_port))
+
+    async def _add_mapping(self, public_port: int, local_port: int) -> None:
+        await self._call(
+            "AddPortMapping",
+            **_mapping_key(public_port),
+            NewInternalPort=local_port,
+            NewInternalClient=self.local_host,
+            NewEnabled=True,
+            NewPortMappingDescription=DESCRIPTION,
+            NewLeaseDuration=self.lease_s,
+        )
+
+    async def _call(self, action: str, **arguments: Any) -> Mapping[str, Any]:
+        return await self.service.action(action).async_call(**arguments)
+
+
+def _mapping_key(public_port: int) -> dict[str, Any]:
+    return {"NewRemoteHost": "", "NewExternalPort": public_port, "NewProtocol": "TCP"}
+
+
+@contextmanager
+def _router_errors() -> Iterator[None]:
+    try:
+        yield
+    except UpnpActionError as error:
+        reason = _quoted(f"error {error.error_code}, {error.error_desc}")
+        raise Refused(f"the router refused ({reason})") from None
+    except TimeoutError:
+        raise Unreachable(f"the router did not answer within {REQUEST_S:g} s") from None
+    except Exception as error:  # malformed documents make the library raise errors of any kind
+        reason = _quoted(f"{type(error).__name__}: {error}")
+        raise Unreachable(f"the router gave no usable answer ({reason})") from None
+
+
+def _quoted(text: str) -> str:
+    """Returns a device's words as one short line of printable ASCII."""
+    return re.sub(r"[^ -~]", "?", text[:MAX_REASON_CHARS])
+
+
+# ---------------------------------------------------------------- finding the router
+
+
+async def find_router(local_host: str, target: tuple[str, int] = SEARCH_TARGET) -> UpnpRouter:
+    """Returns the first device that answers a search and can forward ports.
+
+    Args:
+        local_host: This machine's IPv4 address in the network to search.
+        target: Where to send the search.
+
+    Raises:
+        Unreachable: There is none. The message has the reason of the last device that answered.
+    """
+    loop = asyncio.get_running_loop()
+    deadline_s = loop.time() + SEARCH_S
+    failure = Unreachable("no router answers UPnP")
+    try:
+        transport, answers = await _start_search(local_host, target)
+    except OSError as error:
+        raise Unreachable(f"this machine cannot search for a router ({error.strerror})") from None
+    with closing(transport):
+        while True:
+            try:
+                async with asyncio.timeout_at(deadline_s):
+                    location = await answers.locations.get()
+            except TimeoutError:
+                raise failure from None
+            try:
+                return await _read_router(location, local_host)
+            except Unreachable as error:
+                failure = error
+
+
+class _SearchAnswers(asyncio.DatagramProtocol):
+    """Queues the URL of each answering device's description, one for each device."""
+
+    def __init__(self) -> None:
+        self.locations: asyncio.Queue[str] = asyncio.Queue()
+        self._senders: set[str] = set()
+
+    def datagram_received(self, data: bytes, addr: tuple[str | Any, int]) -> None:
+        sender = addr[0]
+        if sender in self._senders or len(self._senders) >= MAX_DEVICES:
+            return
+        # Some lamps and televisions answer every search.
+        if _GATEWAY_TYPE.encode() not in data or scope_of(sender) is Scope.INTERNET:
+            return
+        match = _LOCATION.search(data)
+        if match is None:
+            return
+        location = match[1].decode()
+        if re.match(rf"http://{re.escape(sender)}(:[0-9]+)?/", location):
+            self._senders.add(sender)
+            self.locations.put_nowait(location)
+
+
+async def _start_search(
+    local_host: str, target: tuple[str, int]
+) -> tuple[asyncio.DatagramTransport, _SearchAnswers]:
+    loop = asyncio.get_running_loop()
+    transport, answers = await loop.create_datagram_endpoint(_SearchAnswers, (local_host, 0))
+    interface = socket.inet_aton(local_host)
+    udp_socket = transport.get_extra_info("socket")
+    udp_socket.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, interface)
+    for version in (1, 2):
+        search = build_ssdp_search_packet(target, MAX_ANSWER_DELAY_S, f"{_GATEWAY_TYPE}:{version}")
+        transport.sendto(search, target)
+    return transport, answers
+
+
+async def _read_router(location: str, local_host: str) -> UpnpRouter:
+    """Returns the router at a URL. Of several connections, it takes one with a public address."""
+    with _router_errors():
+        async with asyncio.timeout(REQUEST_S):
+            device = await _read_device(location)
+    routers = [
+        UpnpRouter(device.udn, local_host, service)
+        for service in device.all_services
+        if service.has_action("AddPortMapping")
+    ]
+    if not routers:
+        raise Unreachable("the router answers UPnP, but does not forward ports")
+    for router in routers[:-1]:
+        try:
+            if await router.public_host() is not None:
+                return router
+        except Refused:  # some routers decline the question for a connection that is not in use
+            continue
+    return routers[-1]
+
+
+async def _read_device(location: str) -> UpnpDevice:
+    factory = UpnpFactory(
+        _BoundedRequester(str(urlsplit(location).hostname)),
+        non_strict=True,
+        # The library then skips a service whose description is missing, instead of failing.
+        on_post_receive_service_spec=lambda response: replace(response, status_code=200),
+    )
+    return await factory.async_create_device(location)
+
+
+class _BoundedRequester(UpnpRequester):
+    """Makes the library's HTTP requests: to one address, without redirects, proxies or zip."""
+
+    def __init__(self, router_host: str) -> None:
+        self._router_host = router_host
+        self._num_documents = 0
+
+    async def async_http_request(self, http_request: HttpRequest) -> HttpResponse:
+        url = urlsplit(http_request.url)
+        if url.scheme != "http" or url.netloc.partition(":")[0] != self._router_host:
+            raise ValueError("it refers to another machine")
+        if url.username is not None:
+            raise ValueError("it refers to a URL with a user name")
+        self._num_documents += http_request.method == "GET"
+        if self._num_documents > MAX_DOCUMENTS:
+            raise ValueError(f"it has more than {MAX_DOCUMENTS} documents")
+
+        async with asyncio.timeout(REQUEST_S), aiohttp.ClientSession() as session:
+            response = await session.request(
+                http_request.method,
+                http_request.url,
+                headers={**http_request.headers, "Accept-Encoding": "identity"},
+                data=http_request.body,
+                allow_redirects=False,
+                auto_decompress=False,
+            )
+            async with response:
+                return HttpResponse(response.status, response.headers, await _read_body(response))
+
+
+async def _read_body(response: aiohttp.ClientResponse) -> str:
+    body = bytearray()
+    async for chunk in response.content.iter_any():
+        body += chunk
+        if len(body) > MAX_DOCUMENT_BYTES:
+            raise ValueError(f"a document has more than {MAX_DOCUMENT_BYTES} bytes")
+    return body.decode(errors="replace")
