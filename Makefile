@@ -1,4 +1,4 @@
-# Ten verbs, each makes the virtual environment it needs. PIP_ARGS reaches pip, PYTHON picks the interpreter, ARGS goes to demo, test and bench.
+# Eleven verbs, each makes the virtual environment it needs. PIP_ARGS reaches pip, PYTHON picks the interpreter, ARGS goes to demo, test and bench.
 PYTHON ?= python3
 PIP_ARGS ?=
 ARGS ?=
@@ -6,11 +6,12 @@ BIN := .venv/bin
 PIP_INSTALL := $(BIN)/python -m pip install -q --disable-pip-version-check $(PIP_ARGS)
 PROTOS := decentra/pb/averaging.proto
 
-.PHONY: demo demo-finetune test trials check bench acceptance chaos wheel proto
+.PHONY: demo demo-finetune test test-gpu trials check bench acceptance chaos wheel proto
 
 demo: .venv/.run ; $(BIN)/decentra demo $(ARGS)
 demo-finetune: .venv/.dev ; $(BIN)/python -m tests.bench.facts $(ARGS)
 test: .venv/.dev ; $(BIN)/python -m pytest -n 2 --dist worksteal $(ARGS)
+test-gpu: .venv/.dev ; $(BIN)/python -m pytest -m gpu -s tests/gpu $(ARGS)
 trials: .venv/.dev ; $(BIN)/python -m pytest -n 2 --dist worksteal -m trial $(ARGS)
 check: .venv/.dev ; $(BIN)/ruff check . && $(BIN)/ruff format --check . && $(BIN)/mypy && $(BIN)/lint-imports && $(BIN)/mkdocs build -q -f docs/mkdocs.yml
 bench: .venv/.dev .venv-torchft/.ready ; $(BIN)/python -m tests.bench.all $(ARGS)

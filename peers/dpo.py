@@ -16,6 +16,7 @@ from trl import DPOConfig, DPOTrainer
 
 import decentra
 from decentra.recipes import fetch_run
+from decentra.recipes.trainer_devices import on_planned_device
 
 DEVICE_KEYS = ("use_cpu", "bf16", "fp16", "dataloader_pin_memory")  # chosen for this machine
 ARGUMENTS = {
@@ -34,16 +35,17 @@ ARGUMENTS = {
 def train(invite: str, data: str, callback: decentra.SwarmCallback, **own: Any) -> DPOTrainer:
     """Trains on a file of JSON lines, and returns the trainer. `own` overrides `ARGUMENTS`."""
     run = fetch_run(invite)
-    model = run.model()
+    plan = run.plan(None, {})
+    model = run.model(plan=plan)
     if not isinstance(model, PeftModel):
         raise SystemExit("this script needs the run of a dense model, made without --full")
-    defaults = run.arguments(None, {})
+    defaults = run.arguments(None, {}, plan)
     for_device = {key: defaults[key] for key in DEVICE_KEYS if key in defaults}
     # TRL takes its reference from the model as it is now: the base model, with an empty adapter.
     # The run's newest adapter arrives in `train`, so a peer that joins late has the same reference.
     trainer = DPOTrainer(
         model=model,
-        args=DPOConfig(**for_device | ARGUMENTS | own),
+        args=on_planned_device(DPOConfig(**for_device | ARGUMENTS | own), plan),
         train_dataset=load_dataset("json", data_files=data, split="train"),
         processing_class=run.tokenizer(),
         callbacks=[callback],

@@ -18,6 +18,7 @@ from trl import GRPOConfig, GRPOTrainer
 
 import decentra
 from decentra.recipes import fetch_run
+from decentra.recipes.trainer_devices import on_planned_device
 
 WRONG_NUMBER_REWARD = 0.1  # so that a model that is never right has something to learn
 DEVICE_KEYS = ("use_cpu", "bf16", "fp16", "dataloader_pin_memory")  # chosen for this machine
@@ -52,17 +53,18 @@ def reward_last_number(completions: list[Any], answer: list[int], **_: Any) -> l
 def train(invite: str, data: str, callback: decentra.SwarmCallback, **own: Any) -> GRPOTrainer:
     """Trains on a file of JSON lines, and returns the trainer. `own` overrides `ARGUMENTS`."""
     run = fetch_run(invite)
-    model = run.model()
+    plan = run.plan(None, {})
+    model = run.model(plan=plan)
     if not isinstance(model, PeftModel):
         raise SystemExit("this script needs the run of a dense model, made without --full")
-    defaults = run.arguments(None, {})
+    defaults = run.arguments(None, {}, plan)
     for_device = {key: defaults[key] for key in DEVICE_KEYS if key in defaults}
     # TRL takes its reference from the model as it is now: the base model, with an empty adapter.
     # The run's newest adapter arrives in `train`, so a peer that joins late has the same reference.
     trainer = GRPOTrainer(
         model=model,
         reward_funcs=reward_last_number,
-        args=GRPOConfig(**for_device | ARGUMENTS | own),
+        args=on_planned_device(GRPOConfig(**for_device | ARGUMENTS | own), plan),
         train_dataset=load_dataset("json", data_files=data, split="train"),
         processing_class=run.tokenizer(),
         callbacks=[callback],

@@ -425,7 +425,8 @@ def load_model(source: Path | str, **arguments: Any) -> Any:
     with TensorFiles(folder) as weights:
         shards = [folder / name for name in weights.files]
     check_fits_weights(skeleton, weights)
-    arguments = prepare_loading(config, arguments)
+    # On an accelerator, transformers would by default download kernels from the Hub and run them.
+    arguments = {"use_kernels": False, **prepare_loading(config, arguments)}
     names = [
         name
         for name in (CONFIG_FILE, INDEX_FILE, gate.GENERATION_CONFIG)

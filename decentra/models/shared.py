@@ -330,10 +330,12 @@ def frozen_samples(model: nn.Module, shared: Mapping[str, SharedTensor]) -> dict
     """Returns a sample of each of the `frozen_matrices`, in the format of `sample_matrix`.
 
     A quantized layer is sampled through its outputs for unit vectors. Such a sample begins with
-    `APPROXIMATE_MARK`.
+    `APPROXIMATE_MARK`. A matrix that `device_map` has offloaded has no values, and so no sample.
     """
     samples = {}
     for name, (layer, parameter) in frozen_matrices(model, shared).items():
+        if parameter.is_meta:
+            continue
         width = getattr(layer, "in_features", None)
         if parameter.dtype in _FLOAT_DTYPES:
             samples[name] = sample_matrix(sharding.gather_corner(parameter, NUM_SAMPLED_ROWS))

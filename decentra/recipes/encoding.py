@@ -45,6 +45,7 @@ class RowEncoder:
         is_answers_only: The loss counts only answers and completions. Plain text always counts.
         max_length: Longer sequences are cut. None cuts nothing.
         keeps_end: A sequence loses its start when it is cut, instead of its end.
+        vocab_size: The model's embeddings. A token beyond them would crash a GPU without a reason.
     """
 
     tokenizer: Any
@@ -52,6 +53,7 @@ class RowEncoder:
     is_answers_only: bool = True
     max_length: int | None = None
     keeps_end: bool = False
+    vocab_size: int | None = None
 
     def encode(self, row: dict[str, Any]) -> EncodedRow:
         """Returns the sequences of a row, or the reason why it has none.
@@ -76,6 +78,8 @@ class RowEncoder:
                 kept = slice(-self.max_length, None) if self.keeps_end else slice(self.max_length)
                 tokens = tokens[kept]
                 labels = labels[kept]
+            if self.vocab_size is not None and max(tokens, default=0) >= self.vocab_size:
+                return EncodedRow(skip_reason="a token for which the model has no embedding")
             if any(label != IGNORED_LABEL for label in labels[1:]):  # nothing predicts the first
                 encoded.sequences.append({"input_ids": tokens, "labels": labels})
 

@@ -213,6 +213,7 @@ class Run:
             is_answers_only=arguments.get("assistant_only_loss", not trains_prompts),
             max_length=None if keeps_all_tokens else arguments.get("max_length", SFT_MAX_LENGTH),
             keeps_end=arguments.get("truncation_mode") == "keep_end",
+            vocab_size=self.manifest.model.size.vocab_size,
         )
 
     def _find_stop_tokens(self, tokenizer: Any) -> list[str]:

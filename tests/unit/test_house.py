@@ -35,6 +35,7 @@ VERBS = (
     "demo",
     "demo-finetune",
     "test",
+    "test-gpu",
     "trials",
     "check",
     "bench",

@@ -9,6 +9,7 @@ asynchronous kernels, so it shows no missing synchronisation.
 
 from __future__ import annotations
 
+import os
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
@@ -62,10 +63,12 @@ class ToyModule(backend_registration._DummyBackendModule):
 def install() -> None:
     """Makes "toy" the accelerator of this process."""
     backend_registration._setup_privateuseone_for_python_backend(NAME, ToyModule())
-    # Backends in Python cannot have an allocator or streams, which these three ask.
+    # Backends in Python cannot have an allocator or streams, which these functions ask.
     torch.accelerator.get_memory_info = lambda _index=None: (MEMORY_BYTES, MEMORY_BYTES)
+    torch.accelerator.max_memory_allocated = lambda _index=None: 0
     torch.accelerator.synchronize = lambda _device=None: None
-    torch.empty = partial(_empty_without_pinning, torch.empty)
+    torch.accelerator.empty_cache = lambda: None
+    os.environ["TORCH_COMPILE_DISABLE"] = "1"  # bitsandbytes would compile for this device
     torch.autograd.set_multithreading_enabled(False)
 
     fallbacks = torch.library.Library("_", "IMPL")
@@ -75,14 +78,10 @@ def install() -> None:
     for operation in _METADATA_OPERATIONS:
         kernels.impl(operation, partial(operation.redispatch, _CPU_KERNELS), "PrivateUse1")
     kernels.impl(aten._copy_from.default, _copy, "PrivateUse1")
-    kernels.impl(aten.convolution.default, partial(_compute, aten.convolution), "PrivateUse1")
+    kernels.impl(aten.histc.default, _count_integers, "PrivateUse1")
     for operation in (aten.linear.default, aten.scaled_dot_product_attention.default):
         kernels.impl(operation, partial(_autocast, operation), "AutocastPrivateUse1")
     _libraries.extend([fallbacks, kernels])
-
-
-def _empty_without_pinning(empty: Any, *args: Any, pin_memory: bool = False, **kwargs: Any) -> Any:
-    return empty(*args, **kwargs)
 
 
 def _is_toy(value: object) -> bool:
@@ -118,6 +117,11 @@ def _copy(source: Tensor, target: Tensor, _non_blocking: bool = False) -> Tensor
     return target
 
 
+def _count_integers(values: Tensor, *args: Any) -> Tensor:
+    """`histc` takes integers on a GPU, and not on the CPU."""
+    return torch.histc(values.cpu().float(), *args).to(values.device, values.dtype)
+
+
 def _compute(operation: Any, *args: Any, **kwargs: Any) -> Any:
     """Runs any operation with the kernel of the CPU."""
     _check_devices(operation, args, kwargs)
@@ -138,11 +142,21 @@ def _compute(operation: Any, *args: Any, **kwargs: Any) -> Any:
         return _point_at(torch._C._acc.create_empty_tensor((0,), values.dtype), values)
 
     cpu_args, cpu_kwargs = _pytree.tree_map(to_cpu, (args, kwargs))
-    result = operation(*cpu_args, **cpu_kwargs)
+    result = operation(*_with_wrapped_numbers(operation, cpu_args), **cpu_kwargs)
     for alias, tensor in aliases.values():
         if alias.shape != tensor.shape:  # an `out` that was resized
             _point_at(tensor, alias)
     return _pytree.tree_map_only(Tensor, to_toy, result)
+
+
+def _with_wrapped_numbers(operation: Any, args: tuple[Any, ...]) -> list[Any]:
+    """The 2 of `x % 2` reaches a kernel in Python as a number, where the schema has a tensor."""
+    wrapped = list(args)
+    for index, parameter in enumerate(operation._schema.arguments[: len(args)]):
+        if isinstance(args[index], int | float) and isinstance(parameter.type, torch.TensorType):
+            dtype = torch.float64 if isinstance(args[index], float) else None
+            wrapped[index] = torch.tensor(args[index], dtype=dtype)
+    return wrapped
 
 
 def _check_devices(operation: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:

@@ -239,3 +239,12 @@ def test_another_template_holds_out_the_same_rows(run: Run, tmp_path: Path) -> N
     _, other_held_out = hold_out(prepare(other_run, tmp_path, rows).rows)
     assert list(held_out["digest"]) == list(other_held_out["digest"])
     assert run.tokenizer().decode(other_held_out[0]["input_ids"]).startswith(str(numbers))
+
+
+def test_a_token_without_an_embedding_never_reaches_the_device(run: Run, tmp_path: Path) -> None:
+    wider_run = Run(run.folder, run.manifest)
+    extra_tokens = [f"<extra{number}>" for number in range(run.manifest.model.size.vocab_size)]
+    wider_run.tokenizer().add_tokens(extra_tokens)
+    prepared = prepare(wider_run, tmp_path, [{"text": "Bees."}, {"text": extra_tokens[-1]}])
+    assert len(prepared.rows) == 1
+    assert "the model has no embedding" in str(prepared.report)

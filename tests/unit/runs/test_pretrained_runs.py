@@ -6,6 +6,7 @@ import json
 from pathlib import Path
 from typing import Any
 
+import accelerate
 import peft
 import pytest
 import torch
@@ -171,6 +172,16 @@ def test_the_base_model_is_recognised_at_every_precision(
     wrong_model = run.adapted(load_model(tmp_path / "other", **precision_arguments(bits)))
     with pytest.raises(ManifestMismatch, match="frozen"):
         check_against_layout(wrong_model, layout)
+
+
+def test_a_base_model_with_offloaded_layers_is_recognised_by_the_others(tmp_path: Path) -> None:
+    source = pretrained(tmp_path / "source")
+    run_dir = finetuning_run(tmp_path, source)
+    model = fetch(run_dir).adapted(load_model(source))
+    accelerate.cpu_offload(model.get_input_embeddings())
+    assert model.get_input_embeddings().weight.is_meta
+    check_against_layout(model, run_dir.layout(run_dir.manifest()))
+    assert frozen_samples(model, shared_tensors(model))
 
 
 def test_a_script_that_builds_its_own_lora_is_pointed_to_the_runs(

@@ -1,0 +1,27 @@
+"""Gives these tests the machine's accelerator, or skips them."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+
+from decentra.doctor.plan import precision_of
+from decentra.doctor.survey import read_machine
+from decentra.runs.loading import DTYPES
+
+
+@pytest.fixture(scope="session")
+def device() -> torch.device:
+    accelerators = read_machine().accelerators
+    if not accelerators:
+        pytest.skip(
+            f"torch {torch.__version__} sees no accelerator; "
+            "PYTHONPATH=$PWD/tests/gpu/toy gives it a simulated one"
+        )
+    return torch.device(accelerators[0].device)
+
+
+@pytest.fixture(scope="session")
+def half(device: torch.device) -> torch.dtype:
+    """The dtype of 16 bits in which the device computes."""
+    return DTYPES[precision_of(read_machine(str(device)).accelerators)]

@@ -1,0 +1,252 @@
+"""Real swarms whose peers share one accelerator. Speeds are printed, and never asserted.
+
+On the toy device all models are tiny. Put the figures of a real one into `tests/bench/LOG.md`.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import peft
+import pytest
+import torch
+import transformers
+
+import decentra
+from decentra.doctor.finding import GIB
+from decentra.doctor.survey import read_machine
+from decentra.models.adapters import add_adapters, make_lora_config
+from decentra.models.building import build_skeleton
+from decentra.models.frozen import FrozenStorage
+from decentra.runs.kinds.pretrain import create_pretraining_run
+from decentra.runs.loading import load_base
+from decentra.runs.run_dir import RunDir
+from tests.e2e.chats import chat, write_jsonl
+from tests.e2e.command_line import repeat_option
+from tests.e2e.in_process import decentra as run_command
+from tests.e2e.processes import Command, LocalCluster
+from tests.gpu import device_loop, measured_command
+from tests.unit.mixtures import save_mixture
+from tests.unit.pretrained import pretrained
+
+pytestmark = [pytest.mark.gpu, pytest.mark.timeout(3600)]
+
+DEADLINE_S = 3000.0
+DENSE_1B = {
+    "vocab_size": 32_000,
+    "hidden_size": 2048,
+    "intermediate_size": 5632,
+    "num_hidden_layers": 20,
+    "num_attention_heads": 32,
+    "num_key_value_heads": 4,
+    "head_dim": 64,
+}
+MIXTURE_700M = DENSE_1B | {
+    "hidden_size": 1024,
+    "num_hidden_layers": 12,
+    "num_experts": 32,
+    "num_experts_per_tok": 4,
+    "moe_intermediate_size": 512,
+}
+SCRATCH_CONFIGS = {
+    "30M": '{"hidden_size": 384, "num_hidden_layers": 8, "moe_intermediate_size": 384}',
+    "150M": '{"hidden_size": 768, "num_hidden_layers": 10, "moe_intermediate_size": 768}',
+    "tiny": '{"hidden_size": 32, "num_hidden_layers": 1}',
+}
+
+
+@pytest.fixture
+def is_tiny(device: torch.device) -> bool:
+    return device.type == "toy"
+
+
+@pytest.fixture
+def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalCluster]:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    with LocalCluster(tmp_path) as cluster:
+        yield cluster
+
+
+def serve(cluster: LocalCluster, name: str = "run") -> str:
+    """Starts the host of a run, and returns the invite."""
+    return cluster.invite_of(cluster.host(RunDir(cluster.root / name), name=f"{name}-host").start())
+
+
+# ---------------------------------------------------------------- own loops
+
+
+class Loops:
+    """Starts `device_loop.py` for four rounds, of 50 steps on a real device."""
+
+    def __init__(self, cluster: LocalCluster, device: torch.device, is_tiny: bool) -> None:
+        size = "tiny" if is_tiny else "100M"
+        inner_steps = 3 if is_tiny else 50
+        model = device_loop.make_model(size)
+        settings = ["rounds.up=1gbit", "rounds.min_interval_s=0"]
+        if is_tiny:  # or the steps are over before the first round
+            settings.append("rounds.overlap=false")
+        decentra.Swarm.create(
+            cluster.root / "run", model, inner_steps=inner_steps, settings=settings
+        )
+        self.model_bytes = 4 * model.num_parameters()
+        self.invite = serve(cluster)
+        self._cluster = cluster
+        self._arguments = (str(device), size, str(4 * inner_steps))
+
+    def start(self, name: str, *options: str) -> Command:
+        command = self._cluster.command(name, *self._arguments, "--name", name, *options)
+        command.module = ("-c", f"import {device_loop.__name__} as loop; loop.main()")
+        return command.start()
+
+
+@pytest.fixture
+def loops(cluster: LocalCluster, device: torch.device, is_tiny: bool) -> Loops:
+    return Loops(cluster, device, is_tiny)
+
+
+def test_two_loops_end_with_the_same_weights_on_the_device(loops: Loops) -> None:
+    options = ("--invite", loops.invite, "--min-peers", "2")
+    peers = [loops.start(name, *options) for name in ("anna", "ben")]
+    anna, ben = (peer.wait_for_success(DEADLINE_S) for peer in peers)
+    print(f"\ntwo loops: {anna}")
+    assert anna["num_rounds"] > 0
+    assert anna["weights"] == ben["weights"]
+
+
+def test_a_swarm_keeps_no_copy_of_the_model_on_the_device(loops: Loops) -> None:
+    alone = loops.start("alone").wait_for_success(DEADLINE_S)
+    joined = loops.start("joined", "--invite", loops.invite).wait_for_success(DEADLINE_S)
+    print(f"\nwithout a swarm: {alone}\nin a swarm: {joined}")
+    print(f"steps per second lost: {1 - joined['steps_per_s'] / alone['steps_per_s']:.1%}")
+    assert joined["peak_bytes"] - alone["peak_bytes"] < loops.model_bytes / 2
+
+
+def test_updates_do_not_make_torch_compile_again(loops: Loops, device: torch.device) -> None:
+    backend = "inductor" if device.type == "cuda" else "eager"
+    loop = loops.start("compiled", "--invite", loops.invite, "--compile", backend)
+    result = loop.wait_for_success(DEADLINE_S)
+    print(f"\ncompiled: {result}")
+    assert result["num_rounds"] > 0
+    assert result["num_graphs"] == result["num_early_graphs"] > 0
+
+
+# ---------------------------------------------------------------- fine-tuning
+
+
+def finetune(cluster: LocalCluster, device: torch.device, bits: int, num_words: int) -> None:
+    """Makes some steps with `join` on the model in the folder "base", and checks its forecast."""
+    settings = repeat_option("--set", ["rounds.min_interval_s=0", "rounds.inner_steps=2"])
+    cluster.run("init", cluster.root / "run", "--model", cluster.root / "base", *settings)
+    rows = [chat(f"Count to {number}.", "one two " * num_words) for number in range(8)]
+    data = write_jsonl(cluster.root / "chats.jsonl", rows)
+    options = ["--data", str(data), "--device", str(device), "--bits", str(bits)]
+    peer = cluster.peer("join", serve(cluster), "anna", *options, "--max-steps", "4")
+    peer.module = (measured_command.__file__,)
+    result = peer.start().wait_for_success(DEADLINE_S)
+
+    forecast = re.search(r"needs ([\d.]+) GiB on the GPU", peer.err)
+    peak = re.search(rf"{measured_command.PREFIX}(\d+)", peer.err)
+    assert forecast is not None
+    assert peak is not None
+    peak_gib = int(peak[1]) / GIB
+    print(f"\n{bits} bits: {forecast[1]} GiB announced, {peak_gib:.1f} GiB taken")
+    print(f"{result['swarm/sent_bytes']} bytes sent in {result['swarm/rounds']} rounds")
+    assert result["num_steps"] == 4
+    assert result["swarm/rounds"] > 0
+    assert peak_gib <= float(forecast[1])
+
+
+@pytest.mark.parametrize("bits", [16, 4])
+def test_a_dense_adapter_takes_no_more_memory_than_announced(
+    bits: int, cluster: LocalCluster, device: torch.device, is_tiny: bool
+) -> None:
+    pretrained(cluster.root / "base", **{} if is_tiny else DENSE_1B)
+    finetune(cluster, device, bits, num_words=2 if is_tiny else 100)
+
+
+def test_a_share_of_experts_takes_no_more_memory_than_announced(
+    cluster: LocalCluster, device: torch.device, is_tiny: bool
+) -> None:
+    save_mixture(cluster.root / "base", **{} if is_tiny else MIXTURE_700M)
+    finetune(cluster, device, bits=4, num_words=2 if is_tiny else 100)
+
+
+def tokens_per_s(model: Any, tokens_BT: torch.Tensor) -> float:
+    """Returns the speed of the fastest of three passes forward and backward."""
+    durations_s = []
+    for _ in range(3):
+        start_s = time.perf_counter()
+        loss = model(input_ids=tokens_BT, labels=tokens_BT, use_cache=False).loss
+        loss.backward()
+        torch.accelerator.synchronize()
+        durations_s.append(time.perf_counter() - start_s)
+        assert loss.isfinite()
+    return tokens_BT.numel() / min(durations_s)
+
+
+def test_speed_of_experts_beside_peft(
+    device: torch.device, half: torch.dtype, is_tiny: bool, tmp_path: Path
+) -> None:
+    save_mixture(tmp_path, **{} if is_tiny else MIXTURE_700M)
+    tokens_BT = torch.randint(256, (1, 8) if is_tiny else (4, 512)).to(device)
+    ours = load_base(tmp_path, FrozenStorage(16), device=device, dtype=half)
+    config = make_lora_config(build_skeleton(ours.config), rank=8)
+    add_adapters(ours, config)
+    print(f"\ndecentra, all experts: {tokens_per_s(ours, tokens_BT):.0f} tokens/s")
+    del ours
+
+    base = transformers.AutoModelForCausalLM.from_pretrained(tmp_path, dtype=half)
+    theirs = peft.get_peft_model(base.to(device), config)
+    print(f"transformers with PEFT: {tokens_per_s(theirs, tokens_BT):.0f} tokens/s")
+
+
+# ---------------------------------------------------------------- from scratch
+
+
+def pretrain(cluster: LocalCluster, device: torch.device, size: str, num_peers: int) -> float:
+    """Returns the held-out loss after a fixed number of steps of each peer."""
+    name = f"run-{num_peers}"
+    settings = [f"model.config={SCRATCH_CONFIGS[size]}", "rounds.up=1gbit", "rounds.overlap=false"]
+    settings += [f"placement.experts_per_peer={max(2, 8 // num_peers)}", "train.warmup_steps=2"]
+    if size == "tiny":
+        settings += ["stop.rounds=2", "rounds.inner_steps=2", "data.seq_len=8"]
+    else:
+        settings += ["stop.rounds=30", "rounds.inner_steps=20"]
+    create_pretraining_run(cluster.root / name, None, settings)
+    invite = serve(cluster, name)
+
+    options = ("--device", str(device), "--min-peers", str(num_peers))
+    names = [f"{name}-peer-{number}" for number in range(num_peers)]
+    peers = [cluster.peer("join", invite, each, *options).start() for each in names]
+    results = [peer.wait_for_success(DEADLINE_S) for peer in peers]
+    assert all(result["weights"] == results[0]["weights"] for result in results)
+    assert results[0]["held_out_loss"] < results[0]["initial_held_out_loss"]
+    return float(results[0]["held_out_loss"])
+
+
+@pytest.mark.parametrize(
+    ("size", "num_peers", "needed_gib"),
+    [("tiny", 2, 0), ("30M", 4, 8), ("30M", 8, 14), ("150M", 4, 14), ("150M", 8, 28)],
+)
+def test_a_swarm_learns_from_scratch(
+    size: str, num_peers: int, needed_gib: int, cluster: LocalCluster, device: torch.device
+) -> None:
+    if size != "tiny" and device.type == "toy":
+        pytest.skip("the toy device is too slow")
+    (accelerator,) = read_machine(str(device)).accelerators
+    if accelerator.free_bytes < needed_gib * GIB:
+        pytest.skip(f"{num_peers} peers need about {needed_gib} GiB on the device")
+    alone = pretrain(cluster, device, size, num_peers=1)
+    together = pretrain(cluster, device, size, num_peers)
+    print(f"\n{size}: held-out loss {alone:.3f} alone, {together:.3f} with {num_peers} peers")
+
+
+def test_the_doctor_finds_the_device_well(device: torch.device) -> None:
+    result = run_command("doctor", "--train", "--device", str(device))
+    print(f"\n{result.out}")
+    assert result.code == 0
+    assert f"it trains on {device}" in result.out

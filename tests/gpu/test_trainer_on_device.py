@@ -1,0 +1,186 @@
+"""The trainer's side computes on an accelerator what it computes on the CPU."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor
+
+from decentra.config import Manifest, TrainSpec
+from decentra.fragments.layout import build_layout
+from decentra.ipc.messages import Transfer
+from decentra.models.adapters import add_adapters, make_lora_config
+from decentra.models.building import CPU, build_skeleton
+from decentra.models.ensemble import Ensemble
+from decentra.models.evaluate import evaluate
+from decentra.models.experts import unfreeze_experts
+from decentra.models.frozen import FrozenStorage
+from decentra.models.generate import generate
+from decentra.models.packing import pack_fragment
+from decentra.models.scratch import build_model, make_config
+from decentra.models.shared import SharedModel, shared_tensors
+from decentra.recipes.gradients import Backward
+from decentra.recipes.micro_batches import MicroBatcher
+from decentra.recipes.pretrain import optimizer_for
+from decentra.runs.loading import DTYPES, load_base, load_for_inference
+from decentra.runtime.ranks import Ranks
+from tests.unit.mixtures import save_mixture
+
+pytestmark = pytest.mark.gpu
+
+# With every expert chosen, rounding cannot send a token to another one.
+CONFIG = {"num_hidden_layers": 2, "hidden_size": 64, "num_experts": 2}
+TOKENS_BT1 = torch.randint(256, (4, 9), generator=torch.Generator().manual_seed(0))
+STORAGES = [
+    FrozenStorage(32),
+    FrozenStorage(16),
+    FrozenStorage(8),
+    FrozenStorage(4),
+    FrozenStorage(8, is_offloaded=True),
+]
+
+
+def name_of(storage: FrozenStorage) -> str:
+    return f"{storage.bits}{'-offloaded' if storage.is_offloaded else ''}"
+
+
+def mixture(device: torch.device, storage: FrozenStorage = STORAGES[0]) -> Any:
+    return build_model(make_config(CONFIG), 0, storage, device)
+
+
+def flat(tensors: Any) -> Tensor:
+    return torch.cat([tensor.detach().flatten().cpu().float() for tensor in tensors])
+
+
+def gradients_of(model: Any) -> Tensor:
+    return flat(each.grad for each in model.parameters() if each.grad is not None)
+
+
+def assert_as_on_cpu(
+    compute: Callable[[torch.device], Tensor], device: torch.device, tolerance: float = 1e-2
+) -> None:
+    """Compares lengths, because single values may differ by the rounding of other kernels."""
+    expected = compute(CPU)
+    assert expected.norm() > 0
+    assert (compute(device) - expected).norm() <= tolerance * expected.norm()
+
+
+def test_a_tensor_in_the_wrong_place_fails(device: torch.device) -> None:
+    model = mixture(device)
+    model(TOKENS_BT1.to(device))
+    model.model.norm.cpu()
+    with pytest.raises(RuntimeError, match="device"):
+        model(TOKENS_BT1.to(device))
+    with pytest.raises(RuntimeError, match=r"device|Placeholder"):
+        mixture(device)(TOKENS_BT1)
+    with pytest.raises(TypeError, match="numpy"):
+        TOKENS_BT1.to(device).numpy()
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+@pytest.mark.parametrize("storage", STORAGES[1:], ids=name_of)
+def test_snapshots_and_changes_move_the_same_values(
+    storage: FrozenStorage, dtype: torch.dtype, device: torch.device
+) -> None:
+    """Expert 0 is this peer's, and expert 1 is another's."""
+
+    def exchange(on: torch.device) -> Tensor:
+        module = mixture(on, storage)
+        module.lm_head.to(dtype)
+        model = SharedModel(module, shared_tensors(module), None)
+        layout = build_layout((name, shared.shape) for name, shared in model.shared.items())
+        sizes = [fragment.num_elements for fragment in layout.fragments]
+        vectors = torch.zeros(layout.num_elements).split(sizes)
+        model.attach(layout.fragments, vectors)
+        foreign_names = [name for name in model.shared if ".experts.1." in name]
+        model.leave_to_others(foreign_names)
+
+        generator = torch.Generator().manual_seed(0)
+        results = []
+        for fragment, vector_N in zip(layout.fragments, vectors, strict=True):
+            transfers: list[Transfer] = ["load", "shift", "swap", "snapshot"]
+            if fragment.slots[0].name in foreign_names:
+                transfers = ["load-packed" if model.packed_bits else "load"]
+            for transfer in transfers:
+                vector_N.normal_(generator=generator)
+                if transfer == "load-packed":
+                    packed_W = pack_fragment(fragment, vector_N.clone(), model.packed_bits)
+                    vector_N[: len(packed_W)] = packed_W
+                model.transfer(transfer, fragment.id, Ranks())
+                if transfer in ("swap", "snapshot"):
+                    results.append(vector_N.clone())
+        return flat([*results, *module.parameters()])
+
+    assert_as_on_cpu(exchange, device, tolerance=0.0)
+
+
+@pytest.mark.parametrize("storage", STORAGES, ids=name_of)
+def test_gradients_pass_frozen_experts(storage: FrozenStorage, device: torch.device) -> None:
+    def gradients(on: torch.device) -> Tensor:
+        model = mixture(on, storage).train()
+        Backward(model, TrainSpec(), MicroBatcher(2, on), "fp32")(TOKENS_BT1.to(on))
+        return gradients_of(model)
+
+    assert_as_on_cpu(gradients, device)
+
+
+def test_pretraining_steps_in_16_bits(device: torch.device, half: torch.dtype) -> None:
+    """Four steps give every matrix its turn with the orthogonal step."""
+    precision = next(name for name, dtype in DTYPES.items() if dtype == half)
+
+    def losses(on: torch.device) -> Tensor:
+        model = mixture(on).train()
+        unfreeze_experts(model)
+        model.activation_checkpointing_enable()
+        manifest = Manifest(name="a")
+        optimizer = optimizer_for(model, manifest)
+        batcher = MicroBatcher(4, on)
+        backward = Backward(model, manifest.train, batcher, "fp32" if on == CPU else precision)
+        history = []
+        for _ in range(4):
+            history.append(backward(TOKENS_BT1.to(on)))
+            optimizer.step()
+        return torch.tensor(history).diff()
+
+    assert_as_on_cpu(losses, device, tolerance=0.1)
+
+
+@pytest.mark.parametrize("family", ["qwen3_moe", "gpt_oss", "deepseek_v3"])
+def test_adapters_get_gradients_also_for_experts_without_tokens(
+    family: str, device: torch.device, tmp_path: Path
+) -> None:
+    folder = save_mixture(tmp_path, family)
+
+    def gradients(on: torch.device) -> Tensor:
+        model = load_base(folder, FrozenStorage(8), device=on)
+        add_adapters(model, make_lora_config(build_skeleton(model.config), 4, with_attention=True))
+        model(TOKENS_BT1[:1, :1].to(on)).logits.square().sum().backward()
+        assert all(each.grad is not None for each in model.parameters() if each.requires_grad)
+        return gradients_of(model)
+
+    assert_as_on_cpu(gradients, device)
+
+
+def test_evaluation_and_ensembles_take_tokens_from_the_cpu(device: torch.device) -> None:
+    def losses(on: torch.device) -> Tensor:
+        model = mixture(on)
+        differences = {"anna": {"model.norm.weight": torch.full((64,), -0.5)}}
+        ensemble = Ensemble(model, 8, differences)
+        tokens_N = TOKENS_BT1.flatten()
+        return torch.tensor([evaluate(model, tokens_N, 8), *ensemble.evaluate(tokens_N, 2)])
+
+    assert_as_on_cpu(losses, device)
+
+
+def test_a_model_is_loaded_onto_the_device_generates_and_is_saved(
+    device: torch.device, tmp_path: Path
+) -> None:
+    mixture(device).save_pretrained(tmp_path)
+    model = load_for_inference(tmp_path)
+    assert model.device.type == device.type
+    assert not model.use_kernels, "it has fetched code from the Hub"
+    assert generate(model, TOKENS_BT1[0], 2, temperature=0.0, top_k=None).shape == (2,)

@@ -1,0 +1,29 @@
+"""`doctor --train` names what a device gets wrong. `tests/gpu` runs the whole command."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import pytest
+
+from decentra.doctor.finding import Level
+from decentra.tools.training_check import compare_peers
+
+REFERENCE = {"num_steps": 12, "initial_held_out_loss": 5.5, "held_out_loss": 4.0, "weights": "ab"}
+
+
+@pytest.mark.parametrize(
+    ("differences", "failed"),
+    [
+        ({"held_out_loss": 4.01}, []),
+        ({"num_steps": 0}, ["training"]),
+        ({"weights": "cd"}, ["weights"]),
+        ({"held_out_loss": 4.5}, ["arithmetic"]),
+        ({"held_out_loss": math.nan}, ["training", "arithmetic"]),
+    ],
+    ids=str,
+)
+def test_a_device_is_judged_by_the_cpu(differences: dict[str, Any], failed: list[str]) -> None:
+    findings = compare_peers(REFERENCE | differences, REFERENCE, duration_s=1.0)
+    assert [finding.check for finding in findings if finding.level is Level.FAIL] == failed
