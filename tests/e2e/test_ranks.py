@@ -199,7 +199,6 @@ def test_two_nodes_with_disks_of_their_own_are_one_peer(cluster: LocalCluster) -
         node.launcher = (sys.executable, *torchrun.split())
         node.env["XDG_CACHE_HOME"] = str(cluster.root / f"cache{number}")
         node.env["XDG_STATE_HOME"] = str(cluster.root / f"state{number}")
-        node.env["DECENTRA_MAX_MICRO_BATCH"] = "4"
         nodes.append(node.start())
 
     result = nodes[0].wait_for_success(DEADLINE_S)
