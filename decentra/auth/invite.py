@@ -20,6 +20,7 @@ import msgpack
 
 from decentra.errors import ConfigError, InviteError
 from decentra.ids import RunId, is_digest
+from decentra.protocol.addresses import is_relayed, relays_in, split_relayed
 from decentra.transport.hostnames import LOOPBACK, split_address
 
 PREFIX = "decentra2_"
@@ -45,7 +46,7 @@ class Invite:
         run_id: The digest of the run's manifest.
         run_public: The public run key, from which all trust follows.
         bootstrap: The libp2p multiaddresses of the bootstrap nodes.
-        services: The `host:port` addresses of the averaging service.
+        services: The addresses of the averaging service: `host:port`, or relayed ones.
         token: The secret permission to join. Empty if admission is open.
     """
 
@@ -54,6 +55,11 @@ class Invite:
     bootstrap: tuple[str, ...] = ()
     services: tuple[str, ...] = ()
     token: bytes = field(default=b"", repr=False)
+
+    @property
+    def relays(self) -> tuple[str, ...]:
+        """The bootstrap nodes that relay for this run: those that lead to its service."""
+        return relays_in(self.services)
 
     def encode(self) -> str:
         """Returns the invite as text. Loopback addresses are left out if there are others.
@@ -65,8 +71,8 @@ class Invite:
         fields = (
             bytes.fromhex(self.run_id),
             self.run_public,
-            _prefer_public(self.bootstrap),
-            _prefer_public(self.services),
+            _prefer_public(self.bootstrap, keep=self.relays),
+            _prefer_public(self.services, keep=tuple(filter(is_relayed, self.services))),
             self.token,
         )
         payload = msgpack.packb(fields)
@@ -100,9 +106,11 @@ def without_invites(text: str) -> str:
     return _INVITE_OF_ANY_FORMAT.sub("***", text)
 
 
-def _prefer_public(addresses: tuple[str, ...]) -> tuple[str, ...]:
-    public = tuple(address for address in addresses if LOOPBACK not in address)
-    return public or addresses
+def _prefer_public(addresses: tuple[str, ...], keep: tuple[str, ...]) -> tuple[str, ...]:
+    loopback = {address for address in addresses if LOOPBACK in address and address not in keep}
+    if set(addresses) <= {*loopback, *keep}:
+        return addresses
+    return tuple(address for address in addresses if address not in loopback)
 
 
 def _to_base64(data: bytes) -> str:
@@ -203,7 +211,10 @@ def _validate(invite: Invite) -> None:
             )
     for address in invite.services:
         try:
-            split_address(address)
+            if is_relayed(address):
+                split_relayed(address)
+            else:
+                split_address(address)
         except ConfigError as error:
             raise InviteError(f"service address: {error}") from None
 

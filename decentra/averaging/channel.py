@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol
 
 import grpc
 
@@ -32,13 +32,29 @@ from decentra.errors import (
 )
 from decentra.ids import RunId
 from decentra.pb import averaging_pb2 as pb
+from decentra.protocol.addresses import is_relayed
 from decentra.protocol.bounds import MAX_TIME_S
 from decentra.transport import limits
+from decentra.transport.hostnames import split_address
 from decentra.transport.protobuf import dump, parse
+from decentra.transport.streams import accepts_connections
 
 # Longer than the service's own deadline, whose error can name the reason for the delay.
 UNARY_CALL_S = rpc.WRITE_S + rpc.CALL_S
 STREAMING_CALL_S = 6 * rpc.CALL_S
+DIRECT_PROBE_S = 1.5  # for a direct address, if a relay can be tried instead
+
+
+class Pipes(Protocol):
+    """Leads to a service that has no open port. `gossip.service_pipe` implements it."""
+
+    async def local_address(self, relayed: str) -> str:
+        """Returns a `host:port` whose connections lead to a relayed address."""
+        ...
+
+    async def close(self) -> None:
+        """Ends all those connections."""
+        ...
 
 
 @dataclass(frozen=True)
@@ -48,7 +64,7 @@ class PinnedChannel:
     Its calls raise the service's own errors, or `Unreachable` (see `error_mapping`).
 
     Attributes:
-        address: The service's `host:port`.
+        address: The service's `host:port`, or its relayed address.
         channel: The gRPC channel.
         run: The run that the service serves.
         certificate: The service's verified certificate.
@@ -95,16 +111,17 @@ class PinnedChannel:
 
 
 async def open_channel(
-    addresses: Sequence[str], trust: TrustChain, wall: Callable[[], float]
+    addresses: Sequence[str], trust: TrustChain, wall: Callable[[], float], pipes: Pipes | None
 ) -> PinnedChannel:
     """Connects to the first address at which the run's service answers.
 
     If all addresses fail, it raises the first error that says more than `Unreachable`.
 
     Args:
-        addresses: Candidates, as `host:port`.
+        addresses: Candidates, as `host:port` or relayed addresses.
         trust: The run that the service has to prove it belongs to.
         wall: Returns this machine's Unix time.
+        pipes: Leads to relayed addresses.
 
     Raises:
         ConfigError: There is no address.
@@ -118,21 +135,44 @@ async def open_channel(
             "no address of an averaging service is known; give one, or an invite that has one"
         )
     errors: list[DecentraError] = []
+    has_relay = any(map(is_relayed, addresses))
     for address in addresses:
         try:
-            return await _connect(address, trust, wall)
+            # Most direct addresses of such a host are those of its home network, and stay silent.
+            if has_relay and not await _is_worth_trying(address):
+                continue
+            return await _connect(address, trust, wall, pipes)
         except DecentraError as error:
             errors.append(error)
     specific_errors = [error for error in errors if not isinstance(error, Unreachable)]
     raise (specific_errors or errors)[0]
 
 
-async def _connect(address: str, trust: TrustChain, wall: Callable[[], float]) -> PinnedChannel:
-    pem = await fetch_certificate(address, new_ticket(trust.run_public), rpc.CALL_S)
+async def _is_worth_trying(address: str) -> bool:
+    if is_relayed(address):
+        return True
+    return await accepts_connections(*split_address(address), DIRECT_PROBE_S)
+
+
+async def _connect(
+    address: str, trust: TrustChain, wall: Callable[[], float], pipes: Pipes | None
+) -> PinnedChannel:
+    target = address
+    if is_relayed(address):
+        assert pipes is not None, "a client of a relayed service needs pipes"
+        target = await pipes.local_address(address)
+    try:
+        pem = await fetch_certificate(target, new_ticket(trust.run_public), rpc.CALL_S)
+    except Unreachable:
+        if target == address:
+            raise
+        raise Unreachable(
+            f"the host at {address} answers, but its averaging service does not yet"
+        ) from None
     # A client must also reach an older host, to learn its version.
     server_name = new_ticket(trust.run_public) if takes_tickets(pem) else TLS_NAME
     options = [*rpc.CLIENT_OPTIONS, ("grpc.ssl_target_name_override", server_name)]
-    channel = grpc.aio.secure_channel(address, grpc.ssl_channel_credentials(pem), options=options)
+    channel = grpc.aio.secure_channel(target, grpc.ssl_channel_credentials(pem), options=options)
     try:
         return await _pin(address, channel, fingerprint_of(pem), trust, wall)
     except BaseException:

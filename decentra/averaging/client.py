@@ -22,7 +22,7 @@ from decentra.auth.credentials import (
 )
 from decentra.auth.keys import Keypair
 from decentra.averaging import rpc
-from decentra.averaging.channel import UNARY_CALL_S, PinnedChannel, open_channel
+from decentra.averaging.channel import UNARY_CALL_S, PinnedChannel, Pipes, open_channel
 from decentra.averaging.error_mapping import client_errors, error_of_finished_call
 from decentra.averaging.frames import pack_frames
 from decentra.averaging.tunnel import Tunnel
@@ -159,11 +159,13 @@ class AveragingClient:
     Every call may raise the errors of `open_channel`, and `Refused` if the service declines.
 
     Args:
-        addresses: Where the service may be, as `host:port`. It has to show the run's certificate.
+        addresses: Where the service may be, as `host:port` or relayed addresses. It has to show
+            the run's certificate.
         trust: Verifies the service and its statements.
         key: This peer's identity. Without it the client cannot join.
         token: The token of the peer's invite.
         credentials: The credentials from an earlier `join`.
+        pipes: Leads to relayed addresses. The client closes it.
         wall: Returns this machine's Unix time.
 
     Attributes:
@@ -179,6 +181,7 @@ class AveragingClient:
         key: Keypair | None = None,
         token: bytes = b"",
         credentials: bytes = b"",
+        pipes: Pipes | None = None,
         wall: Callable[[], float] = time.time,
     ) -> None:
         self.addresses = tuple(addresses)
@@ -186,6 +189,7 @@ class AveragingClient:
         self._trust = trust
         self._key = key
         self._token = token
+        self._pipes = pipes
         self._wall = wall
         self._ownership = b"" if key is None else sign_statement(key, trust.run_id, Ownership())
         self._pinned: PinnedChannel | None = None  # shared by all calls but `attend`
@@ -324,7 +328,15 @@ class AveragingClient:
             return Tunnel(call.read, call.write, call.cancel)
 
     async def close(self) -> None:
-        """Closes the shared channel. Sessions stay open until their owners close them."""
+        """Closes the shared channel and the pipes. The owners of sessions close those."""
+        try:
+            await self.close_channel()
+        finally:
+            if self._pipes is not None:
+                await self._pipes.close()
+
+    async def close_channel(self) -> None:
+        """Closes the shared channel. The next call opens a new one."""
         pinned = self._pinned
         self._pinned = None
         if pinned is not None:
@@ -346,11 +358,11 @@ class AveragingClient:
         except (Unreachable, Expired):
             # A restarted service may have another certificate, and a clock may have been set.
             if self._pinned is pinned:
-                await self.close()
+                await self.close_channel()
             raise
 
     async def _open_channel(self) -> PinnedChannel:
-        pinned = await open_channel(self.addresses, self._trust, self._wall)
+        pinned = await open_channel(self.addresses, self._trust, self._wall, self._pipes)
         # This address is tried first next time, because a dead one costs its whole deadline.
         others = [address for address in self.addresses if address != pinned.address]
         self.addresses = (pinned.address, *others)

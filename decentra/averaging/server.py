@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import traceback
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -154,6 +155,11 @@ class AveragingServer:
             "service-listening", address=listen, port=port, run=self._trust.run_id
         )
         return port
+
+    def accept(self, caller: socket.socket, address: str) -> None:
+        """Takes over a connection that did not come to the port; see `Listener.accept`."""
+        assert self._access.listener is not None, "the server has not started"
+        self._access.listener.accept(caller, address)
 
     async def _start_grpc(self, options: Sequence[tuple[str, int]]) -> int:
         """Starts a gRPC server on loopback, and returns its port."""

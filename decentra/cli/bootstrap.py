@@ -1,4 +1,4 @@
-"""`decentra bootstrap`: runs a bootstrap node without a host."""
+"""`decentra bootstrap`: runs the public node through which hosts and peers at home meet."""
 
 from __future__ import annotations
 
@@ -10,6 +10,11 @@ import typer
 
 from decentra.cli.app import LogJsonOpt, VerboseOpt, app, configure_logging
 from decentra.cli.host import BOOTSTRAP_PORT
+from decentra.cli.output import print_note
+from decentra.transport.relay_limits import UNLIMITED, RelayLimits
+
+_DEFAULTS = RelayLimits()
+MAX_LIMIT = 100_000  # of minutes or gigabytes, which p2pd's integers can hold
 
 
 @app.command()
@@ -27,10 +32,29 @@ def bootstrap(
         list[str] | None,
         typer.Option("--peer", help="another bootstrap node of the same network"),
     ] = None,
+    reset_minutes: Annotated[
+        float,
+        typer.Option(min=0.1, max=MAX_LIMIT, help="reset a relayed connection after this time"),
+    ] = _DEFAULTS.connection_s / 60,
+    reset_gb: Annotated[
+        float,
+        typer.Option(min=0.001, max=MAX_LIMIT, help="or after this much data in one direction"),
+    ] = _DEFAULTS.connection_bytes / 1e9,
+    slots: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            max=UNLIMITED - 1,
+            help="how many machines get a slot within 30 minutes; default: no limit",
+        ),
+    ] = None,
     verbose: VerboseOpt = False,
     log_json: LogJsonOpt = False,
 ) -> None:
-    """Run a bootstrap node on its own, and print its addresses for invites."""
+    """Run a public node that relays for hosts and peers without an open port.
+
+    It serves many runs, and can read none of them. Anyone who knows its address can use it.
+    """
     configure_logging(verbose, log_json)
     import platformdirs
 
@@ -42,12 +66,18 @@ def bootstrap(
 
     root = state_dir or platformdirs.user_state_path("decentra") / "bootstrap"
     addresses = listen or listen_multiaddresses(wildcard_address(local_address()), BOOTSTRAP_PORT)
+    limits = RelayLimits(
+        connection_s=round(60 * reset_minutes),
+        connection_bytes=round(1e9 * reset_gb),
+        num_slots=slots or UNLIMITED,
+    )
     run_main(
         lambda stop: run_bootstrap_node(
             root,
             listen=tuple(addresses),
             announce=tuple(announce or ()),
             peers=tuple(peers or ()),
+            limits=limits,
             stop=stop,
             events=LogEvents(peer="bootstrap"),
             on_ready=_print_addresses,
@@ -55,6 +85,15 @@ def bootstrap(
     )
 
 
-def _print_addresses(addresses: Sequence[str]) -> None:
-    for address in addresses:
-        print(address, flush=True)
+def _print_addresses(texts: Sequence[str]) -> None:
+    from decentra.gossip.address import parse_multiaddr
+
+    addresses = [parse_multiaddr(text) for text in texts]
+    best = min(addresses, key=lambda address: (not address.is_public, ":" in address.host))
+    lines = [*texts, "", "Host a run through this node:", f"  decentra host my-run --via {best}"]
+    print("\n".join(lines), flush=True)
+    if not best.is_public:
+        print_note(
+            f"{best.host} is no public address. If this machine has one, start the node with "
+            f"--announce /dns/YOUR_PUBLIC_NAME/tcp/{best.port}"
+        )

@@ -37,7 +37,7 @@ GROUPS = {
         "stop, resume": "end the run; continue a run that has ended",
         "history": "plot each peer's loss, and verify the run's log",
         "rollback": "continue from earlier weights",
-        "bootstrap": "run another node where peers find each other",
+        "bootstrap": "run a public node that relays for hosts without an open port",
         "demo": "run a swarm on this machine",
     },
     "Model builders": {

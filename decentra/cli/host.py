@@ -33,6 +33,13 @@ def host(
             "service's port; default: the router's address, or else the local one"
         ),
     ] = None,
+    via: Annotated[
+        str | None,
+        typer.Option(
+            metavar="ADDRESS",
+            help="need no open port: let this node relay; 'decentra bootstrap' prints its address",
+        ),
+    ] = None,
     no_upnp: Annotated[
         bool,
         typer.Option(
@@ -74,6 +81,7 @@ def host(
     One process runs the bootstrap node, the averaging service, a storage peer and a web page.
     """
     from decentra.config import RunKind
+    from decentra.gossip.address import parse_node_address
     from decentra.host.app import HostOptions, run_host
     from decentra.host.entrance import choose_address
     from decentra.host.interfaces import wildcard_address
@@ -98,6 +106,7 @@ def host(
         service_port=service_port,
         invite_uses=uses,
         page_port=page_port,
+        relay=None if via is None else str(parse_node_address(via)),
     )
     manifest = run.manifest()
     has_custom_loops = manifest.kind is RunKind.CUSTOM

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 from decentra.auth.invite import Invite
 from decentra.doctor.finding import Finding, Level, failure
 from decentra.errors import ConfigError, DecentraError, Refused, Unreachable
+from decentra.protocol.addresses import is_relayed
 from decentra.transport.reach import Scope, describe_limit, widest_scope
 
 if TYPE_CHECKING:
@@ -199,11 +200,14 @@ async def check_service(
     """
     from decentra.auth.credentials import TrustChain
     from decentra.averaging.client import AveragingClient
+    from decentra.gossip.service_pipe import ServicePipes
 
     trust = TrustChain(invite.run_id, invite.run_public)
     now_s = time.time() if wall_s is None else wall_s
     findings = [_check_token(invite, trust, now_s)]
-    client = AveragingClient(invite.services, trust, token=invite.token, wall=lambda: now_s)
+    client = AveragingClient(
+        invite.services, trust, token=invite.token, pipes=ServicePipes(), wall=lambda: now_s
+    )
     try:
         manifest, channel = await client.describe()
     except DecentraError as error:
@@ -228,6 +232,8 @@ def _fix_for_service_error(error: DecentraError, services: Sequence[str]) -> str
         return _ASK_FOR_INVITE
     if not isinstance(error, Unreachable):
         return _DO_NOT_JOIN
+    if any(map(is_relayed, services)):
+        return "ask the organiser whether 'decentra host' and its relay both run"
     if widest_scope(services) in (Scope.LOCAL_NETWORK, Scope.SHARED_NETWORK):
         return (
             f"this invite {describe_limit(services)}. If you are there, ask the organiser whether "

@@ -9,6 +9,7 @@ from decentra.auth.credentials import TrustChain
 from decentra.auth.invite import Invite
 from decentra.doctor.finding import Finding, Level
 from decentra.errors import DecentraError
+from decentra.protocol.addresses import is_relayed, split_relayed
 from decentra.transport.hostnames import split_address
 from decentra.transport.reach import Scope, describe_limit, format_ways_out, widest_scope
 
@@ -20,7 +21,7 @@ class OwnHost:
     """A host on this machine, as of its last start.
 
     Attributes:
-        services: The `host:port` addresses in its invite, the widest first.
+        services: The addresses in its invite: the widest `host:port` first, a relayed one last.
         port: The port that its averaging service listens on.
         is_forwarded: The router had agreed to forward that port.
         start_command: Starts it.
@@ -43,6 +44,8 @@ async def check_reach(host: OwnHost, invite: Invite) -> Finding:
 
     From inside its network this is no proof either way, and the finding says so.
     """
+    if is_relayed(host.services[-1]):
+        return await _check_relay(host.services[-1], invite)
     service = host.services[0]
     ways = f"do one of these, the easiest first:\n{format_ways_out(host.port)}"
     limit = describe_limit(host.services)
@@ -68,11 +71,25 @@ async def check_reach(host: OwnHost, invite: Invite) -> Finding:
     return Finding(CHECK, Level.UNREACHABLE, detail, fix)
 
 
+async def _check_relay(service: str, invite: Invite) -> Finding:
+    relay, _ = split_relayed(service)
+    if not await _answers(service, invite):
+        detail = f"the host runs, but others cannot reach you through the relay {relay}"
+        fix = "ask its operator whether 'decentra bootstrap' runs there and prints this address"
+        return Finding(CHECK, Level.UNREACHABLE, detail, fix)
+    limit = describe_limit([service])
+    if limit:
+        detail = f"the host answers through the relay {relay}, which {limit}"
+        return Finding(CHECK, Level.WARN, detail, "for peers elsewhere, use a public relay")
+    return Finding(CHECK, Level.OK, f"the host answers through the relay {relay}")
+
+
 async def _answers(service: str, invite: Invite) -> bool:
     from decentra.averaging.client import AveragingClient
+    from decentra.gossip.service_pipe import ServicePipes
 
     trust = TrustChain(invite.run_id, invite.run_public)
-    client = AveragingClient((service,), trust, token=invite.token)
+    client = AveragingClient((service,), trust, token=invite.token, pipes=ServicePipes())
     try:
         await client.describe()
     except DecentraError:

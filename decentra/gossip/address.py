@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from decentra.errors import ConfigError, PortTaken
 from decentra.ids import PeerId, is_peer_id
 from decentra.transport.hostnames import MAX_PORT, multiaddress, normalise_host
+from decentra.transport.reach import Scope, scope_of
 
 MAX_ADDRESS_CHARS = 300
 MAX_ADDRESSES = 16  # per peer, so that a hostile one cannot make others dial many machines
@@ -50,6 +51,11 @@ class Address:
     def is_loopback(self) -> bool:
         return self.kind.startswith("ip") and ipaddress.ip_address(self.host).is_loopback
 
+    @property
+    def is_public(self) -> bool:
+        """Whether it may be reachable from the internet."""
+        return scope_of(self.host) is Scope.INTERNET
+
     def __str__(self) -> str:
         if self.peer is None:
             return self.dial
@@ -71,6 +77,21 @@ def parse_multiaddr(text: str) -> Address:
         return _address_of(match)
     except ConfigError as error:
         raise ConfigError(f"address {text!r}: {error}") from None
+
+
+def parse_node_address(text: str) -> Address:
+    """Parses the address of a bootstrap node or relay, which has a port and a peer id.
+
+    Raises:
+        ConfigError: The address is malformed or incomplete.
+    """
+    address = parse_multiaddr(text)
+    if address.peer is None or address.port == 0:
+        raise ConfigError(
+            f"bootstrap address {text}: expected a port and /p2p/PEER; "
+            "copy the address that the bootstrap node prints"
+        )
+    return address
 
 
 def _address_of(match: re.Match[str]) -> Address:

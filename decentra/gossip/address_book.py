@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from decentra.errors import ConfigError
-from decentra.gossip.address import dialable, parse_multiaddr
+from decentra.gossip.address import dialable, parse_multiaddr, parse_node_address
 from decentra.ids import PeerId
 
 MAX_KNOWN_PEERS = 256
@@ -44,12 +44,8 @@ class AddressBook:
                     self.remember(peer, (text,))
 
     def _add_bootstrap(self, text: str) -> None:
-        address = parse_multiaddr(text)
-        if address.peer is None or address.port == 0:
-            raise ConfigError(
-                f"bootstrap address {text}: expected a port and /p2p/PEER; "
-                "copy the address that the bootstrap node prints"
-            )
+        address = parse_node_address(text)
+        assert address.peer is not None
         if address.peer != self._me:
             earlier = self._bootstraps.get(address.peer, ())
             self._bootstraps[address.peer] = (*earlier, address.dial)
@@ -68,6 +64,10 @@ class AddressBook:
     def forget(self, peer: PeerId) -> None:
         """Drops a peer that no longer answers. It remains a bootstrap node if it is one."""
         self._known.pop(peer, None)
+
+    def addresses_of(self, peer: PeerId) -> tuple[str, ...]:
+        """Returns where `peer` is a bootstrap node, and where it has answered."""
+        return self._bootstraps.get(peer, ()) + self._known.get(peer, ())
 
     def sample(self) -> AddressesByPeer:
         """Returns all bootstrap nodes, and a few of the other peers at random."""

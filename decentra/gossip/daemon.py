@@ -33,15 +33,18 @@ from decentra.gossip import hivemind_internals
 from decentra.gossip.address import Address, claim_ports, dialable, parse_multiaddr
 from decentra.gossip.guard import install_guard
 from decentra.ids import PeerId
+from decentra.protocol.messages import Route
 from decentra.runtime.system import raise_file_limit
 from decentra.transport.budget import Budget, holder_of_address
 from decentra.transport.hostnames import LOOPBACK, multiaddress
 from decentra.transport.listener import Connection, Listener, bind
+from decentra.transport.relay_limits import RelayLimits
 
 STARTUP_S = 60.0
 CONTROL_S = 10.0  # for a request that p2pd answers without the network
 READ_BUFFER_BYTES = 128 << 10
 MAX_DHT_MESSAGE_BYTES = 256 << 10
+MAX_REASON_CHARS = 600  # p2pd names each address that it has tried
 
 CROWDED_FILES = 512  # connections and streams; about a hundred honest peers also reach it
 CROWDED_MEMORY_BYTES = 128 << 20  # p2pd takes 62 MB when idle, and 73 MB with a large model
@@ -54,7 +57,14 @@ MAX_UNADMITTED_STREAMS = 128
 MAX_UNADMITTED_STREAMS_PER_PEER = 16
 UNADMITTED_STREAM_S = 20.0
 
+RELAY_PROTOCOL = "/libp2p/circuit/relay/0.2.0/hop"
+# On one thread and with few collections, p2pd mostly obeys a relay's flags; see `start_relay`.
+RELAY_ENVIRONMENT = {"GOMAXPROCS": "1", "GOGC": "400"}
+
 _NO_ANSWER = "p2pd does not answer"
+# The binary forms of "/p2p" and "/p2p-circuit". p2pd refuses hivemind's encoding of a peer id.
+_P2P_CODE = b"\xa5\x03"
+_CIRCUIT_CODE = b"\xa2\x02"
 
 
 @dataclass(slots=True, eq=False)
@@ -63,11 +73,13 @@ class Stream:
 
     Attributes:
         connection: The listener's connection that carries the stream, if p2pd is shielded.
+        remote_host: Where an inbound stream comes from: the caller's address, or its relay's.
     """
 
     reader: asyncio.StreamReader
     writer: asyncio.StreamWriter
     connection: Connection | None = None
+    remote_host: str = ""
 
     @property
     def is_open(self) -> bool:
@@ -115,6 +127,8 @@ class Daemon:
         listen: Sequence[str] = (),
         announce: Sequence[str] = (),
         is_shielded: bool = False,
+        may_route: bool = True,
+        relay_limits: RelayLimits | None = None,
     ) -> Daemon:
         """Starts p2pd. It connects to no bootstrap node yet, because that may be down.
 
@@ -124,6 +138,8 @@ class Daemon:
             announce: Multiaddresses that p2pd advertises instead of those it listens on.
             is_shielded: Whether a `Listener` takes the `listen` addresses. p2pd then listens on
                 loopback, so `announce` has to name the public addresses.
+            may_route: Whether others may ask it for addresses. False if they may not reach it.
+            relay_limits: Makes it a relay for anyone. Use `relay.start_relay` for that.
 
         Raises:
             ConfigError: The key or an address cannot be used.
@@ -143,7 +159,10 @@ class Daemon:
             p2pd_listen = claim_ports([multiaddress(LOOPBACK, 0)])
         # TMPDIR may be too long for the path of a Unix socket.
         socket_folder = Path(tempfile.mkdtemp(prefix="decentra-p2p-", dir="/tmp"))
-        p2p = await _start_p2pd(key_file, p2pd_listen, announced, socket_folder)
+        is_router = bool(listen) and may_route
+        p2p = await _start_p2pd(
+            key_file, p2pd_listen, announced, socket_folder, relay_limits, is_router=is_router
+        )
 
         daemon = cls(p2p, public_listen, socket_folder)
         if is_shielded:
@@ -153,6 +172,16 @@ class Daemon:
             with suppress(OSError):
                 resource.prlimit(daemon.pid, resource.RLIMIT_NOFILE, (limit, limit))
         return daemon
+
+    async def stop_relaying(self) -> None:
+        """Removes the small relay that every p2pd runs for anyone, whatever its flags say."""
+
+        async def refuse(_info: Any, _reader: Any, writer: asyncio.StreamWriter) -> None:
+            writer.close()
+
+        async with _p2pd_call(_NO_ANSWER, CONTROL_S):
+            await self.p2p.add_binary_stream_handler(RELAY_PROTOCOL, refuse)
+            await self.p2p.remove_binary_stream_handler(RELAY_PROTOCOL)
 
     async def _shield(self, p2pd_port: int) -> None:
         """Listens in p2pd's place. If a port is taken, it ends p2pd and raises `PortTaken`."""
@@ -234,7 +263,7 @@ class Daemon:
         Without `addresses`, p2pd asks its other peers for them.
         """
         connect = p2pd_pb2.ConnectRequest(
-            peer=_peer_id_bytes(peer),
+            peer=peer_id_bytes(peer),
             addrs=[Multiaddr(text).to_bytes() for text in dialable(peer, addresses)],
             timeout=max(1, int(timeout_s)),
         )
@@ -243,6 +272,33 @@ class Daemon:
         if addresses:
             failure += f" at {', '.join(addresses)}"
         await self._request(request, timeout_s, failure)
+
+    async def connect_through(self, relay: PeerId, peer: PeerId, timeout_s: float) -> None:
+        """Connects to `peer` through a relay that is connected already."""
+        relay_id = peer_id_bytes(relay)
+        circuit = _P2P_CODE + bytes([len(relay_id)]) + relay_id + _CIRCUIT_CODE
+        connect = p2pd_pb2.ConnectRequest(
+            peer=peer_id_bytes(peer), addrs=[circuit], timeout=max(1, int(timeout_s))
+        )
+        request = p2pd_pb2.Request(type=p2pd_pb2.Request.CONNECT, connect=connect)
+        await self._request(request, timeout_s, "the peer does not answer")
+
+    async def disconnect(self, peer: PeerId) -> None:
+        """Ends all connections to `peer`, with their streams."""
+        disconnect = p2pd_pb2.DisconnectRequest(peer=peer_id_bytes(peer))
+        request = p2pd_pb2.Request(type=p2pd_pb2.Request.DISCONNECT, disconnect=disconnect)
+        await self._request(request, CONTROL_S, _NO_ANSWER)
+
+    async def connections(self) -> dict[PeerId, Route]:
+        """Returns the kind of connection that a new stream takes to each connected peer."""
+        routes: dict[PeerId, Route] = {}
+        for info in await self._list_peers():
+            peer = PeerId(PeerID(info.id).to_base58())
+            if _is_circuit(info.addrs[0]):
+                routes.setdefault(peer, Route.RELAYED)
+            else:
+                routes[peer] = Route.DIRECT
+        return routes
 
     async def peers(self) -> frozenset[PeerId]:
         """Returns the peers that are connected now."""
@@ -256,14 +312,14 @@ class Daemon:
             Unreachable: The peer is not connected.
         """
         infos = await self._list_peers()
-        wanted_id = _peer_id_bytes(peer)
+        wanted_id = peer_id_bytes(peer)
         for info in infos:
             if info.id == wanted_id and info.addrs:
                 remote = Multiaddr(info.addrs[0])
                 connection = self._connection_from(remote)
                 if connection is not None:
                     return connection.address
-                return holder_of_address(str(remote).split("/")[2])
+                return holder_of_address(_host_of(remote))
         raise Unreachable(f"peer {peer} is not connected")
 
     async def _list_peers(self) -> Any:
@@ -276,7 +332,7 @@ class Daemon:
     async def open_stream(self, peer: PeerId, protocol: str, timeout_s: float) -> Stream:
         """Opens a stream to the handler that `peer` has for `protocol`. The caller closes it."""
         stream_open = p2pd_pb2.StreamOpenRequest(
-            peer=_peer_id_bytes(peer), proto=[protocol], timeout=max(1, int(timeout_s))
+            peer=peer_id_bytes(peer), proto=[protocol], timeout=max(1, int(timeout_s))
         )
         request = p2pd_pb2.Request(type=p2pd_pb2.Request.STREAM_OPEN, streamOpen=stream_open)
         failure = f"peer {peer} opened no stream for {protocol}"
@@ -298,7 +354,9 @@ class Daemon:
             info: Any, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
         ) -> None:
             peer = PeerId(info.peer_id.to_base58())
-            stream = Stream(reader, writer, self._connection_from(info.addr))
+            connection = self._connection_from(info.addr)
+            remote_host = _host_of(info.addr) if connection is None else connection.address
+            stream = Stream(reader, writer, connection, remote_host)
             self._unadmitted_streams.add(stream, peer)
             try:
                 await handler(peer, stream)
@@ -316,6 +374,22 @@ class Daemon:
         for stream in self._unadmitted_streams.held_by(peer):
             self._unadmitted_streams.discard(stream)
             self._admit_connection(stream.connection, peer)
+
+    def exempt(self, stream: Stream) -> None:
+        """Frees one inbound stream from strangers' limits, because its handler has its own."""
+        self._unadmitted_streams.discard(stream)
+
+    async def admit_by_address(self) -> None:
+        """Lets the connections that have finished their handshake share the limits by address.
+
+        A shielded relay calls it regularly. It has no credentials by which to admit anyone.
+        """
+        if self._listener is None:
+            return
+        for info in await self._list_peers():
+            connection = self._connection_from(Multiaddr(info.addrs[0]))
+            if connection is not None and not connection.is_admitted:
+                self._listener.admit(connection, connection.address)
 
     def _admit_connection(self, connection: Connection | None, peer: PeerId) -> None:
         if self._listener is not None and connection is not None:
@@ -359,19 +433,29 @@ class Daemon:
 
 
 async def _start_p2pd(
-    key_file: Path, listen: Sequence[str], announce: Sequence[Address], socket_folder: Path
+    key_file: Path,
+    listen: Sequence[str],
+    announce: Sequence[Address],
+    socket_folder: Path,
+    relay_limits: RelayLimits | None,
+    *,
+    is_router: bool,
 ) -> P2P:
+    is_relay = relay_limits is not None
     try:
         return await hivemind_internals.start_p2pd(
             socket_folder,
+            flags={} if relay_limits is None else relay_limits.p2pd_flags(),
+            environment=RELAY_ENVIRONMENT if is_relay else {},
             identity_path=str(key_file),
             host_maddrs=listen,
             announce_maddrs=[address.dial for address in announce],
             no_listen=not listen,
-            dht_mode="server" if listen else "client",
+            dht_mode="server" if is_router else "client",
             nat_port_map=False,
             auto_nat=False,
-            use_relay=False,
+            use_relay=True,
+            force_reachability="public" if is_relay else None,
             startup_timeout=STARTUP_S,
             persistent_conn_max_msg_size=MAX_DHT_MESSAGE_BYTES,
         )
@@ -394,11 +478,23 @@ async def _p2pd_call(failure: str, timeout_s: float) -> AsyncIterator[None]:
     except TimeoutError:
         raise Unreachable(f"{failure} (no answer within {timeout_s:g} s)") from None
     except (P2PDaemonError, OSError, EOFError, ValueError, DecodeError, RuntimeError) as error:
-        reason = str(error)[:300] or type(error).__name__
+        reason = str(error)[:MAX_REASON_CHARS] or type(error).__name__
         raise Unreachable(f"{failure} ({reason})") from None
 
 
-def _peer_id_bytes(peer: PeerId) -> bytes:
+def _host_of(remote: Multiaddr) -> str:
+    """Returns the IP address with which a connection's address begins, or "" if it has none."""
+    first = remote.split(maxsplit=1)[0]
+    kind, _, host = str(first).removeprefix("/").partition("/")
+    return host if kind.startswith("ip") else ""
+
+
+def _is_circuit(encoded: bytes) -> bool:
+    return any(protocol.name == "p2p-circuit" for protocol in Multiaddr(encoded).protocols())
+
+
+def peer_id_bytes(peer: PeerId) -> bytes:
+    """Returns a peer id as libp2p's messages have it."""
     try:
         return bytes(PeerID.from_base58(peer).to_bytes())
     except ValueError:

@@ -1,7 +1,8 @@
 """This peer's node in the p2p network: one p2pd and one DHT node, supervised.
 
-Two background tasks run while the node is open. One restarts p2pd when it dies, freezes, is
-crowded or reaches no peer. The other pings known peers to keep the node attached to the network.
+Background tasks run while the node is open. One restarts p2pd when it dies, freezes, is crowded or
+reaches no peer. One pings known peers to keep the node attached to the network. One keeps the
+node's slots at its relays.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import asyncio
 import random
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -23,12 +25,19 @@ from hivemind.proto import dht_pb2
 from decentra.auth.keys import load_or_create_key
 from decentra.errors import DecentraError, Unreachable
 from decentra.gossip import hivemind_internals
+from decentra.gossip.address import parse_node_address
 from decentra.gossip.address_book import AddressBook
 from decentra.gossip.daemon import Daemon, Stream, StreamHandler
 from decentra.gossip.dht import start_dht
+from decentra.gossip.dialer import CALL_BACK_PROTOCOL, Dialer
 from decentra.gossip.guard import RecordValidator
+from decentra.gossip.relay import start_relay
+from decentra.gossip.relay_slots import RelaySlots
 from decentra.ids import PeerId
+from decentra.protocol.addresses import is_hidden, relayed_address
+from decentra.protocol.messages import Route
 from decentra.runtime.system import EventSink, backoff
+from decentra.transport.relay_limits import RelayLimits
 
 MAX_CLOCK_SKEW_S = 3.0  # DHT nodes refuse a peer whose clock differs more
 MIN_WELL_CONNECTED_PEERS = 2
@@ -71,8 +80,7 @@ class GossipNode:
 
     Attributes:
         peer_id: This peer.
-        addresses: Where others reach this peer, with `/p2p/PEER`. Empty if it only dials out.
-        is_client: Whether it only dials out. It then queries the DHT but stores nothing for others.
+        is_client: Whether it has no open port. It then queries the DHT but stores for no others.
         is_attached: Whether a bootstrap node or a known peer answers, or there is none to ask.
         validator: Signs and checks DHT records.
     """
@@ -85,11 +93,12 @@ class GossipNode:
         announce: Sequence[str],
         initial_peers: Sequence[str],
         known_peers: Sequence[str],
+        relays: Sequence[str],
+        relay_limits: RelayLimits | None,
         events: EventSink,
         timing: Timing,
     ) -> None:
         self.peer_id = load_or_create_key(key_file).peer_id
-        self.addresses: tuple[str, ...] = ()
         self.is_client = not listen
         self.is_attached = False
         self.validator = RecordValidator()
@@ -100,9 +109,15 @@ class GossipNode:
         self._events = events
         self._timing = timing
         self._address_book = AddressBook(self.peer_id, initial_peers, known_peers)
+        self._slots = RelaySlots([parse_node_address(text) for text in relays], events)
+        self._relay_limits = relay_limits
         self._handlers = _StreamHandlers(events)
+        if relays or relay_limits is not None:
+            self._handlers.add(CALL_BACK_PROTOCOL, self._answer_call_back)
 
         self._daemon: Daemon | None = None
+        self._dialer = Dialer(lambda: self.daemon, self._slots.relays, lambda: self.addresses)
+        self._direct_addresses: tuple[str, ...] = ()
         self._dht: Any = None
         self._needs_renewal = False  # see `Timing.renew_s`
         self._is_shielded = False  # stays True once a p2pd was crowded; see `daemon`
@@ -117,6 +132,8 @@ class GossipNode:
         announce: Sequence[str] = (),
         initial_peers: Sequence[str] = (),
         known_peers: Sequence[str] = (),
+        relays: Sequence[str] = (),
+        relay_limits: RelayLimits | None = None,
         events: EventSink,
         timing: Timing = Timing(),
     ) -> GossipNode:
@@ -128,6 +145,8 @@ class GossipNode:
             announce: Multiaddresses to advertise instead of those it listens on.
             initial_peers: The bootstrap nodes.
             known_peers: What `known_peers` returned in an earlier process.
+            relays: The bootstrap nodes through which others can reach this peer.
+            relay_limits: Makes this node a relay for anyone, within these limits.
             events: Receives reports of restarts and outages.
             timing: The intervals of the supervision.
 
@@ -142,6 +161,8 @@ class GossipNode:
             announce=announce,
             initial_peers=initial_peers,
             known_peers=known_peers,
+            relays=relays,
+            relay_limits=relay_limits,
             events=events,
             timing=timing,
         )
@@ -161,6 +182,17 @@ class GossipNode:
             await asyncio.wait({self._supervisor})
             self._supervisor = None
         await self._stop_daemon()
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        """Where others reach this peer, each with `/p2p/PEER` at its end.
+
+        Only a peer without an open port names its relays, after its direct addresses.
+        """
+        if not self._slots.is_hidden:
+            return self._direct_addresses
+        relayed = [relayed_address(str(relay), self.peer_id) for relay in self._slots.relays]
+        return (*self._direct_addresses, *relayed)
 
     @property
     def daemon(self) -> Daemon:
@@ -187,11 +219,29 @@ class GossipNode:
     async def connect(self, peer: PeerId, addresses: Sequence[str], timeout_s: float) -> None:
         """Connects to `peer`, or returns at once if it is connected.
 
+        The connection is direct if either side has an open port. Otherwise it leads through a relay
+        that `addresses` name, or one of this node's. `timeout_s` is the deadline of each step.
+
         Raises:
             Unreachable: The peer did not answer in time.
         """
-        await self.daemon.connect(peer, addresses, timeout_s)
-        self._address_book.remember(peer, addresses)
+        candidates = tuple(addresses)
+        if self._slots.relays:  # any direct address would spare the relay
+            candidates += self._address_book.addresses_of(peer)
+        await self._dialer.connect(peer, candidates, timeout_s)
+        if not is_hidden(addresses):
+            self._address_book.remember(peer, addresses)
+
+    async def route_to(self, peer: PeerId) -> Route | None:
+        """Returns whether the connection to `peer` is direct or relayed; None if there is none.
+
+        `daemon.connections` answers for all peers at once.
+
+        Raises:
+            Unreachable: p2pd is being restarted.
+        """
+        routes = await self.daemon.connections()
+        return routes.get(peer)
 
     async def serve(self, protocol: str, handler: StreamHandler) -> None:
         """Passes each inbound stream of `protocol` to `handler`, also after a restart of p2pd.
@@ -210,25 +260,42 @@ class GossipNode:
     # ---------------------------------------------------------------- starting and stopping p2pd
 
     async def _start_daemon(self) -> None:
-        announce = self._announce
-        if self._is_shielded and not announce:
-            announce = self.addresses  # p2pd would announce its port on loopback
-        daemon = await Daemon.start(
-            self._key_file, listen=self._listen, announce=announce, is_shielded=self._is_shielded
-        )
-        self._daemon = daemon
-        self._listen = daemon.listen
+        if self._relay_limits is None:
+            daemon = await self._spawn_daemon()
+            self._daemon = daemon
+            await daemon.stop_relaying()
+        else:
+            daemon = await start_relay(self._spawn_daemon, self._relay_limits)
+            self._daemon = daemon
         for protocol, handler in self._handlers.by_protocol.items():
             await daemon.serve(protocol, handler)
+        self._direct_addresses = await daemon.addresses()
+        await self._slots.renew(daemon, self._dialer, self._timing.connect_s)
+        self.is_client = not self._listen or self._slots.is_hidden
         try:
             async with asyncio.timeout(4 * self._timing.connect_s):
                 self._dht = await start_dht(daemon, self.validator, is_client=self.is_client)
         except (P2PDaemonError, OSError) as error:
             reason = str(error) or type(error).__name__
             raise Unreachable(f"the DHT node did not start ({reason}); try again") from None
-        self.addresses = await daemon.addresses()
+
+    async def _spawn_daemon(self) -> Daemon:
+        announce = self._announce
+        if self._is_shielded and not announce:
+            announce = self._direct_addresses  # p2pd would announce its port on loopback
+        daemon = await Daemon.start(
+            self._key_file,
+            listen=self._listen,
+            announce=announce,
+            is_shielded=self._is_shielded,
+            may_route=not self._slots.relays,
+            relay_limits=self._relay_limits,
+        )
+        self._listen = daemon.listen
+        return daemon
 
     async def _stop_daemon(self) -> None:
+        self._slots.forget()
         await self._handlers.cancel_running()
         if self._dht is not None:
             hivemind_internals.abandon_dht_node(self._dht)
@@ -245,6 +312,8 @@ class GossipNode:
             group.create_task(self._repeat(self._restart_after_failure))
             group.create_task(self._repeat(self._stay_attached))
             group.create_task(self._refresh_routes())
+            if self._slots.relays:
+                group.create_task(self._repeat(self._keep_slots))
 
     async def _repeat(self, step: Callable[[], Awaitable[None]]) -> None:
         retry_s = self._timing.retry_s
@@ -309,8 +378,11 @@ class GossipNode:
                     return exited.result()
                 if self._needs_renewal:
                     return f"p2pd has reached no peer for {timing.renew_s:.0f} s and is backing off"
+                if self._slots.needs_new_daemon:
+                    self._needs_renewal = True
+                    return "the relay is back, but p2pd is backing off from it"
                 try:
-                    self.addresses = await daemon.addresses(timing.ping_s)
+                    self._direct_addresses = await daemon.addresses(timing.ping_s)
                     num_missed_pings = 0
                 except Unreachable:
                     num_missed_pings += 1
@@ -326,6 +398,19 @@ class GossipNode:
             reason = daemon.overload()
             if reason:
                 return reason
+            if self._relay_limits is not None:
+                with suppress(Unreachable):  # the health check notices a p2pd that has frozen
+                    await daemon.admit_by_address()
+
+    # ---------------------------------------------------------------- relays
+
+    async def _keep_slots(self) -> None:
+        await asyncio.sleep(_jittered(self._slots.pause_s))
+        if self._dht is not None:  # else a restart is under way, which takes the slots itself
+            await self._slots.renew(self.daemon, self._dialer, self._timing.connect_s)
+
+    async def _answer_call_back(self, peer: PeerId, stream: Stream) -> None:
+        await self._dialer.answer_call_back(peer, stream, self._timing.connect_s)
 
     # ---------------------------------------------------------------- staying attached
 

@@ -7,7 +7,7 @@ import itertools
 import os
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import AsyncExitStack, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
@@ -21,6 +21,7 @@ from decentra.host.entrance import AddressChoice, Entrance, open_entrance
 from decentra.host.presence import PresenceReporter
 from decentra.host.service import IDENTITY_KEY_FILE, RunningService, averaging_service
 from decentra.ids import RunId
+from decentra.protocol.addresses import is_relayed, relayed_address
 from decentra.protocol.messages import PeerView, Role
 from decentra.protocol.names import HOST_NAME
 from decentra.runs.peer_state import BLOBS_DIR
@@ -36,6 +37,7 @@ from decentra.runtime.system import EventSink, shell_command
 from decentra.storage.files import BlobStore, Folder
 from decentra.storage.kept_weights import KEPT_DIR
 from decentra.transport.hostnames import join_address, listen_multiaddresses, multiaddress
+from decentra.transport.reach import Scope, scope_of
 
 if TYPE_CHECKING:
     from decentra.gossip.address import Address
@@ -62,6 +64,7 @@ class HostOptions:
         service_port: The port of the averaging service. 0 takes any free one.
         invite_uses: How many peers may use the host's invite.
         page_port: The port of the web page. 0 takes any free one, and None prefers the usual one.
+        relay: The address of a bootstrap node through which peers can reach this host.
     """
 
     address: AddressChoice
@@ -70,6 +73,7 @@ class HostOptions:
     service_port: int
     invite_uses: int
     page_port: int | None = None
+    relay: str | None = None
 
 
 @dataclass(frozen=True)
@@ -128,7 +132,7 @@ async def run_host(
         running = await stack.enter_async_context(averaging_service(run, manifest, listen, events))
         await _import_slow_modules(stop)
         agent = await open_storage_peer(
-            stack, running, run, options.listen_host, options.bootstrap_port, events
+            stack, running, run, options.listen_host, options.bootstrap_port, events, options.relay
         )
         addresses = await _open_to_peers(stack, running, agent, run, options, events)
         on_ready(addresses)
@@ -161,7 +165,7 @@ def current_invite(
         run: The run's directory, with the run key.
         uses: How many peers may use the invite.
         bootstrap: The multiaddresses of the bootstrap node.
-        services: The host:port addresses of the averaging service.
+        services: The addresses of the averaging service.
         revoked: The ids of revoked invites.
     """
     previous = run.printed_invite()
@@ -202,7 +206,15 @@ async def _open_to_peers(
     node = _node_address(agent.hello.addresses, options.address.host)
     entrance = await open_entrance(stack, options.address, running.port, node.port, events)
     run.save_service_port(ServicePort(running.port, is_forwarded=bool(entrance.forwarded_ports)))
-    bootstrap = tuple(f"{multiaddress(host, node.port)}/p2p/{node.peer}" for host in entrance.hosts)
+    hosts = entrance.hosts
+    relays: tuple[str, ...] = ()
+    if options.relay is not None:
+        entrance = entrance.with_relay(relayed_address(options.relay, agent.hello.peer))
+        relays = (options.relay,)
+        # Peers elsewhere would only wait at an address of this network.
+        hosts = tuple(host for host in hosts if scope_of(host) is Scope.INTERNET)
+    own_nodes = [f"{multiaddress(host, node.port)}/p2p/{node.peer}" for host in hosts]
+    bootstrap = (*relays, *own_nodes)
     invite = None
     if run.run_key_file.exists():
         revoked = running.service.coordinator.revoked
@@ -232,17 +244,22 @@ async def open_storage_peer(
     listen_host: str,
     port: int,
     events: EventSink,
+    relay: str | None = None,
 ) -> Agent:
     """Opens the host's own peer, which serves all weights, updates and files of the run.
 
-    Its p2p node is also the bootstrap node.
+    Its p2p node is also a bootstrap node. With a `relay`, it also leads to the averaging service.
     """
+    from decentra.gossip.service_pipe import serve_pipes
     from decentra.host.weight_archiver import WeightArchiver
     from decentra.peer.app import open_peer
 
     await asyncio.to_thread(check_genesis, run.genesis, running.service.manifest)
     access = await _admit_storage_peer(running, run, listen_host)
     stack.push_async_callback(access.client.close)
+    if relay is not None:
+        service = relayed_address(relay, access.key.peer_id)
+        access.invite = replace(access.invite, bootstrap=(relay,), services=(service,))
     listen = listen_multiaddresses(listen_host, port)
     config = PeerConfig(name=HOST_NAME, role="storage", listen=listen)
     blobs = BlobStore(run.host / BLOBS_DIR, also=(run.genesis, run.host / KEPT_DIR))
@@ -259,6 +276,9 @@ async def open_storage_peer(
         archiver = WeightArchiver(run.host, state, running.evaluations, weights, events)
         running.service.kept_rounds = archiver.kept_rounds
         run_optional_task(stack, archiver.run(), events)
+    if relay is not None:
+        network: Any = agent.ports.network
+        await serve_pipes(network.gossip.node, running.server.accept)
     running.server.tunnel = agent.exchange.serve
     running.service.weights_until = agent.replica.weights_until
     return agent
@@ -317,7 +337,7 @@ def _node_address(listen_addresses: Sequence[str], public_host: str) -> Address:
     """Returns an address of the bootstrap node, in the family of `public_host` if it has one."""
     from decentra.gossip.address import parse_multiaddr
 
-    addresses = [parse_multiaddr(address) for address in listen_addresses]
+    addresses = [parse_multiaddr(text) for text in listen_addresses if not is_relayed(text)]
     is_ipv6 = ":" in public_host
     same_family = [address for address in addresses if (address.kind == "ip6") == is_ipv6]
     return (same_family or addresses)[0]

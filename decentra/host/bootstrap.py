@@ -1,4 +1,4 @@
-"""Runs a bootstrap node on its own. It needs no run directory and can serve many runs."""
+"""Runs a bootstrap node, which is also a relay. It holds no key of a run and can serve many."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from pathlib import Path
 
 from decentra.runtime.event_loop import StopRequest, locked_dir
 from decentra.runtime.system import EventSink
+from decentra.transport.relay_limits import RelayLimits
 
 
 async def run_bootstrap_node(
@@ -15,6 +16,7 @@ async def run_bootstrap_node(
     listen: Sequence[str],
     announce: Sequence[str],
     peers: Sequence[str],
+    limits: RelayLimits,
     stop: StopRequest,
     events: EventSink,
     on_ready: Callable[[Sequence[str]], None],
@@ -26,6 +28,7 @@ async def run_bootstrap_node(
         listen: The multiaddresses to listen on.
         announce: The multiaddresses to give to others instead, behind a forwarded port.
         peers: Other bootstrap nodes of the same network.
+        limits: What it allows as a relay.
         stop: Ends the node.
         events: Gets the node's events.
         on_ready: Is called once with the node's multiaddresses.
@@ -41,6 +44,7 @@ async def run_bootstrap_node(
             listen=listen,
             announce=announce,
             initial_peers=peers,
+            relay_limits=limits,
             events=events,
         )
         try:

@@ -65,7 +65,7 @@ class Entrance:
 
     Attributes:
         hosts: Its names or addresses, the widest first.
-        services: The `host:port` of the averaging service at each of them.
+        services: The `host:port` of the averaging service at each of them, and its relayed address.
         forwarded_ports: The TCP ports that the router has opened.
         notice: What the router did, for the organiser. Empty if there is nothing to say.
         warning: Who cannot use these addresses, and what helps. Empty if all can.
@@ -76,6 +76,15 @@ class Entrance:
     forwarded_ports: tuple[int, ...] = ()
     notice: str = ""
     warning: str = ""
+
+    def with_relay(self, relayed: str) -> Entrance:
+        """Returns this entrance with a relayed address, which peers try last."""
+        services = (*self.services, relayed)
+        limit = describe_limit(services)
+        warning = f"The invite {limit}, because the relay has no public address." if limit else ""
+        notice = self.notice if self.forwarded_ports else ""
+        notice += " Peers that cannot reach this machine directly go through the relay."
+        return replace(self, services=services, notice=notice.strip(), warning=warning)
 
 
 async def open_entrance(

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from decentra.auth.credentials import NextRun, TrustChain, sign_statement
 from decentra.auth.invite import Invite
 from decentra.averaging.client import AveragingClient
+from decentra.gossip.service_pipe import ServicePipes
 from decentra.protocol.names import Subject
 from decentra.runs.run_dir import RunDir
 
@@ -86,7 +87,8 @@ class Organiser:
         return None
 
     async def _send(self, kind: str, argument: str) -> str:
-        client = AveragingClient(self._services, TrustChain(self._run_id, self._key.public))
+        trust = TrustChain(self._run_id, self._key.public)
+        client = AveragingClient(self._services, trust, pipes=ServicePipes())
         try:
             return await client.command(self._key, kind, argument)
         finally:

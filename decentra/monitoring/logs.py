@@ -51,6 +51,8 @@ _INFO_EVENTS = frozenset(
         "placed",
         "progress-not-saved",
         "reading-folder",
+        "relay-attached",
+        "relay-waiting",
         "weights-fetched",
         "rejected",
         "renamed",
@@ -75,6 +77,7 @@ _INFO_EVENTS = frozenset(
 _RESOLVES = {
     "service-connected": "service-away",
     "bootstrap-attached": "bootstrap-waiting",
+    "relay-attached": "relay-waiting",
     "committed": "disk-full",
 }
 # Every one of these events is news, even with the same reason as the last.

@@ -12,6 +12,7 @@ from decentra.auth.credentials import TrustChain
 from decentra.auth.invite import Invite
 from decentra.averaging.client import AveragingClient
 from decentra.config import Manifest
+from decentra.gossip.service_pipe import ServicePipes
 from decentra.ids import PeerId, short
 from decentra.monitoring.evaluations import (
     EvaluationSummary,
@@ -63,7 +64,7 @@ class History:
 async def read_only_client(invite: Invite) -> AsyncIterator[AveragingClient]:
     """Opens a client that has only the invite's token, so it can read but is no peer."""
     trust = TrustChain(invite.run_id, invite.run_public)
-    client = AveragingClient(invite.services, trust, token=invite.token)
+    client = AveragingClient(invite.services, trust, token=invite.token, pipes=ServicePipes())
     try:
         yield client
     finally:

@@ -202,7 +202,9 @@ async def _open_gossip(
     if config.through_host:
         return None
     try:
-        return await stack.enter_async_context(gossip_network(root, access.invite, config, events))
+        gossip = await stack.enter_async_context(
+            gossip_network(root, access.invite, config, events)
+        )
     except (ImportError, Unreachable) as error:
         if config.role == "storage":
             raise ConfigError(
@@ -213,6 +215,10 @@ async def _open_gossip(
         )
         events.emit("through-host", reason=reason)
         return None
+    if access.invite.relays:
+        await access.client.close_channel()
+        await access.pipes.use_node(gossip.node)
+    return gossip
 
 
 def _hello_for(access: RunAccess, config: PeerConfig, gossip: GossipNetwork | None) -> Hello:
@@ -225,7 +231,7 @@ def _hello_for(access: RunAccess, config: PeerConfig, gossip: GossipNetwork | No
         addresses=addresses,
         experts=config.experts,
         num_experts=config.num_experts,
-        may_reduce=bool(addresses) and config.up is None,
+        may_reduce=bool(addresses) and bool(config.listen) and config.up is None,
     )
 
 

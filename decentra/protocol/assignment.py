@@ -24,6 +24,8 @@ class Workers:
         storage_peers: Preferred as witnesses, since they store every update anyway.
         owners: For each fragment of a fixed share, its owners. They are preferred as its reducers,
             so that a peer's upload follows the size of its share.
+        hidden: Peers without an open port. Others are preferred as reducers, since a relay has to
+            carry all that two hidden peers send each other.
         doubted: Peers that get work only if no other can do it, and when that ends.
         failed_reducers: Those of the doubted peers that are the very last choice for a reducer.
         secret: Orders peers that are otherwise equal, so that no peer can choose a key that comes
@@ -33,6 +35,7 @@ class Workers:
     able: Mapping[FragmentId, Collection[PeerId]]
     storage_peers: Collection[PeerId] = ()
     owners: Mapping[FragmentId, Collection[PeerId]] = field(default_factory=dict)
+    hidden: Collection[PeerId] = ()
     doubted: Mapping[PeerId, float] = field(default_factory=dict)
     failed_reducers: Collection[PeerId] = ()
     secret: str = ""
@@ -92,7 +95,8 @@ class _Loads:
         self._workers = workers
         self._num_bytes = Counter[PeerId]()
         trusted = set[PeerId]().union(*workers.able.values()).difference(workers.doubted)
-        twice_the_mean = 2 * total_bytes // max(1, len(trusted))
+        preferred = trusted.difference(workers.hidden) or trusted
+        twice_the_mean = 2 * total_bytes // max(1, len(preferred))
         self._max_fair_bytes = max(BATCH_BYTES, twice_the_mean)
 
     def add(self, peer: PeerId, size: int) -> None:
@@ -106,6 +110,7 @@ class _Loads:
             return (
                 peer in self._workers.doubted,
                 peer in self._workers.failed_reducers,
+                peer in self._workers.hidden,
                 self._num_bytes[peer] // BATCH_BYTES,
                 peer != previous_reducer,
                 rendezvous(self._workers.secret, peer),
@@ -118,6 +123,7 @@ class _Loads:
     ) -> PeerId:
         """Chooses the reducer of a fragment whose updates have `size` bytes."""
         trusted = [peer for peer in ranked if peer not in self._workers.doubted]
+        trusted = [peer for peer in trusted if peer not in self._workers.hidden] or trusted
 
         # 1. A small fragment joins a batch that some peer has begun.
         for peer in trusted:

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 
 from decentra.ids import FragmentId, PeerId, experts_of, is_trained, module_of_fragment
 from decentra.protocol import log
+from decentra.protocol.addresses import is_hidden
 from decentra.protocol.assignment import Workers, assign, assign_to_host
 from decentra.protocol.disputes import Disputes
 from decentra.protocol.membership import Membership
@@ -122,6 +123,7 @@ class Scheduler:
             able=self._able_peers(peers),
             storage_peers={record.peer for record in peers if record.role is Role.STORAGE},
             owners=self._owners(trainers),
+            hidden={record.peer for record in peers if is_hidden(record.addresses)},
             doubted=slow | self.doubts.until,
             failed_reducers=self.doubts.failed_reducers,
             secret=self.secret,

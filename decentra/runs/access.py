@@ -11,7 +11,7 @@ import socket
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -35,6 +35,7 @@ from decentra.errors import (
 from decentra.fragments.layout import Layout, unpack_layout
 from decentra.gossip.exchange import Exchange
 from decentra.gossip.messages import FetchRequest
+from decentra.gossip.service_pipe import ServicePipes
 from decentra.ids import PeerId, RunId, digest_of
 from decentra.protocol.messages import Role, Route
 from decentra.runs.peer_state import CREDENTIALS_FILE, KEY_FILE, LAYOUT_FILE, MANIFEST_FILE
@@ -115,6 +116,7 @@ class RunAccess:
         client: Calls the averaging service with the peer's credentials.
         process: A random id that differs each time the peer starts.
         is_returning: An earlier process of this peer was admitted before.
+        pipes: Carries the client's connections if the host has no open port.
     """
 
     invite: Invite
@@ -125,6 +127,7 @@ class RunAccess:
     client: AveragingClient
     process: str
     is_returning: bool = False
+    pipes: ServicePipes = field(default_factory=ServicePipes)
 
 
 async def open_access(
@@ -159,8 +162,9 @@ async def open_access(
     if trust.earlier_admission(credentials, key.peer_id) is None:
         credentials = b""
     is_returning = bool(credentials)
+    pipes = ServicePipes()
     client = AveragingClient(
-        invite.services, trust, key=key, token=invite.token, credentials=credentials
+        invite.services, trust, key=key, token=invite.token, credentials=credentials, pipes=pipes
     )
     stack.push_async_callback(client.close)
     stored_manifest = _stored_manifest(folder, invite.run_id)
@@ -200,6 +204,7 @@ async def open_access(
         client=client,
         process=process,
         is_returning=is_returning,
+        pipes=pipes,
     )
 
 
@@ -300,7 +305,7 @@ class PeerNetwork:
         """
         if self.gossip is None:
             return {}
-        return dict.fromkeys(await self.gossip.node.daemon.peers(), Route.DIRECT)
+        return await self.gossip.node.daemon.connections()
 
     def release(self, peer: PeerId, stream: Any) -> None:
         """Keeps a p2p stream for reuse, and closes a tunnel."""
@@ -353,6 +358,7 @@ async def gossip_network(
         announce=config.announce,
         initial_peers=invite.bootstrap,
         known_peers=_read_known_peers(folder),
+        relays=invite.relays,
         events=events,
     )
     try:

@@ -23,6 +23,7 @@ from decentra.data.tokens import TOKENIZER_FILE
 from decentra.errors import DecentraError, IntegrityError, Refused
 from decentra.gossip.exchange import Exchange
 from decentra.gossip.messages import FetchRequest
+from decentra.gossip.service_pipe import ServicePipes
 from decentra.hf import gate
 from decentra.hf.companions import PART_BYTES, check_part, files_to_fetch, small_files_to_fetch
 from decentra.ids import Digest, PeerId, short
@@ -200,7 +201,9 @@ async def open_reader(invite: Invite) -> AsyncIterator[HostReader]:
     """
     events = LogEvents(run=invite.run_id[:8])
     trust = TrustChain(invite.run_id, invite.run_public)
-    client = AveragingClient(invite.services, trust, key=Keypair.generate(), token=invite.token)
+    client = AveragingClient(
+        invite.services, trust, key=Keypair.generate(), token=invite.token, pipes=ServicePipes()
+    )
     try:
         manifest, _ = await client.describe()
         await client.join(Role.OBSERVER, os.urandom(8).hex(), "pull")

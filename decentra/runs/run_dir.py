@@ -16,6 +16,7 @@ from decentra.config import Manifest, manifest_from_bytes
 from decentra.errors import ConfigError, IntegrityError, InviteError, Refused
 from decentra.fragments.layout import Layout, unpack_layout
 from decentra.ids import Digest, digest_of
+from decentra.protocol.addresses import is_relayed
 from decentra.runtime.system import shell_command
 from decentra.storage.files import Folder
 from decentra.transport.hostnames import LOOPBACK, join_address, split_address
@@ -109,7 +110,8 @@ class RunDir:
                 f"no host has run in {self.root} yet; "
                 f"give addresses, or start it: {shell_command('decentra', 'host', self.root)}"
             )
-        bootstrap = [_loopback_multiaddress(address) for address in saved.bootstrap]
+        own_nodes = [address for address in saved.bootstrap if address not in saved.relays]
+        bootstrap = [_loopback_multiaddress(address) for address in own_nodes]
         bootstrap += saved.bootstrap
         services = [join_address(LOOPBACK, self.service_port().port), *saved.services]
         return tuple(dict.fromkeys(bootstrap)), tuple(dict.fromkeys(services))
@@ -129,7 +131,7 @@ class RunDir:
             saved = json.loads(Folder(self.host).read(PORT_FILE) or b"")
             return ServicePort(int(saved["port"]), bool(saved["is_forwarded"]))
         except (ValueError, KeyError, TypeError):
-            services = self.public_services()
+            services = [address for address in self.public_services() if not is_relayed(address)]
             return ServicePort(split_address(services[0])[1] if services else 0)
 
     def printed_invite(self) -> Invite | None:
@@ -172,7 +174,7 @@ class RunDir:
             uses: The number of peers that can join with it.
             days: The time until it expires; default: never.
             bootstrap: The multiaddresses of bootstrap nodes.
-            services: The addresses of the averaging service, as `host:port`.
+            services: The addresses of the averaging service: `host:port`, or relayed ones.
             role: The role that it admits peers to; default: any.
         """
         from decentra.auth.credentials import Token, sign_token

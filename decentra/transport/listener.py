@@ -105,7 +105,8 @@ class Connection:
                 )
             port = transport.get_extra_info("sockname")[1]
             by_port[port] = self
-            self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if self._socket.family in (socket.AF_INET, socket.AF_INET6):
+                self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             await loop.connect_accepted_socket(lambda: self._caller, self._socket)
             if self._is_aborted:
                 return
@@ -264,6 +265,11 @@ class Listener:
             grace_s=GRACE_S,
         )
 
+    def accept(self, caller: socket.socket, address: str) -> None:
+        """Takes over a connection that came another way. Budgets count it for `address`."""
+        caller.setblocking(False)
+        self._classify(caller, address)
+
     def connection_from(self, port: int) -> Connection | None:
         """Returns the connection that the server sees coming from this port of loopback."""
         return self._by_port.get(port)
@@ -314,8 +320,7 @@ class Listener:
                 continue  # the caller left while it was queued
             except OSError:
                 break  # no other caller waits, or there is no descriptor for now
-            caller.setblocking(False)
-            self._classify(caller, holder_of_address(source[0]))
+            self.accept(caller, holder_of_address(source[0]))
         self._loop.remove_reader(listening.fileno())
         self._loop.call_later(ACCEPT_PAUSE_S, self._resume_accepting, listening)
 

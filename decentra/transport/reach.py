@@ -93,6 +93,10 @@ def ways_out(port: int, *, can_forward: bool = True) -> list[str]:
             "Turn on UPnP in your router, and host without --address and --no-upnp. Or forward "
             f"TCP port {port} to this machine, and host with --address YOUR_PUBLIC_NAME."
         )
+    ways.append(
+        "Host with --via ADDRESS, which 'decentra bootstrap' prints on any public server. "
+        "One such node serves all runs of a community."
+    )
     ways.append("Install Tailscale on all machines, and host with --address YOUR_TAILSCALE_IP.")
     ways.append(
         f"Keep 'ssh -N -R {port}:127.0.0.1:{port} SERVER' running, to a server whose sshd has "

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Self
 
@@ -42,14 +42,16 @@ class LabSwarm:
     """A context manager for one run, which kills the run's remaining processes at the end.
 
     Attributes:
+        folder: Holds the files of all hosts.
         host: `decentra host`, which runs on the lab's host named `ORGANISER`.
         peers: The trainers, each of which runs on the lab's host with its name.
     """
 
-    def __init__(self, lab: NetworkLab, folder: Path) -> None:
+    def __init__(self, lab: NetworkLab, folder: Path, settings: Sequence[str] = ()) -> None:
+        self.folder = folder
         self._lab = lab
         self._cluster = LocalCluster(folder)
-        self._run, _ = create_pretraining_run(folder / "run", None, SETTINGS)
+        self._run, _ = create_pretraining_run(folder / "run", None, (*SETTINGS, *settings))
         address = lab.address(ORGANISER)
         self.host = self._command(ORGANISER, "host", str(self._run.root), "--address", address)
         self.peers: list[Command] = []
@@ -73,7 +75,7 @@ class LabSwarm:
         """Ends the run, asserts that all processes exit cleanly, and returns the peers' results."""
         stop = self._command("stop", "stop", str(self._run.root), lab_host=ORGANISER)
         stop.start().wait_for_success()
-        results = [peer.wait_for_success(30) for peer in self.peers]
+        results = [peer.wait_for_success() for peer in self.peers]
         self.host.interrupt()
         return results
 

@@ -65,7 +65,7 @@ class LocalNodes:
         listen: Sequence[str] = ANY_LOOPBACK_PORT,
         events: Recorder | None = None,
         timing: Timing = FAST_TIMING,
-        **options: Sequence[str],
+        **options: Any,
     ) -> GossipNode:
         """Starts a node. `options` are the other arguments of `GossipNode.start`."""
         node = await GossipNode.start(

@@ -1,0 +1,164 @@
+"""Carries connections to the averaging service in p2p streams, for a host without an open port.
+
+    gRPC client -> port on loopback -> p2p stream, direct or relayed -> the service's `Listener`
+
+The pipe only copies bytes, so the service's pinned TLS and its tickets stay end to end. hivemind is
+imported at the first relayed address, because that takes seconds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import tempfile
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import psutil
+
+from decentra.errors import ConfigError, Unreachable
+from decentra.ids import PeerId
+from decentra.protocol.addresses import split_relayed
+from decentra.transport.hostnames import LOOPBACK, join_address, multiaddress
+from decentra.transport.reach import Scope, scope_of
+from decentra.transport.streams import splice
+
+if TYPE_CHECKING:
+    from decentra.gossip.daemon import Stream
+    from decentra.gossip.node import GossipNode
+
+PROTOCOL = "/decentra/service"
+CONNECT_S = 10.0
+
+
+async def serve_pipes(node: GossipNode, accept: Callable[[socket.socket, str], None]) -> None:
+    """Hands each inbound pipe to the service, as if it had come to the service's port.
+
+    Args:
+        node: The host's node.
+        accept: Takes over a caller's socket. The second argument names the caller in budgets.
+    """
+
+    async def handle(peer: PeerId, stream: Stream) -> None:
+        # The service has budgets of its own, in which a ticket protects a caller from strangers.
+        node.daemon.exempt(stream)
+        ours, theirs = socket.socketpair()
+        accept(theirs, peer)
+        service = await asyncio.open_connection(sock=ours)
+        await splice((stream.reader, stream.writer), service)
+
+    await node.serve(PROTOCOL, handle)
+
+
+class ServicePipes:
+    """A client's ends of the pipes. It runs a p2p node of its own until it is given one."""
+
+    def __init__(self) -> None:
+        self._node: GossipNode | None = None
+        self._own_node = AsyncExitStack()
+        self._start_lock = asyncio.Lock()
+        self._servers: dict[str, asyncio.Server] = {}  # by relayed address
+        self._tasks: set[asyncio.Task[Any]] = set()
+
+    async def local_address(self, relayed: str) -> str:
+        """Connects to the host, and returns a `host:port` on loopback that leads to its service.
+
+        Raises:
+            Unreachable: The relay does not answer, or does not lead to the host.
+            ConfigError: The address is malformed, or hivemind is not installed.
+        """
+        _, host = split_relayed(relayed)
+        node = await self._started_node()
+        try:
+            await node.connect(host, [relayed], CONNECT_S)
+        except Unreachable as error:
+            raise Unreachable(
+                f"the host does not answer: {error}; do the host and the relay both run?"
+            ) from None
+        async with self._start_lock:
+            if relayed not in self._servers:
+                forward = partial(self._forward, relayed)
+                self._servers[relayed] = await asyncio.start_server(forward, LOOPBACK, 0)
+        _, port = self._servers[relayed].sockets[0].getsockname()
+        return join_address(LOOPBACK, port)
+
+    async def use_node(self, node: GossipNode) -> None:
+        """Opens further pipes with a peer's node. Those of the earlier node break."""
+        async with self._start_lock:
+            self._node = node
+            await self._own_node.aclose()
+
+    async def close(self) -> None:
+        """Ends all pipes, and the node if it is this object's own."""
+        for server in self._servers.values():
+            server.close()
+        self._servers.clear()
+        for task in self._tasks:
+            task.cancel()
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+        self._node = None
+        await self._own_node.aclose()
+
+    async def _started_node(self) -> GossipNode:
+        async with self._start_lock:
+            if self._node is None:
+                self._node = await _start_temporary_node(self._own_node)
+            return self._node
+
+    async def _forward(
+        self, relayed: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        self._tasks.add(task)
+        try:
+            stream = await self._open_stream(relayed)
+            await splice((reader, writer), (stream.reader, stream.writer))
+        except (Unreachable, asyncio.CancelledError):
+            pass  # the client sees its connection end, and asks `local_address` again
+        finally:
+            self._tasks.discard(task)
+            writer.close()
+
+    async def _open_stream(self, relayed: str) -> Stream:
+        node = self._node
+        if node is None:
+            raise Unreachable("the pipes are closed")
+        _, host = split_relayed(relayed)
+        await node.connect(host, [relayed], CONNECT_S)
+        return await node.daemon.open_stream(host, PROTOCOL, CONNECT_S)
+
+
+class _Silence:
+    """An `EventSink` for the temporary node. Its failures reach the user as errors of calls."""
+
+    def emit(self, event: str, **fields: Any) -> None:
+        pass
+
+
+async def _start_temporary_node(stack: AsyncExitStack) -> GossipNode:
+    try:
+        from decentra.gossip.node import GossipNode
+    except ImportError as error:
+        raise ConfigError(
+            f"this run's host is reached through a relay, which needs hivemind ({error}); "
+            "install it, on Windows in WSL2"
+        ) from None
+
+    folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="decentra-pipe-"))
+    # On a public machine it listens, so that the host can call back and spare the relay.
+    listen = [multiaddress(host, 0) for host in _public_ipv4_addresses()]
+    node = await GossipNode.start(Path(folder) / "pipe.key", listen=listen, events=_Silence())
+    stack.push_async_callback(node.close)
+    return node
+
+
+def _public_ipv4_addresses() -> list[str]:
+    hosts = []
+    for addresses in psutil.net_if_addrs().values():
+        hosts += [entry.address for entry in addresses if entry.family == socket.AF_INET]
+    return [host for host in hosts if scope_of(host) is Scope.INTERNET]

@@ -1,0 +1,53 @@
+"""Relayed addresses, at which a peer without an open port is reached. No I/O.
+
+Such an address is the relay's own, followed by the peer:
+
+    /ip4/203.0.113.7/tcp/7410/p2p/RELAY/p2p-circuit/p2p/PEER
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+from decentra.errors import ConfigError
+from decentra.ids import PeerId, is_peer_id
+
+_SEPARATOR = "/p2p-circuit/p2p/"
+_RELAY = re.compile(r"/\w+/[^/]+/tcp/[0-9]{1,5}/p2p/\w+")
+
+
+def relayed_address(relay: str, peer: PeerId) -> str:
+    """Returns the address of `peer` at a relay, whose address ends in `/p2p/RELAY`."""
+    return f"{relay}{_SEPARATOR}{peer}"
+
+
+def is_relayed(address: str) -> bool:
+    """Returns whether an address leads through a relay."""
+    return _SEPARATOR in address
+
+
+def is_hidden(addresses: Iterable[str]) -> bool:
+    """Returns whether a peer has no open port. Only such a peer's addresses name a relay."""
+    return any(map(is_relayed, addresses))
+
+
+def split_relayed(address: str) -> tuple[str, PeerId]:
+    """Returns the relay's address and the peer of a relayed address.
+
+    Raises:
+        ConfigError: The address is malformed.
+    """
+    relay, _, peer = address.partition(_SEPARATOR)
+    if not (_RELAY.fullmatch(relay) and is_peer_id(peer)):
+        raise ConfigError(
+            f"expected an address like /ip4/203.0.113.7/tcp/7410/p2p/RELAY{_SEPARATOR}PEER, "
+            f"got {address[:200]!r}"
+        )
+    return relay, PeerId(peer)
+
+
+def relays_in(addresses: Iterable[str]) -> tuple[str, ...]:
+    """Returns the distinct relays that these addresses lead through."""
+    relays = [address.partition(_SEPARATOR)[0] for address in addresses if is_relayed(address)]
+    return tuple(dict.fromkeys(relays))

@@ -1,0 +1,127 @@
+"""Measures runs whose machines are behind routers, and meet at a relay. It needs root.
+
+python -m tests.bench.homes_relay [all_behind_nat] [survives_relay_restart] [relay_share]
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from decentra.monitoring.history import tokens_per_peer
+from tests.e2e.processes import final_weights
+from tests.netlab.homes import HomesLab, Uplink
+from tests.netlab.homes_swarm import RELAY, RelayedSwarm
+from tests.netlab.lab_swarm import ORGANISER
+
+DEADLINE_S = 300.0
+OUTAGE_S = 10.0
+TOKENS_PER_STEP = 4 * 64
+ALL_HIDDEN = {
+    ORGANISER: Uplink.RANDOM_PORTS,
+    "anna": Uplink.ROUTER,
+    "ben": Uplink.RANDOM_PORTS,
+    "cleo": Uplink.ROUTER,
+}
+ONE_REACHABLE = {ORGANISER: Uplink.ROUTER, "anna": Uplink.PUBLIC, "ben": Uplink.RANDOM_PORTS}
+
+# Trainers wait for their rounds, and peers reduce, so that every pair of machines has to connect.
+PACED = ("rounds.overlap=false", "rounds.min_interval_s=1", 'rounds.reducers="peers"')
+TEN_MILLION = (
+    "model.config.hidden_size=256",
+    "model.config.num_hidden_layers=4",
+    "model.config.moe_intermediate_size=768",
+    "rounds.inner_steps=2",
+    "rounds.straggler_timeout_s=60",
+    "rounds.witness_timeout_s=60",
+    "rounds.lease_s=30",
+)
+
+
+def all_behind_nat() -> bool:
+    """Returns whether the README's commands end with equal weights, with no open port anywhere."""
+    with _training(ALL_HIDDEN, PACED) as (_, swarm, invite):
+        status = swarm.run_on("anna", "status", invite)
+        history = swarm.run_on("ben", "history", invite)
+        swarm.run_on("cleo", "pull", invite, str(swarm.folder / "model"))
+        has_pulled = (swarm.folder / "model" / "model.safetensors").exists()
+        has_read = len(status["peers"]) >= len(swarm.peers) and history["num_rounds"] > 0
+        return _have_logged_weights(swarm, swarm.stop()) and has_pulled and has_read
+
+
+def survives_relay_restart() -> bool:
+    """Returns whether rounds go on after the relay was killed, with every delta in the log once."""
+    with _training(ALL_HIDDEN, PACED) as (_, swarm, _):
+        swarm.kill_relay()
+        time.sleep(OUTAGE_S)
+        swarm.start_relay()
+        swarm.wait_for_full_rounds(2, DEADLINE_S)
+        return ends_with_all_tokens_logged(swarm)
+
+
+def relay_share(uplinks: Mapping[str, Uplink] = ONE_REACHABLE) -> float:
+    """Returns the bytes that reach the relay, as a share of those that the two trainers send.
+
+    The model has 10 million parameters. Counting starts after the first rounds.
+    """
+    with _training(uplinks, (*PACED, *TEN_MILLION)) as (lab, swarm, _):
+        before = _relayed_and_sent_bytes(lab, swarm)
+        swarm.wait_for_full_rounds(4, DEADLINE_S)
+        after = _relayed_and_sent_bytes(lab, swarm)
+        assert _have_logged_weights(swarm, swarm.stop())
+    return (after[0] - before[0]) / (after[1] - before[1])
+
+
+def ends_with_all_tokens_logged(swarm: RelayedSwarm) -> bool:
+    """Stops a run. Returns whether all weights are equal, and all training is in the log once."""
+    results = swarm.stop()
+    logged = tokens_per_peer([numbered.entry for numbered in swarm.log_entries()])
+    # The log counts a delta by the fragment that claims most, so it may have a few more.
+    surpluses = [logged[result["peer"]] - result["num_tokens"] for result in results]
+    is_complete = all(0 <= surplus < TOKENS_PER_STEP for surplus in surpluses)
+    return is_complete and _have_logged_weights(swarm, results)
+
+
+@contextmanager
+def _training(
+    uplinks: Mapping[str, Uplink], settings: Sequence[str]
+) -> Iterator[tuple[HomesLab, RelayedSwarm, str]]:
+    """Yields a run and its invite, once all trainers contribute."""
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        HomesLab({RELAY: Uplink.PUBLIC, **uplinks}) as lab,
+        RelayedSwarm(lab, Path(folder), settings) as swarm,
+    ):
+        invite = swarm.start()
+        for name in uplinks.keys() - {ORGANISER}:
+            swarm.join(name, invite)
+        swarm.wait_for_full_rounds(2, DEADLINE_S)
+        yield lab, swarm, invite
+
+
+def _have_logged_weights(swarm: RelayedSwarm, results: Sequence[dict[str, Any]]) -> bool:
+    weights = final_weights(swarm.log_entries())
+    return all(result["weights"] == weights for result in results)
+
+
+def _relayed_and_sent_bytes(lab: HomesLab, swarm: RelayedSwarm) -> tuple[int, int]:
+    _, relayed_bytes = lab.traffic_bytes(RELAY)
+    sent_bytes = sum(lab.traffic_bytes(peer.name)[0] for peer in swarm.peers)
+    return relayed_bytes, sent_bytes
+
+
+def main() -> None:
+    measurements = (all_behind_nat, survives_relay_restart, relay_share)
+    names = sys.argv[1:]
+    chosen = [measure for measure in measurements if measure.__name__ in names] or measurements
+    print(json.dumps({measure.__name__: measure() for measure in chosen}))
+
+
+if __name__ == "__main__":
+    main()

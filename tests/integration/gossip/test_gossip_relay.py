@@ -1,0 +1,117 @@
+"""Nodes without an open port reach each other through a relay, and directly where they can."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from pathlib import Path
+
+import pytest
+
+from decentra.errors import Unreachable
+from decentra.gossip import records
+from decentra.gossip.daemon import Stream
+from decentra.gossip.node import GossipNode
+from decentra.ids import PeerId
+from decentra.protocol.addresses import is_hidden
+from decentra.protocol.messages import Route
+from decentra.transport.relay_limits import RelayLimits
+from decentra.transport.streams import CHUNK_BYTES
+from tests.integration.gossip.local_nodes import (
+    RUN,
+    EventWaiter,
+    LocalNodes,
+    eventually,
+    local_nodes,
+)
+
+ECHO = "/test/echo"
+TIMEOUT_S = 20.0
+MEGABYTE = 10**6  # more than the relay lets through that p2pd starts by default
+
+
+async def start_user(nodes: LocalNodes, name: str, relay: GossipNode, **options) -> GossipNode:
+    """Starts a node that has a slot at the relay, and echoes."""
+    relays = relay.addresses[:1]
+    node = await nodes.start(name, initial_peers=relays, relays=relays, **options)
+
+    async def handle(_peer: PeerId, stream: Stream) -> None:
+        while chunk := await stream.reader.read(CHUNK_BYTES):
+            stream.writer.write(chunk)
+            await stream.writer.drain()
+
+    await node.serve(ECHO, handle)
+    return node
+
+
+async def echoes(caller: GossipNode, callee: GossipNode, num_bytes: int = MEGABYTE) -> bool:
+    data = os.urandom(num_bytes)
+    try:
+        await caller.connect(callee.peer_id, callee.addresses, TIMEOUT_S)
+        stream = await caller.daemon.open_stream(callee.peer_id, ECHO, TIMEOUT_S)
+    except Unreachable:
+        return False
+    try:
+        stream.writer.write(data)
+        async with asyncio.timeout(TIMEOUT_S):
+            return await stream.reader.readexactly(num_bytes) == data
+    except (OSError, EOFError):
+        return False
+    finally:
+        stream.abort()
+
+
+def test_only_two_hidden_nodes_need_the_relay(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with local_nodes(tmp_path) as nodes:
+            relay = await nodes.start("relay", relay_limits=RelayLimits())
+            anna = await start_user(nodes, "anna", relay, listen=())
+            ben = await start_user(nodes, "ben", relay, listen=())
+            public = await start_user(nodes, "public", relay)
+            assert is_hidden(anna.addresses)
+            assert not is_hidden(public.addresses)
+            assert await anna.route_to(ben.peer_id) is None
+
+            assert await echoes(anna, ben)
+            assert await anna.route_to(ben.peer_id) is Route.RELAYED
+            assert await ben.route_to(anna.peer_id) is Route.RELAYED
+
+            # Whichever side wants to send, the hidden one dials out.
+            for caller, callee, hidden in ((anna, public, anna), (public, ben, ben)):
+                await hidden.daemon.disconnect(public.peer_id)
+                assert await echoes(caller, callee)
+                assert await caller.route_to(callee.peer_id) is Route.DIRECT
+
+            await records.publish(anna, RUN, b"from anna", 60.0)
+            assert await records.lookup(ben, RUN) == [b"from anna"]
+            with pytest.raises(Unreachable, match="is not connected to it"):
+                await anna.connect(nodes.peer_id("absent"), (), TIMEOUT_S)
+
+            # A node that was not started as a relay is none, although p2pd would be.
+            events = EventWaiter()
+            await start_user(nodes, "mistaken", public, listen=(), events=events)
+            assert "decentra bootstrap" in (await events.wait_for("relay-waiting"))["reason"]
+
+    asyncio.run(scenario())
+
+
+def test_hidden_nodes_meet_again_after_a_reset_and_a_restart(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with local_nodes(tmp_path) as nodes:
+            limits = RelayLimits(connection_bytes=2 * MEGABYTE)
+            relay = await nodes.start("relay", relay_limits=limits)
+            anna = await start_user(nodes, "anna", relay, listen=())
+            ben = await start_user(nodes, "ben", relay, listen=())
+
+            assert not await echoes(anna, ben, 3 * MEGABYTE)
+            await eventually(lambda: echoes(anna, ben), 60, "an echo after the reset")
+
+            address = relay.addresses[0]
+            await relay.close()
+            assert not await echoes(anna, ben)
+            listen = [address.partition("/p2p/")[0]]
+            relay = await nodes.start("relay", listen=listen, relay_limits=limits)
+            assert relay.addresses == (address,)
+            await eventually(lambda: echoes(anna, ben), 60, "an echo after the restart")
+
+    asyncio.run(scenario())

@@ -1,0 +1,28 @@
+"""Runs real swarms whose machines are behind routers of their own, and meet at a relay."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.bench import homes_relay
+from tests.netlab.namespaces import lab_unavailable_reason
+
+NO_LAB_REASON = lab_unavailable_reason(needs_filter=True)
+pytestmark = [
+    pytest.mark.netlab,
+    pytest.mark.trial,
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(NO_LAB_REASON is not None, reason=f"no network lab: {NO_LAB_REASON}"),
+]
+
+
+def test_a_run_needs_no_open_port() -> None:
+    assert homes_relay.all_behind_nat()
+
+
+def test_no_delta_is_lost_when_the_relay_is_killed_and_started_again() -> None:
+    assert homes_relay.survives_relay_restart()
+
+
+def test_a_reachable_peer_spares_the_relay() -> None:
+    assert homes_relay.relay_share() <= 0.05
