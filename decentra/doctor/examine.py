@@ -36,17 +36,22 @@ async def examine(
         findings.append(node_finding)
         if invite is None:
             return findings
-        bootstrap_findings = await network.check_bootstrap(invite.bootstrap, node)
+        node_findings = await network.check_nodes(invite, node)
 
     service_findings, manifest = await network.check_service(invite)
     if manifest is not None:
-        findings += network.beside_working_service(bootstrap_findings) + service_findings
+        findings += network.beside_working_service(node_findings) + service_findings
         if own_host is not None:
             findings.append(await check_reach(own_host, invite))
         return findings + await asyncio.to_thread(_check_run, manifest)
-    if own_host is not None and service_findings[-1].level is Level.UNREACHABLE:
-        return [*findings, *service_findings[:-1], explain_silence(own_host)]
-    return findings + bootstrap_findings + service_findings
+
+    token, service = service_findings
+    if service.level is not Level.UNREACHABLE:
+        return [*findings, *node_findings, token, service]
+    if own_host is not None:
+        return [*findings, token, explain_silence(own_host)]
+    service = network.explain_silent_service(service, node_findings)
+    return [*findings, *node_findings, token, service]
 
 
 def _check_run(manifest: Manifest) -> list[Finding]:

@@ -37,6 +37,8 @@ _ASK_ABOUT_HOST = (
     "ask the organiser whether 'decentra host' runs and its port is open; try another network"
 )
 _ASK_ABOUT_PORT = "ask the organiser whether that port leads to the bootstrap node"
+_ASK_ABOUT_RELAY = "ask whoever runs the relay whether 'decentra bootstrap' runs there"
+_ASK_ABOUT_RELAYED_HOST = "the relay answers, so the host is down or offline; ask the organiser"
 _DO_NOT_JOIN = (
     "do not join; this may be another service or another version, "
     "so ask the organiser over another channel"
@@ -133,16 +135,37 @@ def _unreachable_as_warning(finding: Finding) -> Finding:
     return finding
 
 
-def beside_working_service(findings: Sequence[Finding]) -> list[Finding]:
-    """Returns the findings of `check_bootstrap` for a run whose averaging service answers.
+async def check_nodes(invite: Invite, node: GossipNode | None) -> list[Finding]:
+    """Like `check_bootstrap`, for the nodes of an invite. Its relays are named as such."""
+    findings = []
+    for relay in invite.relays:
+        finding = await _check_bootstrap_node(relay, node)
+        fix = _ASK_ABOUT_RELAY if finding.level is Level.UNREACHABLE else finding.fix
+        findings.append(replace(finding, check="relay", fix=fix))
+    others = [address for address in invite.bootstrap if address not in invite.relays]
+    if others or not invite.relays:
+        findings += await check_bootstrap(others, node)
+    return findings
 
-    That one port is enough, and one node may have several addresses. So silence is no problem.
+
+def explain_silent_service(service: Finding, nodes: Sequence[Finding]) -> Finding:
+    """Returns the finding for an unreachable service, with what the relays reveal of the cause."""
+    relays = [finding for finding in nodes if finding.check == "relay"]
+    if any(relay.level is Level.OK for relay in relays):
+        return replace(service, fix=_ASK_ABOUT_RELAYED_HOST)
+    return service
+
+
+def beside_working_service(findings: Sequence[Finding]) -> list[Finding]:
+    """Returns the findings of `check_nodes` for a run whose averaging service answers.
+
+    That one port is enough, and one node may have several addresses. So a silent bootstrap node is
+    no problem. A silent relay gets a warning.
     """
     others = [finding for finding in findings if finding.fix != _ASK_ABOUT_HOST]
-    if any(finding.level is Level.OK for finding in others):
-        return others
     others = [_unreachable_as_warning(finding) for finding in others]
-    if len(others) == len(findings):
+    has_working_node = any(finding.level is Level.OK for finding in others)
+    if has_working_node or len(others) == len(findings):
         return others
     detail = "no p2p port answers, and none is needed: all traffic goes through the host's one port"
     return [*others, Finding("bootstrap", Level.OK, detail)]

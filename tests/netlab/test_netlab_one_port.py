@@ -1,8 +1,9 @@
-"""Runs a host behind a home router that forwards no port, one port, or those asked for by UPnP."""
+"""Runs a host behind a home router that forwards no port, one port, or those that UPnP asks for."""
 
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -14,7 +15,13 @@ import pytest
 from decentra.runs.kinds.pretrain import create_pretraining_run
 from decentra.runs.run_dir import RunDir
 from tests.e2e.processes import Command, LocalCluster
-from tests.netlab.home_router import HAS_MINIUPNPD, OUTSIDE, ROUTER_ADDRESS, HomeRouterLab
+from tests.netlab.home_router import (
+    HAS_MINIUPNPD,
+    OUTSIDE,
+    OUTSIDE_ADDRESS,
+    ROUTER_ADDRESS,
+    HomeRouterLab,
+)
 from tests.netlab.lab_swarm import ORGANISER, SETTINGS
 from tests.netlab.namespaces import lab_unavailable_reason
 
@@ -41,7 +48,8 @@ class Homes:
 
     def start(self, machine: str, *args: str) -> Command:
         name = f"{machine}-{args[0]}-{len(self.cluster.commands)}"
-        command = self.cluster.command(name, *args, "--json")
+        options = [] if args[0] == "bootstrap" else ["--json"]
+        command = self.cluster.command(name, *args, *options)
         command.namespace = self.lab.namespace(machine)
         command.env["HOME"] = str(self.cluster.root / machine)
         command.env["DECENTRA_NO_UPNP"] = "0"  # only the lab's router can hear it
@@ -60,7 +68,7 @@ class Homes:
     def problems(self, machine: str, invite: str) -> dict[str, dict[str, str]]:
         """Returns what `doctor` objects to in the network, by check."""
         checks = self.result(machine, "doctor", invite)["checks"]
-        names = ("bootstrap", "averaging service", "reach")
+        names = ("bootstrap", "relay", "averaging service", "reach")
         problems = [check for check in checks if check["level"] != "ok"]
         return {check["check"]: check for check in problems if check["check"] in names}
 
@@ -91,6 +99,33 @@ def test_the_router_opens_ports_for_as_long_as_the_host_runs(homes: Homes, tmp_p
         assert homes.problems(ORGANISER, str(homes.run.root))["reach"]["level"] == "warn"
         host.interrupt()
         assert homes.lab.upnp_rules() == []
+
+
+def test_doctor_tells_a_relay_that_is_down_from_a_host_that_is_down(homes: Homes) -> None:
+    folder = str(homes.run.root)
+    relay = homes.start(OUTSIDE, "bootstrap", "--listen", f"/ip4/{OUTSIDE_ADDRESS}/tcp/7410")
+    address = homes.cluster.wait_for("an address", lambda: re.search(r"--via (.+)\n", relay.out))[1]
+    host, started = homes.host("--via", address)
+    invite = started["invite"]
+    assert started["warning"] == ""
+    assert homes.problems("a", invite) == {}
+    assert homes.problems(ORGANISER, folder) == {}
+
+    peer = homes.start("a", "join", invite, "--name", "a")
+    homes.cluster.wait_for("rounds", lambda: len(host.events("committed")) >= 10, DEADLINE_S)
+    status = homes.result(ORGANISER, "status", folder)
+    assert {peer["name"]: peer["route"] for peer in status["peers"]}["a"] == "relayed"
+    peer.interrupt()
+
+    relay.kill()
+    assert "others cannot reach you" in homes.problems(ORGANISER, folder)["reach"]["detail"]
+    assert "whoever runs the relay" in homes.problems("a", invite)["relay"]["fix"]
+    relay.start()
+    homes.cluster.wait_for("the relay", lambda: "--via" in relay.out_since_start)
+    host.interrupt()
+    problems = homes.problems("a", invite)
+    assert problems.keys() == {"averaging service"}
+    assert "the host is down" in problems["averaging service"]["fix"]
 
 
 def test_one_forwarded_port_is_enough_and_doctor_agrees(homes: Homes) -> None:

@@ -179,6 +179,8 @@ def test_a_phone_draws_the_page_and_follows_the_run() -> None:
 
     async def check_tab(tab: Any) -> None:
         await tab.get_by_text(STATUS["headline"]).wait_for()
+        await tab.get_by_text(STATUS["traffic"]).wait_for()
+        await tab.get_by_role("cell", name=PEER["route"]).wait_for()
         await tab.get_by_role("cell", name="anna <b>", exact=True).wait_for()  # not read as HTML
         for chart in ("held_out", "forgetting", "training"):
             await tab.locator(f"#{chart} .scatterlayer path").first.wait_for(state="attached")

@@ -24,7 +24,8 @@ def entrance_for(address: str) -> Entrance:
 def test_an_address_of_a_home_network_gets_a_warning_with_the_ways_out(address: str) -> None:
     warning = entrance_for(address).warning
     assert "works only in the host's own network" in warning
-    assert warning.index("UPnP") < warning.index("Tailscale") < warning.index("ssh -N -R 7411:")
+    places = [warning.index(way) for way in ("UPnP", "--via", "Tailscale", "ssh -N -R 7411:")]
+    assert places == sorted(places)
 
 
 @pytest.mark.parametrize(
