@@ -38,6 +38,8 @@ MAX_CREDENTIALS_BYTES = 4096
 NUM_CACHED_ADMISSIONS = 1024  # credentials are checked with every request
 MANIFEST_KIND = "manifest"
 TOKEN_KIND = "token"
+LOAN_KIND = "loan"
+LOAN_PREFIX = b"lent:"  # no serialised `Credentials` begin like this
 
 
 # ---------------------------------------------------------------- statements
@@ -286,6 +288,11 @@ def pack_credentials(certificate: bytes, admission: bytes) -> bytes:
     return dump(pb.Credentials(certificate=certificate, admission=admission))
 
 
+def lend_credentials(key: Keypair, run: RunId, credentials: bytes, reader: PeerId) -> bytes:
+    """Returns credentials with which a temporary identity reads from peers in the name of `key`."""
+    return LOAN_PREFIX + sign_bytes(key, LOAN_KIND, run, f"{reader} ".encode() + credentials)
+
+
 def certificate_in(credentials: bytes) -> bytes:
     """Returns the service's signed certificate from credentials, without verifying it.
 
@@ -348,6 +355,19 @@ class TrustChain:
         if peer not in (None, admission.peer):
             raise Refused(f"these credentials belong to {admission.peer}, but {peer} showed them")
         return admission
+
+    def check_caller(self, credentials: bytes, caller: PeerId) -> Admission:
+        """Like `check_credentials`, but also accepts those that their owner has lent to `caller`.
+
+        A borrower is no trainer of the run, so it can only read.
+        """
+        if not credentials.startswith(LOAN_PREFIX):
+            return self.check_credentials(credentials, caller)
+        loan = verify_bytes(credentials.removeprefix(LOAN_PREFIX), LOAN_KIND, self.run_id, None)
+        borrower, _, lent = loan.body.partition(b" ")
+        if borrower != caller.encode():
+            raise Refused(f"these credentials were not lent to {caller}")
+        return self.check_credentials(lent, peer_id_of(loan.signer))
 
     def earlier_admission(self, credentials: bytes, peer: PeerId) -> Admission | None:
         """Returns the admission of `peer` in the credentials, even if it is revoked, or None."""

@@ -15,6 +15,7 @@ from decentra.ids import PeerId, RunId, digest_of
 from decentra.pb import averaging_pb2 as pb
 from decentra.protocol import log, serialization
 from decentra.protocol.evaluation import PeerEvaluation
+from decentra.protocol.heads import SignedHead
 from decentra.protocol.messages import (
     Dispute,
     Goodbye,
@@ -38,6 +39,7 @@ PEER_MESSAGES_BY_TAG = serialization.classes_by_tag(
 )
 SERVICE_MESSAGES_BY_TAG = serialization.classes_by_tag(
     log.Head,
+    SignedHead,
     Plan,
     SwarmView,
     Rejected,

@@ -6,6 +6,7 @@ import asyncio
 
 from decentra.ids import PeerId
 from decentra.protocol import log
+from decentra.protocol.heads import SignedHead
 from decentra.protocol.messages import Plan, Rejected, SwarmView, UpdateRejected
 from decentra.protocol.shards import ShardGrant
 from decentra.protocol.views import merge_views, split_view
@@ -14,9 +15,8 @@ from decentra.protocol.views import merge_views, split_view
 MAX_WAITING_ENTRIES = 768
 MAX_WAITING_VIEWS = 64  # more are merged into one
 
-ServiceMessage = (
-    log.Head | log.SignedEntries | Rejected | UpdateRejected | SwarmView | Plan | ShardGrant
-)
+StateMessage = SignedHead | Rejected | UpdateRejected | SwarmView | Plan | ShardGrant
+ServiceMessage = log.Head | log.SignedEntries | StateMessage
 
 
 class Mailbox:
@@ -37,6 +37,7 @@ class Mailbox:
         self.is_closed = False
         self.reason = ""
         self._entries: list[log.Head | bytes] = []
+        self._signed_head: SignedHead | None = None
         self._plan: Plan | None = None
         self._grant: ShardGrant | None = None
         self._views: list[SwarmView] = []
@@ -54,14 +55,18 @@ class Mailbox:
         self._entries.extend(entries)
         if len(self._entries) > MAX_WAITING_ENTRIES:
             self._entries = []
+            self._signed_head = None
+            self._plan = None  # a peer may offer deltas only to a process whose head it has
             self.close("")
         self._wake.set()
 
-    def put(self, message: Plan | SwarmView | Rejected | UpdateRejected | ShardGrant) -> None:
+    def put(self, message: StateMessage) -> None:
         """Adds a message, which may replace an older one."""
         if self.is_closed:
             return
         match message:
+            case SignedHead():
+                self._signed_head = message
             case Plan():
                 self._plan = message
             case ShardGrant():
@@ -80,8 +85,8 @@ class Mailbox:
         """Waits for messages, and takes all of them.
 
         Returns:
-            The head, the entries, the rejections, the views, the plan and the shards, in this
-            order. The list is empty if the mailbox is closed and nothing is left.
+            The head, the entries, the rejections, the views, the signed head, the plan and the
+            shards, in this order. The list is empty if the mailbox is closed and nothing is left.
         """
         await self._wake.wait()
         messages: list[ServiceMessage] = []
@@ -92,6 +97,8 @@ class Mailbox:
         messages += self._rejections.values()
         if self._views:
             messages += split_view(merge_views(self._views))
+        if self._signed_head is not None:
+            messages.append(self._signed_head)
         if self._plan is not None:
             messages.append(self._plan)
         if self._grant is not None:
@@ -100,6 +107,7 @@ class Mailbox:
         self._entries = []
         self._rejections = {}
         self._views = []
+        self._signed_head = None
         self._plan = None
         self._grant = None
         if not self.is_closed:

@@ -17,7 +17,8 @@ from typing import Any
 
 from decentra.auth.keys import Keypair
 from decentra.averaging.entry_events import EntryReporter
-from decentra.averaging.mailbox import Mailbox
+from decentra.averaging.head_signatures import HeadSigner
+from decentra.averaging.mailbox import Mailbox, StateMessage
 from decentra.averaging.orders import OrderHandler, WeightsLookup
 from decentra.averaging.restart_gate import RestartGate
 from decentra.averaging.signed_log import LogBatch, SignedLog
@@ -30,6 +31,7 @@ from decentra.protocol.best_weights import KeptRounds
 from decentra.protocol.coordinator import Coordinator, Order
 from decentra.protocol.effects import Effect, Send
 from decentra.protocol.evaluation import PeerEvaluation
+from decentra.protocol.heads import SignedHead, log_state_of
 from decentra.protocol.messages import (
     NO_PEER,
     Counters,
@@ -105,6 +107,7 @@ class Service:
         weights_until: Finds the host's weights for a rollback.
         evaluations: Returns `log.RunSummary.evaluations`.
         kept_rounds: Returns `log.RunSummary.kept`.
+        describe_forks: Returns `log.RunSummary.fork`.
         process: The id of this process, see `Plan.service_process`.
         coordinator: The state machine. Others may read it; only the service changes it.
         signed_log: The log.
@@ -121,10 +124,13 @@ class Service:
     weights_until: WeightsLookup = lambda _: None
     evaluations: Callable[[], tuple[PeerEvaluation, ...]] = tuple
     kept_rounds: Callable[[], KeptRounds] = KeptRounds
+    describe_forks: Callable[[], str] = str
     process: str = field(default_factory=lambda: os.urandom(4).hex())
     coordinator: Coordinator = field(init=False)
     signed_log: SignedLog = field(init=False)
     gate: RestartGate = field(init=False, default_factory=RestartGate)
+    _signer: HeadSigner = field(init=False)
+    _signed_head: SignedHead = field(init=False)
     _reporter: EntryReporter = field(init=False)
     _mailboxes: dict[PeerId, Mailbox] = field(init=False, default_factory=dict)
     _queue: asyncio.Queue[_Job] = field(init=False, default_factory=asyncio.Queue)
@@ -163,6 +169,24 @@ class Service:
             self.signed_log.write(self.signed_log.sign(self.coordinator.start()))
             self.gate.open()
         self._reporter = EntryReporter(self.events, self.coordinator.num_rounds)
+        self._begin_signing(self.process, now)
+
+    def _begin_signing(self, process: str, now: float) -> None:
+        """Adds a process to the lineage, and signs the present head as its first."""
+        self._signer = HeadSigner(
+            key=self.key,
+            run=self.signed_log.run,
+            lineage=self.signed_log.add_process(process),
+            first_number=self._num_entries,
+            wall_s=self.wall_clock(),
+            now=now,
+        )
+        self._sign_head(now)
+
+    def _sign_head(self, now: float) -> None:
+        coordinator = self.coordinator
+        state = log_state_of(coordinator.fragment_states.values(), coordinator.revoked)
+        self._signed_head = self._signer.sign(self.signed_log.chain, state, now)
 
     @property
     def blocked_reason(self) -> str:
@@ -191,6 +215,7 @@ class Service:
             batch = self.signed_log.sign(effects)
             if batch.entries:
                 await self._write(batch, summary_before)
+                self._sign_head(_now())
             self._dispatch(effects)
             num_receivers = self._broadcast(batch.entries)
             for job in jobs:
@@ -269,14 +294,14 @@ class Service:
 
     def _broadcast(self, signed_entries: Sequence[bytes]) -> int:
         """Sends new entries, the plan and changes to all peers. Returns the number of receivers."""
-        messages: list[Plan | SwarmView] = []
+        messages: list[StateMessage] = [self._signed_head] if signed_entries else []
         if self.coordinator.plan is not self._published_plan:
             self._published_plan = self.coordinator.plan
             messages.append(self.coordinator.plan)
         change = self.coordinator.views.take_change()
         if change is not None:
             messages.append(change)
-        if not signed_entries and not messages:
+        if not messages:
             return 0
         for mailbox in self._mailboxes.values():
             mailbox.put_entries(*signed_entries)
@@ -365,6 +390,8 @@ class Service:
 
         for logged in entries:
             self.coordinator.replay(logged.number, logged.entry)
+        # A checkpoint may be from another log than the heads so far, and no signer has two logs.
+        self._begin_signing(os.urandom(4).hex(), _now())
         self.gate.await_peers(self.coordinator.state, entries, _now())
         for mailbox in self._mailboxes.values():
             mailbox.close("")  # its peer gets the entries when it connects again
@@ -393,6 +420,7 @@ class Service:
             )
             self.events.emit("log-lost", reason=reason)
         mailbox.put(self.coordinator.swarm_view())
+        mailbox.put(self._signed_head)
         mailbox.put(self.coordinator.plan)
         self._mailboxes[hello.peer] = mailbox
 
@@ -433,6 +461,7 @@ class Service:
             contributed=tuple((peer, number) for peer, number in sorted(contributed) if number),
             reason=self.blocked_reason or coordinator.waits_for(_now()),
             clipped=coordinator.clipped_fractions(),
+            fork=self.describe_forks(),
             num_passes=coordinator.dealer.num_passes(),
         )
         return coordinator.swarm_view(), summary

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 from decentra.auth.keys import Keypair
@@ -10,11 +11,13 @@ from decentra.averaging.frames import sign_entry, verify_entry
 from decentra.ids import RunId, digest_of
 from decentra.protocol import log, serialization
 from decentra.protocol.effects import Effect, Write
+from decentra.protocol.heads import extend_lineage
 from decentra.protocol.roster import PeerRow
 from decentra.storage.log_store import LogStore
 
 MAX_MISSED_ENTRIES = 512  # a peer that has missed more fetches whole weights instead
 NEXT_RUN_KEY = "next-run"  # this row holds the order to go on in another run
+LINEAGE_KEY = "lineage"  # and this one the newest `SignedHead.lineage`
 
 
 @dataclass
@@ -119,7 +122,7 @@ class SignedLog:
 
     def load_row(self, key: str) -> PeerRow | None:
         """Returns the row of a peer, by one of `PeerRow.keys`."""
-        if key == NEXT_RUN_KEY:
+        if key in (NEXT_RUN_KEY, LINEAGE_KEY):
             return None
         data = self.store.peer_row(key)
         return None if data is None else serialization.from_bytes(PeerRow, data)
@@ -131,6 +134,15 @@ class SignedLog:
     def write_next_run_order(self, order: bytes) -> None:
         """Stores that order beside the log. It holds an invite, so readers must not get it."""
         self.store.append((), {NEXT_RUN_KEY: order})
+
+    def add_process(self, process: str) -> tuple[str, ...]:
+        """Stores that a process serves this log from now on, and returns its lineage."""
+        earlier = (self.store.peer_row(LINEAGE_KEY) or b"").decode().split()
+        lineage = extend_lineage(tuple(earlier), process)
+        # With a full disk, peers of this process take the next one's entries only from the host.
+        with suppress(OSError):
+            self.store.append((), {LINEAGE_KEY: " ".join(lineage).encode()})
+        return lineage
 
     def _verify(self, signed: bytes) -> bytes:
         return verify_entry(self.key.public, self.run, signed)

@@ -53,11 +53,10 @@ def status(
 
 
 async def _fetch_snapshot(invite: Invite) -> RunSnapshot:
-    from decentra.monitoring.reader import fetch_status, read_only_client
+    from decentra.runs.status_source import open_status_source
 
-    async with read_only_client(invite) as client:
-        _, snapshot = await fetch_status(client)
-    return snapshot
+    async with open_status_source(invite) as source:
+        return await source.fetch()
 
 
 async def _watch(
@@ -72,15 +71,14 @@ async def _watch(
 
     from rich.text import Text
 
-    from decentra.monitoring.reader import fetch_status, read_only_client
     from decentra.monitoring.terminal import render_status
+    from decentra.runs.status_source import open_status_source
 
-    manifest = None
-    async with read_only_client(invite) as client:
+    async with open_status_source(invite) as source:
         with _open_display() as display:
             while not stop.event.is_set():
                 try:
-                    manifest, snapshot = await fetch_status(client, manifest)
+                    snapshot = await source.fetch()
                 except Unreachable as error:
                     display(Text(f"{error}; trying again", "yellow"))
                 else:

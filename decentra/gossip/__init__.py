@@ -1,12 +1,13 @@
 """Peer-to-peer networking: requests between peers, on top of hivemind's libp2p daemon and DHT.
 
     exchange, responder    the client side and the server side of requests between peers
+    log_client             the requests about the log, for gossip and for readers
     messages, framing      their wire format
     network, node, daemon  libp2p streams, and the p2pd process that carries them
     relay, relay_slots     the bootstrap node as a relay, and a peer's slots there
     dialer                 direct connections where possible, and else relayed ones
     service_pipe           the averaging service of a host without an open port
-    records, dht, guard    the service's address in the DHT, and the limits that protect the DHT
+    records, dht, guard    the addresses of the service and the peers in the DHT, and its limits
 
 No other package imports hivemind. `hivemind_internals` lists every use of its private parts,
 including the one below.

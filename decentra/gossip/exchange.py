@@ -8,6 +8,7 @@ defines them, and `framing` puts them on the wire. Nothing here makes decisions 
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
@@ -22,6 +23,7 @@ from decentra.gossip.messages import (
     FetchRequest,
     Introduction,
     ListPersonalised,
+    LogRequest,
     Push,
     Reply,
     Subscribe,
@@ -37,6 +39,10 @@ from decentra.protocol.messages import NO_PEER
 RETRY_S = 1.0  # the pause after a request or a job that failed
 REDIAL_AFTER_S = 30.0  # a peer that could not be reached is not dialled for this long
 UPLOAD_REPLY_S = 3 * IDLE_S  # the receiver may relay or store an upload before it replies
+# With `is_wary`, a source has this long and this rate at first, and twice the time after a strike.
+WARY_FETCH_S = 30.0
+WARY_BYTES_PER_S = 100e3
+MAX_STRIKES = 8
 
 
 class Exchange:
@@ -88,6 +94,7 @@ class Exchange:
         self.framer = Framer(up)
         self.subscriptions: Subscriptions = {}
         self._redial_at_s: dict[PeerId, float] = {}
+        self._num_strikes = Counter[PeerId]()
 
     @property
     def up(self) -> Pacer | None:
@@ -201,8 +208,34 @@ class Exchange:
                 statements.append(statement)
         return statements
 
+    async def ask(
+        self, peer: PeerId, request: LogRequest, max_bodies: int, max_bytes: int
+    ) -> list[bytes]:
+        """Returns the bodies of the reply to a request about the log, `max_bytes` in all.
+
+        It always dials, and its failure delays no other request. The caller sets the deadline.
+        """
+        stream = await self._dial(peer)
+        bodies = []
+        with _aborted_on_error(peer, stream):
+            await self.framer.send(stream, request)
+            reply = await self._receive_reply(stream, IDLE_S)
+            if len(reply.blobs) > max_bodies:
+                detail = f"expected at most {max_bodies} bodies, got {len(reply.blobs)}"
+                raise RejectedPayload("size", detail, peer=peer)
+            for blob in reply.blobs:
+                bodies.append(await self.framer.receive_body(stream, blob.num_bytes, max_bytes))
+                max_bytes -= blob.num_bytes
+        self.network.release(peer, stream)
+        return bodies
+
     async def fetch(
-        self, request: FetchRequest, max_bytes: int, sources: Sequence[PeerId] = ()
+        self,
+        request: FetchRequest,
+        max_bytes: int,
+        sources: Sequence[PeerId] = (),
+        *,
+        is_wary: bool = False,
     ) -> bytes:
         """Downloads a file or a fragment's weights from the first peer that has them.
 
@@ -211,6 +244,8 @@ class Exchange:
             max_bytes: A longer answer is rejected before it is read.
             sources: The peers to ask, in this order. Those that could not be reached recently
                 come last. The default is the host.
+            is_wary: The service has not chosen the sources. One that is too slow or sends other
+                bytes gets a strike, and those with the fewest strikes come first.
 
         Returns:
             Bytes that have the requested digest.
@@ -222,14 +257,27 @@ class Exchange:
         if not candidates and self.host() not in (NO_PEER, self.me):
             candidates = [self.host()]
         reasons = []
+        if is_wary:
+            candidates = sorted(candidates, key=lambda peer: self._num_strikes[peer])
+        fetch_from = self._fetch_warily if is_wary else self._fetch_from
         for peer in sorted(candidates, key=self._failed_recently):
             try:
-                return await self._fetch_from(peer, request, max_bytes)
+                return await fetch_from(peer, request, max_bytes)
             except (DecentraError, TimeoutError) as error:
                 reasons.append(f"{short(peer)}: {error}")
         wanted = f"{request.fragment or 'file'} {request.digest[:12]}"
         details = "; ".join(reasons) or "no source is known"
         raise Unreachable(f"no peer gave {wanted}: {details}")
+
+    async def _fetch_warily(self, peer: PeerId, request: FetchRequest, max_bytes: int) -> bytes:
+        num_strikes = self._num_strikes[peer]
+        timeout_s = (WARY_FETCH_S + max_bytes / WARY_BYTES_PER_S) * 2**num_strikes
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await self._fetch_from(peer, request, max_bytes)
+        except (TimeoutError, RejectedPayload, Unreachable) as error:
+            self._num_strikes[peer] = min(num_strikes + 1, MAX_STRIKES)
+            raise Unreachable(str(error) or f"not within {timeout_s:.0f} s") from None
 
     async def _fetch_from(self, peer: PeerId, request: FetchRequest, max_bytes: int) -> bytes:
         body = None
@@ -238,8 +286,10 @@ class Exchange:
             reply = await self._receive_reply(stream, IDLE_S)
             if reply.blobs:
                 body = await self.framer.receive_body(stream, reply.blobs[0].num_bytes, max_bytes)
-        if body is None or digest_of(body) != request.digest:
-            raise Refused(reply.reason or "sent other bytes")
+        if body is None:
+            raise Refused(reply.reason)
+        if digest_of(body) != request.digest:
+            raise RejectedPayload("digest", "sent other bytes", peer=peer)
         return body
 
     async def open_stream(self, peer: PeerId) -> PeerStream:
@@ -248,10 +298,13 @@ class Exchange:
             raise Unreachable(f"{short(peer)} did not answer a moment ago")
         dialled_at_s = asyncio.get_running_loop().time()
         try:
-            stream, is_new = await self.network.open(peer, self.addresses(peer))
+            return await self._dial(peer)
         except Unreachable:
             self._redial_at_s[peer] = dialled_at_s + REDIAL_AFTER_S
             raise
+
+    async def _dial(self, peer: PeerId) -> PeerStream:
+        stream, is_new = await self.network.open(peer, self.addresses(peer))
         self._redial_at_s.pop(peer, None)
         if is_new:
             with _aborted_on_error(peer, stream):

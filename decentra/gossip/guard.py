@@ -9,25 +9,26 @@ from __future__ import annotations
 
 import threading
 import time
-from functools import cache, cached_property
+from functools import cache
 from typing import Any
 
-from hivemind.dht.crypto import RSASignatureValidator
 from hivemind.dht.storage import DHTLocalStorage, DictionaryDHTValue
-from hivemind.dht.validation import DHTRecord
-from hivemind.utils.crypto import RSAPrivateKey
+from hivemind.dht.validation import DHTRecord, RecordValidatorBase
 from hivemind.utils.logging import use_hivemind_log_handler
 from hivemind.utils.multiaddr.codecs import domain
 from hivemind.utils.serializer import MSGPackSerializer
 
+from decentra.auth.keys import SIGNATURE_BYTES, Keypair, is_signed
 from decentra.errors import RejectedPayload
 
 MAX_EXT_DEPTH = 8
 MAX_SUBKEYS = 128  # per DHT key
 MAX_STORED_BYTES = 128 << 10  # per DHT key, subkeys included
-MAX_RECORD_BYTES = 2 << 10  # key, subkey and value; a signed address takes about half of it
+MAX_RECORD_BYTES = 2 << 10  # key, subkey and value
 MAX_TTL_S = 600.0
 CLOCK_SLACK_S = 60.0  # a storing node's clock may be behind the publisher's
+PUBLISHER_PREFIX = b"by:"  # in a subkey, before the public key of the only node that may store
+RECORD_PURPOSE = "dht-record"
 
 _unpacking = threading.local()  # `depth` counts the extensions that this thread is inside of
 
@@ -93,23 +94,41 @@ def _has_room(subkeys: DictionaryDHTValue, subkey: Any, value: bytes) -> bool:
     return num_subkeys <= MAX_SUBKEYS and num_bytes <= MAX_STORED_BYTES
 
 
-class RecordValidator(RSASignatureValidator):  # type: ignore[misc]
-    """hivemind's signature validator, with limits on the size and the lifetime of a record.
+def publisher_of(subkey: object) -> bytes | None:
+    """Returns the public key that a subkey names, or None if anyone may write under it."""
+    if isinstance(subkey, bytes) and subkey.startswith(PUBLISHER_PREFIX):
+        return subkey.removeprefix(PUBLISHER_PREFIX)
+    return None
 
-    Its RSA key is generated only when this process publishes its first record.
+
+class RecordValidator(RecordValidatorBase):  # type: ignore[misc]
+    """Signs and checks records with the identities of their publishers, and limits them.
+
+    hivemind's own validator makes a new RSA key in each process. A restarted peer could not
+    replace its record then, and each record would be three times as large.
+
+    Args:
+        key: This node's identity.
+
+    Attributes:
+        subkey: The subkey under which only this node can store.
     """
 
-    def __init__(self) -> None:
-        pass  # the base class would generate the key here
+    def __init__(self, key: Keypair) -> None:
+        self.subkey = PUBLISHER_PREFIX + key.public
+        self._key = key
 
-    @cached_property
-    def _private_key(self) -> RSAPrivateKey:
-        return RSAPrivateKey.process_wide()
+    def sign_value(self, record: DHTRecord) -> bytes:
+        """Returns the value, followed by a signature if the subkey is this node's."""
+        value: bytes = record.value
+        if _publisher_of(record) != self._key.public:
+            return value
+        return value + self._key.sign(RECORD_PURPOSE, _signed_content(record, value))
 
-    @cached_property
-    def _local_public_key(self) -> bytes:
-        public_key = self._private_key.get_public_key().to_bytes()
-        return bytes(self.PUBLIC_KEY_FORMAT.replace(b"_key_", public_key))
+    def strip_value(self, record: DHTRecord) -> bytes:
+        """Returns the value without its signature."""
+        value: bytes = record.value
+        return value if _publisher_of(record) is None else value[:-SIGNATURE_BYTES]
 
     def validate(self, record: DHTRecord) -> bool:
         """Returns whether the record is within the limits, and signed if its subkey has a key."""
@@ -123,7 +142,20 @@ class RecordValidator(RSASignatureValidator):  # type: ignore[misc]
             subkey = MSGPackSerializer.loads(record.subkey)
             # One unreadable value would make hivemind fail every lookup of its key.
             value = MSGPackSerializer.loads(self.strip_value(record))
-            is_plain = isinstance(subkey, bytes) and isinstance(value, bytes)
-            return is_plain and bool(super().validate(record))
-        except Exception:  # hostile bytes can make the parsers raise anything
+        except Exception:  # hostile bytes can make the parser raise anything
             return False
+        if not isinstance(subkey, bytes) or not isinstance(value, bytes):
+            return False
+        publisher = publisher_of(subkey)
+        if publisher is None:
+            return True
+        content = _signed_content(record, self.strip_value(record))
+        return is_signed(publisher, RECORD_PURPOSE, content, record.value[-SIGNATURE_BYTES:])
+
+
+def _publisher_of(record: DHTRecord) -> bytes | None:
+    return publisher_of(MSGPackSerializer.loads(record.subkey))
+
+
+def _signed_content(record: DHTRecord, value: bytes) -> bytes:
+    return bytes(MSGPackSerializer.dumps([record.key, value, float(record.expiration_time)]))

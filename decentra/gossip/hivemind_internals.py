@@ -7,8 +7,6 @@ The functions of this module cover the p2pd process and the DHT node. The other 
 - `guard.install_guard` wraps `MSGPackSerializer._decode_ext_types` and
   `DHTLocalStorage.store_subkey`, which have no limits on hostile input. It also replaces the
   multiaddress codec for DNS names, which rejects names with underscores.
-- `guard.RecordValidator` overrides `_private_key` and `_local_public_key`, so that only a process
-  that publishes a record generates an RSA key.
 - `dht.DHTProtocol` edits the routing table and the storage's `expiration_heap`, which otherwise
   grow without a bound.
 """

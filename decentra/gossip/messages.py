@@ -14,13 +14,17 @@ from pydantic import Field
 from decentra.ids import Digest, FragmentId, PeerId
 from decentra.protocol import serialization
 from decentra.protocol.bounds import Count, Many, PerExpert, PerFragment, Signed, Text
-from decentra.protocol.messages import NO_DIGEST, NO_PEER, Stamp
+from decentra.protocol.forks import Fork, ForkKind
+from decentra.protocol.heads import LogState, SignedHead
+from decentra.protocol.messages import NO_DIGEST, NO_PEER, PeerView, Stamp, SwarmView
 
 MAX_HEADER_BYTES = 256 << 10
 MAX_CACHED_UPDATES = (
     2  # updates of each fragment that a peer keeps in memory, and sends in one reply
 )
 NO_FRAGMENT = FragmentId("")
+
+Forks = Annotated[tuple[Fork, ...], Field(max_length=len(ForkKind))]
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,6 +124,70 @@ class FetchRequest:
 
 
 @dataclass(frozen=True, slots=True)
+class CompareHeads:
+    """Asks for a `HeadReport`. The reply has no body if the two peers know the same.
+
+    The callee has shown no credentials, so the request has only digests.
+
+    Attributes:
+        entry: The hash of the caller's newest entry.
+        forks: A digest of the evidence that the caller has.
+    """
+
+    TAG: ClassVar[str] = "compare-heads"
+
+    entry: Digest
+    forks: Digest = NO_DIGEST
+
+
+@dataclass(frozen=True, slots=True)
+class HeadReport:
+    """A peer's head and its evidence of forks, each only if the caller has something else."""
+
+    head: SignedHead | None = None
+    forks: Forks = ()
+
+
+@dataclass(frozen=True, slots=True)
+class ReadEntries:
+    """Asks for at most `limit` signed entries after number `after`. Each is one body."""
+
+    TAG: ClassVar[str] = "read-entries"
+
+    after: Count
+    limit: Count
+
+
+@dataclass(frozen=True, slots=True)
+class ReadState:
+    """Asks for a `StateReport`."""
+
+    TAG: ClassVar[str] = "read-state"
+
+
+@dataclass(frozen=True, slots=True)
+class StateReport:
+    """The run as one peer knows it.
+
+    Attributes:
+        head: Its newest signed head.
+        state: The state that the head names.
+        me: Its own account of itself. Nothing verifies it.
+        swarm: The peers as it has last heard of them from the service. Nothing verifies that.
+        forks: Its evidence of forks.
+    """
+
+    head: SignedHead
+    state: LogState
+    me: PeerView
+    swarm: SwarmView
+    forks: Forks = ()
+
+
+LogRequest = CompareHeads | ReadEntries | ReadState
+
+
+@dataclass(frozen=True, slots=True)
 class Blob:
     """Describes one body of a `Reply`: a file or an update.
 
@@ -171,5 +239,14 @@ class UpdatePacket:
 
 
 MESSAGES_BY_TAG = serialization.classes_by_tag(
-    Introduction, Push, Subscribe, UploadPersonalised, ListPersonalised, FetchRequest, Reply
+    Introduction,
+    Push,
+    Subscribe,
+    UploadPersonalised,
+    ListPersonalised,
+    FetchRequest,
+    CompareHeads,
+    ReadEntries,
+    ReadState,
+    Reply,
 )

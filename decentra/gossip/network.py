@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from decentra.gossip.daemon import Stream, StreamHandler
 from decentra.gossip.node import GossipNode
+from decentra.gossip.ports import PeerStream
 from decentra.ids import PeerId, RunId
 
 CONNECT_S = 5.0
@@ -46,8 +47,9 @@ class GossipNetwork:
         stream = await self.node.daemon.open_stream(peer, self._protocol, CONNECT_S)
         return stream, True
 
-    def release(self, peer: PeerId, stream: Stream) -> None:
+    def release(self, peer: PeerId, stream: PeerStream) -> None:
         """Takes back a stream whose request is answered, so that `open` can reuse it."""
+        assert isinstance(stream, Stream), "it came from `open`"
         idle_streams = self._idle.setdefault(peer, [])
         if len(idle_streams) >= MAX_IDLE_STREAMS_PER_PEER or not stream.is_open:
             stream.abort()

@@ -55,6 +55,7 @@ class Timing:
         connect_s: The deadline for connecting to a peer.
         sparse_refresh_s: The interval of pings to known peers while few peers are connected.
         refresh_s: The same interval once enough peers are connected.
+        routes_s: The interval of lookups that refresh the DHT's routes. Each asks many nodes.
         renew_s: A p2pd that reaches no peer for this long is replaced. p2pd backs off for up to
             5 minutes between two dials of an address, and a new process forgets that.
         retry_s: The first pause after a failure. It doubles with each further failure.
@@ -68,6 +69,7 @@ class Timing:
     connect_s: float = 5.0
     sparse_refresh_s: float = 5.0
     refresh_s: float = 30.0
+    routes_s: float = 900.0
     renew_s: float = 30.0
     retry_s: float = 1.0
     retry_max_s: float = 10.0
@@ -98,10 +100,11 @@ class GossipNode:
         events: EventSink,
         timing: Timing,
     ) -> None:
-        self.peer_id = load_or_create_key(key_file).peer_id
+        key = load_or_create_key(key_file)
+        self.peer_id = key.peer_id
         self.is_client = not listen
         self.is_attached = False
-        self.validator = RecordValidator()
+        self.validator = RecordValidator(key)
 
         self._key_file = key_file
         self._listen = tuple(listen)
@@ -119,6 +122,7 @@ class GossipNode:
         self._dialer = Dialer(lambda: self.daemon, self._slots.relays, lambda: self.addresses)
         self._direct_addresses: tuple[str, ...] = ()
         self._dht: Any = None
+        self._routes_due_at_s = 0.0
         self._needs_renewal = False  # see `Timing.renew_s`
         self._is_shielded = False  # stays True once a p2pd was crowded; see `daemon`
         self._supervisor: asyncio.Task[None] | None = None
@@ -447,8 +451,13 @@ class GossipNode:
             self._events.emit("bootstrap-waiting", reason=reason)
 
     async def _attach(self) -> None:
+        was_attached = self.is_attached
         num_answers = await self._ping_known_peers()
-        if num_answers:
+        if not num_answers:
+            return
+        # A node that knows few others has few to ask, and may be lost with its bootstrap node.
+        is_sparse = len(self.dht.protocol.routing_table.uid_to_peer_id) < MIN_WELL_CONNECTED_PEERS
+        if is_sparse or not was_attached or time.monotonic() > self._routes_due_at_s:
             await self._refresh_routes()
 
     async def _ping_known_peers(self) -> int:
@@ -512,6 +521,7 @@ class GossipNode:
 
         That takes seconds if some peers are behind routers, so `start` does not wait for it.
         """
+        self._routes_due_at_s = time.monotonic() + _jittered(self._timing.routes_s)
         try:
             async with asyncio.timeout(2 * self._timing.connect_s):
                 await self.dht.find_nearest_nodes([self.dht.node_id])

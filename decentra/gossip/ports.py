@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Sequence
 from typing import Any, Protocol
 
-from decentra.gossip.messages import DeltaHeader, FetchRequest, Subscribe, UpdatePacket
+from decentra.gossip.messages import DeltaHeader, FetchRequest, LogRequest, Subscribe, UpdatePacket
 from decentra.ids import Buffer, FragmentId, PeerId
 
 
@@ -79,6 +79,10 @@ class LocalPeer(Protocol):
 
     async def read_file(self, request: FetchRequest, /) -> Buffer | None:
         """Returns the requested file or weights, or None if this peer does not have them."""
+        ...
+
+    async def answer_about_log(self, caller: PeerId, request: LogRequest, /) -> Sequence[bytes]:
+        """Returns the bodies of the reply to a request about the log, or raises `Refused`."""
         ...
 
     async def accept_personalised(

@@ -1,27 +1,42 @@
-"""DHT records through which peers find an averaging service that has moved.
+"""DHT records through which peers find each other, and an averaging service that has moved.
 
-Each publisher has one record per run, and no other node can replace it. A record is only a hint:
-the service still has to show the run's certificate.
+Each publisher has one record of each kind per run. It is signed with the publisher's identity, so
+no other node can replace it, and it expires. A record is only a hint: the service still has to show
+the run's certificate, and a peer a signed head.
+
+A peer's record also has its position in the log. So it is encrypted with a key that follows from
+the invite, and the nodes that store it learn only the publisher's id.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
 import time
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
 
-from decentra.errors import Unreachable
-from decentra.gossip.guard import MAX_TTL_S
+from blake3 import blake3
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
+
+from decentra.auth.invite import Invite
+from decentra.auth.keys import peer_id_of
+from decentra.errors import RejectedPayload, Unreachable
+from decentra.gossip.guard import MAX_TTL_S, publisher_of
 from decentra.gossip.node import GossipNode
 from decentra.ids import RunId
+from decentra.protocol import serialization
+from decentra.storage.contacts import Contact
 
 DHT_TIMEOUT_S = 10.0
 KEY_PREFIX = "svc/"  # the run id follows
+MAX_CONTACT_BYTES = 1536  # leaves room in `guard.MAX_RECORD_BYTES` for the signature
+NONCE_BYTES = 12
 
 
 async def publish(node: GossipNode, run: RunId, value: bytes, ttl_s: float) -> None:
-    """Stores this node's record for a run, in place of its previous one.
+    """Stores this node's record of a run's service, in place of its previous one.
 
     Args:
         node: The publisher.
@@ -32,32 +47,98 @@ async def publish(node: GossipNode, run: RunId, value: bytes, ttl_s: float) -> N
     Raises:
         Unreachable: The DHT did not answer.
     """
-    async with _dht_call():
-        # The first access generates an RSA key, which would block the event loop.
-        publisher_key = await asyncio.to_thread(lambda: node.validator.local_public_key)
-        expires_at_s = time.time() + min(ttl_s, MAX_TTL_S)
-        await node.dht.store(
-            KEY_PREFIX + run,
-            value,
-            expires_at_s,
-            subkey=publisher_key,
-            # Others cannot query a node that only dials out, so a copy there would be useless.
-            exclude_self=node.is_client,
-        )
+    await _store(node, KEY_PREFIX + run, value, ttl_s)
 
 
 async def lookup(node: GossipNode, run: RunId) -> list[bytes]:
-    """Returns the records of all publishers for a run, sorted.
+    """Returns the records of a run's service from all publishers, sorted.
 
     Raises:
         Unreachable: The DHT did not answer.
     """
+    records = await _get(node, KEY_PREFIX + run)
+    return sorted(records.values())
+
+
+async def publish_contact(
+    node: GossipNode, invite: Invite, addresses: Sequence[str], position: int
+) -> bool:
+    """Stores this peer's record for `MAX_TTL_S`, and returns whether a node took it.
+
+    Args:
+        node: The publisher.
+        invite: Names the run, and has the key of the encryption.
+        addresses: Where the peer can be reached. The last ones are left out if they do not fit.
+        position: The number of its newest entry.
+
+    Raises:
+        Unreachable: The DHT did not answer.
+    """
+    content = b""
+    for num_addresses in range(len(addresses), -1, -1):
+        contact = Contact(node.peer_id, tuple(addresses[:num_addresses]), position)
+        content = serialization.to_bytes(contact)
+        if len(content) <= MAX_CONTACT_BYTES:
+            break
+    nonce = os.urandom(NONCE_BYTES)
+    value = nonce + _cipher(invite).encrypt(nonce, content, None)
+    return await _store(node, contacts_key(invite), value, MAX_TTL_S)
+
+
+async def lookup_contacts(node: GossipNode, invite: Invite) -> list[Contact]:
+    """Returns the valid records of a run's peers, the highest position first.
+
+    Raises:
+        Unreachable: The DHT did not answer.
+    """
+    cipher = _cipher(invite)
+    contacts = []
+    records = await _get(node, contacts_key(invite))
+    for subkey, value in records.items():
+        publisher = publisher_of(subkey)
+        with suppress(InvalidTag, ValueError, RejectedPayload):  # anyone can store anything
+            content = cipher.decrypt(value[:NONCE_BYTES], value[NONCE_BYTES:], None)
+            contact = serialization.from_bytes(Contact, content)
+            if publisher is not None and contact.peer == peer_id_of(publisher):
+                contacts.append(contact)
+    return sorted(contacts, key=lambda contact: -contact.position)
+
+
+def contacts_key(invite: Invite) -> str:
+    """Returns the DHT key of a run's peers. The run's id, which is no secret, does not give it."""
+    return "peers/" + _derive("decentra contacts: DHT key", invite).hex()
+
+
+def _cipher(invite: Invite) -> ChaCha20Poly1305:
+    return ChaCha20Poly1305(_derive("decentra contacts: encryption", invite))
+
+
+def _derive(purpose: str, invite: Invite) -> bytes:
+    secret = invite.run_public + invite.run_id.encode()
+    return blake3(secret, derive_key_context=purpose).digest()
+
+
+async def _store(node: GossipNode, key: str, value: bytes, ttl_s: float) -> bool:
     async with _dht_call():
-        stored = await node.dht.get(KEY_PREFIX + run, latest=True)
+        is_stored = await node.dht.store(
+            key,
+            value,
+            time.time() + min(ttl_s, MAX_TTL_S),
+            subkey=node.validator.subkey,
+            # Others cannot query a node that only dials out, so a copy there would be useless.
+            exclude_self=node.is_client,
+        )
+    return bool(is_stored)
+
+
+async def _get(node: GossipNode, key: str) -> dict[bytes, bytes]:
+    """Returns the values under a key, by their subkeys."""
+    async with _dht_call():
+        stored = await node.dht.get(key, latest=True)
     if stored is None or not isinstance(stored.value, dict):
-        return []
-    values = [record.value for record in stored.value.values()]
-    return sorted(value for value in values if isinstance(value, bytes))
+        return {}
+    values = {subkey: record.value for subkey, record in stored.value.items()}
+    return {subkey: value for subkey, value in values.items() if isinstance(value, bytes)}
 
 
 @asynccontextmanager

@@ -12,11 +12,14 @@ from decentra.errors import DecentraError, Refused, RejectedPayload
 from decentra.gossip.framing import IDLE_S, Framer
 from decentra.gossip.messages import (
     Blob,
+    CompareHeads,
     DeltaHeader,
     FetchRequest,
     Introduction,
     ListPersonalised,
     Push,
+    ReadEntries,
+    ReadState,
     Reply,
     Subscribe,
     UploadPersonalised,
@@ -102,7 +105,10 @@ class Responder:
             case UploadPersonalised():
                 await self._answer_upload(request, invite_id)
             case ListPersonalised():
-                await self._answer_list()
+                await self._send_bodies(self._exchange.local.personalised_statements())
+            case CompareHeads() | ReadEntries() | ReadState():
+                local = self._exchange.local
+                await self._send_bodies(await local.answer_about_log(self._caller, request))
             case FetchRequest():
                 await self._answer_fetch(request)
             case _:
@@ -173,10 +179,9 @@ class Responder:
             reply = Reply(is_refused=True, reason=str(error))
         await self._send(reply)
 
-    async def _answer_list(self) -> None:
-        statements = self._exchange.local.personalised_statements()
-        blobs = tuple(Blob(digest_of(statement), len(statement)) for statement in statements)
-        await self._send(Reply(blobs=blobs), *statements)
+    async def _send_bodies(self, bodies: Sequence[bytes]) -> None:
+        blobs = tuple(Blob(digest_of(body), len(body)) for body in bodies)
+        await self._send(Reply(blobs=blobs), *bodies)
 
     async def _answer_fetch(self, request: FetchRequest) -> None:
         content = await self._exchange.local.read_file(request)

@@ -276,6 +276,8 @@ async def open_storage_peer(
         archiver = WeightArchiver(run.host, state, running.evaluations, weights, events)
         running.service.kept_rounds = archiver.kept_rounds
         run_optional_task(stack, archiver.run(), events)
+    agent.gossip.read_entries = running.service.read_entries
+    running.service.describe_forks = agent.gossip.fork_watch.describe
     if relay is not None:
         network: Any = agent.ports.network
         await serve_pipes(network.gossip.node, running.server.accept)

@@ -223,10 +223,11 @@ def public_status(status: RunSnapshot) -> dict[str, Any]:
     peers = []
     for peer in live_first[:MAX_PEERS]:
         peers.append({key: value for key, value in peer.items() if key in _PUBLIC_PEER_KEYS})
+    warnings = (status["fork"], status["overfitting"], status["clipping"])
     return {
         "name": status["name"],
         "headline": status["headline"],
-        "warning": f"{status['overfitting']} {status['clipping']}".strip(),
+        "warning": " ".join(filter(None, warnings)),
         "held_out_loss": status["held_out_loss"],
         "initial_held_out_loss": status["initial_held_out_loss"],
         "forgetting": status["forgetting"],

@@ -10,6 +10,7 @@ from typing import Any
 
 from decentra.auth.credentials import TrustChain
 from decentra.auth.invite import Invite
+from decentra.auth.keys import Keypair
 from decentra.averaging.client import AveragingClient
 from decentra.config import Manifest
 from decentra.gossip.service_pipe import ServicePipes
@@ -61,10 +62,17 @@ class History:
 
 
 @asynccontextmanager
-async def read_only_client(invite: Invite) -> AsyncIterator[AveragingClient]:
-    """Opens a client that has only the invite's token, so it can read but is no peer."""
+async def read_only_client(
+    invite: Invite, key: Keypair | None = None
+) -> AsyncIterator[AveragingClient]:
+    """Opens a client that has only the invite's token, so it can read but is no peer.
+
+    With a `key` it can also join as an observer.
+    """
     trust = TrustChain(invite.run_id, invite.run_public)
-    client = AveragingClient(invite.services, trust, token=invite.token, pipes=ServicePipes())
+    client = AveragingClient(
+        invite.services, trust, key=key, token=invite.token, pipes=ServicePipes()
+    )
     try:
         yield client
     finally:

@@ -133,11 +133,19 @@ class RunSnapshot(TypedDict):
     log_entries: int
     headline: str  # see `headline`
     clipping: str  # see `describe_clipping`
+    fork: str  # a warning if the host has signed two logs, or ""
+    is_host_away: bool
+    view_of: str  # while the host is away, the name of the peer whose log this shows
     traffic: str  # see `describe_traffic`
 
 
-def build_snapshot(manifest: Manifest, swarm: SwarmView, summary: RunSummary) -> RunSnapshot:
-    """Combines the averaging service's views of the peers and of the log into a snapshot."""
+def build_snapshot(
+    manifest: Manifest, swarm: SwarmView, summary: RunSummary, *, view_of: str | None = None
+) -> RunSnapshot:
+    """Combines the views of the peers and of the log into a snapshot.
+
+    They are the averaging service's, or those of the peer with the name `view_of`.
+    """
     states = summary.fragment_states
     names = {peer.peer: peer.name or peer.peer for peer in swarm.peers}
     peers = _peer_snapshots(swarm, summary)
@@ -189,7 +197,10 @@ def build_snapshot(manifest: Manifest, swarm: SwarmView, summary: RunSummary) ->
         log_entries=summary.position,
         headline="",
         clipping=describe_clipping(peers),
-        traffic="" if swarm.is_over else describe_traffic(live, swarm.host),
+        fork=summary.fork,
+        is_host_away=view_of is not None,
+        view_of=view_of or "",
+        traffic="" if swarm.is_over or view_of else describe_traffic(live, swarm.host),
     )
     status["headline"] = headline(status)
     return status
@@ -353,6 +364,8 @@ def _describe_pass(status: RunSnapshot) -> str:
 def _describe_state(status: RunSnapshot) -> str:
     num_rounds = status["num_rounds"]
     rounds_done = "1 round done" if num_rounds == 1 else f"{num_rounds} rounds done"
+    if status["is_host_away"]:
+        return f"The host is away; this is the view of {status['view_of']}. {rounds_done}."
     if status["is_over"]:
         return f"The run is finished, with {rounds_done}. 'decentra pull' gets the model."
     if status["is_stopping"]:

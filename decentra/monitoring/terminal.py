@@ -67,6 +67,8 @@ def _header(status: RunSnapshot) -> Text:
             "the run continues, and a new peer would take them",
             "yellow",
         )
+    if status["fork"]:
+        text.append(f"\n{status['fork']}", "red")
     if status["clipping"]:
         text.append(f"\n{status['clipping']}", "yellow")
     if status["overfitting"]:

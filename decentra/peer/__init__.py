@@ -7,6 +7,7 @@
 | the stream to the service | `session`, `view`, `heartbeat`, `departure` |
 | weights that follow the log | `replica`, `log_follower`, `fetcher`, `weight_table`, `apply`, ... |
 | ... and their way to trainer and disk | `trainer_sync`, `persistence` |
+| the log from other peers | `log_gossip`, `neighbours`, `catch_up`, `fork_watch`, `directory` |
 | this peer's deltas | `delta_sender`, `delta_schedule`, `delta_tracker`, `delta_pusher` |
 | reducing and checking for others | `aggregator`, `reducer`, `merge`, `witness`, `reports` |
 | updates and requests of other peers | `update_cache`, `subscriptions`, `request_handler` |

@@ -8,19 +8,23 @@ simply done next.
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from typing import Any
 
+from decentra.averaging.head_signatures import LogVerifier
 from decentra.config import Manifest
 from decentra.errors import DecentraError
 from decentra.fragments.layout import Layout
 from decentra.gossip.exchange import Exchange
+from decentra.gossip.log_client import LogClient
 from decentra.gossip.messages import MAX_CACHED_UPDATES
 from decentra.gossip.pacer import Pacer
 from decentra.ids import PeerId
 from decentra.ipc.trainer_proxy import TrainerProxy
 from decentra.peer.aggregator import Aggregator
+from decentra.peer.catch_up import CatchUp
 from decentra.peer.delta_pusher import DeltaPusher
 from decentra.peer.delta_schedule import DeltaSchedule
 from decentra.peer.delta_sender import DeltaSender
@@ -28,6 +32,8 @@ from decentra.peer.departure import Departure
 from decentra.peer.disk_watch import DiskWatch
 from decentra.peer.fetcher import PayloadSources
 from decentra.peer.heartbeat import HeartbeatSender
+from decentra.peer.log_gossip import LogGossip
+from decentra.peer.neighbours import Neighbours
 from decentra.peer.ports import Ports
 from decentra.peer.reducer import Reducer
 from decentra.peer.replica import Replica
@@ -43,8 +49,17 @@ from decentra.peer.trainer_sync import TrainerSync
 from decentra.peer.update_cache import UpdateCache
 from decentra.peer.weight_table import WeightTable
 from decentra.peer.witness import Witness
-from decentra.protocol import log
-from decentra.protocol.messages import Goodbye, Hello, Plan, Rejected, SwarmView, UpdateRejected
+from decentra.protocol import catching_up, log
+from decentra.protocol.heads import SignedHead
+from decentra.protocol.messages import (
+    Goodbye,
+    Hello,
+    PeerView,
+    Plan,
+    Rejected,
+    SwarmView,
+    UpdateRejected,
+)
 from decentra.protocol.shards import ShardGrant
 
 Chore = Coroutine[Any, Any, None]
@@ -59,6 +74,7 @@ class Agent:
         hello: Describes this peer. Its position in the log is added for each stream.
         ports: The network, the disk and the worker.
         trainer: The training loop. None for a storage peer.
+        verifier: Checks the signatures of the service.
         credentials: Returns the credentials that this peer shows to others.
         check_credentials: Returns the id of the invite in another peer's credentials, or raises.
         pacer: Limits the rate of uploads.
@@ -73,6 +89,7 @@ class Agent:
         replica: The weights, which follow the log.
         trainer_sync: The replica's side of the trainer. None for a storage peer.
         sender: Sends this peer's deltas. None for a storage peer.
+        gossip: Compares the log with those of other peers.
         leave_reason: Why this peer leaves. Empty while it stays.
     """
 
@@ -84,6 +101,7 @@ class Agent:
         ports: Ports,
         trainer: TrainerProxy | None = None,
         *,
+        verifier: LogVerifier,
         credentials: Callable[[], bytes] = bytes,
         check_credentials: Callable[[PeerId, bytes], str] = lambda _peer, _credentials: "",
         pacer: Pacer | None = None,
@@ -98,6 +116,7 @@ class Agent:
         self._is_leaving = asyncio.Event()
         self._is_in_plan = asyncio.Event()
         self._revoked = set() if revoked is None else revoked
+        self._verifier = verifier
         self._disk_watch = DiskWatch(ports)
         self._share_notices = ShareNotices(manifest, hello)
 
@@ -137,6 +156,24 @@ class Agent:
             disk_watch=self._disk_watch,
             routes=routes,
         )
+        self.gossip: LogGossip = self._build_gossip()
+
+    def _build_gossip(self) -> LogGossip:
+        catch_up = CatchUp(
+            follower=self.replica.log,
+            standpoint=self._standpoint,
+            dispatch=self._dispatch,
+            client=LogClient(self.exchange),
+            verifier=self._verifier,
+        )
+        return LogGossip(
+            session=self.session,
+            neighbours=Neighbours(self.view, self._revoked, random.Random(self.hello.process)),
+            catch_up=catch_up,
+            read_entries=self.replica.read_entries,
+            describe_self=self._describe_self,
+            ports=self.ports,
+        )
 
     def _build_exchange(
         self,
@@ -153,13 +190,14 @@ class Agent:
             reducer=self.reducer,
             ports=self.ports,
             revoked=self._revoked,
+            answer_about_log=lambda caller, request: self.gossip.answer(caller, request),
         )
         return Exchange(
             me=self.hello.peer,
             network=self.ports.network,
             credentials=credentials,
             check=check_credentials,
-            addresses=lambda peer: self.view.peer(peer).addresses,
+            addresses=lambda peer: self.gossip.neighbours.addresses_of(peer),
             host=lambda: self.view.swarm.host,
             up=pacer,
             local=handler,
@@ -184,6 +222,32 @@ class Agent:
         """The name that the run gave this peer. Until that is known, the one it asked for."""
         return self.view.peer(self.hello.peer).name or self.hello.name
 
+    @property
+    def knows_revocations(self) -> bool:
+        """Whether this peer has heard the service, or has tried to and knows a log of its own."""
+        has_own_log = self.replica.log.signed_head is not None
+        return bool(self.view.peers) or (self.session.has_failed and has_own_log)
+
+    def _standpoint(self) -> catching_up.Standpoint:
+        trackers = () if self.trainer_sync is None else self.trainer_sync.trackers.values()
+        return catching_up.Standpoint(
+            head=self.replica.log.signed_head,
+            is_connected=self.session.is_open,
+            has_delta_in_flight=any(tracker.delta is not None for tracker in trackers),
+        )
+
+    def _describe_self(self) -> PeerView:
+        return PeerView(
+            peer=self.hello.peer,
+            name=self.name,
+            role=self.hello.role,
+            is_live=True,
+            addresses=self.hello.addresses,
+            experts=self.view.peer(self.hello.peer).experts,
+            counters=self.heartbeats.counters(),
+            position=self.replica.position,
+        )
+
     # ------------------------------------------------------------ from start to stop
 
     async def run(self) -> str:
@@ -197,6 +261,8 @@ class Agent:
         if self.leave_reason:
             return self.leave_reason
         await self.replica.load()
+        self._enforce_revocations()
+        await self.gossip.load()
         return await self._take_part()
 
     async def rejoin(self) -> str:
@@ -279,6 +345,7 @@ class Agent:
         chores = [
             run_steps("follow", self._disk_watch.watching(self._follow_log), wakeup, events),
             self.session.run(),
+            self.gossip.run(),
             self.heartbeats.send_regularly(self.manifest.rounds.heartbeat_s),
             self.heartbeats.watch_machine(),
             self._disk_watch.run(),
@@ -295,7 +362,8 @@ class Agent:
     async def _follow_log(self) -> bool:
         """Makes one step of the replica, and passes on what follows from it."""
         is_listed = bool(self.view.peer(self.hello.peer).name)
-        if self.sender is not None and not (is_listed and self.replica.log.fragment_states):
+        is_ready = is_listed or (self.session.has_failed and not self.session.is_open)
+        if self.sender is not None and not (is_ready and self.replica.log.fragment_states):
             return False  # a trainer must know its experts first, and they come next
         had_weights = self.replica.has_weights
         has_progressed = await self.replica.step()
@@ -331,7 +399,7 @@ class Agent:
         return replace(
             self.hello,
             position=chain.number,
-            entry_hash=chain.digest if chain.number else "",
+            entry_hash=catching_up.hash_for_hello(chain, has_skipped=self.replica.log.has_skipped),
             has_weights=self.replica.has_weights,
             missing_weights=self.replica.missing_weights(),
             # A restored host may have lost the entry with this peer's fixed share.
@@ -341,7 +409,12 @@ class Agent:
     def _dispatch(self, message: Any) -> None:
         match message:
             case log.Head():
+                self.gossip.note_jump()
                 self.replica.receive_head(message)
+            case SignedHead():
+                self._verifier.check_head(message)
+                self.replica.receive_signed_head(message)
+                self._enforce_revocations()
             case log.SignedEntries():
                 self._on_entries(message)
             case SwarmView():
@@ -355,6 +428,11 @@ class Agent:
             case Rejected():
                 self.ports.events.emit("rejected", reason=message.reason, detail=message.detail)
 
+    def _enforce_revocations(self) -> None:
+        is_host = self.ports.log_copy is None  # its set is the service's own
+        if not is_host:
+            self._revoked.update(self.replica.log.revoked)
+
     def _on_entries(self, message: log.SignedEntries) -> None:
         for followed in self.replica.receive_entries(message.entries):
             self._reports.follow(followed)
@@ -365,6 +443,7 @@ class Agent:
     def _on_swarm_view(self, message: SwarmView) -> None:
         is_new_stream = not message.is_incremental
         if is_new_stream:
+            self.replica.log.revoked = frozenset(message.revoked)
             self.reducer.forget_merged()
             self.heartbeats.send()
             self._announce_other_name(message)

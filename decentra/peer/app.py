@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from decentra.auth.credentials import sign_statement
 from decentra.auth.invite import Invite
+from decentra.averaging.head_signatures import LogVerifier
 from decentra.config import PeerConfig, bytes_per_s
 from decentra.errors import ConfigError, ExitCode, Unreachable
 from decentra.gossip.pacer import Pacer
@@ -23,6 +24,7 @@ from decentra.peer.delta_tracker import DeltaTracker
 from decentra.peer.metrics import collect_metrics
 from decentra.peer.ports import Ports
 from decentra.peer.routes import RouteWatch
+from decentra.peer.run_files import keep_run_files
 from decentra.peer.tasks import TRANSIENT_ERRORS, report_failure
 from decentra.peer.trainer_sync import TrainerSync
 from decentra.protocol.bounds import valid_addresses
@@ -35,7 +37,8 @@ from decentra.runs.access import (
     open_access,
     track_service_address,
 )
-from decentra.runs.peer_state import BLOBS_DIR, claim_state_dir, save_share_size
+from decentra.runs.admissions import register_state_dir
+from decentra.runs.peer_state import BLOBS_DIR, FILES_DIR, claim_state_dir, save_share_size
 from decentra.runtime import job
 from decentra.runtime.event_loop import StopRequest, locked_dir, run_optional_task
 from decentra.runtime.libraries import naming_differences
@@ -91,6 +94,8 @@ async def run_peer(
         wait_s = PREDECESSOR_EXIT_S if job.is_rank() else 0.0
         stack.enter_context(locked_dir(root, FOLDER_IN_USE, wait_s))
         state_dir.bind_to_run(root, invite, is_chosen_by_user=config.dir is not None)
+        if config.dir is not None:
+            register_state_dir(invite.run_id, root)
 
         access = await open_access(stack, invite, config, root, events, retry_for_s)
         if trainer is not None:
@@ -152,7 +157,7 @@ async def open_peer(
     ports = Ports(
         service=access.client,
         network=network,
-        blobs=host_blobs or BlobStore(root / BLOBS_DIR),
+        blobs=host_blobs or BlobStore(root / BLOBS_DIR, also=(root / FILES_DIR,)),
         disk=Folder(root),
         log_copy=log_copy,
         compute=worker,
@@ -160,8 +165,8 @@ async def open_peer(
     )
 
     def check_credentials(peer: PeerId, credentials: bytes) -> str:
-        admission = access.trust.check_credentials(credentials, peer)
-        if not is_host and not agent.view.peers:
+        admission = access.trust.check_caller(credentials, peer)
+        if not is_host and not agent.knows_revocations:
             raise Unreachable("this peer has just started and does not know yet who is revoked")
         if gossip is not None:
             gossip.node.admit(peer)
@@ -173,6 +178,7 @@ async def open_peer(
         _hello_for(access, config, gossip),
         ports,
         trainer,
+        verifier=LogVerifier.from_credentials(access.trust, access.client.credentials),
         credentials=lambda: access.client.credentials,
         check_credentials=check_credentials,
         pacer=None if config.up is None else Pacer(bytes_per_s(config.up)),
@@ -186,6 +192,9 @@ async def open_peer(
         await gossip.serve(agent.exchange.serve)
         stack.callback(gossip.close)
         run_optional_task(stack, track_service_address(access, gossip.node, events), events)
+        _use_directory(stack, agent, gossip, access.invite)
+    if gossip is not None and not is_host:
+        run_optional_task(stack, keep_run_files(agent, root), events)
     if agent.trainer_sync is not None:
         run_optional_task(stack, _send_metrics(agent, agent.trainer_sync.trainer), events)
         run_optional_task(stack, _serve_evaluations(agent.trainer_sync), events)
@@ -193,6 +202,16 @@ async def open_peer(
         if access.manifest.placement.has_fixed_shares:
             run_optional_task(stack, _save_share_size(agent, root), events)
     return agent
+
+
+def _use_directory(
+    stack: AsyncExitStack, agent: Agent, gossip: GossipNetwork, invite: Invite
+) -> None:
+    from decentra.peer import directory  # it needs hivemind
+
+    events = agent.ports.events
+    run_optional_task(stack, directory.publish_own_record(agent, gossip.node, invite), events)
+    run_optional_task(stack, directory.read_records(agent, gossip.node, invite), events)
 
 
 async def _open_gossip(

@@ -70,10 +70,11 @@ class PayloadSources:
         # A silent stream may be dead. A busy one stays, or a slow link would never finish.
         if is_newest and not self.exchange.incoming_digests:
             self.subscriptions.drop_all()
-        max_bytes = change.fragment_state.num_bytes
-        return await self.exchange.fetch(
-            FetchRequest(change.update), max_bytes, self.view.sources()
-        )
+        return await self._download(FetchRequest(change.update), change.fragment_state.num_bytes)
+
+    async def _download(self, request: FetchRequest, max_bytes: int) -> bytes:
+        is_wary = not self.view.is_current
+        return await self.exchange.fetch(request, max_bytes, self.view.sources(), is_wary=is_wary)
 
     async def _wait_for_reducer(self, fragment: FragmentId, update: Digest) -> None:
         """Waits for an update to reach the cache, and keeps waiting while it is arriving."""
@@ -93,8 +94,7 @@ class PayloadSources:
         if local is not None:
             return local
         num_bytes = FLOAT_BYTES * self.weights.layout[change.fragment].num_elements
-        request = FetchRequest(digest, change.fragment)
-        return await self.exchange.fetch(request, num_bytes, self.view.sources())
+        return await self._download(FetchRequest(digest, change.fragment), num_bytes)
 
 
 class Fetcher:

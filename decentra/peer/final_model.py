@@ -47,7 +47,7 @@ async def save_final_model(invite: Invite, manifest: Manifest, root: Path) -> di
         try:
             if manifest.kind.is_finetuning and not is_large:
                 await keep_best_weights(invite, root)
-            summary = await export.pull(invite, target)
+            summary = await export.pull(invite, target, asks_peers=False)
         except (Unreachable, Refused, IntegrityError) as error:
             reason = f"cannot pull from the host, so this peer takes its own weights ({error})"
             LogEvents(run=invite.run_id[:8]).emit("reading-folder", reason=reason)

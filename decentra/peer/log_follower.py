@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 from decentra.ids import FragmentId, PeerId
 from decentra.protocol import log
+from decentra.protocol.heads import LogState, SignedHead, log_state_of
 from decentra.storage.replica_state import PendingChange
 
 MAX_LAG_S = 3.0  # a fragment that stays behind the log for longer is reported to the service
@@ -30,12 +31,22 @@ class LogFollower:
         chain: The number and the hash of that entry.
         fragment_states: The state of each fragment.
         own_deltas: This peer's newest merged delta of each fragment.
+        revoked: The ids of the peers and invites that this log has revoked.
+        signed_head: The newest signed head that this peer has taken. It follows its entries.
+        has_skipped: `own_deltas` may be outdated, see `catching_up.hash_for_hello`.
     """
 
     me: PeerId
     chain: log.HashChain = field(default_factory=log.HashChain)
     fragment_states: dict[FragmentId, log.FragmentState] = field(default_factory=dict)
     own_deltas: dict[FragmentId, log.MergedDelta] = field(default_factory=dict)
+    revoked: frozenset[str] = frozenset()
+    signed_head: SignedHead | None = None
+    has_skipped: bool = False
+
+    def state(self) -> LogState:
+        """Returns the part of this state that is the same at all peers."""
+        return log_state_of(self.fragment_states.values(), self.revoked)
 
     def head(self) -> log.Head:
         """Returns this state as a value."""
@@ -51,6 +62,7 @@ class LogFollower:
         self.chain = log.HashChain(head.number, head.digest)
         self.fragment_states = {state.fragment: state for state in head.fragment_states}
         self.own_deltas = {delta.fragment: delta for delta in head.merged_deltas}
+        self.has_skipped = False
 
     def accept(self, signed_entry: bytes) -> FollowedEntry:
         """Reads the next entry.
@@ -60,6 +72,8 @@ class LogFollower:
         """
         accepted = self.chain.accept(log.without_signature(signed_entry))
         entry = accepted.entry
+        if isinstance(entry, log.Revocation):
+            self.revoked |= {entry.subject}
         moved = log.fragment_states_after(self.fragment_states, accepted.number, entry)
         self.fragment_states |= moved
         own = {

@@ -18,7 +18,7 @@ from decentra.storage.fragment_store import FragmentFiles, Snapshot
 from decentra.storage.replica_state import STATE_FILE, ReplicaState, read_replica_state
 
 SAVE_EVERY_S = 5.0
-MAX_RESTORE_BYTES = 2 << 20  # a restored service gets the log in batches of this size
+MAX_BATCH_BYTES = 2 << 20  # neighbours and a restored service get the log in batches of this size
 
 
 @dataclass(frozen=True)
@@ -33,12 +33,9 @@ class ReplicaDisk:
     def __init__(self, ports: Ports) -> None:
         self._ports = ports
         self._unwritten: list[_EntryBatch] = []
+        self._num_saved_revoked = 0
         self._saved_at = -SAVE_EVERY_S
         self._saved_snapshots: list[tuple[Snapshot, ...]] | None = None
-
-    @property
-    def has_unwritten_entries(self) -> bool:
-        return bool(self._unwritten)
 
     def add_entries(self, first_number: int, signed_entries: Sequence[bytes]) -> None:
         """Queues log entries, which are written with the next `save`."""
@@ -56,6 +53,14 @@ class ReplicaDisk:
         batches = self._take_unwritten()
         return await self._ports.compute(_read_entries, log_copy, batches, number, limit)
 
+    async def read(self, after: int, limit: int) -> Sequence[bytes]:
+        """Returns at most `limit` signed entries after a number, up to the first gap."""
+        log_copy = self._ports.log_copy
+        if log_copy is None:
+            return []
+        job = self._ports.compute(_read_next, log_copy, self._take_unwritten(), after, limit)
+        return await asyncio.shield(job)  # a cancelled job would leave a gap in the copy
+
     async def load(self) -> ReplicaState | None:
         """Returns the state that an earlier process saved, or None if it is missing or damaged."""
         try:
@@ -64,10 +69,17 @@ class ReplicaDisk:
             self._ports.events.emit("damaged-file", file=STATE_FILE, reason=str(error))
             return None
 
-    def is_save_due(self, records: Sequence[FragmentFiles]) -> bool:
-        """Returns whether to save now. A new snapshot deletes files that the saved state names."""
+    def is_save_due(self, records: Sequence[FragmentFiles], num_revoked: int) -> bool:
+        """Returns whether to save news now.
+
+        A new snapshot deletes files that the saved state names, and a revocation has to hold after
+        a restart without the host.
+        """
         has_new_snapshot = [files.snapshots for files in records] != self._saved_snapshots
-        return has_new_snapshot or loop_time() >= self._saved_at + SAVE_EVERY_S
+        has_new_revocation = num_revoked != self._num_saved_revoked
+        return (
+            has_new_snapshot or has_new_revocation or loop_time() >= self._saved_at + SAVE_EVERY_S
+        )
 
     async def save(self, state: ReplicaState, *, has_weights: bool) -> None:
         """Writes the queued log entries, and the state if the replica `has_weights`.
@@ -80,6 +92,7 @@ class ReplicaDisk:
         job = self._ports.compute(_write, self._ports, batches, state if has_weights else None)
         await asyncio.shield(job)  # a cancelled job would leave a gap in the copy of the log
         self._saved_at = began
+        self._num_saved_revoked = len(state.revoked)
         self._saved_snapshots = [files.snapshots for files in state.files]
 
     def _take_unwritten(self) -> list[_EntryBatch]:
@@ -102,14 +115,25 @@ def _append_entries(log_copy: LogCopy, batches: Sequence[_EntryBatch]) -> None:
             log_copy.append(batch.signed_entries, first=batch.first_number)
 
 
-def _read_entries(
+def _read_next(
     log_copy: LogCopy, unwritten: Sequence[_EntryBatch], after: int, limit: int
 ) -> list[bytes]:
     _append_entries(log_copy, unwritten)
-    entries = log_copy.read(after, limit)
+    return log_copy.read(after, limit)
+
+
+def _read_entries(
+    log_copy: LogCopy, unwritten: Sequence[_EntryBatch], after: int, limit: int
+) -> list[bytes]:
+    entries = _read_next(log_copy, unwritten, after, limit)
     if not entries:
         checkpoint_number, from_checkpoint = log_copy.newest()
         if checkpoint_number > after:
             entries = from_checkpoint
+    return first_batch(entries)
+
+
+def first_batch(entries: Sequence[bytes]) -> list[bytes]:
+    """Returns as many of the first entries as fit into one message."""
     total_bytes = list(accumulate(map(len, entries)))
-    return entries[: bisect_right(total_bytes, MAX_RESTORE_BYTES)]
+    return list(entries[: bisect_right(total_bytes, MAX_BATCH_BYTES)])

@@ -23,6 +23,7 @@ from decentra.peer.session import ServiceSession
 from decentra.peer.tasks import Signal, loop_time, report_failure
 from decentra.peer.trainer_sync import TrainerSync
 from decentra.protocol import log
+from decentra.protocol.heads import SignedHead
 from decentra.protocol.messages import Dispute, MissingWeights
 from decentra.storage.fragment_store import FragmentFiles
 from decentra.storage.replica_state import PendingChange, ReplicaState
@@ -61,6 +62,7 @@ class Replica:
         self._trainer_sync = trainer_sync
         self._disk = ReplicaDisk(sources.ports)
         self._to_verify: set[FragmentId] = set()
+        self._has_unsaved_news = False
 
     # ------------------------------------------------------------ how far the weights are
 
@@ -137,7 +139,22 @@ class Replica:
             if followed.changes:
                 followed_entries.append(followed)
         self._disk.add_entries(first_number, signed_entries)
+        self._has_unsaved_news = True
         return followed_entries
+
+    def receive_signed_head(self, head: SignedHead) -> None:
+        """Keeps the verified head of the entries so far, to show it to other peers.
+
+        Raises:
+            IntegrityError: It is the head of another log.
+        """
+        if not head.names(self.log.chain):
+            raise IntegrityError(
+                f"expected a signed head of entry {self.log.chain.number}, "
+                f"got one of another log with {head.number} entries"
+            )
+        self.log.signed_head = head
+        self._has_unsaved_news = True
 
     def _enqueue(self, change: PendingChange) -> None:
         """Adds a change to the backlog, or skips to the complete weights if that is faster."""
@@ -175,18 +192,19 @@ class Replica:
         """
         while self._to_verify:
             await self._verify(self._to_verify.pop())
-        if self._trainer_sync is not None:
-            view = self._session.view
-            await self._trainer_sync.follow_placement(view.peer(view.me).experts)
+        me = self._session.view.peer(self.log.me)
+        if self._trainer_sync is not None and me.name:  # until then the trainer waits
+            await self._trainer_sync.follow_placement(me.experts)
         self._queue_missing_fragments()
 
         ready = self.fetcher.collect()
+        self._has_unsaved_news |= bool(ready)
         try:
             if ready:
                 await self._apply(ready)
             await self._start_training_if_complete()
-            has_news = bool(ready) or self._disk.has_unwritten_entries
-            if has_news and self._disk.is_save_due(self._files()):
+            num_revoked = len(self.log.revoked)
+            if self._has_unsaved_news and self._disk.is_save_due(self._files(), num_revoked):
                 await self._save()
         finally:
             # Weights may have moved before a disk error, and the next step would not say so.
@@ -280,6 +298,9 @@ class Replica:
         if state is None:
             return
         self.log.jump_to(state.head)
+        self.log.revoked = frozenset(state.revoked)
+        self.log.signed_head = state.signed_head
+        self.log.has_skipped = state.has_skipped
         for files in state.files:
             if files.fragment in self.log.fragment_states:
                 pending = [change for change in state.pending if change.fragment == files.fragment]
@@ -316,6 +337,10 @@ class Replica:
         """Returns signed log entries for a restored service whose log ends at `number`."""
         return await self._disk.entries_after(number, limit=self.log.chain.number)
 
+    async def read_entries(self, after: int, limit: int) -> Sequence[bytes]:
+        """Returns at most `limit` signed entries after a number, as far as this peer has them."""
+        return await self._disk.read(after, min(limit, max(0, self.log.chain.number - after)))
+
     def _files(self) -> tuple[FragmentFiles, ...]:
         return tuple(store.files for store in self.weights.values())
 
@@ -328,5 +353,9 @@ class Replica:
             files=self._files(),
             own_deltas=head.merged_deltas,
             pending=tuple(self.backlog.all()),
+            revoked=tuple(sorted(self.log.revoked)),
+            signed_head=self.log.signed_head,
+            has_skipped=self.log.has_skipped,
         )
+        self._has_unsaved_news = False
         await self._disk.save(state, has_weights=self.has_weights)

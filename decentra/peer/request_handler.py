@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Container, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Container, Sequence
 
 from decentra.compression.packet import max_packet_bytes
 from decentra.config import Manifest
 from decentra.errors import Refused
-from decentra.gossip.messages import DeltaHeader, FetchRequest, Subscribe, UpdatePacket
+from decentra.gossip.messages import DeltaHeader, FetchRequest, LogRequest, Subscribe, UpdatePacket
 from decentra.ids import STATISTICS, Buffer, FragmentId, PeerId, is_trained, module_of_fragment
 from decentra.outer.step import EXACT_CODEC
 from decentra.peer.ports import Ports
@@ -31,6 +31,7 @@ class RequestHandler:
         reducer: Gets the deltas.
         ports: The disk, the worker and the events.
         revoked: The ids of revoked peers and invites, kept up to date by the caller.
+        answer_about_log: Answers the requests of gossip.
     """
 
     def __init__(
@@ -43,7 +44,9 @@ class RequestHandler:
         reducer: Reducer,
         ports: Ports,
         revoked: Container[str],
+        answer_about_log: Callable[[PeerId, LogRequest], Awaitable[Sequence[bytes]]],
     ) -> None:
+        self._answer_about_log = answer_about_log
         self._manifest = manifest
         self._view = view
         self._weights = weights
@@ -96,6 +99,10 @@ class RequestHandler:
     async def read_file(self, request: FetchRequest) -> Buffer | None:
         """Returns the requested weights or file, or None if this peer does not have them."""
         return await self._weights.read(request.fragment, request.digest)
+
+    async def answer_about_log(self, caller: PeerId, request: LogRequest) -> Sequence[bytes]:
+        """Returns the bodies of the reply, see `LogGossip.answer`."""
+        return await self._answer_about_log(caller, request)
 
     async def accept_personalised(
         self,

@@ -84,6 +84,7 @@ class ServiceSession:
     Attributes:
         view: What the service last said.
         changed: Is set after each message, and when a stream begins or ends.
+        has_failed: An attempt to reach the service has failed in this process.
     """
 
     def __init__(
@@ -99,6 +100,7 @@ class ServiceSession:
     ) -> None:
         self.view = RunView(me)
         self.changed = Signal()
+        self.has_failed = False
         self._service = service
         self._events = events
         self._make_hello = make_hello
@@ -137,7 +139,7 @@ class ServiceSession:
         pauses_s = backoff(FIRST_PAUSE_S, MAX_PAUSE_S, jitter)
         while True:
             try:
-                stream = await self._service.attend(self._make_hello())
+                stream = await self._attend()
                 self._events.emit("service-connected")
                 pauses_s = backoff(FIRST_PAUSE_S, MAX_PAUSE_S, jitter)
                 await self._use(stream)
@@ -151,9 +153,20 @@ class ServiceSession:
                 if not self._is_temporary(error):
                     raise
                 reason = str(error)
+            self.has_failed = True
             pause_s = next(pauses_s)
             self._events.emit("service-away", reason=reason, retry_s=round(pause_s, 1))
             await asyncio.sleep(pause_s)
+
+    async def _attend(self) -> ServiceStream:
+        """Opens a stream whose first entries fit, although gossip may move the log meanwhile."""
+        while True:
+            hello = self._make_hello()
+            stream = await self._service.attend(hello)
+            current = self._make_hello()
+            if (current.position, current.entry_hash) == (hello.position, hello.entry_hash):
+                return stream
+            await stream.close()
 
     def _is_temporary(self, error: DecentraError) -> bool:
         if isinstance(error, Unreachable):
@@ -178,6 +191,7 @@ class ServiceSession:
     async def _use(self, stream: ServiceStream) -> None:
         """Sends and receives on a stream until it ends."""
         self._outbox = asyncio.Queue()
+        self.view.is_current = True
         self.changed.set()
         sending = asyncio.create_task(_send_queued(self._outbox, stream))
         try:
@@ -189,6 +203,7 @@ class ServiceSession:
                 self.changed.set()
         finally:
             self._outbox = None
+            self.view.is_current = False
             self.changed.set()
             sending.cancel()
             await asyncio.gather(sending, return_exceptions=True)

@@ -12,9 +12,18 @@ from decentra.errors import ConfigError, DecentraError, IntegrityError
 from decentra.ids import digest_of
 from decentra.monitoring.evaluation_log import EVALUATIONS_FILE
 from decentra.peer.tasks import report_failure
-from decentra.runs.peer_state import BLOBS_DIR, LAYOUT_FILE, LOG_COPY_FILE, RUN_KEY_FILE, SHARE_FILE
+from decentra.runs.peer_state import (
+    BLOBS_DIR,
+    FILES_DIR,
+    LAYOUT_FILE,
+    LOG_COPY_FILE,
+    RUN_KEY_FILE,
+    SHARE_FILE,
+)
 from decentra.runtime.system import EventSink
+from decentra.storage.contacts import CONTACTS_FILE
 from decentra.storage.files import Folder
+from decentra.storage.fork_evidence import FORK_FILES
 from decentra.storage.kept_weights import KEPT_DIR, KEPT_INDEX_FILE
 from decentra.storage.log_store import LogStore
 from decentra.storage.replica_state import STATE_FILE
@@ -51,7 +60,9 @@ def bind_to_run(root: Path, invite: Invite, *, is_chosen_by_user: bool) -> None:
     if is_same_run:
         return
     delete_weights(root)
-    for name in (LAYOUT_FILE, LOG_COPY_FILE, SHARE_FILE, EVALUATIONS_FILE):
+    shutil.rmtree(root / FILES_DIR, ignore_errors=True)
+    names = (LAYOUT_FILE, LOG_COPY_FILE, SHARE_FILE, EVALUATIONS_FILE, CONTACTS_FILE)
+    for name in (*names, *FORK_FILES.values()):
         folder.delete(name)
     folder.replace(RUN_FILE, invite.run_id.encode())
 

@@ -11,6 +11,7 @@ from decentra.protocol import log
 from decentra.protocol.messages import PeerView, Plan, Role, SwarmView
 
 MAX_TRAINER_SOURCES = 8  # peers that are asked for a file after the storage peers
+MAX_HOLDERS = 8
 
 
 @dataclass
@@ -22,12 +23,16 @@ class RunView:
         plan: The reducers and witnesses, and whose turn it is to send deltas.
         swarm: The state of the run, without the peers.
         peers: The peers that the service knows. Empty until it has answered.
+        is_current: The stream to the service is open. Otherwise the fields above may be outdated.
+        holders: The neighbours that had the same log as this peer lately, the latest first.
     """
 
     me: PeerId
     plan: Plan = field(default_factory=Plan)
     swarm: SwarmView = field(default_factory=SwarmView)
     peers: dict[PeerId, PeerView] = field(default_factory=dict)
+    is_current: bool = False
+    holders: list[PeerId] = field(default_factory=list)
 
     def update(self, message: Plan | SwarmView) -> None:
         """Takes in a message of the service."""
@@ -82,8 +87,23 @@ class RunView:
         present = [peer for peer in self.peers.values() if peer.is_live]
         return [peer.peer for peer in present if peer.role is Role.STORAGE]
 
+    def add_holder(self, peer: PeerId) -> None:
+        """Notes that a neighbour has the same log as this peer."""
+        self.drop_holder(peer)
+        self.holders = [peer, *self.holders][:MAX_HOLDERS]
+
+    def drop_holder(self, peer: PeerId) -> None:
+        """Notes that a neighbour has failed."""
+        self.holders = [holder for holder in self.holders if holder != peer]
+
     def sources(self) -> list[PeerId]:
-        """Returns the peers to ask for a file: the storage peers, then a few others."""
+        """Returns the peers to ask for a file. Without the service, the holders come first."""
+        if self.is_current:
+            return self._named_sources()
+        return list(dict.fromkeys(self.holders + self._named_sources()))
+
+    def _named_sources(self) -> list[PeerId]:
+        """Returns the storage peers that the service has named, then a few other peers."""
         storage_peers = []
         others = []
         for peer in self.peers.values():

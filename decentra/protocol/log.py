@@ -612,6 +612,7 @@ class RunSummary:
         reason: What the run is doing or waits for, for people.
         clipped: The peers with clipped deltas, and the fraction of their recent deltas that were.
         kept: The earlier weights that the host has, and the best of them.
+        fork: A warning if the host's storage peer has evidence of two logs, see `forks`.
         num_passes: How often the run's data set has been read; None if it has none.
     """
 
@@ -625,4 +626,5 @@ class RunSummary:
     reason: Text = ""
     clipped: Many[tuple[PeerId, Fraction]] = ()
     kept: KeptRounds = NOTHING_KEPT
+    fork: Text = ""
     num_passes: Rate | None = None

@@ -37,9 +37,11 @@ from decentra.gossip.exchange import Exchange
 from decentra.gossip.messages import FetchRequest
 from decentra.gossip.service_pipe import ServicePipes
 from decentra.ids import PeerId, RunId, digest_of
+from decentra.protocol.addresses import is_hidden
 from decentra.protocol.messages import Role, Route
 from decentra.runs.peer_state import CREDENTIALS_FILE, KEY_FILE, LAYOUT_FILE, MANIFEST_FILE
 from decentra.runtime.system import EventSink, backoff
+from decentra.storage.contacts import read_contacts
 from decentra.storage.files import Folder
 from decentra.transport.hostnames import split_address
 
@@ -52,9 +54,11 @@ KNOWN_PEERS_FILE = "known-peers.json"  # in a peer's state directory
 MAX_LAYOUT_BYTES = 64 << 20
 MIN_RETRY_PAUSE_S = 1.0
 MAX_RETRY_PAUSE_S = 5.0
-# The time between two lookups of the service's address, with and without a stream to the service.
-CONNECTED_LOOKUP_S = 30.0
+# The time between two lookups of the service's address. Without a stream to the service it grows
+# from the first to the second value, because a lookup asks many nodes.
+CONNECTED_LOOKUP_S = 600.0
 DISCONNECTED_LOOKUP_S = 5.0
+MAX_DISCONNECTED_LOOKUP_S = 120.0
 MAX_SERVICE_ADDRESSES = 8
 # A dial of a port that a router drops takes seconds, which not every request should wait for.
 REDIAL_HOST_S = 300.0
@@ -357,7 +361,7 @@ async def gossip_network(
         listen=config.listen,
         announce=config.announce,
         initial_peers=invite.bootstrap,
-        known_peers=_read_known_peers(folder),
+        known_peers=_read_known_peers(folder) + _contact_addresses(folder),
         relays=invite.relays,
         events=events,
     )
@@ -377,6 +381,15 @@ def _read_known_peers(folder: Folder) -> list[str]:
     return [address for address in addresses if isinstance(address, str)]
 
 
+def _contact_addresses(folder: Folder) -> list[str]:
+    """Returns the addresses of the run's peers, which are saved even if the process is killed."""
+    addresses: list[str] = []
+    for contact in read_contacts(folder):
+        if not is_hidden(contact.addresses):
+            addresses += reversed(contact.addresses)  # the address book keeps the last ones
+    return addresses
+
+
 async def track_service_address(access: RunAccess, node: GossipNode, events: EventSink) -> None:
     """Keeps the client's addresses of the averaging service current, until it is cancelled.
 
@@ -386,11 +399,16 @@ async def track_service_address(access: RunAccess, node: GossipNode, events: Eve
     """
     client = access.client
     last_lookup_s = time.monotonic()
+    pause_s = 0.0
     while True:
         await asyncio.sleep(DISCONNECTED_LOOKUP_S)
-        if client.is_attached and time.monotonic() < last_lookup_s + CONNECTED_LOOKUP_S:
+        if client.is_attached:
+            pause_s = 0.0
+        wait_s = CONNECTED_LOOKUP_S if client.is_attached else pause_s
+        if time.monotonic() < last_lookup_s + wait_s:
             continue
         last_lookup_s = time.monotonic()
+        pause_s = min(1.5 * pause_s + 1.0, MAX_DISCONNECTED_LOOKUP_S)
         published = await _published_addresses(node, access.trust.run_id)
         # The sample is random, so that no publisher can fill the list for good.
         sample = random.sample(published, min(MAX_SERVICE_ADDRESSES, len(published)))

@@ -20,8 +20,10 @@ from decentra.hf.pretrained import load_model_config
 from decentra.hf.tokenizer import check_chat_template_files
 from decentra.models.ensemble import PERSONALISED_FOLDER
 from decentra.protocol import log
+from decentra.protocol.forks import describe_forks
 from decentra.protocol.messages import Role
 from decentra.protocol.names import Subject
+from decentra.runs.admissions import find_admissions, local_forks
 from decentra.runs.fetch import cache_model
 from decentra.runs.fetch_weights import (
     FetchedWeights,
@@ -79,6 +81,7 @@ async def pull(
     peer: str | None = None,
     is_ensemble: bool = False,
     without: Sequence[str] = (),
+    asks_peers: bool = True,
 ) -> dict[str, Any]:
     """Writes a run's model as a folder. Every download is verified against its digest.
 
@@ -92,13 +95,14 @@ async def pull(
         peer: Take the personalised weights of this peer, given by its name or id.
         is_ensemble: Also write the personalised weights of all peers, as an ensemble.
         without: Peers whose experts are reset to those of the base model.
+        asks_peers: Read from the run's peers if the host of an invite does not answer.
 
     Returns:
         A summary, which `decentra pull --json` prints.
 
     Raises:
         ConfigError: The options do not fit the run, or files of the user are in the way.
-        Unreachable: The host does not answer.
+        Unreachable: The host does not answer, and no peer answers this user.
     """
     output = OutputFolder(target, "pull")
     options = _PullOptions(
@@ -110,10 +114,11 @@ async def pull(
         is_ensemble=is_ensemble,
         without=without,
     )
-    async with open_source(source) as reader:
+    async with open_source(source, asks_peers=asks_peers) as reader:
         manifest = reader.manifest
         _check_options(manifest, options)
         personalised = await _select_personalised(reader, options)
+        await _warn_of_fork(reader, source)
 
         weights_bytes = manifest.model.size.logged_bytes
         num_models = 1 + len(personalised) if options.is_ensemble else 1
@@ -182,6 +187,14 @@ async def _export(
         "num_bytes": FLOAT_BYTES * weights.layout.num_elements,
         **details,
     }
+
+
+async def _warn_of_fork(reader: RunReader, source: Invite | Path) -> None:
+    _, summary = await reader.status()
+    own_forks = local_forks(find_admissions(source)) if isinstance(source, Invite) else []
+    warning = describe_forks(own_forks) or summary.fork
+    if warning:
+        reader.events.emit("log-forked", reason=warning)
 
 
 def _has_base_model(manifest: Manifest) -> bool:

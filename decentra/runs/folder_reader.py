@@ -8,13 +8,14 @@ from __future__ import annotations
 import shutil
 import tempfile
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
 from decentra.auth.credentials import TrustChain, certificate_in
 from decentra.auth.invite import Invite
+from decentra.auth.keys import Keypair
 from decentra.averaging.frames import verify_entry
 from decentra.data.tokens import TOKENIZER_FILE
 from decentra.errors import ConfigError, DecentraError, IntegrityError, RejectedPayload, Unreachable
@@ -32,6 +33,7 @@ from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.messages import PeerView, Role, Share, SwarmView
 from decentra.protocol.run_state import RunState
 from decentra.runs import peer_state
+from decentra.runs.admissions import find_admissions, remember_as_observer
 from decentra.runs.cache import model_folder
 from decentra.runs.reader import RunReader, open_reader
 from decentra.runs.run_dir import CERTIFICATE_FILE, LOG_FILE, RUN_PUBLIC_KEY_FILE, RunDir
@@ -152,27 +154,52 @@ class PeerFolderReader(FolderReader):
 
 
 @asynccontextmanager
-async def open_source(source: Invite | Path) -> AsyncIterator[RunReader]:
+async def open_source(
+    source: Invite | Path, *, asks_peers: bool = True
+) -> AsyncIterator[RunReader]:
     """Opens a run for reading.
 
     Args:
         source: An invite, a peer's state directory, or the run's folder. That folder is only read
             if its host does not answer, since the host may have moved to another machine.
+        asks_peers: Read from the run's peers if the host of an invite does not answer.
 
     Raises:
         ConfigError: The folder has no run, or no weights.
-        Unreachable: The host of an invite does not answer.
+        Unreachable: The host of an invite does not answer, and no peer answers this user.
         IntegrityError: The folder's log was edited.
     """
     async with AsyncExitStack() as stack:
         reader: RunReader
-        if isinstance(source, Invite):
+        if isinstance(source, Invite) and asks_peers:
+            reader = await _open_host_or_peers(stack, source)
+        elif isinstance(source, Invite):
             reader = await stack.enter_async_context(open_reader(source))
         elif (source / peer_state.RUN_KEY_FILE).is_file():
             reader = stack.enter_context(open_peer_folder(source))
         else:
             reader = await _open_host_or_folder(stack, RunDir(source))
         yield reader
+
+
+async def _open_host_or_peers(stack: AsyncExitStack, invite: Invite) -> RunReader:
+    key = Keypair.generate()
+    try:
+        reader = await stack.enter_async_context(open_reader(invite, key))
+    except Unreachable as host_error:
+        admissions = find_admissions(invite)
+        if not admissions:
+            raise
+        try:
+            from decentra.runs.peer_reader import open_peer_reader  # it needs hivemind
+
+            return await stack.enter_async_context(open_peer_reader(invite, admissions))
+        except (Unreachable, ImportError) as error:
+            raise Unreachable(f"{host_error}; {error}") from None
+    with suppress(DecentraError):  # what peers report must not break `pull`
+        swarm, _ = await reader.client.status()
+        await remember_as_observer(invite, reader.manifest, reader.client, key, swarm.peers)
+    return reader
 
 
 async def _open_host_or_folder(stack: AsyncExitStack, run: RunDir) -> RunReader:

@@ -18,6 +18,7 @@ CREDENTIALS_FILE = "credentials"
 RUN_KEY_FILE = "run-public-key"
 LOG_COPY_FILE = "log.db"
 BLOBS_DIR = "blobs"
+FILES_DIR = "files"  # the small files of the run by their digests, for others that pull
 SHARE_FILE = "share"  # the number of experts that the peer owns
 CLAIM_FILE = ".decentra-peer"  # marks a folder in which a peer may replace and delete files
 _HARMLESS_NAMES = (KEY_FILE, "lost+found")

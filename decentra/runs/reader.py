@@ -192,8 +192,8 @@ class HostReader(RunReader):
 
 
 @asynccontextmanager
-async def open_reader(invite: Invite) -> AsyncIterator[HostReader]:
-    """Joins a run as an observer, with a temporary key.
+async def open_reader(invite: Invite, key: Keypair | None = None) -> AsyncIterator[HostReader]:
+    """Joins a run as an observer, with this key or a temporary one.
 
     Raises:
         Unreachable: The averaging service does not answer.
@@ -201,8 +201,9 @@ async def open_reader(invite: Invite) -> AsyncIterator[HostReader]:
     """
     events = LogEvents(run=invite.run_id[:8])
     trust = TrustChain(invite.run_id, invite.run_public)
+    key = key or Keypair.generate()
     client = AveragingClient(
-        invite.services, trust, key=Keypair.generate(), token=invite.token, pipes=ServicePipes()
+        invite.services, trust, key=key, token=invite.token, pipes=ServicePipes()
     )
     try:
         manifest, _ = await client.describe()

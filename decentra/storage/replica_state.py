@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from decentra.ids import Digest, FragmentId
 from decentra.protocol import log, serialization
+from decentra.protocol.heads import SignedHead
 from decentra.storage.files import Folder
 from decentra.storage.fragment_store import FragmentFiles
 
@@ -51,6 +52,9 @@ class ReplicaState:
         files: The files of each fragment.
         own_deltas: This peer's newest merged delta of each fragment.
         pending: The changes that were received but not applied.
+        revoked: The ids of the peers and invites that the log has revoked.
+        signed_head: The newest signed head.
+        has_skipped: `own_deltas` may be outdated.
     """
 
     number: int
@@ -59,6 +63,9 @@ class ReplicaState:
     files: tuple[FragmentFiles, ...]
     own_deltas: tuple[log.MergedDelta, ...] = ()
     pending: tuple[PendingChange, ...] = ()
+    revoked: tuple[str, ...] = ()
+    signed_head: SignedHead | None = None
+    has_skipped: bool = False
 
     @property
     def head(self) -> log.Head:

@@ -14,12 +14,22 @@ from hypothesis import strategies as st
 
 from decentra.auth import credentials
 from decentra.gossip import messages as peer_messages
-from decentra.protocol import log, messages, serialization, shards
-from decentra.storage import personalised
+from decentra.protocol import forks, heads, log, messages, serialization, shards
+from decentra.storage import contacts, personalised
 
 Schema = dict[str, Any]
 
-MESSAGE_MODULES = (messages, log, shards, peer_messages, personalised, credentials)
+MESSAGE_MODULES = (
+    messages,
+    log,
+    heads,
+    forks,
+    shards,
+    contacts,
+    peer_messages,
+    personalised,
+    credentials,
+)
 # These are never parsed from JSON. They stay in one process, or have a format of their own.
 NOT_MESSAGES = {
     peer_messages.UpdatePacket,

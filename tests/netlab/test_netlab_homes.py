@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
-from tests.bench import homes_relay
+from tests.bench import homes_gossip, homes_relay
 from tests.netlab.namespaces import lab_unavailable_reason
 
 NO_LAB_REASON = lab_unavailable_reason(needs_filter=True)
@@ -26,3 +28,7 @@ def test_no_delta_is_lost_when_the_relay_is_killed_and_started_again() -> None:
 
 def test_a_reachable_peer_spares_the_relay() -> None:
     assert homes_relay.relay_share() <= 0.05
+
+
+def test_hidden_peers_catch_up_and_serve_pull_without_the_host(tmp_path: Path) -> None:
+    assert homes_gossip.pull_between_hidden_peers(tmp_path)

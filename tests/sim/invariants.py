@@ -16,6 +16,7 @@ from decentra.compression.packet import decode_packet
 from decentra.fragments.vectors import as_bytes
 from decentra.ids import FragmentId, PeerId, digest_of, is_trained, module_of_fragment
 from decentra.protocol import log
+from decentra.protocol.forks import ForkKind
 from tests.sim.world import TrainerProcess, World
 
 TOLERANCE = 2e-3
@@ -99,6 +100,7 @@ def check_all(world: World) -> None:
     """
     assert not world.failures, world.failures[0]
     check_equal_weights(world)
+    check_gossip(world)
     numbers = world.log_store.entries.keys()
     if len(numbers) < max(numbers):
         return  # the host went on from a checkpoint
@@ -171,6 +173,20 @@ def check_equal_weights(world: World) -> None:
             assert digest_of(data) == store.digest, f"{peer} {fragment}: wrong digest"
             expected = first_seen.setdefault((fragment, store.entry), data)
             assert data == expected, f"{peer} {fragment}: other weights after entry {store.entry}"
+
+
+def check_gossip(world: World) -> None:
+    """Checks that peers have the states that their heads name, and raise no false alarm."""
+    for peer, machine in world.machines.items():
+        if machine.agent is None:
+            continue
+        follower = machine.agent.replica.log
+        head = follower.signed_head
+        if head is not None and head.names(follower.chain):
+            assert follower.state().digest() == head.state, f"{peer}: another state than its head"
+        for fork in world.events_of(peer, "log-forked"):
+            assert fork["kind"] == ForkKind.RESTORED, f"{peer} accuses an honest host"
+            assert world.dropped_entries, f"{peer} sees a restore that never happened"
 
 
 def check_final_weights(

@@ -23,6 +23,7 @@ from decentra.protocol.messages import Role
 from tests.sim.clock import now, run
 from tests.sim.disk import MemoryDisk, MemoryLogStore
 from tests.sim.invariants import check_all, check_final_weights
+from tests.sim.liar import LIES, Liar
 from tests.sim.machine import Machine
 from tests.sim.small_run import HOST, experts_only
 from tests.sim.world import World
@@ -154,6 +155,40 @@ class Faults:
         for peer in self.peers:
             world.reconnect(peer, None)
 
+    async def switch_host_off(self, machine: Machine) -> None:
+        """Lets one peer fall behind, and leaves it to the others. It may restart meanwhile."""
+        world = self.world
+        others = [None, *self.peers]
+        for other in others:
+            world.cut(machine.peer, other)
+        await self._pause(20)
+        world.crash_service()
+        world.crash(HOST)
+        if machine.peer != HOST and self.rng.random() < 0.5:
+            world.crash(machine.peer)
+            world.start(machine.peer, machine.role)
+        for other in others:
+            world.reconnect(machine.peer, other)
+        await self._pause(60)
+
+    async def split_network(self, _machine: Machine) -> None:
+        """Cuts a group off from the others and the service. One link may bridge the two."""
+        group = self.rng.sample(self.peers, self.rng.randint(1, len(self.peers)))
+        others = [peer for peer in self.peers if peer not in group]
+        for peer in group:
+            for other in (None, *others):
+                self.world.cut(peer, other)
+        if others and self.rng.random() < 0.5:
+            self.world.reconnect(self.rng.choice(group), self.rng.choice(others))
+        await self._pause(40)
+
+    async def lie_to_neighbours(self, machine: Machine) -> None:
+        """Makes a peer lie about the log while another one depends on gossip."""
+        if machine.agent is not None:
+            Liar(self.world, machine.agent, self.rng.choice(LIES), self.rng).begin()
+        self.world.cut(self.rng.choice(self.peers), None)
+        await self._pause(40)
+
     def _fill_for_a_while(self, disk: MemoryDisk | MemoryLogStore) -> None:
         disk.is_full = True
         duration_s = self.rng.uniform(0, 30)
@@ -183,6 +218,9 @@ FAULTS = (
     Faults.slow_down_link,
     Faults.deliver_old_deltas,
     Faults.lose_entries,
+    Faults.switch_host_off,
+    Faults.split_network,
+    Faults.lie_to_neighbours,
 )
 
 

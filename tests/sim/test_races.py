@@ -31,7 +31,8 @@ async def run_with_jumps_during_jobs() -> None:
     await world.until_all_move(4, 60)
     replacements.clear()
     await world.until_all_move(2, 60)
-    await world.until(lambda: replica.is_up_to_date, 60)
+    # The books of a peer can be checked only while it has the host's newest entry.
+    await world.until(lambda: replica.position == max(world.log_store.entries), 60)
     assert world.events_of(CLEO, "weights-fetched"), "expected the jumps to make it fetch weights"
     check_all(world)
 

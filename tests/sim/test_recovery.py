@@ -217,7 +217,7 @@ def test_a_peer_counts_again_after_the_host_lost_its_deltas() -> None:
         await asyncio.sleep(20)
         world.cuts.clear()
         await asyncio.sleep(60)
-        assert world.events_of("service", "log-lost")
+        assert world.lost_entries
         world.start(absent)
         await world.until_all_move(2, 30)
 

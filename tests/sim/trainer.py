@@ -77,6 +77,7 @@ class SimTrainer:
         self.has_converged = False
         self.is_finished = False
         self.waits_for_others = True
+        self.shard_report = None
 
         self._layout = layout
         self._rng = rng

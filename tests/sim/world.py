@@ -16,8 +16,9 @@ from functools import partial
 from typing import Any
 
 from decentra.auth.keys import Keypair
+from decentra.averaging.head_signatures import LogVerifier
 from decentra.averaging.service import Service
-from decentra.errors import DecentraError, Unreachable
+from decentra.errors import DecentraError, Revoked, Unreachable
 from decentra.gossip.messages import DeltaHeader
 from decentra.ids import FragmentId, PeerId
 from decentra.peer.agent import Agent
@@ -25,6 +26,7 @@ from decentra.peer.delta_tracker import Delta
 from decentra.peer.ports import Ports
 from decentra.protocol import log
 from decentra.protocol.coordinator import Coordinator
+from decentra.protocol.heads import SignedHead
 from decentra.protocol.messages import Hello, Role
 from tests.sim import probes
 from tests.sim.clock import now
@@ -102,11 +104,12 @@ class World:
     Attributes:
         service: The process of the service, or None while it is down.
         serves_other_run: Another run answers at the service's address.
-        wall_s: The Unix time on the host's clock.
+        wall_s: The Unix time on the host's clock at the start of the simulation.
         cuts: The pairs that cannot reach each other. None stands for the service.
         hostile: The peers to which nothing is promised.
         offers: Every delta that has arrived at a reducer.
         dropped_entries: The entries that the host had, and lost when it was restored.
+        signed_heads: Every head that a peer has taken, oldest first.
         failures: The errors that ended a process, and the races that a worker found.
     """
 
@@ -137,6 +140,7 @@ class World:
         self.offers: list[Offer] = []
         self.trainer_processes: list[TrainerProcess] = []
         self.dropped_entries: set[bytes] = set()
+        self.signed_heads: dict[SignedHead, None] = {}
         self.failures: list[str] = []
         self.num_crashes = 0
 
@@ -240,7 +244,7 @@ class World:
             events=self.recorder("service"),
             compute=compute,
             key=SERVICE_KEY,
-            wall_clock=lambda: self.wall_s,
+            wall_clock=lambda: self.wall_s + now(),
             host=HOST,
             weights_until=lambda number: self.agent(HOST).replica.weights_until(number),
         )
@@ -355,18 +359,39 @@ class World:
             compute=machine.worker,
             events=self.recorder(machine.peer),
         )
+        revoked: set[str] = set()
+
+        def check_credentials(caller: PeerId, _credentials: bytes) -> str:
+            if caller in revoked:
+                raise Revoked(f"the organiser revoked {caller}")
+            return ""
+
         agent = Agent(
             self.manifest,
             self.layout,
             hello,
             ports,
             machine.trainer,
+            verifier=LogVerifier(self.manifest.run_id(), SERVICE_KEY.public),
+            check_credentials=check_credentials,
+            revoked=revoked,
             was_admitted=machine.was_admitted,
         )
+        if machine.peer == HOST:
+            agent.gossip.read_entries = self._read_log
         agent.replica.weights.saves_memory = self._rng.random() < 0.5
+        replica = agent.replica
+        replica.receive_signed_head = partial(self._record_head, replica.receive_signed_head)
         handler = agent.exchange.local
         handler.accept_delta = partial(self._record_offer, handler.accept_delta)
         return agent
+
+    def _record_head(self, receive: Callable[[SignedHead], None], head: SignedHead) -> None:
+        self.signed_heads[head] = None
+        receive(head)
+
+    async def _read_log(self, after: int, limit: int) -> list[bytes]:
+        return self.log_store.read(after, limit)
 
     def _record_offer(
         self, accept_delta: Callable[..., None], sender: PeerId, header: DeltaHeader, packet: bytes

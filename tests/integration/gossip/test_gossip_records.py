@@ -10,9 +10,12 @@ from pathlib import Path
 from hivemind.dht.validation import DHTRecord
 from hivemind.utils.serializer import MSGPackSerializer
 
+from decentra.auth.invite import Invite
+from decentra.auth.keys import Keypair
 from decentra.gossip import records
 from decentra.gossip.guard import MAX_RECORD_BYTES, MAX_TTL_S, RecordValidator
 from decentra.ids import RunId
+from decentra.storage.contacts import Contact
 from tests.integration.gossip.local_nodes import RUN, local_nodes
 
 pack = MSGPackSerializer.dumps
@@ -23,8 +26,8 @@ def record_under(subkey: bytes) -> DHTRecord:
 
 
 def test_only_the_publisher_can_replace_a_record() -> None:
-    validator = RecordValidator()
-    unsigned = record_under(validator.local_public_key)
+    validator = RecordValidator(Keypair.generate())
+    unsigned = record_under(validator.subkey)
     signed = replace(unsigned, value=validator.sign_value(unsigned))
     assert validator.validate(signed)
 
@@ -39,7 +42,7 @@ def test_only_the_publisher_can_replace_a_record() -> None:
 
 
 def test_large_malformed_and_long_lived_records_are_refused() -> None:
-    validator = RecordValidator()
+    validator = RecordValidator(Keypair.generate())
     valid = record_under(b"no publisher")
     assert validator.validate(valid)
 
@@ -66,5 +69,27 @@ def test_all_nodes_see_the_newest_record(tmp_path: Path) -> None:
             for node in (first, second):
                 assert await records.lookup(node, RUN) == [b"new"]
                 assert await records.lookup(node, RunId("0" * 64)) == []
+
+    asyncio.run(scenario())
+
+
+def test_only_holders_of_the_invite_read_the_record_of_a_peer(tmp_path: Path) -> None:
+    invite = Invite(RUN, Keypair.generate().public)
+
+    async def scenario() -> None:
+        async with local_nodes(tmp_path) as nodes:
+            anna = await nodes.start("anna")
+            stranger = await nodes.start("stranger", initial_peers=anna.addresses)
+            assert await records.publish_contact(anna, invite, anna.addresses, position=987654)
+            key = records.contacts_key(invite)
+            stored = await stranger.dht.get(key, latest=True)
+            (record,) = stored.value.values()
+            assert b"987654" not in record.value
+
+            # A copy under the stranger's own key does not pass for Anna's record.
+            subkey = stranger.validator.subkey
+            await stranger.dht.store(key, record.value, time.time() + 60, subkey=subkey)
+            contacts = await records.lookup_contacts(stranger, invite)
+            assert contacts == [Contact(anna.peer_id, anna.addresses, 987654)]
 
     asyncio.run(scenario())

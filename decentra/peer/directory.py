@@ -1,0 +1,65 @@
+"""Keeps this peer's record in the DHT, and reads the records of the run's other peers.
+
+A lookup asks many nodes, so both happen rarely. The service names the peers anyway. The records
+find those that have moved while the host is away, and those that a host has kept quiet about.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from decentra.auth.invite import Invite
+from decentra.errors import Unreachable
+from decentra.gossip import records
+from decentra.gossip.guard import MAX_TTL_S
+from decentra.gossip.node import GossipNode
+from decentra.peer.agent import Agent
+from decentra.peer.tasks import loop_time
+from decentra.protocol.bounds import valid_addresses
+from decentra.runtime.system import backoff
+
+POLL_S = 2.0
+PUBLISH_EVERY_S = 0.75 * MAX_TTL_S
+LOOK_UP_EVERY_S = 600.0
+FIRST_PAUSE_S = 10.0  # after a failure, and between the lookups of a peer that is alone
+
+
+async def publish_own_record(agent: Agent, node: GossipNode, invite: Invite) -> None:
+    """Publishes before the record expires, and at once if the addresses change or the host leaves.
+
+    The host's node may have been the only one that stored the record.
+    """
+    published: tuple[tuple[str, ...], bool] | None = None
+    due_at = 0.0
+    pauses_s = backoff(FIRST_PAUSE_S, PUBLISH_EVERY_S)
+    while True:
+        await asyncio.sleep(POLL_S)
+        addresses = valid_addresses(node.addresses)
+        situation = (addresses, agent.session.is_open)
+        if not addresses or (situation == published and loop_time() < due_at):
+            continue
+        is_stored = False
+        with suppress(Unreachable):  # the node reports its own failures
+            position = agent.replica.log.chain.number
+            is_stored = await records.publish_contact(node, invite, addresses, position)
+        published = situation
+        due_at = loop_time() + (PUBLISH_EVERY_S if is_stored else next(pauses_s))
+
+
+async def read_records(agent: Agent, node: GossipNode, invite: Invite) -> None:
+    """Looks for peers at the start and then rarely; more often while this peer reaches nobody."""
+    due_at = 0.0
+    due_if_alone_at = 0.0
+    pauses_s = backoff(FIRST_PAUSE_S, LOOK_UP_EVERY_S)
+    while True:
+        await asyncio.sleep(POLL_S)
+        is_alone = not agent.session.is_open and not agent.view.holders
+        if not is_alone:
+            pauses_s = backoff(FIRST_PAUSE_S, LOOK_UP_EVERY_S)
+        if loop_time() < (due_if_alone_at if is_alone else due_at):
+            continue
+        with suppress(Unreachable):
+            agent.gossip.add_records(await records.lookup_contacts(node, invite))
+        due_at = loop_time() + LOOK_UP_EVERY_S
+        due_if_alone_at = loop_time() + next(pauses_s)

@@ -1,0 +1,58 @@
+"""Keeps the small files of a run at a peer, so that others can pull the model without the host.
+
+The trainer's cache has them only as the gate rewrote them, which no longer fits their digests.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from decentra.config import Manifest
+from decentra.errors import DecentraError
+from decentra.gossip.messages import FetchRequest
+from decentra.hf.companions import PART_BYTES, small_files_to_fetch
+from decentra.hf.export import FROZEN_WEIGHTS_FILE
+from decentra.ids import Digest, is_digest
+from decentra.peer.agent import Agent
+from decentra.peer.tasks import describe_error
+from decentra.runs.peer_state import FILES_DIR
+from decentra.runtime.system import backoff
+from decentra.storage.files import Folder
+
+FIRST_PAUSE_S = 1.0
+MAX_PAUSE_S = 600.0
+
+
+async def keep_run_files(agent: Agent, root: Path) -> None:
+    """Fetches the files that the peer's folder `root` lacks, once the peer has its weights."""
+    while not agent.replica.has_weights:  # noqa: ASYNC110 - loading them from disk sets no signal
+        await asyncio.sleep(FIRST_PAUSE_S)
+    for pause_s in backoff(FIRST_PAUSE_S, MAX_PAUSE_S):
+        try:
+            await _fetch_missing(agent, Folder(root / FILES_DIR))
+            return
+        except (DecentraError, OSError) as error:
+            agent.ports.events.emit("files-late", reason=describe_error(error))
+            await asyncio.sleep(pause_s)
+
+
+async def _fetch_missing(agent: Agent, folder: Folder) -> None:
+    for digest in _digests_for_pull(agent.manifest):
+        if not (folder.root / digest).exists():
+            data = await agent.exchange.fetch(
+                FetchRequest(digest), PART_BYTES, agent.view.sources()
+            )
+            await agent.ports.compute(folder.replace, digest, data)
+
+
+def _digests_for_pull(manifest: Manifest) -> list[Digest]:
+    """Returns the blobs that `pull` needs beside the weights, except for large frozen weights."""
+    digests = [manifest.layout_digest]
+    if manifest.data.tokenizer is not None:
+        digests.append(manifest.data.tokenizer)
+    for name in (*small_files_to_fetch(manifest), FROZEN_WEIGHTS_FILE):
+        parts = manifest.files.get(name, ())
+        if len(parts) == 1:
+            digests += parts
+    return [digest for digest in digests if is_digest(digest)]  # they become names of files

@@ -1,0 +1,80 @@
+"""Gets the status of a run from its host, or from its peers while the host is away."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from decentra.auth.invite import Invite
+from decentra.auth.keys import Keypair
+from decentra.averaging.client import AveragingClient
+from decentra.config import Manifest
+from decentra.errors import Unreachable
+from decentra.monitoring.reader import read_only_client
+from decentra.monitoring.snapshot import RunSnapshot, build_snapshot
+from decentra.protocol.forks import describe_forks
+from decentra.runs.admissions import find_admissions, local_forks, remember_as_observer
+
+if TYPE_CHECKING:  # hivemind loads slowly, and is not installed on every platform
+    from decentra.runs.peer_survey import PeerSurvey
+
+
+class StatusSource:
+    """Fetches snapshots of one run. Create it with `open_status_source`."""
+
+    def __init__(
+        self, invite: Invite, client: AveragingClient, key: Keypair, stack: AsyncExitStack
+    ) -> None:
+        self._invite = invite
+        self._client = client
+        self._key = key
+        self._stack = stack
+        self._manifest: Manifest | None = None
+        self._survey: PeerSurvey | None = None
+
+    async def fetch(self) -> RunSnapshot:
+        """Returns the run's present state.
+
+        Raises:
+            Unreachable: The host does not answer, and no peer answers this user.
+        """
+        try:
+            return await self._ask_host()
+        except Unreachable as host_error:
+            if not find_admissions(self._invite):
+                raise
+            try:
+                return await self._ask_peers()
+            except (Unreachable, ImportError) as error:
+                raise Unreachable(f"{host_error}; {error}") from None
+
+    async def _ask_host(self) -> RunSnapshot:
+        if self._manifest is None:
+            self._manifest, _ = await self._client.describe()
+        manifest = self._manifest
+        swarm, summary = await self._client.status()
+        await remember_as_observer(self._invite, manifest, self._client, self._key, swarm.peers)
+        own_warning = describe_forks(local_forks(find_admissions(self._invite)))
+        return build_snapshot(manifest, swarm, replace(summary, fork=own_warning or summary.fork))
+
+    async def _ask_peers(self) -> RunSnapshot:
+        from decentra.runs.peer_survey import open_survey
+
+        if self._survey is None:
+            opening = open_survey(self._invite, find_admissions(self._invite))
+            self._survey = await self._stack.enter_async_context(opening)
+        result = await self._survey.ask()
+        manifest = self._survey.admission.manifest
+        summary = replace(result.summary, reason="rounds wait for the host")
+        return build_snapshot(manifest, result.swarm, summary, view_of=result.name)
+
+
+@asynccontextmanager
+async def open_status_source(invite: Invite) -> AsyncIterator[StatusSource]:
+    """Yields a source, and closes its connections afterwards."""
+    key = Keypair.generate()
+    async with AsyncExitStack() as stack:
+        client = await stack.enter_async_context(read_only_client(invite, key))
+        yield StatusSource(invite, client, key, stack)

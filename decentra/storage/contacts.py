@@ -1,0 +1,50 @@
+"""The file in which a party keeps the addresses of its run's peers. Blocking; no network."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from itertools import islice
+
+from decentra.errors import RejectedPayload
+from decentra.ids import PeerId
+from decentra.protocol import serialization
+from decentra.protocol.bounds import Addresses, Count, Many
+from decentra.storage.files import Folder
+
+CONTACTS_FILE = "contacts.json"
+MAX_CONTACTS = 32
+
+
+@dataclass(frozen=True, slots=True)
+class Contact:
+    """Where a peer can be reached. It is only a hint.
+
+    Attributes:
+        peer: The peer.
+        addresses: Its multiaddresses.
+        position: The number of its newest entry when it published its DHT record, or 0.
+    """
+
+    peer: PeerId
+    addresses: Addresses = ()
+    position: Count = 0
+
+
+@dataclass(frozen=True, slots=True)
+class _ContactList:
+    contacts: Many[Contact]
+
+
+def write_contacts(folder: Folder, contacts: Iterable[Contact]) -> None:
+    """Saves the first `MAX_CONTACTS` contacts. Raises `OSError` if the disk is full."""
+    kept = _ContactList(tuple(islice(contacts, MAX_CONTACTS)))
+    folder.replace(CONTACTS_FILE, serialization.to_bytes(kept))
+
+
+def read_contacts(folder: Folder) -> tuple[Contact, ...]:
+    """Returns the saved contacts, or none if the file is missing or damaged."""
+    try:
+        return serialization.from_bytes(_ContactList, folder.read(CONTACTS_FILE) or b"").contacts
+    except RejectedPayload:
+        return ()

@@ -1,0 +1,210 @@
+"""Measures gossip with real processes, for `tests.bench.homes`.
+
+python -m tests.bench.homes_gossip [--peers 8]
+
+`pull_between_hidden_peers` needs network namespaces. The other functions use loopback.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import shutil
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+from decentra.peer.neighbours import INTERVAL_S
+from decentra.protocol.forks import ForkKind
+from decentra.runs.run_dir import RunDir
+from decentra.storage.contacts import read_contacts
+from decentra.storage.files import Folder
+from decentra.storage.fork_evidence import FORK_FILES
+from decentra.storage.replica_state import read_replica_state
+from tests.e2e.processes import Command, LocalCluster, final_weights, read_log
+from tests.netlab.homes import HomesLab, Uplink
+from tests.netlab.homes_swarm import RELAY, RelayedSwarm
+from tests.netlab.lab_swarm import ORGANISER
+
+DEADLINE_S = 300.0
+STATUS_POLL_S = 1.0
+
+
+@dataclass(frozen=True)
+class Spread:
+    """What happened after the host was killed, when one peer had entries that the others lacked.
+
+    Attributes:
+        num_peers: The peers, that one included.
+        num_missed_entries: The most entries that a peer lacked.
+        num_intervals: The gossip intervals from the restart of the others until all had the
+            entries and their weights on disk. It includes the start of their processes.
+        pull_without_host: `pull` gave those weights, and `status` said that the host is away.
+        status: What `status --json` printed.
+    """
+
+    num_peers: int
+    num_missed_entries: int
+    num_intervals: float
+    pull_without_host: bool
+    status: dict[str, Any]
+
+
+@contextmanager
+def _cluster(root: Path) -> Iterator[LocalCluster]:
+    """Yields a cluster whose short commands run as the same user as its peers."""
+    state_home = {"XDG_STATE_HOME": str(root / "state")}
+    with patch.dict(os.environ, state_home), LocalCluster(root) as cluster:
+        yield cluster
+
+
+def _saved_weights(root: Path, name: str) -> tuple[int, dict[str, str]]:
+    """Returns the entry and the weights in a peer's state file."""
+    state = read_replica_state(Folder(root / name))
+    if state is None:
+        return 0, {}
+    return state.number, {files.fragment: files.newest_weights for files in state.files}
+
+
+def _wait_until_acquainted(cluster: LocalCluster, peers: Sequence[Command]) -> None:
+    def are_acquainted() -> bool:
+        for peer in peers:
+            num_contacts = len(read_contacts(Folder(cluster.root / peer.name)))
+            if num_contacts <= len(peers) or not _saved_weights(cluster.root, peer.name)[0]:
+                return False
+        return True
+
+    cluster.wait_for("all peers to have weights and contacts", are_acquainted, DEADLINE_S)
+
+
+def measure_spread(root: Path, num_peers: int = 8) -> Spread:
+    """Kills all peers but a trainer, and later the host, and starts those peers again."""
+    with _cluster(root) as cluster:
+        run = cluster.init("rounds.inner_steps=1", "rounds.min_interval_s=1")
+        host = cluster.host(run).start()
+        invite = cluster.invite_of(host)
+        anna = cluster.peer("join", invite, "anna").start()
+        others = [cluster.peer("store", invite, f"s{n}").start() for n in range(1, num_peers)]
+        _wait_until_acquainted(cluster, [anna, *others])
+        for peer in others:
+            peer.kill()
+        cluster.wait_for_rounds(host, 3, DEADLINE_S)
+        host.kill()
+        cluster.wait_for("anna to miss the host", lambda: anna.events("service-away"))
+
+        oldest_entry = min(_saved_weights(root, peer.name)[0] for peer in others)
+        began_s = time.monotonic()
+        for peer in others:
+            peer.start()
+
+        def have_all_caught_up() -> bool:
+            saved = [_saved_weights(root, peer.name) for peer in (anna, *others)]
+            have_heard = all(peer.events("caught-up") for peer in others)
+            return have_heard and all(weights == saved[0] for weights in saved)
+
+        cluster.wait_for("all peers to catch up", have_all_caught_up, DEADLINE_S)
+        num_intervals = (time.monotonic() - began_s) / INTERVAL_S
+
+        anna.kill()  # what she had must now come from the others
+        cluster.wait_for("her sidecar to end", lambda: anna.events("leaving"))
+        entry, _ = _saved_weights(root, anna.name)
+        status = cluster.status(invite)
+        pulled = cluster.run("pull", invite, root / "model", "--last")
+        has_weights = pulled["weights"] == final_weights(read_log(run)[:entry])
+        has_status = status["is_host_away"] and status["log_entries"] == entry
+        return Spread(
+            num_peers=num_peers,
+            num_missed_entries=entry - oldest_entry,
+            num_intervals=round(num_intervals, 1),
+            pull_without_host=has_weights and has_status,
+            status=status,
+        )
+
+
+def pull_between_hidden_peers(root: Path) -> bool:
+    """Returns whether a restarted trainer, `status` and `pull` need no host and no open port."""
+    uplinks = {
+        RELAY: Uplink.PUBLIC,
+        ORGANISER: Uplink.ROUTER,
+        "anna": Uplink.ROUTER,
+        "ben": Uplink.RANDOM_PORTS,
+    }
+    settings = ("rounds.overlap=false", "rounds.min_interval_s=1")
+    with HomesLab(uplinks) as lab, RelayedSwarm(lab, root, settings) as swarm:
+        invite = swarm.start()
+        swarm.join("anna", invite)
+        swarm.join("ben", invite)
+        swarm.wait_for_full_rounds(2, DEADLINE_S)
+        anna, ben = swarm.peers
+        ben.kill()
+        swarm.wait_for("ben's sidecar to end", lambda: bool(ben.events("leaving")), DEADLINE_S)
+        num_rounds = swarm.host.num_rounds() + 3
+        swarm.wait_for("more rounds", lambda: swarm.host.num_rounds() >= num_rounds, DEADLINE_S)
+        swarm.host.kill()
+        ben.start()
+
+        def has_caught_up() -> bool:
+            is_equal = _saved_weights(root, ben.name) == _saved_weights(root, anna.name)
+            return is_equal and bool(ben.events("caught-up"))
+
+        swarm.wait_for("ben to catch up", has_caught_up, DEADLINE_S)
+        status = swarm.run_on("ben", "status", invite)
+        pulled = swarm.run_on("ben", "pull", invite, str(root / "model"), "--last")
+        expected = final_weights(swarm.log_entries()[: status["log_entries"]])
+        return status["is_host_away"] and status["num_live"] == 2 and pulled["weights"] == expected
+
+
+def fork_noticed(root: Path) -> bool:
+    """Runs two copies of a host with one peer each, and returns whether that is shown.
+
+    Both peers have to log it and keep the evidence, and both hosts have to show it in `status`.
+    """
+    with _cluster(root) as cluster:
+        run = cluster.init()
+        invite = cluster.invite_of(cluster.host(run).start())
+        peers = [cluster.peer("store", invite, name).start() for name in ("anna", "ben")]
+        _wait_until_acquainted(cluster, peers)
+        peers[1].kill()
+
+        copy = RunDir(shutil.copytree(run.root, root / "copy"))
+        other_invite = cluster.invite_of(cluster.host(copy, name="other-host").start())
+        for folder in (copy, run):
+            unused_invite = cluster.run("invite", folder.root)["invite"]
+            cluster.run("revoke", folder.root, unused_invite)  # an entry that the other lacks
+        peers[1] = cluster.peer("store", other_invite, "ben").start()
+
+        def is_shown() -> bool:
+            for peer in peers:
+                evidence = root / peer.name / FORK_FILES[ForkKind.CONCURRENT]
+                if not peer.events("log-forked") or not evidence.is_file():
+                    return False
+            # On another machine, `status` has only the host's word.
+            with patch.dict(os.environ, {"XDG_STATE_HOME": str(root / "elsewhere")}):
+                warnings = [cluster.status(source)["fork"] for source in (invite, other_invite)]
+            return all("at the same time" in warning for warning in warnings)
+
+        try:
+            return cluster.wait_for("the fork", is_shown, 10 * INTERVAL_S, STATUS_POLL_S)
+        except AssertionError:
+            return False
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+    parser.add_argument("--peers", type=int, default=8, help="the number of peers")
+    args = parser.parse_args()
+    with tempfile.TemporaryDirectory(prefix="decentra-") as folder:
+        result = asdict(measure_spread(Path(folder) / "spread", args.peers))
+        del result["status"]
+        result["fork_noticed"] = fork_noticed(Path(folder) / "fork")
+    print(json.dumps(result))
+
+
+if __name__ == "__main__":
+    main()

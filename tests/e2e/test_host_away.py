@@ -1,0 +1,25 @@
+"""Real peers gossip on loopback: without a host, and with two."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.bench.homes_gossip import fork_noticed, measure_spread
+
+pytestmark = pytest.mark.timeout(900)
+
+
+@pytest.mark.slow
+def test_a_restarted_peer_catches_up_and_serves_pull_and_status(tmp_path: Path) -> None:
+    spread = measure_spread(tmp_path, num_peers=2)
+    assert spread.num_missed_entries > 0
+    assert spread.pull_without_host
+    assert spread.status["headline"].startswith("The host is away; this is the view of s1.")
+    assert [peer["name"] for peer in spread.status["peers"] if peer["is_live"]] == ["s1"]
+
+
+@pytest.mark.trial
+def test_two_copies_of_a_host_are_noticed(tmp_path: Path) -> None:
+    assert fork_noticed(tmp_path)
