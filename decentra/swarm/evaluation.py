@@ -19,10 +19,15 @@ class EvaluationSchedule:
     """Spaces the evaluations by what they cost. The first one is due after the first round.
 
     Times are readings of a monotonic clock.
+
+    Attributes:
+        next_at: The earliest time of the next evaluation.
+        spent_s: The time that all evaluations took.
     """
 
     def __init__(self) -> None:
         self.next_at = 0.0
+        self.spent_s = 0.0
         self._first_at: float | None = None
         self._evaluated_round = 0.0
 
@@ -35,6 +40,7 @@ class EvaluationSchedule:
         if self._first_at is None:
             self._first_at = began_at
         cost_s = now - began_at
+        self.spent_s += cost_s
         early_interval_s = cost_s / EARLY_TIME_SHARE
         late_interval_s = min(
             cost_s / LATE_TIME_SHARE, MAX_INTERVAL_PER_AGE * (now - self._first_at)

@@ -203,6 +203,7 @@ class Swarm:
 
         They are the run's peers, rounds and median training loss, and this peer's traffic, rows,
         epochs, learning rate, held-out loss and forgetting. `swarm/is_overfitting` is 0 or 1.
+        `swarm/evaluation_s` is the time that the `swarm/evaluations` during the training took.
         """
         stats = self.stats
         figures = self._session.metrics | {
@@ -213,6 +214,8 @@ class Swarm:
             "initial_held_out_loss": self.initial_held_out_loss,
             "general_loss": stats.general_loss,
             "forgetting": stats.forgetting,
+            "evaluations": len(self.held_out_curve) or None,
+            "evaluation_s": self._evaluations.spent_s or None,
             "is_overfitting": int(stats.is_overfitting) if self.held_out_curve else None,
         }
         return {f"swarm/{name}": value for name, value in figures.items() if value is not None}

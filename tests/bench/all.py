@@ -30,6 +30,7 @@ BENCHMARKS = {
     "control-100ms": "control --rtt-ms 100",
     "real-size": "real_size",
     "finetune": "finetune",
+    "worth": "worth",
     "unequal": "unequal",
     "strangers": "strangers",
     "lab": "lab",
@@ -139,6 +140,11 @@ def _finetune_rows(_name: str, result: Result) -> list[Row]:
     return [*rows, Row("LoRA of SmolLM2, together", traffic)]
 
 
+def _worth_rows(_name: str, result: Result) -> list[Row]:
+    baselines = f"merged adapters {result['merged']}, one machine {result['pooled']}"
+    return [Row("three peers learn to translate", f"loss {result['together']}", baselines)]
+
+
 def _unequal_rows(_name: str, result: Result) -> list[Row]:
     rows = []
     for row in result["rows"]:
@@ -178,6 +184,7 @@ _SUMMARISERS: dict[str, Callable[[str, Result], list[Row]]] = {
     "control": _control_rows,
     "real_size": _real_size_rows,
     "finetune": _finetune_rows,
+    "worth": _worth_rows,
     "unequal": _unequal_rows,
     "strangers": _strangers_rows,
     "lab": _lab_rows,

@@ -53,15 +53,17 @@ def hosted_run(folder: Path, *init_options: str | Path) -> Iterator[str]:
             host.wait()
 
 
-def join_together(invite: str, options_by_name: Mapping[str, Sequence[str]]) -> None:
-    """Runs one trainer for each name, and returns when all have ended."""
+def join_together(
+    invite: str, options_by_name: Mapping[str, Sequence[str]]
+) -> dict[str, dict[str, Any]]:
+    """Runs one trainer for each name, and returns their results when all have ended."""
 
-    def join(name: str) -> None:
+    def join(name: str) -> dict[str, Any]:
         options = ["--name", name, "--min-peers", str(len(options_by_name))]
-        run_decentra("join", invite, *options, *options_by_name[name])
+        return run_decentra("join", invite, *options, *options_by_name[name])
 
     with ThreadPoolExecutor(len(options_by_name)) as pool:
-        list(pool.map(join, options_by_name))
+        return dict(zip(options_by_name, pool.map(join, options_by_name), strict=True))
 
 
 def train_alone_command(invite: str, data: Sequence[str], num_steps: int) -> list[str]:

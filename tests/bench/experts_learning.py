@@ -9,7 +9,6 @@ Shapes: B rows, T tokens, E experts.
 
 from __future__ import annotations
 
-import gettext
 import json
 import random
 from collections import Counter
@@ -29,6 +28,7 @@ from decentra.models.building import build_empty, load_tensors
 from decentra.models.checkpoints import CheckpointReader
 from decentra.models.experts import Experts
 from tests.bench.measure import report_progress
+from tests.bench.translations import read_messages
 
 LANGUAGES = {"pl": "Polish", "fi": "Finnish", "sv": "Swedish", "hu": "Hungarian"}
 ARMS = ("share", "all experts", "share by use", "attention")
@@ -54,17 +54,10 @@ class Row(NamedTuple):
 def translations(tokenizer: Any, code: str) -> list[Row]:
     """Returns short messages of the system's programs with their translations, shuffled."""
     pairs = {}
-    for path in sorted(Path(f"/usr/share/locale/{code}/LC_MESSAGES").glob("*.mo")):
-        if path.name.startswith("iso"):  # lists of countries and languages
-            continue
-        with path.open("rb") as file:
-            catalogue = gettext.GNUTranslations(file)._catalog
-        for english, answer in catalogue.items():
-            if not isinstance(english, str):  # a plural form
-                continue
-            is_plain = (english + answer).replace(" ", "").isalpha()
-            if is_plain and 18 < len(english) < 32 and len(answer) < 40:
-                pairs[english] = answer
+    for english, answer in read_messages(code):
+        is_plain = (english + answer).replace(" ", "").isalpha()
+        if is_plain and 18 < len(english) < 32 and len(answer) < 40:
+            pairs[english] = answer
     rows = [
         Row(
             tokenizer(f"English: {english}\n{LANGUAGES[code]}:").input_ids,

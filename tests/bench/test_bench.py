@@ -21,7 +21,7 @@ from tests.bench.round import NO_TORCHFT
 from tests.training import backward
 
 QUICK_COMMANDS = suite.benchmark_commands(is_quick=True)
-WITH_REAL_SWARMS = ("real_size", "control", "finetune", "unequal", "round", "strangers")
+WITH_REAL_SWARMS = ("real_size", "control", "finetune", "unequal", "round", "strangers", "worth")
 BENCHMARKS = [
     pytest.param(name, marks=[pytest.mark.long] if name in WITH_REAL_SWARMS else [])
     for name in QUICK_COMMANDS

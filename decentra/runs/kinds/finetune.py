@@ -79,6 +79,8 @@ DEFAULT_SCHEDULE = {"warmup_steps": 10}
 # An adapter's learning rate is this divided by the hidden size (tests/bench/LOG.md,
 # 21 December 2026).
 ADAPTER_LR_SCALE = 1.2
+# A longer outer step learns a little faster and forgets three times as much (27 December 2026).
+ADAPTER_OUTER_STEP = "outer.lr=1"
 
 # ---------------------------------------------------------------- creating
 
@@ -285,6 +287,8 @@ def _create_dense_run(
     hub = None if is_full else base.hub
     derived = finetuning_settings(RunKind.FINETUNE, {"learning_rate": lr, **sft}, hub)
     derived += settings_for_module(run, model, weights)
+    if not is_full:
+        derived.append(ADAPTER_OUTER_STEP)
     draft = draft_manifest(read_rules(run), derived, settings)
     return write_run(run, draft, weights, size, files)
 
