@@ -59,6 +59,8 @@ class Workload:
         has_accelerator: It computes on a device with memory of its own, in 16 bits.
         num_shards: The ranks among which FSDP2 divides the weights, except experts below an
             adapter.
+        is_replicated: DDP keeps a second copy of the gradients, in its buckets.
+        num_local_ranks: The ranks that share this machine's main memory.
     """
 
     num_experts: int
@@ -68,6 +70,8 @@ class Workload:
     is_checkpointed: bool = False
     has_accelerator: bool = False
     num_shards: int = 1
+    is_replicated: bool = False
+    num_local_ranks: int = 1
 
 
 @dataclass(frozen=True)
@@ -126,7 +130,24 @@ def activation_bytes(manifest: Manifest, workload: Workload) -> float:
 
 
 def peer_memory(manifest: Manifest, workload: Workload) -> Memory:
-    """Returns the memory of a peer's sidecar and of its trainer, or of its first rank."""
+    """Returns the memory on one device, and the main memory of the sidecar and the local ranks."""
+    size = manifest.model.size
+    share = workload.num_experts / manifest.model.num_experts
+    experts_in_sidecar = share if _is_large(size) else 1.0
+    num_in_sidecar = size.logged_dense + experts_in_sidecar * size.logged_experts
+    sidecar_bytes = FLOAT_BYTES * SIDECAR_COPIES * num_in_sidecar
+
+    num_ranks = workload.num_local_ranks
+    rank = _rank_memory(manifest, workload)
+    training_bytes = sidecar_bytes + num_ranks * rank.host_bytes
+    # The sidecar gets its weights only after the ranks have built the model.
+    building_bytes = num_ranks * _building_bytes(manifest, workload)
+    process_bytes = PEER_PROCESS_BYTES + (num_ranks - 1) * RANK_PROCESS_BYTES
+    return Memory(rank.device_bytes, process_bytes + max(training_bytes, building_bytes))
+
+
+def _rank_memory(manifest: Manifest, workload: Workload) -> Memory:
+    """Returns the memory of one rank's tensors while it trains."""
     size = manifest.model.size
     share = workload.num_experts / manifest.model.num_experts
     num_trained = size.logged_dense + share * size.logged_experts
@@ -139,6 +160,8 @@ def peer_memory(manifest: Manifest, workload: Workload) -> Memory:
         # Each B has an A of about its size, and other peers' B are there without a gradient.
         trainer_bytes += FLOAT_BYTES * (num_trained + 2 * num_of_others)
     trainer_bytes /= workload.num_shards
+    if workload.is_replicated:
+        trainer_bytes += FLOAT_BYTES * num_trained
     if manifest.is_adapter or not size.logged_dense:
         frozen_dense_bytes = _frozen_dense_bytes(size, workload)
         is_packed = workload.bits < 16 and not size.expert_parameters
@@ -148,15 +171,24 @@ def peer_memory(manifest: Manifest, workload: Workload) -> Memory:
     if not manifest.is_adapter:
         frozen_bytes /= workload.num_shards
 
-    num_in_sidecar = num_trained if _is_large(size) else num_trained + num_of_others
-    host_bytes = PEER_PROCESS_BYTES + FLOAT_BYTES * SIDECAR_COPIES * num_in_sidecar
     if workload.place == "device":
         trainer_bytes += frozen_bytes
-    elif workload.place == "host":
-        host_bytes += frozen_bytes
+    host_bytes = frozen_bytes if workload.place == "host" else 0.0
     if workload.has_accelerator:
         return Memory(trainer_bytes + DEVICE_CONTEXT_BYTES, host_bytes)
     return Memory(0.0, host_bytes + trainer_bytes)
+
+
+def _building_bytes(manifest: Manifest, workload: Workload) -> float:
+    """Returns the main memory in which a rank builds the whole model; 0 if it does not."""
+    size = manifest.model.size
+    is_dense_in_full = manifest.kind is RunKind.FINETUNE and not manifest.is_adapter
+    if workload.num_shards == 1 and not is_dense_in_full:
+        return 0.0
+    if not manifest.is_adapter:
+        return FLOAT_BYTES * (size.dense_parameters + size.expert_parameters)
+    expert_bytes = size.expert_parameters * BYTES_PER_WEIGHT[workload.bits]
+    return _frozen_dense_bytes(size, workload) + (0.0 if workload.place == "disk" else expert_bytes)
 
 
 def _frozen_dense_bytes(size: ModelSize, workload: Workload) -> float:
@@ -186,10 +218,13 @@ def describe_memory(manifest: Manifest, workload: Workload, free: Memory | None 
     if is_mixture or manifest.is_adapter:
         place = {"device": "", "host": " in host memory", "disk": " on disk"}[workload.place]
         conditions.append(f"frozen weights in {workload.bits} bits{place}")
+    if workload.num_local_ranks > 1:
+        conditions.append(f"{workload.num_local_ranks} ranks on this machine")
     need = peer_memory(manifest, workload)
     amount = f"{format_gib(need.host_bytes)} of memory"
     if workload.has_accelerator:
-        amount = f"{format_gib(need.device_bytes)} on the GPU and {amount}"
+        devices = "each GPU" if workload.num_local_ranks > 1 else "the GPU"
+        amount = f"{format_gib(need.device_bytes)} on {devices} and {amount}"
     sentence = f"with {', '.join(conditions)}, a peer needs {amount}"
     if free is None:
         return sentence

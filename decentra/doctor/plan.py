@@ -19,7 +19,6 @@ from typing import Literal
 from decentra.config import Manifest
 from decentra.doctor.finding import format_gib
 from decentra.doctor.forecast import (
-    RANK_PROCESS_BYTES,
     Memory,
     Place,
     Workload,
@@ -42,7 +41,7 @@ MIN_PEER_FRACTION = 0.6  # a device with less of the best one's free memory woul
 
 @dataclass(frozen=True)
 class Machine:
-    """The facts of a machine, as `doctor.machine.read_machine` returns them.
+    """The facts of a machine, as `doctor.survey.read_machine` returns them.
 
     Attributes:
         free_bytes: The main memory that this peer may use.
@@ -67,7 +66,9 @@ class PlanRequest:
         length: The tokens of the longest row.
         is_checkpointed: Whether activations are computed again in the backward pass.
         num_ranks: The processes on all nodes, if they are given. Default: one for each device.
+        num_local_ranks: Those of them on this machine. Default: one for each device, or else all.
         strategy: How several ranks hold the model.
+        max_micro_batch_size: Memory has run out with more rows than these.
     """
 
     device: str = "auto"
@@ -77,7 +78,9 @@ class PlanRequest:
     length: int | None = None
     is_checkpointed: bool | None = None
     num_ranks: int | None = None
+    num_local_ranks: int | None = None
     strategy: Strategy | None = None
+    max_micro_batch_size: int | None = None
 
 
 @dataclass(frozen=True)
@@ -209,7 +212,12 @@ def _candidates(
     length = request.length or default_length
     num_ranks = request.num_ranks or max(1, len(accelerators))
     num_experts = manifest.experts_per_peer if request.num_experts is None else request.num_experts
-    whole = Workload(num_experts, batch_size * length, has_accelerator=bool(accelerators))
+    whole = Workload(
+        num_experts,
+        batch_size * length,
+        has_accelerator=bool(accelerators),
+        num_local_ranks=request.num_local_ranks or len(accelerators) or num_ranks,
+    )
     devices = tuple(accelerator.device for accelerator in accelerators) or ("cpu",)
     batches = _batches(manifest, request, whole, batch_size, free)
 
@@ -222,6 +230,7 @@ def _candidates(
                 place=place,
                 is_checkpointed=is_checkpointed,
                 num_shards=num_ranks if strategy == "fsdp" else 1,
+                is_replicated=strategy == "ddp",
             )
             yield DevicePlan(
                 devices=devices,
@@ -238,9 +247,12 @@ def _batches(
     manifest: Manifest, request: PlanRequest, whole: Workload, batch_size: int, free: Memory
 ) -> list[tuple[int, bool]]:
     """Returns pairs of a micro-batch size and whether to checkpoint, the fastest first."""
-    sizes = [size for size in range(batch_size, 0, -1) if batch_size % size == 0]
+    max_size = min(batch_size, request.max_micro_batch_size or batch_size)
+    sizes = [size for size in range(max_size, 0, -1) if batch_size % size == 0]
     if request.is_checkpointed is not None:
         return [(size, request.is_checkpointed) for size in sizes]
+    if max_size < batch_size:  # the forecast was too low, so it must not end the checkpointing
+        return [(size, True) for size in sizes]
 
     length = whole.step_tokens // batch_size
     free_bytes = free.device_bytes if whole.has_accelerator else free.host_bytes
@@ -307,7 +319,7 @@ def _fits(
     manifest: Manifest, plan: DevicePlan, free: Memory, accelerators: list[Accelerator]
 ) -> bool:
     need = peer_memory(manifest, plan.workload)
-    host_bytes = need.host_bytes + RANK_PROCESS_BYTES * (len(plan.devices) - 1)
+    host_bytes = need.host_bytes
     if any(accelerator.shares_memory for accelerator in accelerators):
         host_bytes += need.device_bytes
     fits_device = need.device_bytes <= USABLE_DEVICE_FRACTION * free.device_bytes
@@ -318,6 +330,8 @@ def _too_large(manifest: Manifest, smallest: DevicePlan, free: Memory) -> Config
     remedies = ["shorter rows"] if manifest.kind.is_finetuning else []
     if manifest.model.size.expert_parameters:
         remedies.append("fewer experts (--num-experts)")
+    if smallest.workload.num_local_ranks > 1:
+        remedies.append("fewer ranks on a machine (--ranks)")
     if smallest.workload.has_accelerator:
         remedies.append("the CPU (--device cpu)")
     remedies.append("a machine with more memory")

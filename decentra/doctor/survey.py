@@ -10,6 +10,7 @@ import torch
 
 from decentra.config import Manifest
 from decentra.doctor.finding import Finding, Level
+from decentra.doctor.forecast import default_batch
 from decentra.doctor.machine import free_memory_bytes
 from decentra.doctor.plan import (
     DevicePlan,
@@ -23,6 +24,7 @@ from decentra.doctor.plan import (
 )
 from decentra.errors import ConfigError
 from decentra.runtime import devices, job
+from decentra.runtime.ranks import Ranks
 
 _DRIVER_TOOLS = ("nvidia-smi", "rocm-smi")  # a machine that has one probably has a GPU
 
@@ -87,20 +89,34 @@ def plan_job(manifest: Manifest, request: PlanRequest) -> DevicePlan:
     ranks = job.connect(request.device)
     machine = read_machine(_device_of_rank(request.device))
     own = machine.accelerators[0] if machine.accelerators else None
-    num_experts = manifest.experts_per_peer if request.num_experts is None else request.num_experts
-    facts = [
-        machine.free_bytes // (1 if own else job.num_local_ranks()),
-        own.free_bytes if own else 0,
-        bool(own and own.has_bf16),
-        -num_experts,  # only rank 0 has the state folder, which knows the share
-    ]
-    host_bytes, device_bytes, has_bf16, least_experts = ranks.minimum(facts)
+    facts = [machine.free_bytes, own.free_bytes if own else 0, bool(own and own.has_bf16)]
+    host_bytes, device_bytes, has_bf16 = ranks.minimum(facts)
     machine = replace(machine, free_bytes=host_bytes)
     if own is not None:
         weakest = replace(own, free_bytes=device_bytes, has_bf16=bool(has_bf16))
         machine = replace(machine, accelerators=(weakest,))
-    request = replace(request, num_experts=-least_experts, num_ranks=ranks.num_ranks)
-    return plan_device(machine, manifest, request)
+    return plan_device(machine, manifest, _hardest_request(manifest, request, ranks))
+
+
+def _hardest_request(manifest: Manifest, own: PlanRequest, ranks: Ranks) -> PlanRequest:
+    """Returns one request for all ranks.
+
+    Only rank 0 has the state folder, which knows the share, and a variable may be set on one node.
+    Ranks with different numbers of micro-batches would wait for each other forever.
+    """
+    batch_size, length = default_batch(manifest)
+    num_experts = manifest.experts_per_peer if own.num_experts is None else own.num_experts
+    demands = [num_experts, own.length or length, job.num_local_ranks()]
+    num_experts, length, num_local_ranks = ranks.maximum(demands)
+    (max_size,) = ranks.minimum([own.max_micro_batch_size or own.batch_size or batch_size])
+    return replace(
+        own,
+        num_experts=num_experts,
+        length=length,
+        num_ranks=ranks.num_ranks,
+        num_local_ranks=num_local_ranks,
+        max_micro_batch_size=max_size,
+    )
 
 
 def _device_of_rank(name: str) -> str:

@@ -28,7 +28,7 @@ class MicroBatcher:
     """
 
     def __init__(self, size: int, device: torch.device, num_ranks: int = 1) -> None:
-        self.size = min(size, job.max_micro_batch_size() or size)
+        self.size = size
         self._device = device
         self._num_ranks = num_ranks
 
@@ -61,7 +61,12 @@ class MicroBatcher:
                 f"{self._device} ran out of memory; "
                 f"the peer starts again with micro-batches of {smaller_size}"
             ) from error
-        if not smaller_size or self._num_ranks > 1:
+        if smaller_size and self._num_ranks > 1:
+            raise TrainingError(
+                f"{self._device} ran out of memory with micro-batches of {self.size}. "
+                f"Start the job again with {job.MICRO_BATCH_VARIABLE}={smaller_size}"
+            ) from error
+        if not smaller_size:
             raise TrainingError(
                 f"{self._device} ran out of memory with micro-batches of {self.size}. "
                 "Close other programs that use it, or join with fewer --bits, "

@@ -10,6 +10,7 @@ import atexit
 import json
 import os
 import shutil
+import socket
 import tempfile
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -103,13 +104,17 @@ def encode_lazily(
 
 
 def make_private_folder(parent: Path) -> Path:
-    """Returns a folder that is removed at exit. It also removes those of killed processes."""
+    """Returns a folder that is removed at exit. It also removes those of killed processes.
+
+    Nodes of a cluster may share `parent`, and each knows only its own processes.
+    """
     parent.mkdir(parents=True, exist_ok=True)
-    for other in parent.glob("process-*-*"):
-        pid = other.name.split("-")[1]
+    node = digest_of(socket.gethostname().encode())[:8]
+    for other in parent.glob(f"process-{node}-*-*"):
+        pid = other.name.split("-")[2]
         if pid.isdecimal() and not psutil.pid_exists(int(pid)):
             shutil.rmtree(other, ignore_errors=True)
-    folder = tempfile.mkdtemp(prefix=f"process-{os.getpid()}-", dir=parent)
+    folder = tempfile.mkdtemp(prefix=f"process-{node}-{os.getpid()}-", dir=parent)
     atexit.register(shutil.rmtree, folder, ignore_errors=True)
     return Path(folder)
 

@@ -23,6 +23,7 @@ def on_planned_device(args: Any, plan: DevicePlan) -> Any:
     """
     if plan.num_ranks == 1:
         args._setup_devices = own_device(plan)
+        args.distributed_state.device = args.device  # accelerate moves the model there
         args._n_gpu = min(args.n_gpu, 1)
     return args
 
@@ -46,8 +47,6 @@ class _SplittingStep:
         self._global_step = -1
         self._done: list[Batch] = []  # their gradients are in the model
         self._pending: list[Batch] = []
-        if self._batcher.size < args.per_device_train_batch_size:
-            self._limit_evaluation_batches()
 
     def __call__(self, model: Any, inputs: Batch, num_items_in_batch: Any = None) -> Tensor:
         if self._global_step != self._trainer.state.global_step:

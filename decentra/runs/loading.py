@@ -62,10 +62,12 @@ def plan_process(manifest: Manifest, request: PlanRequest) -> DevicePlan:
     Raises:
         ConfigError: The machine lacks the requested device, or the model does not fit.
     """
+    request = replace(request, max_micro_batch_size=job.max_micro_batch_size())
     if job.num_ranks() > 1:
         plan = plan_job(manifest, request)
     else:
         plan = plan_here(manifest, replace(request, num_ranks=1))
+    devices.avoid_broken_links(plan.device)
     if request.strategy and plan.num_ranks == 1:
         warnings.warn(f"--strategy {request.strategy} is ignored: one rank trains", stacklevel=2)
     if request.bits and request.bits != plan.workload.bits:

@@ -101,6 +101,21 @@ def activate(device: str) -> torch.device:
     return parsed
 
 
+def avoid_broken_links(device: str) -> None:
+    """Keeps NCCL from the direct links between RTX 40 cards if their driver is too old for them.
+
+    NCCL would hang, and accelerate refuses to train there, even on one card. `accelerate launch`
+    sets the same variables. Call it before the first collective on the device.
+    """
+    if not device.startswith("cuda"):
+        return
+    from accelerate.utils import check_cuda_p2p_ib_support
+
+    if not check_cuda_p2p_ib_support():
+        os.environ.setdefault("NCCL_P2P_DISABLE", "1")
+        os.environ.setdefault("NCCL_IB_DISABLE", "1")
+
+
 def is_out_of_memory(error: BaseException) -> bool:
     """Returns whether an allocation of torch failed. Only some backends have a type for that."""
     if isinstance(error, torch.OutOfMemoryError):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import sys
+import threading
 import time
 import uuid
 from collections.abc import Iterator
@@ -15,7 +16,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from decentra.errors import DecentraError, TrainingError
+from decentra.errors import ConfigError, DecentraError, TrainingError
 from decentra.runtime import activity
 
 if TYPE_CHECKING:
@@ -30,6 +31,7 @@ MICRO_BATCH_VARIABLE = "DECENTRA_MAX_MICRO_BATCH"  # gives that note to the next
 # Rank 0 comes once it has the run's files, which may take long.
 MEETING_TIMEOUT = timedelta(minutes=30)
 MEETING_POLL_S = 0.05
+DISCONNECT_TIMEOUT_S = 10.0
 
 
 def is_rank() -> bool:
@@ -58,9 +60,19 @@ def num_local_ranks() -> int:
 
 
 def max_micro_batch_size() -> int | None:
-    """Returns the limit that earlier ranks of this peer have found, if they ran out of memory."""
+    """Returns the limit that earlier ranks of this peer have found, if they ran out of memory.
+
+    Raises:
+        ConfigError: The user has set the variable to something else than a number of rows.
+    """
     limit = os.environ.get(MICRO_BATCH_VARIABLE)
-    return None if limit is None else int(limit)
+    if not limit:
+        return None
+    if not limit.isdecimal() or int(limit) == 0:
+        raise ConfigError(
+            f"{MICRO_BATCH_VARIABLE}: expected a number of rows, such as 4; got {limit[:40]!r}"
+        )
+    return int(limit)
 
 
 def leave_note(name: str, text: str) -> bool:
@@ -110,12 +122,19 @@ def connect(device: str = "auto") -> Ranks:
     return Ranks.connect()
 
 
-def disconnect() -> None:
-    """Ends the process groups. Without that, their threads may abort the exit."""
+def disconnect(timeout_s: float = DISCONNECT_TIMEOUT_S) -> None:
+    """Ends the process groups. Without that, their threads may abort the exit.
+
+    NCCL may wait here for the other ranks. After an error those are in a collective of the
+    training, where they stay until this process has ended. So the wait has a deadline.
+    """
     import torch.distributed as dist
 
-    if is_rank() and dist.is_initialized():
-        dist.destroy_process_group()
+    if not is_rank() or not dist.is_initialized():
+        return
+    ending = threading.Thread(target=dist.destroy_process_group, daemon=True)
+    ending.start()
+    ending.join(timeout_s)
 
 
 def _open_store() -> Any:

@@ -80,14 +80,26 @@ class Ranks:
             dist.all_reduce(least, dist.ReduceOp.MIN, self.group)
         return least.tolist()
 
+    def maximum(self, values: Sequence[int]) -> list[int]:
+        """Returns the greatest of all ranks' values, for each place in the sequence."""
+        return [-value for value in self.minimum([-value for value in values])]
+
+    def wait_for_all(self) -> None:
+        """Returns when all ranks have called it. The training's collectives wait only minutes."""
+        self.minimum([0])
+
     @contextmanager
     def first_rank_first(self) -> Iterator[None]:
-        """Runs a block on rank 0 and then on the others, which find what it has downloaded."""
+        """Runs a block on rank 0 and then on the others, which find what it has downloaded.
+
+        All ranks leave it together, because a node with a disk of its own downloads again.
+        """
         if not self.is_first:
-            self.minimum([0])
+            self.wait_for_all()
         yield
         if self.is_first:
-            self.minimum([0])
+            self.wait_for_all()
+        self.wait_for_all()
 
     def assemble(self, parts_N: Tensor) -> None:
         """Completes rank 0's vector with the parts of the other ranks, and spoils theirs.

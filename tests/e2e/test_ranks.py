@@ -187,23 +187,60 @@ def test_ranks_fine_tune_as_one_peer(
 
 
 @pytest.mark.trial
-def test_two_nodes_with_disks_of_their_own_are_one_peer(cluster: LocalCluster) -> None:
-    host, data = host_finetuning(cluster, "dense")
-    invite = cluster.invite_of(host)
+@pytest.mark.parametrize(("model", "init_options"), [("dense", ()), ("mixture", ("--peers", "2"))])
+def test_fsdp2_fine_tunes_with_the_settings_of_a_full_gpu(
+    model: str, init_options: tuple[str, ...], cluster: LocalCluster
+) -> None:
+    """Those are frozen weights in 16 bits, autocast, checkpointing and accumulation."""
+    host, data = host_finetuning(cluster, model, *init_options)
+    options = ("--ranks", "2", "--strategy", "fsdp", "--max-restarts", "0", "--data", data)
+    in_16_bits = ("--bits", "16", "--sft", "bf16=true")
+    job = cluster.peer("join", cluster.invite_of(host), "job", *options, *in_16_bits, *FINETUNING)
+    job.env["DECENTRA_MAX_MICRO_BATCH"] = "4"
+    result = job.start().wait_for_success(DEADLINE_S)
+    assert "activation checkpointing" in job.err
+    assert result["held_out_loss"] < result["initial_held_out_loss"]
+
+
+def two_nodes(cluster: LocalCluster, invite: str, data_files: list[str]) -> list[Command]:
+    """Returns a torchrun for each node. They have disks of their own, and are not started."""
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     nodes = []
-    for number in range(2):
+    for number, data in enumerate(data_files):
         node = cluster.peer("join", invite, f"node{number}", "--data", data, *FINETUNING)
         torchrun = f"-m torch.distributed.run --nnodes 2 --node-rank {number} --master-port {port}"
         node.launcher = (sys.executable, *torchrun.split())
         node.env["XDG_CACHE_HOME"] = str(cluster.root / f"cache{number}")
         node.env["XDG_STATE_HOME"] = str(cluster.root / f"state{number}")
-        nodes.append(node.start())
+        nodes.append(node)
+    return nodes
+
+
+@pytest.mark.trial
+def test_nodes_with_different_rows_are_refused(cluster: LocalCluster) -> None:
+    host, data = host_finetuning(cluster, "dense")
+    few_rows = write_jsonl(cluster.root / "few.jsonl", [chat("dog?", "lazy")] * 20)
+    nodes = two_nodes(cluster, cluster.invite_of(host), [data, str(few_rows)])
+    for node in nodes:
+        node.start()
+    for node in nodes:
+        assert node.exit_code(DEADLINE_S) != 0
+        assert "expected the same rows on all ranks" in node.err
+
+
+@pytest.mark.trial
+def test_two_nodes_with_disks_of_their_own_are_one_peer(cluster: LocalCluster) -> None:
+    host, data = host_finetuning(cluster, "dense")
+    nodes = two_nodes(cluster, cluster.invite_of(host), [data, data])
+    nodes[1].env["DECENTRA_MAX_MICRO_BATCH"] = "2"  # both have to take as many micro-batches
+    for node in nodes:
+        node.start()
 
     result = nodes[0].wait_for_success(DEADLINE_S)
     nodes[1].wait_for_success(DEADLINE_S)
     assert result["held_out_loss"] < result["initial_held_out_loss"]
     assert "each of 2 ranks holds the whole model" in nodes[0].err
+    assert "micro-batches of 2" in nodes[0].err
     assert not nodes[1].out
     assert not (cluster.root / "node1").exists(), "only rank 0 has a state directory"

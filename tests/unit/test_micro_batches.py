@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from decentra.config import TrainSpec
 from decentra.doctor.plan import Precision
-from decentra.errors import TrainingError
+from decentra.errors import ConfigError, TrainingError
 from decentra.models.building import CPU
 from decentra.models.experts import unfreeze_experts
 from decentra.models.scratch import build_model, make_config
@@ -82,10 +82,11 @@ def test_fp16_gives_unscaled_gradients() -> None:
     assert 0 < (rounded - exact).norm() < 0.1 * exact.norm()
 
 
-@pytest.mark.parametrize("options", [{"max_rows": 0}, {"max_rows": 2, "num_ranks": 2}], ids=str)
-def test_without_a_smaller_micro_batch_the_error_says_what_to_do(options: dict[str, Any]) -> None:
+def test_without_a_smaller_micro_batch_the_error_says_what_to_do() -> None:
     with pytest.raises(TrainingError, match="fewer --bits"):
-        pretraining_gradients(**options)
+        pretraining_gradients(max_rows=0)
+    with pytest.raises(TrainingError, match="DECENTRA_MAX_MICRO_BATCH=3"):
+        pretraining_gradients(max_rows=2, num_ranks=2)
 
 
 def test_only_failed_allocations_count_as_out_of_memory() -> None:
@@ -127,10 +128,25 @@ def test_finetuning_goes_on_with_the_same_step_when_memory_runs_out(run: Run) ->
     torch.testing.assert_close(finetuned_adapter(run, micro_batch_size=4, max_rows=1), whole)
 
 
+def test_the_plan_follows_the_limit_in_the_environment(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("DECENTRA_MAX_MICRO_BATCH", "2")
+    arguments = run.arguments(ROWS, {}, run.plan(ROWS, {"per_device_train_batch_size": 8}))
+    assert arguments["per_device_train_batch_size"] == 2
+    assert arguments["per_device_eval_batch_size"] == 2
+    assert arguments["gradient_accumulation_steps"] == 4
+    for wrong in ("0", "-1", "half"):
+        monkeypatch.setenv("DECENTRA_MAX_MICRO_BATCH", wrong)
+        with pytest.raises(ConfigError, match="expected a number of rows"):
+            run.plan(ROWS, {})
+
+
 def test_a_trainer_takes_only_the_planned_one_of_two_gpus(run: Run) -> None:
     plan = run.plan(ROWS, {}, device="cpu")
     args = trl.SFTConfig(**run.arguments(ROWS, {}, plan))
     args._n_gpu = 2  # what transformers counts on such a machine
     on_planned_device(args, replace(plan, devices=("cuda:1",)))
-    assert args.device == torch.device("cuda:1")
+    assert args.device == args.distributed_state.device == torch.device("cuda:1")
+    args.distributed_state.device = CPU  # all trainers of a process share that state
     assert args.train_batch_size == plan.micro_batch_size

@@ -58,6 +58,7 @@ RUNS = {
     "1B adapter": llama(1.2, 16, 2048, is_adapter=True),
     "3B adapter": llama(3.2, 28, 3072, is_adapter=True),
     "8B adapter": llama(8.0, 32, 4096, is_adapter=True),
+    "1B full": llama(1.2, 16, 2048, is_adapter=False),
     "2B full": llama(2.0, 24, 2048, is_adapter=False),
 }
 BOTH = ("cuda:0", "cuda:1")
@@ -78,7 +79,8 @@ BOTH = ("cuda:0", "cuda:1")
         ("two RTX 4090, one busy", "8B adapter", ("cuda:1",), "bf16", "single", 16),
         ("MacBook 16", "3B adapter", ("mps:0",), "bf16", "single", 16),
         ("MacBook 64", "8B adapter", ("mps:0",), "bf16", "single", 16),
-        ("Slurm", "2B full", BOTH, "bf16", "ddp", 16),
+        ("Slurm", "1B full", BOTH, "bf16", "ddp", 16),
+        ("Slurm", "2B full", BOTH, "bf16", "fsdp", 16),  # 32 GB, and 8 GB of DDP's buckets
     ],
 )
 def test_a_machine_gets_a_plan_that_fits_and_keeps_the_batch(
@@ -138,6 +140,26 @@ def test_ranks_on_several_nodes_share_a_model_that_one_node_cannot_hold() -> Non
         plan_device(MACHINES["Slurm"], run, PlanRequest())
     plan = plan_device(MACHINES["Slurm"], run, PlanRequest(num_ranks=8))
     assert (plan.devices, plan.strategy, plan.num_ranks) == (BOTH, "fsdp", 8)
+
+
+def test_main_memory_must_hold_the_model_that_each_rank_builds() -> None:
+    run = llama(8.0, 32, 4096, is_adapter=False)  # 30 GiB in fp32; the sidecar needs twice that
+    node = cards("A100", *[39.0] * 8)
+    assert plan_device(Machine(260 * GIB, node), run, PlanRequest()).strategy == "fsdp"
+    with pytest.raises(ConfigError, match=r"8 ranks on this machine.*--ranks"):
+        plan_device(Machine(200 * GIB, node), run, PlanRequest())
+
+    as_a_rank_sees_it = Machine(200 * GIB, node[:1])
+    plan_device(as_a_rank_sees_it, run, PlanRequest(num_ranks=8, num_local_ranks=4))
+    with pytest.raises(ConfigError, match="--ranks"):
+        plan_device(as_a_rank_sees_it, run, PlanRequest(num_ranks=8, num_local_ranks=8))
+
+
+def test_after_memory_has_run_out_the_plan_checkpoints_smaller_micro_batches() -> None:
+    request = PlanRequest(batch_size=6, length=2048, max_micro_batch_size=4)
+    plan = plan_device(MACHINES["Slurm"], RUNS["1B adapter"], request)
+    assert (plan.micro_batch_size, plan.accumulation_steps) == (3, 2)
+    assert plan.workload.is_checkpointed
 
 
 def test_requested_bits_are_followed_even_if_they_do_not_fit() -> None:

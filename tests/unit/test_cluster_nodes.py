@@ -1,0 +1,75 @@
+"""What a job needs on real GPUs and clusters, with stand-ins for NCCL, the driver and a node."""
+
+from __future__ import annotations
+
+import os
+import socket
+import threading
+from pathlib import Path
+
+import pytest
+import torch.distributed as dist
+
+from decentra.recipes.preparation import make_private_folder
+from decentra.runtime import devices, job
+
+NVIDIA_SMI = """#!/bin/sh
+case "$1" in
+    *driver_version*) echo {driver} ;;
+    *) echo "2, NVIDIA GeForce RTX 4090"; echo "2, NVIDIA GeForce RTX 4090" ;;
+esac
+"""
+UNUSED_PID = 99_999_999
+
+
+@pytest.mark.parametrize(("driver", "is_disabled"), [("535.183.01", True), ("570.86.15", False)])
+def test_two_rtx_4090_with_an_old_driver_use_no_direct_link(
+    driver: str, is_disabled: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tool = tmp_path / "nvidia-smi"
+    tool.write_text(NVIDIA_SMI.format(driver=driver))
+    tool.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    variables = ("NCCL_P2P_DISABLE", "NCCL_IB_DISABLE")
+    for name in variables:
+        monkeypatch.setenv(name, "")  # so that it is restored afterwards
+        monkeypatch.delenv(name)
+
+    devices.avoid_broken_links("cuda:0")
+    assert [name in os.environ for name in variables] == [is_disabled, is_disabled]
+
+
+@pytest.mark.timeout(30)
+def test_a_rank_ends_although_its_backend_waits_for_the_others(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    has_begun = threading.Event()
+    others_have_come = threading.Event()
+
+    def destroy() -> None:
+        has_begun.set()
+        others_have_come.wait()
+
+    monkeypatch.setenv("RANK", "1")
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    monkeypatch.setattr(dist, "is_initialized", lambda: True)
+    monkeypatch.setattr(dist, "destroy_process_group", destroy)
+    job.disconnect(timeout_s=0.01)
+    has_begun.wait()
+    others_have_come.set()
+
+
+def test_a_node_removes_only_its_own_stale_rows_from_a_shared_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folders = {}
+    for node in ("node-1", "node-2"):
+        with monkeypatch.context() as patch:
+            patch.setattr(socket, "gethostname", lambda node=node: node)
+            patch.setattr(os, "getpid", lambda: UNUSED_PID)
+            folders[node] = make_private_folder(tmp_path)
+
+    monkeypatch.setattr(socket, "gethostname", lambda: "node-2")
+    make_private_folder(tmp_path)
+    assert folders["node-1"].exists()
+    assert not folders["node-2"].exists()
