@@ -5,6 +5,9 @@
 #                    docker compose -f deploy/compose.yaml up -d trainer
 # A second storage peer that others can reach (open port 7420 to it):
 #                    DECENTRA_ANNOUNCE=/dns4/my.other.name/tcp/7420 docker compose -f deploy/compose.yaml up -d storage
+# A bootstrap node on a small server, which relays for hosts without an open port (open port 7410 to it):
+#                    DECENTRA_RELAY=/dns4/my.server.name/tcp/7410 docker compose -f deploy/compose.yaml up -d bootstrap
+#                    docker compose -f deploy/compose.yaml logs bootstrap     shows the line with --via
 name: decentra
 
 x-decentra: &decentra
@@ -47,6 +50,20 @@ services:
       start_period: 60s
       retries: 3
 
+  bootstrap:
+    <<: *decentra
+    profiles: [relay]
+    command: ["bootstrap", "--dir", "/state/bootstrap", "--listen", "/ip4/0.0.0.0/tcp/7410",
+              "--announce", "${DECENTRA_RELAY:-/ip4/127.0.0.1/tcp/7410}"]
+    ports: ["7410:7410"]
+    volumes: ["bootstrap:/state"]  # its identity, which all invites name
+    healthcheck:
+      test: ["CMD", "python", "-c", "import socket; socket.create_connection(('127.0.0.1', 7410), 3).close()"]
+      interval: 30s
+      timeout: 5s
+      start_period: 60s
+      retries: 3
+
   storage:
     <<: *decentra
     profiles: [peer]
@@ -75,6 +92,7 @@ services:
     healthcheck: *peer-health
 
 volumes:
+  bootstrap:
   host:
   storage:
   trainer:

@@ -70,6 +70,10 @@ class RestartGate:
         else:
             self.open()
 
+    def postpone(self, now: float) -> None:
+        """Counts the wait from `now` on, because peers could not reach the service until then."""
+        self._deadline = max(self._deadline, now + MAX_WAIT_S)
+
     def await_disk_space(self, now: float) -> None:
         """Closes the gate because lost entries could not be stored. No peer's arrival opens it."""
         self._num_requests.clear()

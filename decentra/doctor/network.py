@@ -228,8 +228,14 @@ async def check_service(
     trust = TrustChain(invite.run_id, invite.run_public)
     now_s = time.time() if wall_s is None else wall_s
     findings = [_check_token(invite, trust, now_s)]
+    # The clock has to run on: reaching a host through its relay takes seconds.
+    shift_s = now_s - time.time()
     client = AveragingClient(
-        invite.services, trust, token=invite.token, pipes=ServicePipes(), wall=lambda: now_s
+        invite.services,
+        trust,
+        token=invite.token,
+        pipes=ServicePipes(),
+        wall=lambda: time.time() + shift_s,
     )
     try:
         manifest, channel = await client.describe()

@@ -6,6 +6,7 @@
     network, node, daemon  libp2p streams, and the p2pd process that carries them
     relay, relay_slots     the bootstrap node as a relay, and a peer's slots there
     dialer                 direct connections where possible, and else relayed ones
+    relayed_strangers      the budget for connections that come through a relay
     service_pipe           the averaging service of a host without an open port
     records, dht, guard    the addresses of the service and the peers in the DHT, and its limits
 

@@ -58,7 +58,7 @@ MAX_UNADMITTED_STREAMS_PER_PEER = 16
 UNADMITTED_STREAM_S = 20.0
 
 RELAY_PROTOCOL = "/libp2p/circuit/relay/0.2.0/hop"
-# On one thread and with few collections, p2pd mostly obeys a relay's flags; see `start_relay`.
+# On one thread and with few collections, p2pd obeys a relay's flags more often; see `start_relay`.
 RELAY_ENVIRONMENT = {"GOMAXPROCS": "1", "GOGC": "400"}
 
 _NO_ANSWER = "p2pd does not answer"
@@ -111,6 +111,7 @@ class Daemon:
         self._socket_folder = socket_folder
         self._control_path: str = p2p.daemon_listen_maddr["unix"]
         self._listener: Listener | None = None
+        self._is_relay = False
         self._crowded_files = min(CROWDED_FILES, raise_file_limit() // 2)
         self._unadmitted_streams = Budget[Stream](
             Stream.abort,
@@ -165,6 +166,7 @@ class Daemon:
         )
 
         daemon = cls(p2p, public_listen, socket_folder)
+        daemon._is_relay = relay_limits is not None
         if is_shielded:
             await daemon._shield(parse_multiaddr(p2pd_listen[0]).port)
         elif listen and sys.platform == "linux":
@@ -222,8 +224,6 @@ class Daemon:
 
     def overload(self) -> str:
         """Returns why p2pd has to be replaced by a shielded one, or "" if it is not overloaded."""
-        if not self.listen:
-            return ""
         try:
             process = psutil.Process(self.pid)
             num_files = process.num_fds()
@@ -231,9 +231,12 @@ class Daemon:
         except psutil.Error:
             return ""  # it has ended, which `wait_for_exit` reports
         is_shielded = self._listener is not None
-        if not is_shielded and num_files > self._crowded_files:
+        needs_shield = bool(self.listen) and not is_shielded
+        if needs_shield and num_files > self._crowded_files:
             return f"p2pd has {num_files} connections and streams"
-        max_memory_bytes = MAX_SHIELDED_MEMORY_BYTES if is_shielded else CROWDED_MEMORY_BYTES
+        # A relay also holds what its slow receivers have not read yet.
+        is_small = needs_shield and not self._is_relay
+        max_memory_bytes = CROWDED_MEMORY_BYTES if is_small else MAX_SHIELDED_MEMORY_BYTES
         if memory_bytes > max_memory_bytes:
             return f"p2pd takes {memory_bytes / 1e6:.0f} MB"
         return ""

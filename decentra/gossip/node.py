@@ -33,6 +33,7 @@ from decentra.gossip.dialer import CALL_BACK_PROTOCOL, Dialer
 from decentra.gossip.guard import RecordValidator
 from decentra.gossip.relay import start_relay
 from decentra.gossip.relay_slots import RelaySlots
+from decentra.gossip.relayed_strangers import RelayedStrangers
 from decentra.ids import PeerId
 from decentra.protocol.addresses import is_hidden, relayed_address
 from decentra.protocol.messages import Route
@@ -42,6 +43,7 @@ from decentra.transport.relay_limits import RelayLimits
 MAX_CLOCK_SKEW_S = 3.0  # DHT nodes refuse a peer whose clock differs more
 MIN_WELL_CONNECTED_PEERS = 2
 CANCEL_HANDLERS_S = 5.0
+EVICT_EVERY_S = 2.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +116,7 @@ class GossipNode:
         self._address_book = AddressBook(self.peer_id, initial_peers, known_peers)
         self._slots = RelaySlots([parse_node_address(text) for text in relays], events)
         self._relay_limits = relay_limits
+        self._strangers = RelayedStrangers()
         self._handlers = _StreamHandlers(events)
         if relays or relay_limits is not None:
             self._handlers.add(CALL_BACK_PROTOCOL, self._answer_call_back)
@@ -233,6 +236,7 @@ class GossipNode:
         if self._slots.relays:  # any direct address would spare the relay
             candidates += self._address_book.addresses_of(peer)
         await self._dialer.connect(peer, candidates, timeout_s)
+        self._admit_relayed(peer)
         if not is_hidden(addresses):
             self._address_book.remember(peer, addresses)
 
@@ -260,6 +264,7 @@ class GossipNode:
         """Exempts the streams of a peer that has shown valid credentials from strangers' limits."""
         if self._daemon is not None:
             self._daemon.admit(peer)
+        self._admit_relayed(peer)
 
     # ---------------------------------------------------------------- starting and stopping p2pd
 
@@ -318,6 +323,7 @@ class GossipNode:
             group.create_task(self._refresh_routes())
             if self._slots.relays:
                 group.create_task(self._repeat(self._keep_slots))
+                group.create_task(self._repeat(self._evict_relayed_strangers))
 
     async def _repeat(self, step: Callable[[], Awaitable[None]]) -> None:
         retry_s = self._timing.retry_s
@@ -412,6 +418,17 @@ class GossipNode:
         await asyncio.sleep(_jittered(self._slots.pause_s))
         if self._dht is not None:  # else a restart is under way, which takes the slots itself
             await self._slots.renew(self.daemon, self._dialer, self._timing.connect_s)
+
+    def _admit_relayed(self, peer: PeerId) -> None:
+        if self._slots.relays:  # without a slot, no stranger comes through a relay
+            self._strangers.admit(peer)
+
+    async def _evict_relayed_strangers(self) -> None:
+        await asyncio.sleep(EVICT_EVERY_S)
+        with suppress(Unreachable):  # p2pd is being restarted, which ends all connections
+            routes = await self.daemon.connections()
+            for peer in self._strangers.to_evict(routes, self._handlers.callers, time.monotonic()):
+                await self.daemon.disconnect(peer)
 
     async def _answer_call_back(self, peer: PeerId, stream: Stream) -> None:
         await self._dialer.answer_call_back(peer, stream, self._timing.connect_s)
@@ -535,7 +552,12 @@ class _StreamHandlers:
     def __init__(self, events: EventSink) -> None:
         self.by_protocol: dict[str, StreamHandler] = {}
         self._events = events
-        self._running: set[asyncio.Task[None]] = set()
+        self._running: dict[asyncio.Task[None], PeerId] = {}
+
+    @property
+    def callers(self) -> set[PeerId]:
+        """The peers that have an inbound stream."""
+        return set(self._running.values())
 
     def add(self, protocol: str, handler: StreamHandler) -> StreamHandler:
         """Registers `handler`, and returns the wrapper that p2pd is to call."""
@@ -546,14 +568,14 @@ class _StreamHandlers:
         for task in self._running:
             task.cancel()
         if self._running:
-            await asyncio.wait(self._running, timeout=CANCEL_HANDLERS_S)
+            await asyncio.wait(set(self._running), timeout=CANCEL_HANDLERS_S)
 
     async def _run(
         self, protocol: str, handler: StreamHandler, peer: PeerId, stream: Stream
     ) -> None:
         task = asyncio.current_task()
         assert task is not None
-        self._running.add(task)
+        self._running[task] = peer
         try:
             await handler(peer, stream)
         except asyncio.CancelledError:
@@ -565,7 +587,7 @@ class _StreamHandlers:
                 reason = _describe(error)
                 self._events.emit("stream-failed", protocol=protocol, peer=peer, reason=reason)
         finally:
-            self._running.discard(task)
+            del self._running[task]
             stream.writer.close()
 
 

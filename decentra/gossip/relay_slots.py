@@ -18,7 +18,7 @@ from decentra.runtime.system import EventSink
 RENEW_S = 5.0
 RETRY_S = 2.0
 REPORT_EVERY_S = 60.0
-MAX_BACKOFF_S = 8.0  # after this, a new p2pd is quicker than waiting for the old one
+FIRST_PATIENCE_S = 8.0  # with p2pd's backoff; after this, a new p2pd is quicker
 
 
 class RelaySlots:
@@ -36,6 +36,7 @@ class RelaySlots:
         self._held: set[Address] = set()
         self._reported_at_s: dict[Address, float] = {}
         self._backing_off_since_s: dict[Address, float] = {}
+        self._patience_s = FIRST_PATIENCE_S
 
     @property
     def pause_s(self) -> float:
@@ -47,11 +48,13 @@ class RelaySlots:
         """Whether a relay is back, but p2pd keeps backing off from it."""
         now_s = time.monotonic()
         return any(
-            now_s > since_s + MAX_BACKOFF_S for since_s in self._backing_off_since_s.values()
+            now_s > since_s + self._patience_s for since_s in self._backing_off_since_s.values()
         )
 
     def forget(self) -> None:
         """Drops what was known about the p2pd that has just ended."""
+        if self.needs_new_daemon:
+            self._patience_s *= 2  # restarts do not help if another program has the relay's port
         self._held.clear()
         self._backing_off_since_s.clear()
 
@@ -75,6 +78,7 @@ class RelaySlots:
             return
 
         self._held.add(relay)
+        self._patience_s = FIRST_PATIENCE_S
         self._reported_at_s.pop(relay, None)
         if await dialer.is_reached_by(relay.peer, timeout_s):
             self.is_hidden = False

@@ -51,6 +51,7 @@ ADVERTISEMENT_TTL_S = 300.0
 NUM_EARLY_ADVERTISEMENTS = 6
 EARLY_ADVERTISE_INTERVAL_S = 10.0
 RESUME_POLL_S = 0.2
+MAX_P2P_START_S = 60.0
 
 
 @dataclass(frozen=True)
@@ -130,10 +131,14 @@ async def run_host(
     async with AsyncExitStack() as stack:
         stack.enter_context(locked_dir(run.host, already_hosted))
         running = await stack.enter_async_context(averaging_service(run, manifest, listen, events))
+        has_p2p = asyncio.Event()
+        if options.relay is not None:
+            run_in_background(stack, _keep_gate_closed(running, until=has_p2p))
         await _import_slow_modules(stop)
         agent = await open_storage_peer(
             stack, running, run, options.listen_host, options.bootstrap_port, events, options.relay
         )
+        has_p2p.set()
         addresses = await _open_to_peers(stack, running, agent, run, options, events)
         on_ready(addresses)
         presence = PresenceReporter(events, running.service.host)
@@ -181,6 +186,16 @@ def current_invite(
 
 def _peers_of(running: RunningService) -> Iterable[PeerView]:
     return running.service.coordinator.state.roster.peers.values()
+
+
+async def _keep_gate_closed(running: RunningService, until: asyncio.Event) -> None:
+    """Lets a restarted service wait longer for its peers, which need its p2p node to reach it."""
+    loop = asyncio.get_running_loop()
+    with suppress(TimeoutError):
+        async with asyncio.timeout(MAX_P2P_START_S):
+            while not until.is_set():
+                running.service.gate.postpone(loop.time())
+                await asyncio.sleep(RESUME_POLL_S)
 
 
 async def _import_slow_modules(stop: StopRequest) -> None:

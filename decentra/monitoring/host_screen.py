@@ -25,6 +25,8 @@ _MESSAGES = {
     "committed": "round {number} is done; the page and 'decentra status' show the next ones",
     "service-resumed": "the run continues from its log",
     "router-state": "{reason}",
+    "relay-attached": "{reason}",
+    "relay-waiting": "{reason}",
     "run-stopping": "the run is ending: {reason}",
     "run-over": "the run has ended: {reason}",
     "still-serving": "{reason}\nTo get the model: {pull_command}",

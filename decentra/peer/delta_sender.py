@@ -145,9 +145,13 @@ class DeltaSender:
             self.pusher.announce_untrained(fragment, self._stamp)
         self.schedule.start_batch(packet_bytes, began)
         if packet_bytes:
-            num_bytes = sum(packet_bytes.values())
-            num_steps = trainer.totals.num_steps
-            self._ports.events.emit("deltas-encoded", num_bytes=num_bytes, num_steps=num_steps)
+            self._ports.events.emit(
+                "deltas-encoded",
+                serial=self._stamp.serial,
+                num_fragments=len(packet_bytes),
+                num_bytes=sum(packet_bytes.values()),
+                num_steps=trainer.totals.num_steps,
+            )
         elif self._final_steps:
             self._send_heartbeat()
 

@@ -13,8 +13,12 @@ from decentra.peer.tasks import Signal
 from decentra.peer.update_cache import UpdateCache
 from decentra.peer.view import RunView
 from decentra.peer.weight_table import WeightTable
+from decentra.protocol.addresses import is_hidden
 from decentra.protocol.messages import Assignment
 from decentra.runtime.system import EventSink
+
+FIRST_DETOUR_S = 30.0
+MAX_DETOUR_S = 3600.0
 
 
 @dataclass(frozen=True)
@@ -86,10 +90,18 @@ class UpdateSubscriptions:
         return wanted
 
     async def _receive(self, reducer: PeerId, request: Subscribe) -> None:
+        detour_s = FIRST_DETOUR_S
         while True:
             for source in self._sources(reducer):
+                # A hidden storage peer may send through a relay, so the reducer is tried again.
+                # The time doubles, so that even a large update arrives in the end.
+                deadline_s = None
+                if source != reducer and is_hidden(self._view.peer(source).addresses):
+                    deadline_s = detour_s
+                    detour_s = min(2 * detour_s, MAX_DETOUR_S)
                 try:
-                    await self._exchange.subscribe(source, request)
+                    async with asyncio.timeout(deadline_s):
+                        await self._exchange.subscribe(source, request)
                 except (DecentraError, TimeoutError) as error:
                     self._events.emit("updates-late", peer=short(source), reason=str(error))
             await asyncio.sleep(RETRY_S)

@@ -69,7 +69,8 @@ def assign(
             continue
         owners = workers.owners.get(fragment, ())
         trusted_owners = [peer for peer in ranked if peer in owners and peer not in workers.doubted]
-        reducer = loads.choose_reducer(trusted_owners or ranked, sizes[fragment], previous_reducer)
+        candidates = _prefer_reachable(trusted_owners or ranked, workers)
+        reducer = loads.choose_reducer(candidates, sizes[fragment], previous_reducer)
         loads.add(reducer, sizes[fragment])
         assignments.append(Assignment(fragment, reducer, _choose_witness(ranked, reducer, workers)))
     return sorted(assignments, key=lambda assignment: assignment.fragment)
@@ -110,7 +111,6 @@ class _Loads:
             return (
                 peer in self._workers.doubted,
                 peer in self._workers.failed_reducers,
-                peer in self._workers.hidden,
                 self._num_bytes[peer] // BATCH_BYTES,
                 peer != previous_reducer,
                 rendezvous(self._workers.secret, peer),
@@ -123,7 +123,6 @@ class _Loads:
     ) -> PeerId:
         """Chooses the reducer of a fragment whose updates have `size` bytes."""
         trusted = [peer for peer in ranked if peer not in self._workers.doubted]
-        trusted = [peer for peer in trusted if peer not in self._workers.hidden] or trusted
 
         # 1. A small fragment joins a batch that some peer has begun.
         for peer in trusted:
@@ -138,6 +137,12 @@ class _Loads:
 
         # 3. It goes to the best peer, which is doubted only if all are.
         return ranked[0]
+
+
+def _prefer_reachable(ranked: Sequence[PeerId], workers: Workers) -> Sequence[PeerId]:
+    """Returns the peers with an open port, even slow ones, unless all have failed as reducers."""
+    excluded = {*workers.hidden, *workers.failed_reducers}
+    return [peer for peer in ranked if peer not in excluded] or ranked
 
 
 def _choose_witness(ranked: Sequence[PeerId], reducer: PeerId, workers: Workers) -> PeerId:

@@ -174,7 +174,9 @@ class Hosted:
 
 
 @asynccontextmanager
-async def hosted(run: RunDir, *, with_storage_peer: bool = False) -> AsyncIterator[Hosted]:
+async def hosted(
+    run: RunDir, *, with_storage_peer: bool = False, relay: str | None = None
+) -> AsyncIterator[Hosted]:
     """Serves a run during the block. No call may hit a bug in the service."""
     events = Recorder()
     async with AsyncExitStack() as stack:
@@ -184,7 +186,7 @@ async def hosted(run: RunDir, *, with_storage_peer: bool = False) -> AsyncIterat
         tasks = [host.running.service_task]
         if with_storage_peer:
             storage_peer = await app.open_storage_peer(
-                stack, host.running, run, "127.0.0.1", 0, events
+                stack, host.running, run, "127.0.0.1", 0, events, relay
             )
             host.storage_peer = storage_peer
             tasks.append(run_in_background(stack, storage_peer.run()))

@@ -1,6 +1,6 @@
 """Measures runs whose machines are behind routers, and meet at a relay. It needs root.
 
-python -m tests.bench.homes_relay [all_behind_nat] [survives_relay_restart] [relay_share]
+python -m tests.bench.homes_relay [NAME_OF_A_FUNCTION ...]
 """
 
 from __future__ import annotations
@@ -9,12 +9,13 @@ import json
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from decentra.monitoring.history import tokens_per_peer
+from decentra.protocol import log
 from tests.e2e.processes import final_weights
 from tests.netlab.homes import HomesLab, Uplink
 from tests.netlab.homes_swarm import RELAY, RelayedSwarm
@@ -22,7 +23,7 @@ from tests.netlab.lab_swarm import ORGANISER
 
 DEADLINE_S = 300.0
 OUTAGE_S = 10.0
-TOKENS_PER_STEP = 4 * 64
+ENCODED = "deltas-encoded"
 ALL_HIDDEN = {
     ORGANISER: Uplink.RANDOM_PORTS,
     "anna": Uplink.ROUTER,
@@ -58,11 +59,24 @@ def all_behind_nat() -> bool:
 def survives_relay_restart() -> bool:
     """Returns whether rounds go on after the relay was killed, with every delta in the log once."""
     with _training(ALL_HIDDEN, PACED) as (_, swarm, _):
-        swarm.kill_relay()
-        time.sleep(OUTAGE_S)
-        swarm.start_relay()
-        swarm.wait_for_full_rounds(2, DEADLINE_S)
-        return ends_with_all_tokens_logged(swarm)
+
+        def restart() -> None:
+            swarm.kill_relay()
+            time.sleep(OUTAGE_S)
+            swarm.start_relay()
+
+        return _loses_no_delta(swarm, restart)
+
+
+def survives_relay_resets() -> bool:
+    """Returns the same for a relay that resets each connection after 30 s."""
+    with _training(ALL_HIDDEN, PACED, ("--reset-minutes", "0.5")) as (_, swarm, _):
+
+        def wait_for_resets() -> None:
+            goal = _num_sessions(swarm) + 2 * len(swarm.peers)
+            swarm.wait_for("resets", lambda: _num_sessions(swarm) >= goal, DEADLINE_S)
+
+        return _loses_no_delta(swarm, wait_for_resets)
 
 
 def relay_share(uplinks: Mapping[str, Uplink] = ONE_REACHABLE) -> float:
@@ -78,25 +92,40 @@ def relay_share(uplinks: Mapping[str, Uplink] = ONE_REACHABLE) -> float:
     return (after[0] - before[0]) / (after[1] - before[1])
 
 
-def ends_with_all_tokens_logged(swarm: RelayedSwarm) -> bool:
-    """Stops a run. Returns whether all weights are equal, and all training is in the log once."""
+def _loses_no_delta(swarm: RelayedSwarm, fault: Callable[[], None]) -> bool:
+    """Lets a fault happen, and ends the run once rounds have gone on.
+
+    Returns:
+        Whether all weights are equal, and the log has each delta from that time exactly once.
+    """
+    num_earlier = {peer.name: len(peer.events(ENCODED)) - 1 for peer in swarm.peers}
+    fault()
+    swarm.wait_for_full_rounds(1, DEADLINE_S)
+    batches = {peer.name: peer.events(ENCODED)[num_earlier[peer.name] :] for peer in swarm.peers}
+    swarm.wait_for_full_rounds(2, DEADLINE_S)
     results = swarm.stop()
-    logged = tokens_per_peer([numbered.entry for numbered in swarm.log_entries()])
-    # The log counts a delta by the fragment that claims most, so it may have a few more.
-    surpluses = [logged[result["peer"]] - result["num_tokens"] for result in results]
-    is_complete = all(0 <= surplus < TOKENS_PER_STEP for surplus in surpluses)
-    return is_complete and _have_logged_weights(swarm, results)
+
+    num_logged = Counter[tuple[str, int]]()
+    for numbered in swarm.log_entries():
+        deltas = log.merged_deltas_in(numbered.entry)
+        num_logged.update((sender, delta.serial) for sender, delta in deltas)
+    for peer, result in zip(swarm.peers, results, strict=True):
+        for batch in batches[peer.name]:
+            if num_logged[result["peer"], batch["serial"]] != batch["num_fragments"]:
+                print(f"the log does not have {batch} exactly once", file=sys.stderr)
+                return False
+    return _have_logged_weights(swarm, results)
 
 
 @contextmanager
 def _training(
-    uplinks: Mapping[str, Uplink], settings: Sequence[str]
+    uplinks: Mapping[str, Uplink], settings: Sequence[str], relay_options: Sequence[str] = ()
 ) -> Iterator[tuple[HomesLab, RelayedSwarm, str]]:
     """Yields a run and its invite, once all trainers contribute."""
     with (
         tempfile.TemporaryDirectory() as folder,
         HomesLab({RELAY: Uplink.PUBLIC, **uplinks}) as lab,
-        RelayedSwarm(lab, Path(folder), settings) as swarm,
+        RelayedSwarm(lab, Path(folder), settings, relay_options) as swarm,
     ):
         invite = swarm.start()
         for name in uplinks.keys() - {ORGANISER}:
@@ -110,6 +139,10 @@ def _have_logged_weights(swarm: RelayedSwarm, results: Sequence[dict[str, Any]])
     return all(result["weights"] == weights for result in results)
 
 
+def _num_sessions(swarm: RelayedSwarm) -> int:
+    return sum(len(peer.events("service-connected")) for peer in swarm.peers)
+
+
 def _relayed_and_sent_bytes(lab: HomesLab, swarm: RelayedSwarm) -> tuple[int, int]:
     _, relayed_bytes = lab.traffic_bytes(RELAY)
     sent_bytes = sum(lab.traffic_bytes(peer.name)[0] for peer in swarm.peers)
@@ -117,7 +150,7 @@ def _relayed_and_sent_bytes(lab: HomesLab, swarm: RelayedSwarm) -> tuple[int, in
 
 
 def main() -> None:
-    measurements = (all_behind_nat, survives_relay_restart, relay_share)
+    measurements = (all_behind_nat, survives_relay_restart, survives_relay_resets, relay_share)
     names = sys.argv[1:]
     chosen = [measure for measure in measurements if measure.__name__ in names] or measurements
     print(json.dumps({measure.__name__: measure() for measure in chosen}))

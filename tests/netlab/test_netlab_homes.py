@@ -26,6 +26,10 @@ def test_no_delta_is_lost_when_the_relay_is_killed_and_started_again() -> None:
     assert homes_relay.survives_relay_restart()
 
 
+def test_no_delta_is_lost_when_the_relay_resets_connections() -> None:
+    assert homes_relay.survives_relay_resets()
+
+
 def test_a_reachable_peer_spares_the_relay() -> None:
     assert homes_relay.relay_share() <= 0.05
 

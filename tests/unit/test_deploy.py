@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import configparser
 import inspect
 import json
 import re
@@ -142,6 +143,17 @@ def test_the_image_is_built_from_this_dockerfile() -> None:
     for service in SERVICES.values():
         assert (DEPLOY / service["build"]["context"]).resolve() == ROOT
         assert (ROOT / service["build"]["dockerfile"]).is_file()
+
+
+def test_the_systemd_unit_runs_a_bootstrap_node_that_keeps_its_identity() -> None:
+    unit = configparser.ConfigParser()
+    unit.read(DEPLOY / "decentra-bootstrap.service")
+    service = unit["Service"]
+    _, *words = shlex.split(service["ExecStart"])
+
+    assert find_problem(shlex.join(["decentra", *words])) is None
+    assert words[words.index("--dir") + 1] == f"/var/lib/{service['StateDirectory']}"
+    assert service.getboolean("DynamicUser")
 
 
 # ---------------------------------------------------------------- Dockerfile

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -30,7 +31,7 @@ TIMEOUT_S = 20.0
 MEGABYTE = 10**6  # more than the relay lets through that p2pd starts by default
 
 
-async def start_user(nodes: LocalNodes, name: str, relay: GossipNode, **options) -> GossipNode:
+async def start_user(nodes: LocalNodes, name: str, relay: GossipNode, **options: Any) -> GossipNode:
     """Starts a node that has a slot at the relay, and echoes."""
     relays = relay.addresses[:1]
     node = await nodes.start(name, initial_peers=relays, relays=relays, **options)
@@ -64,7 +65,7 @@ async def echoes(caller: GossipNode, callee: GossipNode, num_bytes: int = MEGABY
 def test_only_two_hidden_nodes_need_the_relay(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with local_nodes(tmp_path) as nodes:
-            relay = await nodes.start("relay", relay_limits=RelayLimits())
+            relay = await nodes.start("relay", relay_limits=RelayLimits(num_slots=3))
             anna = await start_user(nodes, "anna", relay, listen=())
             ben = await start_user(nodes, "ben", relay, listen=())
             public = await start_user(nodes, "public", relay)
@@ -86,6 +87,10 @@ def test_only_two_hidden_nodes_need_the_relay(tmp_path: Path) -> None:
             assert await records.lookup(ben, RUN) == [b"from anna"]
             with pytest.raises(Unreachable, match="is not connected to it"):
                 await anna.connect(nodes.peer_id("absent"), (), TIMEOUT_S)
+
+            late = EventWaiter()
+            await start_user(nodes, "late", relay, listen=(), events=late)
+            assert "no free slot" in (await late.wait_for("relay-waiting"))["reason"]
 
             # A node that was not started as a relay is none, although p2pd would be.
             events = EventWaiter()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -80,3 +81,15 @@ def test_with_the_host_as_the_only_reducer_a_fragment_that_it_lacks_waits() -> N
     held, missing = FRAGMENTS[:2]
     workers = Workers({held: (ANNA, HOST), missing: (ANNA, BEN)})
     assert assign_to_host([held, missing], workers, HOST) == [Assignment(held, HOST, ANNA)]
+
+
+def test_peers_with_an_open_port_reduce_unless_they_have_failed() -> None:
+    update_bytes = dict.fromkeys(FRAGMENTS, LARGE_BYTES)
+    workers = replace(all_able(*PEERS), hidden={CLEO, DORA})
+    assert Counter(reducers_of(assign(update_bytes, workers))) == {ANNA: 4, BEN: 4}
+
+    slow = replace(workers, doubted={ANNA: 0.0, BEN: 0.0})
+    assert set(reducers_of(assign(update_bytes, slow))) == {ANNA, BEN}
+
+    failed = replace(slow, failed_reducers={ANNA, BEN})
+    assert Counter(reducers_of(assign(update_bytes, failed))) == {CLEO: 4, DORA: 4}
