@@ -58,8 +58,13 @@ MAX_UNADMITTED_STREAMS_PER_PEER = 16
 UNADMITTED_STREAM_S = 20.0
 
 RELAY_PROTOCOL = "/libp2p/circuit/relay/0.2.0/hop"
-# On one thread and with few collections, p2pd obeys a relay's flags more often; see `start_relay`.
-RELAY_ENVIRONMENT = {"GOMAXPROCS": "1", "GOGC": "400"}
+# p2pd obeys a relay's flags only if its start is not interrupted; see `relay.start_relay`. One
+# thread, few garbage collections and coarse timers (50 ms, on Linux) make that likely.
+_RELAY_SCRIPT = """
+echo 50000000 2>/dev/null >/proc/self/timerslack_ns
+export GOMAXPROCS=1 GOGC=400
+exec "$@"
+"""
 
 _NO_ANSWER = "p2pd does not answer"
 # The binary forms of "/p2p" and "/p2p-circuit". p2pd refuses hivemind's encoding of a peer id.
@@ -449,7 +454,7 @@ async def _start_p2pd(
         return await hivemind_internals.start_p2pd(
             socket_folder,
             flags={} if relay_limits is None else relay_limits.p2pd_flags(),
-            environment=RELAY_ENVIRONMENT if is_relay else {},
+            launcher=("/bin/sh", "-c", _RELAY_SCRIPT, "sh") if is_relay else (),
             identity_path=str(key_file),
             host_maddrs=listen,
             announce_maddrs=[address.dial for address in announce],

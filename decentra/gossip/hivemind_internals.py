@@ -14,7 +14,7 @@ The functions of this module cover the p2pd process and the DHT node. The other 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -29,12 +29,12 @@ TERMINATE_S = 3.0
 
 
 async def start_p2pd(
-    socket_folder: Path, flags: Mapping[str, object], environment: Mapping[str, str], **options: Any
+    socket_folder: Path, flags: Mapping[str, object], launcher: Sequence[str], **options: Any
 ) -> P2P:
     """Starts p2pd like `P2P.create(**options)`, with its Unix sockets in `socket_folder`.
 
-    hivemind has no option for that folder, for further `flags` of p2pd, or for variables of its
-    `environment`. It also leaves the process of a failed start to the garbage collector, so this
+    hivemind has no option for that folder, for further `flags` of p2pd, or for a `launcher`
+    that executes it. It also leaves the process of a failed start to the garbage collector, so this
     function keeps the half-built object and ends its process.
     """
     _start_p2pd_in_own_session()
@@ -50,10 +50,7 @@ async def start_p2pd(
         @staticmethod
         def _make_process_args(*args: Any, **own_flags: Any) -> list[str]:
             command: list[str] = P2P._make_process_args(*args, **own_flags, **flags)
-            if not environment:
-                return command
-            variables = [f"{name}={value}" for name, value in environment.items()]
-            return ["env", *variables, *command]
+            return [*launcher, *command]
 
     try:
         return await TrackedP2P.create(**options)

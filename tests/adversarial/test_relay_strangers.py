@@ -8,6 +8,8 @@ from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
+
 from decentra.doctor.finding import Level
 from decentra.doctor.network import check_service
 from decentra.errors import Unreachable
@@ -76,6 +78,7 @@ def test_readers_and_orders_get_through_a_relay_that_a_stranger_uses_too(tmp_pat
     asyncio.run(scenario())
 
 
+@pytest.mark.trial
 def test_a_flooded_relay_shields_itself_and_still_carries_large_transfers(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with AsyncExitStack() as stack:
