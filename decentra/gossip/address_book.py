@@ -13,6 +13,7 @@ from decentra.ids import PeerId
 MAX_KNOWN_PEERS = 256
 MAX_ADDRESSES_PER_KNOWN_PEER = 4
 NUM_SAMPLED_PEERS = 8
+NUM_SAMPLED_WHILE_ATTACHED = 3
 
 AddressesByPeer = dict[PeerId, tuple[str, ...]]
 
@@ -69,10 +70,10 @@ class AddressBook:
         """Returns where `peer` is a bootstrap node, and where it has answered."""
         return self._bootstraps.get(peer, ()) + self._known.get(peer, ())
 
-    def sample(self) -> AddressesByPeer:
+    def sample(self, num_others: int = NUM_SAMPLED_PEERS) -> AddressesByPeer:
         """Returns all bootstrap nodes, and a few of the other peers at random."""
         others = [peer for peer in self._known if peer not in self._bootstraps]
-        sampled = random.sample(others, min(NUM_SAMPLED_PEERS, len(others)))
+        sampled = random.sample(others, min(num_others, len(others)))
         return self._bootstraps | {peer: self._known[peer] for peer in sampled}
 
     def bootstrap_addresses(self) -> tuple[str, ...]:

@@ -97,6 +97,15 @@ class Dialer:
         if relay.peer not in await self._daemon.connections():
             await self._dial_directly(relay.peer, [relay.dial], timeout_s)
 
+    async def may_answer(self, peer: PeerId, addresses: Sequence[str]) -> bool:
+        """Returns whether a peer is connected or has an open port.
+
+        After a failed dial, p2pd asks all its peers for other addresses. This asks nobody.
+        """
+        if peer in await self._daemon.connections():
+            return True
+        return await _any_is_open([parse_multiaddr(text) for text in dialable(peer, addresses)])
+
     def _relays_to(self, peer: PeerId, addresses: Sequence[str]) -> list[Address]:
         relays = []
         for text in relays_in(addresses)[:MAX_RELAYS_PER_PEER]:

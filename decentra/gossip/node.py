@@ -26,7 +26,7 @@ from decentra.auth.keys import load_or_create_key
 from decentra.errors import DecentraError, Unreachable
 from decentra.gossip import hivemind_internals
 from decentra.gossip.address import parse_node_address
-from decentra.gossip.address_book import AddressBook
+from decentra.gossip.address_book import NUM_SAMPLED_PEERS, NUM_SAMPLED_WHILE_ATTACHED, AddressBook
 from decentra.gossip.daemon import Daemon, Stream, StreamHandler
 from decentra.gossip.dht import start_dht
 from decentra.gossip.dialer import CALL_BACK_PROTOCOL, Dialer
@@ -479,7 +479,8 @@ class GossipNode:
 
     async def _ping_known_peers(self) -> int:
         """Pings the bootstrap nodes and some other peers, and returns how many answered."""
-        targets = self._address_book.sample()
+        num_others = NUM_SAMPLED_WHILE_ATTACHED if self.is_attached else NUM_SAMPLED_PEERS
+        targets = self._address_book.sample(num_others)
         if not targets:  # this is the first node of a network
             self.is_attached = True
             return 0
@@ -510,6 +511,8 @@ class GossipNode:
         request = dht_pb2.PingRequest(peer=dht.protocol.node_info, validate=False)
         sent_at_s = time.time()
         try:
+            if self.is_attached and not await self._dialer.may_answer(peer, addresses):
+                return False
             await daemon.connect(peer, addresses, timeout_s)
             response = await dht.protocol.get_stub(remote).rpc_ping(request, timeout=timeout_s)
         except Exception:  # hivemind raises whatever the remote handler raised

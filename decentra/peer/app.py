@@ -191,7 +191,8 @@ async def open_peer(
     if gossip is not None:
         await gossip.serve(agent.exchange.serve)
         stack.callback(gossip.close)
-        run_optional_task(stack, track_service_address(access, gossip.node, events), events)
+        tracking = track_service_address(access, gossip.node, lambda: agent.view.swarm.host, events)
+        run_optional_task(stack, tracking, events)
         _use_directory(stack, agent, gossip, access.invite)
     if gossip is not None and not is_host:
         run_optional_task(stack, keep_run_files(agent, root), events)

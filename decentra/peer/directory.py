@@ -26,24 +26,20 @@ FIRST_PAUSE_S = 10.0  # after a failure, and between the lookups of a peer that 
 
 
 async def publish_own_record(agent: Agent, node: GossipNode, invite: Invite) -> None:
-    """Publishes before the record expires, and at once if the addresses change or the host leaves.
-
-    The host's node may have been the only one that stored the record.
-    """
-    published: tuple[tuple[str, ...], bool] | None = None
+    """Publishes before the record expires, and at once if the addresses change."""
+    published: tuple[str, ...] = ()
     due_at = 0.0
     pauses_s = backoff(FIRST_PAUSE_S, PUBLISH_EVERY_S)
     while True:
         await asyncio.sleep(POLL_S)
         addresses = valid_addresses(node.addresses)
-        situation = (addresses, agent.session.is_open)
-        if not addresses or (situation == published and loop_time() < due_at):
+        if not addresses or (addresses == published and loop_time() < due_at):
             continue
         is_stored = False
         with suppress(Unreachable):  # the node reports its own failures
             position = agent.replica.log.chain.number
             is_stored = await records.publish_contact(node, invite, addresses, position)
-        published = situation
+        published = addresses
         due_at = loop_time() + (PUBLISH_EVERY_S if is_stored else next(pauses_s))
 
 

@@ -54,11 +54,10 @@ KNOWN_PEERS_FILE = "known-peers.json"  # in a peer's state directory
 MAX_LAYOUT_BYTES = 64 << 20
 MIN_RETRY_PAUSE_S = 1.0
 MAX_RETRY_PAUSE_S = 5.0
-# The time between two lookups of the service's address. Without a stream to the service it grows
-# from the first to the second value, because a lookup asks many nodes.
-CONNECTED_LOOKUP_S = 600.0
-DISCONNECTED_LOOKUP_S = 5.0
-MAX_DISCONNECTED_LOOKUP_S = 120.0
+# The pauses between two lookups of the service's address, see `track_service_address`.
+MIN_LOOKUP_PAUSE_S = 5.0
+MAX_LOOKUP_PAUSE_S = 600.0
+LOOKUP_PAUSE_PER_NODE_S = 15.0
 MAX_SERVICE_ADDRESSES = 8
 # A dial of a port that a router drops takes seconds, which not every request should wait for.
 REDIAL_HOST_S = 300.0
@@ -390,25 +389,37 @@ def _contact_addresses(folder: Folder) -> list[str]:
     return addresses
 
 
-async def track_service_address(access: RunAccess, node: GossipNode, events: EventSink) -> None:
+async def track_service_address(
+    access: RunAccess, node: GossipNode, host: Callable[[], PeerId], events: EventSink
+) -> None:
     """Keeps the client's addresses of the averaging service current, until it is cancelled.
 
     The service may have moved since the invite was made, so its address is looked up in the DHT.
     Any peer can publish one there. That is safe, because a client only talks to a service whose
     certificate the run key signed.
+
+    A lookup costs about 2.5 kB for each node that it asks, so the pause grows with the nodes. It
+    starts short again if the `host`'s node is connected although its service does not answer.
     """
     client = access.client
     last_lookup_s = time.monotonic()
-    pause_s = 0.0
+    short_pause_s = 0.0
     while True:
-        await asyncio.sleep(DISCONNECTED_LOOKUP_S)
+        await asyncio.sleep(MIN_LOOKUP_PAUSE_S)
+        connected: frozenset[PeerId] = frozenset()
+        with suppress(Unreachable):  # p2pd is being restarted
+            connected = await node.daemon.peers()
         if client.is_attached:
-            pause_s = 0.0
-        wait_s = CONNECTED_LOOKUP_S if client.is_attached else pause_s
-        if time.monotonic() < last_lookup_s + wait_s:
+            last_lookup_s = time.monotonic()
+        has_host_moved = not client.is_attached and host() in connected
+        if not has_host_moved:
+            short_pause_s = 0.0
+        pause_s = short_pause_s if has_host_moved else LOOKUP_PAUSE_PER_NODE_S * len(connected)
+        pause_s = min(pause_s, MAX_LOOKUP_PAUSE_S)
+        if client.is_attached or time.monotonic() < last_lookup_s + pause_s:
             continue
         last_lookup_s = time.monotonic()
-        pause_s = min(1.5 * pause_s + 1.0, MAX_DISCONNECTED_LOOKUP_S)
+        short_pause_s = 2 * pause_s + MIN_LOOKUP_PAUSE_S
         published = await _published_addresses(node, access.trust.run_id)
         # The sample is random, so that no publisher can fill the list for good.
         sample = random.sample(published, min(MAX_SERVICE_ADDRESSES, len(published)))

@@ -14,7 +14,7 @@ import shutil
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -46,6 +46,7 @@ class Spread:
         num_intervals: The gossip intervals from the restart of the others until all had the
             entries and their weights on disk. It includes the start of their processes.
         pull_without_host: `pull` gave those weights, and `status` said that the host is away.
+            That is asked for a peer's user, and for one who has only run `status` before.
         status: What `status --json` printed.
     """
 
@@ -62,6 +63,11 @@ def _cluster(root: Path) -> Iterator[LocalCluster]:
     state_home = {"XDG_STATE_HOME": str(root / "state")}
     with patch.dict(os.environ, state_home), LocalCluster(root) as cluster:
         yield cluster
+
+
+def _as_other_user(root: Path) -> AbstractContextManager[object]:
+    """Makes short commands run for a user who has no peer."""
+    return patch.dict(os.environ, {"XDG_STATE_HOME": str(root / "elsewhere")})
 
 
 def _saved_weights(root: Path, name: str) -> tuple[int, dict[str, str]]:
@@ -92,6 +98,8 @@ def measure_spread(root: Path, num_peers: int = 8) -> Spread:
         anna = cluster.peer("join", invite, "anna").start()
         others = [cluster.peer("store", invite, f"s{n}").start() for n in range(1, num_peers)]
         _wait_until_acquainted(cluster, [anna, *others])
+        with _as_other_user(root):
+            cluster.status(invite)
         for peer in others:
             peer.kill()
         cluster.wait_for_rounds(host, 3, DEADLINE_S)
@@ -111,12 +119,15 @@ def measure_spread(root: Path, num_peers: int = 8) -> Spread:
         cluster.wait_for("all peers to catch up", have_all_caught_up, DEADLINE_S)
         num_intervals = (time.monotonic() - began_s) / INTERVAL_S
 
+        with _as_other_user(root):
+            observed = cluster.run("pull", invite, root / "mean")
         anna.kill()  # what she had must now come from the others
         cluster.wait_for("her sidecar to end", lambda: anna.events("leaving"))
         entry, _ = _saved_weights(root, anna.name)
         status = cluster.status(invite)
         pulled = cluster.run("pull", invite, root / "model", "--last")
-        has_weights = pulled["weights"] == final_weights(read_log(run)[:entry])
+        expected = final_weights(read_log(run)[:entry])
+        has_weights = pulled["weights"] == observed["weights"] == expected
         has_status = status["is_host_away"] and status["log_entries"] == entry
         return Spread(
             num_peers=num_peers,
@@ -185,7 +196,7 @@ def fork_noticed(root: Path) -> bool:
                 if not peer.events("log-forked") or not evidence.is_file():
                     return False
             # On another machine, `status` has only the host's word.
-            with patch.dict(os.environ, {"XDG_STATE_HOME": str(root / "elsewhere")}):
+            with _as_other_user(root):
                 warnings = [cluster.status(source)["fork"] for source in (invite, other_invite)]
             return all("at the same time" in warning for warning in warnings)
 
