@@ -13,7 +13,7 @@ from decentra.ids import PeerId
 MAX_KNOWN_PEERS = 256
 MAX_ADDRESSES_PER_KNOWN_PEER = 4
 NUM_SAMPLED_PEERS = 8
-NUM_SAMPLED_WHILE_ATTACHED = 3
+NUM_SAMPLED_WHILE_ATTACHED = 2
 
 AddressesByPeer = dict[PeerId, tuple[str, ...]]
 

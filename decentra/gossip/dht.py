@@ -9,10 +9,10 @@ from __future__ import annotations
 import math
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from typing import Any
 
-from hivemind.dht import protocol
+from hivemind.dht import node, protocol
 from hivemind.dht.routing import DHTID
 from hivemind.dht.storage import DictionaryDHTValue
 from hivemind.dht.validation import DHTRecord
@@ -51,6 +51,7 @@ async def start_dht(daemon: Daemon, validator: RecordValidator, *, is_client: bo
         is_client: Whether the node only queries the DHT, and stores nothing for others.
     """
     dht = await hivemind_internals.create_dht_node(
+        DHTNode,
         DHTProtocol,
         p2p=daemon.p2p,
         node_id=node_id_of(daemon.peer_id),  # stable across restarts, so others keep their routes
@@ -66,6 +67,35 @@ async def start_dht(daemon: Daemon, validator: RecordValidator, *, is_client: bo
     )
     dht.protocol.address_of = daemon.address_of
     return dht
+
+
+class DHTNode(node.DHTNode):  # type: ignore[misc]
+    """Searches for the nodes near a key without downloading the key's records.
+
+    A node answers a search with all records of that key. So a peer that stores its own record would
+    get those of all peers from every node that it asks. The id beside the key has the same nearest
+    nodes, and no records.
+    """
+
+    async def find_nearest_nodes(
+        self,
+        queries: Collection[DHTID],
+        found_callback: Callable[..., Awaitable[None]] | None = None,
+        **options: Any,
+    ) -> dict[DHTID, Any]:
+        async def on_found(query: DHTID, *nodes: Any) -> None:
+            if found_callback is not None:
+                await found_callback(_beside(query), *nodes)
+
+        nearest = await super().find_nearest_nodes(
+            [_beside(query) for query in queries], found_callback=on_found, **options
+        )
+        return {_beside(query): nodes for query, nodes in nearest.items()}
+
+
+def _beside(key: DHTID) -> DHTID:
+    """Returns the id that differs in the last bit. Applied twice, it returns `key`."""
+    return DHTID(key ^ 1)
 
 
 class DHTProtocol(protocol.DHTProtocol):  # type: ignore[misc]

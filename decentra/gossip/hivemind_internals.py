@@ -9,6 +9,7 @@ The functions of this module cover the p2pd process and the DHT node. The other 
   multiaddress codec for DNS names, which rejects names with underscores.
 - `dht.DHTProtocol` edits the routing table and the storage's `expiration_heap`, which otherwise
   grow without a bound.
+- `dht.DHTNode` relies on `store_many` searching with `find_nearest_nodes`.
 """
 
 from __future__ import annotations
@@ -110,10 +111,10 @@ def forget_cancelled_calls(p2p: P2P) -> None:
         del tasks[call_id]
 
 
-async def create_dht_node(protocol_class: type, **options: Any) -> Any:
-    """Returns `DHTNode.create(**options)` with another protocol class, which is no option there."""
+async def create_dht_node(node_class: Any, protocol_class: type, **options: Any) -> Any:
+    """Returns `node_class.create(**options)` with another protocol, which is no option there."""
     hivemind_node.DHTProtocol = protocol_class
-    return await hivemind_node.DHTNode.create(**options)
+    return await node_class.create(**options)
 
 
 def abandon_dht_node(dht: Any) -> None:

@@ -85,15 +85,23 @@ async def publish_contact(
     return await _store(node, contacts_key(invite), value, MAX_TTL_S)
 
 
-async def lookup_contacts(node: GossipNode, invite: Invite) -> list[Contact]:
+async def lookup_contacts(
+    node: GossipNode, invite: Invite, *, is_thorough: bool = True
+) -> list[Contact]:
     """Returns the valid records of a run's peers, the highest position first.
+
+    Args:
+        node: Makes the lookup.
+        invite: Names the run, and has the key of the encryption.
+        is_thorough: Whether all nodes near the key are asked, each of which sends all its records.
+            Otherwise the first node that has any is believed, which may be this one.
 
     Raises:
         Unreachable: The DHT did not answer.
     """
     cipher = _cipher(invite)
     contacts = []
-    records = await _get(node, contacts_key(invite))
+    records = await _get(node, contacts_key(invite), is_thorough=is_thorough)
     for subkey, value in records.items():
         publisher = publisher_of(subkey)
         with suppress(InvalidTag, ValueError, RejectedPayload):  # anyone can store anything
@@ -131,10 +139,11 @@ async def _store(node: GossipNode, key: str, value: bytes, ttl_s: float) -> bool
     return bool(is_stored)
 
 
-async def _get(node: GossipNode, key: str) -> dict[bytes, bytes]:
+async def _get(node: GossipNode, key: str, *, is_thorough: bool = True) -> dict[bytes, bytes]:
     """Returns the values under a key, by their subkeys."""
+    num_workers = None if is_thorough else 1
     async with _dht_call():
-        stored = await node.dht.get(key, latest=True)
+        stored = await node.dht.get(key, latest=is_thorough, num_workers=num_workers)
     if stored is None or not isinstance(stored.value, dict):
         return {}
     values = {subkey: record.value for subkey, record in stored.value.items()}

@@ -15,7 +15,8 @@ from decentra.runtime.system import EventSink
 
 # A slot ends unnoticed if the connection to the relay breaks and p2pd makes a new one. Renewing it
 # often also keeps that connection in the router's table.
-RENEW_S = 5.0
+RENEW_S = 10.0
+RENEW_FALLBACK_S = 30.0  # for a peer with an open port
 RETRY_S = 2.0
 REPORT_EVERY_S = 60.0
 FIRST_PATIENCE_S = 8.0  # with p2pd's backoff; after this, a new p2pd is quicker
@@ -41,7 +42,9 @@ class RelaySlots:
     @property
     def pause_s(self) -> float:
         """The time until the next call of `renew`."""
-        return RENEW_S if len(self._held) == len(self.relays) else RETRY_S
+        if len(self._held) < len(self.relays):
+            return RETRY_S
+        return RENEW_S if self.is_hidden else RENEW_FALLBACK_S
 
     @property
     def needs_new_daemon(self) -> bool:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from math import ceil, prod
 from types import EllipsisType
@@ -389,6 +390,14 @@ class OverwriteDetector:
         if is_written and not self._was_written_before and not self.is_unchanged():
             self.is_replaced = True
         self._was_written_before = is_written
+
+    @contextmanager
+    def own_writes(self) -> Iterator[None]:
+        """Keeps what the block writes, such as an update, from counting as the user's."""
+        was_unchanged = self.is_unchanged()
+        yield
+        if was_unchanged:
+            self._remembered = [values.clone() for values in self._samples()]
 
     def is_unchanged(self) -> bool:
         """Returns whether the sampled values are those that were remembered."""

@@ -232,8 +232,7 @@ class Agent:
         trackers = () if self.trainer_sync is None else self.trainer_sync.trackers.values()
         return catching_up.Standpoint(
             head=self.replica.log.signed_head,
-            # The first attempt counts as a connection, so the service has the first word.
-            is_connected=self.session.is_open or not self.session.has_failed,
+            is_connected=self.session.expects_entries,
             has_delta_in_flight=any(tracker.delta is not None for tracker in trackers),
         )
 

@@ -18,6 +18,7 @@ from decentra.peer.replica import Replica
 from decentra.peer.session import ServiceSession
 from decentra.peer.tasks import loop_time
 from decentra.protocol.messages import PeerView, Role
+from decentra.protocol.names import MAX_LISTED_PEERS
 from decentra.runtime.system import EventSink
 
 POLL_S = 0.5
@@ -59,7 +60,7 @@ class Departure:
             if loop_time() >= unchanged_since + patience_s:
                 return self._reason()
 
-            awaited = ", ".join(sorted(peer.name for peer in unfinished if peer.is_live))
+            awaited = _list_names([peer.name for peer in unfinished if peer.is_live])
             if not awaited and loop_time() > unchanged_since + ABSENT_HOST_S:
                 awaited = "the host"
             if self.sender.has_sent_all and awaited and awaited != announced:
@@ -110,3 +111,10 @@ class Departure:
             f"done; waits for {awaited}, so that all end with the same model; Ctrl-C stops waiting"
         )
         self.events.emit("still-serving", reason=reason)
+
+
+def _list_names(names: Sequence[str]) -> str:
+    """Names a few peers. A crowd's list would be long, and be printed anew whenever one is done."""
+    if len(names) > MAX_LISTED_PEERS:
+        return f"more than {MAX_LISTED_PEERS} other peers"
+    return ", ".join(sorted(names))

@@ -44,7 +44,11 @@ async def publish_own_record(agent: Agent, node: GossipNode, invite: Invite) -> 
 
 
 async def read_records(agent: Agent, node: GossipNode, invite: Invite) -> None:
-    """Looks for peers at the start and then rarely; more often while this peer reaches nobody."""
+    """Looks for peers at the start and then rarely; more often while this peer reaches nobody.
+
+    The rare lookups are not thorough, which would cost a crowd more than all its other gossip.
+    """
+    is_first = True
     due_at = 0.0
     due_if_alone_at = 0.0
     pauses_s = backoff(FIRST_PAUSE_S, LOOK_UP_EVERY_S)
@@ -55,7 +59,10 @@ async def read_records(agent: Agent, node: GossipNode, invite: Invite) -> None:
             pauses_s = backoff(FIRST_PAUSE_S, LOOK_UP_EVERY_S)
         if loop_time() < (due_if_alone_at if is_alone else due_at):
             continue
+        is_thorough = is_first or not agent.session.is_open
         with suppress(Unreachable):
-            agent.gossip.add_records(await records.lookup_contacts(node, invite))
+            contacts = await records.lookup_contacts(node, invite, is_thorough=is_thorough)
+            agent.gossip.add_records(contacts)
+            is_first = False
         due_at = loop_time() + LOOK_UP_EVERY_S
         due_if_alone_at = loop_time() + next(pauses_s)

@@ -108,11 +108,21 @@ class ServiceSession:
         self._read_entries = read_entries
         self._was_admitted = was_admitted
         self._has_been_answered = False
+        self._is_reopening = False
         self._outbox: asyncio.Queue[PeerMessage] | None = None  # None without an open stream
 
     @property
     def is_open(self) -> bool:
         return self._outbox is not None
+
+    @property
+    def expects_entries(self) -> bool:
+        """Whether a stream is open or about to be, so that gossip has to leave the log alone.
+
+        The service has the first word. It also has it once gossip has spoilt an attempt, because
+        in a busy run gossip would spoil every one.
+        """
+        return self.is_open or not self.has_failed or self._is_reopening
 
     def send(self, message: PeerMessage) -> None:
         """Queues a message for the service, or drops it if no stream is open."""
@@ -160,13 +170,17 @@ class ServiceSession:
 
     async def _attend(self) -> ServiceStream:
         """Opens a stream whose first entries fit, although gossip may move the log meanwhile."""
-        while True:
-            hello = self._make_hello()
-            stream = await self._service.attend(hello)
-            current = self._make_hello()
-            if (current.position, current.entry_hash) == (hello.position, hello.entry_hash):
-                return stream
-            await stream.close()
+        try:
+            while True:
+                hello = self._make_hello()
+                stream = await self._service.attend(hello)
+                current = self._make_hello()
+                if (current.position, current.entry_hash) == (hello.position, hello.entry_hash):
+                    return stream
+                self._is_reopening = True
+                await stream.close()
+        finally:
+            self._is_reopening = False
 
     def _is_temporary(self, error: DecentraError) -> bool:
         if isinstance(error, Unreachable):

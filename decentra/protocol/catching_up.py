@@ -32,7 +32,7 @@ class Standpoint:
 
     Attributes:
         head: The newest signed head that it has taken, or None.
-        is_connected: Its stream to the service is open, or its first attempt is under way.
+        is_connected: Its stream to the service is open, or is about to be.
         has_delta_in_flight: It has a delta that the log has not settled yet.
     """
 

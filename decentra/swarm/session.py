@@ -301,9 +301,10 @@ class SidecarSession:
             self.channel.send(messages.EvaluationWanted())
 
     def _serve_transfers(self, request: messages.TransferRequest) -> None:
-        for fragment, transfer in request.transfers.items():
-            self._model.transfer(transfer, fragment, self.channel.ranks)
         overwrites = self._model.overwrites
+        with overwrites.own_writes():
+            for fragment, transfer in request.transfers.items():
+                self._model.transfer(transfer, fragment, self.channel.ranks)
         self._answer(request.number, is_replaced=overwrites.is_replaced)
         for fragment, transfer in request.transfers.items():
             if transfer == "load" and fragment not in self._model.foreign_fragments:

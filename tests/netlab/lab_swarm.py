@@ -8,11 +8,10 @@ from typing import Any, Self
 
 from decentra.protocol import log
 from decentra.runs.kinds.pretrain import create_pretraining_run
-from tests.e2e.processes import Command, LocalCluster, read_log
+from tests.e2e.processes import DEADLINE_S, Command, LocalCluster, read_log
 from tests.netlab.namespaces import NetworkLab
 
 ORGANISER = "org"
-POLL_S = 0.2
 
 # A tiny model. Unlike in `tests.e2e.processes`, its trainers do not wait for rounds.
 SETTINGS = (
@@ -47,6 +46,8 @@ class LabSwarm:
         peers: The trainers, each of which runs on the lab's host with its name.
     """
 
+    POLL_S = 0.2
+
     def __init__(self, lab: NetworkLab, folder: Path, settings: Sequence[str] = ()) -> None:
         self.folder = folder
         self._lab = lab
@@ -71,11 +72,11 @@ class LabSwarm:
         peer = self._command(name, "join", invite, "--name", name, "--dir", state, *options)
         self.peers.append(peer.start())
 
-    def stop(self) -> list[dict[str, Any]]:
+    def stop(self, deadline_s: float = DEADLINE_S) -> list[dict[str, Any]]:
         """Ends the run, asserts that all processes exit cleanly, and returns the peers' results."""
         stop = self._command("stop", "stop", str(self._run.root), lab_host=ORGANISER)
-        stop.start().wait_for_success()
-        results = [peer.wait_for_success() for peer in self.peers]
+        stop.start().wait_for_success(deadline_s)
+        results = [peer.wait_for_success(deadline_s) for peer in self.peers]
         self.host.interrupt()
         return results
 
@@ -88,7 +89,7 @@ class LabSwarm:
                 assert not has_failed, f"a failure in the wait for {description}\n{command.tail()}"
             return condition()
 
-        self._cluster.wait_for(description, holds, deadline_s, POLL_S)
+        self._cluster.wait_for(description, holds, deadline_s, self.POLL_S)
 
     def wait_for_full_rounds(self, num_rounds: int, deadline_s: float) -> None:
         """Waits for this many more rounds that have a delta of every peer."""

@@ -102,6 +102,8 @@ class WanLab(NetworkLab):
         mtu_bytes: The largest packet. With larger ones the thread can forward more bytes.
     """
 
+    DEVICE = "net0"
+
     def __init__(
         self,
         hosts: Sequence[str],
@@ -171,9 +173,9 @@ class WanLab(NetworkLab):
             self._add_namespace(namespace)
             self._tun_fds[host] = _open_tun(device)
             run_ip(f"link set {device} netns {namespace}")
-            run_ip(f"-n {namespace} link set {device} name net0")
-            run_ip(f"-n {namespace} link set net0 mtu {self._mtu_bytes} up")
-            run_ip(f"-n {namespace} addr add {self.address(host)}/24 dev net0")
+            run_ip(f"-n {namespace} link set {device} name {self.DEVICE}")
+            run_ip(f"-n {namespace} link set {self.DEVICE} mtu {self._mtu_bytes} up")
+            run_ip(f"-n {namespace} addr add {self.address(host)}/24 dev {self.DEVICE}")
         self._stop_socket, stop_signal = socket.socketpair()
         self._forwarder = threading.Thread(
             target=self._forward, args=[stop_signal], name="wan", daemon=True

@@ -6,6 +6,7 @@ import asyncio
 import time
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from hivemind.dht.validation import DHTRecord
 from hivemind.utils.serializer import MSGPackSerializer
@@ -69,6 +70,36 @@ def test_all_nodes_see_the_newest_record(tmp_path: Path) -> None:
             for node in (first, second):
                 assert await records.lookup(node, RUN) == [b"new"]
                 assert await records.lookup(node, RunId("0" * 64)) == []
+
+    asyncio.run(scenario())
+
+
+def test_a_publisher_downloads_no_records_and_a_quick_lookup_only_one_copy(tmp_path: Path) -> None:
+    invite = Invite(RUN, Keypair.generate().public)
+
+    async def scenario() -> None:
+        async with local_nodes(tmp_path) as nodes:
+            anna = await nodes.start("anna")
+            ben = await nodes.start("ben", initial_peers=anna.addresses)
+            both = anna.addresses + ben.addresses
+            cleo = await nodes.start("cleo", listen=(), initial_peers=both)
+            assert await records.publish_contact(ben, invite, ben.addresses, position=1)
+
+            call_find = cleo.dht.protocol.call_find
+            copies = []
+
+            async def note_copies(*args: Any) -> Any:
+                answers = await call_find(*args)
+                copies.extend(value for value, _ in answers.values() if value is not None)
+                return answers
+
+            cleo.dht.protocol.call_find = note_copies
+            assert await records.publish_contact(cleo, invite, (), position=2)
+            assert not copies
+            assert len(await records.lookup_contacts(cleo, invite, is_thorough=False)) == 2
+            assert len(copies) == 1
+            assert len(await records.lookup_contacts(cleo, invite)) == 2
+            assert len(copies) == 3
 
     asyncio.run(scenario())
 

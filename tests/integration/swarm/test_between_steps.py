@@ -231,6 +231,28 @@ async def test_a_trainer_evaluates_the_runs_weights_and_goes_on_with_its_own(
         await in_thread(pair.loop.evaluate, lambda: pytest.fail("it evaluates again at once"))
 
 
+@pytest.mark.parametrize("loads_checkpoint", [False, True])
+@in_event_loop
+async def test_an_update_just_before_an_evaluation_is_not_taken_for_a_checkpoint(
+    loads_checkpoint: bool, tmp_path: Path
+) -> None:
+    model = one_weight()
+    async with paired(model, layout_of(model, tmp_path)) as pair:
+        await pair.snapshot()
+        if loads_checkpoint:
+            model.load_state_dict({"weight": torch.tensor([[5.0]])})
+        pair.loop.make_evaluation_due()
+        measuring = in_thread(pair.loop.evaluate, model.weight.item)
+        await pair.proxy.evaluation_wanted.wait()
+        pair.put("shift", torch.tensor([0.25]))
+        await pair.proxy.wait_until_applied()
+        await pair.show(7.0)
+        await measuring
+
+        snapshot = await pair.snapshot()
+        assert snapshot.is_replaced == loads_checkpoint
+
+
 @in_event_loop
 async def test_the_runs_weights_may_arrive_while_a_large_model_is_on_hold(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
