@@ -367,6 +367,8 @@ class TrustChain:
         borrower, _, lent = loan.body.partition(b" ")
         if borrower != caller.encode():
             raise Refused(f"these credentials were not lent to {caller}")
+        if caller in self.revoked:
+            raise Revoked(f"the organiser revoked {caller}")
         return self.check_credentials(lent, peer_id_of(loan.signer))
 
     def earlier_admission(self, credentials: bytes, peer: PeerId) -> Admission | None:

@@ -11,6 +11,7 @@ import typer
 from decentra.cli.app import LogJsonOpt, VerboseOpt, app, configure_logging
 from decentra.cli.host import BOOTSTRAP_PORT
 from decentra.cli.output import print_note
+from decentra.errors import PortTaken
 from decentra.transport.relay_limits import UNLIMITED, RelayLimits
 
 _DEFAULTS = RelayLimits()
@@ -71,18 +72,25 @@ def bootstrap(
         connection_bytes=round(1e9 * reset_gb),
         num_slots=slots or UNLIMITED,
     )
-    run_main(
-        lambda stop: run_bootstrap_node(
-            root,
-            listen=tuple(addresses),
-            announce=tuple(announce or ()),
-            peers=tuple(peers or ()),
-            limits=limits,
-            stop=stop,
-            events=LogEvents(peer="bootstrap"),
-            on_ready=_print_addresses,
+    try:
+        run_main(
+            lambda stop: run_bootstrap_node(
+                root,
+                listen=tuple(addresses),
+                announce=tuple(announce or ()),
+                peers=tuple(peers or ()),
+                limits=limits,
+                stop=stop,
+                events=LogEvents(peer="bootstrap"),
+                on_ready=_print_addresses,
+            )
         )
-    )
+    except PortTaken:
+        # Any free port would not do, because all invites name this one.
+        raise PortTaken(
+            f"the node's port is in use ({addresses[0]}), perhaps by 'decentra host'; "
+            "give that host another --bootstrap-port, or this node --listen /ip4/0.0.0.0/tcp/PORT"
+        ) from None
 
 
 def _print_addresses(texts: Sequence[str]) -> None:

@@ -15,7 +15,9 @@ import asyncio
 import ipaddress
 import socket
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from weakref import WeakValueDictionary
 
 from decentra.errors import ConfigError, Unreachable
@@ -25,7 +27,7 @@ from decentra.gossip.daemon import Daemon, Stream
 from decentra.ids import PeerId, short
 from decentra.protocol.addresses import relays_in
 from decentra.protocol.messages import Route
-from decentra.transport.reach import Scope, scope_of
+from decentra.transport.reach import Scope, scope_of, widest_scope
 from decentra.transport.streams import accepts_connections
 
 CALL_BACK_PROTOCOL = "/decentra/call-back"
@@ -38,6 +40,10 @@ MAX_REQUEST_BYTES = 2048
 
 _YES = b"y"
 _NO = b"n"
+
+# A lookup cannot be cancelled. In the loop's own threads, a stranger's slow names would hold up
+# this node's lookups and its work on disk.
+_STRANGERS_LOOKUPS = ThreadPoolExecutor(max_workers=2, thread_name_prefix="call-back")
 
 
 class BackingOff(Unreachable):
@@ -212,7 +218,8 @@ class Dialer:
         except asyncio.LimitOverrunError:
             return
         texts = request[:MAX_REQUEST_BYTES].decode(errors="replace").split()
-        addresses = await _allowed_addresses(dialable(peer, texts), stream.remote_host)
+        scopes = self._scopes_to_probe(stream.remote_host)
+        addresses = await _addresses_within(scopes, dialable(peer, texts))
         is_open = await _any_is_open(addresses)
         stream.writer.write(_YES if is_open else _NO)
         if not is_open:
@@ -220,6 +227,14 @@ class Dialer:
         await stream.reader.read(1)  # the caller closes the stream once it has the answer
         async with self._lock_of(peer):
             await self._switch_to_direct(peer, [address.dial for address in addresses], timeout_s)
+
+    def _scopes_to_probe(self, caller_host: str) -> set[Scope]:
+        """Returns where a caller may have ports probed, without scanning a private network."""
+        entrances = [*self._own_addresses(), *map(str, self._relays)]
+        if widest_scope(entrances) is Scope.INTERNET:
+            # Behind a tunnel or a container's proxy, strangers seem to come from a private address.
+            return {Scope.INTERNET}
+        return {Scope.INTERNET, _scope_of_caller(caller_host)}
 
 
 async def _is_open(address: Address) -> bool:
@@ -240,9 +255,8 @@ async def _any_is_open(addresses: Sequence[Address]) -> bool:
             task.cancel()
 
 
-async def _allowed_addresses(texts: Sequence[str], caller_host: str) -> list[Address]:
-    """Resolves a caller's addresses, and drops those that would let it scan a private network."""
-    scopes = {Scope.INTERNET, _scope_of_caller(caller_host)}
+async def _addresses_within(scopes: set[Scope], texts: Sequence[str]) -> list[Address]:
+    """Resolves a caller's addresses, and returns the first few that lie in one of the scopes."""
     addresses = []
     for text in texts:
         address = await _resolve(parse_multiaddr(text))
@@ -263,9 +277,10 @@ async def _resolve(address: Address) -> Address | None:
     if address.kind.startswith("ip"):
         return address
     loop = asyncio.get_running_loop()
+    look_up = partial(socket.getaddrinfo, address.host, None, family=socket.AF_INET)
     try:
         async with asyncio.timeout(PROBE_S):
-            infos = await loop.getaddrinfo(address.host, None, family=socket.AF_INET)
+            infos = await loop.run_in_executor(_STRANGERS_LOOKUPS, look_up)
     except (OSError, UnicodeError):
         return None
     socket_address = infos[0][-1]

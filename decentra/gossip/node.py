@@ -44,6 +44,7 @@ MAX_CLOCK_SKEW_S = 3.0  # DHT nodes refuse a peer whose clock differs more
 MIN_WELL_CONNECTED_PEERS = 2
 CANCEL_HANDLERS_S = 5.0
 EVICT_EVERY_S = 2.0
+MAX_RENEW_S = 300.0  # p2pd's longest backoff
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,8 +59,9 @@ class Timing:
         sparse_refresh_s: The interval of pings to known peers while few peers are connected.
         refresh_s: The same interval once enough peers are connected.
         routes_s: The interval of lookups that refresh the DHT's routes. Each asks many nodes.
-        renew_s: A p2pd that reaches no peer for this long is replaced. p2pd backs off for up to
-            5 minutes between two dials of an address, and a new process forgets that.
+        renew_s: A p2pd that reaches no peer for this long is replaced, once the port of one is
+            open. p2pd backs off for up to 5 minutes between two dials of an address, and a new
+            process forgets that. The time doubles with each replacement that does not help.
         retry_s: The first pause after a failure. It doubles with each further failure.
         retry_max_s: The longest such pause. It is short because others cannot dial a peer behind
             a router, so its own retries decide how soon it is back after an outage.
@@ -127,6 +129,7 @@ class GossipNode:
         self._dht: Any = None
         self._routes_due_at_s = 0.0
         self._needs_renewal = False  # see `Timing.renew_s`
+        self._renew_s = timing.renew_s
         self._is_shielded = False  # stays True once a p2pd was crowded; see `daemon`
         self._supervisor: asyncio.Task[None] | None = None
 
@@ -387,7 +390,7 @@ class GossipNode:
                 if exited.done():
                     return exited.result()
                 if self._needs_renewal:
-                    return f"p2pd has reached no peer for {timing.renew_s:.0f} s and is backing off"
+                    return "a peer's port is open, but p2pd is backing off from it"
                 if self._slots.needs_new_daemon:
                     self._needs_renewal = True
                     return "the relay is back, but p2pd is backing off from it"
@@ -447,19 +450,29 @@ class GossipNode:
             if self.is_attached:
                 pauses_s = backoff(timing.retry_s, timing.retry_max_s)
                 reached_at_s = time.monotonic()
+                self._renew_s = timing.renew_s
                 is_well_connected = len(await self.daemon.peers()) >= MIN_WELL_CONNECTED_PEERS
                 pause_s = timing.refresh_s if is_well_connected else timing.sparse_refresh_s
             else:
                 pause_s = next(pauses_s)
                 self._report_detached(pause_s)
-                is_overdue = time.monotonic() > reached_at_s + timing.renew_s
-                if is_overdue and not await self.daemon.peers():
+                is_overdue = time.monotonic() > reached_at_s + self._renew_s
+                if is_overdue and await self._may_renewal_help():
                     self._needs_renewal = True
+                    self._renew_s = min(2 * self._renew_s, MAX_RENEW_S)
                     reached_at_s = time.monotonic()
             await asyncio.sleep(_jittered(pause_s))
             if self._daemon is not None:
                 await self._attach()
         await asyncio.sleep(timing.retry_s)
+
+    async def _may_renewal_help(self) -> bool:
+        """Returns whether p2pd has no connection although a known peer's port is open."""
+        if await self.daemon.peers():
+            return False
+        targets = self._address_book.sample()
+        probes = [self._dialer.may_answer(peer, addresses) for peer, addresses in targets.items()]
+        return any(await asyncio.gather(*probes))
 
     def _report_detached(self, pause_s: float) -> None:
         addresses = ", ".join(self._address_book.bootstrap_addresses())

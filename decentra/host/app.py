@@ -282,8 +282,8 @@ async def open_storage_peer(
         agent = await open_peer(stack, access, config, run.host, events, host_blobs=blobs)
     except PortTaken:
         raise PortTaken(
-            f"the bootstrap node's port is in use ({listen[0]}); "
-            "give another one with --bootstrap-port (0: any)"
+            f"the host's p2p port is in use ({listen[0]}), perhaps by another host or by "
+            "'decentra bootstrap'; give this host another one with --bootstrap-port (0: any)"
         ) from None
     if running.service.manifest.kind.is_finetuning:
         state = running.service.coordinator.state

@@ -40,7 +40,9 @@ from decentra.storage.contacts import Contact, read_contacts, write_contacts
 
 MIN_PAUSE_S = 1.0  # between two rounds of visits, whatever happens
 VISIT_S = 300.0
-MAX_VISITS = 8
+MAX_VISITS = 12
+# One party can make any number of leads and stall them, so they leave room for the neighbours.
+MAX_VISITS_WITH_LEADS = 8
 MAX_LEFT_HEADS = 4
 
 
@@ -122,16 +124,18 @@ class LogGossip:
                 self._is_urgent.clear()
                 if loop_time() + MIN_PAUSE_S > next_round_at:
                     next_round_at = loop_time() + INTERVAL_S
-                    self._start_visits(visits, self.neighbours.choose(loop_time(), self._visiting))
+                    chosen = self.neighbours.choose(loop_time(), self._visiting)
+                    self._start_visits(visits, chosen, MAX_VISITS)
                     await self._keep_house()
-                self._start_visits(visits, self.neighbours.take_leads(loop_time()))
+                leads = self.neighbours.take_leads(loop_time())
+                self._start_visits(visits, leads, MAX_VISITS_WITH_LEADS)
                 with suppress(TimeoutError):
                     async with asyncio.timeout_at(next_round_at - MIN_PAUSE_S):
                         await self._is_urgent.wait()
 
-    def _start_visits(self, visits: asyncio.TaskGroup, peers: Sequence[PeerId]) -> None:
+    def _start_visits(self, visits: asyncio.TaskGroup, peers: Sequence[PeerId], limit: int) -> None:
         for peer in peers:
-            if peer not in self._visiting and len(self._visiting) < MAX_VISITS:
+            if peer not in self._visiting and len(self._visiting) < limit:
                 self._visiting.add(peer)
                 visits.create_task(self._visit(peer))
 
@@ -157,7 +161,7 @@ class LogGossip:
             await self._look_for_fork(peer, head)
             await self._follow(peer, head)
         if head is None or head.names(self._log.chain):
-            self._session.view.add_holder(peer)
+            self._session.view.add_holder(peer, is_known=self.neighbours.is_known(peer))
         if self._session.is_open and peer == self._session.view.swarm.host:
             await self._check_left_heads(peer)
 

@@ -48,6 +48,10 @@ class Neighbours:
             return named.addresses
         return tuple(dict.fromkeys(self._contact(peer).addresses + named.addresses))
 
+    def is_known(self, peer: PeerId) -> bool:
+        """Returns whether the service has named a peer to this process or to an earlier one."""
+        return peer in self._view.peers or peer in self._contacts
+
     def contacts(self) -> list[Contact]:
         """Returns the peers that are worth keeping for a restart, the present ones first."""
         peers = dict.fromkeys([*self._present(), *reversed(self._contacts)])

@@ -12,6 +12,7 @@ from decentra.protocol.messages import PeerView, Plan, Role, SwarmView
 
 MAX_TRAINER_SOURCES = 8  # peers that are asked for a file after the storage peers
 MAX_HOLDERS = 8
+MAX_UNKNOWN_HOLDERS = 3
 
 
 @dataclass
@@ -25,6 +26,8 @@ class RunView:
         peers: The peers that the service knows. Empty until it has answered.
         is_current: The stream to the service is open. Otherwise the fields above may be outdated.
         holders: The neighbours that had the same log as this peer lately, the latest first.
+        unknown_holders: The same for those that the service has never named to this peer. One
+            party can make any number of such identities, so they push out no `holders`.
     """
 
     me: PeerId
@@ -33,6 +36,7 @@ class RunView:
     peers: dict[PeerId, PeerView] = field(default_factory=dict)
     is_current: bool = False
     holders: list[PeerId] = field(default_factory=list)
+    unknown_holders: list[PeerId] = field(default_factory=list)
 
     def update(self, message: Plan | SwarmView) -> None:
         """Takes in a message of the service."""
@@ -87,20 +91,24 @@ class RunView:
         present = [peer for peer in self.peers.values() if peer.is_live]
         return [peer.peer for peer in present if peer.role is Role.STORAGE]
 
-    def add_holder(self, peer: PeerId) -> None:
+    def add_holder(self, peer: PeerId, *, is_known: bool) -> None:
         """Notes that a neighbour has the same log as this peer."""
         self.drop_holder(peer)
-        self.holders = [peer, *self.holders][:MAX_HOLDERS]
+        if is_known:
+            self.holders = [peer, *self.holders][:MAX_HOLDERS]
+        else:
+            self.unknown_holders = [peer, *self.unknown_holders][:MAX_UNKNOWN_HOLDERS]
 
     def drop_holder(self, peer: PeerId) -> None:
         """Notes that a neighbour has failed."""
         self.holders = [holder for holder in self.holders if holder != peer]
+        self.unknown_holders = [holder for holder in self.unknown_holders if holder != peer]
 
     def sources(self) -> list[PeerId]:
         """Returns the peers to ask for a file. Without the service, the holders come first."""
         if self.is_current:
             return self._named_sources()
-        return list(dict.fromkeys(self.holders + self._named_sources()))
+        return list(dict.fromkeys(self.holders + self.unknown_holders + self._named_sources()))
 
     def _named_sources(self) -> list[PeerId]:
         """Returns the storage peers that the service has named, then a few other peers."""

@@ -34,7 +34,9 @@ from decentra.storage.contacts import MAX_CONTACTS, Contact, read_contacts, writ
 from decentra.storage.files import Folder
 
 FIRST_ANSWER_S = 30.0
-OTHER_ANSWERS_S = 3.0  # how long the other peers have after the first answer
+# How long the other peers have after the first answer, which may show an old log. A peer behind a
+# router answers late: its own addresses are probed for 2.5 s before its relay is tried.
+OTHER_ANSWERS_S = 8.0
 
 
 @dataclass(frozen=True)

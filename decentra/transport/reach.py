@@ -45,6 +45,8 @@ def scope_of(host: str) -> Scope:
         address = ipaddress.ip_address(host)
     except ValueError:
         return _scope_of_name(host.lower().removesuffix("."))
+    if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped is not None:
+        address = address.ipv4_mapped  # a socket connects to this one
     for scope, networks in _NETWORKS.items():
         if any(address in ipaddress.ip_network(network) for network in networks):
             return scope

@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import random
+from collections.abc import Sequence
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
 from decentra.averaging.head_signatures import HeadSigner, LogVerifier
 from decentra.errors import Refused, Unreachable
 from decentra.gossip.log_client import LogClient
-from decentra.gossip.messages import FetchRequest
+from decentra.gossip.messages import CompareHeads, FetchRequest
 from decentra.ids import Buffer, PeerId
 from decentra.peer import catch_up
 from decentra.peer.neighbours import INTERVAL_S
 from decentra.protocol import log
 from decentra.protocol.forks import ForkKind
-from decentra.protocol.messages import Role
+from decentra.protocol.messages import NO_DIGEST, Role
 from decentra.storage.fork_evidence import read_forks
 from tests.sim.clock import run
 from tests.sim.invariants import check_all
@@ -116,6 +119,39 @@ def test_a_restarted_trainer_catches_up_with_a_peer_that_lacks_the_entries_betwe
         assert world.agent(BEN).replica.log.has_skipped
         world.start(ANNA)
         await check_that_run_goes_on(world)
+
+    run(scenario())
+
+
+def test_a_party_with_many_identities_does_not_keep_a_peer_from_its_neighbours() -> None:
+    async def scenario() -> None:
+        world = await start_run(ANNA, step_s=1.0)
+        world.start(BEN, Role.STORAGE)
+        await leave_behind(world, BEN)
+        world.cut(ANNA, BEN)
+        ben = world.agent(BEN)
+        open_stream = ben.ports.network.open
+
+        async def open_or_stall(peer: PeerId, addresses: Sequence[str]) -> Any:
+            if peer not in world.machines:
+                await asyncio.Event().wait()
+            return await open_stream(peer, addresses)
+
+        async def call_under_new_names() -> None:
+            for number in itertools.count():
+                await ben.gossip.answer(PeerId(f"borrower-{number}"), CompareHeads(NO_DIGEST))
+                await asyncio.sleep(0.25)
+
+        ben.ports.network.open = open_or_stall
+        flood = asyncio.create_task(call_under_new_names())
+        await asyncio.sleep(INTERVAL_S)
+        world.cuts.clear()
+        await world.until(lambda: has_same_weights(world, BEN, ANNA), DEADLINE_S)
+        assert flood.cancel()
+
+        for number in range(100):
+            ben.view.add_holder(PeerId(f"borrower-{number}"), is_known=False)
+        assert ben.view.sources()[0] == ANNA
 
     run(scenario())
 

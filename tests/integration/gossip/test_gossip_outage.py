@@ -6,7 +6,8 @@ import asyncio
 from dataclasses import replace
 from pathlib import Path
 
-from decentra.gossip.address import claim_ports
+from decentra.gossip.address import claim_ports, parse_multiaddr
+from decentra.transport.hostnames import LOOPBACK
 from tests.integration.gossip.local_nodes import (
     ANY_LOOPBACK_PORT,
     FAST_TIMING,
@@ -16,7 +17,7 @@ from tests.integration.gossip.local_nodes import (
 )
 
 
-def test_p2pd_is_replaced_only_while_it_reaches_no_peer(tmp_path: Path) -> None:
+def test_p2pd_is_replaced_only_while_it_misses_a_peer_with_an_open_port(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with local_nodes(tmp_path) as nodes:
             (listen,) = claim_ports(ANY_LOOPBACK_PORT)
@@ -28,7 +29,14 @@ def test_p2pd_is_replaced_only_while_it_reaches_no_peer(tmp_path: Path) -> None:
             )
             assert not node.is_attached
             first_pid = node.daemon.pid
+            await asyncio.sleep(3 * timing.renew_s)  # nothing should happen at a closed port
+            assert not events.named("p2p-renewed")
+
+            # This port is open, and p2pd fails to connect as it does while it backs off.
+            port = parse_multiaddr(listen).port
+            mute = await asyncio.start_server(lambda _, writer: writer.close(), LOOPBACK, port)
             await events.wait_for("p2p-renewed")
+            mute.close()
             await events.wait_for("p2p-restarted")
             assert node.daemon.pid != first_pid
             assert not events.named("p2p-died")

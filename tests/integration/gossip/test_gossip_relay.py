@@ -11,7 +11,9 @@ import pytest
 
 from decentra.errors import Unreachable
 from decentra.gossip import records
+from decentra.gossip.address import parse_multiaddr
 from decentra.gossip.daemon import Stream
+from decentra.gossip.dialer import CALL_BACK_PROTOCOL
 from decentra.gossip.node import GossipNode
 from decentra.ids import PeerId
 from decentra.protocol.addresses import is_hidden
@@ -118,5 +120,29 @@ def test_hidden_nodes_meet_again_after_a_reset_and_a_restart(tmp_path: Path) -> 
             relay = await nodes.start("relay", listen=listen, relay_limits=limits)
             assert relay.addresses == (address,)
             await eventually(lambda: echoes(anna, ben), 60, "an echo after the restart")
+
+    asyncio.run(scenario())
+
+
+async def finds_port_open(asker: GossipNode, relay: GossipNode, address: str) -> bool:
+    stream = await asker.daemon.open_stream(relay.peer_id, CALL_BACK_PROTOCOL, TIMEOUT_S)
+    try:
+        stream.writer.write(f"{address}\n".encode())
+        return await stream.reader.readexactly(1) == b"y"
+    finally:
+        stream.abort()
+
+
+def test_a_public_relay_probes_no_private_port_for_a_caller_from_a_tunnel(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with local_nodes(tmp_path) as nodes:
+            public = ["/dns4/relay.example.org/tcp/7410"]
+            relay = await nodes.start("relay", announce=public, relay_limits=RelayLimits())
+            stranger = await nodes.start("stranger", listen=())
+            await stranger.connect(relay.peer_id, relay.daemon.listen, TIMEOUT_S)
+
+            open_port = parse_multiaddr(relay.daemon.listen[0]).port
+            for host in ("ip4/127.0.0.1", "ip6/::ffff:127.0.0.1", "dns4/localhost"):
+                assert not await finds_port_open(stranger, relay, f"/{host}/tcp/{open_port}")
 
     asyncio.run(scenario())

@@ -42,7 +42,9 @@ def test_a_peer_cannot_lend_credentials_that_it_has_only_seen() -> None:
         TrustChain(RUN, RUN_KEY.public).check_caller(stolen, READER.peer_id)
 
 
-@pytest.mark.parametrize("subject", [ANNA.peer_id, "invite"], ids=["peer", "invite"])
+@pytest.mark.parametrize(
+    "subject", [ANNA.peer_id, "invite", READER.peer_id], ids=["peer", "invite", "borrower"]
+)
 def test_a_revocation_ends_a_loan(subject: str) -> None:
     trust = TrustChain(RUN, RUN_KEY.public)
     trust.revoked.add(subject)
