@@ -13,7 +13,7 @@ from decentra.auth.credentials import sign_statement
 from decentra.auth.invite import Invite
 from decentra.averaging.head_signatures import LogVerifier
 from decentra.config import PeerConfig, bytes_per_s
-from decentra.errors import ConfigError, ExitCode, Unreachable
+from decentra.errors import ConfigError, ExitCode, TrainingError, Unreachable
 from decentra.gossip.pacer import Pacer
 from decentra.ids import FragmentId, PeerId, digest_of
 from decentra.ipc.trainer_proxy import TrainerProxy
@@ -40,7 +40,7 @@ from decentra.runs.access import (
 from decentra.runs.admissions import register_state_dir
 from decentra.runs.peer_state import BLOBS_DIR, FILES_DIR, claim_state_dir, save_share_size
 from decentra.runtime import job
-from decentra.runtime.event_loop import StopRequest, locked_dir, run_optional_task
+from decentra.runtime.event_loop import StopRequest, locked_dir, run_optional_task, run_while
 from decentra.runtime.libraries import naming_differences
 from decentra.runtime.system import EventSink, Worker
 from decentra.storage.files import BlobStore, Folder
@@ -97,7 +97,10 @@ async def run_peer(
         if config.dir is not None:
             register_state_dir(invite.run_id, root)
 
-        access = await open_access(stack, invite, config, root, events, retry_for_s)
+        joining = open_access(stack, invite, config, root, events, retry_for_s)
+        access = await run_while(lambda: trainer is None or not stop.event.is_set(), joining)
+        if access is None:
+            raise TrainingError(f"this peer ended before it was admitted ({stop.reason})")
         if trainer is not None:
             with naming_differences(access.manifest.libraries):
                 trainer.start(access.layout, access.key.peer_id)

@@ -6,6 +6,7 @@ This module uses the network, so the trainer's process never imports it.
 from __future__ import annotations
 
 import asyncio
+import select
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -18,7 +19,7 @@ from decentra.auth.invite import Invite
 from decentra.config import RunKind
 from decentra.doctor.forecast import FLOAT_BYTES
 from decentra.doctor.machine import check_resources
-from decentra.errors import ConfigError, DecentraError, RunOver
+from decentra.errors import ConfigError, DecentraError, RunOver, TrainingError
 from decentra.hf import gate
 from decentra.hf.files import INDEX_FILE
 from decentra.ipc.messages import FilesFetched, send_to_trainer
@@ -28,6 +29,7 @@ from decentra.protocol.ending import describe_over
 from decentra.runs.access import retry
 from decentra.runs.cache import MODEL_MANIFEST, cached_manifest, missing_files, model_folder
 from decentra.runs.reader import RunReader, open_reader
+from decentra.runtime.event_loop import run_while
 from decentra.storage.files import Folder, explain_full_disk
 
 LOCK_TIMEOUT_S = 6 * 3600.0  # for another peer on this machine that fetches the same model
@@ -78,14 +80,30 @@ async def fetch_for_trainer(invite: Invite, socket_fd: int, retry_for_s: float) 
 
     Raises:
         RunOver: The run has ended, so the trainer need not load its model.
+        TrainingError: The trainer has ended, as at Ctrl-C.
     """
+    fetching = _fetch_training_files(invite, retry_for_s)
+    await run_while(partial(_is_trainer_waiting, socket_fd), fetching)
+    try:
+        send_to_trainer(socket_fd, FilesFetched())
+    except ConnectionError:
+        raise TrainingError("the trainer ended before it had the run's files") from None
+
+
+def _is_trainer_waiting(socket_fd: int) -> bool:
+    """The trainer sends nothing while it waits for the files, so only its end can be read."""
+    poll = select.poll()
+    poll.register(socket_fd, select.POLLIN)
+    return not poll.poll(0)
+
+
+async def _fetch_training_files(invite: Invite, retry_for_s: float) -> None:
     await fetch_model(invite, retry_for_s)
     await _check_not_over(invite)
     manifest = cached_manifest(invite.run_id)
     if manifest is not None and manifest.kind is RunKind.PRETRAIN:
         # The frozen weights of such a run are a few buffers at most.
         await fetch_model(invite, retry_for_s, with_weights=True)
-    send_to_trainer(socket_fd, FilesFetched())
 
 
 async def _check_not_over(invite: Invite) -> None:

@@ -24,6 +24,7 @@ from decentra.runtime.system import EventSink
 T = TypeVar("T")
 
 SLOW_EXIT_S = 1.0  # after this time, the user is told how to exit at once
+WANTED_POLL_S = 0.1
 _PR_SET_PDEATHSIG = 1  # from linux/prctl.h
 
 
@@ -117,6 +118,20 @@ def _error_for_user(group: BaseExceptionGroup[BaseException]) -> BaseException:
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error
+
+
+async def run_while(is_wanted: Callable[[], bool], job: Coroutine[Any, Any, T]) -> T | None:
+    """Returns the result of a job, or cancels it and returns None once it is not wanted."""
+    task = asyncio.create_task(job)
+    try:
+        while not task.done():
+            if not is_wanted():
+                return None
+            await asyncio.wait({task}, timeout=WANTED_POLL_S)
+        return task.result()
+    finally:
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
 
 
 def run_in_background(stack: AsyncExitStack, job: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
