@@ -16,7 +16,7 @@ from decentra.errors import Unreachable
 from decentra.gossip import daemon, service_pipe
 from decentra.gossip.address import parse_multiaddr
 from decentra.gossip.daemon import Stream
-from decentra.gossip.dialer import _allowed_addresses
+from decentra.gossip.dialer import _addresses_within
 from decentra.gossip.node import GossipNode
 from decentra.gossip.relayed_strangers import GRACE_S, IDLE_S, MAX_IDLE_STRANGERS, RelayedStrangers
 from decentra.host.orders import Organiser
@@ -24,6 +24,7 @@ from decentra.ids import PeerId
 from decentra.protocol.addresses import relayed_address
 from decentra.protocol.messages import Route
 from decentra.runs.reader import open_reader
+from decentra.transport.reach import Scope
 from decentra.transport.relay_limits import RelayLimits
 from tests.adversarial.hosting import hosted
 from tests.e2e.processes import LocalCluster
@@ -117,9 +118,15 @@ def test_idle_strangers_lose_their_relayed_connections_and_peers_keep_theirs() -
 
 
 def test_a_caller_on_the_internet_gets_no_call_back_into_a_private_network() -> None:
-    hosts = ("/ip4/127.0.0.1", "/ip4/192.168.1.1", "/dns/localhost", "/ip4/11.0.0.2")
+    hosts = (
+        "/ip4/127.0.0.1",
+        "/ip4/192.168.1.1",
+        "/dns/localhost",
+        "/ip6/::ffff:10.0.0.1",
+        "/ip4/11.0.0.2",
+    )
     texts = [f"{host}/tcp/22" for host in hosts]
 
-    allowed = asyncio.run(_allowed_addresses(texts, caller_host="11.0.0.1"))
+    allowed = asyncio.run(_addresses_within({Scope.INTERNET}, texts))
 
     assert [address.host for address in allowed] == ["11.0.0.2"]
