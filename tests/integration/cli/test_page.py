@@ -54,6 +54,7 @@ STATUS: dict[str, Any] = {
     "name": "my-run",
     "headline": "1 peer trains. 96 rounds done.",
     "clipping": "",
+    "fork": "The host has signed two logs.",
     "traffic": "The host passes on deltas and updates for 1 peer.",
     "is_over": False,
     "peers": [PEER],
@@ -179,6 +180,7 @@ def test_a_phone_draws_the_page_and_follows_the_run() -> None:
 
     async def check_tab(tab: Any) -> None:
         await tab.get_by_text(STATUS["headline"]).wait_for()
+        await tab.get_by_text(STATUS["fork"]).wait_for()
         await tab.get_by_text(STATUS["traffic"]).wait_for()
         await tab.get_by_role("cell", name=PEER["route"]).wait_for()
         await tab.get_by_role("cell", name="anna <b>", exact=True).wait_for()  # not read as HTML
