@@ -100,7 +100,7 @@ def test_join_rejects_a_malformed_value_without_asking_the_run(
         ("--experts", "0,99", ("99", "experts 0 to 3")),
         ("--num-experts", "99", ("99", "this run has 4")),
         ("--name", "no/slashes", ("'name'", "no/slashes")),
-        ("--device", "gpu", ("'cuda:N'", "gpu")),
+        ("--device", "gpu", ("one of auto, cpu", "gpu")),
         ("--shared-fraction", "1.5", ("shared_fraction", "1.5")),
         ("--listen", "127.0.0.1:7000", ("/ip4/", "127.0.0.1:7000")),
         ("--announce", "nowhere", ("/ip4/", "nowhere")),
