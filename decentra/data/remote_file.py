@@ -20,7 +20,7 @@ from urllib.parse import SplitResult, urlsplit
 
 from decentra.errors import DataError
 
-TIMEOUT_S = 60.0  # of silence
+TIMEOUT_S = 60.0  # the longest silence
 MAX_PAUSE_S = 30.0
 CHUNK_BYTES = 1 << 20
 MIN_FREE_BYTES = 1 << 30  # a copy of a file leaves this much of the disk

@@ -56,7 +56,7 @@ class Machine:
 
 @dataclass(frozen=True)
 class PlanRequest:
-    """What a peer asks for. Where it says None, the run or the plan decides.
+    """A peer's wishes. For a field that is None, the run or the plan decides.
 
     Attributes:
         device: "auto", "cpu", a type such as "cuda" or "mps", or one device such as "cuda:1".

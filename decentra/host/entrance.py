@@ -17,7 +17,7 @@ from decentra.transport.reach import Scope, describe_limit, format_ways_out, sco
 
 @dataclass(frozen=True)
 class AddressChoice:
-    """What the organiser has said about the host's address.
+    """The organiser's options for the host's address.
 
     Attributes:
         host: The name or address for the invite, unless the router has a better one.

@@ -38,7 +38,7 @@ MIN_FREE_COPIES = 3
 
 @dataclass(frozen=True)
 class Evidence:
-    """What the choice of the best weights needs beside the peers' evaluations. No I/O.
+    """The inputs for choosing the best weights, other than the peers' evaluations. No I/O.
 
     Attributes:
         joined: The round of the first delta of each peer that is not revoked, oldest first.

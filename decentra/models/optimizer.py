@@ -92,7 +92,7 @@ class BlockOrthogonalizer:
 
 
 def _split_into_blocks(matrix: Tensor, state: dict[str, Tensor]) -> list[_RowBlock]:
-    """Of a sharded matrix, each rank takes the rows that it has."""
+    """Each rank takes its own rows of a sharded matrix."""
     tensors = [local_part(each) for each in (matrix.data, state["exp_avg"], state["exp_avg_sq"])]
     if not tensors[0].numel():
         return []

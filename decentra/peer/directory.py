@@ -44,7 +44,7 @@ async def publish_own_record(agent: Agent, node: GossipNode, invite: Invite) -> 
 
 
 async def read_records(agent: Agent, node: GossipNode, invite: Invite) -> None:
-    """Looks for peers at the start and then rarely; more often while this peer reaches nobody.
+    """Looks for peers at the start and then rarely; more often while this peer is alone.
 
     The rare lookups are not thorough, which would cost a crowd more than all its other gossip.
     """

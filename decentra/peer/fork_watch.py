@@ -13,7 +13,7 @@ from decentra.protocol.heads import SignedHead
 from decentra.protocol.messages import NO_DIGEST
 from decentra.storage.fork_evidence import FORK_FILES, read_forks, write_fork
 
-MAX_SHARED_BYTES = 512 << 10  # of the entries in evidence that is passed on
+MAX_SHARED_BYTES = 512 << 10  # for the entries in evidence that is passed on
 
 # Takes the number of an entry and a limit, and returns the signed entries after it.
 EntryReader = Callable[[int, int], Awaitable[Sequence[bytes]]]

@@ -34,7 +34,7 @@ class Neighbours:
         self._revoked = revoked
         self._rng = rng
         self._contacts: dict[PeerId, Contact] = {}  # once named by the service, oldest first
-        self._published: dict[PeerId, Contact] = {}  # others in the DHT, which may be anybody
+        self._published: dict[PeerId, Contact] = {}  # others in the DHT, which may be strangers
         self._chosen: list[PeerId] = []
         self._leads: list[PeerId] = []
         self._led_at: dict[PeerId, float] = {}

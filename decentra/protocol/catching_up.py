@@ -28,7 +28,7 @@ from decentra.protocol.heads import SignedHead
 
 @dataclass(frozen=True, slots=True)
 class Standpoint:
-    """What the rules need to know about a peer.
+    """The state of a peer, as the rules see it.
 
     Attributes:
         head: The newest signed head that it has taken, or None.

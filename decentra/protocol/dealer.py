@@ -1,6 +1,6 @@
 """Deals the shards of a run's public data set to its trainers. No I/O, clock or randomness.
 
-1. A shard has one reader, who alone moves its position, and only forwards.
+1. A shard has one reader. Only that reader moves its position, and only forwards.
 2. A grant follows the entry that deals its shards. Positions are written with each such entry, when
    their reader has gone, and now and then. A reader repeats what a restarted service has lost.
 3. A reader that needs a shard gets an abandoned one, from its position, and else the next new one.
@@ -9,7 +9,7 @@
 5. A reader gets shards at a limited pace. So one that lies about its position cannot flood the log,
    or make the others skip a large data set in a moment.
 
-Nobody waits for the last rows of a pass: who finds all of them dealt begins with the next pass.
+No peer waits for the last rows of a pass. Once all are dealt, the next pass begins.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Signed heads, with which a peer shows others how far the log is. No I/O, clock or keys.
 
 The service signs a head after each batch of entries. `log.Head` cannot be passed on, because it is
-made for one receiver and only TLS vouches for it.
+made for one receiver and only TLS authenticates it.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ Signature = Annotated[bytes, Field(max_length=log.SIGNATURE_BYTES)]
 
 @dataclass(frozen=True, slots=True)
 class LogState:
-    """What a party needs that skips entries. Build it with `log_state_of`.
+    """The state after an entry, for a party that skips entries. Build it with `log_state_of`.
 
     Attributes:
         fragment_states: The states of all fragments.

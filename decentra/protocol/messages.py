@@ -57,7 +57,7 @@ class Role(StrEnum):
 
 
 class Route(StrEnum):
-    """Who carries a peer's deltas and updates between it and their reducers."""
+    """The path of a peer's deltas and updates between it and their reducers."""
 
     DIRECT = "direct"
     RELAYED = "relayed"

@@ -1,4 +1,4 @@
-"""Who reads which shard of a run's public data set, and how far. No I/O, clock or randomness.
+"""The readers and positions of the shards of a public data set. No I/O, clock or randomness.
 
 A reader reports how far it is in its shards, again and again. The service answers whenever the
 reader should have other shards than it names. So lost messages and restarts need no messages of
@@ -51,7 +51,7 @@ class ShardGrant:
 
 @dataclass(frozen=True, slots=True)
 class DealtShard:
-    """A shard in the log: who has it, and how many of its rows are read."""
+    """A shard in the log, with its reader and the number of rows that are read."""
 
     number: Count
     reader: PeerId

@@ -65,7 +65,7 @@ class _Listing:
 
 @dataclass(frozen=True)
 class _Footer:
-    """What a file says about itself.
+    """The metadata of one file.
 
     Attributes:
         piece_rows: The most rows that can only be downloaded together.

@@ -1,4 +1,4 @@
-"""What the operator of a relay allows. No I/O."""
+"""The limits that the operator of a relay sets. No I/O."""
 
 from __future__ import annotations
 
