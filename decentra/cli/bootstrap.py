@@ -15,7 +15,7 @@ from decentra.errors import PortTaken
 from decentra.transport.relay_limits import UNLIMITED, RelayLimits
 
 _DEFAULTS = RelayLimits()
-MAX_LIMIT = 100_000  # of minutes or gigabytes, which p2pd's integers can hold
+MAX_LIMIT = 100_000  # in minutes or gigabytes; p2pd's integers can hold this value
 
 
 @app.command()

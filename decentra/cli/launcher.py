@@ -46,7 +46,8 @@ def launch_ranks(
     """
     hidden = {HIDDEN_ARGUMENTS_VARIABLE: json.dumps({INVITE_PLACEHOLDER: invite})}
     arguments = ["-P", "-m", "decentra.cli.launcher", str(num_ranks), str(max_restarts), *options]
-    os.execve(sys.executable, [sys.executable, *arguments], {**os.environ, **variables, **hidden})
+    environment = {**os.environ, **variables, **hidden}
+    os.execve(sys.executable, [sys.executable, *arguments], environment)
 
 
 class _SignalForwarder:

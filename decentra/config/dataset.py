@@ -21,7 +21,7 @@ MAX_FILE_BYTES = 1 << 40
 MAX_FILE_ROWS = 1 << 36
 MAX_HELD_OUT_ROWS = 64
 
-# What a peer reads at most: the columns that `data.normalize` knows, and `content` for `text`.
+# A peer reads only these columns: those that `data.normalize` knows, and `content` for `text`.
 Column = Literal[
     "text",
     "content",

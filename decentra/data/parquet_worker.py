@@ -25,7 +25,7 @@ from decentra.data.remote_file import RemoteFile
 from decentra.errors import DataError
 
 MAX_GROUP_BYTES = 1 << 30  # a row group, decoded
-CACHE_BYTES = 256 << 20  # of decoded row groups
+CACHE_BYTES = 256 << 20  # the cache holds decoded row groups
 MAX_CACHED_GROUPS = 1024
 MAX_OPEN_FILES = 16
 MAX_ROW_CHARS = 4 << 20  # as JSON
@@ -36,7 +36,7 @@ PARENT_INTERVAL_S = 0.5
 
 
 class WorkerSetup(BaseModel):
-    """What to read, and for whom.
+    """The worker's data set and parent process.
 
     Attributes:
         dataset: The run's data set.

@@ -33,7 +33,7 @@ from decentra.data.rows import StoredRow
 from decentra.errors import ConfigError, DataError, without_escapes
 from decentra.runtime import activity
 
-MAX_MEMORY_BYTES = 3 << 30  # of the worker
+MAX_MEMORY_BYTES = 3 << 30  # the worker is ended above this limit
 BLOCK_TIMEOUT_S = 3600.0
 WATCH_INTERVAL_S = 0.05
 DOWNLOADING = "downloading rows of the data set"

@@ -106,7 +106,7 @@ class Dialer:
     async def may_answer(self, peer: PeerId, addresses: Sequence[str]) -> bool:
         """Returns whether a peer is connected or has an open port.
 
-        After a failed dial, p2pd asks all its peers for other addresses. This asks nobody.
+        After a failed dial, p2pd asks all its peers for other addresses. This check does not.
         """
         if peer in await self._daemon.connections():
             return True

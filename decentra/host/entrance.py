@@ -68,7 +68,7 @@ class Entrance:
         services: The `host:port` of the averaging service at each of them, and its relayed address.
         forwarded_ports: The TCP ports that the router has opened.
         notice: What the router did, for the organiser. Empty if there is nothing to say.
-        warning: Who cannot use these addresses, and what helps. Empty if all can.
+        warning: The peers that cannot use these addresses, and the remedy. Empty if all can.
     """
 
     hosts: tuple[str, ...]

@@ -51,7 +51,8 @@ def make_optimizer(model: nn.Module, train: TrainSpec, *, is_orthogonal: bool) -
         {"params": list(matrices.values()), "weight_decay": train.weight_decay},
         {"params": vectors, "weight_decay": 0.0},
     ]
-    optimizer = torch.optim.AdamW(groups, lr=train.lr, betas=(train.beta1, train.beta2), fused=True)
+    betas = (train.beta1, train.beta2)
+    optimizer = torch.optim.AdamW(groups, lr=train.lr, betas=betas, fused=True)
     if is_orthogonal:
         optimizer.register_step_post_hook(BlockOrthogonalizer(matrices))
     return optimizer

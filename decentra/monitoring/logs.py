@@ -276,7 +276,8 @@ class LogFile(RotatingFileHandler):
         super().__init__(path, maxBytes=MAX_LOG_BYTES, backupCount=1, delay=True)
 
     def __call__(self, _logger: object, _level: str, fields: EventDict) -> EventDict:
-        line = json.dumps({"time": round(time.time(), 3), **redacted(fields)}, default=str)
+        record = {"time": round(time.time(), 3), **redacted(fields)}
+        line = json.dumps(record, default=str)
         self.handle(logging.makeLogRecord({"msg": line}))
         return fields
 

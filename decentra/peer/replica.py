@@ -339,7 +339,8 @@ class Replica:
 
     async def read_entries(self, after: int, limit: int) -> Sequence[bytes]:
         """Returns at most `limit` signed entries after a number, as far as this peer has them."""
-        return await self._disk.read(after, min(limit, max(0, self.log.chain.number - after)))
+        num_available = max(0, self.log.chain.number - after)
+        return await self._disk.read(after, min(limit, num_available))
 
     def _files(self) -> tuple[FragmentFiles, ...]:
         return tuple(store.files for store in self.weights.values())

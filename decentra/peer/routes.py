@@ -49,7 +49,7 @@ def route_of(view: RunView, connections: Mapping[PeerId, Route]) -> Route | None
         connections: Its p2p connections. Without one, the host passes deltas and updates on.
 
     Returns:
-        None for the host itself, and for a peer that knows nobody yet.
+        None for the host itself, and for a peer that knows no other peer yet.
     """
     host = view.swarm.host
     reducers = {assignment.reducer for assignment in view.plan.assignments} - {view.me}

@@ -28,7 +28,7 @@ from decentra.runtime.ranks import Ranks
 from decentra.swarm.swarm import Swarm
 
 MAX_UNUSABLE_ROWS = 10_000  # in a row
-MAX_HELD_OUT_CHARS = 1 << 16  # of each row
+MAX_HELD_OUT_CHARS = 1 << 16  # the limit for one row
 END_OF_TEXT = b"<|endoftext|>"
 
 TokenSequence = dict[str, list[int]]  # `input_ids`, and for fine-tuning `labels`

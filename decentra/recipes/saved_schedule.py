@@ -84,8 +84,9 @@ class ScheduleFile:
         """Replaces the file."""
         if not self._ranks.is_first:
             return
+        content = json.dumps(asdict(saved)).encode()
         try:
-            Folder(self._path.parent).replace(self._path.name, json.dumps(asdict(saved)).encode())
+            Folder(self._path.parent).replace(self._path.name, content)
         except (OSError, ConfigError) as error:
             if not self._has_failed:
                 activity.print_line(

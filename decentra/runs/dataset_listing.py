@@ -96,8 +96,11 @@ def list_dataset(
     Raises:
         ConfigError: There is no such data set, or peers could not train on it.
     """
-    is_on_hub = len(names) == 1 and _HUB_NAME.fullmatch(names[0]) and not Path(names[0]).exists()
-    listing = _list_hub(names[0], config, split) if is_on_hub else _list_urls(names, config, split)
+    has_hub_name = len(names) == 1 and _HUB_NAME.fullmatch(names[0])
+    if has_hub_name and not Path(names[0]).exists():
+        listing = _list_hub(names[0], config, split)
+    else:
+        listing = _list_urls(names, config, split)
     if not 1 <= len(listing.names) <= MAX_FILES:
         raise ConfigError(
             f"--dataset {names[0]}: expected 1 to {MAX_FILES} Parquet files, "
