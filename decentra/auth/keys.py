@@ -16,6 +16,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 
 from decentra.errors import ConfigError
 from decentra.ids import PEER_ID_PREFIX, PeerId
+from decentra.runtime.system import create_private_dir
 
 KEY_BYTES = 32  # a seed and a public key have the same length
 SIGNATURE_BYTES = 64
@@ -108,7 +109,7 @@ def save_key(path: Path, pair: Keypair) -> None:
     Raises:
         ConfigError: The file exists already.
     """
-    path.parent.mkdir(parents=True, exist_ok=True)
+    create_private_dir(path.parent)
     try:
         with open(path, "xb", opener=_open_private) as file:
             file.write(_KEY_FILE_PREFIX + pair.seed + pair.public)

@@ -30,6 +30,7 @@ from decentra.runs.access import retry
 from decentra.runs.cache import MODEL_MANIFEST, cached_manifest, missing_files, model_folder
 from decentra.runs.reader import RunReader, open_reader
 from decentra.runtime.event_loop import run_while
+from decentra.runtime.system import create_private_dir
 from decentra.storage.files import Folder, explain_full_disk
 
 LOCK_TIMEOUT_S = 6 * 3600.0  # for another peer on this machine that fetches the same model
@@ -63,7 +64,7 @@ async def cache_model(reader: RunReader) -> Path:
     """Like `fetch_model` with weights, for a run that is open already."""
     manifest = reader.manifest
     folder = model_folder(manifest.run_id())
-    folder.mkdir(parents=True, exist_ok=True)
+    create_private_dir(folder)
     async with _locked(folder.with_suffix(".lock")):
         if cached_manifest(manifest.run_id()) is None or missing_files(manifest, folder):
             await _download(reader, folder, with_weights=True)
@@ -118,7 +119,7 @@ async def _check_not_over(invite: Invite) -> None:
 
 async def _fill_cache(invite: Invite, *, with_weights: bool) -> Path:
     folder = model_folder(invite.run_id)
-    folder.mkdir(parents=True, exist_ok=True)
+    create_private_dir(folder)
     async with _locked(folder.with_suffix(".lock")):
         manifest = cached_manifest(invite.run_id)
         if manifest is None or (with_weights and missing_files(manifest, folder)):

@@ -10,7 +10,7 @@ import os
 import signal
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from contextlib import AsyncExitStack, contextmanager
+from contextlib import AsyncExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -19,7 +19,7 @@ from filelock import FileLock, Timeout
 
 from decentra.errors import ConfigError, DecentraError
 from decentra.runtime import interrupts
-from decentra.runtime.system import EventSink
+from decentra.runtime.system import PRIVATE_DIR_MODE, EventSink, create_private_dir
 
 T = TypeVar("T")
 
@@ -174,7 +174,7 @@ def locked_dir(
     in_use_message: str = "another process works here; give this one another --dir",
     wait_s: float = 0.0,
 ) -> Iterator[None]:
-    """Creates a state directory, and locks it for this process.
+    """Creates a state directory, closes it to other users, and locks it for this process.
 
     Args:
         path: The directory.
@@ -186,7 +186,9 @@ def locked_dir(
     """
     lock = FileLock(path / "lock")
     try:
-        path.mkdir(parents=True, exist_ok=True)
+        create_private_dir(path)
+        with suppress(OSError):  # a mounted volume may have another owner, or no modes
+            path.chmod(PRIVATE_DIR_MODE)
         lock.acquire(timeout=wait_s)
     except Timeout:
         raise ConfigError(

@@ -17,6 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Protocol
 
+PRIVATE_DIR_MODE = 0o700
 NUM_OPEN_FILES = 1 << 15  # every connection and every stream between peers is a socket
 
 MMAP_THRESHOLD_BYTES = 16 << 20
@@ -143,3 +144,14 @@ def _glibc_function(name: str) -> Callable[..., int] | None:
     if sys.platform != "linux":
         return None
     return getattr(ctypes.CDLL(None), name, None)
+
+
+def create_private_dir(path: Path) -> None:
+    """Creates a directory and its missing parents with mode 700. Existing ones keep their mode.
+
+    Raises:
+        OSError: It cannot be created.
+    """
+    missing_parents = [parent for parent in path.parents if not parent.exists()]
+    for directory in (*reversed(missing_parents), path):
+        directory.mkdir(mode=PRIVATE_DIR_MODE, exist_ok=True)

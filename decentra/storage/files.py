@@ -17,7 +17,7 @@ from pathlib import Path
 
 from decentra.errors import ConfigError, RejectedPayload, is_disk_full
 from decentra.ids import Buffer, Digest, digest_of, is_digest
-from decentra.runtime.system import sync_dir, sync_file
+from decentra.runtime.system import create_private_dir, sync_dir, sync_file
 
 WRITE_BUFFER_BYTES = 1 << 20  # smaller blobs wait in memory, and many are deleted there
 UNPINNED_LIFETIME_S = 600.0  # a blob that is not pinned this long after its write never will be
@@ -33,7 +33,7 @@ class Folder:
     def __init__(self, root: Path) -> None:
         self.root = root
         try:
-            root.mkdir(parents=True, exist_ok=True)
+            create_private_dir(root)
         except OSError as error:
             raise ConfigError(
                 f"folder {root}: {error.strerror}; choose another with --dir"
