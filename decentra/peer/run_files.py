@@ -13,12 +13,12 @@ from decentra.errors import DecentraError
 from decentra.gossip.messages import FetchRequest
 from decentra.hf.companions import PART_BYTES, small_files_to_fetch
 from decentra.hf.export import FROZEN_WEIGHTS_FILE
-from decentra.ids import Digest, is_digest
+from decentra.ids import Digest
 from decentra.peer.agent import Agent
 from decentra.peer.tasks import describe_error
 from decentra.runs.peer_state import FILES_DIR
 from decentra.runtime.system import backoff
-from decentra.storage.files import Folder
+from decentra.storage.files import Folder, blob_path
 
 FIRST_PAUSE_S = 1.0
 MAX_PAUSE_S = 600.0
@@ -39,7 +39,7 @@ async def keep_run_files(agent: Agent, root: Path) -> None:
 
 async def _fetch_missing(agent: Agent, folder: Folder) -> None:
     for digest in _digests_for_pull(agent.manifest):
-        if not (folder.root / digest).exists():
+        if not blob_path(folder.root, digest).exists():
             data = await agent.exchange.fetch(
                 FetchRequest(digest), PART_BYTES, agent.view.sources()
             )
@@ -55,4 +55,4 @@ def _digests_for_pull(manifest: Manifest) -> list[Digest]:
         parts = manifest.files.get(name, ())
         if len(parts) == 1:
             digests += parts
-    return [digest for digest in digests if is_digest(digest)]  # they become names of files
+    return digests

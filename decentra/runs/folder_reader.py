@@ -37,7 +37,7 @@ from decentra.runs.admissions import find_admissions, remember_as_observer
 from decentra.runs.cache import model_folder
 from decentra.runs.reader import RunReader, open_reader
 from decentra.runs.run_dir import CERTIFICATE_FILE, LOG_FILE, RUN_PUBLIC_KEY_FILE, RunDir
-from decentra.storage.files import BlobStore, Folder
+from decentra.storage.files import BlobStore, Folder, blob_path
 from decentra.storage.fragment_store import FragmentFiles, FragmentStore
 from decentra.storage.kept_weights import KEPT_DIR, KEPT_INDEX_FILE, read_kept_rounds
 from decentra.storage.log_store import LogStore
@@ -321,7 +321,7 @@ def _weights_on_disk(
     """Returns the files and the states of the newest weights, and says if the log has newer."""
 
     def has_blob(digest: Digest) -> bool:
-        return any((folder / digest).is_file() for folder in blob_folders)
+        return any(blob_path(folder, digest).is_file() for folder in blob_folders)
 
     files = {listed.fragment: listed for listed in replica.files}
     states = []

@@ -12,7 +12,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Container, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 
 from decentra.errors import ConfigError, RejectedPayload, is_disk_full
@@ -24,7 +24,7 @@ UNPINNED_LIFETIME_S = 600.0  # a blob that is not pinned this long after its wri
 
 
 class Folder:
-    """A folder of small files. It is created if it is missing.
+    """A folder of small files. It is created, for this user alone, if it is missing.
 
     Raises:
         ConfigError: The folder cannot be created.
@@ -83,17 +83,25 @@ class BlobStore:
         self._buffered: dict[Digest, bytes] = {}
         self._lock = threading.Lock()
 
-    def put(self, digest: Digest, *parts: Buffer) -> None:
-        """Stores the concatenated parts under their digest. Small blobs are buffered in memory."""
-        num_bytes = sum(map(len, parts))
-        path = self.root / digest
-        with suppress(FileNotFoundError):
-            if path.stat().st_size == num_bytes:  # a power cut can leave a shorter file
-                return
-        if num_bytes >= WRITE_BUFFER_BYTES:
-            _write_atomically(path, parts)
+    def put(self, digest: Digest, data: Buffer) -> None:
+        """Stores a blob, or repairs a damaged one. Small blobs are buffered in memory.
+
+        Raises:
+            RejectedPayload: `digest` is not the digest of `data`.
+        """
+        path = blob_path(self.root, digest)
+        actual_digest = digest_of(data)
+        if actual_digest != digest:
+            raise RejectedPayload(
+                "digest", f"expected bytes with the digest {digest}, got {actual_digest}"
+            )
+        if _read_verified(self.root, digest) is not None:
             return
-        self._buffered[digest] = b"".join(parts)
+        self._synced.discard(digest)
+        if len(data) >= WRITE_BUFFER_BYTES:
+            _write_atomically(path, (data,))
+            return
+        self._buffered[digest] = bytes(data)
         if sum(map(len, self._buffered.values())) >= WRITE_BUFFER_BYTES:
             self.flush()
 
@@ -102,7 +110,7 @@ class BlobStore:
         # Another thread may release a pin meanwhile, hence the copy.
         for digest, data in self._buffered.copy().items():
             if only is None or digest in only:
-                _write_atomically(self.root / digest, (data,))
+                _write_atomically(blob_path(self.root, digest), (data,))
                 self._buffered.pop(digest, None)
 
     def sync(self, *digests: Digest) -> None:
@@ -110,7 +118,7 @@ class BlobStore:
         unsynced = set(digests) - self._synced
         self.flush(unsynced)
         for digest in unsynced:
-            with (self.root / digest).open("rb") as file:
+            with blob_path(self.root, digest).open("rb") as file:
                 sync_file(file.fileno())
         if unsynced:
             sync_dir(self.root)
@@ -118,7 +126,9 @@ class BlobStore:
 
     def has(self, digest: Digest) -> bool:
         """Returns whether a blob is in the store, without checking it for damage."""
-        return digest in self._buffered or (self.root / digest).exists()
+        if digest in self._buffered:
+            return True
+        return is_digest(digest) and blob_path(self.root, digest).exists()
 
     def read(self, digest: Digest) -> bytes | None:
         """Returns a verified blob, or None if it is missing or damaged.
@@ -126,20 +136,12 @@ class BlobStore:
         Raises:
             RejectedPayload: `digest`, which may come from another peer, is not a digest.
         """
-        if not is_digest(digest):
-            raise RejectedPayload(
-                "malformed",
-                f"expected a digest of 64 lower-case hex characters, got {digest[:80]!r}",
-            )
         buffered = self._buffered.get(digest)
         if buffered is not None:
             return buffered
         for folder in (self.root, *self._read_only_folders):
-            try:
-                data = (folder / digest).read_bytes()
-            except FileNotFoundError:
-                continue
-            if digest_of(data) == digest:
+            data = _read_verified(folder, digest)
+            if data is not None:
                 return data
         return None
 
@@ -162,7 +164,7 @@ class BlobStore:
         self._synced.discard(digest)
         buffered = self._buffered.pop(digest, None)
         if buffered is None:
-            (self.root / digest).unlink(missing_ok=True)
+            blob_path(self.root, digest).unlink(missing_ok=True)
 
     def sweep(self) -> None:
         """Deletes old blobs that were never pinned, and files that a crash left half-written."""
@@ -172,6 +174,27 @@ class BlobStore:
                 if path.name not in self._pins and path.stat().st_mtime < expired_before_s:
                     self._synced.discard(Digest(path.name))
                     path.unlink()
+
+
+def blob_path(folder: Path, digest: Digest) -> Path:
+    """Returns the file of a blob. All paths are made here, so that none leaves its folder.
+
+    Raises:
+        RejectedPayload: `digest` is not a digest.
+    """
+    if not is_digest(digest):
+        raise RejectedPayload(
+            "malformed", f"expected a digest of 64 lower-case hex characters, got {digest[:80]!r}"
+        )
+    return folder / digest
+
+
+def _read_verified(folder: Path, digest: Digest) -> bytes | None:
+    try:
+        data = blob_path(folder, digest).read_bytes()
+    except FileNotFoundError:
+        return None
+    return data if digest_of(data) == digest else None
 
 
 def check_free_disk(folder: Path, num_bytes: int, what: str) -> None:

@@ -197,6 +197,7 @@ class FragmentStore:
 
         Raises:
             OSError: The disk is full. This store is still valid then.
+            RejectedPayload: The weights have another digest. This store is still valid then.
         """
         files = self._write_snapshot((entry, digest), values_N, is_continuous=False)
         if self.is_empty:

@@ -54,7 +54,8 @@ MESSAGES = list(_find_messages())
 
 INTEGERS = [10**400, 1 << 63, 1 << 40, 1, 0, -1, -(10**400)]
 FLOATS = [1.7e308, 5e-324, 0.0, -1.7e308]
-TEXTS = ["", "\x1b[2J\x7f\u202e", "[/bold] {0} %s <b>", "../../x", '"\\\n', "\U0001f40d" * 5000]
+PATHS = ["..", "../../x", "/tmp/x", "../" + "a" * 61, "a" * 63 + "/"]
+TEXTS = ["", "\x1b[2J\x7f\u202e", "[/bold] {0} %s <b>", *PATHS, '"\\\n', "\U0001f40d" * 5000]
 ABSURD = [*INTEGERS, *FLOATS, math.nan, math.inf, *TEXTS, None, [], {}, [[[]]] * 5000]
 LONG_LIST_CHARS = 12_000  # the length of a long list's JSON
 
@@ -136,7 +137,7 @@ def _texts(schema: Schema, known: Sequence[str]) -> list[str]:
     if "format" in schema:  # bytes, in hex
         return ["ff" * schema.get("minLength", 0), "ff" * min(max_length, 8192)]
     pattern = schema.get("pattern", "(?s).*")
-    texts = [text[:max_length] for text in (*known, '"' * 5000, *TEXTS)]
+    texts = [text[:max_length] for text in (*known, '"' * 5000, "f" * 64, *TEXTS)]
     return [text for text in texts if re.fullmatch(pattern, text)]
 
 

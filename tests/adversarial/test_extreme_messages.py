@@ -62,7 +62,6 @@ MAX_STREAM_BYTES = 1 << 15  # the service throttles a peer that sends longer mes
 # One example starts a service twice, so a failing example is not shrunk.
 EXPENSIVE = {
     "suppress_health_check": list(HealthCheck),
-    "derandomize": True,
     "phases": [Phase.generate],
 }
 
@@ -206,7 +205,7 @@ async def commit_extreme_update(host: Hosted, guests: list[Guest], drawn: dict[s
         "fragment": DENSE,
         "start": coordinator.fragment_states[DENSE].weights,
         "update": drawn["update"],
-        "weights": drawn["weights"] or "not refused",
+        "weights": drawn["weights"] or "f" * 64,
         "num_bytes": 1 << 40,
         "magnitude": {"rms": 5e-324, "peak": 0.0},
     }
@@ -387,6 +386,7 @@ async def request_from_host(guest: Guest, header: bytes, *, has_answer: bool) ->
     stream.abort()
 
 
+@pytest.mark.hypothesis
 def test_pull_works_after_extreme_requests_to_the_hosts_storage_peer(
     runner: asyncio.Runner, host: Hosted, tmp_path: Path
 ) -> None:

@@ -12,7 +12,7 @@ import pytest
 from decentra.config import Manifest, ModelSpec, StopSpec
 from decentra.doctor.forecast import with_round_defaults
 from decentra.fragments.magnitude import Magnitude
-from decentra.ids import Digest, FragmentId, PeerId
+from decentra.ids import FragmentId, PeerId
 from decentra.monitoring.snapshot import build_snapshot
 from decentra.protocol import limits, log
 from decentra.protocol.assignment import Workers, assign
@@ -29,6 +29,7 @@ from decentra.protocol.messages import (
     UpdateRejected,
 )
 from tests.bench.lab import describe_run
+from tests.digests import fake_digest
 from tests.sim import hostile
 from tests.sim.clock import run
 from tests.sim.world import World
@@ -316,7 +317,7 @@ def test_a_reducer_cannot_keep_its_task_by_getting_all_witnesses_doubted(is_stal
     coordinator = with_hostile_reducer(*HONEST)
     for serial in range(1, len(HONEST) + 2):
         update = report(coordinator, serial, *HONEST)
-        coordinator.handle(MALLORY, replace(update, weights=Digest("other")), 0.0)
+        coordinator.handle(MALLORY, replace(update, weights=fake_digest("other")), 0.0)
         coordinator.handle(task_of(coordinator).witness, check_of(update), 0.0)
         coordinator.commit(0.0)
         coordinator.commit(0.0)
@@ -333,7 +334,7 @@ def test_a_reducer_cannot_keep_its_task_by_getting_all_witnesses_doubted(is_stal
 
 def test_a_reducer_whose_update_no_witness_gets_is_replaced() -> None:
     coordinator = with_hostile_reducer(*HONEST)
-    update = report(coordinator, 1, MALLORY, update=Digest("invented"))
+    update = report(coordinator, 1, MALLORY, update=fake_digest("invented"))
     witness_timeout_s = coordinator.manifest.rounds.witness_timeout_s
     for now in (
         0.0,

@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from decentra.ids import digest_of
-from decentra.storage.files import BlobStore
+from decentra.errors import RejectedPayload
+from decentra.ids import Digest, digest_of
+from decentra.storage.files import WRITE_BUFFER_BYTES, BlobStore
 
 
 def test_a_blob_that_cannot_be_written_is_written_later(tmp_path: Path) -> None:
@@ -23,3 +24,40 @@ def test_a_blob_that_cannot_be_written_is_written_later(tmp_path: Path) -> None:
     folder.mkdir()
     blobs.flush()
     assert BlobStore(folder).read(digest) == b"update"
+
+
+def test_a_path_in_place_of_a_digest_touches_no_file(tmp_path: Path) -> None:
+    notes = tmp_path / "notes.txt"
+    notes.write_text("private")
+    blobs = BlobStore(tmp_path / "blobs")
+    path = Digest("../notes.txt")
+
+    assert not blobs.has(path)
+    with pytest.raises(RejectedPayload):
+        blobs.put(path, bytes(WRITE_BUFFER_BYTES))
+    with pytest.raises(RejectedPayload):
+        blobs.read(path)
+    with pytest.raises(RejectedPayload):
+        blobs.sync(path)
+    with pytest.raises(RejectedPayload):
+        blobs.pin(instead_of=[path])
+    assert notes.read_text() == "private"
+
+
+def test_bytes_are_not_stored_under_the_digest_of_others(tmp_path: Path) -> None:
+    blobs = BlobStore(tmp_path)
+    with pytest.raises(RejectedPayload, match="digest"):
+        blobs.put(digest_of(b"weights"), b"forged")
+    assert not blobs.has(digest_of(b"weights"))
+
+
+def test_a_damaged_blob_of_the_right_size_is_replaced(tmp_path: Path) -> None:
+    digest = digest_of(b"update")
+    blobs = BlobStore(tmp_path)
+    blobs.put(digest, b"update")
+    blobs.sync(digest)
+    (tmp_path / digest).write_bytes(bytes(len(b"update")))
+
+    blobs.put(digest, b"update")
+    blobs.sync(digest)
+    assert BlobStore(tmp_path).read(digest) == b"update"

@@ -25,6 +25,7 @@ from decentra.protocol import log
 from decentra.protocol.messages import ResumePoint, Role, Share
 from decentra.protocol.shards import DealtShard
 from decentra.storage.fragment_store import digest_of_weights
+from tests.digests import fake_digest
 
 STORED = Path(__file__).parent / "stored"
 DENSE = FragmentId("dense/0")
@@ -34,15 +35,19 @@ STORED_CODECS = ("int8", "int4", "int2", "topk256")
 
 MANIFEST = Manifest(name="stored", genesis={DENSE: Digest("0" * 64)})
 LIMIT = Magnitude(0.01, 0.02)
-UPDATE = log.Update(DENSE, Digest("u1"), 5, Digest("w1"), (0,), (9,), reducer=ANNA, limit=LIMIT)
-STATE = log.FragmentState(DENSE, Digest("w0"), entry=5, num_updates=1, tokens=(9,), limit=LIMIT)
+UPDATE = log.Update(
+    DENSE, fake_digest("u1"), 5, fake_digest("w1"), (0,), (9,), reducer=ANNA, limit=LIMIT
+)
+STATE = log.FragmentState(
+    DENSE, fake_digest("w0"), entry=5, num_updates=1, tokens=(9,), limit=LIMIT
+)
 ENTRIES: list[log.Entry] = [
-    log.Started(MANIFEST.run_id(), ((DENSE, Digest("w0")),)),
+    log.Started(MANIFEST.run_id(), ((DENSE, fake_digest("w0")),)),
     log.Admitted(ANNA, Role.TRAINER, "anna", "invite"),
     log.Placed(ANNA, (0, 1)),
     log.Dealt((DealtShard(0, ANNA, 7), DealtShard(1, ANNA))),
     log.Commit((log.CommittedDelta(ANNA, "process", 1, 9),), (UPDATE,)),
-    log.Rollback(((DENSE, Digest("w0")),), "back"),
+    log.Rollback(((DENSE, fake_digest("w0")),), "back"),
     log.Revocation(ANNA, "it lied"),
     log.Checkpoint(MANIFEST.run_id(), (STATE,), 1, shares=(Share(ANNA, "anna", (0, 1)),)),
     log.Stopping("enough"),

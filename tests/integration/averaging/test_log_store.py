@@ -26,7 +26,7 @@ from decentra.storage.log_store import LogStore
 
 ROOT = Path(__file__).parents[3]
 ALL = 1 << 30
-CHECKPOINT = log.Checkpoint(RunId("r"), (), 0)
+CHECKPOINT = log.Checkpoint(RunId("a" * 64), (), 0)
 STOP = log.Stopping("")
 SYNCHRONOUS_FULL = 2
 
@@ -70,7 +70,7 @@ def test_entries_are_read_in_the_order_of_their_appends(batches: list[list[bytes
 
 def test_newest_starts_at_the_newest_checkpoint(store: LogStore) -> None:
     assert store.newest() == (1, [])
-    entries = signed(log.Started(RunId("r"), ()), STOP, CHECKPOINT, STOP, CHECKPOINT, STOP)
+    entries = signed(log.Started(RunId("a" * 64), ()), STOP, CHECKPOINT, STOP, CHECKPOINT, STOP)
     for index, first in enumerate((1, 1, 3, 3, 5, 5)):
         store.append([entries[index]], {"anna": bytes([index])})
         assert store.newest() == (first, entries[first - 1 : index + 1])

@@ -6,9 +6,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from decentra.averaging.mailbox import MAX_WAITING_ENTRIES, Mailbox
-from decentra.ids import Digest, FragmentId, PeerId
+from decentra.ids import FragmentId, PeerId
 from decentra.protocol import log
 from decentra.protocol.messages import PeerView, Plan, Role, SwarmView, UpdateRejected
+from tests.digests import fake_digest
 from tests.sim.clock import run
 
 DENSE = FragmentId("dense/0")
@@ -71,7 +72,7 @@ def test_a_reducer_gets_an_answer_for_each_of_many_fragments() -> None:
 
 def test_a_peer_gets_all_entries_but_only_the_newest_plan_and_rejection() -> None:
     mailbox = Mailbox(ANNA, "p")
-    head = log.Head(1, Digest("d"), ())
+    head = log.Head(1, fake_digest("d"), ())
     mailbox.put_entries(head)
     for label in ("1", "2"):
         mailbox.put_entries(label.encode())

@@ -16,11 +16,12 @@ from decentra.gossip.messages import DeltaHeader, FetchRequest, Push, Subscribe,
 from decentra.gossip.network import GossipNetwork
 from decentra.ids import Digest, FragmentId, PeerId, digest_of
 from decentra.protocol.messages import Stamp
+from tests.digests import fake_digest
 from tests.integration.gossip.local_nodes import RUN, LocalNodes, eventually, local_nodes
 
 DENSE = FragmentId("dense/0")
 ROUTER = FragmentId("router/0")
-WEIGHTS = Digest("w")
+WEIGHTS = fake_digest("w")
 LARGE = bytes(range(256)) * 5000
 VALID_CREDENTIALS = b"admitted"
 

@@ -17,7 +17,7 @@ from decentra.averaging.frames import (
     verify_entry,
 )
 from decentra.errors import IntegrityError
-from decentra.ids import Digest, FragmentId, RunId
+from decentra.ids import FragmentId, RunId
 from decentra.protocol import log
 from decentra.protocol.messages import (
     Counters,
@@ -29,6 +29,7 @@ from decentra.protocol.messages import (
     UpdateReport,
     WitnessReport,
 )
+from tests.digests import fake_digest
 
 RUN = RunId("e" * 64)
 OTHER_RUN = RunId("f" * 64)
@@ -47,7 +48,7 @@ def chained_entries(num_entries: int) -> list[bytes]:
 def test_the_messages_of_a_peer_round_trip() -> None:
     messages = [
         UpdateReport(FRAGMENT, error="no room"),
-        WitnessReport(FRAGMENT, Digest("s"), Digest("u"), Digest("w")),
+        WitnessReport(FRAGMENT, fake_digest("s"), fake_digest("u"), fake_digest("w")),
         ReducerComplaint(MALLORY.peer_id, "too slow"),
         Heartbeat(7, Counters(loss=2.5)),
         Goodbye("Ctrl-C"),
@@ -60,7 +61,12 @@ def test_the_last_signature_covers_all_entries_of_a_frame() -> None:
     """Each entry has the hash of the one before it; see `log.HashChain`."""
     first, second, last = chained_entries(3)
     signed = (BLANK_SIGNATURE + first, BLANK_SIGNATURE + second, sign_entry(SERVICE_KEY, RUN, last))
-    messages = [log.Head(7, Digest("d"), ()), log.SignedEntries(signed), SwarmView(), Plan("7")]
+    messages = [
+        log.Head(7, fake_digest("d"), ()),
+        log.SignedEntries(signed),
+        SwarmView(),
+        Plan("7"),
+    ]
     (frame,) = pack_frames(messages)
     assert parse_service_frame(frame, RUN, SERVICE_KEY.public) == messages
     for run, public_key in ((RUN, MALLORY.public), (OTHER_RUN, SERVICE_KEY.public)):

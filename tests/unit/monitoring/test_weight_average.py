@@ -8,16 +8,19 @@ import torch
 
 from decentra.compression.packet import encode_packet
 from decentra.fragments.layout import build_layout
-from decentra.ids import Digest, FragmentId
+from decentra.ids import FragmentId
 from decentra.protocol import log
 from decentra.runs.weight_average import mean_of_last, num_averaged_rounds, updates_before
+from tests.digests import fake_digest
 
 DENSE = FragmentId("dense/0")
 FRAGMENT = build_layout([("a.weight", (4, 3))])[DENSE]
 
 
 def commit(number: int) -> log.Commit:
-    update = log.Update(DENSE, Digest(f"update {number}"), 1, Digest(f"weights {number}"), ())
+    update = log.Update(
+        DENSE, fake_digest(f"update {number}"), 1, fake_digest(f"weights {number}"), ()
+    )
     return log.Commit((), (update,))
 
 
@@ -33,7 +36,7 @@ def test_the_mean_covers_the_weights_after_each_of_the_last_rounds() -> None:
 def test_the_mean_covers_a_fraction_of_the_run_and_stops_at_a_rollback() -> None:
     entries = [
         commit(1),
-        log.Rollback(((DENSE, Digest("weights 0")),), "a liar"),
+        log.Rollback(((DENSE, fake_digest("weights 0")),), "a liar"),
         commit(2),
         commit(3),
         log.Stopping(""),
@@ -41,10 +44,10 @@ def test_the_mean_covers_a_fraction_of_the_run_and_stops_at_a_rollback() -> None
     ]
     chain = log.HashChain()
     parsed = [log.parse_entry(chain.append(entry)) for entry in entries]
-    long_run = log.FragmentState(DENSE, Digest("weights 3"), entry=4, num_updates=100)
-    short_run = log.FragmentState(DENSE, Digest("weights 3"), entry=4, num_updates=12)
-    assert updates_before(long_run, parsed) == ["update 3", "update 2"]
-    assert updates_before(short_run, parsed) == ["update 3"]
+    long_run = log.FragmentState(DENSE, fake_digest("weights 3"), entry=4, num_updates=100)
+    short_run = log.FragmentState(DENSE, fake_digest("weights 3"), entry=4, num_updates=12)
+    assert updates_before(long_run, parsed) == [fake_digest("update 3"), fake_digest("update 2")]
+    assert updates_before(short_run, parsed) == [fake_digest("update 3")]
 
 
 def test_longer_runs_average_more_rounds_up_to_a_limit() -> None:

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from decentra.config import AdmissionSpec, Manifest, ModelSpec, PlacementSpec, RoundSpec
-from decentra.ids import Digest, FragmentId, PeerId, expert_module
+from decentra.ids import FragmentId, PeerId, expert_module
 from decentra.protocol import log
 from decentra.protocol.admission import Applicant
 from decentra.protocol.coordinator import Coordinator
@@ -24,6 +24,7 @@ from decentra.protocol.messages import (
     WitnessReport,
 )
 from decentra.protocol.roster import PeerRow
+from tests.digests import fake_digest
 
 DENSE = FragmentId("dense/0")
 HOST = PeerId("host")
@@ -31,7 +32,7 @@ ANNA = PeerId("anna")
 BEN = PeerId("ben")
 CLEO = PeerId("cleo")
 DORA = PeerId("dora")
-INITIAL_WEIGHTS = Digest("0")
+INITIAL_WEIGHTS = fake_digest("0")
 
 
 def manifest(
@@ -123,9 +124,9 @@ def report(
     update = UpdateReport(
         fragment,
         start=fragment_state.weights,
-        update=Digest(f"u{serial}"),
+        update=fake_digest(f"u{serial}"),
         num_bytes=9,
-        weights=Digest(f"{fragment_state.weights}+{serial}"),
+        weights=fake_digest(f"{fragment_state.weights}+{serial}"),
         included=tuple(IncludedDelta(peer, stamp, num_tokens=5) for peer in senders),
         tokens=(5,),
     )

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from decentra.ids import Digest, FragmentId, PeerId
+from decentra.ids import FragmentId, PeerId
 from decentra.protocol import log
 from decentra.protocol.coordinator import Coordinator
 from decentra.protocol.effects import Send, Write
@@ -21,6 +21,7 @@ from decentra.protocol.messages import (
     UpdateReport,
     WitnessReport,
 )
+from tests.digests import fake_digest
 from tests.unit.protocol.coordinating import (
     ANNA,
     BEN,
@@ -43,7 +44,7 @@ ANNAS_DELTA = IncludedDelta(ANNA, Stamp("p", 1), num_tokens=5)
 
 
 def disagreeing_check(update: UpdateReport) -> WitnessReport:
-    return WitnessReport(DENSE, update.start, update.update, weights=Digest("other"))
+    return WitnessReport(DENSE, update.start, update.update, weights=fake_digest("other"))
 
 
 def bystanders(coordinator: Coordinator) -> list[PeerId]:
@@ -97,7 +98,7 @@ def test_a_pending_update_is_dropped_when_peers_restore_a_later_checkpoint() -> 
     update = report(coordinator, 1, ANNA)
     coordinator.handle(assignment.reducer, update, 0.0)
 
-    later = replace(coordinator.fragment_states[DENSE], weights=Digest("later"), entry=900)
+    later = replace(coordinator.fragment_states[DENSE], weights=fake_digest("later"), entry=900)
     coordinator.replay(1000, replace(coordinator.state.checkpoint(), fragment_states=(later,)))
     coordinator.handle(assignment.witness, check_of(update), 0.0)
     assert coordinator.commit(0.0) == []
@@ -195,7 +196,7 @@ def test_a_check_of_the_same_update_on_other_weights_does_not_count() -> None:
     coordinator, _ = started(manifest(), ANNA, BEN)
     assignment = task_of(coordinator)
     update = report(coordinator, 1, ANNA)
-    earlier_check = replace(disagreeing_check(update), start=Digest("before"))
+    earlier_check = replace(disagreeing_check(update), start=fake_digest("before"))
     coordinator.handle(assignment.witness, earlier_check, 0.0)
     coordinator.handle(assignment.reducer, update, 0.0)
     assert coordinator.commit(0.0) == []

@@ -10,25 +10,26 @@ from decentra.errors import IntegrityError, RejectedPayload
 from decentra.ids import Digest, FragmentId, PeerId, RunId
 from decentra.protocol import log
 from decentra.protocol.messages import Role
+from tests.digests import fake_digest
 
-RUN = RunId("r")
+RUN = RunId("a" * 64)
 ANNA = PeerId("a")
 DENSE = FragmentId("dense/0")
 EXPERT = FragmentId("expert.0/0")
 ENTRIES: list[log.Entry] = [
-    log.Started(RUN, ((DENSE, Digest("d0")), (EXPERT, Digest("e0")))),
+    log.Started(RUN, ((DENSE, fake_digest("d0")), (EXPERT, fake_digest("e0")))),
     log.Admitted(ANNA, Role.TRAINER, "anna"),
     log.Commit(
         (log.CommittedDelta(ANNA, "p", serial=1, num_tokens=9),),
-        (log.Update(DENSE, Digest("u1"), 5, Digest("d1"), senders=(0,), tokens=(9,)),),
+        (log.Update(DENSE, fake_digest("u1"), 5, fake_digest("d1"), senders=(0,), tokens=(9,)),),
     ),
     log.Commit(
         (log.CommittedDelta(ANNA, "p", serial=2, num_tokens=4),),
-        (log.Update(EXPERT, Digest("u2"), 5, Digest("e1"), senders=(0,), tokens=(4,)),),
+        (log.Update(EXPERT, fake_digest("u2"), 5, fake_digest("e1"), senders=(0,), tokens=(4,)),),
     ),
-    log.Rollback(((DENSE, Digest("d0")),), "back"),
+    log.Rollback(((DENSE, fake_digest("d0")),), "back"),
     log.Stopping("enough"),
-    log.Ended("enough", Digest("next")),
+    log.Ended("enough", fake_digest("next")),
 ]
 
 
@@ -97,7 +98,7 @@ def test_weights_are_a_fold_of_the_log() -> None:
 
     assert states[DENSE] == log.FragmentState(
         DENSE,
-        weights=Digest("d0"),
+        weights=fake_digest("d0"),
         entry=5,
         num_updates=1,
         tokens=(9,),
@@ -106,5 +107,5 @@ def test_weights_are_a_fold_of_the_log() -> None:
         num_resets=1,
     )
     assert states[EXPERT] == log.FragmentState(
-        EXPERT, weights=Digest("e1"), entry=4, num_updates=1, tokens=(4,), num_bytes=5
+        EXPERT, weights=fake_digest("e1"), entry=4, num_updates=1, tokens=(4,), num_bytes=5
     )

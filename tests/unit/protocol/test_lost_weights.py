@@ -8,11 +8,13 @@ from decentra.ids import Digest
 from decentra.protocol import log
 from decentra.protocol.effects import Write
 from decentra.protocol.messages import Counters, Goodbye, Heartbeat, MissingWeights, Role
+from tests.digests import fake_digest
 from tests.unit.protocol.coordinating import (
     ANNA,
     BEN,
     DENSE,
     HOST,
+    INITIAL_WEIGHTS,
     greet,
     manifest,
     merge,
@@ -42,7 +44,7 @@ def test_lost_weights_are_given_up_for_the_newest_that_a_peer_has() -> None:
     (write,) = coordinator.tick(0.0, 61.0)
     assert isinstance(write, Write)
     assert isinstance(write.entry, log.Rollback)
-    assert write.entry.weights == ((DENSE, Digest("0+1")),)
+    assert write.entry.weights == ((DENSE, fake_digest(f"{INITIAL_WEIGHTS}+1")),)
     assert write.entry.keeps_progress
 
 

@@ -11,10 +11,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decentra.errors import RejectedPayload
-from decentra.ids import Digest, FragmentId
+from decentra.ids import FragmentId
 from decentra.protocol import log
 from decentra.protocol.messages import Plan, Role
 from decentra.protocol.serialization import classes_by_tag, from_bytes, pack, to_bytes, unpack
+from tests.digests import fake_digest
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +32,7 @@ class Sample:
 
 
 SAMPLE = Sample(name="a", count=1, share=0.5, raw=b"\1", role=Role.STORAGE)
-ROLLBACK = log.Rollback(((FragmentId("dense/0"), Digest("x")),), "because")
+ROLLBACK = log.Rollback(((FragmentId("dense/0"), fake_digest("x")),), "because")
 
 finite_floats = st.floats(allow_nan=False, allow_infinity=False)
 texts = st.text(st.characters(exclude_categories=["C", "Z"]), max_size=20)
@@ -149,8 +150,9 @@ def test_long_and_deeply_nested_input_is_refused() -> None:
 
 
 def test_input_may_omit_defaults_and_output_has_all_fields_in_order() -> None:
-    short = b'{"reason":"because","weights":[["dense/0","x"]]}'
-    canonical = b'{"weights":[["dense/0","x"]],"reason":"because","keeps_progress":false}'
+    weights = b'"weights":[["dense/0","%b"]]' % fake_digest("x").encode()
+    short = b'{"reason":"because",%b}' % weights
+    canonical = b'{%b,"reason":"because","keeps_progress":false}' % weights
     assert from_bytes(log.Rollback, short) == ROLLBACK
     assert to_bytes(ROLLBACK) == canonical
 

@@ -1,0 +1,10 @@
+"""Well-formed digests for tests in which the bytes behind them do not matter."""
+
+from __future__ import annotations
+
+from decentra.ids import Digest, digest_of
+
+
+def fake_digest(label: str) -> Digest:
+    """Returns a digest that is equal only for equal labels."""
+    return digest_of(label.encode())
