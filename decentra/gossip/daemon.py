@@ -272,7 +272,7 @@ class Daemon:
         """
         connect = p2pd_pb2.ConnectRequest(
             peer=peer_id_bytes(peer),
-            addrs=[Multiaddr(text).to_bytes() for text in dialable(peer, addresses)],
+            addrs=_encode_addresses(dialable(peer, addresses)),
             timeout=max(1, int(timeout_s)),
         )
         request = p2pd_pb2.Request(type=p2pd_pb2.Request.CONNECT, connect=connect)
@@ -488,6 +488,15 @@ async def _p2pd_call(failure: str, timeout_s: float) -> AsyncIterator[None]:
     except (P2PDaemonError, OSError, EOFError, ValueError, DecodeError, RuntimeError) as error:
         reason = str(error)[:MAX_REASON_CHARS] or type(error).__name__
         raise Unreachable(f"{failure} ({reason})") from None
+
+
+def _encode_addresses(texts: Sequence[str]) -> list[bytes]:
+    """Returns untrusted addresses in libp2p's binary form, except for those that it refuses."""
+    encoded = []
+    for text in texts:
+        with suppress(ValueError):
+            encoded.append(Multiaddr(text).to_bytes())
+    return encoded
 
 
 def _host_of(remote: Multiaddr) -> str:

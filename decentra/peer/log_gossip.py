@@ -143,7 +143,9 @@ class LogGossip:
         try:
             async with asyncio.timeout(VISIT_S):
                 await self._compare(peer)
-        except TRANSIENT_ERRORS as error:
+        except Exception as error:  # task boundary: no neighbour may end this peer
+            if not isinstance(error, TRANSIENT_ERRORS):
+                report_failure(self._ports.events, f"visiting {short(peer)}", repr(error))
             self.neighbours.note_failure(peer, loop_time())
             self._session.view.drop_holder(peer)
             reason = describe_error(error)

@@ -28,8 +28,11 @@ def normalise_host(text: str) -> str:
     host = text.strip()
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
+    host = host.removesuffix(".")
     try:
         if ":" in host:
+            if "%" in host:
+                raise ValueError("a zone after % has a meaning only on one machine")
             return str(ipaddress.IPv6Address(host))
         if re.fullmatch(r"[0-9.]*[0-9]", host):
             return str(ipaddress.IPv4Address(host))
@@ -39,13 +42,12 @@ def normalise_host(text: str) -> str:
             "expected a name or an address, without a port"
         ) from None
 
-    name = host.removesuffix(".")
-    if not _DNS_NAME.fullmatch(name):
+    if not _DNS_NAME.fullmatch(host):
         raise ConfigError(
             f"{text[:100]!r} is not a host name; "
             "expected one like home.example.org, 203.0.113.7 or 2001:db8::1"
         )
-    return name
+    return host
 
 
 def split_address(text: str) -> tuple[str, int]:

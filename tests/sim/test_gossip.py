@@ -25,6 +25,7 @@ from decentra.storage.fork_evidence import read_forks
 from tests.sim.clock import run
 from tests.sim.invariants import check_all
 from tests.sim.liar import LIES, Liar, Lie
+from tests.sim.network import SimNetwork
 from tests.sim.small_run import ANNA, BEN, CLEO, HOST
 from tests.sim.world import SERVICE_KEY, World, start_run
 
@@ -308,5 +309,28 @@ def test_a_host_that_shows_one_peer_another_log_is_noticed_by_all() -> None:
         for peer in world.machines:
             assert ForkKind.CONCURRENT in evidence_at(world, peer)
             assert "at the same time" in world.events_of(peer, "log-forked")[0]["reason"]
+
+    run(scenario())
+
+
+def test_an_unexpected_error_while_dialling_a_neighbour_does_not_end_the_peer(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def scenario() -> None:
+        world = await start_run(ANNA, step_s=1.0, rounds={"reducers": "host"})
+        open_stream = SimNetwork.open
+        callers = []
+
+        async def open_or_fail(network: SimNetwork, peer: PeerId, addresses: Sequence[str]) -> Any:
+            if peer != BEN:
+                return await open_stream(network, peer, addresses)
+            callers.append(network)
+            raise ValueError("an error that no adapter has mapped")
+
+        monkeypatch.setattr(SimNetwork, "open", open_or_fail)
+        world.start(BEN)
+        await world.until(lambda: callers, DEADLINE_S)
+        await world.until_all_move(2, 120)
+        assert not world.failures
 
     run(scenario())

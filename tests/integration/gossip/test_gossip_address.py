@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given
+from hivemind.utils.multiaddr import Multiaddr
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from decentra.auth.keys import Keypair
@@ -76,3 +77,14 @@ def test_dialable_keeps_the_valid_addresses_of_the_peer_with_ipv4_first() -> Non
 def test_dialable_limits_the_number_of_addresses() -> None:
     texts = [f"/ip4/1.2.3.4/tcp/{port}" for port in range(1, 100)]
     assert len(dialable(PEER, texts)) == MAX_ADDRESSES
+
+
+@given(st.sampled_from(["ip4", "ip6", "dns", "dns6"]), st.text("019afxn.:%_-[] ", max_size=12))
+@example("ip6", "fe80::1%x")
+@example("ip4", "999.")
+@example("dns", "999.")
+@example("dns", "a_b.example")
+def test_a_dialable_address_can_be_parsed_again_and_encoded(kind: str, host: str) -> None:
+    for text in dialable(PEER, [f"/{kind}/{host}/tcp/1"]):
+        assert parse_multiaddr(text).dial == text
+        assert Multiaddr(text).to_bytes()
