@@ -190,7 +190,7 @@ async def open_peer(
         routes=routes,
     )
     run_optional_task(stack, routes.run(), events)
-    run_optional_task(stack, _sweep_blobs(ports), events)
+    run_optional_task(stack, _sweep_blobs(agent), events)
     if gossip is not None:
         await gossip.serve(agent.exchange.serve)
         stack.callback(gossip.close)
@@ -261,7 +261,9 @@ def _hello_for(access: RunAccess, config: PeerConfig, gossip: GossipNetwork | No
 # ---------------------------------------------------------------- background tasks
 
 
-async def _sweep_blobs(ports: Ports) -> None:
+async def _sweep_blobs(agent: Agent) -> None:
+    ports = agent.ports
+    await agent.replica.loaded.wait()  # until then, the weights on disk look unused
     while True:
         await asyncio.sleep(SWEEP_EVERY_S)
         try:

@@ -44,6 +44,7 @@ class Replica:
         log: The state of the log.
         backlog: The changes that the log has and the weights lack.
         fetcher: Gets the payloads of those changes.
+        loaded: Is set once `load` has pinned the files of the earlier process.
         has_weights: This peer has had the weights of all fragments at least once.
         progressed: Is set after a step that applied changes.
     """
@@ -55,6 +56,7 @@ class Replica:
         self.log = LogFollower(session.view.me)
         self.backlog = Backlog(self.log)
         self.fetcher = Fetcher(sources, self.log, self.backlog, sources.ports.events)
+        self.loaded = asyncio.Event()
         self.has_weights = False
         self.progressed = Signal()
         self._session = session
@@ -295,8 +297,11 @@ class Replica:
     async def load(self) -> None:
         """Continues from what an earlier process left on disk. Call it before the first step."""
         state = await self._disk.load()
-        if state is None:
-            return
+        if state is not None:
+            await self._continue_from(state)
+        self.loaded.set()
+
+    async def _continue_from(self, state: ReplicaState) -> None:
         self.log.jump_to(state.head)
         self.log.revoked = frozenset(state.revoked)
         self.log.signed_head = state.signed_head
