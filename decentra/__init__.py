@@ -5,6 +5,8 @@ internet links.
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from decentra.runtime.hub_kernels import block_bitsandbytes_kernels
+
 __version__ = "0.2.0"
 __all__ = ["Swarm", "SwarmCallback"]
 
@@ -12,6 +14,8 @@ if TYPE_CHECKING:
     from decentra.swarm.callback import SwarmCallback
     from decentra.swarm.swarm import Swarm
 
+# Here, because every process of decentra imports this module before it loads a model.
+block_bitsandbytes_kernels()
 
 _PLACES = {"Swarm": "decentra.swarm.swarm", "SwarmCallback": "decentra.swarm.callback"}
 
