@@ -14,7 +14,7 @@ import hashlib
 import os
 import re
 import unicodedata
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import msgpack
 
@@ -61,8 +61,17 @@ class Invite:
         """The bootstrap nodes that relay for this run: those that lead to its service."""
         return relays_in(self.services)
 
+    def for_others(self) -> Invite:
+        """Returns the invite to hand out: without loopback addresses, if it has other ones."""
+        relayed_services = tuple(filter(is_relayed, self.services))
+        return replace(
+            self,
+            bootstrap=_prefer_public(self.bootstrap, keep=self.relays),
+            services=_prefer_public(self.services, keep=relayed_services),
+        )
+
     def encode(self) -> str:
-        """Returns the invite as text. Loopback addresses are left out if there are others.
+        """Returns the invite as text, from which `parse_invite` returns an equal one.
 
         Raises:
             InviteError: A field is malformed.
@@ -71,8 +80,8 @@ class Invite:
         fields = (
             bytes.fromhex(self.run_id),
             self.run_public,
-            _prefer_public(self.bootstrap, keep=self.relays),
-            _prefer_public(self.services, keep=tuple(filter(is_relayed, self.services))),
+            self.bootstrap,
+            self.services,
             self.token,
         )
         payload = msgpack.packb(fields)
@@ -107,10 +116,14 @@ def without_invites(text: str) -> str:
 
 
 def _prefer_public(addresses: tuple[str, ...], keep: tuple[str, ...]) -> tuple[str, ...]:
-    loopback = {address for address in addresses if LOOPBACK in address and address not in keep}
+    loopback = {address for address in addresses if _is_loopback(address)} - set(keep)
     if set(addresses) <= {*loopback, *keep}:
         return addresses
     return tuple(address for address in addresses if address not in loopback)
+
+
+def _is_loopback(address: str) -> bool:
+    return address.startswith((f"{LOOPBACK}:", f"/ip4/{LOOPBACK}/"))
 
 
 def _to_base64(data: bytes) -> str:

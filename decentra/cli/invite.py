@@ -53,7 +53,7 @@ def invite(
         )
 
     created = run.make_invite(uses, days, bootstrap=bootstrap_nodes, services=services, role=role)
-    encoded = created.encode()
+    encoded = created.for_others().encode()
     token_id = token_of(created).id
     limit = describe_limit(services)
     warning = (

@@ -127,7 +127,8 @@ def _print_description(invite: Invite, manifest: Manifest) -> None:
         }
     )
     # This is not in the table, which would wrap the invite at the edge of the terminal.
-    command = how_to_join(invite.encode(), has_custom_loops=_has_custom_loops(manifest))
+    encoded = invite.for_others().encode()
+    command = how_to_join(encoded, has_custom_loops=_has_custom_loops(manifest))
     print(f"\njoin with:\n\n{command}")
 
 

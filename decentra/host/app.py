@@ -179,7 +179,7 @@ def current_invite(
         never_expires = token.expires_at_s == 0
         if token.uses == uses and never_expires and token.id not in revoked:
             return previous
-    invite = run.make_invite(uses, bootstrap=bootstrap, services=services)
+    invite = run.make_invite(uses, bootstrap=bootstrap, services=services).for_others()
     Folder(run.host).replace(INVITE_FILE, invite.encode().encode())
     return invite
 

@@ -52,7 +52,8 @@ class Organiser:
 
     async def continue_as(self, next_run: Invite) -> str:
         """Ends the run, and gives its peers the invite to the next one."""
-        order = sign_statement(self._key, self._run_id, NextRun(next_run.encode()))
+        invite = next_run.for_others().encode()
+        order = sign_statement(self._key, self._run_id, NextRun(invite))
         return await self._send("next", order.hex())
 
     async def roll_back(

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 import msgpack
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from decentra.auth.invite import PREFIX, Invite, parse_invite
@@ -59,8 +59,16 @@ def replace_char(text: str, index: int, replacement: str) -> str:
 
 
 @given(invites)
+@example(replace(INVITE, bootstrap=("0", "127.0.0.1")))
 def test_an_invite_round_trips(invite: Invite) -> None:
     assert parse_invite(invite.encode()) == invite
+
+
+def test_an_invite_for_others_has_loopback_addresses_only_if_it_has_no_other() -> None:
+    local = replace(INVITE, services=("127.0.0.1:7411",))
+    assert local.for_others() == local
+    mixed = replace(INVITE, services=("127.0.0.1:7411", "127.0.0.1.example.org:7411"))
+    assert mixed.for_others().services == ("127.0.0.1.example.org:7411",)
 
 
 def test_every_single_character_typo_is_detected() -> None:
