@@ -12,7 +12,7 @@ demo: .venv/.run ; $(BIN)/decentra demo $(ARGS)
 demo-finetune: .venv/.dev ; $(BIN)/python -m tests.bench.facts $(ARGS)
 test: .venv/.dev ; $(BIN)/python -m pytest -n 2 --dist worksteal $(ARGS)
 test-gpu: .venv/.dev ; $(BIN)/python -m pytest -m gpu -s tests/gpu $(ARGS)
-trials: .venv/.dev ; $(BIN)/python -m pytest -n 2 --dist worksteal -m trial $(ARGS)
+trials: .venv/.dev ; $(BIN)/python -m pytest -n 2 --dist worksteal -m '(trial or hypothesis) and not gpu' --hypothesis-profile random $(ARGS)
 check: .venv/.dev ; $(BIN)/ruff check . && $(BIN)/ruff format --check . && $(BIN)/mypy && $(BIN)/lint-imports && $(BIN)/mkdocs build -q -f docs/mkdocs.yml
 bench: .venv/.dev .venv-torchft/.ready ; $(BIN)/python -m tests.bench.all $(ARGS)
 acceptance: .venv/.dev ; $(BIN)/python -m tests.acceptance.modularity $(ARGS)

@@ -7,7 +7,7 @@ import os
 from collections.abc import Iterator
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 
 # gRPC warns about the fork before each p2p daemon. The fork is harmless, because exec follows.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
@@ -17,8 +17,11 @@ os.environ["DECENTRA_NO_UPNP"] = "1"
 gc.set_threshold(50_000)
 
 # The duration of an example depends on the machine's load, so it must not fail a test.
-settings.register_profile("no-clock", deadline=None)
-settings.load_profile("no-clock")
+_NO_CLOCK = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
+# `make test` tries the same examples every time, and `make trials` searches with "random".
+settings.register_profile("fixed", _NO_CLOCK, derandomize=True, database=None)
+settings.register_profile("random", _NO_CLOCK, derandomize=False, print_blob=True)
+settings.load_profile("fixed")
 
 
 @pytest.fixture(scope="session", autouse=True)
