@@ -29,7 +29,7 @@ from decentra.config.sections import (
     TrainSpec,
     bytes_per_s,
 )
-from decentra.config.sft import check_shared_arguments
+from decentra.config.sft import SFT_BATCH_SIZE, SFT_MAX_LENGTH, check_shared_arguments
 from decentra.errors import ConfigError
 from decentra.ids import (
     STATISTICS,
@@ -205,6 +205,16 @@ class Manifest(FrozenConfig):
             return self.codec.name
         is_slow = bytes_per_s(self.rounds.up) < bytes_per_s(FAST_UPLINK)
         return "topk256" if is_slow else "int2"
+
+    @property
+    def batch_size(self) -> int:
+        """The rows in a batch of one rank, unless a peer overrides it."""
+        return int((self.sft or {}).get("per_device_train_batch_size") or SFT_BATCH_SIZE)
+
+    @property
+    def max_length(self) -> int:
+        """The tokens in a row of full length, unless a peer overrides it."""
+        return int((self.sft or {}).get("max_length") or SFT_MAX_LENGTH)
 
     @property
     def inner_lr(self) -> float | None:

@@ -44,6 +44,20 @@ SHARED_SFT_ARGUMENTS: dict[str, Any] = {
     "router_aux_loss_coef": _between(float, 0, 1000) | None,
 }
 
+# The defaults of `SFTConfig`, for processes that do not import TRL.
+SFT_BATCH_SIZE = 8
+SFT_MAX_LENGTH = 1024
+
+# What `decentra init` sets in a run from scratch. They suit the default model.
+PRETRAINING_DEFAULTS: Mapping[str, Any] = {
+    "learning_rate": 1.4e-3,
+    "warmup_steps": 20,
+    "weight_decay": 0.1,
+    "adam_beta2": 0.95,
+    "per_device_train_batch_size": 8,
+    "max_length": 128,
+}
+
 
 def check_shared_arguments(arguments: Mapping[str, Any]) -> None:
     """Raises ValueError for an argument or a value that a run may not set for its peers."""

@@ -41,7 +41,7 @@ def embedded_domain_names() -> tuple[str, ...]:
     return tuple(_DOCUMENT_READERS)
 
 
-def read_embedded_domain(name: str, spec: DataSpec) -> DomainText:
+def read_embedded_domain(name: str, spec: DataSpec | None = None) -> DomainText:
     """Returns the text of an embedded domain.
 
     Args:
@@ -51,7 +51,26 @@ def read_embedded_domain(name: str, spec: DataSpec) -> DomainText:
     Raises:
         DataError: The domain is unknown, not installed or too small, or all of it is held out.
     """
+    spec = spec or DataSpec()
     return _read_domain(name, spec.bytes_per_domain, spec.held_out_bytes)
+
+
+def write_domain(name: str, folder: Path, part: slice = slice(None)) -> Path:
+    """Writes the training text of an embedded domain, for `decentra join --data`.
+
+    Args:
+        name: One of `embedded_domain_names`.
+        folder: It is created if it is missing.
+        part: The bytes to write.
+
+    Returns:
+        The new file, `NAME.txt`.
+    """
+    folder.mkdir(parents=True, exist_ok=True)
+    path = folder / f"{name}.txt"
+    text = read_embedded_domain(name).train[part]
+    path.write_text(text.decode(errors="ignore"), encoding="utf-8")  # a cut may split a character
+    return path
 
 
 def held_out_digests(spec: DataSpec) -> dict[str, Digest]:
