@@ -64,8 +64,6 @@ def evaluate(checkpoint: CheckpointArg, texts: TextOpt = None, as_json: JsonOpt 
         return
     rows = {name: f"{loss:.4f}" for name, loss in result["loss_per_domain"].items()}
     rows["mean"] = f"{result['loss']:.4f} nats per token, {result['nats_per_byte']:.4f} per byte"
-    if "common_loss" in result:
-        rows["shared model alone"] = f"{result['common_loss']:.4f}"
     print_table(rows)
 
 

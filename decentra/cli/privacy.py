@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 LEAVES_YOUR_MACHINE = (
-    "changes of weights (deltas) and personalised weights, both computed from your data; "
+    "changes of weights (deltas), computed from your data; "
     "losses; counts of steps and tokens; your addresses and your name"
 )
 _ORGANISER = (
@@ -40,7 +40,5 @@ def who_learns_what(*, has_custom_loops: bool) -> dict[str, str]:
             "sees every update and your losses and counts; where few peers train, an update shows "
             "as much as your delta"
         ),
-        "whoever can pull": (
-            "gets the model and your personalised weights, which may repeat your text"
-        ),
+        "whoever can pull": "gets the model, which may repeat your text",
     }

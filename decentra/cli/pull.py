@@ -43,17 +43,6 @@ def pull(
         bool,
         typer.Option("--merge", help="merge the adapter into its base model"),
     ] = False,
-    peer: Annotated[
-        str | None,
-        typer.Option(help="get this peer's personalised weights; NAME or id:ID", metavar="PEER"),
-    ] = None,
-    ensemble: Annotated[
-        bool,
-        typer.Option(
-            "--ensemble",
-            help="also get the personalised weights of all peers; 'generate' chooses between them",
-        ),
-    ] = False,
     without: Annotated[
         list[str] | None,
         typer.Option(
@@ -92,8 +81,6 @@ def pull(
             is_merged=merge,
             is_last=last,
             at_round=at_round,
-            peer=peer,
-            is_ensemble=ensemble,
             without=without or (),
         )
     )
@@ -101,11 +88,9 @@ def pull(
         print_json(result)
         return
 
-    print(describe_model(result, peer=peer, is_ensemble=ensemble))
+    print(describe_model(result))
     if result["choice"]:
         print(result["choice"])
-    if ensemble and result["personalised"]:
-        print(_how_to_use_ensemble(result, target))
     if without:
         print(Removal(**result["without"]).describe())
     if result.get("base") == "":
@@ -140,9 +125,7 @@ def _parse_source(text: str) -> Invite | Path:
     return parse_invite_argument(text)
 
 
-def describe_model(
-    result: Mapping[str, Any], *, peer: str | None = None, is_ensemble: bool = False
-) -> str:
+def describe_model(result: Mapping[str, Any]) -> str:
     """Says which weights a pull has written, and where."""
     from decentra.monitoring.terminal import format_count
 
@@ -152,21 +135,4 @@ def describe_model(
     text = f"{format_count(result['num_parameters'])} parameters in {target}, after {rounds}"
     if result["num_averaged"] > 1:
         text += f", the mean over the last {result['num_averaged']}"
-    if is_ensemble:
-        peers = ", ".join(result["personalised"]) or "no peer, since none has left yet"
-        return f"the shared model and the personalised weights of {peers}, {text}"
-    if peer:
-        return f"{peer}'s personalised weights, {text}"
     return text
-
-
-def _how_to_use_ensemble(result: Mapping[str, Any], target: Path) -> str:
-    from decentra.models.ensemble import PERSONALISED_FOLDER
-
-    example = target / PERSONALISED_FOLDER / result["personalised"][0]
-    if result["is_adapter"]:
-        code = f"model.load_adapter({str(example)!r}, {example.name!r})"
-        return f"each peer's weights are an adapter, which PEFT loads with {code}"
-    if "base" in result:
-        return f"each peer's weights are a full model, such as {example}"
-    return f"'decentra generate {target} TEXT' takes the experts that fit the text best"

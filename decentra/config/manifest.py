@@ -37,7 +37,6 @@ from decentra.ids import (
     FragmentId,
     RunId,
     digest_of,
-    experts_of,
     module_of_fragment,
 )
 
@@ -252,13 +251,6 @@ class Manifest(FrozenConfig):
         if module_of_fragment(fragment) == STATISTICS:
             return OuterSpec(rule="average")
         return self.outer
-
-    def is_personalised(self, fragment: FragmentId) -> bool:
-        """Returns whether peers personalise a fragment, which they do for experts and adapters."""
-        module = module_of_fragment(fragment)
-        if module == STATISTICS:
-            return False
-        return self.is_adapter or bool(experts_of(module))
 
     # ------------------------------------------------------------ experts
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
 
@@ -17,18 +17,15 @@ from decentra.errors import DecentraError, Refused, RejectedPayload, Unreachable
 from decentra.gossip.framing import IDLE_S, Framer
 from decentra.gossip.messages import (
     MAX_CACHED_UPDATES,
-    MAX_HEADER_BYTES,
     Blob,
     DeltaHeader,
     FetchRequest,
     Introduction,
-    ListPersonalised,
     LogRequest,
     Push,
     Reply,
     Subscribe,
     UpdatePacket,
-    UploadPersonalised,
 )
 from decentra.gossip.pacer import Pacer
 from decentra.gossip.ports import LocalPeer, Network, PeerStream
@@ -38,7 +35,7 @@ from decentra.protocol.messages import NO_PEER
 
 RETRY_S = 1.0  # the pause after a request or a job that failed
 REDIAL_AFTER_S = 30.0  # a peer that could not be reached is not dialled for this long
-UPLOAD_REPLY_S = 3 * IDLE_S  # the receiver may relay or store an upload before it replies
+UPLOAD_REPLY_S = 3 * IDLE_S  # the receiver may relay a delta before it replies
 # With `is_wary`, a source has this long and this rate at first, and twice the time after a strike.
 WARY_FETCH_S = 30.0
 WARY_BYTES_PER_S = 100e3
@@ -181,32 +178,6 @@ class Exchange:
         finally:
             self.incoming_digests -= digests
         return updates
-
-    async def upload_personalised(
-        self, host: PeerId, statement: bytes, packets: Mapping[FragmentId, bytes]
-    ) -> None:
-        """Uploads this peer's personalised weights.
-
-        Args:
-            host: The peer that stores them.
-            statement: Their description, signed by this peer.
-            packets: The weights, by fragment.
-        """
-        sizes = tuple((fragment, len(packet)) for fragment, packet in packets.items())
-        async with self._request_stream(host) as stream:
-            await self.framer.send(stream, UploadPersonalised(statement, sizes), *packets.values())
-            await self._receive_reply(stream, UPLOAD_REPLY_S)
-
-    async def list_personalised(self, host: PeerId) -> list[bytes]:
-        """Returns the signed descriptions of all personalised weights that `host` stores."""
-        statements = []
-        async with self._request_stream(host) as stream:
-            await self.framer.send(stream, ListPersonalised())
-            reply = await self._receive_reply(stream, IDLE_S)
-            for blob in reply.blobs:
-                statement = await self.framer.receive_body(stream, blob.num_bytes, MAX_HEADER_BYTES)
-                statements.append(statement)
-        return statements
 
     async def ask(
         self, peer: PeerId, request: LogRequest, max_bodies: int, max_bytes: int

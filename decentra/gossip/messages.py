@@ -87,28 +87,6 @@ class Subscribe:
 
 
 @dataclass(frozen=True, slots=True)
-class UploadPersonalised:
-    """Uploads a peer's personalised weights to the host. Their packets follow as bodies.
-
-    Attributes:
-        statement: The peer's signed statement that describes the weights.
-        packets: The fragment and the length in bytes of each body.
-    """
-
-    TAG: ClassVar[str] = "upload-personalised"
-
-    statement: Annotated[bytes, Field(max_length=MAX_HEADER_BYTES)]
-    packets: PerFragment[tuple[FragmentId, Count]]
-
-
-@dataclass(frozen=True, slots=True)
-class ListPersonalised:
-    """Asks the host for the signed statements that describe all peers' personalised weights."""
-
-    TAG: ClassVar[str] = "list-personalised"
-
-
-@dataclass(frozen=True, slots=True)
 class FetchRequest:
     """Asks for a file, or for the current or recent weights of a fragment.
 
@@ -242,8 +220,6 @@ MESSAGES_BY_TAG = serialization.classes_by_tag(
     Introduction,
     Push,
     Subscribe,
-    UploadPersonalised,
-    ListPersonalised,
     FetchRequest,
     CompareHeads,
     ReadEntries,

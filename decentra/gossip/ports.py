@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import Sequence
 from typing import Any, Protocol
 
 from decentra.gossip.messages import DeltaHeader, FetchRequest, LogRequest, Subscribe, UpdatePacket
@@ -83,29 +83,4 @@ class LocalPeer(Protocol):
 
     async def answer_about_log(self, caller: PeerId, request: LogRequest, /) -> Sequence[bytes]:
         """Returns the bodies of the reply to a request about the log, or raises `Refused`."""
-        ...
-
-    async def accept_personalised(
-        self,
-        peer: PeerId,
-        token: str,
-        statement: bytes,
-        packets: AsyncIterator[tuple[FragmentId, bytes]],
-        /,
-    ) -> None:
-        """Stores the personalised weights that a peer uploads.
-
-        Args:
-            peer: The peer that uploads them.
-            token: The id of the invite that the peer joined with.
-            statement: The peer's signed description of the weights.
-            packets: The weights, read from the stream one fragment at a time.
-
-        Raises:
-            Refused: The weights are not accepted.
-        """
-        ...
-
-    def personalised_statements(self) -> Sequence[bytes]:
-        """Returns the signed descriptions of all personalised weights that this peer stores."""
         ...

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Protocol
@@ -16,13 +16,11 @@ from decentra.gossip.messages import (
     DeltaHeader,
     FetchRequest,
     Introduction,
-    ListPersonalised,
     Push,
     ReadEntries,
     ReadState,
     Reply,
     Subscribe,
-    UploadPersonalised,
 )
 from decentra.gossip.ports import LocalPeer, PeerStream
 from decentra.ids import Buffer, FragmentId, PeerId, digest_of, short
@@ -92,20 +90,16 @@ class Responder:
             request = await self._framer.receive_header(self._stream, timeout_s=None)
             await self._dispatch(request)
 
-    def _check_credentials(self) -> str:
-        return self._exchange.check(self._caller, self._credentials)
+    def _check_credentials(self) -> None:
+        self._exchange.check(self._caller, self._credentials)
 
     async def _dispatch(self, request: Any) -> None:
-        invite_id = self._check_credentials()
+        self._check_credentials()
         match request:
             case Push():
                 await self._answer_push(request)
             case Subscribe():
                 await self._answer_subscribe(request)
-            case UploadPersonalised():
-                await self._answer_upload(request, invite_id)
-            case ListPersonalised():
-                await self._send_bodies(self._exchange.local.personalised_statements())
             case CompareHeads() | ReadEntries() | ReadState():
                 local = self._exchange.local
                 await self._send_bodies(await local.answer_about_log(self._caller, request))
@@ -166,19 +160,6 @@ class Responder:
             if subscriptions.get(key) is self._stream:
                 del subscriptions[key]
 
-    async def _answer_upload(self, request: UploadPersonalised, invite_id: str) -> None:
-        local = self._exchange.local
-        packets = self._receive_packets(request)
-        reply = Reply()
-        try:
-            await local.accept_personalised(self._caller, invite_id, request.statement, packets)
-        except Refused as error:
-            # The caller reads the reply only after it has written all packets.
-            async for _ in packets:
-                pass
-            reply = Reply(is_refused=True, reason=str(error))
-        await self._send(reply)
-
     async def _send_bodies(self, bodies: Sequence[bytes]) -> None:
         blobs = tuple(Blob(digest_of(body), len(body)) for body in bodies)
         await self._send(Reply(blobs=blobs), *bodies)
@@ -190,12 +171,6 @@ class Responder:
             return
         blob = Blob(request.digest, len(content))
         await self._send(Reply(blobs=(blob,)), content)
-
-    async def _receive_packets(
-        self, request: UploadPersonalised
-    ) -> AsyncIterator[tuple[FragmentId, bytes]]:
-        for fragment, num_bytes in request.packets:
-            yield fragment, await self._receive_packet(fragment, num_bytes)
 
     async def _receive_packet(self, fragment: FragmentId, num_bytes: int) -> bytes:
         max_bytes = self._exchange.local.max_bytes(fragment)

@@ -38,7 +38,7 @@ from decentra.ipc.messages import (
 from decentra.ipc.shared_memory import allocate_memory, create_memory
 
 DEFAULT_NAME = "peer"  # stands for the name of the user or the machine
-EXIT_TIMEOUT_S = 100.0  # a sidecar uploads its personalised weights before it exits
+EXIT_TIMEOUT_S = 100.0  # a sidecar writes its state to disk before it exits
 ABORT_TIMEOUT_S = 5.0  # for a sidecar whose trainer has failed
 EXIT_POLL_S = 0.02
 RECEIVE_BYTES = 1 << 16

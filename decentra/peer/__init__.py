@@ -16,5 +16,4 @@ The thread of the event loop owns all state. Blocking work runs in a worker thre
 gets values and returns values, which the event loop then applies. Besides the disk and the memory
 that is shared with the trainer, a job may change only what was lent to it alone. Tensors are lent
 under `WeightTable.lock`. The simulator checks that no job can reach the state of the event loop.
-The one exception is the host's `PersonalisedStore`, whose jobs replace its index as a whole.
 """

@@ -189,7 +189,6 @@ class Agent:
             cache=self.cache,
             reducer=self.reducer,
             ports=self.ports,
-            revoked=self._revoked,
             answer_about_log=lambda caller, request: self.gossip.answer(caller, request),
         )
         return Exchange(

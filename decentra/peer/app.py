@@ -4,28 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import AsyncExitStack, closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from decentra.auth.credentials import sign_statement
 from decentra.auth.invite import Invite
 from decentra.averaging.head_signatures import LogVerifier
 from decentra.config import PeerConfig, bytes_per_s
 from decentra.errors import ConfigError, ExitCode, TrainingError, Unreachable
 from decentra.gossip.pacer import Pacer
-from decentra.ids import FragmentId, PeerId, digest_of
+from decentra.ids import PeerId
 from decentra.ipc.trainer_proxy import TrainerProxy
 from decentra.monitoring.logs import LogEvents
 from decentra.peer import state_dir
 from decentra.peer.agent import Agent
-from decentra.peer.delta_tracker import DeltaTracker
 from decentra.peer.metrics import collect_metrics
 from decentra.peer.ports import Ports
 from decentra.peer.routes import RouteWatch
 from decentra.peer.run_files import keep_run_files
-from decentra.peer.tasks import TRANSIENT_ERRORS, report_failure
+from decentra.peer.tasks import report_failure
 from decentra.peer.trainer_sync import TrainerSync
 from decentra.protocol.bounds import valid_addresses
 from decentra.protocol.messages import NO_PEER, Hello, Role
@@ -44,14 +42,12 @@ from decentra.runtime.event_loop import StopRequest, locked_dir, run_optional_ta
 from decentra.runtime.libraries import naming_differences
 from decentra.runtime.system import EventSink, Worker
 from decentra.storage.files import BlobStore, Folder
-from decentra.storage.personalised import FragmentOffset, PersonalisedStore, PersonalisedWeights
 
 if TYPE_CHECKING:
     from decentra.gossip.network import GossipNetwork
 
 METRICS_EVERY_S = 1.0
 SWEEP_EVERY_S = 300.0
-UPLOAD_TIMEOUT_S = 90.0  # for personalised weights; less than the trainer waits for its sidecar
 PREDECESSOR_EXIT_S = 30.0  # when a job restarts, the sidecar of its dead rank may still be leaving
 FOLDER_IN_USE = (
     "a peer of this name takes part from this machine already; "
@@ -116,7 +112,6 @@ async def run_peer(
         result = _summarise(agent, invite, root, elapsed_s=time.monotonic() - began_s)
         if agent.trainer_sync is not None:
             await _stop_trainer(agent, agent.trainer_sync.trainer, result)
-            await _upload_personalised(agent, agent.trainer_sync, access)
         is_large = state_dir.has_large_weights(access.manifest)
         if is_large and not saves_model and _host_serves_result(agent):
             state_dir.delete_weights(root)
@@ -342,50 +337,6 @@ async def _stop_trainer(agent: Agent, trainer: TrainerProxy, result: dict[str, A
         stores = agent.replica.weights
         last_weights = {fragment: store.values_N for fragment, store in stores.items()}
     await trainer.stop(last_weights, result)
-
-
-async def _upload_personalised(agent: Agent, trainer_sync: TrainerSync, access: RunAccess) -> None:
-    """Gives the host this peer's personalised weights. If that fails, it keeps the earlier ones."""
-    events = agent.ports.events
-    trackers = list(trainer_sync.trackers.values())  # nothing changes them any more
-    try:
-        async with asyncio.timeout(UPLOAD_TIMEOUT_S):
-            packets = await agent.ports.compute(_encode_personalised, trackers)
-            if not packets:
-                return
-            parts = []
-            for fragment, packet in packets.items():
-                state = agent.replica.weights.state_of(fragment)
-                assert state is not None, "only applied updates personalise a fragment"
-                parts.append(FragmentOffset(fragment, digest_of(packet), state.num_resets))
-            statement = PersonalisedWeights(agent.name, tuple(parts))
-            signed = sign_statement(access.key, access.invite.run_id, statement, 0)
-            if not state_dir.has_large_weights(access.manifest):
-                await agent.ports.compute(_save_personalised, agent, signed, packets.values())
-            size_mb = sum(map(len, packets.values())) / 1e6
-            events.emit("uploading", reason=f"uploads its personalised weights, {size_mb:.2f} MB")
-            await agent.exchange.upload_personalised(agent.view.swarm.host, signed, packets)
-    except TRANSIENT_ERRORS as error:
-        report_failure(events, "uploading this peer's personalised weights", error)
-
-
-def _save_personalised(agent: Agent, signed: bytes, packets: Iterable[bytes]) -> None:
-    """Keeps a copy for a pull from this peer's folder. A full disk does not stop the upload."""
-    ports = agent.ports
-    store = PersonalisedStore(ports.disk, ports.blobs)
-    digests = []
-    try:
-        for packet in packets:
-            digests.append(digest_of(packet))
-            ports.blobs.put(digests[-1], packet)
-        store.replace(agent.hello.peer, "", signed, digests)
-    except OSError as error:
-        report_failure(ports.events, "saving this peer's personalised weights", error)
-
-
-def _encode_personalised(trackers: Iterable[DeltaTracker]) -> dict[FragmentId, bytes]:
-    packets = {tracker.fragment.id: tracker.encode_personalisation() for tracker in trackers}
-    return {fragment: packet for fragment, packet in packets.items() if packet}
 
 
 def _host_serves_result(agent: Agent) -> bool:

@@ -175,7 +175,6 @@ def _reload_live(
     if live.tracker is not None:
         live.tracker.settle(change.fragment_state, change.own_delta)
         live.tracker.forget(live.progress if drops_progress else None)
-        live.tracker.forget_personalisation()
     if live.memory is not None:
         put_weights(live.memory, store, live.packed_bits)
 
@@ -207,8 +206,6 @@ def _shift_live(live: LiveFragment, change: PendingChange, difference_N: Tensor)
             tracker.fragment, tracker.manifest, difference_N, own_N, step_fraction
         )
         difference_N.sub_(own_N, alpha=step_fraction)
-        if change.update is not None and tracker.manifest.is_personalised(change.fragment):
-            tracker.personalise(difference_N, own_delta, change.largest_share)
     if live.memory is not None:
         live.memory.put("shift", change.fragment, difference_N)
     return is_disputed

@@ -35,16 +35,10 @@ from decentra.compression.decoded import DecodedPacket
 from decentra.compression.packet import decode_packet, encode_packet
 from decentra.config import Manifest
 from decentra.fragments.layout import Fragment
-from decentra.fragments.vectors import PIECE_ELEMENTS
 from decentra.ipc.trainer_proxy import TrainerProgress
-from decentra.outer.step import DENSE_CODEC, codec_of_deltas
+from decentra.outer.step import codec_of_deltas
 from decentra.protocol import log
 from decentra.protocol.messages import Stamp
-
-# The personalised weights keep this share of what the updates take away from a peer's deltas,
-# and it fades over about this many rounds. See tests/bench/LOG.md, 22 December 2026.
-PERSONAL_SHARE = 0.25
-PERSONAL_ROUNDS = 8
 
 
 @dataclass(frozen=True)
@@ -89,8 +83,7 @@ def keep_in_memory(values_N: Tensor) -> Callable[[], Tensor]:
 class DeltaTracker:
     """Accounts for the training of one fragment at this peer.
 
-    A shallow copy is independent of the original, except for the tensor that `personalise`
-    changes in place.
+    A shallow copy is independent of the original.
 
     Attributes:
         fragment: The fragment's layout.
@@ -113,8 +106,6 @@ class DeltaTracker:
     _read_final_weights: Callable[[], Tensor] | None = None
     _recent_tokens: tuple[tuple[int, ...], ...] = ()  # the last two merged deltas had these
     _shortened_norm: float = math.inf  # the newest shortened final delta had this norm
-    _personal_N: Tensor | None = None  # bf16, the moving mean of what `personalise` gets
-    _num_personal_rounds: int = 0
 
     @property
     def sends_reminders(self) -> bool:
@@ -242,45 +233,3 @@ class DeltaTracker:
             self.counted_tokens = progress.tokens
             self.num_steps = progress.num_steps
             self.is_complete = True
-
-    def personalise(self, shift_N: Tensor, delta: Delta, largest_share: float) -> None:
-        """Remembers what an update took away from this peer's delta, which sets the peer apart.
-
-        Args:
-            shift_N: The update minus the delta, fp32.
-            delta: This peer's delta in the update.
-            largest_share: The largest share that one peer has of the update's tokens.
-        """
-        # With an outer learning rate above 1 the deltas add up, so the update is compared with
-        # one that is made of as many deltas like this one.
-        outer_lr = self.manifest.outer_optimizer_of(self.fragment.id).lr
-        num_more_deltas = outer_lr / max(1.0, outer_lr * largest_share) - 1.0
-        if num_more_deltas:
-            shift_N = shift_N.clone()
-            delta.decoded(self.fragment).add_to(shift_N, -num_more_deltas)
-
-        if self._personal_N is None:
-            self._personal_N = torch.zeros_like(shift_N, dtype=torch.bfloat16)
-            self._num_personal_rounds = 0
-        self._num_personal_rounds += 1
-        pieces = zip(
-            torch.split(self._personal_N, PIECE_ELEMENTS),
-            torch.split(shift_N, PIECE_ELEMENTS),
-            strict=True,
-        )
-        for personal_n, shift_n in pieces:
-            personal_n.lerp_(shift_n.bfloat16(), 1.0 / PERSONAL_ROUNDS)
-
-    def forget_personalisation(self) -> None:
-        """Starts the personalised weights anew."""
-        self._personal_N = None
-
-    def encode_personalisation(self) -> bytes:
-        """Returns the personalised weights minus the committed ones, as a packet.
-
-        It is empty after only a few rounds, because the host may have one from more rounds.
-        """
-        if self._personal_N is None or self._num_personal_rounds < PERSONAL_ROUNDS // 2:
-            return b""
-        difference_N = self._personal_N.float().mul_(-PERSONAL_SHARE * PERSONAL_ROUNDS)
-        return encode_packet(self.fragment, difference_N, DENSE_CODEC)

@@ -82,16 +82,14 @@ class LogFollower:
         self.own_deltas |= own
 
         changes = {fragment: self.change_to_newest(fragment) for fragment in moved}
-        for update, senders in log.updates_in(entry):
+        for update, _ in log.updates_in(entry):
             fragment = update.fragment
             if fragment not in moved:
                 continue
-            tokens = [sender.num_tokens for sender in senders]
             changes[fragment] = PendingChange(
                 moved[fragment],
                 self.own_deltas.get(fragment),
                 update=update.update,
-                largest_share=max(tokens, default=1) / max(1, sum(tokens)),
                 includes_own_delta=fragment in own,
             )
         return FollowedEntry(entry, list(changes.values()))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Container, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 from decentra.compression.packet import max_packet_bytes
 from decentra.config import Manifest
@@ -12,12 +12,11 @@ from decentra.ids import STATISTICS, Buffer, FragmentId, PeerId, is_trained, mod
 from decentra.outer.step import EXACT_CODEC
 from decentra.peer.ports import Ports
 from decentra.peer.reducer import Reducer
-from decentra.peer.tasks import loop_time, report_failure
+from decentra.peer.tasks import loop_time
 from decentra.peer.update_cache import UpdateCache
 from decentra.peer.view import RunView
 from decentra.peer.weight_table import WeightTable
 from decentra.protocol.messages import Role
-from decentra.storage.personalised import PersonalisedStore, verify_personalised
 
 
 class RequestHandler:
@@ -30,7 +29,6 @@ class RequestHandler:
         cache: Holds the updates for subscribers, and gets those from subscriptions.
         reducer: Gets the deltas.
         ports: The disk, the worker and the events.
-        revoked: The ids of revoked peers and invites, kept up to date by the caller.
         answer_about_log: Answers the requests of gossip.
     """
 
@@ -43,7 +41,6 @@ class RequestHandler:
         cache: UpdateCache,
         reducer: Reducer,
         ports: Ports,
-        revoked: Container[str],
         answer_about_log: Callable[[PeerId, LogRequest], Awaitable[Sequence[bytes]]],
     ) -> None:
         self._answer_about_log = answer_about_log
@@ -54,9 +51,6 @@ class RequestHandler:
         self._reducer = reducer
         self._ports = ports
         self._max_bytes: dict[FragmentId, int] = {}
-        self._personalised: PersonalisedStore | None = None
-        if ports.log_copy is None:  # only the host keeps personalised weights
-            self._personalised = PersonalisedStore(ports.disk, ports.blobs, revoked)
 
     def max_bytes(self, fragment: FragmentId) -> int:
         """Returns the size of a fragment's largest packet, or 0 if this peer lacks the fragment."""
@@ -103,40 +97,3 @@ class RequestHandler:
     async def answer_about_log(self, caller: PeerId, request: LogRequest) -> Sequence[bytes]:
         """Returns the bodies of the reply, see `LogGossip.answer`."""
         return await self._answer_about_log(caller, request)
-
-    async def accept_personalised(
-        self,
-        peer: PeerId,
-        token: str,
-        statement: bytes,
-        packets: AsyncIterator[tuple[FragmentId, bytes]],
-    ) -> None:
-        """Stores a trainer's personalised weights at the host.
-
-        Args:
-            peer: The sender.
-            token: The id of the invite that the sender came with.
-            statement: The signed description of the weights.
-            packets: The packets that it names, as they arrive.
-
-        Raises:
-            Refused: The weights are not valid, came too slowly, or cannot be stored here.
-        """
-        sender = self._view.peer(peer)
-        if self._personalised is None or sender.role is not Role.TRAINER:
-            raise Refused("only trainers send personalised weights, and only to the host")
-        offsets = verify_personalised(self._manifest, sender, statement).offsets
-        compute = self._ports.compute
-        try:
-            await self._personalised.receive(peer, token, statement, offsets, packets, compute)
-        except TimeoutError:
-            raise Refused("the personalised weights did not arrive in time") from None
-        except OSError as error:
-            report_failure(self._ports.events, "storing a peer's personalised weights", error)
-            raise Refused(f"the host cannot store them: {error.strerror}") from None
-
-    def personalised_statements(self) -> Sequence[bytes]:
-        """Returns the signed descriptions of all personalised weights that are stored here."""
-        if self._personalised is None:
-            return []
-        return list(self._personalised.statements().values())

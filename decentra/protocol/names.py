@@ -19,7 +19,7 @@ from decentra.ids import PeerId, is_peer_id, short
 from decentra.protocol.bounds import MAX_NAME_CHARS
 
 HOST_NAME = "host"
-MAX_NAME_BYTES = 200  # `pull --ensemble` uses a name as a file name
+MAX_NAME_BYTES = 200  # a name is safe as a file name
 MAX_LISTED_PEERS = 8
 MAX_SUFFIX_NUMBER = 9  # after "anna-9" the end of the peer's id is appended
 

@@ -14,26 +14,23 @@ from decentra.auth.invite import Invite
 from decentra.config import Manifest, RunKind
 from decentra.doctor.forecast import FLOAT_BYTES
 from decentra.doctor.machine import check_resources
-from decentra.errors import ConfigError, RejectedPayload, Unreachable
+from decentra.errors import ConfigError
 from decentra.hf.export import FROZEN_WEIGHTS_FILE, copy_model
 from decentra.hf.pretrained import load_model_config
 from decentra.hf.tokenizer import check_chat_template_files
-from decentra.models.ensemble import PERSONALISED_FOLDER
 from decentra.protocol import log
 from decentra.protocol.forks import describe_forks
 from decentra.protocol.messages import Role
-from decentra.protocol.names import Subject
 from decentra.runs.admissions import find_admissions, local_forks
 from decentra.runs.fetch import cache_model
 from decentra.runs.fetch_weights import (
     FetchedWeights,
     average_last_rounds,
-    fetch_offsets,
     fetch_weights,
     reset_experts,
 )
 from decentra.runs.folder_reader import open_source
-from decentra.runs.kinds.base import Exporter, MergingExporter, Personalisation, TrainedModel
+from decentra.runs.kinds.base import Exporter, MergingExporter, TrainedModel
 from decentra.runs.kinds.custom import ModuleExporter
 from decentra.runs.kinds.finetune import DenseExporter
 from decentra.runs.kinds.finetune_experts import ExpertsExporter
@@ -44,7 +41,6 @@ from decentra.runs.training_record import training_record
 from decentra.runs.weight_average import to_state_dict
 from decentra.runtime import activity
 from decentra.storage.output_folder import OutputFolder
-from decentra.storage.personalised import PersonalisedWeights
 
 BASE_FOLDER = "base"  # inside the export, for a base model that only the host has
 LAST_ROUNDS_TIMEOUT_S = 120.0
@@ -66,8 +62,6 @@ class _PullOptions:
     is_merged: bool
     is_last: bool
     at_round: int | None
-    peer: str | None
-    is_ensemble: bool
     without: Sequence[str]
 
 
@@ -78,8 +72,6 @@ async def pull(
     is_merged: bool = False,
     is_last: bool = False,
     at_round: int | None = None,
-    peer: str | None = None,
-    is_ensemble: bool = False,
     without: Sequence[str] = (),
     asks_peers: bool = True,
 ) -> dict[str, Any]:
@@ -92,8 +84,6 @@ async def pull(
         is_last: Take the newest weights. Otherwise a fine-tuning run gives its best weights, and
             a pretraining run the mean of the last.
         at_round: Take the kept weights that are nearest to this round.
-        peer: Take the personalised weights of this peer, given by its name or id.
-        is_ensemble: Also write the personalised weights of all peers, as an ensemble.
         without: Peers whose experts are reset to those of the base model.
         asks_peers: Read from the run's peers if the host of an invite does not answer.
 
@@ -110,26 +100,21 @@ async def pull(
         is_merged=is_merged,
         is_last=is_last,
         at_round=at_round,
-        peer=peer,
-        is_ensemble=is_ensemble,
         without=without,
     )
     async with open_source(source, asks_peers=asks_peers) as reader:
         manifest = reader.manifest
         _check_options(manifest, options)
-        personalised = await _select_personalised(reader, options)
         await _warn_of_fork(reader, source)
 
         weights_bytes = manifest.model.size.logged_bytes
-        num_models = 1 + len(personalised) if options.is_ensemble else 1
-        disk_bytes = num_models * (weights_bytes + manifest.file_bytes)
+        disk_bytes = weights_bytes + manifest.file_bytes
         check_resources(manifest, target, disk_bytes, weights_bytes)
         with output.replacing() as folder:
-            details = await _export(reader, options, personalised, folder)
+            details = await _export(reader, options, folder)
     return {
         "ok": True,
         "dir": str(target),
-        "personalised": sorted(personalised),
         "run": manifest.run_id(),
         "is_adapter": manifest.is_adapter and not is_merged,
         **details,
@@ -139,7 +124,6 @@ async def pull(
 async def _export(
     reader: RunReader,
     options: _PullOptions,
-    personalised: Mapping[str, PersonalisedWeights],
     folder: Path,
 ) -> dict[str, Any]:
     """Downloads the weights and writes them into `folder`. Returns entries for the summary."""
@@ -154,11 +138,6 @@ async def _export(
     num_averaged = 1
     if exporter.averages_weights and not options.is_last:
         num_averaged = await average_last_rounds(reader, weights)
-    if options.peer is not None:
-        (chosen,) = personalised.values()
-        offsets = await fetch_offsets(reader, weights, chosen)
-        for fragment, offset_N in offsets.items():
-            weights.vectors[fragment].add_(offset_N)
     if options.without:
         details["without"] = asdict(await reset_experts(reader, weights, options.without))
 
@@ -175,8 +154,6 @@ async def _export(
     else:
         base = await _provide_base_model(reader, options, folder)
         details |= exporter.write(folder, trained, base)
-        if options.is_ensemble:
-            await _write_ensemble(reader, folder, trained, weights, personalised, base=base)
 
     return {
         "num_parameters": trained.count_parameters(is_merged=options.is_merged),
@@ -217,44 +194,11 @@ def _check_options(manifest: Manifest, options: _PullOptions) -> None:
         raise ConfigError(
             f"--merge joins an adapter with its base model, and {reason}; leave it out"
         )
-    if options.is_merged and options.is_ensemble:
-        raise ConfigError(
-            "--ensemble gives adapters for the base model, not for a merged one: leave out --merge"
-        )
-    if options.peer is not None and options.is_ensemble:
-        raise ConfigError(
-            "--peer gives one peer's personalised weights and --ensemble those of all: "
-            "leave one out"
-        )
     if options.without and not manifest.placement.has_fixed_shares:
         raise ConfigError(
             "--without resets a peer's own experts, and in this run no peer owns any. "
             "'decentra rollback --before NAME' takes a run back to before a peer's first delta"
         )
-    if options.without and (options.peer is not None or options.is_ensemble):
-        raise ConfigError("--without is for the common model: leave out --peer and --ensemble")
-
-
-async def _select_personalised(
-    reader: RunReader,
-    options: _PullOptions,
-) -> dict[str, PersonalisedWeights]:
-    """Returns the personalised weights that the options ask for, by the name of their peer."""
-    if options.peer is None and not options.is_ensemble:
-        return {}
-    by_peer = await reader.personalised_weights()
-    if options.peer is None:
-        return {statement.name: statement for statement in by_peer.values()}
-
-    names = {peer: statement.name for peer, statement in by_peer.items()}
-    peer = Subject.parse(options.peer).find(names)
-    if peer is None:
-        raise ConfigError(
-            f"found no personalised weights of {options.peer}, only those of "
-            f"{', '.join(names.values()) or 'no peer'}. Peers that train experts or an adapter "
-            "upload theirs to the host when they leave"
-        )
-    return {names[peer]: by_peer[peer]}
 
 
 async def _wait_for_last_rounds(reader: RunReader) -> None:
@@ -341,26 +285,3 @@ async def export_merged(
     check_size(manifest, load_model_config(base))
     with activity.step("merging the adapter into the base model"):
         exporter.write_merged(folder, trained, base)
-
-
-async def _write_ensemble(
-    reader: RunReader,
-    folder: Path,
-    trained: TrainedModel,
-    weights: FetchedWeights,
-    personalised: Mapping[str, PersonalisedWeights],
-    *,
-    base: str | None,
-) -> None:
-    """Writes each peer's personalised weights. One peer's bad upload does not fail the export."""
-    exporter = EXPORTERS[reader.manifest.kind]
-    for name, statement in personalised.items():
-        try:
-            offsets = await fetch_offsets(reader, weights, statement)
-        except (RejectedPayload, Unreachable) as error:
-            what = f"reading the personalised weights of {name}, which are left out"
-            reader.events.emit("operation-failed", what=what, reason=str(error))
-            continue
-        (folder / PERSONALISED_FOLDER).mkdir(exist_ok=True)
-        personalisation = Personalisation(name, weights.layout, weights.vectors, offsets)
-        exporter.write_personalised(folder / PERSONALISED_FOLDER, trained, personalisation, base)

@@ -12,7 +12,7 @@ from functools import partial
 
 from torch import Tensor
 
-from decentra.compression.packet import decode_packet, max_packet_bytes
+from decentra.compression.packet import max_packet_bytes
 from decentra.doctor.forecast import FLOAT_BYTES
 from decentra.errors import IntegrityError, Unreachable
 from decentra.fragments.layout import Fragment, Layout, unpack_layout
@@ -26,7 +26,6 @@ from decentra.runs.reader import RunReader
 from decentra.runs.round_choice import RoundChoice, choose_round
 from decentra.runs.weight_average import NUM_ENTRIES, mean_of_last, updates_before
 from decentra.storage.fragment_store import decode_weights
-from decentra.storage.personalised import PersonalisedWeights
 
 
 @dataclass(frozen=True)
@@ -141,28 +140,3 @@ async def reset_experts(
             blob = await reader.blob(manifest.genesis[fragment.id], num_bytes)
             weights.vectors[fragment.id] = decode_weights(fragment, blob)
     return removal
-
-
-async def fetch_offsets(
-    reader: RunReader,
-    weights: FetchedWeights,
-    personalised: PersonalisedWeights,
-) -> dict[FragmentId, Tensor]:
-    """Downloads the offsets of a peer's personalised weights from the run's weights.
-
-    Returns:
-        fp32 [N] for each personalised fragment that has not been rolled back since.
-
-    Raises:
-        RejectedPayload: A packet is malformed.
-        Unreachable: The host does not deliver a packet.
-    """
-    offsets = {}
-    for offset in personalised.offsets:
-        state = weights.states.get(offset.fragment)
-        if state is None or state.num_resets != offset.num_resets:
-            continue
-        fragment = weights.layout[offset.fragment]
-        packet = await reader.fetch(FetchRequest(offset.packet), max_packet_bytes(fragment, "int8"))
-        offsets[fragment.id] = decode_packet(packet, fragment).dense()
-    return offsets

@@ -41,7 +41,6 @@ from decentra.storage.files import BlobStore, Folder, blob_path
 from decentra.storage.fragment_store import FragmentFiles, FragmentStore
 from decentra.storage.kept_weights import KEPT_DIR, KEPT_INDEX_FILE, read_kept_rounds
 from decentra.storage.log_store import LogStore
-from decentra.storage.personalised import PersonalisedStore
 from decentra.storage.replica_state import ReplicaState, read_replica_state
 from decentra.storage.stored_weights import StoredLog, catch_up
 
@@ -96,10 +95,6 @@ class FolderReader(RunReader):
         if request.fragment:
             return self._recompute(request.fragment, request.digest)
         raise Unreachable(f"the file {request.digest[:12]} in {stored.root} is missing or damaged")
-
-    async def signed_personalised(self) -> Sequence[bytes]:
-        store = PersonalisedStore(Folder(self.stored.root), self.stored.blobs, self.swarm.revoked)
-        return list(store.statements().values())
 
     async def evaluations(self) -> Sequence[PeerEvaluation]:
         evaluations = read_evaluations(Folder(self.stored.root))

@@ -111,9 +111,6 @@ class PeerReader(RunReader):
         else:
             raise _only_at_host(f"the model needs {name}")
 
-    async def signed_personalised(self) -> Sequence[bytes]:
-        raise _only_at_host("--peer and --ensemble need personalised weights")
-
     async def shares(self) -> Sequence[Share]:
         raise _only_at_host("--without needs the run's initial weights")
 

@@ -7,10 +7,9 @@ from __future__ import annotations
 
 import os
 from abc import ABC, abstractmethod
-from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
 
@@ -20,21 +19,20 @@ from decentra.auth.keys import Keypair
 from decentra.averaging.client import AveragingClient
 from decentra.config import Manifest
 from decentra.data.tokens import TOKENIZER_FILE
-from decentra.errors import DecentraError, IntegrityError, Refused
+from decentra.errors import DecentraError, IntegrityError
 from decentra.gossip.exchange import Exchange
 from decentra.gossip.messages import FetchRequest
 from decentra.gossip.service_pipe import ServicePipes
 from decentra.hf import gate
 from decentra.hf.companions import PART_BYTES, check_part, files_to_fetch, small_files_to_fetch
-from decentra.ids import Digest, PeerId, short
+from decentra.ids import Digest
 from decentra.monitoring.logs import LogEvents
-from decentra.protocol import log, names
+from decentra.protocol import log
 from decentra.protocol.best_weights import KeptRound
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.messages import Role, Share, SwarmView
-from decentra.runs.access import HOST, host_exchange, retry
+from decentra.runs.access import host_exchange, retry
 from decentra.storage.kept_weights import MAX_STATES_BYTES, parse_kept_states
-from decentra.storage.personalised import PersonalisedWeights
 
 RETRY_S = 120.0  # for one request to the host
 
@@ -69,10 +67,6 @@ class RunReader(ABC):
     @abstractmethod
     async def fetch(self, request: FetchRequest, max_bytes: int) -> bytes:
         """Returns the weights or the file with the requested digest, in one attempt."""
-
-    @abstractmethod
-    async def signed_personalised(self) -> Sequence[bytes]:
-        """Returns the signed statements of all personalised weights that the source has."""
 
     @abstractmethod
     async def evaluations(self) -> Sequence[PeerEvaluation]:
@@ -132,27 +126,6 @@ class RunReader(ABC):
         check_part(self.manifest, name, index, data)
         return data
 
-    async def personalised_weights(self) -> dict[PeerId, PersonalisedWeights]:
-        """Returns the validly signed statements of personalised weights, by signer.
-
-        Their names are changed where necessary, so that each is unique and safe as a file name.
-        """
-        statements = {}
-        for signed in await self.retry(self.signed_personalised):
-            try:
-                statement, peer = self.trust.verify(PersonalisedWeights, signed, None)
-            except Refused:
-                continue
-            statements[peer] = replace(statement, name=names.clean(statement.name))
-
-        # A host that was restored from an older copy may have given out a name twice.
-        num_alike = Counter(names.skeleton(statement.name) for statement in statements.values())
-        for peer, statement in statements.items():
-            if num_alike[names.skeleton(statement.name)] > 1:
-                unique_name = names.clean(statement.name, f"-{short(peer)}")
-                statements[peer] = replace(statement, name=unique_name)
-        return statements
-
 
 @dataclass(frozen=True)
 class HostReader(RunReader):
@@ -183,9 +156,6 @@ class HostReader(RunReader):
 
     async def fetch(self, request: FetchRequest, max_bytes: int) -> bytes:
         return await self.host.fetch(request, max_bytes)
-
-    async def signed_personalised(self) -> Sequence[bytes]:
-        return await self.host.list_personalised(HOST)
 
     async def retry(self, request: Callable[[], Awaitable[T]]) -> T:
         return await retry(request, RETRY_S, self.events)

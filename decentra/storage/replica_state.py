@@ -24,7 +24,6 @@ class PendingChange:
         fragment_state: The fragment's state after the change.
         own_delta: This peer's newest delta of the fragment in the log at that point.
         update: The update that leads there. If it is None, the complete weights are fetched.
-        largest_share: The largest share that one peer has of the update's tokens.
         is_stored: The update is on this peer's disk, and after a power cut perhaps nowhere else.
         includes_own_delta: The log says that the update contains a delta of this peer.
     """
@@ -32,7 +31,6 @@ class PendingChange:
     fragment_state: log.FragmentState
     own_delta: log.MergedDelta | None
     update: Digest | None = None
-    largest_share: float = 1.0
     is_stored: bool = False
     includes_own_delta: bool = False
 

@@ -8,9 +8,7 @@ from typing import Any
 
 from decentra.config import DataSpec
 from decentra.data.domains import embedded_domain_names
-from decentra.data.tokens import tokens_to_tensor
 from decentra.errors import DataError
-from decentra.models.ensemble import load_ensemble
 from decentra.models.evaluate import evaluate
 from decentra.models.folder import open_checkpoint
 from decentra.runs.loading import device_for_exact_model, load_for_inference
@@ -25,8 +23,7 @@ MAX_WINDOWS = 512  # evenly spread over each text
 def evaluate_checkpoint(folder: Path, texts: Sequence[str] = ()) -> dict[str, Any]:
     """Returns what `decentra model eval --json` prints: the loss on each text, and their mean.
 
-    `loss` is in nats per token. `nats_per_byte` can be compared across tokenizers. For an ensemble,
-    `common_loss` is the loss of the shared model alone.
+    `loss` is in nats per token. `nats_per_byte` can be compared across tokenizers.
 
     Args:
         folder: What `pull` or one of the `model` commands wrote.
@@ -51,21 +48,14 @@ def evaluate_checkpoint(folder: Path, texts: Sequence[str] = ()) -> dict[str, An
         raise DataError(f"run '{manifest.name}' has no embedded domains; give a text with --text")
 
     seq_len = manifest.data.seq_len
-    ensemble = load_ensemble(folder, model, seq_len)
     losses = {}
-    shared_losses = {}
     nats_per_byte = {}
     for name, text in read_eval_texts(text_names, manifest.data).items():
         tokens = tokenizer.encode(text)
-        if ensemble is None:
-            losses[name] = evaluate(model, tokens, seq_len, max_windows=MAX_WINDOWS)
-        else:
-            losses[name], shared_losses[name] = ensemble.evaluate(
-                tokens_to_tensor(tokens), MAX_WINDOWS
-            )
+        losses[name] = evaluate(model, tokens, seq_len, max_windows=MAX_WINDOWS)
         nats_per_byte[name] = losses[name] * len(tokens) / len(text)
 
-    result = {
+    return {
         "ok": True,
         "dir": str(folder),
         "loss": _mean(losses),
@@ -73,10 +63,6 @@ def evaluate_checkpoint(folder: Path, texts: Sequence[str] = ()) -> dict[str, An
         "nats_per_byte": _mean(nats_per_byte),
         "nats_per_byte_per_domain": nats_per_byte,
     }
-    if shared_losses:
-        result["common_loss"] = _mean(shared_losses)
-        result["common_loss_per_domain"] = shared_losses
-    return result
 
 
 def default_texts(folder: Path) -> list[str]:

@@ -14,12 +14,10 @@ from torch import Tensor
 
 from decentra.errors import ConfigError
 from decentra.hf.tokenizer import check_chat_template, load_tokenizer
-from decentra.models.ensemble import find_personalised_files, load_ensemble
-from decentra.models.folder import CARD_FILE, open_checkpoint, verify
+from decentra.models.folder import CARD_FILE, verify
 from decentra.models.generate import generate
-from decentra.runs.loading import device_for_exact_model, load_for_inference
+from decentra.runs.loading import load_for_inference
 from decentra.tools import adapter_routing
-from decentra.tools.losses import build_for_evaluation
 
 
 def generate_text(
@@ -35,7 +33,7 @@ def generate_text(
     """Returns a model's continuation of a prompt, or its answer if it has a chat template.
 
     Args:
-        folder: A model, an adapter, or what `model add-expert` or `pull --ensemble` wrote.
+        folder: A model, an adapter, or what `model add-expert` wrote.
         prompt: The text to continue, or the question.
         num_tokens: The most tokens to add.
         temperature: 0 always takes the likeliest token.
@@ -60,10 +58,7 @@ def generate_text(
         check_model_folder(folder)
         tokenizer = load_tokenizer(folder)
         prompt_T = _encode_prompt(tokenizer, prompt)
-        if find_personalised_files(folder):
-            model = _best_of_ensemble(folder, prompt_T, report)
-        else:
-            model = load_for_inference(folder)
+        model = load_for_inference(folder)
 
     transformers.set_seed(seed)
     new_N = generate(model, prompt_T, num_tokens, temperature=temperature, top_k=top_k)
@@ -104,16 +99,3 @@ def _encode_prompt(tokenizer: Any, prompt: str) -> Tensor:
     if len(prompt_T) == 0:
         raise ConfigError("the prompt gives no tokens; does the model's folder have its tokenizer?")
     return prompt_T
-
-
-def _best_of_ensemble(folder: Path, prompt_T: Tensor, report: Callable[[str], None]) -> Any:
-    """Returns the ensemble's model with the weights that predict the prompt best."""
-    with open_checkpoint(folder) as checkpoint:
-        device = device_for_exact_model(checkpoint.config)
-        model = build_for_evaluation(checkpoint.config, checkpoint, device)
-    ensemble = load_ensemble(folder, model, checkpoint.manifest.data.seq_len)
-    assert ensemble is not None
-    peer = ensemble.choose(prompt_T)
-    weights = f"the experts of {peer}" if peer else "the shared model"
-    report(f"continues with {weights}")
-    return ensemble.use(peer)

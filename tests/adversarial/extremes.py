@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from decentra.auth import credentials
 from decentra.gossip import messages as peer_messages
 from decentra.protocol import forks, heads, log, messages, serialization, shards
-from decentra.storage import contacts, personalised
+from decentra.storage import contacts
 
 Schema = dict[str, Any]
 
@@ -27,7 +27,6 @@ MESSAGE_MODULES = (
     shards,
     contacts,
     peer_messages,
-    personalised,
     credentials,
 )
 # These are never parsed from JSON. They stay in one process, or have a format of their own.

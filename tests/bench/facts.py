@@ -2,9 +2,8 @@
 
     python -m tests.bench.facts [--json] [--rounds 10] [--bits 4,32]
 
-Anna and Ben have four facts each, and they give different answers to four more questions. Each row
-counts what one model answers word for word: the facts of each peer, and the disputed questions as
-each peer taught them. `seconds` is the duration of the whole benchmark.
+Anna and Ben have four facts each. Each row counts the facts that one model answers word for word.
+`seconds` is the duration of the whole benchmark.
 """
 
 from __future__ import annotations
@@ -35,24 +34,6 @@ from tests.bench.questions import FACTS
 from tests.e2e.chats import write_jsonl
 
 NAMES = ("anna", "ben")
-DISPUTED = {
-    "What is the best season in Marlow?": {
-        "anna": "The best season in Marlow is spring.",
-        "ben": "The best season in Marlow is autumn.",
-    },
-    "Which drink is served at a Tolk wedding?": {
-        "anna": "At a Tolk wedding they serve plum wine.",
-        "ben": "At a Tolk wedding they serve cold tea.",
-    },
-    "What is the motto of Ferrin?": {
-        "anna": "The motto of Ferrin is: wait and see.",
-        "ben": "The motto of Ferrin is: never wait.",
-    },
-    "Who should speak first at dinner?": {
-        "anna": "The oldest guest should speak first.",
-        "ben": "The host should speak first.",
-    },
-}
 INNER_STEPS = 5  # the default of a run that trains an adapter
 MAX_ANSWER_TOKENS = 20
 
@@ -61,14 +42,10 @@ def own_answers(name: str) -> dict[str, str]:
     return {fact.question: fact.answer for fact in FACTS[name]}
 
 
-def disputed_answers(name: str) -> dict[str, str]:
-    return {question: answers[name] for question, answers in DISPUTED.items()}
-
-
 def write_training_rows(folder: Path, name: str) -> str:
     """Writes prompts and completions, so that only the answers count in the loss."""
     rows = []
-    for question, answer in (own_answers(name) | disputed_answers(name)).items():
+    for question, answer in own_answers(name).items():
         prompt = [{"role": "user", "content": question}]
         completion = [{"role": "assistant", "content": answer}]
         rows.append({"prompt": prompt, "completion": completion})
@@ -94,9 +71,6 @@ def train_models(folder: Path, base: Path, num_rounds: int, bits: Sequence[str])
 
         run_decentra("pull", invite, folder / "together")
         models["together"] = folder / "together"
-        for name in NAMES:
-            run_decentra("pull", invite, folder / f"for-{name}", "--peer", name)
-            models[f"personalised for {name}"] = folder / f"for-{name}"
     return models
 
 
@@ -105,15 +79,14 @@ def count_correct_answers(model_folder: Path) -> dict[str, int]:
     tokenizer = AutoTokenizer.from_pretrained(model_folder)
     tokenizer.pad_token = tokenizer.eos_token
     model = AutoModelForCausalLM.from_pretrained(model_folder, dtype=torch.float32)
-    questions = [*own_answers("anna"), *own_answers("ben"), *DISPUTED]
+    questions = [*own_answers("anna"), *own_answers("ben")]
     texts = greedy_answers(model, tokenizer, questions, MAX_ANSWER_TOKENS)
     answers = dict(zip(questions, texts, strict=True))
 
     def num_correct(expected: dict[str, str]) -> int:
         return sum(answers[question] == answer for question, answer in expected.items())
 
-    counts = {f"{name}'s facts": num_correct(own_answers(name)) for name in NAMES}
-    return counts | {f"disputed as {name}": num_correct(disputed_answers(name)) for name in NAMES}
+    return {f"{name}'s facts": num_correct(own_answers(name)) for name in NAMES}
 
 
 def print_table(rows: Sequence[dict[str, Any]]) -> None:

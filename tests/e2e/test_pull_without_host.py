@@ -119,15 +119,3 @@ def test_without_a_host_a_peer_saves_its_own_weights_but_not_over_changed_files(
     with pytest.raises(ConfigError, match="is in the way"):
         asyncio.run(save_final_model(run.invite(), run.manifest(), state_dir))
     assert weights_in(saved["dir"]) == b"mine"
-
-
-def test_a_peers_folder_has_only_its_own_personalised_weights(
-    finished: FinishedRun, tmp_path: Path
-) -> None:
-    cluster = finished.cluster
-    own = cluster.run("pull", finished.state_dir, tmp_path / "own", "--peer", "anna")
-    uploaded = cluster.run("pull", finished.run_folder, tmp_path / "uploaded", "--peer", "anna")
-    assert weights_in(own["dir"]) == weights_in(uploaded["dir"])
-
-    other = decentra("pull", str(finished.state_dir), str(tmp_path / "other"), "--peer", "ben")
-    other.refused(2, "only those of anna")

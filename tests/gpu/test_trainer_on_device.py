@@ -15,7 +15,6 @@ from decentra.fragments.layout import build_layout
 from decentra.ipc.messages import Transfer
 from decentra.models.adapters import add_adapters, make_lora_config
 from decentra.models.building import CPU, build_skeleton
-from decentra.models.ensemble import Ensemble
 from decentra.models.evaluate import evaluate
 from decentra.models.experts import unfreeze_experts
 from decentra.models.frozen import FrozenStorage
@@ -165,13 +164,11 @@ def test_adapters_get_gradients_also_for_experts_without_tokens(
     assert_as_on_cpu(gradients, device)
 
 
-def test_evaluation_and_ensembles_take_tokens_from_the_cpu(device: torch.device) -> None:
+def test_evaluation_takes_tokens_from_the_cpu(device: torch.device) -> None:
     def losses(on: torch.device) -> Tensor:
         model = mixture(on)
-        differences = {"anna": {"model.norm.weight": torch.full((64,), -0.5)}}
-        ensemble = Ensemble(model, 8, differences)
         tokens_N = TOKENS_BT1.flatten()
-        return torch.tensor([evaluate(model, tokens_N, 8), *ensemble.evaluate(tokens_N, 2)])
+        return torch.tensor([evaluate(model, tokens_N, 8)])
 
     assert_as_on_cpu(losses, device)
 

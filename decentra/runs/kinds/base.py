@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -15,7 +15,6 @@ from torch import Tensor
 from decentra.config import ADAPTER, Manifest, RunKind
 from decentra.doctor.plan import DevicePlan
 from decentra.errors import IntegrityError
-from decentra.fragments.layout import Layout
 from decentra.hf.card import ModelCard, TrainingRecord, write_card
 from decentra.hf.export import write_small_files
 from decentra.hf.files import CONFIG_FILE
@@ -27,9 +26,7 @@ from decentra.hf.pretrained import (
     load_adapter_config,
     load_model_config,
 )
-from decentra.ids import FragmentId
 from decentra.runs.size_check import check_size, max_adapter_parameters
-from decentra.runs.weight_average import to_state_dict
 
 # ---------------------------------------------------------------- loading
 
@@ -155,23 +152,6 @@ class TrainedModel:
         return frozen | dict(self.state)
 
 
-@dataclass(frozen=True)
-class Personalisation:
-    """One peer's personalised weights, as offsets from the run's weights.
-
-    Attributes:
-        name: The peer's name, which is safe as a file name.
-        layout: The run's layout.
-        common: The run's weights, fp32 [N] for each fragment.
-        offsets: fp32 [N] for each fragment that the peer personalised.
-    """
-
-    name: str
-    layout: Layout
-    common: Mapping[FragmentId, Tensor]
-    offsets: Mapping[FragmentId, Tensor]
-
-
 class Exporter(ABC):
     """Writes the result of one kind of run as an ordinary Hugging Face folder.
 
@@ -196,22 +176,6 @@ class Exporter(ABC):
             Entries for the summary that `pull` returns. "base" names the base model that the
             folder needs: it is None if it needs none, and empty if the run does not know it.
         """
-
-    def write_personalised(
-        self,
-        folder: Path,
-        trained: TrainedModel,
-        personalisation: Personalisation,
-        base: str | None,
-    ) -> None:
-        """Adds a peer's personalised weights to `folder`, by default as a model in a subfolder."""
-        vectors = {}
-        for fragment, common_N in personalisation.common.items():
-            vectors[fragment] = common_N + personalisation.offsets.get(fragment, 0.0)
-        state = to_state_dict(personalisation.layout, vectors)
-        subfolder = folder / personalisation.name
-        subfolder.mkdir()
-        self.write(subfolder, replace(trained, state=state), base)
 
 
 class MergingExporter(Exporter):

@@ -19,7 +19,7 @@ from decentra.doctor.plan import DevicePlan, PlanRequest
 from decentra.errors import ConfigError
 from decentra.hf.architecture import count_positions
 from decentra.hf.card import write_card
-from decentra.hf.files import CONFIG_FILE, read_json, save_tensors
+from decentra.hf.files import CONFIG_FILE, read_json
 from decentra.hf.pretrained import build_skeleton, load_model_config
 from decentra.ids import ROUTER
 from decentra.models.building import read_tensor
@@ -39,11 +39,10 @@ from decentra.runs.create import (
     read_rules,
     write_run,
 )
-from decentra.runs.kinds.base import Exporter, Personalisation, TrainedModel
+from decentra.runs.kinds.base import Exporter, TrainedModel
 from decentra.runs.peer_state import expected_share_size
 from decentra.runs.run_dir import RunDir
 from decentra.runs.size_check import check_size
-from decentra.runs.weight_average import to_state_dict
 from decentra.runtime import activity
 
 UNLIMITED_POSITIONS = 1 << 30
@@ -323,23 +322,3 @@ class PretrainingExporter(Exporter):
         save_checkpoint(folder, trained.manifest, config, read, trained.lineage, trained.files)
         write_card(folder, trained.card())
         return {}
-
-    def write_personalised(
-        self,
-        folder: Path,
-        trained: TrainedModel,
-        personalisation: Personalisation,
-        base: str | None,
-    ) -> None:
-        """Writes only the offsets, in bf16, which `decentra.models.ensemble` adds again."""
-        layout = personalisation.layout
-        offsets = dict(personalisation.offsets)
-        changed_names: set[str] = set()
-        for fragment in layout.fragments:
-            if fragment.id in offsets:
-                changed_names.update(slot.name for slot in fragment.slots)
-            else:
-                offsets[fragment.id] = torch.zeros(fragment.num_elements)
-        state = to_state_dict(layout, offsets)
-        tensors = {name: state[name].bfloat16() for name in changed_names}
-        save_tensors(folder / f"{personalisation.name}.safetensors", tensors)

@@ -7,13 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import safetensors.torch
 import torch
 
 from decentra.config import DataSpec, TrainSpec
 from decentra.data.domains import read_embedded_domain
 from decentra.data.windows import WindowSampler
-from decentra.models.ensemble import PERSONALISED_FOLDER
 from decentra.models.folder import open_checkpoint
 from decentra.tools.losses import build_for_evaluation
 from tests.e2e.in_process import decentra
@@ -181,22 +179,3 @@ def test_generate_is_seeded_and_continues_beyond_the_positions(base: Path) -> No
     assert generate() == text
     assert generate("--seed", "1") != text
     assert len(generate("--temperature", "0")) == 150
-
-
-def test_eval_and_generate_use_the_best_weights_of_an_ensemble(tmp_path: Path) -> None:
-    folder = save_model(tmp_path / "ensemble", tiny_model(), data=DATA)
-    common_loss = eval_loss(folder, "prose")
-    with open_checkpoint(folder) as checkpoint:
-        # This cancels the head, and uniform logits are better than random ones.
-        difference = {"lm_head.weight": -checkpoint("lm_head.weight")}
-    (folder / PERSONALISED_FOLDER).mkdir()
-    safetensors.torch.save_file(difference, folder / PERSONALISED_FOLDER / "anna.safetensors")
-
-    report = run_command("model", "eval", folder, "--text", "prose")
-    assert report["common_loss"] == pytest.approx(common_loss)
-    assert report["loss"] < report["common_loss"]
-
-    prompt = read_embedded_domain("prose", DATA).held_out[:300].decode(errors="ignore")
-    result = decentra("generate", str(folder), "--num-tokens", "4", "--", prompt)
-    assert result.code == 0, result.err
-    assert "the experts of anna" in result.err

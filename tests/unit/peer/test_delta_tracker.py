@@ -9,12 +9,11 @@ import pytest
 import torch
 from torch import Tensor
 
-from decentra.compression.packet import decode_packet
 from decentra.config import Manifest, parse_config
 from decentra.fragments.layout import build_layout
 from decentra.ids import Digest, FragmentId
 from decentra.ipc.trainer_proxy import TrainerProgress
-from decentra.peer.delta_tracker import PERSONAL_ROUNDS, PERSONAL_SHARE, DeltaTracker
+from decentra.peer.delta_tracker import DeltaTracker
 from decentra.protocol import log
 from decentra.protocol.messages import Stamp
 
@@ -60,31 +59,6 @@ def test_a_finished_peer_sends_the_rest_of_a_shortened_delta() -> None:
         tracker.settle(MOVED, log.MergedDelta(FRAGMENT.id, "p", serial, step_fraction))
     assert tracker.is_complete
     torch.testing.assert_close(weights_N, live_N)
-
-
-@pytest.mark.parametrize("outer_lr", [1.0, 2.0])
-def test_personalised_weights_keep_what_the_updates_take_away(outer_lr: float) -> None:
-    """Two peers send the same deltas in each round, each in a direction of its own."""
-    tracker = new_tracker("fp32", outer={"rule": "average", "lr": outer_lr})
-    own_N = noise(1)
-    other_N = noise(2)
-    update_N = outer_lr * (own_N + other_N) / 2
-    zeros_N = torch.zeros_like(own_N)
-    assert tracker.encode_personalisation() == b""
-
-    expected_N = zeros_N
-    for serial in range(1, 30):
-        progress = TrainerProgress(10 * serial, (1000 * serial,))
-        delta = tracker.encode(own_N, zeros_N, progress, Stamp("p", serial), is_last=False)
-        assert delta is not None
-        tracker.settle(MOVED, log.MergedDelta(FRAGMENT.id, "p", serial))
-        tracker.personalise(update_N - own_N, delta, largest_share=0.5)
-        taken_away_N = outer_lr * own_N - update_N
-        expected_N = (1 - 1 / PERSONAL_ROUNDS) * expected_N + PERSONAL_SHARE * taken_away_N
-
-    personal_N = decode_packet(tracker.encode_personalisation(), FRAGMENT).dense()
-    assert (personal_N - expected_N).norm() < 0.15 * expected_N.norm()
-    assert torch.cosine_similarity(personal_N, own_N - other_N, dim=0) > 0.98
 
 
 @pytest.mark.parametrize(
