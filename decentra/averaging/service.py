@@ -27,7 +27,6 @@ from decentra.errors import LogBehind, Refused, Unreachable
 from decentra.ids import PeerId, short
 from decentra.protocol import log
 from decentra.protocol.admission import Applicant
-from decentra.protocol.best_weights import KeptRounds
 from decentra.protocol.coordinator import Coordinator, Order
 from decentra.protocol.effects import Effect, Send
 from decentra.protocol.evaluation import PeerEvaluation
@@ -106,7 +105,6 @@ class Service:
         host: The storage peer beside the service, if there is one.
         weights_until: Finds the host's weights for a rollback.
         evaluations: Returns `log.RunSummary.evaluations`.
-        kept_rounds: Returns `log.RunSummary.kept`.
         describe_forks: Returns `log.RunSummary.fork`.
         process: The id of this process, see `Plan.service_process`.
         coordinator: The state machine. Others may read it; only the service changes it.
@@ -123,7 +121,6 @@ class Service:
     host: PeerId = NO_PEER
     weights_until: WeightsLookup = lambda _: None
     evaluations: Callable[[], tuple[PeerEvaluation, ...]] = tuple
-    kept_rounds: Callable[[], KeptRounds] = KeptRounds
     describe_forks: Callable[[], str] = str
     process: str = field(default_factory=lambda: os.urandom(4).hex())
     coordinator: Coordinator = field(init=False)
@@ -436,7 +433,7 @@ class Service:
 
         Args:
             with_counters: Include what peers report about themselves. `pull` leaves that out, so
-                that no peer can break it, and gets the kept rounds instead.
+                that no peer can break it.
         """
         if self.blocked_reason:
             swarm, summary = self._status()
@@ -445,7 +442,6 @@ class Service:
         swarm = replace(swarm, next_run=b"")
         if with_counters:
             return swarm, replace(summary, evaluations=self.evaluations())
-        summary = replace(summary, kept=self.kept_rounds())
         peers = tuple(replace(peer, counters=Counters(), addresses=()) for peer in swarm.peers)
         return replace(swarm, peers=peers), summary
 

@@ -497,8 +497,6 @@ def _save_model(invite: Invite, root: Path, options: _PeerOptions) -> str | None
         _print(f"the model is not saved: {error}. This peer keeps its weights for {pull_command}")
         return None
     _print(f"the model is saved: {describe_model(summary)}")
-    if summary["choice"]:
-        _print(summary["choice"])
     return str(summary["dir"])
 
 

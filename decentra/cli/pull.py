@@ -50,22 +50,12 @@ def pull(
             metavar="PEER",
         ),
     ] = None,
-    last: Annotated[
-        bool,
-        typer.Option("--last", help="get the newest weights, not the best or the mean of the last"),
-    ] = False,
-    at_round: Annotated[
-        int | None,
-        typer.Option(
-            "--at", min=0, help="get the kept weights nearest to this round", metavar="ROUND"
-        ),
-    ] = None,
     as_json: JsonOpt = False,
     verbose: VerboseOpt = False,
 ) -> None:
     """Download and verify the model, as a folder that transformers or PEFT can load.
 
-    A fine-tuning run gives its best weights, and a run from scratch the mean of its last ones.
+    A fine-tuning run gives its newest weights, and a run from scratch the mean of its last ones.
     """
     configure_plain_logging(verbose)
     with activity.step(activity.LOADING_LIBRARIES):
@@ -79,8 +69,6 @@ def pull(
             invite_or_folder,
             target,
             is_merged=merge,
-            is_last=last,
-            at_round=at_round,
             without=without or (),
         )
     )
@@ -89,8 +77,6 @@ def pull(
         return
 
     print(describe_model(result))
-    if result["choice"]:
-        print(result["choice"])
     if without:
         print(Removal(**result["without"]).describe())
     if result.get("base") == "":

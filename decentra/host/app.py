@@ -35,7 +35,6 @@ from decentra.runtime.event_loop import (
 )
 from decentra.runtime.system import EventSink, shell_command
 from decentra.storage.files import BlobStore, Folder
-from decentra.storage.kept_weights import KEPT_DIR
 from decentra.transport.hostnames import join_address, listen_multiaddresses, multiaddress
 from decentra.transport.reach import Scope, scope_of
 
@@ -266,7 +265,6 @@ async def open_storage_peer(
     Its p2p node is also a bootstrap node. With a `relay`, it also leads to the averaging service.
     """
     from decentra.gossip.service_pipe import serve_pipes
-    from decentra.host.weight_archiver import WeightArchiver
     from decentra.peer.app import open_peer
 
     await asyncio.to_thread(check_genesis, run.genesis, running.service.manifest)
@@ -277,7 +275,7 @@ async def open_storage_peer(
         access.invite = replace(access.invite, bootstrap=(relay,), services=(service,))
     listen = listen_multiaddresses(listen_host, port)
     config = PeerConfig(name=HOST_NAME, role="storage", listen=listen)
-    blobs = BlobStore(run.host / BLOBS_DIR, also=(run.genesis, run.host / KEPT_DIR))
+    blobs = BlobStore(run.host / BLOBS_DIR, also=(run.genesis,))
     try:
         agent = await open_peer(stack, access, config, run.host, events, host_blobs=blobs)
     except PortTaken:
@@ -285,12 +283,6 @@ async def open_storage_peer(
             f"the host's p2p port is in use ({listen[0]}), perhaps by another host or by "
             "'decentra bootstrap'; give this host another one with --bootstrap-port (0: any)"
         ) from None
-    if running.service.manifest.kind.is_finetuning:
-        state = running.service.coordinator.state
-        weights = agent.replica.weights
-        archiver = WeightArchiver(run.host, state, running.evaluations, weights, events)
-        running.service.kept_rounds = archiver.kept_rounds
-        run_optional_task(stack, archiver.run(), events)
     agent.gossip.read_entries = running.service.read_entries
     running.service.describe_forks = agent.gossip.fork_watch.describe
     if relay is not None:

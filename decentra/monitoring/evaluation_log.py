@@ -1,6 +1,6 @@
 """Records each evaluation that a trainer reports, in bounded space however long a run lasts.
 
-People see the records, and the host chooses the best weights by them. The log does not need them.
+The records are for people. The log does not need them.
 """
 
 from __future__ import annotations

@@ -24,7 +24,6 @@ from decentra.runtime.system import EventSink
 from decentra.storage.contacts import CONTACTS_FILE
 from decentra.storage.files import Folder
 from decentra.storage.fork_evidence import FORK_FILES
-from decentra.storage.kept_weights import KEPT_DIR, KEPT_INDEX_FILE
 from decentra.storage.log_store import LogStore
 from decentra.storage.replica_state import STATE_FILE
 
@@ -75,9 +74,7 @@ def has_large_weights(manifest: Manifest) -> bool:
 def delete_weights(root: Path) -> None:
     """Deletes a peer's snapshots and updates, and the state that names them."""
     shutil.rmtree(root / BLOBS_DIR, ignore_errors=True)
-    shutil.rmtree(root / KEPT_DIR, ignore_errors=True)
-    for name in (STATE_FILE, KEPT_INDEX_FILE):
-        Folder(root).delete(name)
+    Folder(root).delete(STATE_FILE)
 
 
 def open_log_copy(root: Path, events: EventSink) -> LogStore:

@@ -26,7 +26,6 @@ from decentra.ids import (
     module_of_fragment,
 )
 from decentra.protocol import serialization
-from decentra.protocol.best_weights import NOTHING_KEPT, KeptRounds
 from decentra.protocol.bounds import (
     Count,
     Expert,
@@ -611,7 +610,6 @@ class RunSummary:
         evaluations: The newest evaluation of each trainer.
         reason: What the run is doing or waits for, for people.
         clipped: The peers with clipped deltas, and the fraction of their recent deltas that were.
-        kept: The earlier weights that the host has, and the best of them.
         fork: A warning if the host's storage peer has evidence of two logs, see `forks`.
         num_passes: How often the run's data set has been read; None if it has none.
     """
@@ -625,6 +623,5 @@ class RunSummary:
     evaluations: Many[PeerEvaluation] = ()
     reason: Text = ""
     clipped: Many[tuple[PeerId, Fraction]] = ()
-    kept: KeptRounds = NOTHING_KEPT
     fork: Text = ""
     num_passes: Rate | None = None

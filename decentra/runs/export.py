@@ -60,8 +60,6 @@ class _PullOptions:
 
     target: Path
     is_merged: bool
-    is_last: bool
-    at_round: int | None
     without: Sequence[str]
 
 
@@ -70,8 +68,6 @@ async def pull(
     target: Path,
     *,
     is_merged: bool = False,
-    is_last: bool = False,
-    at_round: int | None = None,
     without: Sequence[str] = (),
     asks_peers: bool = True,
 ) -> dict[str, Any]:
@@ -81,9 +77,6 @@ async def pull(
         source: An invite, the run's folder, or a peer's state directory.
         target: A folder that is new or empty, or that an earlier pull wrote.
         is_merged: Merge the adapter into its base model.
-        is_last: Take the newest weights. Otherwise a fine-tuning run gives its best weights, and
-            a pretraining run the mean of the last.
-        at_round: Take the kept weights that are nearest to this round.
         without: Peers whose experts are reset to those of the base model.
         asks_peers: Read from the run's peers if the host of an invite does not answer.
 
@@ -98,8 +91,6 @@ async def pull(
     options = _PullOptions(
         target=await asyncio.to_thread(target.absolute),
         is_merged=is_merged,
-        is_last=is_last,
-        at_round=at_round,
         without=without,
     )
     async with open_source(source, asks_peers=asks_peers) as reader:
@@ -130,13 +121,11 @@ async def _export(
     exporter = EXPORTERS[reader.manifest.kind]
     with activity.step("waiting for the run's last rounds"):
         await _wait_for_last_rounds(reader)
-    weights, choice = await fetch_weights(
-        reader, is_last=options.is_last, at_round=options.at_round
-    )
+    weights = await fetch_weights(reader)
     details = _position_in_log(weights)
 
     num_averaged = 1
-    if exporter.averages_weights and not options.is_last:
+    if exporter.averages_weights:
         num_averaged = await average_last_rounds(reader, weights)
     if options.without:
         details["without"] = asdict(await reset_experts(reader, weights, options.without))
@@ -157,9 +146,6 @@ async def _export(
 
     return {
         "num_parameters": trained.count_parameters(is_merged=options.is_merged),
-        "round": details["num_rounds"],
-        "kept_rounds": sorted({*choice.kept_rounds, details["num_rounds"]}),
-        "choice": choice.reason if reader.manifest.kind.is_finetuning else "",
         "num_averaged": num_averaged,
         "num_bytes": FLOAT_BYTES * weights.layout.num_elements,
         **details,
@@ -180,13 +166,6 @@ def _has_base_model(manifest: Manifest) -> bool:
 
 
 def _check_options(manifest: Manifest, options: _PullOptions) -> None:
-    if options.at_round is not None and options.is_last:
-        raise ConfigError("--at gives the weights of a round and --last the newest: leave one out")
-    if options.at_round is not None and not manifest.kind.is_finetuning:
-        raise ConfigError(
-            "--at needs earlier weights, which a host keeps only in fine-tuning runs; "
-            "leave it out, or use 'decentra rollback' while the run lasts"
-        )
     if options.is_merged and not _has_base_model(manifest):
         reason = "the run's model is whole"
         if manifest.is_adapter:

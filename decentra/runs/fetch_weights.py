@@ -14,16 +14,14 @@ from torch import Tensor
 
 from decentra.compression.packet import max_packet_bytes
 from decentra.doctor.forecast import FLOAT_BYTES
-from decentra.errors import IntegrityError, Unreachable
+from decentra.errors import Unreachable
 from decentra.fragments.layout import Fragment, Layout, unpack_layout
 from decentra.gossip.messages import FetchRequest
 from decentra.ids import FragmentId, experts_of
 from decentra.protocol import log
-from decentra.protocol.best_weights import KeptRound
 from decentra.protocol.log import FragmentState
 from decentra.protocol.removal import Removal, plan_removal
 from decentra.runs.reader import RunReader
-from decentra.runs.round_choice import RoundChoice, choose_round
 from decentra.runs.weight_average import NUM_ENTRIES, mean_of_last, updates_before
 from decentra.storage.fragment_store import decode_weights
 
@@ -43,44 +41,11 @@ class FetchedWeights:
     states: dict[FragmentId, FragmentState]
 
 
-async def fetch_weights(
-    reader: RunReader, *, is_last: bool = False, at_round: int | None = None
-) -> tuple[FetchedWeights, RoundChoice]:
-    """Downloads the best weights, or those that an option of `choose_round` asks for."""
+async def fetch_weights(reader: RunReader) -> FetchedWeights:
+    """Downloads the newest weights."""
     layout_file = await reader.blob(reader.manifest.layout_digest)
     layout = unpack_layout(layout_file, reader.manifest)
 
-    async def choose_and_fetch_kept() -> tuple[FetchedWeights | None, RoundChoice]:
-        # Each attempt chooses again, because a running host deletes kept rounds.
-        _, summary = await reader.status()
-        newest_round = log.num_rounds(summary.fragment_states)
-        choice = choose_round(summary.kept, newest_round, is_last=is_last, at_round=at_round)
-        if choice.kept is None:
-            return None, choice
-        return await _fetch_kept(reader, layout, choice.kept), choice
-
-    weights, choice = await reader.retry(choose_and_fetch_kept)
-    if weights is None:
-        weights = await _fetch_newest(reader, layout)
-    return weights, choice
-
-
-async def _fetch_kept(reader: RunReader, layout: Layout, kept: KeptRound) -> FetchedWeights:
-    states = {state.fragment: state for state in await reader.kept_states(kept)}
-    if states.keys() != {fragment.id for fragment in layout.fragments}:
-        raise IntegrityError(
-            f"the kept weights of round {kept.round} have other fragments than the run; "
-            "--last gives the newest weights"
-        )
-    vectors = {}
-    for fragment in layout.fragments:
-        request = FetchRequest(states[fragment.id].weights)
-        blob = await reader.fetch(request, FLOAT_BYTES * fragment.num_elements)
-        vectors[fragment.id] = decode_weights(fragment, blob)
-    return FetchedWeights(layout, vectors, states)
-
-
-async def _fetch_newest(reader: RunReader, layout: Layout) -> FetchedWeights:
     vectors = {}
     states = {}
     for fragment in layout.fragments:

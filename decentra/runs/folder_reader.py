@@ -18,7 +18,7 @@ from decentra.auth.invite import Invite
 from decentra.auth.keys import Keypair
 from decentra.averaging.frames import verify_entry
 from decentra.data.tokens import TOKENIZER_FILE
-from decentra.errors import ConfigError, DecentraError, IntegrityError, RejectedPayload, Unreachable
+from decentra.errors import ConfigError, DecentraError, IntegrityError, Unreachable
 from decentra.fragments.layout import Layout, unpack_layout
 from decentra.fragments.vectors import as_bytes
 from decentra.gossip.messages import FetchRequest
@@ -28,7 +28,6 @@ from decentra.ids import Digest, FragmentId, PeerId, short
 from decentra.monitoring.evaluation_log import read_evaluations
 from decentra.monitoring.logs import LogEvents
 from decentra.protocol import log
-from decentra.protocol.best_weights import KeptRound, KeptRounds
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.messages import PeerView, Role, Share, SwarmView
 from decentra.protocol.run_state import RunState
@@ -39,7 +38,6 @@ from decentra.runs.reader import RunReader, open_reader
 from decentra.runs.run_dir import CERTIFICATE_FILE, LOG_FILE, RUN_PUBLIC_KEY_FILE, RunDir
 from decentra.storage.files import BlobStore, Folder, blob_path
 from decentra.storage.fragment_store import FragmentFiles, FragmentStore
-from decentra.storage.kept_weights import KEPT_DIR, KEPT_INDEX_FILE, read_kept_rounds
 from decentra.storage.log_store import LogStore
 from decentra.storage.replica_state import ReplicaState, read_replica_state
 from decentra.storage.stored_weights import StoredLog, catch_up
@@ -99,11 +97,6 @@ class FolderReader(RunReader):
     async def evaluations(self) -> Sequence[PeerEvaluation]:
         evaluations = read_evaluations(Folder(self.stored.root))
         return [item for item in evaluations if item.peer not in self.swarm.revoked]
-
-    async def kept_states(self, kept: KeptRound) -> Sequence[log.FragmentState]:
-        states = await super().kept_states(kept)
-        self.stored.log.check(states)
-        return states
 
     def _recompute(self, fragment: FragmentId, digest: Digest) -> bytes:
         stored = self.stored
@@ -223,7 +216,7 @@ def open_run_folder(run: RunDir) -> Iterator[FolderReader]:
             state.check(logged.entry)
             state.number = logged.number - 1
             state.apply(logged.entry)
-        blob_folders = (run.host / peer_state.BLOBS_DIR, run.host / KEPT_DIR, run.genesis)
+        blob_folders = (run.host / peer_state.BLOBS_DIR, run.genesis)
         newest = tuple(state.fragment_states.values())
         files, states = _weights_on_disk(replica, newest, stored_log, blob_folders, events)
         blobs = BlobStore(scratch, also=blob_folders)
@@ -233,9 +226,7 @@ def open_run_folder(run: RunDir) -> Iterator[FolderReader]:
             revoked=tuple(state.revoked),
             shares=tuple(state.shares.values()),
         )
-        summary = log.RunSummary(
-            state.num_commits, state.number, states, kept=_kept_rounds(folder, events)
-        )
+        summary = log.RunSummary(state.num_commits, state.number, states)
         yield FolderReader(manifest, events, trust, stored, swarm, summary)
 
 
@@ -253,27 +244,15 @@ def open_peer_folder(root: Path) -> Iterator[PeerFolderReader]:
 
     log_file = root / peer_state.LOG_COPY_FILE
     with _scratch_log(log_file, trust, certificate) as (stored_log, scratch):
-        blob_folders = (root / peer_state.BLOBS_DIR, root / KEPT_DIR)
+        blob_folders = (root / peer_state.BLOBS_DIR,)
         newest = replica.fragment_states
         files, states = _weights_on_disk(replica, newest, stored_log, blob_folders, events)
         blobs = BlobStore(scratch, also=blob_folders)
         blobs.put(manifest.layout_digest, layout_file)
         stored = _StoredRun(root, stored_log, blobs, layout, files)
         swarm = SwarmView(peers=_known_trainers(stored_log, replica.number, {}))
-        kept = _kept_rounds(folder, events)
-        if kept.newest_round < log.num_rounds(states):  # the run was resumed since
-            kept = KeptRounds(kept.rounds)
-        summary = log.RunSummary(0, replica.number, states, kept=kept)
+        summary = log.RunSummary(0, replica.number, states)
         yield PeerFolderReader(manifest, events, trust, stored, swarm, summary)
-
-
-def _kept_rounds(folder: Folder, events: LogEvents) -> KeptRounds:
-    try:
-        return read_kept_rounds(folder)
-    except RejectedPayload as error:
-        reason = f"only the newest weights can be pulled: {error}"
-        events.emit("damaged-file", file=KEPT_INDEX_FILE, reason=reason)
-        return KeptRounds()
 
 
 def _replica_state(folder: Folder, advice: str) -> ReplicaState:

@@ -28,11 +28,9 @@ from decentra.hf.companions import PART_BYTES, check_part, files_to_fetch, small
 from decentra.ids import Digest
 from decentra.monitoring.logs import LogEvents
 from decentra.protocol import log
-from decentra.protocol.best_weights import KeptRound
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.messages import Role, Share, SwarmView
 from decentra.runs.access import host_exchange, retry
-from decentra.storage.kept_weights import MAX_STATES_BYTES, parse_kept_states
 
 RETRY_S = 120.0  # for one request to the host
 
@@ -80,10 +78,6 @@ class RunReader(ABC):
         """Returns the fixed shares of all owners of experts."""
         swarm, _ = await self.status()
         return swarm.shares
-
-    async def kept_states(self, kept: KeptRound) -> Sequence[log.FragmentState]:
-        """Returns the states of all fragments in a kept round, in one attempt."""
-        return parse_kept_states(await self.fetch(FetchRequest(kept.states), MAX_STATES_BYTES))
 
     async def blob(self, digest: Digest, max_bytes: int = PART_BYTES) -> bytes:
         """Returns a blob that the manifest names."""

@@ -125,7 +125,7 @@ def measure_spread(root: Path, num_peers: int = 8) -> Spread:
         cluster.wait_for("her sidecar to end", lambda: anna.events("leaving"))
         entry, _ = _saved_weights(root, anna.name)
         status = cluster.status(invite)
-        pulled = cluster.run("pull", invite, root / "model", "--last")
+        pulled = cluster.run("pull", invite, root / "model")
         expected = final_weights(read_log(run)[:entry])
         has_weights = pulled["weights"] == observed["weights"] == expected
         has_status = status["is_host_away"] and status["log_entries"] == entry
@@ -166,7 +166,7 @@ def pull_between_hidden_peers(root: Path) -> bool:
 
         swarm.wait_for("ben to catch up", has_caught_up, DEADLINE_S)
         status = swarm.run_on("ben", "status", invite)
-        pulled = swarm.run_on("ben", "pull", invite, str(root / "model"), "--last")
+        pulled = swarm.run_on("ben", "pull", invite, str(root / "model"))
         expected = final_weights(swarm.log_entries()[: status["log_entries"]])
         return status["is_host_away"] and status["num_live"] == 2 and pulled["weights"] == expected
 
