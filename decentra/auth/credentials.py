@@ -1,6 +1,6 @@
 """Signed statements, and the chain of trust that leads from them to the run key. No I/O, no clock.
 
-    run key (may stay offline)  signs  manifest, `Certificate`, `Token`, `Command`, `NextRun`
+    run key (may stay offline)  signs  manifest, `Certificate`, `Token`, `Command`
     service key                 signs  `Admission`; the certificate names this key
     a peer's key                signs  `Join`, its hello, `TunnelRequest`, `Ownership`
 
@@ -18,7 +18,7 @@ from typing import Annotated, Any, ClassVar, TypeVar
 import msgpack
 from pydantic import Field
 
-from decentra.auth.invite import MAX_INVITE_CHARS, Invite
+from decentra.auth.invite import Invite
 from decentra.auth.keys import KEY_BYTES, SIGNATURE_BYTES, Keypair, is_signed, peer_id_of
 from decentra.config import Manifest, manifest_from_bytes
 from decentra.errors import ConfigError, Expired, Refused, RejectedPayload, Revoked
@@ -115,15 +115,6 @@ class Ownership:
     """
 
     TAG: ClassVar[str] = "ownership"
-
-
-@dataclass(frozen=True, slots=True)
-class NextRun:
-    """The organiser's instruction to continue in the run of this invite."""
-
-    TAG: ClassVar[str] = "next-run"
-
-    invite: Annotated[str, Field(max_length=MAX_INVITE_CHARS, repr=False)]
 
 
 @dataclass(frozen=True, slots=True)

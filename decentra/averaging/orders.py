@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from decentra.auth.invite import without_invites
 from decentra.errors import ConfigError, Refused, Unreachable
-from decentra.ids import Digest, FragmentId, PeerId, digest_of, is_peer_id
+from decentra.ids import Digest, FragmentId, PeerId, is_peer_id
 from decentra.protocol import log
 from decentra.protocol.coordinator import Order
 from decentra.protocol.messages import ResumePoint
@@ -31,14 +31,12 @@ class OrderHandler:
     Attributes:
         state: The state of the run, which is only read.
         submit: Gives an order to the coordinator, and returns once its entries are on disk.
-        store_next_run_order: Stores the signed order to go on in another run.
         weights_until: Finds the weights for a rollback.
         wall_clock: Returns Unix time.
     """
 
     state: RunState
     submit: Callable[[Order], Awaitable[None]]
-    store_next_run_order: Callable[[bytes], Awaitable[None]]
     weights_until: WeightsLookup
     wall_clock: Callable[[], float]
 
@@ -49,8 +47,6 @@ class OrderHandler:
                 return await self._stop(argument)
             case "resume":
                 return await self._resume()
-            case "next":
-                return await self._go_on_as_next_run(argument)
             case "rollback":
                 return await self._roll_back(argument)
             case "revoke":
@@ -79,20 +75,6 @@ class OrderHandler:
         point = ResumePoint(state.num_rounds, state.num_tokens, self.wall_clock())
         await self.submit(log.Resumed(point))
         return f"the run goes on after round {point.num_rounds}; peers join with the same invite"
-
-    async def _go_on_as_next_run(self, argument: str) -> str:
-        """The argument is a signed `credentials.NextRun` in hex. The peers verify it."""
-        self._check_not_over()
-        try:
-            order = bytes.fromhex(argument)
-        except ValueError:
-            raise Refused("expected a signed order to go on in another run") from None
-        await self.store_next_run_order(order)
-        await self.submit(log.Ended("it goes on as another run", digest_of(order)))
-        return (
-            "the run is over. Peers without data of their own follow into the next run, and "
-            "those that joined with --follow; the others print instructions"
-        )
 
     async def _roll_back(self, argument: str) -> str:
         self._check_not_over()

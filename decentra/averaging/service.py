@@ -158,7 +158,6 @@ class Service:
         entries = self.signed_log.load()
         if entries:
             self.coordinator.resume(((logged.number, logged.entry) for logged in entries), now)
-            self.coordinator.views.next_run_order = self.signed_log.load_next_run_order()
             self.gate.await_peers(self.coordinator.state, entries, now)
             self.events.emit("service-resumed", num_entries=self._num_entries, run=run)
         else:
@@ -439,7 +438,6 @@ class Service:
             swarm, summary = self._status()
         else:
             swarm, summary = await self._submit(lambda _: [], answer=self._status)
-        swarm = replace(swarm, next_run=b"")
         if with_counters:
             return swarm, replace(summary, evaluations=self.evaluations())
         peers = tuple(replace(peer, counters=Counters(), addresses=()) for peer in swarm.peers)
@@ -472,9 +470,9 @@ class Service:
         """Carries out an order of the organiser.
 
         Args:
-            kind: "stop", "resume", "revoke", "rollback" or "next" (go on in another run).
-            argument: For these kinds: the reason, nothing, a `names.Subject`, the number of an
-                entry, or the signed order in hex.
+            kind: "stop", "resume", "revoke" or "rollback".
+            argument: For these kinds: the reason, nothing, a `names.Subject`, or the number of
+                an entry.
 
         Returns:
             A sentence that says what was done.
@@ -486,7 +484,6 @@ class Service:
         handler = OrderHandler(
             state=self.coordinator.state,
             submit=self._order,
-            store_next_run_order=self._store_next_run_order,
             weights_until=self.weights_until,
             wall_clock=self.wall_clock,
         )
@@ -494,13 +491,6 @@ class Service:
 
     async def _order(self, order: Order) -> None:
         await self._submit(partial(self.coordinator.command, order))
-
-    async def _store_next_run_order(self, order: bytes) -> None:
-        try:
-            await self.compute(self.signed_log.write_next_run_order, order)
-        except OSError:
-            raise Unreachable(DISK_FULL) from None
-        self.coordinator.views.next_run_order = order
 
 
 def _now() -> float:

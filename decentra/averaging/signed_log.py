@@ -16,8 +16,7 @@ from decentra.protocol.roster import PeerRow
 from decentra.storage.log_store import LogStore
 
 MAX_MISSED_ENTRIES = 512  # a peer that has missed more fetches whole weights instead
-NEXT_RUN_KEY = "next-run"  # this row holds the order to go on in another run
-LINEAGE_KEY = "lineage"  # and this one the newest `SignedHead.lineage`
+LINEAGE_KEY = "lineage"  # this row holds the newest `SignedHead.lineage`
 
 
 @dataclass
@@ -122,18 +121,10 @@ class SignedLog:
 
     def load_row(self, key: str) -> PeerRow | None:
         """Returns the row of a peer, by one of `PeerRow.keys`."""
-        if key in (NEXT_RUN_KEY, LINEAGE_KEY):
+        if key == LINEAGE_KEY:
             return None
         data = self.store.peer_row(key)
         return None if data is None else serialization.from_bytes(PeerRow, data)
-
-    def load_next_run_order(self) -> bytes:
-        """Returns the signed order to go on in another run; empty if there is none."""
-        return self.store.peer_row(NEXT_RUN_KEY) or b""
-
-    def write_next_run_order(self, order: bytes) -> None:
-        """Stores that order beside the log. It holds an invite, so readers must not get it."""
-        self.store.append((), {NEXT_RUN_KEY: order})
 
     def add_process(self, process: str) -> tuple[str, ...]:
         """Stores that a process serves this log from now on, and returns its lineage."""

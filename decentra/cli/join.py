@@ -141,13 +141,6 @@ TrustTokenizerOpt = Annotated[
 MinPeersOpt = Annotated[
     int | None, typer.Option(min=1, help="wait for this number of peers before training")
 ]
-FollowOpt = Annotated[
-    bool,
-    typer.Option(
-        "--follow",
-        help="if the organiser goes on in another run, train on your --data there as well",
-    ),
-]
 AttachOpt = Annotated[
     str | None,
     typer.Option(
@@ -196,7 +189,6 @@ def join(
     bits: BitsOpt = None,
     trust_tokenizer: TrustTokenizerOpt = False,
     min_peers: MinPeersOpt = None,
-    follow: FollowOpt = False,
     attach: AttachOpt = None,
     as_json: JsonOpt = False,
     verbose: VerboseOpt = False,
@@ -257,12 +249,6 @@ def join(
     if outcome.swarm.result.get("is_over") and not outcome.signal_name:
         state_root = Path(outcome.swarm.result["state_dir"]).absolute()
         model = _save_model(parsed_invite, state_root, options)
-    next_invite_file = outcome.swarm.result.get("next_invite_file")
-    if next_invite_file and not outcome.signal_name:
-        if follow or not (options.config.data or options.config.dataset):
-            _join_next_run(invite, next_invite_file)
-        else:
-            _print_next_run(next_invite_file)
     _print_outcome(outcome, model, seconds=round(time.monotonic() - began_at, 1), as_json=as_json)
 
 
@@ -298,8 +284,6 @@ def store(
         print_json(result)
     else:
         _print_storage_result(result)
-    if result["next_invite_file"]:
-        _print(f"the run goes on as another one; its invite is in {result['next_invite_file']}")
 
 
 # Options.
@@ -500,18 +484,6 @@ def _save_model(invite: Invite, root: Path, options: _PeerOptions) -> str | None
     return str(summary["dir"])
 
 
-def _join_next_run(invite: str, next_invite_file: str) -> None:
-    """Replaces this process with the same command for the next run. A rank cannot, and returns."""
-    if job.num_ranks() > 1 and not job.leave_note(job.NEXT_INVITE_NOTE, next_invite_file):
-        _print(f"the run goes on as another one; start this job again with {next_invite_file}")
-        return
-    _print("the run goes on as another one; this peer follows")
-    if job.num_ranks() > 1:
-        return
-    words = [next_invite_file if word == invite else word for word in sys.argv[1:]]
-    os.execv(sys.executable, [sys.executable, "-P", "-m", "decentra.cli.main", *words])
-
-
 # The process that talks to the run.
 
 
@@ -586,17 +558,6 @@ def _print_data_files(sources: Sequence[str]) -> None:
     ]
     if local:
         _print(f"{', '.join(local)}: {find_files(local)}")
-
-
-def _print_next_run(next_invite_file: str) -> None:
-    from decentra.runtime.system import shell_command
-
-    show_command = shell_command("decentra", "show", next_invite_file)
-    _print(
-        "the run goes on as another one, which may have other rules and peers. "
-        f"Your data goes there only with --follow. Look at it with {show_command}, "
-        "and give that file to 'decentra join' to take part"
-    )
 
 
 def _print_outcome(

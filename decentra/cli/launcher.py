@@ -104,13 +104,7 @@ def _supervise(num_ranks: int, max_restarts: int, options: Sequence[str]) -> int
     while True:
         with tempfile.TemporaryDirectory(prefix="decentra-job-") as folder:
             failures = _run_ranks(folder, num_ranks, options)
-            next_invite_file = job.read_note(folder, job.NEXT_INVITE_NOTE)
             micro_batch_size = job.read_note(folder, job.MICRO_BATCH_NOTE)
-        if not failures and next_invite_file is not None and not signals.has_signal:
-            os.environ[HIDDEN_ARGUMENTS_VARIABLE] = json.dumps(
-                {INVITE_PLACEHOLDER: next_invite_file}
-            )
-            continue
         if not failures:
             return ExitCode.OK
         if signals.has_signal:

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from decentra.auth.credentials import NextRun, TrustChain, sign_statement
-from decentra.auth.invite import Invite
+from decentra.auth.credentials import TrustChain
 from decentra.averaging.client import AveragingClient
 from decentra.gossip.service_pipe import ServicePipes
 from decentra.protocol.names import Subject
@@ -49,12 +48,6 @@ class Organiser:
     async def resume(self) -> str:
         """Continues a run that has ended."""
         return await self._send("resume", "")
-
-    async def continue_as(self, next_run: Invite) -> str:
-        """Ends the run, and gives its peers the invite to the next one."""
-        invite = next_run.for_others().encode()
-        order = sign_statement(self._key, self._run_id, NextRun(invite))
-        return await self._send("next", order.hex())
 
     async def roll_back(
         self,

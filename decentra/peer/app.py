@@ -305,15 +305,12 @@ async def _save_share_size(agent: Agent, root: Path) -> None:
 def _summarise(agent: Agent, invite: Invite, root: Path, elapsed_s: float) -> dict[str, Any]:
     view = agent.view
     counters = agent.heartbeats.counters()
-    next_order = view.swarm.next_run
-    next_invite_file = state_dir.save_next_invite(next_order, invite, root, agent.ports.events)
     return {
         "ok": True,
         "is_over": view.swarm.is_over,
         "reason": agent.leave_reason,
         "exit_code": int(ExitCode.OK),
         "run": invite.run_id,
-        "next_invite_file": next_invite_file,
         "peer": view.me,
         "name": agent.name,
         "num_steps": counters.num_steps,

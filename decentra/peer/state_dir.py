@@ -5,13 +5,10 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from decentra.auth.credentials import NextRun, verify_statement
-from decentra.auth.invite import Invite, parse_invite
+from decentra.auth.invite import Invite
 from decentra.config import Manifest
-from decentra.errors import ConfigError, DecentraError, IntegrityError
-from decentra.ids import digest_of
+from decentra.errors import ConfigError, IntegrityError
 from decentra.monitoring.evaluation_log import EVALUATIONS_FILE
-from decentra.peer.tasks import report_failure
 from decentra.runs.peer_state import (
     BLOBS_DIR,
     FILES_DIR,
@@ -28,7 +25,6 @@ from decentra.storage.log_store import LogStore
 from decentra.storage.replica_state import STATE_FILE
 
 RUN_FILE = "run"
-NEXT_INVITE_PREFIX = "next-invite-"
 MAX_LEFT_WEIGHTS_BYTES = 256 << 20  # the files of a peer take up to four times as much
 
 
@@ -87,31 +83,3 @@ def open_log_copy(root: Path, events: EventSink) -> LogStore:
         events.emit("damaged-file", file=path.name, reason=reason)
         path.unlink()
         return LogStore(path, is_copy=True)
-
-
-def save_next_invite(order: bytes, invite: Invite, root: Path, events: EventSink) -> str:
-    """Verifies the order to go on in another run, and saves its invite for this user only.
-
-    Args:
-        order: The signed `NextRun`, or nothing.
-        invite: The invite of the run that has ended, with the key that must have signed the order.
-        root: The peer's folder.
-        events: Gets an event if the order is ignored.
-
-    Returns:
-        The path of the new file, or an empty string without a valid order.
-    """
-    if not order:
-        return ""
-    try:
-        next_run, _ = verify_statement(NextRun, order, invite.run_id, invite.run_public)
-        text = parse_invite(next_run.invite).encode()
-        content = text.encode()
-        # The user may have joined with an earlier such file, which must keep leading to its run.
-        name = NEXT_INVITE_PREFIX + digest_of(content)[:32]
-        Folder(root).replace(name, content)
-    except (DecentraError, OSError) as error:
-        reason = f"ignores the order to go on in another run: {error}"
-        report_failure(events, "reading the next run's invite", reason)
-        return ""
-    return str((root / name).absolute())

@@ -41,7 +41,6 @@ from decentra.protocol.bounds import (
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.messages import (
     NEVER_RESUMED,
-    NO_DIGEST,
     NO_PEER,
     ResumePoint,
     Role,
@@ -203,14 +202,11 @@ class Ended:
 
     Attributes:
         reason: For people.
-        next_run: The digest of the order to go on in another run, if there is one. The order
-            itself holds an invite, so it is not in the log.
     """
 
     TAG: ClassVar[str] = "ended"
 
     reason: Text
-    next_run: Digest = NO_DIGEST
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,7 +30,6 @@ from decentra.protocol.bounds import (
     Rate,
     Seconds,
     ShortText,
-    Signed,
     Text,
     Total,
 )
@@ -407,7 +406,6 @@ class SwarmView:
         is_over: The run has ended.
         reason: Why the run ends.
         revoked: The ids of all revoked peers and invites. A change that adds none may omit them.
-        next_run: A signed `credentials.NextRun`. Only the peers of the run get it.
         host: The storage peer beside the service, which every peer can reach.
         shares: All fixed shares, oldest first, also those of absent owners. A change that alters
             none omits them.
@@ -423,7 +421,6 @@ class SwarmView:
     is_over: bool = False
     reason: Text = ""
     revoked: Many[Label] = ()
-    next_run: Signed = b""
     host: PeerId = NO_PEER
     shares: Many[Share] = ()
     resumed: ResumePoint = NEVER_RESUMED

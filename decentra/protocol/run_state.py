@@ -11,9 +11,9 @@ from dataclasses import dataclass, field, replace
 
 from decentra.config import Manifest
 from decentra.errors import IntegrityError
-from decentra.ids import Digest, FragmentId, PeerId, short
+from decentra.ids import FragmentId, PeerId, short
 from decentra.protocol import log, names
-from decentra.protocol.messages import NEVER_RESUMED, NO_DIGEST, ResumePoint, Share
+from decentra.protocol.messages import NEVER_RESUMED, ResumePoint, Share
 from decentra.protocol.roster import Roster, name_key
 from decentra.protocol.shards import ShardTable
 
@@ -37,7 +37,6 @@ class RunState:
             admission.
         stop_reason: Why the run ends; None until it does.
         is_over: The run has ended, and has not been resumed since.
-        next_run: See `log.Ended`.
         resumed: See `log.Resumed`.
         contributors: The trainers with a delta in the log since then, without the revoked ones.
             Only a run that ends when it has converged keeps them, and only as many as can take
@@ -56,7 +55,6 @@ class RunState:
     shares: dict[PeerId, Share] = field(default_factory=dict)
     stop_reason: str | None = None
     is_over: bool = False
-    next_run: Digest = NO_DIGEST
     resumed: ResumePoint = NEVER_RESUMED
     contributors: set[PeerId] = field(default_factory=set)
     shards: ShardTable = field(default_factory=ShardTable)
@@ -128,7 +126,6 @@ class RunState:
             case log.Ended():
                 self.stop_reason = self.stop_reason or entry.reason
                 self.is_over = True
-                self.next_run = entry.next_run
             case log.Resumed():
                 self._resume(entry)
             case log.Checkpoint():
@@ -148,7 +145,6 @@ class RunState:
     def _resume(self, entry: log.Resumed) -> None:
         self.stop_reason = None
         self.is_over = False
-        self.next_run = NO_DIGEST
         self.resumed = entry.point
         self.contributors = set()
 

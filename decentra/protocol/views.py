@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
-from decentra.ids import PeerId, digest_of
+from decentra.ids import PeerId
 from decentra.protocol import log
 from decentra.protocol.membership import Membership
 from decentra.protocol.messages import PeerView, SwarmView
@@ -22,12 +22,9 @@ class ViewFeed:
 
     Attributes:
         membership: The peers.
-        next_run_order: The organiser's signed order to go on in another run. Views carry it once
-            the log has its digest.
     """
 
     membership: Membership
-    next_run_order: bytes = b""
     _has_run_changed: bool = False
     _have_shares_changed: bool = False
 
@@ -75,12 +72,10 @@ class ViewFeed:
 
     def _without_peers(self) -> SwarmView:
         state = self.membership.state
-        has_next_run = state.is_over and digest_of(self.next_run_order) == state.next_run
         return SwarmView(
             is_stopping=state.is_stopping,
             is_over=state.is_over,
             reason=state.stop_reason or "",
-            next_run=self.next_run_order if has_next_run else b"",
             host=self.membership.host,
             resumed=state.resumed,
         )

@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 # The private folder of a job that `decentra join` started. Its ranks meet there, not at a port.
 FOLDER_VARIABLE = "DECENTRA_JOB_FOLDER"
 # Notes from the ranks to their launcher, which are files in that folder.
-NEXT_INVITE_NOTE = "next-invite"  # the path of the invite to follow
 MICRO_BATCH_NOTE = "micro-batch"  # the rows to try after memory has run out
 MICRO_BATCH_VARIABLE = "DECENTRA_MAX_MICRO_BATCH"  # gives that note to the next ranks
 # Rank 0 comes once it has the run's files, which may take long.

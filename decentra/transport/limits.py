@@ -9,7 +9,7 @@ MAX_METADATA_BYTES = 8 << 10
 # A peer's frame after its hello. The largest is the report of an update with many deltas.
 MAX_FRAME_BYTES = 256 << 10
 MAX_COMMAND_REPLY_CHARS = 1000
-MAX_ARGUMENT_CHARS = 16 << 10  # the longest argument of a command names the next run
+MAX_ARGUMENT_CHARS = 16 << 10  # of an organiser's command
 MAX_ENTRIES_PER_CALL = 100_000
 
 # The lifetime of statements that prove their signer's presence (hello, join, command). It allows

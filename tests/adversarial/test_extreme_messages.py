@@ -182,7 +182,7 @@ def scripts(draw: st.DrawFn, key: Keypair) -> Script:
         (draw(st.sampled_from(["Describe", "ReadStatus", "ReadProgress"])), draw(st.binary())),
     ]
     order = {
-        "kind": draw(st.sampled_from(["revoke", "rollback", "next", "stop", ""])),
+        "kind": draw(st.sampled_from(["revoke", "rollback", "stop", ""])),
         "argument": draw(st.sampled_from([*TEXTS, *map(str, INTEGERS)])),
     }
     statements = [

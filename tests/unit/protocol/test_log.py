@@ -29,7 +29,7 @@ ENTRIES: list[log.Entry] = [
     ),
     log.Rollback(((DENSE, fake_digest("d0")),), "back"),
     log.Stopping("enough"),
-    log.Ended("enough", fake_digest("next")),
+    log.Ended("enough"),
 ]
 
 
