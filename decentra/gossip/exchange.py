@@ -52,8 +52,7 @@ class Exchange:
         me: This peer.
         network: Opens the streams.
         credentials: Returns this peer's credentials.
-        check: Verifies another peer's credentials and returns the id of the invite in them. It
-            raises `Refused` if they are not valid.
+        check: Verifies another peer's credentials, and raises `Refused` if they are not valid.
         addresses: Returns the addresses at which a peer can be dialled.
         host: Returns the host, which relays deltas and stores files.
         up: A limit on all uploads together.
@@ -73,7 +72,7 @@ class Exchange:
         me: PeerId,
         network: Network,
         credentials: Callable[[], bytes],
-        check: Callable[[PeerId, bytes], str],
+        check: Callable[[PeerId, bytes], object],
         addresses: Callable[[PeerId], Sequence[str]],
         host: Callable[[], PeerId] = lambda: NO_PEER,
         up: Pacer | None = None,

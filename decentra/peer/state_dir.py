@@ -8,7 +8,6 @@ from pathlib import Path
 from decentra.auth.invite import Invite
 from decentra.config import Manifest
 from decentra.errors import ConfigError, IntegrityError
-from decentra.monitoring.evaluation_log import EVALUATIONS_FILE
 from decentra.runs.peer_state import (
     BLOBS_DIR,
     FILES_DIR,
@@ -56,7 +55,7 @@ def bind_to_run(root: Path, invite: Invite, *, is_chosen_by_user: bool) -> None:
         return
     delete_weights(root)
     shutil.rmtree(root / FILES_DIR, ignore_errors=True)
-    names = (LAYOUT_FILE, LOG_COPY_FILE, SHARE_FILE, EVALUATIONS_FILE, CONTACTS_FILE)
+    names = (LAYOUT_FILE, LOG_COPY_FILE, SHARE_FILE, CONTACTS_FILE)
     for name in (*names, *FORK_FILES.values()):
         folder.delete(name)
     folder.replace(RUN_FILE, invite.run_id.encode())

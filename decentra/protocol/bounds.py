@@ -48,7 +48,7 @@ Label = Annotated[str, Field(max_length=MAX_NAME_CHARS)]  # a name, or an id tha
 Address = Annotated[str, Field(max_length=MAX_ADDRESS_CHARS, pattern="^[!-~]*$")]
 ShortText = Annotated[str, _cut_to(100), _schema_with_length(100)]
 Text = Annotated[str, _cut_to(1000), _schema_with_length(1000)]
-Signed = Annotated[bytes, Field(max_length=8 << 10)]  # credentials, a token or an order
+Signed = Annotated[bytes, Field(max_length=8 << 10)]  # credentials or a token
 
 Addresses = Annotated[tuple[Address, ...], Field(max_length=MAX_ADDRESSES)]
 PerExpert = Annotated[tuple[T, ...], Field(max_length=MAX_EXPERTS)]
