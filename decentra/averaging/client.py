@@ -38,7 +38,7 @@ from decentra.errors import (
 from decentra.pb import averaging_pb2 as pb
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.log import RunSummary, SignedEntries
-from decentra.protocol.messages import Hello, PeerMessage, PeerProgress, Role, SwarmView
+from decentra.protocol.messages import Hello, PeerMessage, Role, SwarmView
 from decentra.protocol.views import merge_views
 from decentra.transport import limits
 from decentra.transport.protobuf import dump, parse
@@ -282,12 +282,10 @@ class AveragingClient:
             raise RejectedPayload("malformed", detail, peer="the averaging service")
         return merge_views(views), messages[-1]
 
-    async def progress(self) -> tuple[list[PeerProgress], list[PeerEvaluation]]:
-        """Returns each peer's steps and losses over time, and all evaluations."""
+    async def evaluations(self) -> list[PeerEvaluation]:
+        """Returns the losses that the trainers have reported, each one's oldest first."""
         messages = await self._read("ReadProgress", pb.Empty())
-        progress = [message for message in messages if isinstance(message, PeerProgress)]
-        evaluations = [message for message in messages if isinstance(message, PeerEvaluation)]
-        return progress, evaluations
+        return [message for message in messages if isinstance(message, PeerEvaluation)]
 
     async def log(self, after: int = 0, limit: int = 1000) -> list[bytes]:
         """Returns at most `limit` signed log entries, starting with number `after + 1`."""

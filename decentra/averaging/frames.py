@@ -20,7 +20,6 @@ from decentra.protocol.messages import (
     Dispute,
     Goodbye,
     Heartbeat,
-    PeerProgress,
     Plan,
     ReducerComplaint,
     Rejected,
@@ -46,7 +45,6 @@ SERVICE_MESSAGES_BY_TAG = serialization.classes_by_tag(
     UpdateRejected,
     ShardGrant,
     log.RunSummary,
-    PeerProgress,
     PeerEvaluation,
 )
 

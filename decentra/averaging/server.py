@@ -37,7 +37,7 @@ from decentra.ids import PeerId
 from decentra.pb import averaging_pb2 as pb
 from decentra.protocol import log
 from decentra.protocol.evaluation import PeerEvaluation
-from decentra.protocol.messages import Hello, PeerProgress, Rejected, Role
+from decentra.protocol.messages import Hello, Rejected, Role
 from decentra.protocol.views import split_view
 from decentra.transport import limits
 from decentra.transport.hostnames import LOOPBACK, join_address, split_address
@@ -99,7 +99,7 @@ class AveragingServer:
     Args:
         identity: The service's keys and certificate.
         service: Makes the decisions and writes the log.
-        progress: Returns each peer's steps, losses and evaluations over time.
+        evaluations: Returns the losses that the trainers have reported.
 
     Attributes:
         tunnel: Serves a peer's byte stream to the host. The host sets it once its storage peer has
@@ -110,11 +110,11 @@ class AveragingServer:
         self,
         identity: ServiceIdentity,
         service: Service,
-        progress: Callable[[], Iterable[PeerProgress | PeerEvaluation]] = tuple,
+        evaluations: Callable[[], Iterable[PeerEvaluation]] = tuple,
     ) -> None:
         self.identity = identity
         self.service = service
-        self.progress = progress
+        self._evaluations = evaluations
         self.tunnel: Callable[[PeerId, Tunnel], Awaitable[None]] | None = None
 
         self._trust = identity.chain
@@ -346,7 +346,7 @@ class AveragingServer:
     async def _read_progress(self, metadata: CallMetadata, context: Any) -> None:
         self._access.check_reader(metadata)
         await _read_request(context)
-        await self._send(context, list(self.progress()))
+        await self._send(context, list(self._evaluations()))
 
     # ---------------------------------------------------------------- a peer's streams
 

@@ -16,11 +16,11 @@ def history(
     invite_source: InviteArg,
     csv_file: Annotated[
         Path | None,
-        typer.Option("--csv", help="write each peer's loss, tokens and steps over time"),
+        typer.Option("--csv", help="write each peer's losses, epochs and learning rate"),
     ] = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Plot each peer's loss over time, and count rounds and tokens in the verified log."""
+    """Plot each peer's losses, and count rounds and tokens in the verified log."""
     configure_logging()
     from decentra.monitoring import reader
     from decentra.runtime.event_loop import run_once

@@ -237,7 +237,6 @@ async def _open_to_peers(
     folder = Folder(run.host)
     pages = serve_host_page(
         running.service,
-        running.progress,
         running.evaluations,
         folder,
         get_invite=lambda: (folder.read(INVITE_FILE) or b"").decode(),

@@ -20,7 +20,6 @@ from decentra.config import Manifest
 from decentra.errors import ConfigError, ManifestMismatch
 from decentra.ids import digest_of
 from decentra.monitoring.evaluation_log import EvaluationLog
-from decentra.monitoring.progress import ProgressLog
 from decentra.runs.run_dir import CERTIFICATE_FILE, LOG_FILE, RUN_PUBLIC_KEY_FILE, RunDir
 from decentra.runtime.event_loop import run_in_background, run_optional_task
 from decentra.runtime.system import EventSink, Worker, shell_command
@@ -43,15 +42,13 @@ class RunningService:
         server: The gRPC server in front of it.
         port: Where that listens.
         service_task: The task that runs `service`. It ends only with an error, such as a full disk.
-        progress: The peers' training losses over time.
-        evaluations: Their evaluations of the run's weights.
+        evaluations: The losses that the peers have reported.
     """
 
     service: Service
     server: AveragingServer
     port: int
     service_task: asyncio.Task[None]
-    progress: ProgressLog
     evaluations: EvaluationLog
 
 
@@ -87,29 +84,20 @@ async def averaging_service(
         service = Service(manifest, store, events, worker, identity.service_key, time.time, host_id)
         await asyncio.to_thread(service.recover, asyncio.get_running_loop().time())
 
-        progress = ProgressLog(
-            peers=service.coordinator.admitted_trainers,
-            folder=Folder(run.host),
-            events=events,
-            heartbeat_s=manifest.rounds.heartbeat_s,
-        )
-        await asyncio.to_thread(progress.load)
         evaluations = EvaluationLog(service.coordinator, Folder(run.host), events)
         await asyncio.to_thread(evaluations.load)
         service.evaluations = evaluations.newest
 
-        server = AveragingServer(identity, service, lambda: [*progress.read(), *evaluations.read()])
+        server = AveragingServer(identity, service, evaluations.read)
         port = await server.start(listen)
         stack.push_async_callback(server.close)
         pump = run_in_background(stack, service.run())
-        run_optional_task(stack, progress.run(), events)
         run_optional_task(stack, evaluations.run(), events)
         yield RunningService(
             service=service,
             server=server,
             port=port,
             service_task=pump,
-            progress=progress,
             evaluations=evaluations,
         )
 

@@ -1,4 +1,4 @@
-"""Records each evaluation that a trainer reports, in bounded space however long a run lasts.
+"""Records the losses that trainers report, in bounded space however long a run lasts.
 
 The records are for people. The log does not need them.
 """
@@ -25,23 +25,19 @@ EVALUATIONS_FILE = "evaluations.log"
 SAMPLE_INTERVAL_S = 0.5  # trainers evaluate at most once a second
 MAX_PEERS = 64  # the first trainers are recorded, and later ones in the place of those that left
 MAX_POINTS_PER_PEER = 256
+TRAINING_GAP = 0.02  # between evaluations, records are this fraction of the rounds so far apart
 
 _RECORDS_BY_TAG = serialization.classes_by_tag(PeerEvaluation)
 
 
 def read_evaluations(folder: Folder) -> list[PeerEvaluation]:
-    """Returns the evaluations that a host's or a peer's folder has, skipping damaged lines."""
+    """Returns the evaluations that a host's folder has, skipping damaged lines."""
     content = folder.read(EVALUATIONS_FILE) or b""
     evaluations = []
     for line in content.split(b"\n"):
         with suppress(RejectedPayload):
             evaluations.append(serialization.unpack(line, _RECORDS_BY_TAG))
     return evaluations
-
-
-def write_evaluations(folder: Folder, evaluations: Sequence[PeerEvaluation]) -> None:
-    """Replaces the evaluations in a folder. Raises OSError if the disk is full."""
-    folder.replace(EVALUATIONS_FILE, _encode(evaluations))
 
 
 class EvaluationLog:
@@ -111,29 +107,25 @@ class EvaluationLog:
 
     def _new_evaluation(self, trainer: PeerRecord) -> PeerEvaluation | None:
         counters = trainer.counters
-        losses = (counters.held_out_loss, counters.stats.general_loss)
-        if losses == (None, None):
-            return None
         num_rounds = log.num_rounds(self._coordinator.fragment_states.values())
-        evaluation_round = min(counters.held_out_round, num_rounds)  # the peer may lie
-        if trainer.peer in self._curves:
-            last = self._curves[trainer.peer][-1]
-            has_same_losses = losses == (last.held_out_loss, last.stats.general_loss)
-            if has_same_losses and evaluation_round == last.round:
-                return None
-        return PeerEvaluation(
+        reported = PeerEvaluation(
             peer=trainer.peer,
             name=trainer.name,
             time_s=round(self._wall(), 1),
-            round=evaluation_round,
+            round=min(counters.held_out_round, num_rounds),  # the peer may lie
             held_out_loss=counters.held_out_loss,
             initial_held_out_loss=counters.initial_held_out_loss,
-            stats=self._with_base_loss(counters.stats),
+            stats=counters.stats,
+            training_round=num_rounds,
+            training_loss=counters.loss,
         )
+        if not _is_new(reported, self._curves.get(trainer.peer, ())):
+            return None
+        return replace(reported, stats=self._with_base_loss(counters.stats))
 
     def _with_base_loss(self, stats: TrainingStats) -> TrainingStats:
         """A late peer may never have had the base model. All peers have the same general text."""
-        reported = [curve[0].stats.initial_general_loss for curve in self._valid_curves()]
+        reported = [curve[-1].stats.initial_general_loss for curve in self._valid_curves()]
         known = [loss for loss in reported if loss is not None]
         if stats.initial_general_loss is not None or not known:
             return stats
@@ -160,7 +152,7 @@ class EvaluationLog:
     def _save(self, added: Sequence[PeerEvaluation]) -> None:
         try:
             if self._must_rewrite:
-                write_evaluations(self._folder, self.read())
+                self._folder.replace(EVALUATIONS_FILE, _encode(self.read()))
             else:
                 self._folder.append(EVALUATIONS_FILE, _encode(added))
         except OSError as error:
@@ -174,13 +166,28 @@ class EvaluationLog:
             self._must_rewrite = False
 
 
+def _is_new(reported: PeerEvaluation, curve: Sequence[PeerEvaluation]) -> bool:
+    """Returns whether a report has a new evaluation, or a training loss that is due."""
+    losses = (reported.held_out_loss, reported.stats.general_loss)
+    is_evaluated = losses != (None, None)
+    if not curve:
+        return is_evaluated or reported.training_loss is not None
+
+    last = curve[-1]
+    last_losses = (last.held_out_loss, last.stats.general_loss)
+    if is_evaluated and (reported.round, losses) != (last.round, last_losses):
+        return True
+    has_trained = reported.training_loss not in (None, last.training_loss)
+    return has_trained and reported.training_round > (1 + TRAINING_GAP) * last.training_round
+
+
 def _thin(curve: Sequence[PeerEvaluation]) -> list[PeerEvaluation]:
     """Returns at most about half of the points, evenly spread, with the first and the newest."""
     first, *middle, newest = curve
-    min_gap = max(1.0, 2 * (newest.round - first.round) / MAX_POINTS_PER_PEER)
+    min_gap = max(1.0, 2 * (newest.training_round - first.training_round) / MAX_POINTS_PER_PEER)
     kept = [first]
     for evaluation in middle:
-        if evaluation.round >= kept[-1].round + min_gap:
+        if evaluation.training_round >= kept[-1].training_round + min_gap:
             kept.append(evaluation)
     return [*kept[: MAX_POINTS_PER_PEER // 2], newest]
 

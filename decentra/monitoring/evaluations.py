@@ -24,7 +24,6 @@ class EvaluationSummary:
     Attributes:
         held_out_loss: Its loss on the peers' held-out data.
         initial_held_out_loss: The loss of the initial weights on the same data.
-        held_out_at: The Unix time of the newest of these evaluations.
         forgetting: See `TrainingStats.forgetting`.
         description: These figures, and whose data they cover. Empty without any.
         warning: Names the peers whose data the model overfits. Empty without any.
@@ -32,7 +31,6 @@ class EvaluationSummary:
 
     held_out_loss: float | None
     initial_held_out_loss: float | None
-    held_out_at: float | None
     forgetting: float | None
     description: str
     warning: str
@@ -80,7 +78,6 @@ def summarise_evaluations(
     return EvaluationSummary(
         held_out_loss=loss,
         initial_held_out_loss=initial_loss,
-        held_out_at=max((item.time_s for item in covered), default=None),
         forgetting=forgetting,
         description=" ".join(sentences),
         warning=_describe_overfitting(covered),
@@ -98,7 +95,7 @@ def describe_evaluation(evaluation: PeerEvaluation) -> str:
         ("forgetting {:+.3f}", stats.forgetting),
     ]
     known = [template.format(value) for template, value in figures if value is not None]
-    return f"{evaluation.name} at round {evaluation.round}: {', '.join(known)}"
+    return f"{evaluation.name} at round {evaluation.training_round}: {', '.join(known)}"
 
 
 def _median_of(values: Iterable[float | None]) -> float | None:

@@ -14,21 +14,19 @@ from decentra.errors import ConfigError
 from decentra.ids import DENSE, Digest, FragmentId, PeerId, experts_of, module_of_fragment, short
 from decentra.protocol import log
 from decentra.protocol.evaluation import PeerEvaluation
-from decentra.protocol.messages import PeerProgress, ProgressPoint
 from decentra.protocol.names import Subject, SubjectKind
 
-Curve = Sequence[tuple[float, float]]  # points of (Unix time or round, value)
+Curve = Sequence[tuple[float, float]]  # points of (round, value)
 
 CSV_COLUMNS = (
     "time",
     "peer",
     "name",
-    "steps",
-    "tokens",
+    "round",
     "loss",
     "epochs",
     "learning_rate",
-    "round",
+    "held_out_round",
     "held_out_loss",
     "forgetting",
 )
@@ -253,7 +251,7 @@ def _round_of(state: log.FragmentState, num_rounds: int) -> int:
 # ---------------------------------------------------------------- losses that peers reported
 
 
-def peer_labels(records: Iterable[PeerProgress | PeerEvaluation]) -> dict[PeerId, str]:
+def peer_labels(records: Iterable[PeerEvaluation]) -> dict[PeerId, str]:
     """Returns each peer's name, with its short id added where the name is missing or not unique."""
     names = {record.peer: record.name for record in records}
     name_counts = Counter(names.values())
@@ -267,13 +265,13 @@ def peer_labels(records: Iterable[PeerProgress | PeerEvaluation]) -> dict[PeerId
 
 @dataclass(frozen=True)
 class RunCurves:
-    """The curves of a run. Each field has one for each peer that reports it, by the peer's label.
+    """A run's curves over its rounds. Each field has one for each peer that reports it, by label.
 
     Attributes:
-        held_out: The shared model's loss on the peer's held-out data, by round.
-        forgetting: Its loss on a general text less that of the base model, by round.
-        training: The peer's training loss, by Unix time.
-        learning_rate: Its learning rate, by Unix time.
+        held_out: The shared model's loss on the peer's held-out data.
+        forgetting: Its loss on a general text less that of the base model.
+        training: The peer's training loss.
+        learning_rate: Its learning rate.
     """
 
     held_out: dict[str, Curve] = field(default_factory=dict)
@@ -282,23 +280,20 @@ class RunCurves:
     learning_rate: dict[str, Curve] = field(default_factory=dict)
 
 
-def run_curves(
-    progress: Sequence[PeerProgress], evaluations: Sequence[PeerEvaluation]
-) -> RunCurves:
+def run_curves(evaluations: Sequence[PeerEvaluation]) -> RunCurves:
     """Returns the curves that the page and `decentra history` draw."""
-    points_by_peer = {series.peer: series.points for series in progress}
     evaluations_by_peer: dict[PeerId, list[PeerEvaluation]] = {}
     for evaluation in evaluations:
         evaluations_by_peer.setdefault(evaluation.peer, []).append(evaluation)
 
     curves = RunCurves()
-    for peer, label in peer_labels([*progress, *evaluations]).items():
-        points = points_by_peer.get(peer, ())
-        own = evaluations_by_peer.get(peer, [])
+    for peer, label in peer_labels(evaluations).items():
+        own = evaluations_by_peer[peer]
         _add_curve(curves.held_out, label, _held_out_points(own))
         _add_curve(curves.forgetting, label, _forgetting_points(own))
-        _add_curve(curves.training, label, [(point.time_s, point.loss) for point in points])
-        rates = [(point.time_s, point.learning_rate) for point in points]
+        losses = [(item.training_round, item.training_loss) for item in own]
+        _add_curve(curves.training, label, losses)
+        rates = [(item.training_round, item.stats.learning_rate) for item in own]
         _add_curve(curves.learning_rate, label, rates)
     return curves
 
@@ -308,10 +303,11 @@ def _add_curve(
 ) -> None:
     known = [(x, value) for x, value in points if value is not None]
     if known:
-        curves[label] = known
+        curves[label] = list(dict.fromkeys(known))  # records repeat an evaluation until the next
 
 
 def _held_out_points(own: Sequence[PeerEvaluation]) -> list[tuple[float, float | None]]:
+    own = [item for item in own if item.held_out_loss is not None]
     points: list[tuple[float, float | None]] = [(item.round, item.held_out_loss) for item in own]
     # A peer that could not evaluate the initial weights gives its first loss in their place.
     if own and own[0].initial_held_out_loss != own[0].held_out_loss:
@@ -325,45 +321,26 @@ def _forgetting_points(own: Sequence[PeerEvaluation]) -> list[tuple[float, float
     return [(0, 0.0), *((item.round, item.stats.forgetting) for item in own)]
 
 
-def to_csv(progress: Sequence[PeerProgress], evaluations: Sequence[PeerEvaluation] = ()) -> str:
-    """Returns CSV with one row for each sample of a peer and each evaluation, sorted by time."""
-    rows: list[dict[str, Any]] = []
-    for series in progress:
-        rows += [_sample_row(series, point) for point in series.points]
-    rows += [_evaluation_row(evaluation) for evaluation in evaluations]
-
+def to_csv(evaluations: Sequence[PeerEvaluation]) -> str:
+    """Returns CSV with one row for each record, sorted by time."""
     output = io.StringIO()
     writer = csv.DictWriter(output, CSV_COLUMNS)
     writer.writeheader()
-    for row in sorted(rows, key=lambda row: (row["time"], row["peer"])):
-        row["time"] = f"{datetime.fromtimestamp(row['time'], UTC):%Y-%m-%dT%H:%M:%SZ}"
-        row["peer"] = _escape_formula(row["peer"])
-        row["name"] = _escape_formula(row["name"])
-        writer.writerow(row)
+    for evaluation in sorted(evaluations, key=lambda item: (item.time_s, item.peer)):
+        writer.writerow(_evaluation_row(evaluation))
     return output.getvalue()
-
-
-def _sample_row(series: PeerProgress, point: ProgressPoint) -> dict[str, Any]:
-    return {
-        "time": point.time_s,
-        "peer": series.peer,
-        "name": series.name,
-        "steps": point.num_steps,
-        "tokens": point.num_tokens,
-        "loss": point.loss,
-        "epochs": point.epochs,
-        "learning_rate": point.learning_rate,
-    }
 
 
 def _evaluation_row(evaluation: PeerEvaluation) -> dict[str, Any]:
     return {
-        "time": evaluation.time_s,
-        "peer": evaluation.peer,
-        "name": evaluation.name,
+        "time": f"{datetime.fromtimestamp(evaluation.time_s, UTC):%Y-%m-%dT%H:%M:%SZ}",
+        "peer": _escape_formula(evaluation.peer),
+        "name": _escape_formula(evaluation.name),
+        "round": evaluation.training_round,
+        "loss": evaluation.training_loss,
         "epochs": evaluation.stats.epochs,
         "learning_rate": evaluation.stats.learning_rate,
-        "round": evaluation.round,
+        "held_out_round": evaluation.round,
         "held_out_loss": evaluation.held_out_loss,
         "forgetting": evaluation.stats.forgetting,
     }

@@ -32,7 +32,6 @@ from decentra.errors import PortTaken
 from decentra.monitoring.evaluation_log import EvaluationLog
 from decentra.monitoring.history import Curve, RunCurves, run_curves
 from decentra.monitoring.metrics import format_metrics
-from decentra.monitoring.progress import ProgressLog
 from decentra.monitoring.snapshot import RunSnapshot, build_snapshot, describe_shares
 from decentra.storage.files import Folder
 from decentra.transport.hostnames import LOOPBACK, join_address
@@ -96,7 +95,6 @@ _Endpoint = Callable[[Request], Awaitable[Response]]
 @asynccontextmanager
 async def serve_host_page(
     service: Service,
-    progress: ProgressLog,
     evaluations: EvaluationLog,
     folder: Folder,
     get_invite: Callable[[], str],
@@ -108,8 +106,7 @@ async def serve_host_page(
 
     Args:
         service: The run's averaging service.
-        progress: The training losses of its peers.
-        evaluations: Their evaluations.
+        evaluations: The losses of its peers.
         folder: Keeps the secrets, so that the URLs survive a restart.
         get_invite: Returns the invite for the organiser's page.
         listen_host: The IP address to listen on.
@@ -130,7 +127,7 @@ async def serve_host_page(
     secret, organiser_secret = _load_or_create_secrets(folder)
     server = serve_page(
         get_snapshot,
-        lambda: run_curves(progress.read(), evaluations.read()),
+        lambda: run_curves(evaluations.read()),
         secret,
         listen_host,
         public_host,

@@ -37,7 +37,6 @@ from decentra.monitoring.snapshot import RunSnapshot, build_snapshot
 from decentra.monitoring.terminal import format_count
 from decentra.protocol import log
 from decentra.protocol.evaluation import PeerEvaluation
-from decentra.protocol.messages import PeerProgress
 
 ENTRIES_PER_REQUEST = 2000
 MAX_LISTED_PEERS = 8
@@ -51,13 +50,11 @@ class History:
     Attributes:
         manifest: The run.
         entries: Its log, verified.
-        progress: The losses and counters that its peers reported over time.
-        evaluations: Their evaluations of the run's weights.
+        evaluations: The losses that its peers reported.
     """
 
     manifest: Manifest
     entries: list[log.NumberedEntry]
-    progress: list[PeerProgress]
     evaluations: list[PeerEvaluation]
 
 
@@ -110,14 +107,14 @@ async def fetch_history(invite: Invite, earlier: History | None = None) -> Histo
         while batch := await client.log(chain.number, ENTRIES_PER_REQUEST):
             for signed in batch:
                 entries.append(chain.accept(log.without_signature(signed), may_skip=True))
-        progress, evaluations = await client.progress()
-    return History(manifest, entries, progress, evaluations)
+        evaluations = await client.evaluations()
+    return History(manifest, entries, evaluations)
 
 
 def summarise_history(history: History, csv_file: Path | None) -> dict[str, Any]:
     """Returns what `decentra history --json` prints, and writes the losses to `csv_file` if set."""
     if csv_file is not None:
-        csv_file.write_text(to_csv(history.progress, history.evaluations))
+        csv_file.write_text(to_csv(history.evaluations))
     entries = [logged.entry for logged in history.entries]
     commits = commit_records(entries)
     evaluation = _summarise_evaluations(history)
@@ -133,7 +130,6 @@ def summarise_history(history: History, csv_file: Path | None) -> dict[str, Any]
         "tokens_per_peer": tokens_per_peer(entries),
         "csv": None if csv_file is None else str(csv_file),
         "commits": [asdict(commit) for commit in commits],
-        "progress": [asdict(series) for series in history.progress],
         "evaluations": [asdict(item) for item in history.evaluations],
         "loss_unit": loss_unit(history.manifest),
         "held_out_loss": evaluation.held_out_loss,
@@ -146,7 +142,7 @@ def summarise_history(history: History, csv_file: Path | None) -> dict[str, Any]
 def describe_history(history: History, totals: Mapping[str, Any]) -> str:
     """Returns what `decentra history` prints: plots of the losses, and the run's totals."""
     lines = [
-        plot_curves(history.manifest, run_curves(history.progress, history.evaluations)),
+        plot_curves(history.manifest, run_curves(history.evaluations)),
         f"{totals['num_entries']} log entries verified, {totals['num_rounds']} rounds",
         f"tokens by peer: {_describe_contributors(history, totals['tokens_per_peer'])}",
     ]
@@ -167,12 +163,11 @@ def describe_history(history: History, totals: Mapping[str, Any]) -> str:
 
 
 def _summarise_evaluations(history: History) -> EvaluationSummary:
-    trainers = [series.name for series in history.progress]
-    return summarise_evaluations(history.evaluations, loss_unit(history.manifest), trainers)
+    return summarise_evaluations(history.evaluations, loss_unit(history.manifest))
 
 
 def _describe_contributors(history: History, tokens: Mapping[PeerId, int]) -> str:
-    labels = peer_labels(history.progress)
+    labels = peer_labels(history.evaluations)
     largest = sorted(tokens, key=lambda peer: -tokens[peer])[:MAX_LISTED_PEERS]
     return ", ".join(
         f"{labels.get(peer, short(peer))} {format_count(tokens[peer])}" for peer in largest

@@ -122,7 +122,6 @@ class RunSnapshot(TypedDict):
     loss: float | None  # the median training loss of the connected trainers
     held_out_loss: float | None  # the shared model's loss, as the median over the peers
     initial_held_out_loss: float | None  # the loss of the initial weights
-    held_out_at: float | None  # the Unix time of the last evaluation
     forgetting: float | None  # the median over the peers
     loss_unit: str  # see `evaluations.loss_unit`
     evaluation: str  # these figures in words, with the peers whose data they cover
@@ -186,7 +185,6 @@ def build_snapshot(
         loss=round(median(losses), 4) if losses else None,
         held_out_loss=evaluation.held_out_loss,
         initial_held_out_loss=evaluation.initial_held_out_loss,
-        held_out_at=evaluation.held_out_at,
         forgetting=evaluation.forgetting,
         loss_unit=unit,
         evaluation=evaluation.description or _announce_evaluation(trainers),

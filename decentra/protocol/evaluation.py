@@ -43,16 +43,18 @@ class TrainingStats:
 
 @dataclass(frozen=True, slots=True)
 class PeerEvaluation:
-    """One evaluation of the run's weights by one trainer, as the host has recorded it.
+    """A trainer's newest losses at one moment, as the host has recorded them.
 
     Attributes:
         peer: The trainer.
         name: Its name.
-        time_s: The Unix time at which the host learnt of it.
-        round: The round of the weights.
+        time_s: The Unix time of the record.
+        round: The round of the weights that it evaluated last.
         held_out_loss: Their loss on the trainer's held-out data, if it has any.
         initial_held_out_loss: The loss of the initial weights on the same data.
         stats: The trainer's other figures at that time.
+        training_round: The run's round at that time.
+        training_loss: Its recent training loss.
     """
 
     TAG: ClassVar[str] = "peer-evaluation"
@@ -64,3 +66,5 @@ class PeerEvaluation:
     held_out_loss: Loss | None = None
     initial_held_out_loss: Loss | None = None
     stats: TrainingStats = field(default_factory=TrainingStats)
+    training_round: Count = 0
+    training_loss: Loss | None = None

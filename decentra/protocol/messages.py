@@ -11,9 +11,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Annotated, ClassVar
-
-from pydantic import Field
+from typing import ClassVar
 
 from decentra.fragments.magnitude import Magnitude
 from decentra.ids import Digest, FragmentId, PeerId
@@ -459,26 +457,3 @@ class Rejected:
 
 
 # ---------------------------------------------------------------- service -> reader
-
-
-@dataclass(frozen=True, slots=True)
-class ProgressPoint:
-    """A peer's counters at a Unix time."""
-
-    time_s: Seconds
-    num_steps: Count
-    num_tokens: Count
-    loss: Loss
-    epochs: Rate | None = None
-    learning_rate: Rate | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class PeerProgress:
-    """The counters that one peer has reported over time, oldest first."""
-
-    TAG: ClassVar[str] = "peer-progress"
-
-    peer: PeerId
-    name: Label
-    points: Annotated[Many[ProgressPoint], Field(min_length=1)]

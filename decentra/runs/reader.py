@@ -138,7 +138,7 @@ class HostReader(RunReader):
 
     async def evaluations(self) -> Sequence[PeerEvaluation]:
         try:
-            _, evaluations = await self.client.progress()
+            evaluations = await self.client.evaluations()
         except DecentraError as error:  # what peers report must not break `pull`
             what = "reading the peers' losses, which are left out of the model card"
             self.events.emit("operation-failed", what=what, reason=str(error))

@@ -275,7 +275,7 @@ def check_status(status: dict[str, Any]) -> None:
 
 async def check_readers(host: Hosted) -> None:
     """Does what `status`, `history` and `pull` do with the service."""
-    host.running.progress.sample()
+    host.running.evaluations.sample()
     invite = host.invite()
     observer = await host.admit(invite, "pull", Role.OBSERVER)
     _, status = await reader.fetch_status(observer.client)
@@ -297,7 +297,6 @@ async def check_page(host: Hosted) -> None:
     folder = Folder(host.run.host)
     pages = page.serve_host_page(
         running.service,
-        running.progress,
         running.evaluations,
         folder,
         str,

@@ -70,7 +70,7 @@ async def assert_every_call_is_revoked(client: AveragingClient, peer: PeerId, ro
     calls = [
         client.status(),
         client.log(),
-        client.progress(),
+        client.evaluations(),
         client.describe(),
         client.join(role, "p", "again", is_returning=True),
         client.attend(Hello(peer, "p", role, "again")),

@@ -20,7 +20,7 @@ from decentra.hf.pretrained import load_model
 from decentra.ids import PeerId
 from decentra.monitoring.history import to_csv
 from decentra.monitoring.logs import TrainerLogRenderer, redacted
-from decentra.protocol.messages import PeerProgress, ProgressPoint
+from decentra.protocol.evaluation import PeerEvaluation
 from tests.e2e.in_process import decentra
 from tests.unit.pretrained import pretrained
 
@@ -94,5 +94,5 @@ def test_routed_tokens_have_no_escapes() -> None:
 
 
 def test_a_peer_id_from_the_host_cannot_become_a_spreadsheet_formula() -> None:
-    progress = PeerProgress(PeerId("=1+1"), "anna", (ProgressPoint(0.0, 1, 1, 1.0),))
-    assert ",=" not in to_csv([progress])
+    evaluation = PeerEvaluation(PeerId("=1+1"), "anna", 0.0, 1)
+    assert ",=" not in to_csv([evaluation])

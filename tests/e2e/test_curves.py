@@ -30,11 +30,12 @@ def test_status_history_and_the_peer_agree(init_options: tuple[str, ...], tmp_pa
         options = ["--name", "anna", "--data", str(data), "--max-steps", "150", "--json"]
         result = cluster.command("anna", "join", invite, *options).start().wait_for_success(400)
         status = cluster.status(invite)
-        evaluations = cluster.run("history", invite)["evaluations"]
+        records = cluster.run("history", invite)["evaluations"]
         host.interrupt()
 
+    evaluations = [record for record in records if record["held_out_loss"] is not None]
     rounds = [evaluation["round"] for evaluation in evaluations]
-    assert len(rounds) >= 2
+    assert len(set(rounds)) >= 2
     assert rounds == sorted(rounds)
     assert "nats per token" in status["headline"]
     assert "on 10 rows of anna" in status["headline"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import time
+from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
@@ -22,10 +23,13 @@ UNIFORM_LOSS = math.log(256)  # nats per byte of a model that has learned nothin
 
 
 def loss_curves(cluster: LocalCluster, invite: str) -> dict[str, list[dict[str, Any]]]:
-    history = cluster.run("history", invite)
-    curves = {curve["name"]: curve["points"] for curve in history["progress"]}
-    if history["evaluations"]:
-        curves["held-out"] = sorted(history["evaluations"], key=lambda point: point["time_s"])
+    curves = defaultdict(list)
+    records = cluster.run("history", invite)["evaluations"]
+    for record in sorted(records, key=lambda record: record["time_s"]):
+        if record["training_loss"] is not None:
+            curves[record["name"]].append(record)
+        if record["held_out_loss"] is not None:
+            curves["held-out"].append(record)
     return curves
 
 

@@ -10,7 +10,6 @@ const COLORS = [
   "#4e79a7", "#f28e2b", "#59a14f", "#e15759", "#b07aa1",
   "#76b7b2", "#edc948", "#ff9da7", "#9c755f", "#bab0ac",
 ];
-const CHARTS_BY_ROUND = ["held_out", "forgetting"];
 const MAX_MARKERS = 40; // on one curve
 
 // Each column of the peers' table: its title, its class, and the text of a peer's cell.
@@ -196,12 +195,12 @@ function escapeHtml(text) {
   return text.replaceAll("&", "&amp;").replaceAll("<", "&lt;");
 }
 
-function trace(label, curve, isByRound, color) {
+function trace(label, curve, color) {
   return {
     name: escapeHtml(label),
     type: "scatter",
-    mode: isByRound && curve.length <= MAX_MARKERS ? "lines+markers" : "lines",
-    x: curve.map(([position]) => (isByRound ? position : new Date(1000 * position))),
+    mode: curve.length <= MAX_MARKERS ? "lines+markers" : "lines",
+    x: curve.map(([position]) => position),
     y: curve.map(([, value]) => value),
     line: { width: 2, color },
   };
@@ -213,16 +212,15 @@ function axisLayout(settings) {
 }
 
 function showChart(id, curves, labels) {
-  const isByRound = CHARTS_BY_ROUND.includes(id);
   const traces = Object.entries(curves).map(([label, curve]) => {
-    return trace(label, curve, isByRound, COLORS[labels.indexOf(label) % COLORS.length]);
+    return trace(label, curve, COLORS[labels.indexOf(label) % COLORS.length]);
   });
   const layout = {
     paper_bgcolor: TRANSPARENT,
     plot_bgcolor: TRANSPARENT,
     font: { color: getComputedStyle(document.body).color },
     margin: { l: 40, r: 10, t: 10, b: 30 },
-    xaxis: axisLayout({ title: { text: isByRound ? "round" : "time", standoff: 4 } }),
+    xaxis: axisLayout({ title: { text: "round", standoff: 4 } }),
     yaxis: axisLayout({
       rangemode: id === "learning_rate" ? "tozero" : "normal",
       exponentformat: "e",

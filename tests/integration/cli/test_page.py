@@ -75,7 +75,7 @@ STATUS: dict[str, Any] = {
 CURVES = RunCurves(
     held_out={"anna <b>": [(0, 2.5), (40, 1.4), (96, 1.5)]},
     forgetting={"anna <b>": [(0, 0.0), (40, 0.02), (96, 0.04)]},
-    training={"anna <b>": [(1e9 + step, 2.0 - step / 2000) for step in range(1000)]},
+    training={"anna <b>": [(step, 2.0 - step / 2000) for step in range(1000)]},
 )
 
 
@@ -138,7 +138,7 @@ def test_browsers_get_no_peer_ids_and_no_addresses() -> None:
 def test_curves_are_downsampled_and_keep_their_newest_point() -> None:
     curve = json.loads(fetch("/secret/losses").body)["training"]["anna <b>"]
     assert len(curve) <= 300
-    assert curve[-1] == [1e9 + 999, pytest.approx(1.5005)]
+    assert curve[-1] == [999, pytest.approx(1.5005)]
 
 
 def test_prometheus_can_scrape_the_page() -> None:

@@ -63,10 +63,12 @@ class EvaluatingRun:
         states: Any = self.coordinator.fragment_states
         states[DENSE] = replace(states[DENSE], num_updates=num_rounds)
 
-    def report(self, name: str, at_round: int, loss: float | None, **stats: Any) -> None:
+    def report(
+        self, name: str, at_round: int, loss: float | None, training_loss: float = 0.4, **stats: Any
+    ) -> None:
         counters = Counters(
             num_steps=5,
-            loss=0.4,
+            loss=training_loss,
             held_out_loss=loss,
             initial_held_out_loss=None if loss is None else 4.5,
             held_out_round=at_round,
@@ -81,7 +83,7 @@ class EvaluatingRun:
         return build_snapshot(DENSE_RUN, self.coordinator.swarm_view(), summary)
 
     def history(self) -> str:
-        history = History(DENSE_RUN, [], [], self.log.read())
+        history = History(DENSE_RUN, [], self.log.read())
         return describe_history(history, summarise_history(history, None))
 
 
@@ -128,10 +130,25 @@ def test_curves_begin_with_the_base_model_and_survive_a_restart(run: EvaluatingR
     after_restart = run.open_log()
     after_restart.sample()
 
-    curves = run_curves([], after_restart.read())
+    curves = run_curves(after_restart.read())
     assert curves.held_out == {"fred": [(0, 4.5), (3, 2.0), (9, 1.0)]}
     assert curves.forgetting == {"fred": [(0, 0.0), (3, 0.25), (9, 0.5)]}
-    assert to_csv([], after_restart.read()).splitlines()[-1].endswith(",3.1,0.002,9,1.0,0.5")
+    assert to_csv(after_restart.read()).splitlines()[-1].endswith(",3.1,0.002,9,1.0,0.5")
+
+
+def test_training_losses_are_recorded_between_evaluations_and_without_any(
+    run: EvaluatingRun,
+) -> None:
+    for num_rounds, training_loss in ((12, 0.4), (13, 0.2)):
+        run.advance_to(num_rounds)
+        run.report("fred", 10, 1.0, training_loss)
+        run.report("gus", 0, None, training_loss, general_loss=None)
+    run.advance_to(14)
+    run.log.sample()
+
+    curves = run_curves(run.log.read())
+    assert curves.training["fred"] == curves.training["gus"] == [(12, 0.4), (13, 0.2)]
+    assert curves.held_out == {"fred": [(0, 4.5), (10, 1.0)]}
 
 
 def test_a_peer_that_never_had_the_base_model_gets_its_loss_from_the_others(
@@ -151,8 +168,8 @@ def test_a_false_round_does_not_put_the_others_out_of_date(run: EvaluatingRun) -
 
 
 def test_a_long_curve_stays_bounded_and_evenly_spread(run: EvaluatingRun) -> None:
-    run.advance_to(1000)
     for at_round in range(1, 1001):
+        run.advance_to(at_round)
         run.report("fred", at_round, 1.0)
     rounds = [evaluation.round for evaluation in run.open_log().read()]
     assert len(rounds) <= MAX_POINTS_PER_PEER

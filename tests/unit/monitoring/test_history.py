@@ -17,7 +17,8 @@ from decentra.monitoring.history import (
     tokens_per_peer,
 )
 from decentra.protocol import log
-from decentra.protocol.messages import PeerProgress, ProgressPoint, Role
+from decentra.protocol.evaluation import PeerEvaluation
+from decentra.protocol.messages import Role
 
 ANNA = PeerId("12D3KooA")
 BEN = PeerId("12D3KooB")
@@ -115,28 +116,20 @@ def test_weights_of_an_unfinished_round_are_not_called_the_initial_ones() -> Non
 
 
 def test_peers_with_the_same_name_stay_apart_in_curves_and_csv() -> None:
-    early = ProgressPoint(60.0, 1, 64, 5.5)
-    late = ProgressPoint(90_000.4, 2, 128, 5.25)
-    progress = [
-        PeerProgress(BEN, "anna", (late,)),
-        PeerProgress(ANNA, "anna", (early,)),
-        PeerProgress(PeerId("12D3KooC"), "ben", (early, late)),
+    evaluations = [
+        PeerEvaluation(BEN, "anna", 90_000.4, 0, training_round=2, training_loss=5.25),
+        PeerEvaluation(ANNA, "anna", 60.0, 0, training_round=1, training_loss=5.5),
     ]
-    assert run_curves(progress, []).training == {
-        "anna (12D3KooA)": [(60.0, 5.5)],
-        "anna (12D3KooB)": [(90_000.4, 5.25)],
-        "ben": [(60.0, 5.5), (90_000.4, 5.25)],
+    assert run_curves(evaluations).training == {
+        "anna (12D3KooA)": [(1, 5.5)],
+        "anna (12D3KooB)": [(2, 5.25)],
     }
-    assert to_csv(progress).splitlines() == [
-        "time,peer,name,steps,tokens,loss,epochs,learning_rate,round,held_out_loss,forgetting",
-        "1970-01-01T00:01:00Z,12D3KooA,anna,1,64,5.5,,,,,",
-        "1970-01-01T00:01:00Z,12D3KooC,ben,1,64,5.5,,,,,",
-        "1970-01-02T01:00:00Z,12D3KooB,anna,2,128,5.25,,,,,",
-        "1970-01-02T01:00:00Z,12D3KooC,ben,2,128,5.25,,,,,",
+    assert to_csv(evaluations).splitlines() == [
+        "time,peer,name,round,loss,epochs,learning_rate,held_out_round,held_out_loss,forgetting",
+        "1970-01-01T00:01:00Z,12D3KooA,anna,1,5.5,,,0,,",
+        "1970-01-02T01:00:00Z,12D3KooB,anna,2,5.25,,,0,,",
     ]
 
 
 def test_a_name_cannot_become_a_spreadsheet_formula() -> None:
-    progress = PeerProgress(ANNA, "=HYPERLINK(1)", (ProgressPoint(60.0, 1, 64, 5.5),))
-    _, row = to_csv([progress]).splitlines()
-    assert row == "1970-01-01T00:01:00Z,12D3KooA,'=HYPERLINK(1),1,64,5.5,,,,,"
+    assert ",'=HYPERLINK(1)," in to_csv([PeerEvaluation(ANNA, "=HYPERLINK(1)", 60.0, 0)])

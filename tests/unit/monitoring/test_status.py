@@ -227,7 +227,7 @@ def test_the_plot_has_labels_and_caps_a_diverging_loss() -> None:
     }
     plot = plot_curves(manifest, RunCurves(training=curves))
     assert "nats per byte" in plot
-    assert "minutes since 1970-01-01 00:00 UTC" in plot
+    assert "round" in plot
     assert "11.1" in plot, "twice the loss of guessing"
     assert "\x1b" not in plot
     assert plot.splitlines()[-1] == "o _$x^   x peer-1"
