@@ -539,7 +539,7 @@ def _run_peer(
             invite, config, stop, descriptors, options.retry_for_s, saves_model=is_forked
         )
 
-    return run_main(main)
+    return run_main(main, is_sidecar=bool(descriptors))
 
 
 # Output.

@@ -56,14 +56,22 @@ class StopRequest:
         self._callback(reason)
 
 
-def run_main(main: Callable[[StopRequest], Awaitable[T]]) -> T:
-    """Runs `main` like `run_once`, but a signal only asks it to stop. A second one exits."""
+def run_main(main: Callable[[StopRequest], Awaitable[T]], *, is_sidecar: bool = False) -> T:
+    """Runs `main` like `run_once`, but a signal only asks it to stop. A second one exits.
+
+    Args:
+        main: Gets the request to stop.
+        is_sidecar: Ignore SIGTERM. systemd and Slurm send it to all processes of a peer at once,
+            and the trainer needs its sidecar for a last exchange. A sidecar ends with its trainer.
+    """
 
     async def main_with_signals() -> T:
         stop = StopRequest()
         loop = asyncio.get_running_loop()
         for number, signal_name in interrupts.handled_signals().items():
             loop.add_signal_handler(number, _on_signal, stop, signal_name)
+        if is_sidecar:
+            loop.add_signal_handler(signal.SIGTERM, lambda: None)  # p2pd would inherit SIG_IGN
         return await main(stop)
 
     try:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 from pathlib import Path
 
+import psutil
 import pytest
 
 from tests.altered import altered
@@ -56,7 +57,34 @@ def test_signals_end_a_peer_promptly_and_it_can_rejoin(tmp_path: Path) -> None:
         cluster.assert_nothing_left()
 
 
-@pytest.mark.slow
+@pytest.mark.trial
+def test_sigterm_to_all_processes_merges_the_last_steps_or_says_that_it_cannot(
+    tmp_path: Path,
+) -> None:
+    with LocalCluster(tmp_path) as cluster:
+        run = cluster.init("rounds.inner_steps=10000")  # so the last exchange is the only one
+        host = cluster.host(run).start()
+        invite = cluster.invite_of(host)
+        anna = cluster.peer("join", invite, "anna").start()
+        ben = cluster.peer("join", invite, "ben").start()
+
+        def have_both_trained() -> bool:
+            return sum(peer["num_steps"] > 0 for peer in cluster.status(invite)["peers"]) == 2
+
+        cluster.wait_for("steps of both peers", have_both_trained)
+        assert not cluster.status(invite)["contributed"]
+        for child in psutil.Process(anna.process.pid).children(recursive=True):
+            child.terminate()
+        anna.interrupt(signal.SIGTERM, deadline_s=60)
+        assert "anna" in cluster.status(invite)["contributed"]
+        assert "not merged" not in anna.err
+
+        host.kill()
+        ben.interrupt(signal.SIGTERM)
+        assert "not merged" in ben.err
+
+
+@pytest.mark.trial
 def test_revoked_peers_and_invites_stay_out(tmp_path: Path) -> None:
     with LocalCluster(tmp_path) as cluster:
         run = cluster.init()
