@@ -12,7 +12,7 @@ from tests.e2e.processes import LocalCluster
 PUBLIC_ADDRESS = "203.0.113.7"  # reserved for documentation, so nothing answers
 
 
-@pytest.mark.slow
+@pytest.mark.trial
 def test_the_hosts_machine_joins_through_the_run_folder(tmp_path: Path) -> None:
     with LocalCluster(tmp_path) as cluster:
         run = cluster.init()

@@ -11,7 +11,7 @@ from tests.bench.homes_gossip import fork_noticed, measure_spread
 pytestmark = pytest.mark.timeout(900)
 
 
-@pytest.mark.slow
+@pytest.mark.trial
 def test_a_restarted_peer_catches_up_and_serves_pull_and_status(tmp_path: Path) -> None:
     spread = measure_spread(tmp_path, num_peers=2)
     assert spread.num_missed_entries > 0

@@ -134,6 +134,7 @@ def test_two_loops_train_half_of_the_experts_each(
     run.end_host()
 
 
+@pytest.mark.trial
 def test_the_ranks_of_a_ddp_job_are_one_peer(cluster: LocalCluster) -> None:
     run = create_and_serve(cluster, make_model())
     job = run.loop("job", "--ddp")
@@ -382,6 +383,7 @@ def train_with_early_stopping(
     return trainer
 
 
+@pytest.mark.trial
 def test_a_trainer_that_stops_early_ends_with_its_best_checkpoint(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

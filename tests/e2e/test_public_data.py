@@ -21,7 +21,7 @@ from tests.public_data import ROW_MARK, numbered_text, serve_files, write_parque
 from tests.recording_peer import recorded_batches, recording
 from tests.unit.pretrained import pretrained
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.trial, pytest.mark.timeout(900)]
 
 DEADLINE_S = 400.0
 
@@ -67,7 +67,6 @@ def test_a_peer_that_joins_again_goes_on_where_it_was(tmp_path: Path) -> None:
     assert status["num_passes"] == pytest.approx(240 / 186, abs=0.02)
 
 
-@pytest.mark.trial
 def test_ctrl_c_ends_a_peer_whose_server_is_down(tmp_path: Path) -> None:
     write_parquet(tmp_path / "files", [{"text": numbered_text(row)} for row in range(6000)], 2, 20)
     with serve_files(tmp_path / "files") as server, LocalCluster(tmp_path) as cluster:
@@ -83,7 +82,6 @@ def test_ctrl_c_ends_a_peer_whose_server_is_down(tmp_path: Path) -> None:
         assert not psutil.wait_procs(children, timeout=30)[1]
 
 
-@pytest.mark.trial
 @pytest.mark.parametrize("is_chat", [True, False])
 def test_a_peer_fine_tunes_on_the_data_set(tmp_path: Path, is_chat: bool) -> None:
     texts = [numbered_text(row) for row in range(100)]
@@ -111,7 +109,6 @@ def test_a_peer_fine_tunes_on_the_data_set(tmp_path: Path, is_chat: bool) -> Non
     assert result["held_out_loss"] is not None
 
 
-@pytest.mark.trial
 @pytest.mark.parametrize("is_finetuning", [False, True])
 def test_the_ranks_of_a_peer_split_its_rows(tmp_path: Path, is_finetuning: bool) -> None:
     texts = [numbered_text(row) for row in range(600)]
@@ -135,7 +132,6 @@ def test_the_ranks_of_a_peer_split_its_rows(tmp_path: Path, is_finetuning: bool)
     assert len(trained) > 0.85 * num_read, "only a batch that was read ahead is left out"
 
 
-@pytest.mark.trial
 def test_four_peers_share_a_pass_while_two_are_killed(tmp_path: Path) -> None:
     figures = measure(tmp_path, is_quick=True)
     assert figures["processes_that_read"] == 5

@@ -24,7 +24,7 @@ def senders_after_rollback(entries: list[log.NumberedEntry]) -> set[str]:
     return senders
 
 
-@pytest.mark.slow
+@pytest.mark.trial
 @pytest.mark.timeout(200)
 def test_a_rollback_undoes_the_damage_of_a_hostile_peer(tmp_path: Path) -> None:
     with LocalCluster(tmp_path) as cluster:

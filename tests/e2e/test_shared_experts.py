@@ -125,7 +125,8 @@ def test_peers_train_their_own_experts_and_one_can_be_taken_out(tmp_path: Path) 
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("is_shared", [False, pytest.param(True, marks=pytest.mark.trial)])
+@pytest.mark.trial
+@pytest.mark.parametrize("is_shared", [False, True])
 def test_peers_train_the_full_weights_of_their_experts(is_shared: bool, tmp_path: Path) -> None:
     init_options = ["--full", "--shared"] if is_shared else ["--full"]
     with LocalCluster(tmp_path) as cluster:

@@ -10,7 +10,7 @@ import pytest
 
 from tests.e2e.processes import Command, LocalCluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(280)]
+pytestmark = [pytest.mark.trial, pytest.mark.timeout(280)]
 
 
 def hide_hivemind(command: Command, folder: Path) -> None:

@@ -74,7 +74,7 @@ def assert_transformers_agrees(folder: Path) -> None:
     torch.testing.assert_close(logits_BTV, expected_BTV, atol=1e-5, rtol=1e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.trial
 @pytest.mark.timeout(240)
 def test_an_upcycled_model_is_trained_and_loads_in_transformers(tmp_path: Path) -> None:
     dense = save_model(tmp_path / "dense", tiny_model(DENSE_CONFIG | {"vocab_size": 384}))
