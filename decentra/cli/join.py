@@ -35,6 +35,7 @@ from decentra.cli.app import (
 from decentra.cli.dataset import agree_on_dataset
 from decentra.cli.output import print_json
 from decentra.cli.privacy import JOIN_NOTICE
+from decentra.data.files import check_locations
 from decentra.errors import ConfigError, DecentraError
 from decentra.runtime import activity, job
 
@@ -360,8 +361,7 @@ def _options_of_this_command(invite: str) -> list[str]:
 def _train(invite: str, parsed_invite: Invite, options: _PeerOptions) -> TrainingOutcome:
     config = options.config
     with activity.announce(activity.LOADING_LIBRARIES):
-        with activity.step("looking for the data"):
-            _print_data_files(config.data)
+        check_locations(config.data)
 
         from decentra.ipc.sidecar import ABORT_TIMEOUT_S, DEFAULT_NAME, fork_sidecar
         from decentra.runs.cache import cached_manifest
@@ -547,17 +547,6 @@ def _run_peer(
 
 def _print(line: str) -> None:
     print(line, file=sys.stderr, flush=True)
-
-
-def _print_data_files(sources: Sequence[str]) -> None:
-    from decentra.data.files import expand_path, find_files, is_hub_name, split_location
-
-    sources = [split_location(source)[0] for source in sources]
-    local = [
-        source for source in sources if expand_path(source).exists() or not is_hub_name(source)
-    ]
-    if local:
-        _print(f"{', '.join(local)}: {find_files(local)}")
 
 
 def _print_outcome(

@@ -29,20 +29,23 @@ def show_rows(
         trust_tokenizer: Use the run's tokenizer and chat template even if the Hub's differ.
         as_json: Print one JSON object.
     """
-    import datasets
-
     from decentra.recipes import fetch_run
     from decentra.recipes.rows import decode_parts
 
-    datasets.disable_progress_bars()
     run = fetch_run(invite, trust_tokenizer=trust_tokenizer)
     prepared = run.prepare_rows(data, sft)
-    row = prepared.rows[0]
+    row = prepared.example
     num_tokens = len(row["input_ids"])
     parts = decode_parts(run.tokenizer(), row, MAX_SHOWN_TOKENS)
     report = prepared.report
+    num_held_out = len(prepared.held_out or ())
     if as_json:
-        counts = {"num_left_out": report.num_left_out, "num_cut": report.num_cut}
+        counts = {
+            "num_left_out": report.num_left_out,
+            "num_cut": report.num_cut,
+            "num_train": len(prepared.train),
+            "num_held_out": num_held_out,
+        }
         shown = {"num_tokens": num_tokens, "parts": [asdict(part) for part in parts]}
         print_json({"ok": True, "row": shown} | asdict(report) | counts)
         return
@@ -52,3 +55,4 @@ def show_rows(
         text += " ..."
     print(f"The first usable row has {num_tokens} tokens. The model learns what is in [[ ]]:\n")
     print(f"{without_escapes(text)}\n\n{report}")
+    print(f"sequences: {len(prepared.train)} to train on, {num_held_out} held out")

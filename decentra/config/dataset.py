@@ -36,6 +36,7 @@ Column = Literal[
     "response",
     "history",
     "system",
+    "system_prompt",
     "tools",
     "chat_template_kwargs",
 ]

@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import json
-from typing import Any
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from typing import Any, Literal
 
-# The columns that TRL trains on. Each is one of the data set formats in TRL's documentation.
-Columns = tuple[str, ...]
-MESSAGES: Columns = ("messages",)
-PROMPT_COMPLETION: Columns = ("prompt", "completion")
-TEXT: Columns = ("text",)
-SHAREGPT: Columns = ("conversations",)  # converted to `MESSAGES`
-ALPACA: Columns = ("instruction", "output")  # converted to `MESSAGES`
-OPTIONAL_COLUMNS = ("tools", "chat_template_kwargs")
+EXPECTED_COLUMNS = "messages, conversations, prompt and completion, instruction and output, or text"
 
 _MEDIA_COLUMNS = ("images", "image", "videos", "video", "audio")
-_CHAT_COLUMNS = ("messages", "conversations", "contents")  # the last is Gemini's
+_CHAT_COLUMNS = ("messages", "conversations", "contents")  # OpenAI's, ShareGPT's and Gemini's
+_SYSTEM_COLUMNS = ("system", "system_prompt", "systemInstruction", "system_instruction")
+_EMPTY_VALUES: tuple[Any, ...] = (None, "", [], {})
 _ROLES = {
     "human": "user",
     "gpt": "assistant",
@@ -32,101 +29,151 @@ _CALL_ROLES = ("function_call", "tool_call")  # the content of such a turn is a 
 _CONTENT_KEYS = ("content", "value", "parts")
 _REASONING_KEYS = ("reasoning_content", "thinking", "reasoning")
 _CONVERTED_KEYS = ("role", "from", "tool_calls", "function_call", *_CONTENT_KEYS, *_REASONING_KEYS)
+_KNOWN_KEYS = {*_CONVERTED_KEYS, "name", "tool_call_id", "weight"}
 
 ChatMessage = dict[str, Any]
+RowFormat = Literal["chat", "alpaca", "completion", "text"]
 
 
 class UnusableRow(Exception):
     """A row cannot be trained on. The message is a short reason, by which such rows are counted."""
 
 
-def is_conversation(raw: dict[str, Any]) -> bool:
-    """Returns whether a raw row becomes `MESSAGES`."""
-    has_chat = "messages" in raw or "conversations" in raw or isinstance(raw.get("contents"), list)
-    return has_chat or ("instruction" in raw and ("output" in raw or "response" in raw))
+@dataclass(frozen=True)
+class DataRow:
+    """A row in one of TRL's formats.
+
+    Attributes:
+        origin: Its file and line.
+        values: `text`, or `messages`, or `prompt` and `completion`. A chat may also have `tools`
+            and `chat_template_kwargs`. Empty if the row is unusable.
+        skip_reason: Why it cannot be trained on, or None.
+        notes: What the raw row had, and `values` has not.
+        starts_document: False if it continues the previous row, as the passages of a book do.
+        ends_document: False if the next row continues it.
+    """
+
+    origin: str
+    values: dict[str, Any] = field(default_factory=dict)
+    skip_reason: str | None = None
+    notes: list[str] = field(default_factory=list)
+    starts_document: bool = True
+    ends_document: bool = True
 
 
-def normalize_row(raw: Any, columns: Columns, *, is_chat: bool) -> dict[str, Any]:
-    """Returns a row with `columns` and `OPTIONAL_COLUMNS`.
+def find_format(columns: Collection[str], text_column: str | None = None) -> RowFormat | None:
+    """Returns the format of a row with these columns, or None if it has no known one."""
+    if text_column is not None:  # the titles of a CSV file are in lower case
+        has_column = text_column in columns or text_column.lower() in columns
+        return "text" if has_column else None
+    if any(column in columns for column in _CHAT_COLUMNS):
+        return "chat"
+    if "instruction" in columns and ("output" in columns or "response" in columns):
+        return "alpaca"
+    if "prompt" in columns and "completion" in columns:
+        return "completion"
+    return "text" if "text" in columns else None
+
+
+def normalize_row(raw: Any, origin: str, text_column: str | None = None) -> DataRow:
+    """Returns a raw row in a format of TRL, or with the reason why it has none.
 
     Args:
-        raw: A row from `read_raw_rows`.
-        columns: `MESSAGES`, `PROMPT_COMPLETION` or `TEXT`.
-        is_chat: The values become lists of messages. Otherwise they become strings.
-
-    Raises:
-        UnusableRow: The row is damaged or incomplete, or holds more than text.
+        raw: Any value that a file holds as a row.
+        origin: Its file and line.
+        text_column: The column with the text or chat. Default: those of the known formats.
     """
-    if not isinstance(raw, dict) or None in raw:  # csv puts surplus fields under the key None
-        raise UnusableRow("damaged")
-    if any(raw.get(column) for column in _MEDIA_COLUMNS):
-        raise UnusableRow("pictures or sound")
-
-    values = {column: raw.get(column) for column in columns}
-    if columns == MESSAGES:
-        values["messages"] = _first_value(raw, _CHAT_COLUMNS) or _from_alpaca(raw)
-    missing = [column for column, value in values.items() if value in (None, "", [])]
-    if missing:
-        raise UnusableRow(f"no {' and '.join(missing)}")
-
-    row: dict[str, Any]
     try:
-        if columns == MESSAGES:
-            row = {"messages": _normalize_conversation(values["messages"], _system_prompt(raw))}
-        elif is_chat:
-            row = {column: _to_messages(value, column) for column, value in values.items()}
-        else:
-            row = {column: _to_string(value) for column, value in values.items()}
-        row["tools"] = _normalize_tools(raw.get("tools") or raw.get("functions"))
-        row["chat_template_kwargs"] = dict(_parse(raw.get("chat_template_kwargs") or {})) or None
-    except (TypeError, ValueError, LookupError, AttributeError):
-        raise UnusableRow("damaged") from None
+        unused = {column: value for column, value in raw.items() if value not in _EMPTY_VALUES}
+        values = _take_values(unused, find_format(raw, text_column), text_column or "text")
+        as_json = json.dumps(values, ensure_ascii=False, default=str)
+    except UnusableRow as error:
+        return DataRow(origin, skip_reason=str(error))
+    except (TypeError, ValueError, LookupError, AttributeError, RecursionError):
+        return DataRow(origin, skip_reason="damaged")
+
+    notes = []
+    if unused:
+        notes.append(f"unused columns: {', '.join(sorted(unused)):.500}")
+    unknown_keys = {key for message in values.get("messages", []) for key in message} - _KNOWN_KEYS
+    if unknown_keys:
+        notes.append(f"only the chat template sees the keys {', '.join(sorted(unknown_keys)):.500}")
+    encodable = as_json.encode(errors="replace").decode()
+    if encodable != as_json:
+        notes.append("half of a surrogate pair is replaced by '?'")
+    return DataRow(origin, json.loads(encodable), notes=notes)
+
+
+def _take_values(
+    raw: dict[str, Any], row_format: RowFormat | None, text_column: str
+) -> dict[str, Any]:
+    """Like all functions named `_take`, it removes from `raw` the columns that it uses."""
+    if any(column in raw for column in _MEDIA_COLUMNS):
+        raise UnusableRow("pictures or sound")
+    if row_format is None:
+        raise UnusableRow("no known columns")
+    if row_format == "chat":
+        return _take_chat(raw, messages=_parse(_take_required(raw, *_CHAT_COLUMNS)))
+    if row_format == "alpaca":
+        return _take_chat(raw, messages=_take_alpaca(raw))
+    if row_format == "completion":
+        prompt = _take_required(raw, "prompt")
+        completion = _take_required(raw, "completion")
+        if isinstance(prompt, list) or isinstance(completion, list):
+            return _take_chat(raw, prompt=prompt, completion=completion)
+        return {"prompt": _to_string(prompt), "completion": _to_string(completion)}
+    text = _take_required(raw, text_column, text_column.lower())
+    return _take_chat(raw, messages=text) if isinstance(text, list) else {"text": _to_string(text)}
+
+
+def _take(raw: dict[str, Any], *columns: str) -> Any:
+    return next((raw.pop(column) for column in columns if column in raw), None)
+
+
+def _take_required(raw: dict[str, Any], *columns: str) -> Any:
+    value = _take(raw, *columns)
+    if value is None:
+        raise UnusableRow(f"no {columns[0]}")
+    return value
+
+
+def _take_alpaca(raw: dict[str, Any]) -> list[ChatMessage]:
+    """Also reads Dolly's names, `context` and `response`, and earlier turns in `history`."""
+    question_parts = [_take(raw, "instruction"), _take(raw, "input", "context")]
+    question = "\n\n".join(_to_string(part) for part in question_parts if part is not None)
+    answer = _take(raw, "output", "response")
+    if not question or answer is None:
+        raise UnusableRow("no instruction or no output")
+    messages = []
+    for pair in [*_parse(raw.pop("history", [])), [question, answer]]:
+        if not isinstance(pair, list) or len(pair) != 2:
+            raise UnusableRow("a history that is not pairs of a question and an answer")
+        messages.append({"role": "user", "content": _to_string(pair[0])})
+        messages.append({"role": "assistant", "content": _to_string(pair[1])})
+    return messages
+
+
+def _take_chat(raw: dict[str, Any], **turns: Any) -> dict[str, Any]:
+    """Returns `messages`, or `prompt` and `completion`, with the columns that go with a chat."""
+    row: dict[str, Any] = {column: _to_messages(value, column) for column, value in turns.items()}
+    first_turns = row.get("prompt") or row["messages"]
+    if first_turns[0]["role"] != "system" and (system := _take(raw, *_SYSTEM_COLUMNS)):
+        content = system["parts"] if isinstance(system, dict) else system
+        first_turns.insert(0, _normalize_message({"role": "system", "content": content}))
+    if tools := _normalize_tools(_take(raw, "tools", "functions")):
+        row["tools"] = tools
+    if variables := _take(raw, "chat_template_kwargs"):
+        row["chat_template_kwargs"] = dict(_parse(variables))
     return row
 
 
 def _first_value(raw: dict[str, Any], keys: tuple[str, ...]) -> Any:
-    for key in keys:
-        value = raw.get(key)
-        if value not in (None, "", []):
-            return value
-    return None
+    return next((raw[key] for key in keys if raw.get(key) not in _EMPTY_VALUES), None)
 
 
 def _parse(value: Any) -> Any:
     """Tables and some APIs hold objects as JSON text."""
     return json.loads(value) if isinstance(value, str) else value
-
-
-def _from_alpaca(raw: dict[str, Any]) -> list[ChatMessage] | None:
-    """Also reads Dolly's names, `context` and `response`, and earlier turns in `history`."""
-    if "instruction" not in raw:
-        return None
-    question_parts = [raw["instruction"], _first_value(raw, ("input", "context"))]
-    question = "\n\n".join(_to_string(part) for part in question_parts if part not in (None, ""))
-    answer = _first_value(raw, ("output", "response"))
-    if not question or answer is None:
-        raise UnusableRow("no instruction or no output")
-    messages = []
-    try:
-        for asked, answered in [*_parse(raw.get("history") or []), (question, answer)]:
-            messages.append({"role": "user", "content": _to_string(asked)})
-            messages.append({"role": "assistant", "content": _to_string(answered)})
-    except (TypeError, ValueError):
-        raise UnusableRow("damaged") from None
-    return messages
-
-
-def _system_prompt(raw: dict[str, Any]) -> Any:
-    """ShareGPT, Alpaca and Gemini have a column for it."""
-    prompt = _first_value(raw, ("system", "systemInstruction", "system_instruction"))
-    return _join_text_parts(prompt["parts"]) if isinstance(prompt, dict) else prompt
-
-
-def _normalize_conversation(conversation: Any, system_prompt: Any) -> list[ChatMessage]:
-    messages = _to_messages(_parse(conversation), "messages")
-    if isinstance(system_prompt, str) and messages[0]["role"] != "system":
-        messages.insert(0, {"role": "system", "content": system_prompt})
-    return messages
 
 
 def _to_messages(value: Any, column: str) -> list[ChatMessage]:
@@ -151,7 +198,7 @@ def _normalize_message(raw: Any) -> ChatMessage:
 
     fields = {key: value for key, value in raw.items() if key not in _CONVERTED_KEYS}
     fields["content"] = _normalize_content(content, role)
-    fields["reasoning_content"] = _replace_surrogates(reasoning) if reasoning else None
+    fields["reasoning_content"] = _to_string(reasoning) if reasoning else None
     fields["tool_calls"] = _normalize_calls(calls)
     fields = {key: value for key, value in fields.items() if value is not None}
     if not fields.keys() & {"content", "tool_calls", "reasoning_content"}:
@@ -162,15 +209,13 @@ def _normalize_message(raw: Any) -> ChatMessage:
 
 
 def _normalize_content(content: Any, role: str) -> str | None:
-    if content is None:
-        return None
-    if isinstance(content, str):
-        return _replace_surrogates(content)
+    if content is None or isinstance(content, str):
+        return content
     is_parts = isinstance(content, list) and all(map(_is_text_part, content))
     if role == "tool" and not (is_parts and content):
         return json.dumps(content, ensure_ascii=False)
     if isinstance(content, list):
-        return _replace_surrogates(_join_text_parts(content))
+        return _join_text_parts(content)
     return _to_string(content)
 
 
@@ -219,12 +264,5 @@ def _normalize_tools(tools: Any) -> list[dict[str, Any]] | None:
 
 def _to_string(value: Any) -> str:
     if not isinstance(value, str | int | float):
-        raise UnusableRow("unlike the first rows")
-    return _replace_surrogates(str(value))
-
-
-def _replace_surrogates(text: str) -> str:
-    """JSON may hold half of a surrogate pair, which UTF-8 cannot encode."""
-    if text.isascii():
-        return text
-    return text.encode("utf-8", "replace").decode()
+        raise UnusableRow(f"a value of the type {type(value).__name__}; expected text")
+    return value if isinstance(value, str) else json.dumps(value)

@@ -21,6 +21,7 @@ from pydantic import BaseModel
 
 from decentra.config import DatasetFile, DatasetSpec
 from decentra.config.dataset import is_folder_url
+from decentra.data.readers import decode_table
 from decentra.data.remote_file import RemoteFile
 from decentra.errors import DataError
 
@@ -85,7 +86,7 @@ class _BlockDecoder:
         block = Block()
         num_chars = 0
         for index in range(first, first + num_rows):
-            (row,) = group.table.slice(index, 1).to_pylist()
+            (row,) = decode_table(group.table.slice(index, 1))
             text = json.dumps(row, default=str)
             block.rows.append(text if len(text) <= MAX_ROW_CHARS else None)
             num_chars += len(text)

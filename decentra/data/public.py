@@ -13,23 +13,13 @@ import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 import psutil
 
 from decentra.config import DatasetSpec
 from decentra.config.dataset import is_folder_url
-from decentra.data.normalize import (
-    MESSAGES,
-    PROMPT_COMPLETION,
-    TEXT,
-    Columns,
-    UnusableRow,
-    is_conversation,
-    normalize_row,
-)
+from decentra.data.normalize import DataRow, normalize_row
 from decentra.data.parquet_worker import MAX_ROW_CHARS, Block, BlockRequest, WorkerSetup
-from decentra.data.rows import StoredRow
 from decentra.errors import ConfigError, DataError, without_escapes
 from decentra.runtime import activity
 
@@ -84,15 +74,6 @@ def locate(dataset: DatasetSpec, own_choice: str | None) -> str:
             "as a path or a plain http(s) URL"
         )
     return str(folder.absolute())
-
-
-def trained_columns(names: tuple[str, ...]) -> Columns | None:
-    """Returns the columns that rows with these columns become; None if they cannot be used."""
-    if is_conversation(dict.fromkeys(names)):
-        return MESSAGES
-    if set(PROMPT_COMPLETION) <= set(names):
-        return PROMPT_COMPLETION
-    return TEXT if "text" in names or "content" in names else None
 
 
 class _WorkerProcess:
@@ -194,7 +175,7 @@ class DatasetReader:
         return self._share(bytes([is_ready])) == bytes([True])
 
     @activity.step(DOWNLOADING)
-    def read(self, rows: range) -> list[StoredRow]:
+    def read(self, rows: range) -> list[DataRow]:
         """Returns the first of these rows, at least one.
 
         Raises:
@@ -215,9 +196,9 @@ class DatasetReader:
         numbered = enumerate(block.rows, rows.start)
         return [self._normalize(text, f"row {number}") for number, text in numbered]
 
-    def read_all(self, rows: range) -> list[StoredRow]:
+    def read_all(self, rows: range) -> list[DataRow]:
         """Like `read`, but returns all rows. Use it for a few."""
-        result: list[StoredRow] = []
+        result: list[DataRow] = []
         while len(result) < len(rows):
             result += self.read(rows[len(result) :])
         return result
@@ -227,19 +208,11 @@ class DatasetReader:
         if self._worker is not None:
             self._worker.close()
 
-    def _normalize(self, text: str | None, origin: str) -> StoredRow:
+    def _normalize(self, text: str | None, origin: str) -> DataRow:
         if text is None:
-            return StoredRow(origin, {}, f"longer than {MAX_ROW_CHARS} characters")
-        raw: dict[str, Any] = json.loads(text)
-        raw.setdefault("text", raw.get("content"))
-        columns = trained_columns(self.dataset.columns) or TEXT
-        is_chat = columns == MESSAGES or isinstance(raw.get(columns[0]), list)
-        try:
-            values = normalize_row(raw, columns, is_chat=is_chat and columns != TEXT)
-        except UnusableRow as error:
-            return StoredRow(origin, {}, str(error))
-        filled = {name: value for name, value in values.items() if value is not None}
-        return StoredRow(origin, filled, None)
+            return DataRow(origin, skip_reason=f"longer than {MAX_ROW_CHARS} characters")
+        text_column = "content" if self.dataset.columns == ("content",) else None
+        return normalize_row(json.loads(text), origin, text_column)
 
     def _receive(self) -> bytes:
         self._requested = None

@@ -1,234 +1,261 @@
-"""Reads the raw rows of a file or data set, whatever its format. It does not look into the rows."""
+"""Streams the raw rows of a file or data set. It caches nothing, and does not look into the rows.
+
+The datasets library reads what it has written, and the Hub. JSON and CSV go through Python's own
+parsers, because the library infers types: "007" becomes 7, "NA" nothing, and a date a timestamp.
+"""
 
 from __future__ import annotations
 
+import codecs
 import csv
 import json
+import os
 import re
-import sys
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from io import TextIOWrapper
+from itertools import chain, islice
 from pathlib import Path
-from typing import Any, TextIO
+from tempfile import TemporaryDirectory
+from typing import Any
 
-from decentra.data.files import (
-    COMPRESSED_SUFFIXES,
-    PLAIN_TEXT,
-    detect_encoding,
-    is_training_split,
-    read_passages,
-)
+from decentra.data.report import RowReport, add_to_tally
+from decentra.data.splits import choose_split
 from decentra.errors import DataError
 
-DATA_SET = "data set"  # the format of a folder from `save_to_disk`, or of a name on the Hub
-JSON_CHUNK_CHARACTERS = 1 << 16
+PASSAGE_CHARACTERS = 32_768
 MAX_CSV_FIELD_CHARACTERS = 1 << 30
+BATCH_ROWS = 100
 
-# The characters between the values of a JSON array, or between JSON lines.
-_JSON_SEPARATORS = re.compile(r"[\s,\[\]]*")
-_GLOB_CHARACTER = re.compile(r"([*?[])")
+_COMPRESSED_SUFFIXES = (".gz", ".bz2", ".xz", ".zst")
+_NOT_TEXT = re.compile("[\0\udc80-\udcff]")  # "surrogateescape" maps undecodable bytes to these
+_JSON_SEPARATORS = " \t\n,[]"  # between the values of an array, or between lines
+_CARD_WITH_CONFIGS = re.compile(rb"---\s.*^configs:", re.DOTALL | re.MULTILINE)
 
-
-@dataclass(frozen=True)
-class RowSource:
-    """A file or data set that holds rows.
-
-    Attributes:
-        location: Its path, or its name on the Hugging Face Hub.
-        format: `DATA_SET`, or the format of a file as in `DataFiles`.
-        fingerprint: Changes with its contents. The datasets library keys its cache by all
-            fields, so it never returns the rows of an older version.
-        split: The split of a data set that has several.
-        text_column: The column that the user chose. It is read as `text`, or as `messages` if it
-            holds a list.
-    """
-
-    location: str
-    format: str
-    fingerprint: str
-    split: str | None = None
-    text_column: str | None = None
+# The place of each row, such as "line 7", and the row. A damaged one is None.
+RawRows = Iterator[tuple[str, Any]]
 
 
-def file_source(path: Path, file_format: str) -> RowSource:
-    """Returns the source for a file that `find_files` found."""
-    return RowSource(str(path), file_format, fingerprint=str(path.stat().st_mtime_ns))
+def is_plain_text(path: Path) -> bool:
+    """Returns whether a path is a file without the suffix of a format for rows."""
+    return os.path.isfile(path) and _suffix(path) not in _READERS
 
 
-def data_set_source(location: str, split: str | None) -> RowSource:
-    """Returns the source for a folder from `save_to_disk`, or for a name on the Hub.
+def read_raw_rows(path: Path, split: str | None, report: RowReport) -> RawRows:
+    """Yields the rows of anything but plain text.
 
     Args:
-        location: The folder or the name.
-        split: The split to read. Default: the training split.
+        path: A file, a folder from `save_to_disk`, or a name on the Hub.
+        split: The split of a data set; default: its training split.
+        report: Gets the other splits.
 
     Raises:
-        DataError: There is no such data set or split, or the training split is unclear.
+        DataError: The rows cannot be read.
     """
-    loaded = _load_data_set(location, DATA_SET)
-    splits = list(loaded) if isinstance(loaded, dict) else []
-    if split is None and splits:
-        split = _choose_split(location, splits)
-        if len(splits) > 1:
-            print(f"{location}: reading the split {split} of {', '.join(splits)}", file=sys.stderr)
-    if split is not None and split not in splits:
-        raise DataError(f"{location} has no split {split}; it has {', '.join(splits) or 'none'}")
-    data_set = loaded if split is None else loaded[split]
-    return RowSource(location, DATA_SET, data_set._fingerprint, split)
+    if not os.path.lexists(path):
+        with _map_errors(path, "no such file or folder, and no data set on the Hugging Face Hub"):
+            yield from _read_data_set(path, split, report)
+        return
+    with _map_errors(path, "cannot be read"):
+        if path.is_dir():
+            yield from _read_data_set(path, split, report)
+        elif path.is_file():
+            yield from _READERS[_suffix(path)](path)
+        else:  # reading a pipe would block
+            raise DataError(f"{path}: not a regular file; save its contents to one first")
 
 
-def _choose_split(location: str, splits: list[str]) -> str:
-    if "train" in splits:
-        return "train"
-    candidates = [split for split in splits if is_training_split(split)] or splits
-    if len(candidates) > 1:
-        raise DataError(
-            f"{location} has the splits {', '.join(splits)}; "
-            f"choose one, as in --data {location}:{candidates[0]}"
-        )
-    return candidates[0]
-
-
-def is_saved_data_set(path: Path) -> bool:
-    """Returns whether `save_to_disk` of the datasets library wrote this folder."""
-    return any((path / name).is_file() for name in ("state.json", "dataset_dict.json"))
-
-
-def read_raw_rows(source: RowSource) -> Iterator[tuple[str, Any]]:
-    """Yields the origin of each row, such as "a.jsonl, line 7", and the row. A damaged one is None.
+def read_passages(path: Path) -> Iterator[str]:
+    """Yields the text of a file in parts of about `PASSAGE_CHARACTERS`, in whole lines if it can.
 
     Raises:
-        DataError: The source cannot be read in its format.
+        DataError: The file cannot be read, or is not UTF-8.
     """
-    unit = "line" if source.format in (PLAIN_TEXT, "jsonl", "csv") else "row"
-    for number, row in _read_numbered_rows(source):
-        if source.text_column is not None and isinstance(row, dict):
-            row = _select_column(row, source.text_column)
-        yield f"{source.location}, {unit} {number}", row
+    passage = ""
+    with _map_errors(path, "cannot be read"):
+        for line in _read_lines(path, PASSAGE_CHARACTERS):
+            passage += line
+            if len(passage) >= PASSAGE_CHARACTERS:
+                yield passage
+                passage = ""
+    if passage:
+        yield passage
 
 
-def _select_column(row: dict[str, Any], column: str) -> dict[str, Any]:
-    name = column if column in row else column.lower()  # the titles of a table are lowercased
-    if name not in row:
-        return {f"'{key}'": None for key in row}  # the names remain for an error message
-    return {"messages" if isinstance(row[name], list) else "text": row[name]}
+def read_card(folder: Path, split: str | None) -> set[Path] | None:
+    """Returns the files that a data set card assigns to a split, or None without such a card.
+
+    Raises:
+        DataError: The card is damaged, has no default configuration, or lacks the split.
+    """
+    from datasets import load_dataset_builder
+
+    card = folder / "README.md"
+    with _map_errors(card, "names no files to train on; give --data the files themselves"):
+        if not card.is_file() or not _CARD_WITH_CONFIGS.match(card.read_bytes()):
+            return None
+        with TemporaryDirectory() as lock_folder:
+            builder = load_dataset_builder(str(folder.resolve()), cache_dir=lock_folder)
+    files_by_split = {str(name): files for name, files in builder.config.data_files.items()}
+    split = choose_split(str(folder), list(files_by_split), split)
+    return {Path(name).resolve() for name in files_by_split[split]}
 
 
-def _read_numbered_rows(source: RowSource) -> Iterator[tuple[int, Any]]:
+def decode_table(table: Any) -> Iterator[dict[str, Any]]:
+    """Yields the rows of an Arrow table as they were before they were stored."""
+    for row in table.to_pylist():
+        yield {field.name: _decode_value(row[field.name], field.type) for field in table.schema}
+
+
+def _decode_value(value: Any, arrow_type: Any) -> Any:
+    from pyarrow import JsonType
+
+    if isinstance(value, str) and isinstance(arrow_type, JsonType):
+        return json.loads(value)
+    if isinstance(value, list) and hasattr(arrow_type, "value_type"):
+        return [_decode_value(item, arrow_type.value_type) for item in value]
+    if isinstance(value, dict):
+        # Arrow pads an object with the keys of all others, such as another tool's arguments.
+        fields = [field for field in arrow_type if value[field.name] is not None]
+        return {field.name: _decode_value(value[field.name], field.type) for field in fields}
+    return value
+
+
+@contextmanager
+def _map_errors(path: Path, problem: str) -> Iterator[None]:
     try:
-        if source.format == PLAIN_TEXT:
-            yield from _read_plain_text(Path(source.location))
-        elif source.format in _PARSERS:
-            with _open_text(source) as file:
-                yield from _PARSERS[source.format](file)
-        else:
-            loaded = _load_data_set(source.location, source.format)
-            data_set = loaded if source.split is None else loaded[source.split]
-            rows = data_set.to_iterable_dataset().decode(False)  # pictures stay bytes
-            yield from enumerate(rows, start=1)
-    except (OSError, EOFError, ValueError, csv.Error) as error:
-        raise DataError(
-            f"{source.location}: cannot be read as {source.format}: {error!s:.300}"
-        ) from None
+        yield
+    except DataError:
+        raise
+    except Exception as error:  # decompressors, pyarrow and the Hub raise a dozen classes
+        reason = str(error).partition("\n")[0]
+        raise DataError(f"{path}: {problem} ({reason:.200})") from None
 
 
-def _read_plain_text(path: Path) -> Iterator[tuple[int, Any]]:
-    line_number = 1
-    for passage in read_passages([path]):
-        if passage.strip():
-            yield line_number, {"text": passage}
-        line_number += passage.count("\n")
+def _suffix(path: Path) -> str:
+    if path.suffix.lower() in _COMPRESSED_SUFFIXES:
+        path = path.with_suffix("")
+    return path.suffix.lower()
 
 
-def _open_text(source: RowSource) -> Any:
-    """Opens a text file that may be compressed."""
+# ---------------------------------------------------------------- text formats
+
+
+def _read_lines(path: Path, max_characters: int = -1) -> Iterator[str]:
+    """Decodes UTF-8, or UTF-16 where a byte order mark declares it. Long lines come in parts."""
     from fsspec.implementations.local import LocalFileSystem
 
-    is_compressed = source.location.lower().endswith(COMPRESSED_SUFFIXES)
-    encoding = "utf-8-sig" if is_compressed else detect_encoding(Path(source.location))
-    return LocalFileSystem().open(
-        source.location,
-        "rt",
-        compression="infer",
-        encoding=encoding,
-        errors="replace",
-        newline="" if source.format == "csv" else None,
-    )
+    compression = "infer" if path.suffix.lower() in _COMPRESSED_SUFFIXES else None
+    open_file = partial(LocalFileSystem().open, str(path.absolute()), compression=compression)
+    with open_file() as file:
+        is_utf16 = file.read(2) in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+    encoding = "utf-16" if is_utf16 else "utf-8"
+    line_number = 1
+    with TextIOWrapper(open_file(), encoding, errors="surrogateescape") as text:
+        while line := text.readline(max_characters):
+            if _NOT_TEXT.search(line):
+                raise DataError(
+                    f"{path}: line {line_number} is binary or has another encoding than UTF-8; "
+                    "save the file as UTF-8 text"
+                )
+            yield line.removeprefix("\ufeff")  # files that were joined have several marks
+            line_number += line.count("\n")
 
 
-def _parse_jsonl(file: TextIO) -> Iterator[tuple[int, Any]]:
-    for number, line in enumerate(file, start=1):
+def _read_jsonl(path: Path) -> RawRows:
+    for number, line in enumerate(_read_lines(path), start=1):
         if not line.strip():
             continue
         try:
-            yield number, json.loads(line)
+            yield f"line {number}", json.loads(line)
         except (ValueError, RecursionError):
-            yield number, None
+            yield f"line {number}", None
 
 
-def _parse_json(file: TextIO) -> Iterator[tuple[int, Any]]:
+def _read_json(path: Path) -> RawRows:
     """Parses an array, or one value after another, without holding the whole file in memory."""
     decoder = json.JSONDecoder()
+    passages = read_passages(path)
     unparsed = ""
     num_rows = 0
-    # Chunks grow with an unfinished value, so that a long one is not parsed again and again.
-    while chunk := file.read(max(JSON_CHUNK_CHARACTERS, len(unparsed))):
-        unparsed += chunk
-        start = _skip_separators(unparsed, 0)
-        while start < len(unparsed):
+    # The text doubles while a value is unfinished, so a long one is not parsed again and again.
+    while more := "".join(islice(passages, 1 + len(unparsed) // PASSAGE_CHARACTERS)):
+        unparsed += more
+        while unparsed := unparsed.lstrip(_JSON_SEPARATORS):
             try:
-                value, end = decoder.raw_decode(unparsed, start)
+                value, end = decoder.raw_decode(unparsed)
             except ValueError:
-                break  # the value may continue in the next chunk
+                break
             num_rows += 1
-            yield num_rows, {"text": value} if isinstance(value, str) else value
-            start = _skip_separators(unparsed, end)
-        unparsed = unparsed[start:]
+            yield f"row {num_rows}", {"text": value} if isinstance(value, str) else value
+            unparsed = unparsed[end:]
     if unparsed:
         raise ValueError(f"damaged after {num_rows} rows, at {unparsed[:40]!r}")
 
 
-def _skip_separators(text: str, start: int) -> int:
-    separators = _JSON_SEPARATORS.match(text, start)
-    assert separators is not None, "the pattern also matches an empty string"
-    return separators.end()
-
-
-def _parse_csv(file: TextIO) -> Iterator[tuple[int, Any]]:
-    """Takes the comma, semicolon or tab as the delimiter, whichever the header has most often."""
+def _read_csv(path: Path) -> RawRows:
+    """The delimiter is the one between the titles: a comma, a semicolon or a tab."""
     csv.field_size_limit(MAX_CSV_FIELD_CHARACTERS)
-    lines = ((number, line) for number, line in enumerate(file, start=1) if line.strip())
-    header_number, header = next(lines, (0, ""))
-    if header.startswith("sep="):  # a hint for Excel
-        header_number, header = next(lines, (0, ""))
+    lines = _read_lines(path)
+    header = next(lines, "")
     delimiter = max(",;\t", key=header.count)
-    titles = next(csv.reader([header], delimiter=delimiter), [])
-    columns = [title.strip().lower() for title in titles]
-    reader = csv.DictReader(file, columns, delimiter=delimiter)
-    for row in reader:
-        yield header_number + reader.line_num, row
+    # Without `strict`, a stray quotation mark would swallow the rows after it.
+    reader = csv.reader(chain([header], lines), delimiter=delimiter, strict=True)
+    try:
+        columns = [title.strip().lower() for title in next(reader)]
+        if any(column and columns.count(column) > 1 for column in columns):
+            raise ValueError("two columns have the same title")
+        for cells in filter(None, reader):
+            row = dict(zip(columns, cells, strict=True)) if len(cells) == len(columns) else None
+            yield f"line {reader.line_num}", row
+    except csv.Error as error:
+        raise ValueError(f"line {reader.line_num}: {error}; check its quotation marks") from None
 
 
-_PARSERS = {"csv": _parse_csv, "jsonl": _parse_jsonl, "json": _parse_json}
+# ---------------------------------------------------------------- Arrow's formats
 
 
-def _load_data_set(location: str, source_format: str) -> Any:
-    """Loads a Parquet file, an Arrow file or a `DATA_SET` with the datasets library."""
+def _read_parquet(path: Path) -> RawRows:
+    from pyarrow.parquet import ParquetFile
+
+    with path.open("rb") as file:  # `load_dataset` would take the path for a pattern
+        yield from _number_rows(ParquetFile(file).iter_batches(BATCH_ROWS, use_threads=False))
+
+
+def _read_arrow(path: Path) -> RawRows:
+    from datasets import Dataset
+
+    return _number_rows(Dataset.from_file(str(path)).with_format("arrow").iter(BATCH_ROWS))
+
+
+def _read_data_set(path: Path, split: str | None, report: RowReport) -> RawRows:
     from datasets import load_dataset, load_from_disk
 
-    is_local = Path(location).exists()
-    try:
-        if source_format != DATA_SET:
-            escaped_path = _GLOB_CHARACTER.sub(r"[\1]", location)
-            loaded = load_dataset(source_format, data_files=[escaped_path], split="train")
-        elif is_local:
-            loaded = load_from_disk(location)
+    with TemporaryDirectory() as lock_folder:  # HF_HOME may be shared or read-only
+        if path.exists():
+            loaded = load_from_disk(str(path))
         else:
-            loaded = load_dataset(location)
-    except Exception as error:  # the Hub's client raises errors of a dozen classes
-        problem = "no such file or folder, and no data set on the Hugging Face Hub"
-        if is_local:
-            problem = "not a complete data set"
-        reason = str(error).partition("\n")[0]
-        raise DataError(f"{location}: {problem} ({reason:.200})") from None
-    return loaded
+            loaded = load_dataset(str(path), streaming=True, cache_dir=lock_folder)
+        splits = loaded if isinstance(loaded, dict) else {"train": loaded}
+        data_set = splits.pop(choose_split(str(path), list(splits), split))
+        for other in splits:
+            add_to_tally(report.unread, "another split", f"{path}:{other}")
+        yield from _number_rows(data_set.with_format("arrow").iter(BATCH_ROWS))
+
+
+def _number_rows(tables: Iterable[Any]) -> RawRows:
+    rows = chain.from_iterable(map(decode_table, tables))
+    for number, row in enumerate(rows, start=1):
+        yield f"row {number}", row
+
+
+_READERS = {
+    ".jsonl": _read_jsonl,
+    ".ndjson": _read_jsonl,
+    ".json": _read_json,
+    ".csv": _read_csv,
+    ".tsv": _read_csv,
+    ".parquet": _read_parquet,
+    ".arrow": _read_arrow,
+}

@@ -1,9 +1,8 @@
-"""Counts what happens to the user's rows, and shows the progress of long passes over them."""
+"""Counts what happens to the user's rows and files. No I/O."""
 
 from __future__ import annotations
 
-import sys
-import time
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from decentra.errors import without_escapes
@@ -11,12 +10,12 @@ from decentra.errors import without_escapes
 MAX_REASONS = 20  # a template can give each row a reason of its own
 MAX_KEPT_ORIGINS = 100
 MAX_PRINTED_ORIGINS = 3
-PROGRESS_INTERVAL_S = 5.0
+MAX_PRINTED_FILES = 20
 
 
 @dataclass
 class Tally:
-    """The rows to which one reason applies.
+    """The rows or files to which one reason applies.
 
     Attributes:
         num_rows: Their number.
@@ -26,8 +25,9 @@ class Tally:
     num_rows: int = 0
     origins: list[str] = field(default_factory=list)
 
-    def __str__(self) -> str:
-        shown = self.origins[:MAX_PRINTED_ORIGINS]
+    def describe(self, max_origins: int) -> str:
+        """Returns the first origins, and the number of the others."""
+        shown = self.origins[:max_origins]
         num_others = self.num_rows - len(shown)
         others = f"; and {num_others} more" if num_others else ""
         return "; ".join(shown) + others
@@ -42,12 +42,31 @@ class RowReport:
         left_out: The rows that are not trained on, by reason.
         cut: The rows of which only a part is trained on, because they are too long.
         notes: The rows that are trained on with another change, by the change.
+        unread: The files and splits that are not read, by reason.
     """
 
     num_read: int = 0
     left_out: dict[str, Tally] = field(default_factory=dict)
     cut: dict[str, Tally] = field(default_factory=dict)
     notes: dict[str, Tally] = field(default_factory=dict)
+    unread: dict[str, Tally] = field(default_factory=dict)
+
+    def add(
+        self,
+        origin: str,
+        *,
+        skip_reason: str | None = None,
+        cut_reason: str | None = None,
+        notes: Iterable[str] = (),
+    ) -> None:
+        """Counts a row, and what became of it."""
+        self.num_read += 1
+        if skip_reason is not None:
+            add_to_tally(self.left_out, skip_reason, origin)
+        if cut_reason is not None:
+            add_to_tally(self.cut, cut_reason, origin)
+        for note in notes:
+            add_to_tally(self.notes, note, origin)
 
     @property
     def num_left_out(self) -> int:
@@ -61,32 +80,23 @@ class RowReport:
 
     def __str__(self) -> str:
         lines = [f"rows: {self.num_read} read, {self.num_left_out} left out, {self.num_cut} cut"]
-        sections = {"left out": self.left_out, "cut": self.cut, "changed": self.notes}
+        sections = {"left out": self.left_out, "cut": self.cut, "noted": self.notes}
         for verb, tallies in sections.items():
             for reason, tally in tallies.items():
-                lines.append(f"  {tally.num_rows} {verb}: {reason} ({tally})")
+                origins = tally.describe(MAX_PRINTED_ORIGINS)
+                lines.append(f"  {tally.num_rows} {verb}: {reason} ({origins})")
+        if self.unread:
+            lines.append("not read, unless --data names them too:")
+        for reason, tally in self.unread.items():
+            lines.append(f"  {tally.describe(MAX_PRINTED_FILES)}: {reason}")
         return without_escapes("\n".join(lines))
 
 
-def count_row(tallies: dict[str, Tally], reason: str, origin: str) -> None:
-    """Adds a row to a section of a `RowReport`. Its memory does not grow with the rows."""
+def add_to_tally(tallies: dict[str, Tally], reason: str, origin: str) -> None:
+    """Adds a row or a file to a section of a `RowReport`, in bounded memory."""
     if reason not in tallies and len(tallies) >= MAX_REASONS:
         reason = "other reasons"
     tally = tallies.setdefault(reason, Tally())
     tally.num_rows += 1
     if len(tally.origins) < MAX_KEPT_ORIGINS:
         tally.origins.append(origin)
-
-
-class RowProgress:
-    """Prints a line every few seconds, and so nothing for a short pass."""
-
-    def __init__(self) -> None:
-        self._printed_at = time.monotonic()
-
-    def update(self, line: str) -> None:
-        """Prints the line to stderr if one is due."""
-        if time.monotonic() < self._printed_at + PROGRESS_INTERVAL_S:
-            return
-        self._printed_at = time.monotonic()
-        print(line, file=sys.stderr, flush=True)

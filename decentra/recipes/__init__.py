@@ -4,8 +4,7 @@ A fine-tuning script gets the model, tokenizer, rows and arguments from `fetch_r
 TRL, and joins the run with a `decentra.SwarmCallback`. `finetune.py` is a complete example.
 """
 
-from decentra.data.rows import read_rows
-from decentra.recipes.evaluation import add_evaluation, hold_out
+from decentra.recipes.evaluation import add_evaluation
 from decentra.recipes.finetuning_run import Run, fetch_run
 from decentra.recipes.preparation import PreparedRows
 from decentra.runs.kinds.finetune import create_run
@@ -18,6 +17,4 @@ __all__ = [
     "add_evaluation",
     "create_run",
     "fetch_run",
-    "hold_out",
-    "read_rows",
 ]

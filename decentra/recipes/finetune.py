@@ -12,8 +12,9 @@ from trl import SFTConfig, SFTTrainer
 
 import decentra
 from decentra.doctor.plan import Strategy
-from decentra.recipes import add_evaluation, fetch_run, hold_out
-from decentra.recipes.public_finetuning import PublicRows
+from decentra.recipes import add_evaluation, fetch_run
+from decentra.recipes.public_finetuning import feed
+from decentra.recipes.public_rows import PublicRows
 from decentra.recipes.schedule import add_schedule
 from decentra.recipes.trainer_devices import add_memory_fallback, on_planned_device
 from decentra.recipes.trainer_ranks import distribute
@@ -50,7 +51,8 @@ def train(
     if data:
         prepared = run.prepare_rows(data, own)
         print(prepared.report, file=sys.stderr)
-        rows, held_out = hold_out(prepared.rows)
+        rows = prepared.train
+        held_out = prepared.held_out
     else:
         public = PublicRows(run, own, dataset)
         rows = public.sample
@@ -76,7 +78,7 @@ def train(
     add_memory_fallback(trainer)
     add_evaluation(trainer, run)
     if not data:
-        public.feed(trainer)
+        feed(trainer, public)
     add_schedule(trainer, run.manifest, own)  # the rate decays, and the run ends by itself
     trainer.train()
     return trainer

@@ -14,22 +14,21 @@ from typing import Any
 
 from decentra.auth.invite import is_invite
 from decentra.config import Manifest, RunKind
-from decentra.data.rows import iterate_rows, load_rows
 from decentra.doctor.forecast import SFT_BATCH_SIZE, SFT_MAX_LENGTH
 from decentra.doctor.plan import DevicePlan, PlanRequest, Precision, Strategy, precision_of
 from decentra.doctor.survey import read_machine
 from decentra.errors import ConfigError
 from decentra.hf.architecture import limit_length
 from decentra.hf.hub import download_weights, resolve_model
-from decentra.hf.pretrained import build_skeleton, load_generation_config, load_model_config
+from decentra.hf.pretrained import build_skeleton, load_model_config
 from decentra.hf.tokenizer import (
     PLAIN_TEMPLATE,
     find_tokenizer_differences,
     load_tokenizer,
 )
-from decentra.recipes.encoding import RowEncoder
-from decentra.recipes.preparation import PreparedRows, encode_rows
-from decentra.recipes.rows import count_max_tokens, is_plain_text, is_prepared
+from decentra.recipes.encoding import RowEncoder, make_encoder
+from decentra.recipes.preparation import PreparedRows, prepare_rows
+from decentra.recipes.rows import count_max_tokens, is_prepared
 from decentra.runs.cache import cached_manifest, missing_files, model_folder
 from decentra.runs.kinds.base import FinetuningLoader
 from decentra.runs.kinds.finetune import DenseLoader
@@ -46,7 +45,6 @@ ENDLESS_STEPS = 1_000_000_000  # the end of the run stops the trainer
 _BATCH_SIZE = "per_device_train_batch_size"
 _ACCUMULATION = "gradient_accumulation_steps"
 _CHECKPOINTING_KEYS = ("activation_checkpointing", "gradient_checkpointing")
-_TRL_PREPARATION_KEYS = ("packing", "eval_packing", "shuffle_dataset")
 _LOADERS: dict[RunKind, type[FinetuningLoader]] = {
     RunKind.FINETUNE: DenseLoader,
     RunKind.FINETUNE_EXPERTS: ExpertsLoader,
@@ -172,59 +170,30 @@ class Run:
     # ------------------------------------------------------------ the rows
 
     @activity.step("preparing the rows")
-    def prepare_rows(self, data: Sequence[str | Path], own: Mapping[str, Any]) -> PreparedRows:
-        """Reads this peer's data, renders it with the run's chat template, and tokenizes it.
+    def prepare_rows(
+        self, data: Sequence[str | Path], overrides: Mapping[str, Any]
+    ) -> PreparedRows:
+        """Reads, tokenizes and packs this peer's data, and holds out a part for evaluation.
 
         The loss counts only the assistant's turns and completions, with their EOS token, unless
         `assistant_only_loss` is False. Plain text always counts.
 
         Args:
             data: Files, folders, data sets from `save_to_disk`, or names on the Hugging Face Hub.
-            own: This peer's arguments for `trl.SFTConfig`, as for `arguments`.
+            overrides: This peer's arguments for `trl.SFTConfig`, as for `arguments`.
 
         Raises:
             ConfigError: An argument is invalid.
             DataError: The data cannot be read, or no row is usable.
             IntegrityError: The tokenizer or the template exceeds the limits.
         """
-        rows = load_rows(data, own.get("dataset_text_field"))
-        is_text = is_plain_text(rows)
-        folder = self.folder.with_name("rows")
-        encoder = self.row_encoder(own, is_text=is_text)
-        return encode_rows(iterate_rows(rows), encoder, folder, num_rows=len(rows), is_text=is_text)
+        return prepare_rows(data, self.row_encoder(overrides), self.folder)
 
-    def row_encoder(self, own: Mapping[str, Any], *, is_text: bool) -> RowEncoder:
-        """Returns what `prepare_rows` encodes plain text or other rows with, and raises as it."""
-        if own.get("chat_template_path"):
-            raise ConfigError(
-                "--sft chat_template_path: all peers use the run's chat template; "
-                "the organiser sets it with 'init --chat-template FILE'"
-            )
-        with_packing = {"packing": is_text, **(self.manifest.sft or {}), **own}
-        arguments = self._merge_arguments(None, with_packing)
-        tokenizer = self.tokenizer()
-        if arguments.get("eos_token") in tokenizer.get_vocab():  # TRL refuses any other
-            tokenizer.eos_token = arguments["eos_token"]
-        keeps_all_tokens = arguments["packing"] and arguments["packing_strategy"] != "bfd"
-        trains_prompts = arguments.get("completion_only_loss") is False
-        return RowEncoder(
-            tokenizer,
-            self._find_stop_tokens(tokenizer),
-            is_answers_only=arguments.get("assistant_only_loss", not trains_prompts),
-            max_length=None if keeps_all_tokens else arguments.get("max_length", SFT_MAX_LENGTH),
-            keeps_end=arguments.get("truncation_mode") == "keep_end",
-            vocab_size=self.manifest.model.size.vocab_size,
-        )
-
-    def _find_stop_tokens(self, tokenizer: Any) -> list[str]:
-        """Returns the tokens at which the run's model stops, the tokenizer's EOS token first."""
-        configured = getattr(load_generation_config(self.folder), "eos_token_id", None)
-        stop_ids = configured if isinstance(configured, list) else [configured]
-        tokens = [tokenizer.eos_token]
-        for token_id in stop_ids:
-            if isinstance(token_id, int) and 0 <= token_id < len(tokenizer):
-                tokens.append(tokenizer.decode([token_id]))
-        return [token for token in dict.fromkeys(tokens) if token]
+    def row_encoder(self, overrides: Mapping[str, Any]) -> RowEncoder:
+        """Returns what `prepare_rows` encodes with, and raises as it does."""
+        arguments = self._merge_arguments(None, overrides)
+        vocab_size = self.manifest.model.size.vocab_size
+        return make_encoder(self.tokenizer(), arguments, self.folder, vocab_size)
 
     # ------------------------------------------------------------ the training arguments
 
@@ -317,8 +286,7 @@ class Run:
             arguments = limit_length(load_model_config(self.folder), arguments, SFT_MAX_LENGTH)
         if is_prepared(rows):
             arguments["assistant_only_loss"] = False  # the labels already say what counts
-            if not any(arguments.get(key) for key in _TRL_PREPARATION_KEYS):
-                arguments.setdefault("dataset_kwargs", {"skip_prepare_dataset": True})
+            arguments.setdefault("dataset_kwargs", {"skip_prepare_dataset": True})
 
         has_end = "max_steps" in own or "num_train_epochs" in own
         if rows is not None and not has_end:
@@ -337,8 +305,6 @@ class Run:
             "lr_scheduler_type": "constant_with_warmup",  # `recipes.schedule` adds the decay
             "save_strategy": "no",
             "report_to": "none",
-            "packing": rows is not None and is_plain_text(rows),
-            "packing_strategy": "wrapped",
             "prediction_loss_only": True,  # the logits of the held-out rows would fill the memory
         }
 

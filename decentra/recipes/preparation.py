@@ -1,34 +1,42 @@
-"""Encodes all rows of a peer, and writes them to a data set on disk.
+"""Turns a peer's data into data sets of tokens: read, encode, pack, hold out.
 
-The rows go in batches to child processes with limits of time and memory. So the trainer's process
-never runs a template on them, and its memory does not grow with their number.
+The rows go in batches to child processes with limits of time and memory, so the trainer's process
+never runs a template on them. The tokens go to a file without a name. Other users cannot open it,
+and it vanishes with this process, even with a killed one.
 """
 
 from __future__ import annotations
 
-import atexit
 import json
-import os
-import shutil
-import socket
-import tempfile
-from collections.abc import Iterable, Iterator
+import mmap
+import time
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
-from typing import Any
+from tempfile import TemporaryFile
+from typing import IO, Any
+from uuid import uuid4
 
-import psutil
+import numpy as np
 
-from decentra.data.report import RowProgress, RowReport, count_row
-from decentra.data.rows import StoredRow
+from decentra.data.normalize import DataRow
+from decentra.data.report import RowReport
+from decentra.data.rows import read_rows
+from decentra.data.splits import MIN_TRAINING_ROWS, count_held_out_rows
 from decentra.errors import DataError, IntegrityError
 from decentra.hf import tokenizer as tokenizer_limits
 from decentra.hf.limits import run_with_limits
 from decentra.ids import digest_of
-from decentra.recipes.encoding import EncodedRow, RowEncoder
+from decentra.recipes.encoding import EncodedRow, RowEncoder, TokenSequence
+from decentra.recipes.packing import make_batches, pack
+from decentra.runtime import activity
 
-BATCH_ROWS = 500
+MIN_TRAINING_TOKENS = 8192  # stands for `MIN_TRAINING_ROWS` where rows are packed
+PROGRESS_INTERVAL_S = 5.0
+BATCH_TOKENS = 250_000
 BATCH_CHARACTERS = 500_000
+MIN_ROW_CHARACTERS = 1000  # a shorter row takes a template as long
 # A batch gets time and memory by its size. Real templates and tokenizers need a tenth of it.
 CHARACTERS_PER_CPU_S = 10_000
 MEMORY_BYTES_PER_CHARACTER = 2000
@@ -39,114 +47,130 @@ class PreparedRows:
     """The result of `Run.prepare_rows`.
 
     Attributes:
-        rows: A `datasets.Dataset` for `trl.SFTTrainer`, with `input_ids` and `labels`. Its column
-            `digest` identifies the contents of a row. Plain text keeps its column `text`.
+        train: A `datasets.Dataset` with `input_ids` and `labels`, for a `trl.SFTTrainer` with
+            `skip_prepare_dataset`. With `packing` it also has `seq_lengths`.
+        held_out: The same for evaluation. None if the data is too small to spare any.
         report: What was read, left out and cut.
+        example: The first usable row before packing.
     """
 
-    rows: Any
+    train: Any
+    held_out: Any
     report: RowReport
+    example: TokenSequence
+
+
+def prepare_rows(data: Sequence[str | Path], encoder: RowEncoder, folder: Path) -> PreparedRows:
+    """Prepares a peer's data, and shows the progress on stderr.
+
+    Args:
+        data: As for `read_rows`.
+        encoder: Has the run's tokenizer and settings.
+        folder: Any folder on the disk that is to hold the tokens.
+
+    Raises:
+        DataError: The data cannot be read, or no row is usable.
+        IntegrityError: The template or the tokenizer exceeds the limits.
+    """
+    report = RowReport()
+    rows = read_rows(data, report, encoder.text_column)
+    usable = keep_usable(encode_rows(rows, encoder, folder), report)
+    first = next(usable, None)
+    if first is None:
+        raise DataError(f"no row can be trained on; {report}")
+    example = next(pack([first], encoder))
+    sequences = store_sequences(pack(chain([first], usable), encoder), folder)
+
+    min_training_rows = MIN_TRAINING_ROWS
+    if encoder.max_length and (encoder.is_packing or (first.is_text and encoder.joins_documents)):
+        min_training_rows = MIN_TRAINING_TOKENS // encoder.max_length
+    train, held_out = _hold_out(sequences, min_training_rows)
+    return PreparedRows(train, held_out, report, example)
+
+
+def keep_usable(
+    rows: Iterable[tuple[DataRow, EncodedRow]], report: RowReport
+) -> Iterator[EncodedRow]:
+    """Counts all rows, and yields the usable ones. All sequences of a row get the same `key`."""
+    printed_at = time.monotonic()
+    for row, encoded in rows:
+        add_to_report(report, row.origin, encoded)
+        if time.monotonic() > printed_at + PROGRESS_INTERVAL_S:
+            activity.print_line(f"preparing rows: {report.num_read} so far")
+            printed_at = time.monotonic()
+        for sequence in encoded.sequences:
+            sequence["key"] = _key_of(row.values)  # some templates put today's date in the tokens
+        if encoded.sequences:
+            yield encoded
+
+
+def add_to_report(report: RowReport, origin: str, row: EncodedRow) -> None:
+    """Counts a row, and what became of it."""
+    report.add(origin, skip_reason=row.skip_reason, cut_reason=row.cut_reason, notes=row.notes)
+
+
+def _key_of(contents: Any) -> int:
+    digest = digest_of(json.dumps(contents, sort_keys=True).encode())
+    return int(digest[:15], base=16)  # fits an int64
+
+
+def _hold_out(sequences: Any, min_training_rows: int) -> tuple[Any, Any]:
+    """Holds out the lowest keys, which are the same after a restart, and trains on no copy."""
+    keys = sequences.data.column("key").to_numpy()
+    sequences = sequences.remove_columns("key")
+    sorted_keys, first_indices = np.unique(keys, return_index=True)
+    num_held_out = count_held_out_rows(len(sorted_keys), min_training_rows)
+    if num_held_out == 0:
+        return sequences, None
+    training_indices = np.flatnonzero(keys >= sorted_keys[num_held_out])
+    return sequences.select(training_indices), sequences.select(first_indices[:num_held_out])
+
+
+def store_sequences(sequences: Iterable[TokenSequence], folder: Path) -> Any:
+    """Returns a memory-mapped `datasets.Dataset`, whose column `key` is equal for copies."""
+    import pyarrow as pa
+    from datasets import Dataset
+
+    integers = pa.list_(pa.int32())
+    schema = pa.schema(
+        {"input_ids": integers, "labels": integers, "seq_lengths": integers, "key": pa.int64()}
+    )
+    with TemporaryFile(dir=folder) as file:
+        with pa.ipc.new_stream(file, schema) as writer:
+            for batch in make_batches(sequences, lambda row: len(row["labels"]), BATCH_TOKENS):
+                keyed = [{"key": _key_of(sequence["labels"])} | sequence for sequence in batch]
+                writer.write_table(pa.Table.from_pylist(keyed, schema))
+        file.flush()
+        contents = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+    table = pa.ipc.open_stream(pa.py_buffer(contents)).read_all()
+    if table.column("seq_lengths").null_count:
+        table = table.drop_columns("seq_lengths")
+    return Dataset(table, fingerprint=uuid4().hex)  # or else the library copies it to hash it
 
 
 def encode_rows(
-    rows: Iterable[StoredRow],
-    encoder: RowEncoder,
-    folder: Path,
-    *,
-    num_rows: int,
-    is_text: bool,
-) -> PreparedRows:
-    """Encodes rows, and shows the progress on stderr.
+    rows: Iterable[DataRow], encoder: RowEncoder, folder: Path
+) -> Iterator[tuple[DataRow, EncodedRow]]:
+    """Yields each row with its encoding. `prepare_rows` describes the arguments and errors."""
 
-    Args:
-        rows: From `iterate_rows`.
-        encoder: Has the run's tokenizer and settings.
-        folder: Holds the tokens until this process ends.
-        num_rows: The number of `rows`.
-        is_text: The rows are plain text.
+    def size_of(row: DataRow) -> int:
+        return max(MIN_ROW_CHARACTERS, len(str(row.values)))
 
-    Raises:
-        DataError: No row is usable.
-        IntegrityError: The template or the tokenizer exceeds the limits.
-    """
-    from datasets import Dataset, Features, List, Value
-    from datasets.arrow_writer import ArrowWriter
-
-    types = {"input_ids": List(Value("int32")), "labels": List(Value("int32"))}
-    types["digest"] = Value("string")
-    if is_text:
-        types["text"] = Value("string")
-    path = make_private_folder(folder) / "rows.arrow"
-    report = RowReport()
-    progress = RowProgress()
-    with ArrowWriter(features=Features(types), path=str(path)) as writer:
-        for batch in _make_batches(rows):
-            encoded_rows = _encode_with_limits(batch, encoder, path.with_name("batch.jsonl"))
-            columns: dict[str, list[Any]] = {name: [] for name in types}
-            for row, encoded in zip(batch, encoded_rows, strict=True):
-                add_to_report(report, row.origin, encoded)
-                _add_to_columns(columns, row, encoded)
-            writer.write_batch(columns)
-            progress.update(f"preparing rows: {report.num_read} of {num_rows}")
-        writer.finalize()
-
-    if report.num_left_out == report.num_read:
-        raise DataError(f"no row can be trained on; {report}")
-    return PreparedRows(Dataset.from_file(str(path)), report)
+    for batch in make_batches(rows, size_of, BATCH_CHARACTERS):
+        with TemporaryFile("w+", dir=folder) as results:
+            _encode_with_limits(batch, encoder, results)
+            results.seek(0)
+            for row, line in zip(batch, results, strict=True):
+                yield row, EncodedRow(**json.loads(line))
 
 
-def encode_lazily(
-    rows: Iterable[StoredRow], encoder: RowEncoder, folder: Path
-) -> Iterator[EncodedRow]:
-    """Yields one result for each row, within the same limits. `folder` holds one batch."""
-    for batch in _make_batches(rows):
-        yield from _encode_with_limits(batch, encoder, folder / "batch.jsonl")
-
-
-def make_private_folder(parent: Path) -> Path:
-    """Returns a folder that is removed at exit. It also removes those of killed processes.
-
-    Nodes of a cluster may share `parent`, and each knows only its own processes.
-    """
-    parent.mkdir(parents=True, exist_ok=True)
-    node = digest_of(socket.gethostname().encode())[:8]
-    for other in parent.glob(f"process-{node}-*-*"):
-        pid = other.name.split("-")[2]
-        if pid.isdecimal() and not psutil.pid_exists(int(pid)):
-            shutil.rmtree(other, ignore_errors=True)
-    folder = tempfile.mkdtemp(prefix=f"process-{node}-{os.getpid()}-", dir=parent)
-    atexit.register(shutil.rmtree, folder, ignore_errors=True)
-    return Path(folder)
-
-
-def _make_batches(rows: Iterable[StoredRow]) -> Iterator[list[StoredRow]]:
-    batch = []
-    num_characters = 0
-    for row in rows:
-        batch.append(row)
-        num_characters += len(str(row.values))
-        if len(batch) >= BATCH_ROWS or num_characters >= BATCH_CHARACTERS:
-            yield batch
-            batch = []
-            num_characters = 0
-    if batch:
-        yield batch
-
-
-def _encode_with_limits(
-    batch: list[StoredRow], encoder: RowEncoder, result_path: Path
-) -> Iterator[EncodedRow]:
-    def encode(row: StoredRow) -> EncodedRow:
-        if row.skip_reason is not None:
-            return EncodedRow(skip_reason=row.skip_reason)
-        return encoder.encode(row.values)
-
+def _encode_with_limits(batch: list[DataRow], encoder: RowEncoder, results: IO[str]) -> None:
     def write_results() -> tuple[int, str]:
         """Returns the number of an OSError, and the message of any expected error."""
         try:
-            with result_path.open("w") as file:
-                for row in batch:
-                    print(json.dumps(vars(encode(row))), file=file)
+            for row in batch:
+                print(json.dumps(vars(encoder.encode(row))), file=results)
+            results.flush()
         except IntegrityError as error:
             return 0, str(error)
         except OSError as error:
@@ -165,29 +189,6 @@ def _encode_with_limits(
         raise DataError(f"the tokenizer fails on one of {len(batch)} rows from {batch[0].origin}")
     error_number, message = result
     if error_number:
-        raise OSError(error_number, message, str(result_path))
+        raise OSError(error_number, message)
     if message:
         raise IntegrityError(message)
-    with result_path.open() as file:
-        for line in file:
-            yield EncodedRow(**json.loads(line))
-
-
-def add_to_report(report: RowReport, origin: str, encoded: EncodedRow) -> None:
-    """Counts a row, and what became of it."""
-    report.num_read += 1
-    if encoded.skip_reason is not None:
-        count_row(report.left_out, encoded.skip_reason, origin)
-    if encoded.cut_reason is not None:
-        count_row(report.cut, encoded.cut_reason, origin)
-    for note in encoded.notes:
-        count_row(report.notes, note, origin)
-
-
-def _add_to_columns(columns: dict[str, list[Any]], row: StoredRow, encoded: EncodedRow) -> None:
-    # The tokens cannot identify a row, because some templates write today's date.
-    digest = digest_of(json.dumps(row.values, sort_keys=True).encode())
-    for sequence in encoded.sequences:
-        values = row.values | sequence | {"digest": digest}
-        for name, column in columns.items():
-            column.append(values[name])

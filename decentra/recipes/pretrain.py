@@ -26,7 +26,7 @@ from decentra.models.optimizer import make_optimizer
 from decentra.models.parallel import FollowingDDP
 from decentra.recipes.gradients import Backward
 from decentra.recipes.micro_batches import MicroBatcher
-from decentra.recipes.public_rows import PublicText
+from decentra.recipes.public_text import PublicText
 from decentra.runs.cache import model_folder
 from decentra.runs.kinds.pretrain import load_pretraining_model, plan_request
 from decentra.runs.loading import own_device, plan_process

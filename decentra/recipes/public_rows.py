@@ -1,38 +1,91 @@
 """Streams the shards of a run's public data set that the service deals to this peer.
 
 In a distributed job the first rank downloads. All ranks then go through the same rows in step, and
-each trains on its part of a batch. Shapes: B batch, T1 the sequence length plus one.
+each trains on its part of a batch.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+import math
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
-from itertools import islice
-
-import numpy as np
-import torch
-from torch import Tensor
+from typing import Any
 
 from decentra.config import DatasetSpec
+from decentra.config.dataset import MAX_HELD_OUT_ROWS
+from decentra.data.normalize import DataRow
 from decentra.data.public import DOWNLOADING, DatasetReader, locate
 from decentra.data.report import RowReport
-from decentra.data.rows import StoredRow
-from decentra.data.tokens import Tokenizer, Tokens, tokens_to_array
-from decentra.errors import DataError
+from decentra.errors import ConfigError, DataError
 from decentra.protocol.shards import ShardCursor
-from decentra.recipes.encoding import EncodedRow
-from decentra.recipes.preparation import add_to_report
+from decentra.recipes.encoding import EncodedRow, TokenSequence
+from decentra.recipes.finetuning_run import Run
+from decentra.recipes.packing import pack
+from decentra.recipes.preparation import add_to_report, encode_rows, keep_usable, store_sequences
 from decentra.runtime import activity
 from decentra.runtime.ranks import Ranks
 from decentra.swarm.swarm import Swarm
 
 MAX_UNUSABLE_ROWS = 10_000  # in a row
-MAX_HELD_OUT_CHARS = 1 << 16  # the limit for one row
-END_OF_TEXT = b"<|endoftext|>"
+NUM_SAMPLE_ROWS = 64
 
-TokenSequence = dict[str, list[int]]  # `input_ids`, and for fine-tuning `labels`
-RowsEncoder = Callable[[list[StoredRow]], Iterable[EncodedRow]]
+RowsEncoder = Callable[[list[DataRow]], Iterable[EncodedRow]]
+
+
+class PublicRows:
+    """The rows of a peer without data of its own, encoded and packed as by `Run.prepare_rows`.
+
+    Args:
+        run: A run with a public data set.
+        overrides: This peer's arguments for `trl.SFTConfig`.
+        location: Where to read the data set, as for `decentra join --dataset`.
+
+    Attributes:
+        dataset: The run's data set.
+        sample: A few prepared rows. TRL looks at rows before the peer has joined and has shards.
+        held_out: The prepared rows that no peer trains on; None in a very small data set.
+
+    Raises:
+        ConfigError: The run has no data set, or it is not allowed or cannot be read.
+    """
+
+    def __init__(self, run: Run, overrides: Mapping[str, Any], location: str | None = None) -> None:
+        if run.manifest.dataset is None:
+            raise ConfigError(f"run '{run.manifest.name}' has no public data set: give your rows")
+        self.dataset = run.manifest.dataset
+        self._reader = open_reader(self.dataset, location, Ranks.connect())
+        self._encoder = run.row_encoder(overrides)
+        self._folder = run.folder
+
+        self.held_out = self._prepare(self.dataset.held_out_rows, RowReport())
+        last_rows = range(self.dataset.num_training_rows)[-NUM_SAMPLE_ROWS:]  # no further download
+        report = RowReport()
+        self.sample = self._prepare(last_rows, report)
+        if self.sample is None:
+            raise DataError(f"no row can be trained on; {report}")
+
+    def stream(self, swarm: Swarm) -> Iterator[TokenSequence]:
+        """Yields the sequences of this peer's shards until the training is over.
+
+        Args:
+            swarm: It has joined the run.
+
+        Raises:
+            DataError: The rows cannot be fetched, or none of them can be used.
+        """
+        return pack(stream_rows(self._reader, swarm, self._encode), self._encoder)
+
+    def _encode(self, rows: list[DataRow]) -> Iterator[EncodedRow]:
+        return (encoded for _, encoded in encode_rows(rows, self._encoder, self._folder))
+
+    def _prepare(self, numbers: range, report: RowReport) -> Any:
+        """Returns None if no row is usable. Of long texts it keeps a few windows."""
+        rows = encode_rows(self._reader.read_all(numbers), self._encoder, self._folder)
+        sequences = store_sequences(pack(keep_usable(rows, report), self._encoder), self._folder)
+        if len(sequences) == 0:
+            return None
+        stride = math.ceil(len(sequences) / MAX_HELD_OUT_ROWS)
+        return sequences.remove_columns("key").select(range(0, len(sequences), stride))
 
 
 def open_reader(dataset: DatasetSpec, own_choice: str | None, ranks: Ranks) -> DatasetReader:
@@ -41,13 +94,11 @@ def open_reader(dataset: DatasetSpec, own_choice: str | None, ranks: Ranks) -> D
     return DatasetReader(dataset, location, ranks.broadcast_bytes)
 
 
-def stream_sequences(
-    reader: DatasetReader, swarm: Swarm, encode: RowsEncoder
-) -> Iterator[TokenSequence]:
-    """Yields the tokens of this peer's rows until the training is over.
+def stream_rows(reader: DatasetReader, swarm: Swarm, encode: RowsEncoder) -> Iterator[EncodedRow]:
+    """Yields this peer's rows until the training is over.
 
-    A row counts as read when its first sequence is yielded. Rows that are left out or cut are
-    reported on stderr, less and less often.
+    A row counts as read when it is yielded. Rows that are left out, cut or changed are reported on
+    stderr, less and less often.
 
     Args:
         reader: From `open_reader`.
@@ -58,24 +109,27 @@ def stream_sequences(
         DataError: The rows cannot be fetched, or none of them can be used.
     """
     report = RowReport()
+    num_affected = 0
     next_report_at = 1
     num_unusable = 0
-    for origin, row in _stream_rows(reader, swarm, encode):
+    for origin, row in _read_shards(reader, swarm, encode):
         add_to_report(report, origin, row)
-        if report.num_left_out + report.num_cut >= next_report_at:
+        if row.skip_reason or row.cut_reason or row.notes:
+            num_affected += 1
+        if num_affected >= next_report_at:
             activity.print_line(str(report))
             next_report_at *= 10
         num_unusable = 0 if row.sequences else num_unusable + 1
         if num_unusable >= min(MAX_UNUSABLE_ROWS, reader.dataset.num_training_rows):
             raise DataError(f"the run's data set has nothing to learn from; {report}")
-        yield from row.sequences
+        yield row
 
 
-def _stream_rows(
+def _read_shards(
     reader: DatasetReader, swarm: Swarm, encode: RowsEncoder
 ) -> Iterator[tuple[str, EncodedRow]]:
     cursor = ShardCursor(reader.dataset)
-    block: Iterator[tuple[StoredRow, EncodedRow]] = iter(())
+    block: Iterator[tuple[DataRow, EncodedRow]] = iter(())
     block_rows = range(0)  # those that are left in `block`
     while swarm.wait_for_shard(cursor):
         current, *later = cursor.unread()
@@ -97,66 +151,3 @@ def _stream_rows(
         block_rows = block_rows[1:]
         cursor.advance()
         yield row.origin, encoded
-
-
-def pack(sequences: Iterable[TokenSequence], length: int, overlap: int = 0) -> Iterator[list[int]]:
-    """Joins sequences, and cuts them into windows that share `overlap` tokens with the next."""
-    tokens: list[int] = []
-    for sequence in sequences:
-        tokens += sequence["input_ids"]
-        start = 0
-        while start + length <= len(tokens):
-            yield tokens[start : start + length]
-            start += length - overlap
-        del tokens[:start]
-
-
-class PublicText:
-    """The run's public data set as windows for pretraining.
-
-    Args:
-        dataset: The run's data set.
-        own_choice: See `data.public.locate`.
-        tokenizer: The run's tokenizer.
-        seq_len: The tokens that the model reads at a time.
-
-    Attributes:
-        held_out: The held-out rows as one text, unless that is shorter than a window.
-
-    Raises:
-        ConfigError: The data set is not allowed, or cannot be read.
-    """
-
-    def __init__(
-        self, dataset: DatasetSpec, own_choice: str | None, tokenizer: Tokenizer, seq_len: int
-    ) -> None:
-        self._seq_len = seq_len
-        self._ranks = Ranks.connect()
-        self._reader = open_reader(dataset, own_choice, self._ranks)
-        self._tokenizer = tokenizer
-        self._separator = END_OF_TEXT if len(tokenizer.encode(END_OF_TEXT)) == 1 else b"\n"
-
-        tokens = []
-        for row in self._reader.read_all(dataset.held_out_rows):
-            tokens += self._tokenize(row.values.get("text", "")[:MAX_HELD_OUT_CHARS])
-        self.held_out: list[Tokens] = [np.array(tokens)] if len(tokens) > seq_len else []
-
-    def batches(self, swarm: Swarm, batch_size: int) -> Iterator[Tensor]:
-        """Yields this rank's batches, int64 [B, T1], until the training is over."""
-        sequences = stream_sequences(self._reader, swarm, lambda rows: map(self._encode, rows))
-        windows = pack(sequences, self._seq_len + 1, overlap=1)
-        num_windows = batch_size * self._ranks.num_ranks
-        while not swarm.is_over:
-            batch = list(islice(windows, num_windows))
-            if len(batch) == num_windows:
-                yield torch.tensor(batch[self._ranks.rank :: self._ranks.num_ranks])
-        self._reader.close()
-
-    def _encode(self, row: StoredRow) -> EncodedRow:
-        if "text" not in row.values:
-            return EncodedRow(skip_reason=row.skip_reason or "no text")
-        return EncodedRow([{"input_ids": self._tokenize(row.values["text"])}])
-
-    def _tokenize(self, text: str) -> list[int]:
-        tokens = self._tokenizer.encode(text.encode() + self._separator)
-        return list(tokens_to_array(tokens).tolist())

@@ -1,4 +1,4 @@
-"""Prepares and inspects the rows of a peer's `datasets.Dataset`."""
+"""Inspects prepared rows."""
 
 from __future__ import annotations
 
@@ -8,11 +8,6 @@ from typing import Any
 
 from decentra.recipes.encoding import IGNORED_LABEL
 from decentra.recipes.rendering import common_prefix_length
-
-
-def is_plain_text(rows: Any) -> bool:
-    """Returns whether the rows are texts, which are packed into windows, rather than chats."""
-    return "text" in rows.column_names
 
 
 def is_prepared(rows: Any) -> bool:

@@ -20,15 +20,15 @@ from urllib.parse import unquote
 from decentra.config import DatasetSpec, parse_config
 from decentra.config.dataset import (
     MAX_FILES,
-    MAX_HELD_OUT_ROWS,
     Column,
     is_folder_url,
     is_parquet_name,
 )
-from decentra.data.normalize import TEXT
+from decentra.data.normalize import EXPECTED_COLUMNS, find_format
 from decentra.data.parquet_worker import CACHE_BYTES, MAX_GROUP_BYTES
-from decentra.data.public import hub_folder_url, trained_columns
+from decentra.data.public import hub_folder_url
 from decentra.data.remote_file import RemoteFile, open_url
+from decentra.data.splits import count_held_out_rows, find_evaluation_files
 from decentra.errors import ConfigError, DataError
 from decentra.hf.hub import LISTING_TIMEOUT_S
 from decentra.hf.hub_errors import map_hub_errors
@@ -39,8 +39,6 @@ USUAL_NUM_SHARDS = 512
 MIN_NUM_SHARDS = 64
 MIN_SHARD_ROWS = 16
 MAX_SHARD_ROWS = 8192
-MIN_ROWS_TO_HOLD_OUT = 80
-USUAL_HELD_OUT_ROWS = 14
 MAX_INDEX_BYTES = 4 << 20
 NUM_DOWNLOADS = 8
 
@@ -76,6 +74,7 @@ class _Footer:
     num_bytes: int
     num_rows: int
     columns: tuple[str, ...]
+    unused_columns: set[str]
     piece_rows: int
     decoded_bytes: int
 
@@ -107,8 +106,11 @@ def list_dataset(
             f"got {len(listing.names)}; choose another --dataset-config or --dataset-split"
         )
     footers = _read_footers(listing, needs_text=needs_text)
+    unused_columns = sorted({name for footer in footers for name in footer.unused_columns})
+    if unused_columns:
+        activity.print_line(f"--dataset: unused columns: {', '.join(unused_columns)!r:.500}")
     num_rows = sum(footer.num_rows for footer in footers)
-    num_held_out_rows = _num_held_out_rows(num_rows)
+    num_held_out_rows = count_held_out_rows(num_rows)
     fields = {
         "source": listing.source,
         "config": listing.config,
@@ -153,7 +155,12 @@ def _list_hub(name_and_revision: str, config: str | None, split: str | None) -> 
 def _list_urls(patterns: Sequence[str], config: str | None, split: str | None) -> _Listing:
     urls: list[str] = []
     for pattern in patterns:
-        urls += _expand_url(pattern, config)
+        matches = _expand_url(pattern, config)
+        if split is None and len(matches) > 1:
+            for url in sorted(find_evaluation_files(matches)):
+                activity.print_line(f"--dataset: not read, as a test or validation split: {url}")
+                matches.remove(url)
+        urls += matches
     if split is not None:
         word = re.compile(rf"(?<![A-Za-z]){re.escape(split)}(?![A-Za-z])")
         urls = [url for url in urls if word.search(url.rpartition("/")[2])]
@@ -234,19 +241,18 @@ def _read_footer(folder_url: str, name: str, *, needs_text: bool) -> _Footer:
         )
     group_rows = max((group.num_rows for group in groups), default=0)
     piece_rows = group_rows if remote.has_ranges else metadata.num_rows
-    return _Footer(name, remote.size, metadata.num_rows, columns, piece_rows, sum(sizes))
+    unused = set(parquet.schema_arrow.names) - set(columns)
+    return _Footer(name, remote.size, metadata.num_rows, columns, unused, piece_rows, sum(sizes))
 
 
 def _choose_columns(url: str, names: list[str], *, needs_text: bool) -> tuple[str, ...]:
     known = tuple(column for column in get_args(Column) if column in names)
     texts = tuple(column for column in known if column in ("text", "content"))
-    if texts and (needs_text or trained_columns(known) == TEXT):
-        return texts[:1]
-    if not needs_text and trained_columns(known) is not None:
+    if not needs_text and find_format(known) not in ("text", None):
         return tuple(column for column in known if column not in texts)
-    expected = "text or content"
-    if not needs_text:
-        expected += ", messages, conversations, prompt and completion, or instruction and output"
+    if texts:
+        return texts[:1]
+    expected = "text or content" if needs_text else EXPECTED_COLUMNS
     raise DataError(f"{url} has the columns {', '.join(names)!r:.300}; expected {expected}")
 
 
@@ -254,13 +260,6 @@ def _decoded_bytes(group: Any, columns: tuple[str, ...]) -> int:
     chunks = [group.column(index) for index in range(group.num_columns)]
     wanted = [chunk for chunk in chunks if chunk.path_in_schema.partition(".")[0] in columns]
     return sum(chunk.total_uncompressed_size for chunk in wanted)
-
-
-def _num_held_out_rows(num_rows: int) -> int:
-    """Follows `recipes.evaluation`, which explains the sizes."""
-    if num_rows < MIN_ROWS_TO_HOLD_OUT:
-        return 0
-    return min(MAX_HELD_OUT_ROWS, max(USUAL_HELD_OUT_ROWS, num_rows // 100), num_rows // 10)
 
 
 def _num_shards(footers: Sequence[_Footer], num_rows: int) -> int:

@@ -20,6 +20,7 @@ import json
 import re
 import shutil
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +30,7 @@ from torch import Tensor
 
 from decentra.data.files import expand_path
 from decentra.data.questions import GENERAL_QUESTIONS
+from decentra.data.report import RowReport
 from decentra.data.rows import read_rows
 from decentra.errors import ConfigError, IntegrityError
 from decentra.hf import gate
@@ -40,6 +42,7 @@ from decentra.hf.hub import download_adapter, resolve_model
 from decentra.hf.pretrained import load_model
 from decentra.hf.tokenizer import load_tokenizer
 from decentra.models.folder import atomic_folder, check_target
+from decentra.runtime import activity
 from decentra.tools.lineage import Report
 from decentra.tools.question_matching import QuestionEncoder, QuestionScorer
 
@@ -354,15 +357,19 @@ def _parse_example_spec(spec: str) -> tuple[str, Path]:
 
 def _read_examples(path: Path) -> list[str]:
     """Returns the lines of a text, or the first user message of each chat."""
-    rows = read_rows([path])
+    report = RowReport()
     questions: list[str] = []
-    for row in rows.select(range(min(len(rows), MAX_EXAMPLES))):
-        prompt = row.get("messages") or row.get("prompt") or row["text"]
+    for row in islice(read_rows([path], report), MAX_EXAMPLES):
+        report.add(row.origin, skip_reason=row.skip_reason)
+        values = row.values
+        prompt = values.get("messages") or values.get("prompt") or values.get("text", "")
         if isinstance(prompt, str):
             questions += prompt.splitlines()
         else:
             user_messages = [message["content"] for message in prompt if message["role"] == "user"]
             questions += user_messages[:1]
+    if report.unread or report.left_out:
+        activity.print_line(str(report))
     questions = [question for question in questions if len(question.split()) > 1]
     if not questions:
         raise ConfigError(f"{path} has no question of two words or more")

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import os
-import socket
 import threading
 from pathlib import Path
 
 import pytest
 import torch.distributed as dist
 
-from decentra.recipes.preparation import make_private_folder
 from decentra.runtime import devices, job
 
 NVIDIA_SMI = """#!/bin/sh
@@ -19,7 +17,6 @@ case "$1" in
     *) echo "2, NVIDIA GeForce RTX 4090"; echo "2, NVIDIA GeForce RTX 4090" ;;
 esac
 """
-UNUSED_PID = 99_999_999
 
 
 @pytest.mark.parametrize(("driver", "is_disabled"), [("535.183.01", True), ("570.86.15", False)])
@@ -57,19 +54,3 @@ def test_a_rank_ends_although_its_backend_waits_for_the_others(
     job.disconnect(timeout_s=0.01)
     has_begun.wait()
     others_have_come.set()
-
-
-def test_a_node_removes_only_its_own_stale_rows_from_a_shared_disk(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    folders = {}
-    for node in ("node-1", "node-2"):
-        with monkeypatch.context() as patch:
-            patch.setattr(socket, "gethostname", lambda node=node: node)
-            patch.setattr(os, "getpid", lambda: UNUSED_PID)
-            folders[node] = make_private_folder(tmp_path)
-
-    monkeypatch.setattr(socket, "gethostname", lambda: "node-2")
-    make_private_folder(tmp_path)
-    assert folders["node-1"].exists()
-    assert not folders["node-2"].exists()

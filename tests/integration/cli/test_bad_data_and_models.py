@@ -14,8 +14,7 @@ pytestmark = pytest.mark.timeout(180)
 UNUSABLE_FILES = {
     "empty.txt": b"",
     "binary.bin": bytes(range(256)) * 40,
-    "short.txt": b"too short",
-    "bad.jsonl": b'{"text": "fine"}\n{"txet": "typo"}\n',
+    "bad.jsonl": b'{"txet": "typo"}\n',
 }
 
 
@@ -25,7 +24,6 @@ UNUSABLE_FILES = {
         ("missing.txt", "no such file"),
         ("empty.txt", "empty.txt"),
         ("binary.bin", "binary"),
-        ("short.txt", "one window"),
         ("folder", "folder"),
         ("bad.jsonl", "text"),
     ],
@@ -51,11 +49,7 @@ def test_skipped_files_are_reported_and_a_partial_last_round_counts(
 
     result = join(hosted.invite, tmp_path / "peer", "--data", notes, max_steps=num_steps)
     assert result.code == 0, result.err
-    expected_line = (
-        f"{notes}: 10.5 kB in 2 files; "
-        f"skipped 1 that are empty, binary or unreadable, such as {notes / 'c.png'}"
-    )
-    assert expected_line in result.err.splitlines()
+    assert f"{notes / 'c.png'}: line 1 is binary" in result.err
     assert result.json["num_steps"] == num_steps
 
     peer_id = result.json["peer"]

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import gzip
 import json
 import os
 import shutil
 from pathlib import Path
 from typing import Any
 
+import datasets
 import pytest
 from datasets import Dataset, DatasetDict
 
-from decentra.data.files import PASSAGE_CHARACTERS, find_files
+from decentra.data.normalize import normalize_row
+from decentra.data.readers import PASSAGE_CHARACTERS
+from decentra.data.report import RowReport
 from decentra.data.rows import read_rows, read_text
 from decentra.errors import DataError
 
@@ -26,29 +30,69 @@ def write_jsonl(path: Path, *rows: Any) -> Path:
     return path
 
 
-def read_dicts(*locations: Path) -> list[dict[str, Any]]:
-    return [dict(row) for row in read_rows(locations)]
+def read_dicts(*locations: Path | str) -> list[dict[str, Any]]:
+    return [row.values for row in read_rows(locations, RowReport()) if row.values]
 
 
 def read_column(column: str, *locations: Path) -> list[Any]:
-    return [row[column] for row in read_rows(locations)]
+    return [row[column] for row in read_dicts(*locations)]
+
+
+def report_of(*locations: Path) -> str:
+    report = RowReport()
+    for row in read_rows(locations, report):
+        report.add(row.origin, skip_reason=row.skip_reason, notes=row.notes)
+    return str(report)
 
 
 # ---------------------------------------------------------------- formats
 
 
-def test_all_formats_give_the_same_rows(tmp_path: Path) -> None:
-    rows = Dataset.from_dict({"text": ["one", "two"]})
+def test_all_formats_give_the_same_rows_without_a_cache(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    texts = ["007", "NA", "null", "1.50", "2024-01-01", "TRUE", "a\u2028b"]
+    rows = Dataset.from_dict({"text": texts})
     rows.to_parquet(tmp_path / "a.parquet")
     rows.to_csv(tmp_path / "a.csv")
     rows.to_json(tmp_path / "a.jsonl.gz", compression="gzip")
-    (tmp_path / "a.json").write_text(json.dumps([{"text": "one"}, {"text": "two"}]))
+    (tmp_path / "a.json").write_text(json.dumps(rows.to_list()))
     rows.save_to_disk(tmp_path / "saved")
-    DatasetDict(train=rows, test=rows.select([0])).save_to_disk(tmp_path / "split")
+    shutil.copy(next(tmp_path.glob("saved/*.arrow")), tmp_path / "a.arrow")
+    DatasetDict(train=rows, test=rows.select([0])).save_to_disk(tmp_path / "nested/split")
+    monkeypatch.setattr(datasets.config, "HF_DATASETS_CACHE", tmp_path / "cache")
+    paths_before = set(tmp_path.rglob("*"))
 
-    for name in ("a.parquet", "a.csv", "a.jsonl.gz", "a.json", "saved", "split"):
-        assert read_column("text", tmp_path / name) == ["one", "two"], name
-        assert read_text([tmp_path / name]) == b"one\ntwo\n", name
+    for path in tmp_path.iterdir():
+        assert read_column("text", path) == texts, path
+    assert "split:test: another split" in report_of(tmp_path / "nested")
+    assert set(tmp_path.rglob("*")) == paths_before
+
+
+@pytest.mark.parametrize("is_json", [False, True])
+def test_a_call_in_parquet_gets_no_arguments_of_other_calls(is_json: bool, tmp_path: Path) -> None:
+    rows = []
+    for arguments in ({"farm": "north"}, {"hive": 7}):
+        call = {"type": "function", "function": {"name": "count", "arguments": arguments}}
+        rows.append({"messages": [QUESTION, {"role": "assistant", "tool_calls": [call]}]})
+    features = datasets.Features(messages=datasets.List(datasets.Json())) if is_json else None
+    Dataset.from_list(rows, features).to_parquet(tmp_path / "a.parquet")
+    assert read_dicts(tmp_path) == rows
+
+
+def test_a_long_json_array_is_read_in_parts(tmp_path: Path) -> None:
+    texts = [" [a], " * size for size in (1, PASSAGE_CHARACTERS, *range(1, 200))]
+    (tmp_path / "a.json").write_text(json.dumps(texts))
+    assert read_column("text", tmp_path) == texts
+
+
+def test_a_file_with_the_same_name_size_and_time_is_read_anew(tmp_path: Path) -> None:
+    for text in ("old", "new"):
+        write_jsonl(tmp_path / "a.jsonl", {"text": text})
+        Dataset.from_dict({"text": [text]}).to_parquet(tmp_path / "a.parquet")
+        for path in tmp_path.iterdir():
+            os.utime(path, (1, 1))
+        assert read_column("text", tmp_path) == [text, text]
 
 
 @pytest.mark.parametrize("delimiter", [",", ";", "\t"])
@@ -64,7 +108,7 @@ def test_the_delimiter_of_a_table_is_detected(delimiter: str, tmp_path: Path) ->
 def test_a_damaged_json_array_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "a.json").write_text('[{"text": "a"}, {"text": "b" "x": 1}, {"text": "c"}]')
     with pytest.raises(DataError, match=r"a\.json: .*damaged after 1 rows"):
-        read_rows([tmp_path / "a.json"])
+        read_dicts(tmp_path / "a.json")
 
 
 def test_cache_files_in_a_saved_data_set_are_ignored(tmp_path: Path) -> None:
@@ -86,27 +130,35 @@ def test_a_data_set_that_is_saved_again_gives_its_new_rows(tmp_path: Path) -> No
 # ---------------------------------------------------------------- plain text
 
 
-@pytest.mark.parametrize(
-    ("encoding", "text"),
-    [
-        ("latin-1", "Gr\u00fc\u00dfe\n"),
-        ("utf-16", "Gr\u00fc\u00dfe\n"),
-        ("utf-8-sig", "Gr\u00fc\u00dfe\n"),
-        ("cp1252", "\u201eja\u201c\n"),
-    ],
-)
-def test_the_encoding_is_detected(encoding: str, text: str, tmp_path: Path) -> None:
-    (tmp_path / "a.txt").write_bytes(text.encode(encoding))
-    assert read_text([tmp_path / "a.txt"]).decode() == text
+WORD = "\u041c\u0430\u0440\u0442\u0430"
+TEXT_FILES = {
+    "a.txt": f"\n{WORD}",
+    "a.csv": f"text\r\n{WORD}",
+    "a.json": f'[\n"{WORD}"]',
+    "a.jsonl.gz": f'\n{{"text": "{WORD}"}}',
+}
 
 
-def test_the_first_character_beyond_ascii_decides_the_encoding(tmp_path: Path) -> None:
-    word = "\u00e9t\u00e9"
-    (tmp_path / "late.txt").write_bytes(b"a" * 99_000 + f"{word}\n".encode("latin-1"))
-    assert read_text([tmp_path / "late.txt"]).decode().endswith(f"a{word}\n")
+def write_encoded(path: Path, encoding: str) -> Path:
+    contents = TEXT_FILES[path.name].encode(encoding)
+    path.write_bytes(gzip.compress(contents) if path.suffix == ".gz" else contents)
+    return path
 
-    (tmp_path / "damaged.txt").write_bytes(f"{word} \n".encode() + b"\xff\n")
-    assert read_text([tmp_path / "damaged.txt"]).decode() == f"{word} \n\ufffd\n"
+
+@pytest.mark.parametrize("name", TEXT_FILES)
+def test_an_encoding_is_declared_or_refused(name: str, tmp_path: Path) -> None:
+    for encoding in ("utf-8", "utf-8-sig", "utf-16"):
+        (text,) = read_column("text", write_encoded(tmp_path / name, encoding))
+        assert text.strip() == WORD
+    for encoding, line in {"cp1251": 2, "gbk": 2, "utf-16-be": 1, "utf-32": 1}.items():
+        with pytest.raises(DataError, match=f"{name}: line {line} .* UTF-8"):
+            read_dicts(write_encoded(tmp_path / name, encoding))
+
+
+def test_a_late_byte_of_another_encoding_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "a.txt").write_bytes(b"a" * 99_000 + b"\n\xe9t\xe9")
+    with pytest.raises(DataError, match="line 2 "):
+        read_dicts(tmp_path)
 
 
 def test_a_long_text_is_split_into_rows_without_loss(tmp_path: Path) -> None:
@@ -116,34 +168,57 @@ def test_a_long_text_is_split_into_rows_without_loss(tmp_path: Path) -> None:
     assert "".join(passages) == text
     assert max(map(len, passages)) <= 2 * PASSAGE_CHARACTERS
 
-    (tmp_path / "a.txt").write_text("changed\n")
-    assert read_column("text", tmp_path) == ["changed\n"], "the cache gave the old rows"
-
 
 # ---------------------------------------------------------------- paths and folders
 
 
-def test_files_without_text_in_a_folder_are_skipped(tmp_path: Path) -> None:
+def test_files_without_text_in_a_folder_are_named(tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_text("text\n")
     (tmp_path / "b.txt").symlink_to("/nowhere/b.txt")
     (tmp_path / "c.png").write_bytes(b"\x89PNG\0\0")
     (tmp_path / "d.txt").touch()
     (tmp_path / ".hidden").write_text("secret")
     os.mkfifo(tmp_path / "pipe")
-    assert read_text([tmp_path]) == b"text\n"
-    assert "skipped 4" in str(find_files([tmp_path]))
-
+    (tmp_path / "loop").symlink_to(tmp_path)
     (tmp_path / "e.json").write_text('{"broken": ')
     (tmp_path / "package.json").write_text('{"name": "a program", "version": 1}')
     assert read_column("text", tmp_path) == ["text\n"]
+    report = report_of(tmp_path)
+    assert [path.name for path in tmp_path.iterdir() if str(path) not in report] == ["a.txt"]
 
 
-def test_the_test_split_is_read_only_when_it_is_named(tmp_path: Path) -> None:
-    write_jsonl(tmp_path / "train.jsonl", {"messages": CHAT})
-    write_jsonl(tmp_path / "test.jsonl", {"messages": CHAT})
-    (tmp_path / "README.md").write_text("A data set of sums.")
-    assert len(read_rows([tmp_path])) == 1
-    assert len(read_rows([tmp_path / "test.jsonl"])) == 1
+@pytest.mark.parametrize(
+    ("trained", "unread"),
+    [
+        ("train.jsonl", "test.jsonl valid.jsonl README.md"),
+        ("chats.jsonl", "test.jsonl"),
+        ("qa_train.jsonl", "qa_dev.jsonl"),
+        ("wiki.train.txt", "wiki.test.txt"),
+        ("train/0.jsonl", "test/1.jsonl validation/0.jsonl"),
+        ("data/train_sft-00000-of-00002-3f.jsonl", "data/test_sft-00000-of-00001-a9.jsonl"),
+        ("blood-test.jsonl dev-diary.jsonl dev/a.jsonl puppy-training.jsonl", ""),
+    ],
+)
+def test_only_splits_are_left_out_and_named(trained: str, unread: str, tmp_path: Path) -> None:
+    for name in f"{trained} {unread}".split():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        write_jsonl(tmp_path / name, {"text": name})
+    origins = {row.origin for row in read_rows([tmp_path], RowReport())}
+    assert origins == {f"{tmp_path / name}, line 1" for name in trained.split()}
+    for name in unread.split():
+        assert name in report_of(tmp_path)
+        assert len(read_dicts(tmp_path, tmp_path / name)) == len(origins) + 1
+
+
+def test_a_data_set_card_declares_the_splits(tmp_path: Path) -> None:
+    files = [{"split": "train", "path": "a.jsonl"}, {"split": "test", "path": "b.jsonl"}]
+    configs = [{"config_name": "default", "data_files": files}]
+    (tmp_path / "README.md").write_text(f"---\nconfigs: {json.dumps(configs)}\n---\n")
+    for name in "ab":
+        write_jsonl(tmp_path / f"{name}.jsonl", {"text": name})
+    assert read_dicts(tmp_path) == [{"text": "a"}]
+    assert "b.jsonl" in report_of(tmp_path)
+    assert read_dicts(f"{tmp_path}:test") == [{"text": "b"}]
 
 
 @pytest.mark.parametrize(
@@ -190,6 +265,29 @@ def test_rows_in_a_format_of_trl_lose_only_unknown_columns(
 ) -> None:
     path = write_jsonl(tmp_path / "a.jsonl", row | {"source": "the web"}, row)
     assert read_dicts(path) == [row, row]
+    assert "1 noted: unused columns: source" in report_of(path)
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        {"messages": CHAT},
+        {"messages": [SYSTEM_PROMPT, *CHAT]},
+        {"prompt": [QUESTION], "completion": [ANSWER]},
+        {"prompt": "1+1=", "completion": "2"},
+        {"instruction": "Add.", "input": "1+1", "output": "2"},
+        {"text": "two"},
+    ],
+    ids="-".join,
+)
+def test_each_column_is_either_used_or_named(row: dict[str, Any]) -> None:
+    extras: dict[str, Any] = {"history": [["marker", "!"]], "tools": [{"name": "marker"}]}
+    for column in ("system", "system_prompt", "input", "context", "response", "reasoning", "text"):
+        extras[column] = "marker"
+    for column, value in extras.items():
+        normalized = normalize_row(row | {column: value}, "a row")
+        is_used = "marker" in str(normalized.values)
+        assert normalized.notes == ([] if is_used else [f"unused columns: {column}"])
 
 
 def test_sharegpt_rows_get_the_roles_of_a_chat_template(tmp_path: Path) -> None:
@@ -247,21 +345,20 @@ def test_a_named_split_is_found_or_chosen(tmp_path: Path) -> None:
     assert read_column("text", tmp_path / "one") == ["train_sft"]
     assert read_column("text", tmp_path / "one:test_sft") == ["test_sft"]
     with pytest.raises(DataError, match="has no split dev; it has test_sft, train_sft"):
-        read_rows([tmp_path / "one:dev"])
+        read_dicts(tmp_path / "one:dev")
 
     DatasetDict(splits | {"train_gen": splits["test_sft"]}).save_to_disk(tmp_path / "two")
-    with pytest.raises(DataError, match=r"choose one, as in --data .*two:train_sft"):
-        read_rows([tmp_path / "two"])
+    with pytest.raises(DataError, match=r"choose one with --data .*two:SPLIT"):
+        read_dicts(tmp_path / "two")
 
 
 def test_late_rows_may_have_other_fields_than_the_first(
     tmp_path: Path,
-    capfd: pytest.CaptureFixture[str],
 ) -> None:
     function = {"name": "add", "arguments": {"a": 1}}
     tool_call = {"role": "assistant", "tool_calls": [{"type": "function", "function": function}]}
     text_parts = [{"type": "text", "text": "1+"}, {"type": "text", "text": "1?"}]
-    plain_rows = [{"messages": CHAT}] * 1001  # the library writes a thousand at a time
+    plain_rows = [{"messages": CHAT}] * 1001
     late_rows = [
         {"messages": [QUESTION, tool_call], "tools": [{"name": "add"}]},
         {"messages": [{"role": "user", "content": text_parts}, ANSWER | {"weight": 1}]},
@@ -280,7 +377,7 @@ def test_late_rows_may_have_other_fields_than_the_first(
 
     rows = read_dicts(tmp_path)
 
-    report = capfd.readouterr().err
+    report = report_of(tmp_path)
     assert "rows: 1012 read, 6 left out" in report
     assert f"2 left out: pictures or sound ({path}, line 1004; {path}, line 1005)" in report
     assert f"1 left out: damaged ({path}, line 1009)" in report
@@ -306,22 +403,16 @@ def test_late_rows_may_have_other_fields_than_the_first(
 def test_a_malformed_row_does_not_affect_the_others(
     malformed: Any,
     tmp_path: Path,
-    capfd: pytest.CaptureFixture[str],
 ) -> None:
     good = {"messages": CHAT}
     path = write_jsonl(tmp_path / "a.jsonl", {"about": "the first line"}, good, malformed, good)
-    assert len(read_rows([path, tmp_path])) == 2, "a file that is given twice is read once"
-    assert "4 read, 2 left out" in capfd.readouterr().err
+    assert len(read_dicts(path, tmp_path)) == 2, "a file that is given twice is read once"
+    assert "4 read, 2 left out" in report_of(tmp_path)
 
 
-def test_prompts_become_chats_if_any_file_starts_with_a_chat(tmp_path: Path) -> None:
-    as_strings = {"prompt": "1+1?", "completion": "2"}
-    as_chat = {"prompt": [QUESTION], "completion": [ANSWER]}
-    write_jsonl(tmp_path / "a.jsonl", as_strings, as_chat)
-    assert len(read_rows([tmp_path])) == 1, "within one file the first row decides"
-
-    write_jsonl(tmp_path / "b.jsonl", as_chat)
-    assert read_dicts(tmp_path) == [as_chat] * 3
+def test_each_row_has_its_own_format(tmp_path: Path) -> None:
+    rows = [{"prompt": "1+1?", "completion": "2"}, {"messages": CHAT}, {"text": "two"}]
+    assert read_dicts(write_jsonl(tmp_path / "a.jsonl", *rows)) == rows
 
 
 # ---------------------------------------------------------------- errors
@@ -330,7 +421,7 @@ def test_prompts_become_chats_if_any_file_starts_with_a_chat(tmp_path: Path) -> 
 def test_unknown_columns_are_refused(tmp_path: Path) -> None:
     path = write_jsonl(tmp_path / "a.jsonl", {"question": "1+1?", "answer": "2"})
     with pytest.raises(DataError, match="has the columns question, answer; expected messages"):
-        read_rows([path])
+        read_dicts(path)
 
 
 def test_chats_are_refused_where_plain_text_is_needed(tmp_path: Path) -> None:
@@ -343,21 +434,17 @@ def test_a_named_file_without_rows_is_refused(tmp_path: Path) -> None:
     chats = write_jsonl(tmp_path / "chats.jsonl", {"messages": CHAT})
     (tmp_path / "broken.jsonl").write_text('{"text": ')
     with pytest.raises(DataError, match="no rows can be read"):
-        read_rows([chats, tmp_path / "broken.jsonl"])
-
-
-def test_data_of_two_kinds_is_refused(tmp_path: Path) -> None:
-    chats = write_jsonl(tmp_path / "chats.jsonl", {"messages": CHAT})
-    texts = write_jsonl(tmp_path / "text.jsonl", {"text": "one"})
-    with pytest.raises(DataError, match="all data of a peer has to be of one kind"):
-        read_rows([chats, texts])
+        read_dicts(chats, tmp_path / "broken.jsonl")
 
 
 @pytest.mark.parametrize(
     ("name", "contents", "message"),
     [
         ("empty.txt", b"", "the file is empty"),
-        ("a.txt.gz", b"\x1f\x8b", "unpack it first"),
+        ("a.txt.gz", b"\x1f\x8b", "cannot be read"),
+        ("a.csv", b'text\n"open\nnext\n', "check its quotation marks"),
+        ("a.tsv", b'prompt\tcompletion\n"Hi" he said\tb', "line 2: "),
+        ("a.csv", b"text,Text\na,b", "the same title"),
     ],
 )
 def test_an_unusable_text_file_is_refused(
@@ -368,12 +455,12 @@ def test_an_unusable_text_file_is_refused(
 ) -> None:
     (tmp_path / name).write_bytes(contents)
     with pytest.raises(DataError, match=message):
-        read_text([tmp_path / name])
+        read_dicts(tmp_path / name)
 
 
 def test_a_missing_location_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     with pytest.raises(DataError, match="no such file or folder"):
-        read_text([tmp_path / "nothing"])
+        read_dicts(tmp_path / "nothing")
     with pytest.raises(DataError, match="no such file or folder, and no data set"):
-        read_rows(["somebody/nothing"])
+        read_dicts("somebody/nothing")

@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 import json
+import re
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
 import pytest
 import trl
 from tokenizers import Tokenizer
+from tokenizers.processors import TemplateProcessing
 from transformers import PreTrainedTokenizerFast
 
-from decentra.data.normalize import MESSAGES, normalize_row
+from decentra.data.normalize import normalize_row
+from decentra.data.readers import PASSAGE_CHARACTERS
+from decentra.data.splits import count_held_out_rows
 from decentra.errors import DataError
 from decentra.hf.tokenizer import PLAIN_TEMPLATE
-from decentra.recipes import PreparedRows, Run, hold_out
+from decentra.recipes import PreparedRows, Run
 from decentra.recipes.encoding import IGNORED_LABEL, EncodedRow, RowEncoder
+from decentra.recipes.preparation import prepare_rows
 from decentra.recipes.rows import decode_parts
 from tests.unit.pretrained import pretrained
 from tests.unit.runs.without_host import fetch, finetuning_run
@@ -60,7 +66,7 @@ def encode(template: str, row: dict[str, Any]) -> tuple[EncodedRow, list[str]]:
         eos_token=EOS,
         chat_template=path.read_text() if template.isidentifier() else template,
     )
-    encoded = RowEncoder(tokenizer, STOP_TOKENS).encode(normalize_row(row, MESSAGES, is_chat=True))
+    encoded = RowEncoder(tokenizer, STOP_TOKENS).encode(normalize_row(row, "a row"))
     parts = []
     for sequence in reversed(encoded.sequences):
         parts += trained_parts(tokenizer, sequence)
@@ -162,6 +168,14 @@ def prepare(run: Run, folder: Path, rows: list[Any], **own: Any) -> PreparedRows
     return run.prepare_rows([path], own)
 
 
+def decode(run: Run, rows: Any) -> list[str]:
+    return [run.tokenizer().decode(row["input_ids"]) for row in rows]
+
+
+def numbered_chats(num_rows: int) -> list[dict[str, Any]]:
+    return [{"messages": [user(f"{number}?"), assistant("Yes.")]} for number in range(num_rows)]
+
+
 def test_rows_that_are_left_out_or_cut_are_named_by_line(run: Run, tmp_path: Path) -> None:
     rows = [
         {"messages": CHAT[:2], "chat_template_kwargs": {"enable_thinking": False}},
@@ -177,8 +191,8 @@ def test_rows_that_are_left_out_or_cut_are_named_by_line(run: Run, tmp_path: Pat
     assert "longer than 64 tokens, which --sft max_length=N changes (a.jsonl, line 5)" in report
     assert "no answer within 64 tokens" in report
     assert "damaged (a.jsonl, line 9)" in report
-    assert len(prepared.rows) == 2
-    assert len(prepared.rows[1]["input_ids"]) == 64
+    assert len(prepared.train) == 2
+    assert len(prepared.train[1]["input_ids"]) == 64
 
     with pytest.raises(DataError, match=r"(?s)no row can be trained on.*drops a tool call"):
         prepare(run, tmp_path, [{"messages": TOOL_CHAT}])
@@ -199,7 +213,7 @@ def test_the_trained_part_of_each_kind_of_row(
     row: dict[str, Any], own: dict[str, Any], expected: list[str], run: Run, tmp_path: Path
 ) -> None:
     prepared = prepare(run, tmp_path, [row], **own)
-    assert trained_parts(run.tokenizer(), prepared.rows[0]) == expected
+    assert trained_parts(run.tokenizer(), prepared.train[0]) == expected
 
 
 @pytest.mark.parametrize(
@@ -210,7 +224,7 @@ def test_the_trained_part_of_each_kind_of_row(
 def test_the_labels_reach_training_and_evaluation(
     own: dict[str, Any], run: Run, tmp_path: Path
 ) -> None:
-    rows = prepare(run, tmp_path, [{"messages": CHAT}], **own).rows
+    rows = prepare(run, tmp_path, [{"messages": CHAT}], **own).train
     trainer = trl.SFTTrainer(
         run.model(bits=32),
         trl.SFTConfig(**run.arguments(rows, own | {"use_cpu": True})),
@@ -230,15 +244,17 @@ def test_the_labels_reach_training_and_evaluation(
 def test_another_template_holds_out_the_same_rows(run: Run, tmp_path: Path) -> None:
     """Some templates write today's date. This one also shows that numbers keep their digits."""
     numbers = [0.3, 37.7749, 1e-12, 10**30]
-    chats = [{"messages": [user(f"{number}?"), assistant("Yes.")]} for number in range(600)]
+    chats = numbered_chats(200)
     other_run = Run(run.folder, run.manifest)
     other_run.tokenizer().chat_template = "{{ numbers }}" + PLAIN_TEMPLATE
     rows = [chat | {"chat_template_kwargs": {"numbers": numbers}} for chat in chats]
 
-    _, held_out = hold_out(prepare(run, tmp_path, rows).rows)
-    _, other_held_out = hold_out(prepare(other_run, tmp_path, rows).rows)
-    assert list(held_out["digest"]) == list(other_held_out["digest"])
-    assert run.tokenizer().decode(other_held_out[0]["input_ids"]).startswith(str(numbers))
+    texts = decode(run, prepare(run, tmp_path, rows).held_out)
+    other_texts = decode(run, prepare(other_run, tmp_path, rows[::-1]).held_out)
+    questions = re.findall(r"\d+\?", "".join(texts))
+    assert len(questions) == 20
+    assert re.findall(r"\d+\?", "".join(other_texts)) == questions
+    assert other_texts[0].startswith(str(numbers))
 
 
 def test_a_token_without_an_embedding_never_reaches_the_device(run: Run, tmp_path: Path) -> None:
@@ -246,5 +262,105 @@ def test_a_token_without_an_embedding_never_reaches_the_device(run: Run, tmp_pat
     extra_tokens = [f"<extra{number}>" for number in range(run.manifest.model.size.vocab_size)]
     wider_run.tokenizer().add_tokens(extra_tokens)
     prepared = prepare(wider_run, tmp_path, [{"text": "Bees."}, {"text": extra_tokens[-1]}])
-    assert len(prepared.rows) == 1
+    assert len(prepared.train) == 1
     assert "the model has no embedding" in str(prepared.report)
+
+
+def test_no_file_holds_the_prepared_rows(run: Run, tmp_path: Path) -> None:
+    paths_before = set(run.folder.parent.rglob("*"))
+    prepared = prepare(run, tmp_path, numbered_chats(120), packing=True)
+    assert prepared.train.cache_files == []
+    assert set(run.folder.parent.rglob("*")) == paths_before
+
+
+# ---------------------------------------------------------------- BOS and EOS
+
+BOS = "<|im_start|>"
+
+
+def marking_encoder(form: str, **settings: Any) -> RowEncoder:
+    """Returns an encoder whose tokenizer adds special tokens in this form."""
+    backend = Tokenizer.from_str(TOKENIZER_JSON)
+    backend.add_special_tokens([BOS, EOS])
+    marks = [(token, backend.token_to_id(token)) for token in (BOS, EOS)]
+    backend.post_processor = TemplateProcessing(single=form, special_tokens=marks)
+    template = "{{ bos_token }}{% for message in messages %}{{ message.content }}{% endfor %}"
+    tokenizer = PreTrainedTokenizerFast(
+        tokenizer_object=backend, bos_token=BOS, eos_token=EOS, chat_template=template
+    )
+    return RowEncoder(tokenizer, [EOS], **settings)
+
+
+@pytest.mark.parametrize("form", [f"{BOS} $A", f"{BOS} $A {EOS}"])
+@pytest.mark.parametrize(("start", "end"), [("", ""), (BOS, EOS), (BOS, f"{EOS}\n")])
+def test_a_row_has_one_bos_and_one_eos(form: str, start: str, end: str) -> None:
+    encoder = marking_encoder(form)
+    for raw in (
+        {"text": f"{start}1+1=2{end}"},
+        {"prompt": f"{start}1+1=", "completion": f"2{end}"},
+        {"messages": [user(f"{start}1+1="), assistant(f"2{end}")]},
+    ):
+        (sequence,) = encoder.encode(normalize_row(raw, "a row")).sequences
+        assert encoder.tokenizer.decode(sequence["input_ids"]) == f"{BOS}1+1=2{EOS}", raw
+        assert sequence["labels"][-1] == encoder.tokenizer.eos_token_id
+
+
+def test_a_text_file_is_one_document_however_long(tmp_path: Path) -> None:
+    book = "The bees are well.\n" * (PASSAGE_CHARACTERS // 8)
+    (tmp_path / "a.txt").write_text(book)
+    (tmp_path / "b.txt").write_text("A note.")
+    encoder = marking_encoder(f"{BOS} $A", max_length=10_000)
+    tokens = chain.from_iterable(prepare_rows([tmp_path], encoder, tmp_path).train["input_ids"])
+    assert encoder.tokenizer.decode(list(tokens)) == f"{BOS}{book}{EOS}{BOS}A note.{EOS}"
+
+
+# ---------------------------------------------------------------- packing and held-out rows
+
+
+@pytest.mark.parametrize("strategy", ["bfd", "bfd_split", "wrapped"])
+def test_packed_chats_stay_whole_within_max_length(strategy: str, run: Run, tmp_path: Path) -> None:
+    rows = [*numbered_chats(70), {"messages": [user("Who?"), assistant("word " * 200)]}]
+    unpacked = prepare(run, tmp_path, rows, max_length=100)
+    packed = prepare(run, tmp_path, rows, max_length=100, packing=True, packing_strategy=strategy)
+    chats = []
+    for row in packed.train:
+        assert len(row["input_ids"]) <= 100
+        tokens = iter(row["input_ids"])
+        chats += [list(islice(tokens, length)) for length in row["seq_lengths"]]
+    assert sorted(chats) == sorted(unpacked.train["input_ids"])
+    assert len(packed.train) < len(unpacked.train)
+    assert packed.report.num_cut == 1
+
+
+@pytest.mark.parametrize("overrides", [{}, {"packing": False}, {"packing": True}], ids=str)
+def test_long_texts_lose_no_token(overrides: dict[str, Any], run: Run, tmp_path: Path) -> None:
+    texts = ["word " * 99, "Bees."]
+    prepared = prepare(
+        run, tmp_path, [{"text": text} for text in texts], max_length=64, **overrides
+    )
+    assert max(map(len, prepared.train["input_ids"])) == 64
+    assert sorted("".join(decode(run, prepared.train))) == sorted(EOS.join(texts) + EOS)
+
+
+def test_one_more_row_never_leaves_fewer_to_train_on() -> None:
+    num_trained = [num_rows - count_held_out_rows(num_rows) for num_rows in range(2000)]
+    assert num_trained == sorted(num_trained)
+    assert [count_held_out_rows(size) for size in (80, 100, 200, 10**6)] == [0, 0, 20, 64]
+
+
+def test_no_copy_of_a_held_out_row_is_trained_on(run: Run, tmp_path: Path) -> None:
+    prepared = prepare(run, tmp_path, numbered_chats(120) * 2)
+    assert (len(prepared.train), len(prepared.held_out)) == (216, 12)
+    assert set(decode(run, prepared.train)).isdisjoint(decode(run, prepared.held_out))
+    assert prepare(run, tmp_path, numbered_chats(8) * 20).held_out is None
+
+
+def test_a_tenth_of_a_short_book_is_held_out(run: Run, tmp_path: Path) -> None:
+    (tmp_path / "book.txt").write_text(
+        "".join(f"Hive {number} is well.\n" for number in range(1500))
+    )
+    prepared = run.prepare_rows([tmp_path], {"max_length": 256})
+    assert len(prepared.held_out) == (len(prepared.train) + len(prepared.held_out)) // 10
+    assert list(run.prepare_rows([tmp_path], {"max_length": 256}).held_out) == list(
+        prepared.held_out
+    )

@@ -14,14 +14,18 @@ from decentra.config import DatasetSpec, Manifest, load_toml
 from decentra.data.parquet_worker import MAX_ROW_CHARS
 from decentra.data.public import DatasetReader, locate
 from decentra.data.remote_file import RemoteFile
+from decentra.data.report import RowReport
+from decentra.data.rows import read_rows
 from decentra.errors import ConfigError, DataError
-from decentra.recipes.public_rows import pack
+from decentra.recipes import Run
+from decentra.recipes.public_rows import PublicRows
 from decentra.runs.dataset_listing import list_dataset
 from decentra.runs.run_dir import RunDir
 from tests.e2e.in_process import decentra
 from tests.public_data import COMMIT, FileServer, numbered_text, serve_files, write_parquet
 from tests.unit.cli_lines import commands_in_comments
 from tests.unit.pretrained import pretrained
+from tests.unit.runs.without_host import fetch, finetuning_run
 
 RECIPE = Path(__file__).parents[3] / "peers" / "fineweb-edu.toml"
 TEXTS = [numbered_text(number) for number in range(300)]
@@ -78,7 +82,7 @@ def test_rows_come_in_order_from_any_server(server: FileServer, has_ranges: bool
     dataset = list_dataset([f"{server.url}sample"], "10BT", "train", needs_text=True)
     assert dataset.source == f"{server.url}sample/10BT/"
     assert dataset.columns == ("text",)
-    assert dataset.held_out_rows == range(286, 300)
+    assert dataset.held_out_rows == range(270, 300)
     assert read_texts(dataset, dataset.source) == TEXTS
 
 
@@ -112,9 +116,40 @@ def test_chats_are_normalised_and_bad_rows_have_a_reason(server: FileServer) -> 
     assert long.skip_reason == f"longer than {MAX_ROW_CHARS} characters"
 
 
-def test_packing_loses_no_token() -> None:
-    sequences = [{"input_ids": [0, 1]}, {"input_ids": [2, 3, 4, 5, 6, 7]}, {"input_ids": [8]}]
-    assert list(pack(sequences, 3, overlap=1)) == [[0, 1, 2], [2, 3, 4], [4, 5, 6], [6, 7, 8]]
+def test_a_test_split_and_unused_columns_are_named(
+    server: FileServer, capfd: pytest.CaptureFixture[str]
+) -> None:
+    folder = server.folder / "sample/10BT"
+    (folder / "train-2.parquet").rename(folder / "test-0.parquet")
+    dataset = list_dataset([f"{server.url}sample/10BT"], None, None, needs_text=True)
+    assert dataset.num_rows == 200
+    printed = capfd.readouterr().err
+    assert "test-0.parquet" in printed
+    assert "unused columns: 'id, score'" in printed
+
+
+def test_public_rows_are_prepared_like_own_rows(server: FileServer, tmp_path: Path) -> None:
+    row = {"system_prompt": "Be brief.", "instruction": "Who?"}
+    write_parquet(server.folder / "chats", [row | {"output": "a " * size} for size in (1, 2, 300)])
+    dataset = list_dataset([f"{server.url}chats/"], None, None, needs_text=False)
+    run = fetch(finetuning_run(tmp_path, pretrained(tmp_path / "model")))
+    run = Run(run.folder, run.manifest.model_copy(update={"dataset": dataset}))
+    overrides = {"packing": True, "max_length": 128}
+
+    public = PublicRows(run, overrides, dataset.source)
+    assert public.held_out is None
+    assert list(public.sample) == list(run.prepare_rows([server.folder / "chats"], overrides).train)
+    assert max(map(len, public.sample["input_ids"])) == 128
+
+
+def test_a_peer_streams_its_own_hub_data_set_past_the_cache(
+    hub: FileServer, tmp_path: Path
+) -> None:
+    rows = read_rows(["HuggingFaceFW/fineweb-edu"], RowReport())
+    assert [row.values["text"] for row in rows] == TEXTS[:10]
+    assert {path.suffix for path in (tmp_path / "cache").rglob("*")}.isdisjoint(
+        {".arrow", ".parquet"}
+    )
 
 
 def test_the_recipe_makes_a_run_on_a_pinned_hub_data_set(

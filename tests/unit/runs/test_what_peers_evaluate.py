@@ -1,23 +1,15 @@
-"""Which rows a peer holds out, when it evaluates them, and when it warns of overfitting."""
+"""When a peer evaluates its held-out rows, and when it warns of overfitting."""
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
-from datasets import Dataset
 
-from decentra.recipes import hold_out
 from decentra.swarm.evaluation import EvaluationSchedule, is_overfitting
 
 ROWS_PER_STEP = 4
 STEPS_PER_ROUND = 5
 GENERAL_TEXT_ROWS = 3
 EVALUATED_ROW_COST = 0.4  # of a trained row
-
-
-def numbered_rows(num_rows: int, num_copies: int = 1) -> Any:
-    return Dataset.from_dict({"text": [f"row {number}" for number in range(num_rows)] * num_copies})
 
 
 def simulate(num_steps: int, cost_s: float) -> list[int]:
@@ -35,31 +27,9 @@ def simulate(num_steps: int, cost_s: float) -> list[int]:
     return evaluated_steps
 
 
-def test_held_out_rows_are_chosen_by_their_content() -> None:
-    rows = numbered_rows(400)
-    training, held_out = hold_out(rows)
-    assert len(training) + len(held_out) == 400
-    _, held_out_of_reversed = hold_out(rows.select(reversed(range(400))))
-    assert sorted(held_out_of_reversed["text"]) == sorted(held_out["text"])
-
-
-def test_no_copy_of_a_held_out_row_is_trained_on() -> None:
-    training, held_out = hold_out(numbered_rows(100, num_copies=3))
-    assert len(set(held_out["text"])) == len(held_out) == 10
-    assert set(training["text"]).isdisjoint(held_out["text"])
-
-
-@pytest.mark.parametrize(("num_rows", "num_copies"), [(79, 1), (8, 100)])
-def test_nothing_is_held_out_of_a_few_facts(num_rows: int, num_copies: int) -> None:
-    training, held_out = hold_out(numbered_rows(num_rows, num_copies))
-    assert held_out is None
-    assert len(training) == num_rows * num_copies
-
-
-@pytest.mark.parametrize("num_rows", [80, 200, 600])
-def test_a_short_run_gets_eight_points_for_a_tenth_of_its_time(num_rows: int) -> None:
-    _, held_out = hold_out(numbered_rows(num_rows))
-    cost_s = (len(held_out) + GENERAL_TEXT_ROWS) * EVALUATED_ROW_COST / ROWS_PER_STEP
+def test_a_short_run_gets_eight_points_for_a_tenth_of_its_time() -> None:
+    num_held_out_rows = 14
+    cost_s = (num_held_out_rows + GENERAL_TEXT_ROWS) * EVALUATED_ROW_COST / ROWS_PER_STEP
     steps = simulate(150, cost_s)
     assert steps[0] == STEPS_PER_ROUND
     assert len(steps) >= 8
