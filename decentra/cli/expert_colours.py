@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
-from rich.table import Table
 from rich.text import Text
 
 from decentra.errors import without_escapes
@@ -38,31 +37,5 @@ def colour_by_expert(spans: Sequence[tuple[int, str]]) -> Text:
     return text
 
 
-def heat_map(shares_by_domain: Mapping[str, Sequence[float]]) -> Table:
-    """Returns a table with a row for each domain and a column for each expert.
-
-    Args:
-        shares_by_domain: For each domain, the share of its tokens that each expert gets.
-    """
-    table = Table(box=None, pad_edge=False, header_style="dim")
-    table.add_column("domain")
-    num_experts = max(map(len, shares_by_domain.values()), default=0)
-    for expert in range(num_experts):
-        table.add_column(str(expert), justify="right")
-
-    max_share = max(map(max, shares_by_domain.values()), default=0.0) or 1.0
-    for domain, shares in shares_by_domain.items():
-        cells = [Text(f"{share:.0%}", _heat_style(share / max_share)) for share in shares]
-        table.add_row(domain, *cells)
-    return table
-
-
 def _expert_style(expert: int) -> str:
     return f"black on {PALETTE[expert % len(PALETTE)]}"
-
-
-def _heat_style(heat: float) -> str:
-    """Goes from blue at 0 to red at 1."""
-    red = 30 + int(150 * heat)
-    blue = 160 - int(120 * heat)
-    return f"white on rgb({red},60,{blue})"

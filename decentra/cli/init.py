@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import warnings
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
@@ -24,11 +23,6 @@ from decentra.runtime.system import shell_command
 if TYPE_CHECKING:
     from decentra.config import Manifest
 
-# Batch sizes from scratch, in windows of text. tests/bench/LOG.md has the measurements.
-GLOBAL_BATCH_SIZE = 16  # the sum over all peers
-MIN_BATCH_SIZE = 4
-MAX_BATCH_SIZE = 8
-
 
 @app.command()
 @activity.announce("creating the run")
@@ -38,7 +32,7 @@ def init(
         str | None,
         typer.Option(
             help="a pretrained model to fine-tune: a folder, or a name on the Hugging Face Hub. "
-            "A mixture that decentra pretrained or upcycled is pretrained further"
+            "Without one, the run trains from scratch"
         ),
     ] = None,
     peers: Annotated[
@@ -58,6 +52,23 @@ def init(
         bool,
         typer.Option("--full", help="fine-tune full weights instead of LoRA adapters"),
     ] = False,
+    lora_rank: Annotated[
+        int | None, typer.Option(min=1, help="the rank of the adapters; default: 16")
+    ] = None,
+    lora_targets: Annotated[
+        str | None,
+        typer.Option(
+            help="the layers that get adapters, such as q_proj,v_proj; "
+            "default: all linear layers, or the experts of a mixture"
+        ),
+    ] = None,
+    placement: Annotated[
+        Literal["owned", "movable"] | None,
+        typer.Option(
+            help="whether a peer keeps its experts for good, or others take them over when it "
+            "leaves, which implies --shared; default: owned with --model, else movable"
+        ),
+    ] = None,
     shared: Annotated[
         bool,
         typer.Option(
@@ -69,7 +80,7 @@ def init(
     sft: SftOpt = None,
     chat_template: Annotated[
         Path | None,
-        typer.Option(help="a Jinja file, to replace the pretrained model's chat template"),
+        typer.Option(help="a Jinja file, to replace the model's chat template"),
     ] = None,
     config: Annotated[
         Path | None,
@@ -78,8 +89,11 @@ def init(
         ),
     ] = None,
     tokenizer: Annotated[
-        Path | None,
-        typer.Option(help="from scratch: a tokenizer.json; default: bytes are the tokens"),
+        str | None,
+        typer.Option(
+            help="from scratch: a tokenizer.json, or a model to take the tokenizer from; "
+            "default: bytes are the tokens"
+        ),
     ] = None,
     dataset: Annotated[
         list[str] | None,
@@ -116,56 +130,31 @@ def init(
 ) -> None:
     """Create a run: run.toml, run.key (keep it safe), manifest.json and the initial weights."""
     with activity.step(activity.LOADING_LIBRARIES):
-        from decentra.models.folder import continues_pretraining
-        from decentra.runs.kinds.finetune_experts import DEFAULT_NUM_PEERS, Sharing
-        from decentra.runs.kinds.pretrain import create_pretraining_run
+        from decentra.config import merge_settings, parse_settings
+        from decentra.runs.create import Lora, Sharing, create_run
+    disable_progress_bars()
 
-    defaults = [] if upload is None else [f'rounds.up="{upload}"']
-    settings = settings or []
-
-    is_finetuning = model is not None and not continues_pretraining(model)
-    defaults += _dataset_settings(dataset, dataset_config, dataset_split, is_finetuning)
-
-    if model is not None and is_finetuning:
-        if source or tokenizer or config:
-            raise ConfigError(
-                "init: --from, --config and --tokenizer are for runs from scratch; leave them out"
-            )
-        if peers is not None:
-            defaults.append(f"stop.peers={peers}")
-        sharing = None
-        if peers or num_experts or shared:
-            sharing = Sharing(peers or DEFAULT_NUM_PEERS, num_experts, shared)
-        manifest = _create_finetuning(
-            run_dir,
-            model,
-            chat_template,
-            is_full=full,
-            sharing=sharing,
-            settings=defaults + settings,
-            arguments=parse_sft_arguments(sft),
-        )
-    else:
-        if full or shared or sft or chat_template:
-            raise ConfigError(
-                "init: --full, --shared, --sft and --chat-template are for a run that fine-tunes "
-                "a pretrained model; name it with --model"
-            )
-        if peers is not None:
-            defaults.append(f"train.batch_size={_batch_size_for(peers)}")
-        if num_experts is not None:
-            defaults.append(f"placement.experts_per_peer={num_experts}")
-        start = None if model is None else Path(model).expanduser()
-        _, manifest = create_pretraining_run(
-            run_dir, source, defaults + settings, start, tokenizer, config
-        )
-
-    if num_experts is not None and num_experts > manifest.model.num_experts:
-        warnings.warn(
-            f"--num-experts {num_experts}: the model has {manifest.model.num_experts}, "
-            "so each peer trains all of them",
-            stacklevel=1,
-        )
+    overrides = parse_settings(settings or ())
+    options = _dataset_settings(dataset, dataset_config, dataset_split, model is not None)
+    if upload is not None:
+        options["rounds"] = {"up": upload}
+    lora = None
+    if lora_rank is not None or lora_targets is not None:
+        targets = [] if lora_targets is None else lora_targets.split(",")
+        lora = Lora(lora_rank or Lora.rank, tuple(target.strip() for target in targets))
+    manifest = create_run(
+        run_dir,
+        model,
+        is_full=full,
+        lora=lora,
+        sharing=Sharing(peers, num_experts, shared, placement),
+        config_file=config,
+        tokenizer=tokenizer,
+        chat_template=None if chat_template is None else _read_chat_template(chat_template),
+        rules=source,
+        arguments=parse_sft_arguments(sft),
+        settings=merge_settings(options, overrides),
+    )
     if as_json:
         print_json(_to_json(run_dir, manifest))
     else:
@@ -174,29 +163,15 @@ def init(
 
 def _dataset_settings(
     names: list[str] | None, config: str | None, split: str | None, is_finetuning: bool
-) -> list[str]:
+) -> dict[str, Any]:
     from decentra.runs.dataset_listing import list_dataset
 
     if not names:
         if config or split:
             raise ConfigError("init: --dataset-config and --dataset-split need --dataset")
-        return []
+        return {}
     dataset = list_dataset(names, config, split, needs_text=not is_finetuning)
-    return [f"dataset={dataset.model_dump_json()}", "data.domains=[]"]
-
-
-def _batch_size_for(num_peers: int) -> int:
-    return max(MIN_BATCH_SIZE, min(MAX_BATCH_SIZE, GLOBAL_BATCH_SIZE // num_peers))
-
-
-def _create_finetuning(
-    run_dir: Path, model: str, chat_template: Path | None, **options: Any
-) -> Manifest:
-    from decentra.runs.kinds.finetune import create_run
-
-    disable_progress_bars()
-    template = None if chat_template is None else _read_chat_template(chat_template)
-    return create_run(run_dir, model, chat_template=template, **options)
+    return {"dataset": dataset.model_dump(mode="json")}
 
 
 def _read_chat_template(path: Path) -> str:
@@ -225,7 +200,6 @@ def _print_summary(
     run_dir: Path, manifest: Manifest, model: str | None, num_peers: int | None
 ) -> None:
     from decentra.cli.needs import describe_model, describe_needs
-    from decentra.config import RunKind
     from decentra.doctor.forecast import lr_warning
     from decentra.runs.run_dir import RunDir
 
@@ -235,8 +209,8 @@ def _print_summary(
         print(f"data set {manifest.dataset.describe()}")
     for topic, text in describe_needs(manifest, num_peers).items():
         print(f"{topic}: {text}")
-    if manifest.kind is RunKind.PRETRAIN:
-        print(f"a step reads {manifest.train.batch_size} windows of text (--peers)")
+    if manifest.is_from_scratch:
+        print(f"a step reads {manifest.batch_size} windows of text (--peers)")
     warning = lr_warning(manifest)
     if warning:
         print_note(warning)

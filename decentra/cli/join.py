@@ -312,7 +312,7 @@ def _check_options(manifest: Manifest, config: PeerConfig) -> None:
             f"peers of run '{manifest.name}' bring their own training loops: "
             "put decentra.Swarm(INVITE, model, optimizer) around yours"
         )
-    if manifest.kind.is_finetuning:
+    if manifest.model.is_pretrained:
         _check_finetuning_options(manifest, config)
     elif config.sft:
         raise ConfigError(
@@ -328,7 +328,7 @@ def _check_options(manifest: Manifest, config: PeerConfig) -> None:
 
 
 def _check_finetuning_options(manifest: Manifest, config: PeerConfig) -> None:
-    from decentra.config import PeerConfig, RunKind
+    from decentra.config import PeerConfig
 
     for key in PRETRAINING_ONLY_SETTINGS:
         if getattr(config, key) != PeerConfig.model_fields[key].default:
@@ -337,7 +337,7 @@ def _check_finetuning_options(manifest: Manifest, config: PeerConfig) -> None:
                 "this one fine-tunes a pretrained model"
             )
     asks_for_experts = config.experts is not None or config.num_experts is not None
-    if asks_for_experts and manifest.kind is not RunKind.FINETUNE_EXPERTS:
+    if asks_for_experts and not manifest.has_experts:
         raise ConfigError(
             "--experts and --num-experts are for runs that share out the experts of a mixture; "
             "in this one all peers train the same weights"

@@ -24,41 +24,23 @@ TextOpt = Annotated[
     ),
 ]
 
-_INSPECT_KEYS = (
-    "dir",
-    "kind",
-    "num_parameters",
-    "loss_per_domain",
-    "loss_after_layers",
-    "max_violation",
-    "router_entropy",
-    "dead_experts",
-)
-
-
-@model_app.command()
-def verify(source: SourceArg, as_json: JsonOpt = False) -> None:
-    """Compare a checkpoint's files with the hashes in its card.
-
-    Example: decentra model verify my-model
-    """
-    from decentra.models import folder
-
-    files = folder.verify(source)
-    with folder.open_checkpoint(source):
-        result = {"ok": True, "dir": str(source), "files": files}
-    _print_result(result, ("dir", "files"), as_json=as_json)
-
 
 @model_app.command("eval")
-def evaluate(checkpoint: CheckpointArg, texts: TextOpt = None, as_json: JsonOpt = False) -> None:
-    """Measure a model's loss on your texts, or on the held-out text of its run.
+def evaluate(
+    checkpoint: CheckpointArg,
+    texts: TextOpt = None,
+    length: Annotated[
+        int | None, typer.Option(min=1, help="tokens that the model reads at a time; default: 128")
+    ] = None,
+    as_json: JsonOpt = False,
+) -> None:
+    """Measure a model's loss on your texts, or on the embedded ones.
 
     Example: decentra model eval my-model --text notes=NOTES
     """
     from decentra.tools.checkpoint_loss import evaluate_checkpoint
 
-    result = evaluate_checkpoint(checkpoint, texts or ())
+    result = evaluate_checkpoint(checkpoint, texts or (), length)
     if as_json:
         print_json(result)
         return
@@ -167,10 +149,9 @@ def soup(
 
     Example: decentra model soup best one two three --text code
     """
-    from decentra.tools.checkpoint_loss import default_texts
     from decentra.tools.merge import write_greedy_soup
 
-    result = write_greedy_soup(models, target, texts or default_texts(models[0]), print_note)
+    result = write_greedy_soup(models, target, texts or (), print_note)
     _print_result(result, ("dir", "ingredients", "loss"), as_json=as_json)
 
 
@@ -226,13 +207,13 @@ def route(
 
     from decentra.cli.expert_colours import colour_by_expert
     from decentra.runs.loading import load_for_inference
-    from decentra.tools import adapter_routing, inspection
+    from decentra.tools import adapter_routing, expert_routing
 
     if adapter_routing.has_routed_adapters(source):
         result = adapter_routing.route_question(source, text, load_for_inference)
         _print_result(result, ("part", "above_threshold"), as_json=as_json)
         return
-    result = inspection.route_text(source, text)
+    result = expert_routing.route_text(source, text)
     if not as_json:
         Console(markup=False).print(colour_by_expert(result["pieces"]))
     _print_result(result, ("loss", "share_per_expert"), as_json=as_json)
@@ -270,28 +251,6 @@ def forget(
 
     result = adapter_routing.remove_adapter(source, target, owner)
     _print_result(result, ("dir", "forgotten", "parts"), as_json=as_json)
-
-
-@model_app.command()
-def inspect(source: SourceArg, texts: TextOpt = None, as_json: JsonOpt = False) -> None:
-    """Show a model's size and lineage, and how it routes your texts.
-
-    With --text it measures losses, expert load by domain, MaxVio, router entropy and dead experts.
-
-    Example: decentra model inspect my-moe --text code
-    """
-    from rich.console import Console
-
-    from decentra.cli.expert_colours import heat_map
-    from decentra.tools import adapter_routing, inspection
-
-    if adapter_routing.has_routed_adapters(source):
-        _print_result(adapter_routing.inspect(source), ("dir", "base", "parts"), as_json=as_json)
-        return
-    result = inspection.inspect(source, texts or ())
-    _print_result(result, _INSPECT_KEYS, as_json=as_json)
-    if not as_json and "experts_by_domain" in result:
-        Console(markup=False).print(heat_map(result["experts_by_domain"]))
 
 
 def _parse_weights(text: str | None) -> tuple[float, ...]:

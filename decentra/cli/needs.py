@@ -92,12 +92,11 @@ def _format_duration(duration_s: float) -> str:
 def _describe_task(manifest: Manifest, base: str) -> str:
     if manifest.kind is RunKind.CUSTOM:
         return "peers bring their own model"
-    if manifest.kind is RunKind.PRETRAIN:
-        start = "further" if manifest.model.is_pretrained else "from scratch"
-        return f"pretrains a model of {manifest.model.size.num_layers} layers {start}"
+    if manifest.is_from_scratch:
+        return f"pretrains a model of {manifest.model.size.num_layers} layers from scratch"
 
     method = "LoRA adapters" if manifest.is_adapter else "full weights"
-    if manifest.kind is RunKind.FINETUNE:
+    if not manifest.has_experts:
         return f"fine-tunes {base} with {method}"
     if manifest.model.size.logged_dense:
         shared = "attention" if manifest.is_adapter else "dense parameters"
@@ -107,7 +106,7 @@ def _describe_task(manifest: Manifest, base: str) -> str:
 
 def _describe_memory(manifest: Manifest) -> str:
     text = describe_memory(manifest, default_workload(manifest))
-    if not manifest.kind.is_finetuning:
+    if not manifest.model.is_pretrained:
         return text
 
     alternatives = []

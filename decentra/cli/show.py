@@ -101,7 +101,7 @@ def _to_json(invite: Invite, manifest: Manifest, clock_offset_s: float) -> dict[
         **forecast_resources(manifest),
         "needs": describe_needs(manifest),
         "admission": manifest.admission.mode,
-        "fine_tunes": base_model_name(manifest) if manifest.kind.is_finetuning else None,
+        "fine_tunes": base_model_name(manifest) if manifest.model.is_pretrained else None,
         "stop": manifest.stop.model_dump(),
         "clock_offset_s": round(clock_offset_s, 2),
         "leaves_your_machine": privacy.LEAVES_YOUR_MACHINE,
@@ -143,16 +143,14 @@ def _describe_organiser(invite: Invite, manifest: Manifest) -> str:
 
 
 def _describe_data(manifest: Manifest) -> str:
-    from decentra.config import RunKind
 
     if manifest.dataset is not None:
         return manifest.dataset.describe()
-    if manifest.kind is not RunKind.PRETRAIN:
+    if not manifest.is_from_scratch:
         return "each peer's own"
     data = manifest.data
-    unit = "tokens" if data.tokenizer else "bytes"
     return (
-        f"{', '.join(data.domains)}; windows of {data.seq_len} {unit}, "
+        f"{', '.join(data.domains)}; windows of {data.seq_len} tokens, "
         f"{data.shared_fraction:.0%} of them common text"
     )
 

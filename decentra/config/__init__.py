@@ -6,7 +6,15 @@
 
 from decentra.config.dataset import DatasetFile, DatasetSpec, is_pinned_hub_name
 from decentra.config.manifest import ADAPTER, Manifest, RunKind
-from decentra.config.parse import load_toml, manifest_from_bytes, parse_config
+from decentra.config.parse import (
+    Settings,
+    load_toml,
+    manifest_from_bytes,
+    merge_settings,
+    parse_config,
+    parse_settings,
+    read_toml,
+)
 from decentra.config.peer import PeerConfig
 from decentra.config.sections import (
     AdmissionSpec,
@@ -39,11 +47,15 @@ __all__ = [
     "PlacementSpec",
     "RoundSpec",
     "RunKind",
+    "Settings",
     "StopSpec",
     "TrainSpec",
     "bytes_per_s",
     "is_pinned_hub_name",
     "load_toml",
     "manifest_from_bytes",
+    "merge_settings",
     "parse_config",
+    "parse_settings",
+    "read_toml",
 ]

@@ -51,25 +51,13 @@ _Version = Annotated[str, Field(pattern=r"^[0-9][0-9A-Za-z.+]{0,63}$")]
 class RunKind(StrEnum):
     """How the peers of a run train.
 
-    `Manifest.is_adapter` says whether they train adapters or all weights. `decentra.runs.kinds`
-    has a module for each kind.
-
     Attributes:
-        PRETRAIN: With decentra's own loop on windows of text, from scratch or from a checkpoint.
-        FINETUNE: With TRL's `SFTTrainer`. All peers train the same weights.
-        FINETUNE_EXPERTS: With TRL's `SFTTrainer`. Each peer owns a share of a mixture's experts.
-        CUSTOM: With their own scripts, around `decentra.Swarm`.
+        RECIPE: With `decentra join`, on the run's model. `runs.create` lists its properties.
+        CUSTOM: With their own model and scripts, around `decentra.Swarm`.
     """
 
-    PRETRAIN = "pretrain"
-    FINETUNE = "finetune"
-    FINETUNE_EXPERTS = "finetune-experts"
+    RECIPE = "recipe"
     CUSTOM = "custom"
-
-    @property
-    def is_finetuning(self) -> bool:
-        """Whether peers fine-tune a pretrained model with TRL."""
-        return self in (RunKind.FINETUNE, RunKind.FINETUNE_EXPERTS)
 
 
 class Manifest(FrozenConfig):
@@ -87,7 +75,7 @@ class Manifest(FrozenConfig):
     licence: str = Field("Apache-2.0", max_length=100)
     organiser: str = Field("", max_length=200)
     seed: int = Field(0, ge=0, lt=1 << 63)
-    kind: RunKind = Field(RunKind.PRETRAIN, description="how peers train")
+    kind: RunKind = Field(RunKind.RECIPE, description="how peers train")
     model: ModelSpec = ModelSpec()
     data: DataSpec = DataSpec()
     dataset: DatasetSpec | None = Field(None, description="the public data set that peers read")
@@ -138,10 +126,9 @@ class Manifest(FrozenConfig):
         return self
 
     def _check_experts(self) -> None:
-        has_experts = self.model.size.expert_parameters > 0
-        shares_experts = self.kind is RunKind.FINETUNE_EXPERTS
-        if self.kind.is_finetuning and has_experts != shares_experts:
-            raise ValueError(f"kind '{self.kind}' does not fit model.size.expert_parameters")
+        is_dense = self.kind is RunKind.RECIPE and not self.has_experts
+        if is_dense and self.model.is_pretrained and self.placement.has_fixed_shares:
+            raise ValueError("placement.num_shares: the model has no experts to share out")
 
         num_experts = self.model.num_experts
         for expert in self.placement.frozen_experts:
@@ -174,6 +161,16 @@ class Manifest(FrozenConfig):
         if self.model.layout is None:
             raise ConfigError(f"the manifest of '{self.name}' was not made by 'decentra init'")
         return self.model.layout
+
+    @property
+    def is_from_scratch(self) -> bool:
+        """Whether this is a recipe run that began with random weights."""
+        return self.kind is RunKind.RECIPE and not self.model.is_pretrained
+
+    @property
+    def has_experts(self) -> bool:
+        """Whether the model of a recipe run has experts that are placed on peers."""
+        return self.model.size.expert_parameters > 0
 
     @property
     def is_adapter(self) -> bool:
@@ -218,7 +215,7 @@ class Manifest(FrozenConfig):
     @property
     def inner_lr(self) -> float | None:
         """The peers' peak learning rate, or None if they bring their own optimizers."""
-        if self.kind is RunKind.PRETRAIN:
+        if self.is_from_scratch:
             return self.train.lr
         lr = (self.sft or {}).get("learning_rate")
         if isinstance(lr, float) and lr > 0:
@@ -229,7 +226,7 @@ class Manifest(FrozenConfig):
     def ends_when_converged(self) -> bool:
         """Whether each trainer lowers its own learning rate, and the run ends when all have."""
         has_length = self.stop.rounds is not None or self.stop.tokens is not None
-        return self.kind.is_finetuning and self.stop.when_converged and not has_length
+        return self.model.is_pretrained and self.stop.when_converged and not has_length
 
     @property
     def full_rate_rms(self) -> float:

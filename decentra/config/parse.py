@@ -6,6 +6,7 @@ import codecs
 import difflib
 import json
 import tomllib
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, TypeVar, get_args
 
@@ -17,6 +18,7 @@ from decentra.errors import ConfigError
 MAX_MANIFEST_BYTES = 1 << 20
 
 ConfigT = TypeVar("ConfigT", bound=BaseModel)
+Settings = Mapping[str, Any]  # some keys of a configuration, in nested tables as in its TOML file
 
 
 def parse_config(cls: type[ConfigT], raw: dict[str, Any], where: str) -> ConfigT:
@@ -43,6 +45,15 @@ def load_toml(cls: type[ConfigT], path: Path) -> ConfigT:
     Raises:
         ConfigError: The file cannot be read, or is not a valid configuration.
     """
+    return parse_config(cls, read_toml(path), str(path))
+
+
+def read_toml(path: Path) -> dict[str, Any]:
+    """Returns the tables of a TOML file in UTF-8 or UTF-16.
+
+    Raises:
+        ConfigError: The file cannot be read, or is not TOML.
+    """
     try:
         data = path.read_bytes()
     except OSError as error:
@@ -52,10 +63,40 @@ def load_toml(cls: type[ConfigT], path: Path) -> ConfigT:
     is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     encoding = "utf-16" if is_utf16 else "utf-8-sig"
     try:
-        raw = tomllib.loads(data.decode(encoding))
+        return tomllib.loads(data.decode(encoding))
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
         raise ConfigError(f"{path}: not TOML: {error}") from None
-    return parse_config(cls, raw, str(path))
+
+
+def parse_settings(assignments: Iterable[str]) -> dict[str, Any]:
+    """Parses each `section.key=value` of `--set`. A value that is not JSON is a string.
+
+    Raises:
+        ConfigError: An assignment has no "=".
+    """
+    layers = []
+    for assignment in assignments:
+        path, equals_sign, text = assignment.partition("=")
+        if not equals_sign:
+            raise ConfigError(f"--set expects section.key=value, got {assignment[:80]!r}")
+        try:
+            value = json.loads(text)
+        except ValueError:
+            value = text
+        for key in reversed(path.strip().split(".")):
+            value = {key: value}
+        layers.append(value)
+    return merge_settings(*layers)
+
+
+def merge_settings(*layers: Settings) -> dict[str, Any]:
+    """Merges settings table by table. A later layer overrides the values of earlier ones."""
+    merged: dict[str, Any] = {}
+    for layer in layers:
+        for key, value in layer.items():
+            are_tables = isinstance(value, Mapping) and isinstance(merged.get(key), Mapping)
+            merged[key] = merge_settings(merged[key], value) if are_tables else value
+    return merged
 
 
 def manifest_from_bytes(data: bytes, where: str = "manifest") -> Manifest:

@@ -129,10 +129,6 @@ class DataSpec(FrozenConfig):
         default_factory=dict,
         description="digest of the held-out bytes of each domain",
     )
-    tokenizer: Digest | None = Field(
-        None,
-        description="digest of the model's tokenizer.json; without one, bytes are the tokens",
-    )
 
 
 class TrainSpec(FrozenConfig):

@@ -10,7 +10,7 @@ from typing import Literal
 
 from decentra.compression.codec import CODECS, SPARSE_CODECS
 from decentra.compression.packet import max_packet_bytes
-from decentra.config import CodecSpec, Manifest, ModelSize, RunKind, bytes_per_s
+from decentra.config import CodecSpec, Manifest, ModelSize, bytes_per_s
 from decentra.doctor.finding import format_gib
 from decentra.fragments.layout import LARGE_MODEL_ELEMENTS, Fragment, Layout
 from decentra.ids import experts_of
@@ -88,7 +88,7 @@ class Memory:
 
 def default_batch(manifest: Manifest) -> tuple[int, int]:
     """Returns the rows of the run's batch, and the tokens of a row of full length."""
-    if not manifest.kind.is_finetuning:
+    if not manifest.model.is_pretrained:
         return manifest.train.batch_size, manifest.data.seq_len
     sft = manifest.sft or {}
     batch_size = sft.get("per_device_train_batch_size") or SFT_BATCH_SIZE
@@ -100,7 +100,7 @@ def default_workload(manifest: Manifest, bits: int = 32) -> Workload:
     """Returns the workload of a peer on a CPU with default settings and rows of full length."""
     batch_size, length = default_batch(manifest)
     step_tokens = batch_size * length
-    if not manifest.kind.is_finetuning:
+    if not manifest.model.is_pretrained:
         return Workload(manifest.experts_per_peer, step_tokens, bits)
     possible_bits = manifest.model.size.possible_bits
     if possible_bits and bits not in possible_bits:
@@ -120,7 +120,7 @@ def activation_bytes(manifest: Manifest, workload: Workload) -> float:
         values_per_token = size.num_layers * size.layer_activations
     value_bytes = 2.0 if workload.has_accelerator else FLOAT_BYTES * HEAP_FACTOR
     num_logits = workload.step_tokens * size.vocab_size
-    if manifest.kind.is_finetuning:
+    if manifest.model.is_pretrained:
         tile_tokens = min(workload.step_tokens, SFT_TILE_TOKENS)
         tile_vocab = min(size.vocab_size, SFT_TILE_VOCAB)
         num_logits = tile_tokens * tile_vocab
@@ -163,9 +163,9 @@ def _rank_memory(manifest: Manifest, workload: Workload) -> Memory:
     if workload.is_replicated:
         trainer_bytes += FLOAT_BYTES * num_trained
     if manifest.is_adapter or not size.logged_dense:
-        frozen_dense_bytes = _frozen_dense_bytes(size, workload)
+        dense_bytes = frozen_dense_bytes(size, workload)
         is_packed = workload.bits < 16 and not size.expert_parameters
-        trainer_bytes += frozen_dense_bytes / (1 if is_packed else workload.num_shards)
+        trainer_bytes += dense_bytes / (1 if is_packed else workload.num_shards)
     trainer_bytes += activation_bytes(manifest, workload)
     frozen_bytes = frozen_share * size.expert_parameters * BYTES_PER_WEIGHT[workload.bits]
     if not manifest.is_adapter:
@@ -182,16 +182,15 @@ def _rank_memory(manifest: Manifest, workload: Workload) -> Memory:
 def _building_bytes(manifest: Manifest, workload: Workload) -> float:
     """Returns the main memory in which a rank builds the whole model; 0 if it does not."""
     size = manifest.model.size
-    is_dense_in_full = manifest.kind is RunKind.FINETUNE and not manifest.is_adapter
-    if workload.num_shards == 1 and not is_dense_in_full:
+    if workload.num_shards == 1:
         return 0.0
     if not manifest.is_adapter:
         return FLOAT_BYTES * (size.dense_parameters + size.expert_parameters)
     expert_bytes = size.expert_parameters * BYTES_PER_WEIGHT[workload.bits]
-    return _frozen_dense_bytes(size, workload) + (0.0 if workload.place == "disk" else expert_bytes)
+    return frozen_dense_bytes(size, workload) + (0.0 if workload.place == "disk" else expert_bytes)
 
 
-def _frozen_dense_bytes(size: ModelSize, workload: Workload) -> float:
+def frozen_dense_bytes(size: ModelSize, workload: Workload) -> float:
     """Returns the memory of frozen dense weights. The few of a mixture are never quantised."""
     compute_bytes = 2 if workload.has_accelerator else FLOAT_BYTES
     if size.expert_parameters:
@@ -344,7 +343,7 @@ def expected_peers(manifest: Manifest) -> int:
     """Returns the number of trainers that the run was made for, or a usual one."""
     if manifest.placement.num_shares is not None:
         return manifest.placement.num_shares
-    return manifest.stop.peers if manifest.kind.is_finetuning else USUAL_NUM_PEERS
+    return manifest.stop.peers if manifest.model.is_pretrained else USUAL_NUM_PEERS
 
 
 def _with_reducers(manifest: Manifest) -> Manifest:
@@ -391,11 +390,12 @@ def with_round_defaults(manifest: Manifest, layout: Layout) -> Manifest:
 
 def lr_warning(manifest: Manifest) -> str:
     """Returns a warning if the learning rate would undo what a large model knows, else ""."""
-    is_continued = manifest.kind is RunKind.PRETRAIN and manifest.model.is_pretrained
+    is_continued = manifest.model.is_pretrained and not manifest.is_adapter
     is_large = manifest.model.size.hidden_size >= LARGE_HIDDEN_SIZE
-    if not (is_continued and is_large and manifest.train.lr > MAX_TUNING_LR):
+    lr = manifest.inner_lr or 0.0
+    if not (is_continued and is_large and lr > MAX_TUNING_LR):
         return ""
     return (
-        f"train.lr is {manifest.train.lr:g}, and this run began with a pretrained model: "
+        f"learning_rate is {lr:g}, and this run trains the weights of a pretrained model: "
         f"above {MAX_TUNING_LR:g} such models forget what they knew; 2e-5 is a good start"
     )

@@ -16,7 +16,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from decentra.config import Manifest
+from decentra.config import Manifest, ModelSize
 from decentra.doctor.finding import format_gib
 from decentra.doctor.forecast import (
     Memory,
@@ -275,7 +275,7 @@ def _layouts(
     strategies: tuple[Strategy, ...] = ("single",)
     if num_ranks > 1:
         strategies = (request.strategy,) if request.strategy else ("ddp", "fsdp")
-    all_bits = _possible_bits(manifest, request.bits, has_accelerator=bool(accelerators))
+    all_bits = possible_bits(manifest.model.size, request.bits, has_accelerator=bool(accelerators))
 
     for place in places:
         for strategy in strategies:
@@ -297,9 +297,8 @@ def _is_quantised(manifest: Manifest, bits: int) -> bool:
     return is_dense_base and (bits < 16 or bool(size.possible_bits))
 
 
-def _possible_bits(manifest: Manifest, bits: int | None, *, has_accelerator: bool) -> list[int]:
+def possible_bits(size: ModelSize, bits: int | None, *, has_accelerator: bool) -> list[int]:
     """Returns the precisions of frozen weights to try, the highest first."""
-    size = manifest.model.size
     if size.possible_bits:  # a quantised checkpoint
         if bits is not None and bits in size.possible_bits:
             return [bits]
@@ -327,7 +326,7 @@ def _fits(
 
 
 def _too_large(manifest: Manifest, smallest: DevicePlan, free: Memory) -> ConfigError:
-    remedies = ["shorter rows"] if manifest.kind.is_finetuning else []
+    remedies = ["shorter rows"] if manifest.model.is_pretrained else []
     if manifest.model.size.expert_parameters:
         remedies.append("fewer experts (--num-experts)")
     if smallest.workload.num_local_ranks > 1:

@@ -6,15 +6,12 @@ parts of at most `PART_BYTES`. Each part is a blob, and the manifest lists their
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
-from functools import cache
 
 from decentra.config import Manifest
-from decentra.data.tokens import TOKENIZER_FILE
 from decentra.errors import IntegrityError
 from decentra.hf import gate
-from decentra.hf.gate import MAX_SMALL_FILES_BYTES, TOKENIZER_CONFIG
+from decentra.hf.gate import MAX_SMALL_FILES_BYTES
 from decentra.ids import Digest, digest_of
 
 PART_BYTES = 64 << 20
@@ -84,36 +81,6 @@ def check_part(manifest: Manifest, name: str, index: int, part: bytes) -> None:
         )
 
 
-def add_tokenizer_files(companions: Mapping[str, bytes], *, reads_bytes: bool) -> dict[str, bytes]:
-    """Returns the files, and what else transformers needs to read text as the model does.
-
-    Args:
-        companions: The contents of the model's small files, by name.
-        reads_bytes: The model's tokens are bytes, so it gets a tokenizer for those.
-    """
-    files = dict(companions)
-    if reads_bytes:
-        files[TOKENIZER_FILE] = _make_byte_tokenizer()
-    if TOKENIZER_FILE in files and TOKENIZER_CONFIG not in files:
-        settings = {"tokenizer_class": "PreTrainedTokenizerFast"}
-        files[TOKENIZER_CONFIG] = json.dumps(settings).encode()
-    return files
-
-
 def _count_parts(num_bytes: int) -> int:
     """An empty file has one empty part."""
     return max(1, (num_bytes + PART_BYTES - 1) // PART_BYTES)
-
-
-@cache
-def _make_byte_tokenizer() -> bytes:
-    """Returns a tokenizer.json in which each byte is the token with its own value as the id."""
-    from tokenizers import Tokenizer, decoders, models, pre_tokenizers
-    from transformers.convert_slow_tokenizer import bytes_to_unicode
-
-    alphabet = bytes_to_unicode()  # type: ignore[no-untyped-call]
-    vocabulary = {character: byte for byte, character in alphabet.items()}
-    tokenizer = Tokenizer(models.BPE(vocabulary, []))
-    tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
-    tokenizer.decoder = decoders.ByteLevel()
-    return str(tokenizer.to_str()).encode()

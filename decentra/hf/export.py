@@ -1,8 +1,8 @@
 """Exports the model of a run whose peers brought a model of their own.
 
 When the run is created, `list_saved_tensors` and `collect_model_files` record how the model saves
-itself. `write_export` then writes the trained tensors under those names, with the configuration
-files that it had. It builds no model, so it also exports an architecture that no library knows.
+itself. `write_listed_tensors` then writes the trained tensors under those names. It builds no
+model, so it also exports an architecture that no library knows.
 """
 
 from __future__ import annotations
@@ -180,24 +180,19 @@ def _serialize_adapter(adapter: Any, base: Any) -> bytes:
 # ---------------------------------------------------------------- when its model is pulled
 
 
-def write_export(
+def write_listed_tensors(
     folder: Path,
     files: Mapping[str, bytes],
     state: Mapping[str, Tensor],
     frozen: Path | None,
-    base: str | None,
-) -> str | None:
-    """Writes a run's model or adapter into a folder.
+) -> None:
+    """Writes the weights of a run's model or adapter into a folder.
 
     Args:
         folder: An empty folder.
         files: The run's small files by name, with `EXPORTED_TENSORS_FILE` among them.
         state: The tensors that peers trained, by their names in the run.
         frozen: The run's file `FROZEN_WEIGHTS_FILE`, if it has one.
-        base: See `write_small_files`.
-
-    Returns:
-        The same as `write_small_files`.
 
     Raises:
         IntegrityError: `EXPORTED_TENSORS_FILE` lists tensors that the run lacks, or far more than
@@ -213,7 +208,6 @@ def write_export(
         save_tensors(folder / ADAPTER_WEIGHTS, contiguous)
     else:
         write_weights(folder, tensors)
-    return write_small_files(folder, files, base)
 
 
 def write_small_files(folder: Path, files: Mapping[str, bytes], base: str | None) -> str | None:

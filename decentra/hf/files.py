@@ -191,15 +191,12 @@ def save_tensors(path: Path, tensors: dict[str, Tensor]) -> None:
     path.chmod(mode)  # safetensors lets only the owner read it
 
 
-def write_weights(folder: Path, tensors: Iterable[tuple[str, Tensor]]) -> dict[str, str]:
+def write_weights(folder: Path, tensors: Iterable[tuple[str, Tensor]]) -> None:
     """Writes a model's tensors in shards of about `SHARD_BYTES`, with one shard in memory.
 
     Args:
         folder: An existing folder.
         tensors: The name and the values of each tensor.
-
-    Returns:
-        The sha256 of each file, by name.
     """
     # The names of the shards hold their count, so they are renamed at the end.
     sizes_by_draft: dict[Path, dict[str, int]] = {}
@@ -217,7 +214,6 @@ def write_weights(folder: Path, tensors: Iterable[tuple[str, Tensor]]) -> dict[s
         sizes_by_file[file_name] = sizes
     if num_shards > 1:
         _write_index(folder, sizes_by_file)
-    return {file_name: hash_file(folder / file_name) for file_name in sizes_by_file}
 
 
 def _split_into_shards(tensors: Iterable[tuple[str, Tensor]]) -> Iterator[dict[str, Tensor]]:

@@ -20,7 +20,6 @@ from pathlib import Path
 from typing import Any
 
 from decentra.config import ADAPTER
-from decentra.data.tokens import MAX_TOKENIZER_BYTES, TOKENIZER_FILE
 from decentra.errors import IntegrityError
 from decentra.hf.config_keys import Json, all_text_matches, filter_config, filter_plain_entries
 from decentra.hf.files import CONFIG_FILE, INDEX_FILE, is_weights_name, parse_json
@@ -28,6 +27,7 @@ from decentra.hf.files import CONFIG_FILE, INDEX_FILE, is_weights_name, parse_js
 ADAPTER_CONFIG = "adapter_config.json"
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
 GENERATION_CONFIG = "generation_config.json"
+TOKENIZER_FILE = "tokenizer.json"
 TOKENIZER_CONFIG = "tokenizer_config.json"
 TEMPLATE_FILE = "chat_template.jinja"
 TEMPLATES_FOLDER = "additional_chat_templates"
@@ -38,7 +38,7 @@ CHECKPOINT_FORMAT_FILE = (
     "checkpoint_format.json"  # the base's tensor names, dtype and name on the Hub
 )
 
-MAX_FILE_BYTES = MAX_TOKENIZER_BYTES  # applies to every file but weights
+MAX_FILE_BYTES = 64 << 20  # applies to every file but weights
 MAX_SETTINGS_BYTES = 16 << 20  # applies to JSON files other than vocabularies
 MAX_SMALL_FILES_BYTES = 256 << 20  # all together; they are in memory at one time
 MAX_RANK = 1024

@@ -209,25 +209,12 @@ def build_skeleton(config: Any, **arguments: Any) -> Any:
     Raises:
         ConfigError: transformers cannot build this model.
     """
-    with torch.device("meta"):
-        return _build(config, **arguments)
-
-
-def build_random_model(config: Any) -> Any:
-    """Returns the model of a configuration, randomly initialised in fp32.
-
-    Raises:
-        ConfigError: transformers cannot build this model.
-    """
-    return _build(config, dtype=torch.float32)
-
-
-def _build(config: Any, **arguments: Any) -> Any:
     model_class = _model_class(config)
     is_auto_class = model_class.__name__.startswith("Auto")
     from_config = model_class.from_config if is_auto_class else model_class._from_config
     try:
-        return from_config(deepcopy(config), **arguments)
+        with torch.device("meta"):
+            return from_config(deepcopy(config), **arguments)
     except Exception as error:  # a constructor meets a wrong configuration in many ways
         reason = str(error).strip()[:500]
         raise ConfigError(f"transformers cannot make this model: {reason}") from None

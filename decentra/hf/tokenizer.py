@@ -7,6 +7,7 @@ all time or memory. A tokenizer's normalizers and padding can do the same.
 from __future__ import annotations
 
 import json
+import tempfile
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
@@ -56,6 +57,8 @@ def load_tokenizer(folder: Path) -> Any:
     from transformers import AutoTokenizer, PreTrainedConfig
 
     files = gate.read_companions(folder, _is_needed_by_tokenizer)
+    if files.keys() <= {CONFIG_FILE}:  # transformers would make one with an empty vocabulary
+        raise ConfigError(f"{folder} has no tokenizer; put the model's {gate.TOKENIZER_FILE} there")
     config = (
         config_from_bytes(files.pop(CONFIG_FILE)) if CONFIG_FILE in files else PreTrainedConfig()
     )
@@ -80,6 +83,13 @@ def load_tokenizer(folder: Path) -> Any:
     tokenizer.name_or_path = str(folder)
     check_chat_template(tokenizer)
     return tokenizer
+
+
+def tokenizer_files(tokenizer: Any) -> dict[str, bytes]:
+    """Returns the files from which `load_tokenizer` loads this tokenizer again, by name."""
+    with tempfile.TemporaryDirectory() as folder:
+        tokenizer.save_pretrained(folder)
+        return gate.read_companions(Path(folder))
 
 
 def _is_needed_by_tokenizer(name: str) -> bool:

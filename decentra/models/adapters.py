@@ -22,40 +22,107 @@ from torch import Tensor, nn
 
 from decentra.errors import ConfigError
 from decentra.hf.adapter_loading import check_tensors_fit
+from decentra.hf.architecture import adapter_targets
 from decentra.hf.files import save_tensors
 from decentra.hf.gate import ADAPTER_WEIGHTS, MAX_RANK
 from decentra.hf.pretrained import (
+    add_ffa_lora,
     build_skeleton,
     check_adapter_size,
     draw_lora_a,
     peft_loader_settings,
 )
+from decentra.models.building import META, build_empty
 from decentra.models.checkpoints import ReadTensor
 from decentra.models.experts import LoRA, fused_modules, named_projections, projection_names
+from decentra.models.size import why_experts_stay_fused
 
 
-def make_lora_config(skeleton: Any, rank: int, *, with_attention: bool = False) -> Any:
-    """Returns the `peft.LoraConfig` for adapters on all experts of a model with fused ones.
+def make_lora_config(
+    skeleton: Any, rank: int, targets: Collection[str] = (), *, with_dense: bool = False
+) -> Any:
+    """Returns the `peft.LoraConfig` of a new adapter.
+
+    A dense model can have it on the linear layers of its blocks, and a mixture on the projections
+    of its experts and of attention.
 
     Args:
-        skeleton: The model, usually on the meta device.
-        rank: The rank of each adapter. Alpha equals it, so that an adapter's scale is 1.
-        with_attention: Also adapt the linear layers of attention, which all peers train.
+        skeleton: The model with its fused experts, usually on the meta device.
+        rank: The adapter's rank. Alpha equals it, so that the adapter's scale is 1.
+        targets: The ends of the names of the layers to adapt; default: all that can be.
+        with_dense: Layers outside the experts must be among them. Without it, they are not among
+            the default targets.
+
+    Raises:
+        ConfigError: The rank or the targets do not fit the model.
     """
     from peft import LoraConfig
 
-    parameters = set()
-    for path, fused in fused_modules(skeleton).items():
-        module_name = path.rpartition(".")[2]
-        for projection in projection_names(fused):
-            parameters.add(f"{module_name}.{projection}")
+    if not 1 <= rank <= MAX_RANK:
+        raise ConfigError(f"--lora-rank: expected 1 to {MAX_RANK}, got {rank}")
+    has_experts = why_experts_stay_fused(skeleton) is None
+    projections = _expert_projections(skeleton) if has_experts else []
+    layers = _attention_layers(skeleton) if has_experts else adapter_targets(skeleton)
+    if targets:
+        for target in targets:
+            _require_match([*projections, *layers], [target], "layers of this model")
+        if has_experts:
+            _require_match(projections, targets, "a projection of the experts among them")
+        if with_dense:
+            _require_match(layers, targets, "a layer that all peers train among them")
+        projections = _matching(projections, targets)
+        layers = _matching(layers, targets)
+    elif not with_dense:
+        layers = []
     return LoraConfig(
         r=rank,
         lora_alpha=rank,
-        target_modules=_attention_layers(skeleton) if with_attention else [],
-        target_parameters=sorted(parameters),
+        target_modules=layers,
+        target_parameters=projections or None,
         task_type="CAUSAL_LM",
     )
+
+
+def _matching(names: Collection[str], targets: Collection[str]) -> list[str]:
+    suffixes = tuple(f".{target}" for target in targets)
+    return [name for name in names if f".{name}".endswith(suffixes)]
+
+
+def _require_match(names: Collection[str], targets: Collection[str], expected: str) -> None:
+    if not _matching(names, targets):
+        choices = sorted({name.rpartition(".")[2] for name in names})
+        raise ConfigError(
+            f"--lora-targets: expected {expected}, got {','.join(targets)!r:.80}; "
+            f"choose from {', '.join(choices)}"
+        )
+
+
+def _expert_projections(skeleton: Any) -> list[str]:
+    """Returns names such as "experts.down_proj", which stand for all layers."""
+    names = set()
+    for path, fused in fused_modules(skeleton).items():
+        module_name = path.rpartition(".")[2]
+        for projection in projection_names(fused):
+            names.add(f"{module_name}.{projection}")
+    return sorted(names)
+
+
+def build_adapted_skeleton(model_config: Any, config: Any) -> Any:
+    """Returns the model on the meta device, with an adapter from `make_lora_config`.
+
+    Raises:
+        ConfigError: The model cannot have this adapter.
+    """
+    if config.target_parameters:
+        model = build_empty(model_config, device=META)
+        add_adapters(model, config)
+        return model
+    try:
+        return add_ffa_lora(build_skeleton(model_config), config)
+    except ValueError as error:
+        raise ConfigError(
+            f"PEFT has no adapter for this model, --full trains all of its weights: {error!s:.300}"
+        ) from None
 
 
 def _attention_layers(model: Any) -> list[str]:
@@ -85,7 +152,9 @@ def add_adapters(model: Any, config: Any, max_parameters: int | None = None) -> 
     """
     if not isinstance(config.r, int) or not 1 <= config.r <= MAX_RANK:
         raise ConfigError(f"expected an adapter of rank 1 to {MAX_RANK}, got {config.r!r:.40}")
-    projections = named_projections(model)
+    targets = [name.rpartition(".")[2] for name in config.target_parameters or ()]
+    all_projections = named_projections(model)
+    projections = {name: all_projections[name] for name in _matching(all_projections, targets)}
     linears = _linear_layers(model, config.target_modules or ())
     if max_parameters is not None:
         widths = [sum(projection.shape) for projection in projections.values()]

@@ -55,11 +55,12 @@ def build_empty(
         ConfigError: transformers cannot build this model.
     """
     model = build_skeleton(config, dtype=dtype, **arguments)
+    if fused_modules(model):
+        model.save_pretrained = partial(_save_pretrained, model)
     for path, fused in fused_modules(model).items():
         model.set_submodule(path, Experts(fused, storage, device))
     if device != META:
         _allocate_dense_tensors(model, device)
-    model.save_pretrained = partial(_save_pretrained, model)
     return model
 
 

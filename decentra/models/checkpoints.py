@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator
 from copy import deepcopy
 from dataclasses import dataclass, field
 from itertools import chain
@@ -105,8 +105,8 @@ class CheckpointReader:
             )
         check_fits_weights(self._skeleton, self.weights)
         unused = set(self.weights)
-        for name in needed:
-            unused.difference_update(self._sources[name].saved_names)
+        for source in self._sources.values():
+            unused.difference_update(source.saved_names)
         self.unused = sorted(unused)
 
     def __enter__(self) -> Self:
@@ -133,6 +133,10 @@ class CheckpointReader:
                 f"but its config.json implies {self.shapes[name]}"
             )
         return tensor
+
+    def state(self) -> StateDict:
+        """Returns all tensors in fp32, by the names of `shapes`."""
+        return {name: self(name).float() for name in self.shapes}
 
     def _read(self, name: str) -> Tensor:
         source = self._sources[name]
@@ -172,7 +176,7 @@ def write_model(
     *,
     named_like: Iterable[str] | None = None,
     extra: Iterable[tuple[str, Tensor]] = (),
-) -> dict[str, str]:
+) -> None:
     """Writes safetensors files that transformers loads. It does not write config.json.
 
     Args:
@@ -182,55 +186,38 @@ def write_model(
         named_like: The tensor names in another checkpoint of this model, whose convention is kept.
             Default: the names that `save_pretrained` gives to a new model.
         extra: More tensors, which are written under their names as they are.
-
-    Returns:
-        The sha256 of each file, by name.
     """
-    skeleton = build_skeleton(config)
-    if named_like is not None:
-        _find_sources(skeleton, named_like)
-    return write_weights(folder, chain(_file_tensors(skeleton, read), extra))
+    fused = {tensor.name: tensor for tensor in fused_tensors(build_skeleton(config))}
 
+    def read_fused(name: str) -> Tensor:
+        return _stack(fused[name], read) if name in fused else read(name)
 
-def _file_tensors(skeleton: Any, read: ReadTensor) -> Iterator[tuple[str, Tensor]]:
-    """Converts one layer at a time, since a file may join several of its tensors."""
-    fused = {tensor.name: tensor for tensor in fused_tensors(skeleton)}
-    for names in _group_by_layer(_untied_state(skeleton)):
-        state = {}
-        for name in names:
-            state[name] = _stack(fused[name], read) if name in fused else read(name)
-        yield from revert_weight_conversion(skeleton, state).items()
+    tensors = to_saved_names(config, read_fused, set(named_like or ()))
+    write_weights(folder, chain(tensors, extra))
 
 
 def to_saved_names(
-    config: Any,
-    state: Mapping[str, Tensor],
-    saved_names: Collection[str],
+    config: Any, read: ReadTensor, saved_names: Collection[str]
 ) -> Iterator[tuple[str, Tensor]]:
     """Yields a model's tensors with the names and shapes that they have in another checkpoint.
 
+    It converts one layer at a time, since a file may join several of its tensors.
+
     Args:
         config: The model's configuration.
-        state: The tensors, as in the `state_dict` of transformers. One of two tied ones will do.
+        read: Returns each tensor of the `state_dict` of transformers, except for tied copies.
         saved_names: The names in the checkpoint. A tied copy is yielded only if it is among them.
-
-    Raises:
-        IntegrityError: `state` lacks a tensor of the model.
+            Without any, tensors get the names that `save_pretrained` gives to a new model.
     """
     skeleton = build_skeleton(config)
-    sources = _find_sources(skeleton, saved_names)
+    sources = _find_sources(skeleton, saved_names) if saved_names else {}
     origins = {name: name for name in _untied_state(skeleton)}
     for copy, original in skeleton.all_tied_weights_keys.items():
         if copy in sources:
             origins[copy] = original
-        if original not in state and copy in state:
-            state = {**state, original: state[copy]}
-    missing = set(origins.values()) - state.keys()
-    if missing:
-        raise IntegrityError(f"the model lacks {len(missing)} tensors, such as {min(missing)}")
 
     for names in _group_by_layer(origins):
-        layer_state = {name: state[origins[name]] for name in names}
+        layer_state = {name: read(origins[name]) for name in names}
         for name, tensor in revert_weight_conversion(skeleton, layer_state).items():
             yield find_saved_name(name, saved_names) or name, tensor
 

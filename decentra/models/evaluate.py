@@ -5,19 +5,46 @@ Shapes: N tokens of a text, W windows, B batch, T tokens that the model reads, V
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
+from statistics import fmean
 from typing import Any
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from decentra.data.tokens import Tokens, tokens_to_tensor
 from decentra.errors import ConfigError, DataError
+from decentra.hf.architecture import count_positions
+
+Tokens = Tensor | Sequence[int]  # token ids [N]
+
+DEFAULT_LENGTH = 128  # what a run from scratch trains on by default
+
+
+def window_length(config: Any, length: int | None = None) -> int:
+    """Returns the tokens to read at a time: `length`, or a default that the model can read.
+
+    Raises:
+        ConfigError: The model has fewer positions than `length`.
+    """
+    num_positions = count_positions(config)
+    if length is None:
+        return min(DEFAULT_LENGTH, num_positions or DEFAULT_LENGTH)
+    if length > (num_positions or length):
+        raise ConfigError(f"--length: expected at most the model's {num_positions}, got {length}")
+    return length
+
+
+def compute_mean_loss(
+    model: nn.Module, texts: Mapping[str, Tokens], seq_len: int, max_windows: int
+) -> float:
+    """Returns the mean of `evaluate` over several texts, which all count the same."""
+    return fmean(evaluate(model, text, seq_len, max_windows=max_windows) for text in texts.values())
 
 
 def evaluate(
     model: nn.Module,
-    tokens_N: Tensor | Tokens,
+    tokens_N: Tokens,
     seq_len: int,
     batch_size: int = 16,
     max_windows: int | None = None,
@@ -26,7 +53,7 @@ def evaluate(
 
     Args:
         model: A causal language model of transformers.
-        tokens_N: The text, as int64 [N] or as a tokenizer returns it.
+        tokens_N: The text's token ids.
         seq_len: The tokens that the model reads at a time, T.
         batch_size: The windows in one forward pass.
         max_windows: The most windows to read, evenly spaced over the text. None reads all.
@@ -70,14 +97,14 @@ def check_tokens(model: Any, tokens: Tensor) -> None:
         )
 
 
-def split_into_windows(tokens_N: Tensor | Tokens, seq_len: int) -> Tensor:
+def split_into_windows(tokens_N: Tokens, seq_len: int) -> Tensor:
     """Returns windows whose targets do not overlap, int64 [W, T + 1]. A shorter tail is dropped.
 
     Raises:
         DataError: The text is shorter than one window.
     """
     if not isinstance(tokens_N, Tensor):
-        tokens_N = tokens_to_tensor(tokens_N)
+        tokens_N = torch.tensor(list(tokens_N))
     if len(tokens_N) <= seq_len:
         raise DataError(
             f"evaluation needs more than {seq_len} tokens (one window), got {len(tokens_N)}; "

@@ -179,7 +179,7 @@ class Experts(nn.Module):
             up, down = self._projections[number]
             # A trained expert runs without tokens as well. Otherwise a batch could leave the loss
             # without a gradient, and DistributedDataParallel would wait for the missing ones.
-            if len(x_tD) or up.needs_gradient:
+            if len(x_tD) or up.needs_gradient or down.needs_gradient:
                 outputs.append(down(self._activate(up(x_tD))))
             if self.training:
                 self.num_tokens_E[number] += len(x_tD)

@@ -10,14 +10,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from decentra.hf.architecture import count_positions
 from decentra.models.evaluate import check_tokens
 from decentra.runtime import activity
-
-
-def max_positions(config: Any) -> int | None:
-    """Returns how many tokens a model reads at most; None if it has no such limit."""
-    limit = getattr(config.get_text_config(), "max_position_embeddings", None)
-    return limit if isinstance(limit, int) and limit > 1 else None
 
 
 @activity.step("generating")
@@ -50,7 +45,7 @@ def generate(
     eos = model.generation_config.eos_token_id
     eos_tokens = eos if isinstance(eos, list) else [eos]
     length = len(prompt_T) + num_tokens
-    limit = max_positions(model.config) or length
+    limit = max(2, count_positions(model.config) or length)
 
     text_T = prompt_T.to(model.device)
     while len(text_T) < length:

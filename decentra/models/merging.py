@@ -54,7 +54,7 @@ def merge_adapter(adapter: Path, base: Path, folder: Path) -> bytes:
         if _has_become_untied(merged, state):
             merged.config.tie_word_embeddings = False
             settings["tie_word_embeddings"] = False
-        tensors = dict(to_saved_names(merged.config, state, set(originals)))
+        tensors = dict(to_saved_names(merged.config, state.__getitem__, set(originals)))
         if is_plain:
             write_weights(folder, _with_originals(tensors, originals))
         else:

@@ -106,6 +106,12 @@ def build_model(
         device: Where the model computes.
     """
     model = build_empty(config, storage, device=device)
+    draw_weights(model, seed)
+    return model
+
+
+def draw_weights(model: Any, seed: int) -> None:
+    """Gives a model from `build_empty` the initial weights that follow from `seed`."""
     for module in model.modules():
         module._is_hf_initialized = False
     for parameter in model.parameters():
@@ -113,12 +119,11 @@ def build_model(
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
         model.initialize_weights()  # for norms, biases and whatever else a family has
-    for name, shape in tensor_shapes(build_skeleton(config)).items():
+    for name, shape in tensor_shapes(build_skeleton(model.config)).items():
         std = _init_std(model, name, shape)
         if std is not None:
             values = torch.empty(shape).normal_(0.0, std, generator=make_generator(seed, name))
             write_tensor(model, name, values)
-    return model
 
 
 def _init_std(model: Any, name: str, shape: tuple[int, ...]) -> float | None:

@@ -9,15 +9,37 @@ from torch import nn
 
 from decentra.config import ModelSize
 from decentra.hf.pretrained import count_parameters
-from decentra.hf.quantization import possible_bits
+from decentra.hf.quantization import possible_bits, saved_quantization
 from decentra.ids import DENSE, ModuleId, expert_module
-from decentra.models.experts import fused_modules, projection_names
+from decentra.models.experts import count_experts, fused_modules, projection_names
 
 # The names that configurations have for the number of experts of a token.
 _TOP_K_KEYS = ("num_experts_per_tok", "top_k_experts", "moe_topk", "moe_k", "moe_top_k")
+_EXPERT_COUNT_KEYS = ("num_experts", "num_local_experts", "n_routed_experts", "moe_num_experts")
 FALLBACK_TOP_K = 8
 # A layer has two norms, and each keeps its input and its result for the backward pass.
 NORM_COPIES = 4
+
+
+def why_experts_stay_fused(skeleton: Any) -> str | None:
+    """Decides whether a model's experts can be separated, so that a peer trains only some.
+
+    Returns:
+        None if they can. Otherwise the reason, which is empty for a dense model.
+    """
+    config = skeleton.config
+    if count_experts(skeleton):
+        is_quantized = saved_quantization(config) is not None
+        return "its checkpoint is quantised" if is_quantized else None
+
+    text_config = config.get_text_config()
+    counts = [getattr(text_config, key, None) for key in _EXPERT_COUNT_KEYS]
+    counts_experts = any(isinstance(count, int) and count > 1 for count in counts)
+    has_fused_tensors = any(parameter.ndim == 3 for parameter in skeleton.parameters())
+    names_experts = any("expert" in name or ".moe." in name for name, _ in skeleton.named_modules())
+    if names_experts or (counts_experts and has_fused_tensors):
+        return "transformers does not give this family its common interface for experts"
+    return ""
 
 
 def measure_model_size(skeleton: Any, *, with_experts: bool = True) -> ModelSize:

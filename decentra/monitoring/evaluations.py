@@ -38,11 +38,7 @@ class EvaluationSummary:
 
 def loss_unit(manifest: Manifest) -> str:
     """Returns the unit of a run's losses. It is empty if the peers' own scripts define the loss."""
-    if manifest.kind is RunKind.CUSTOM:
-        return ""
-    if manifest.kind.is_finetuning or manifest.data.tokenizer is not None:
-        return "nats per token"
-    return "nats per byte"
+    return "" if manifest.kind is RunKind.CUSTOM else "nats per token"
 
 
 def summarise_evaluations(

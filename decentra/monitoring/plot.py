@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from itertools import cycle
 from statistics import median_low
 
-from decentra.config import Manifest, RunKind
+from decentra.config import Manifest
 from decentra.monitoring.evaluations import loss_unit
 from decentra.monitoring.history import Curve, RunCurves
 
@@ -37,7 +37,7 @@ def plot_curves(manifest: Manifest, curves: RunCurves) -> str:
 
 def _max_loss(manifest: Manifest, curves: Mapping[str, Curve]) -> float:
     """Returns where losses are cut off. A peer that diverges or lies must not flatten the rest."""
-    if manifest.kind is RunKind.PRETRAIN:
+    if manifest.is_from_scratch:
         return 2 * math.log(manifest.model.size.vocab_size)  # twice the loss of guessing
     first_losses = [abs(curve[0][1]) for curve in curves.values()]
     return max(MIN_LOSS_CAP, 4 * median_low(first_losses or [0.0]))

@@ -127,8 +127,8 @@ def _outer_step(
     outer = manifest.outer_optimizer_of(fragment.id)
     hostile_fraction = outer.hostile if outer.merge == "robust" else None
     has_reminder = any(delta.is_reminder for delta in deltas.values())
-    is_pretraining = manifest.kind is RunKind.PRETRAIN
-    is_stretched = outer.rule == "orthogonal" and is_pretraining and not has_reminder
+    is_recipe = manifest.kind is RunKind.RECIPE
+    is_stretched = outer.rule == "orthogonal" and is_recipe and not has_reminder
     parts_by_peer = {peer: _parts_of(deltas[peer].delta, fragment) for peer in deltas}
 
     step_N = torch.zeros(fragment.num_elements)

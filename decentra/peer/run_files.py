@@ -49,8 +49,6 @@ async def _fetch_missing(agent: Agent, folder: Folder) -> None:
 def _digests_for_pull(manifest: Manifest) -> list[Digest]:
     """Returns the blobs that `pull` needs beside the weights, except for large frozen weights."""
     digests = [manifest.layout_digest]
-    if manifest.data.tokenizer is not None:
-        digests.append(manifest.data.tokenizer)
     for name in (*small_files_to_fetch(manifest), FROZEN_WEIGHTS_FILE):
         parts = manifest.files.get(name, ())
         if len(parts) == 1:

@@ -7,10 +7,10 @@ TRL, and joins the run with a `decentra.SwarmCallback`. `finetune.py` is a compl
 from decentra.recipes.evaluation import add_evaluation
 from decentra.recipes.finetuning_run import Run, fetch_run
 from decentra.recipes.preparation import PreparedRows
-from decentra.runs.kinds.finetune import create_run
-from decentra.runs.kinds.finetune_experts import Sharing
+from decentra.runs.create import Lora, Sharing, create_run
 
 __all__ = [
+    "Lora",
     "PreparedRows",
     "Run",
     "Sharing",

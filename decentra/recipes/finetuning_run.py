@@ -30,10 +30,15 @@ from decentra.recipes.encoding import RowEncoder, make_encoder
 from decentra.recipes.preparation import PreparedRows, prepare_rows
 from decentra.recipes.rows import count_max_tokens, is_prepared
 from decentra.runs.cache import cached_manifest, missing_files, model_folder
-from decentra.runs.kinds.base import FinetuningLoader
-from decentra.runs.kinds.finetune import DenseLoader
-from decentra.runs.kinds.finetune_experts import ExpertsLoader
-from decentra.runs.loading import plan_process, shard_if_planned
+from decentra.runs.loading import (
+    add_run_adapter,
+    has_own_precision,
+    load_run_model,
+    model_source,
+    plan_process,
+    print_plan,
+    shard_if_planned,
+)
 from decentra.runs.run_dir import read_invite
 from decentra.runs.sft_arguments import check_arguments
 from decentra.runs.size_check import check_size, max_weights_bytes
@@ -45,10 +50,6 @@ ENDLESS_STEPS = 1_000_000_000  # the end of the run stops the trainer
 _BATCH_SIZE = "per_device_train_batch_size"
 _ACCUMULATION = "gradient_accumulation_steps"
 _CHECKPOINTING_KEYS = ("activation_checkpointing", "gradient_checkpointing")
-_LOADERS: dict[RunKind, type[FinetuningLoader]] = {
-    RunKind.FINETUNE: DenseLoader,
-    RunKind.FINETUNE_EXPERTS: ExpertsLoader,
-}
 
 
 @dataclass(frozen=True)
@@ -89,12 +90,15 @@ class Run:
             IntegrityError: The model is not the one that the run announces.
         """
         with libraries.naming_differences(self.manifest.libraries):
-            check_size(self.manifest, load_model_config(self._loader.source))
+            check_size(self.manifest, load_model_config(self._source))
             if plan is None:
                 # Weights in a precision of the caller's own are not for the plan to refuse.
-                has_own_precision = "quantization_config" in arguments or "dtype" in arguments
-                plan = self.plan(None, {}, bits=bits or (16 if has_own_precision else None))
-            model = self._loader.load(plan, arguments)
+                own_bits = 16 if has_own_precision(arguments) else None
+                plan = self.plan(None, {}, bits=bits or own_bits)
+            if not has_own_precision(arguments):
+                print_plan(self.manifest, plan)
+            self._fetch_weights()
+            model = load_run_model(self.manifest, self.folder, plan, **arguments)
         shard_if_planned(model, self.manifest, plan)
         return model
 
@@ -106,12 +110,11 @@ class Run:
         """
         if not self.manifest.is_adapter:
             raise ConfigError(f"run '{self.manifest.name}' trains whole weights: take model()")
-        return self._loader.add_adapter(model)
+        return add_run_adapter(model, self.manifest, self.folder)
 
     @property
-    def _loader(self) -> FinetuningLoader:
-        loader_type = _LOADERS[self.manifest.kind]
-        return loader_type(self.manifest, self.folder, self._fetch_weights)
+    def _source(self) -> Path | str:
+        return model_source(self.manifest, self.folder)
 
     @activity.step("downloading the model")
     def _fetch_weights(self) -> None:
@@ -119,7 +122,7 @@ class Run:
         with Ranks.connect().first_rank_first():
             if missing_files(self.manifest, self.folder):
                 fetch_in_subprocess(self.invite, "--weights")
-            download_weights(self._loader.source, max_weights_bytes(self.manifest))
+            download_weights(self._source, max_weights_bytes(self.manifest))
 
     # ------------------------------------------------------------ the tokenizer
 
@@ -222,7 +225,7 @@ class Run:
             IntegrityError: The model is not the one that the run announces.
         """
         with libraries.naming_differences(self.manifest.libraries):
-            check_size(self.manifest, load_model_config(self._loader.source))
+            check_size(self.manifest, load_model_config(self._source))
         arguments = self._merge_arguments(rows, own)
         length = arguments.get("max_length", SFT_MAX_LENGTH)
         if is_prepared(rows) and not arguments.get("packing"):
@@ -321,7 +324,7 @@ def _precision_arguments(precision: Precision, own: Mapping[str, Any]) -> dict[s
 
 
 def fetch_run(invite: str | Path, *, trust_tokenizer: bool = False) -> Run:
-    """Returns the fine-tuning run that an invite leads to.
+    """Returns the run that an invite leads to.
 
     The pretrained weights are downloaded later, by `Run.model`, from the Hub or from the host.
 
@@ -330,7 +333,7 @@ def fetch_run(invite: str | Path, *, trust_tokenizer: bool = False) -> Run:
         trust_tokenizer: Use the run's tokenizer and chat template even if the Hub's differ.
 
     Raises:
-        ConfigError: The run cannot be fetched, or does not fine-tune.
+        ConfigError: The run cannot be fetched, or its peers bring their own model.
         VersionMismatch: A library is older or newer than decentra allows.
     """
     libraries.check_supported()
@@ -341,10 +344,10 @@ def fetch_run(invite: str | Path, *, trust_tokenizer: bool = False) -> Run:
         fetch_in_subprocess(invite)
         manifest = cached_manifest(run_id)
     assert manifest is not None
-    if not manifest.kind.is_finetuning:
+    if manifest.kind is RunKind.CUSTOM:
         raise ConfigError(
-            f"run '{manifest.name}' does not fine-tune a pretrained model: take part with "
-            "'decentra join', or put decentra.Swarm(INVITE, model, optimizer) around your own loop"
+            f"run '{manifest.name}' trains a model that its peers bring: "
+            "put decentra.Swarm(INVITE, model, optimizer) around your own loop"
         )
     differences = libraries.describe_differences(manifest.libraries)
     if differences:

@@ -9,6 +9,7 @@ import math
 import os
 from collections.abc import Callable, Iterator, Sequence
 from itertools import repeat
+from typing import Any
 
 import torch
 from torch import nn
@@ -17,7 +18,9 @@ from decentra.config import Manifest, PeerConfig
 from decentra.data.domains import embedded_domain_names, read_embedded_domain
 from decentra.data.tokens import BYTE_TOKENIZER, TOKENIZER_FILE, Tokenizer, Tokens, load_tokenizer
 from decentra.data.windows import make_window_sampler
+from decentra.doctor.plan import DevicePlan, PlanRequest
 from decentra.errors import TrainingError
+from decentra.hf.pretrained import build_skeleton, load_model_config
 from decentra.hf.tokenizer import check_tokenizer_file
 from decentra.ids import PeerId
 from decentra.models.evaluate import evaluate
@@ -27,9 +30,11 @@ from decentra.models.parallel import FollowingDDP
 from decentra.recipes.gradients import Backward
 from decentra.recipes.micro_batches import MicroBatcher
 from decentra.recipes.public_text import PublicText
+from decentra.runs import loading
 from decentra.runs.cache import model_folder
-from decentra.runs.kinds.pretrain import load_pretraining_model, plan_request
 from decentra.runs.loading import own_device, plan_process
+from decentra.runs.peer_state import expected_share_size
+from decentra.runs.size_check import check_size
 from decentra.runtime import activity
 from decentra.swarm.swarm import Swarm
 
@@ -39,12 +44,54 @@ MAX_NON_FINITE_STEPS = 5  # in a row; joining again restores the run's weights
 
 
 def _load_run_tokenizer(manifest: Manifest) -> Tokenizer:
-    digest = manifest.data.tokenizer
-    if digest is None:
-        return BYTE_TOKENIZER
-    tokenizer = load_tokenizer(model_folder(manifest.run_id()) / TOKENIZER_FILE, digest)
+    tokenizer = load_tokenizer(model_folder(manifest.run_id()) / TOKENIZER_FILE)
     check_tokenizer_file(tokenizer.data)
-    return tokenizer
+    return BYTE_TOKENIZER if tokenizer.num_tokens == BYTE_TOKENIZER.num_tokens else tokenizer
+
+
+def plan_request(manifest: Manifest, peer: PeerConfig) -> PlanRequest:
+    """Returns what a peer of a pretraining run asks of the device plan.
+
+    Raises:
+        IntegrityError: The run's model is not the one that the manifest announces.
+    """
+    config = load_model_config(model_folder(manifest.run_id()))
+    check_size(manifest, config)
+    can_checkpoint = build_skeleton(config).supports_gradient_checkpointing
+    if manifest.train.elastic:  # its hooks are gone when a layer is computed again
+        can_checkpoint = False
+    return PlanRequest(
+        device=peer.device,
+        bits=peer.bits,
+        num_experts=expected_share_size(manifest, peer),
+        is_checkpointed=None if can_checkpoint else False,
+        strategy=peer.strategy,
+    )
+
+
+@activity.step("building the model")
+def load_pretraining_model(manifest: Manifest, peer: PeerConfig, plan: DevicePlan) -> Any:
+    """Builds the model that a peer trains, and prints the plan.
+
+    Args:
+        manifest: A run whose files have been fetched.
+        peer: The peer's settings.
+        plan: The answer to `plan_request`.
+
+    Returns:
+        The model. From scratch it has the run's initial weights, otherwise zeros. `Swarm` then
+        loads the newest weights into it.
+    """
+    loading.print_plan(manifest, plan)
+    if peer.experts is None and peer.num_experts is None:
+        loading.print_adoption_notice(manifest, plan.workload)
+
+    folder = model_folder(manifest.run_id())
+    model = loading.load_run_model(manifest, folder, plan)
+    if plan.workload.is_checkpointed:
+        model.activation_checkpointing_enable()
+    loading.shard_if_planned(model, manifest, plan)
+    return model
 
 
 def learning_rate(manifest: Manifest, num_steps: int, progress: float) -> float:

@@ -114,7 +114,7 @@ def run_recipe(
         "min_peers": config.min_peers or 1,
         "options": restart_options,
     }
-    recipe = _finetune if manifest.kind.is_finetuning else _pretrain
+    recipe = _finetune if manifest.model.is_pretrained else _pretrain
     try:
         outcome = recipe(invite, manifest, config, swarm_options, signals)
     except DecentraError:

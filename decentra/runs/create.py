@@ -1,364 +1,291 @@
-"""Creates the folder of a run, in the steps that all kinds of run share. No network.
+"""Creates a recipe run, which peers train with `decentra join`. Three choices describe it.
 
-Each kind calls `new_run`, combines the user's rules with its own into a draft manifest
-(`draft_manifest`), and passes the draft and the initial weights to `write_run`.
+| choice | values | in the manifest |
+|---|---|---|
+| initial weights | random, or a checkpoint | `model.is_pretrained` |
+| what is trained | a LoRA adapter, or the weights | `is_adapter` |
+| experts | none, owned for good, or movable | `has_experts`, `placement.has_fixed_shares` |
+
+Each of these overrides the one before: `defaults`, a run.toml, the arguments, `settings`.
 """
 
 from __future__ import annotations
 
 import json
-import secrets
-import tempfile
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
-from math import prod
+import warnings
+from collections.abc import Mapping
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
-import safetensors.torch
-import tomli_w
-import torch
-from rich.console import Console
-from rich.progress import track
-from torch import Tensor
-
-from decentra.auth.keys import Keypair, save_key
-from decentra.config import Manifest, ModelSize, RunKind, load_toml, parse_config
-from decentra.doctor.forecast import with_log_sizes, with_round_defaults
+from decentra.config import ADAPTER, Manifest, ModelSize, Settings, merge_settings, parse_config
+from decentra.config.sft import SFT_MAX_LENGTH
 from decentra.errors import ConfigError
-from decentra.fragments.flatten import rows_of_slot, slot_views
-from decentra.fragments.layout import Fragment, Layout, pack_layout, unpack_layout
-from decentra.fragments.vectors import as_bytes
-from decentra.hf import gate
-from decentra.hf.companions import PART_BYTES, split_into_blobs
-from decentra.hf.export import FROZEN_WEIGHTS_FILE
-from decentra.ids import EXPERTS, Buffer, Digest, ModuleId, digest_of, experts_of
-from decentra.runs.run_dir import MANIFEST_FILE, RunDir
-from decentra.runtime import activity
-from decentra.runtime.libraries import installed_versions
-from decentra.storage.files import BlobStore, Folder
-
-NONCE_BITS = 53  # a JSON number holds this many exactly
-
-_TOML_HEADER = (
-    "# The rules of this run, frozen by 'decentra init'. "
-    "To change them make another run: {how}.\n\n"
-)
-_PRETRAINING_SECTIONS = ("model", "data", "train")  # other runs do not read them
-# The keys that `decentra init` computes, in the form that pydantic's `exclude` takes.
-_COMPUTED_KEYS: Any = {
-    "nonce": True,
-    "kind": True,
-    "genesis": True,
-    "files": True,
-    "file_sizes": True,
-    "hub": True,
-    "libraries": True,
-    "model": {"layout", "num_experts", "is_pretrained", "size"},
-    "data": {"held_out", "tokenizer"},
-}
-
-
-def new_run(root: Path) -> RunDir:
-    """Checks that a folder can take a new run. It writes nothing.
-
-    Raises:
-        ConfigError: The folder holds a run, or files that a run would replace.
-    """
-    if (root / MANIFEST_FILE).exists():
-        raise ConfigError(
-            f"{root} holds a run already; its manifest is frozen. Choose another directory"
-        )
-    run = RunDir(root)
-    if run.host.exists():  # a host replaces and deletes files there
-        raise ConfigError(
-            f"{run.host} exists, and a run needs that name for its host. Choose another directory"
-        )
-    return run
-
-
-# ---------------------------------------------------------------- the rules
-
-
-def read_rules(run: RunDir, source: Path | None = None) -> Manifest:
-    """Returns the user's rules from `source`, or else from the run's folder, or the defaults."""
-    if source is not None or run.toml.exists():
-        return load_toml(Manifest, source or run.toml)
-    return Manifest(name=run.root.resolve().name[:64] or "run")
-
-
-def draft_manifest(rules: Manifest, derived: Sequence[str], settings: Sequence[str]) -> Manifest:
-    """Applies settings to the rules. The result still lacks its digests and sizes.
-
-    Args:
-        rules: The user's rules.
-        derived: `section.key=value` that follow from the model and the kind of run.
-        settings: `section.key=value` from the user, which override both.
-
-    Raises:
-        ConfigError: A setting is invalid, or sets a key that is computed.
-    """
-    _refuse_computed_keys(rules, settings)
-    raw = rules.model_dump(mode="json")
-    for setting in (*derived, *settings):
-        _apply_setting(raw, setting)
-    return parse_config(Manifest, raw, "init")
-
-
-def _refuse_computed_keys(rules: Manifest, settings: Sequence[str]) -> None:
-    paths = [setting.partition("=")[0].strip() for setting in settings]
-    sets_tokenizer = any(path.startswith("data.tokenizer") for path in paths)
-    if sets_tokenizer or rules.data.tokenizer is not None:
-        raise ConfigError(
-            "init: data.tokenizer is computed; "
-            "give the file with --tokenizer, or a checkpoint that has one"
-        )
-    for path in paths:
-        section, _, key = path.partition(".")
-        if section == "model" and key.partition(".")[0] != "config":
-            raise ConfigError(
-                f"--set model.{key:.60}: a model's shape is its configuration in transformers; "
-                "change that with --set model.config.KEY=VALUE, or give one with --config"
-            )
-
-
-def _apply_setting(raw: dict[str, Any], setting: str) -> None:
-    """Applies `section.key=value`. A value that is not JSON is taken as a string."""
-    path, equals_sign, text = setting.partition("=")
-    if not equals_sign:
-        raise ConfigError(f"--set expects section.key=value, got {setting[:80]!r}")
-    *sections, key = path.strip().split(".")
-    table = raw
-    for section in sections:
-        table = table.setdefault(section, {})
-        if not isinstance(table, dict):
-            raise ConfigError(f"--set {path}: there is no section '{section}'")
-    try:
-        table[key] = json.loads(text)
-    except ValueError:
-        table[key] = text
-
-
-def to_toml(manifest: Manifest) -> str:
-    """Returns the contents of `run.toml`: the manifest without computed or unused keys."""
-    raw = manifest.model_dump(mode="json", exclude=_COMPUTED_KEYS)
-    how = "--from this file"
-    if manifest.kind is not RunKind.PRETRAIN:
-        how = "with --set and --sft" if manifest.kind.is_finetuning else "with other settings"
-        for section in _PRETRAINING_SECTIONS:
-            del raw[section]
-    if manifest.kind is RunKind.FINETUNE:
-        del raw["placement"]
-    return _TOML_HEADER.format(how=how) + tomli_w.dumps(_without_nulls(raw))
-
-
-def _without_nulls(table: dict[str, Any]) -> dict[str, Any]:
-    """Drops the keys whose value is None, which TOML cannot express."""
-    result = {}
-    for key, value in table.items():
-        if isinstance(value, dict):
-            result[key] = _without_nulls(value)
-        elif value is not None:
-            result[key] = value
-    return result
-
-
-# ---------------------------------------------------------------- the initial weights
+from decentra.hf import pretrained
+from decentra.hf.architecture import limit_length
+from decentra.hf.card import UNKNOWN_LICENCE, read_licence
+from decentra.hf.checkpoint_format import describe_format
+from decentra.hf.export import list_saved_tensors
+from decentra.hf.files import CONFIG_FILE, read_json
+from decentra.hf.gate import CHECKPOINT_FORMAT_FILE, EXPORTED_TENSORS_FILE
+from decentra.ids import DENSE
+from decentra.models.adapters import build_adapted_skeleton, make_lora_config
+from decentra.models.building import read_tensor
+from decentra.models.checkpoints import CheckpointReader
+from decentra.models.scratch import build_model
+from decentra.models.shared import shared_tensors
+from decentra.models.size import measure_model_size, why_experts_stay_fused
+from decentra.runs import defaults
+from decentra.runs.genesis import InitialWeights, new_run, write_run
+from decentra.runs.initial_model import InitialModel, new_model, open_pretrained, read_model_config
+from decentra.runs.initial_weights import adapter_weights, full_weights, sample_base_model
+from decentra.runs.rules import read_rules
+from decentra.runs.sft_arguments import check_arguments
+from decentra.runtime import libraries
 
 
 @dataclass(frozen=True)
-class InitialWeights:
-    """The tensors with which a run begins.
+class Lora:
+    """The shape of a new LoRA adapter.
 
     Attributes:
-        shapes: The shape of each tensor in the log, by name.
-        modules: The module of each of these tensors.
-        vector: Returns the values of a fragment, fp32 [N].
-        frozen_samples: A few values of the base model, by which peers check that they have it.
-        others: Tensors that are not trained, and that peers get from the host.
+        rank: Its rank.
+        targets: The ends of the names of the layers that get it, such as "q_proj". Default: all
+            linear layers in the blocks of a dense model, or the experts of a mixture.
     """
 
-    shapes: Mapping[str, tuple[int, ...]]
-    modules: Mapping[str, ModuleId]
-    vector: Callable[[Fragment], Tensor]
-    frozen_samples: Mapping[str, str] = field(default_factory=dict)
-    others: Mapping[str, Tensor] = field(default_factory=dict)
-
-    @property
-    def num_parameters(self) -> int:
-        """The number of values in the log."""
-        return sum(prod(shape) for shape in self.shapes.values())
-
-    @property
-    def num_experts(self) -> int:
-        """The number of experts that are placed on peers, or 1 if there are none.
-
-        Raises:
-            ConfigError: The experts are not numbered consecutively.
-        """
-        experts: set[int] = set()
-        for name, module in self.modules.items():
-            if module == EXPERTS:
-                experts.update(range(self.shapes[name][0]))
-            else:
-                experts.update(experts_of(module))
-        num_experts = max(experts, default=0) + 1
-        if experts and len(experts) < num_experts:
-            raise ConfigError(
-                f"the model has {len(experts)} experts with numbers up to {num_experts - 1}: "
-                "some are missing, or not trained"
-            )
-        return num_experts
+    rank: int = defaults.LORA_RANK
+    targets: tuple[str, ...] = ()
 
 
-def read_fragment(read: Callable[[str], Tensor], fragment: Fragment) -> Tensor:
-    """Returns a fragment's values, fp32 [N]. `read` returns one complete tensor by name."""
-    flat_N = torch.empty(fragment.num_elements)
-    for slot, values in slot_views(flat_N, fragment):
-        values.copy_(rows_of_slot(read(slot.name), slot))
-    return flat_N
+@dataclass(frozen=True)
+class Sharing:
+    """How the work is divided among peers. All but `num_peers` is for a mixture of experts.
 
-
-def zero_fragment(fragment: Fragment) -> Tensor:
-    """Returns the values of a fragment of a new adapter, whose B matrices are zero."""
-    return torch.zeros(fragment.num_elements)
-
-
-def add_layout(
-    draft: Manifest,
-    weights: InitialWeights,
-    size: ModelSize,
-) -> tuple[Manifest, Layout, bytes]:
-    """Adds the layout and the sizes of a model to a draft. It writes nothing.
-
-    Returns:
-        The manifest, its layout, and the contents of the layout's file.
-
-    Raises:
-        ConfigError: The rules do not fit the model.
+    Attributes:
+        num_peers: The expected peers. Owned experts are split into this many shares.
+        num_experts: The number of experts of each peer.
+        trains_dense: All peers also train an adapter on attention, or without adapters the routers
+            and all other dense parameters. They always do from scratch, and with movable experts.
+        placement: Whether a peer keeps its experts for good, or others take them over when it
+            leaves. Default: owned for a pretrained model, else movable.
     """
-    if draft.kind is not RunKind.PRETRAIN and draft.model.config:
-        raise ConfigError("init: model.config is for runs from scratch; this model has its shape")
-    tensors = [(name, shape, weights.modules[name]) for name, shape in weights.shapes.items()]
-    layout_file = pack_layout(tensors, weights.frozen_samples)
 
-    raw = draft.model_dump()
-    raw["model"]["layout"] = digest_of(layout_file)
-    raw["model"]["num_experts"] = weights.num_experts
-    # All values count as dense until `with_log_sizes` separates those of the experts.
-    raw["model"]["size"] = size.model_dump() | {"logged_dense": weights.num_parameters}
-    manifest = parse_config(Manifest, raw, "init")
-    layout = unpack_layout(layout_file, manifest)
-    return with_log_sizes(manifest, layout), layout, layout_file
+    num_peers: int | None = None
+    num_experts: int | None = None
+    trains_dense: bool = False
+    placement: Literal["owned", "movable"] | None = None
 
 
-# ---------------------------------------------------------------- the folder
-
-
-class _GenesisWriter:
-    """Fills a run's `genesis` folder, and records the parts and the size of each named file."""
-
-    def __init__(self, run: RunDir) -> None:
-        self._run = run
-        self._blobs = BlobStore(run.genesis)
-        self.file_parts: dict[str, tuple[Digest, ...]] = {}
-        self.file_sizes: dict[str, int] = {}
-
-    def add_blob(self, data: Buffer) -> Digest:
-        digest = digest_of(data)
-        self._blobs.put(digest, data)
-        self._blobs.sync(digest)
-        return digest
-
-    def add_small_files(self, files: Mapping[str, bytes]) -> None:
-        digests, parts = split_into_blobs(files)
-        for part in parts.values():
-            self.add_blob(part)
-        self.file_parts |= digests
-        self.file_sizes |= {name: len(data) for name, data in files.items()}
-
-    def add_large_file(self, name: str, path: Path) -> None:
-        """Reads one part at a time, since the file may be larger than memory."""
-        digests = []
-        with path.open("rb") as file:
-            while part := file.read(PART_BYTES):
-                digests.append(self.add_blob(part))
-        self.file_parts[name] = tuple(digests)
-        self.file_sizes[name] = path.stat().st_size
-
-    def add_frozen_tensors(self, tensors: Mapping[str, Tensor]) -> None:
-        copies = {name: tensor.cpu().contiguous().clone() for name, tensor in tensors.items()}
-        with tempfile.TemporaryDirectory(dir=self._run.root) as scratch:
-            path = Path(scratch) / FROZEN_WEIGHTS_FILE
-            safetensors.torch.save_file(copies, path)
-            self.add_large_file(FROZEN_WEIGHTS_FILE, path)
-
-
-@activity.step("writing the run's files")
-def write_run(
-    run: RunDir,
-    draft: Manifest,
-    weights: InitialWeights,
-    size: ModelSize,
-    files: Mapping[str, bytes | Path],
+def create_run(
+    folder: Path,
+    model: str | None = None,
     *,
-    blobs: Sequence[bytes] = (),
+    is_full: bool = False,
+    lora: Lora | None = None,
+    sharing: Sharing | None = None,
+    config_file: Path | None = None,
+    tokenizer: str | Path | None = None,
+    chat_template: str | None = None,
+    rules: Path | None = None,
+    arguments: Mapping[str, Any] = {},
+    settings: Settings | None = None,
 ) -> Manifest:
-    """Writes a run's rules, initial weights, files, key and manifest.
+    """Creates a run: its manifest, its key, its initial weights and the files of its model.
 
     Args:
-        run: The run's folder, from `new_run`.
-        draft: Its rules, from `draft_manifest`.
-        weights: Its initial weights.
-        size: The size of its model.
-        files: The files that peers get with the model, by name: their contents or their path.
-        blobs: Further data that the host serves by digest.
+        folder: The run's folder. An existing run is never overwritten.
+        model: A pretrained model's folder, or its name on the Hugging Face Hub. Without one, the
+            run trains from scratch.
+        is_full: Train the weights of a pretrained model instead of an adapter.
+        lora: The adapter's rank and targets.
+        sharing: The expected peers, and their shares of a mixture.
+        config_file: From scratch: a config.json of transformers; default: a tiny Qwen3-MoE.
+        tokenizer: From scratch: a tokenizer.json, or a model to take it from; default: bytes.
+        chat_template: A Jinja template that replaces the tokenizer's.
+        rules: A run.toml; default: the one in `folder`, if there is one.
+        arguments: Arguments of `trl.SFTConfig` for all peers.
+        settings: Keys of the manifest, such as `{"codec": {"name": "int4"}}`.
 
     Returns:
-        The frozen manifest.
+        The run's manifest.
 
     Raises:
-        ConfigError: The rules do not fit the model. Nothing is written then.
+        ConfigError: The model cannot be trained with these arguments. Nothing is written then.
+        IntegrityError: The model's files are damaged.
     """
-    small_files = {}
-    large_files = {}
-    for name, file in files.items():
-        if isinstance(file, bytes):
-            small_files[name] = gate.sanitize(name, file)
+    libraries.check_supported()
+    if arguments:
+        check_arguments(arguments)
+    is_adapter = model is not None and not is_full
+    if lora is not None and not is_adapter:
+        raise ConfigError(
+            "--lora-rank and --lora-targets describe an adapter on a pretrained model: "
+            "give --model without --full, or leave them out"
+        )
+    sharing = sharing or Sharing()
+    run = new_run(folder)
+    chosen = read_rules(run, rules, _sharing_settings(sharing), {"sft": arguments}, settings or {})
+    early = _parse_model_rules(chosen)
+
+    if model is None:
+        values = early.model.config
+        if config_file is not None:
+            values = read_model_config(config_file, values)
+        initial = new_model(values, tokenizer, chat_template)
+        computed: Settings = {"model": {"config": values}}
+    elif config_file is not None or tokenizer is not None:
+        raise ConfigError(
+            f"{model} brings its own tokenizer and configuration: "
+            "leave out --tokenizer and --config"
+        )
+    else:
+        initial = open_pretrained(model, is_full=is_full, chat_template=chat_template)
+        computed = {"model": {"is_pretrained": True}, "hub": initial.hub if is_adapter else None}
+    sharing = _complete_sharing(sharing, initial)
+
+    with ExitStack() as open_files:
+        if is_adapter:
+            initial, weights = _add_adapter(initial, lora or Lora(), sharing)
+        elif model is not None:
+            initial, weights = _open_weights(initial, sharing, open_files)
         else:
-            large_files[name] = file
-    manifest, layout, layout_file = add_layout(draft, weights, size)
-
-    run.root.mkdir(parents=True, exist_ok=True)
-    if not run.toml.exists():
-        run.toml.write_text(to_toml(draft), encoding="utf-8")
-    writer = _GenesisWriter(run)
-    genesis = {}
-    for fragment in _with_progress_bar(layout):
-        genesis[fragment.id] = writer.add_blob(as_bytes(weights.vector(fragment)))
-    for data in (layout_file, *blobs):
-        writer.add_blob(data)
-    writer.add_small_files(small_files)
-    for name, path in large_files.items():
-        writer.add_large_file(name, path)
-    if weights.others:
-        writer.add_frozen_tensors(weights.others)
-
-    raw = with_round_defaults(manifest, layout).model_dump()
-    raw["nonce"] = secrets.randbits(NONCE_BITS)
-    raw["genesis"] = genesis
-    raw["libraries"] = installed_versions()
-    raw["files"] = writer.file_parts
-    raw["file_sizes"] = writer.file_sizes
-    manifest = parse_config(Manifest, raw, "init")
-    if not run.run_key_file.exists():
-        save_key(run.run_key_file, Keypair.generate())
-    # The manifest comes last, because it is what marks a folder as a run.
-    Folder(run.root).replace(MANIFEST_FILE, manifest.canonical_bytes())
-    return manifest
+            read = partial(read_tensor, build_model(initial.config, early.seed))
+            weights = full_weights(initial.config, read)
+        skeleton = pretrained.build_skeleton(initial.config)
+        size = measure_model_size(skeleton, with_experts=sharing.placement is not None)
+        merged = merge_settings(_defaults(initial, weights, size, sharing), chosen, computed)
+        merged["sft"] = limit_length(initial.config, merged["sft"], SFT_MAX_LENGTH)
+        draft = parse_config(Manifest, merged, "init")
+        _warn_of_few_experts(draft, weights.num_experts, sharing)
+        return write_run(run, draft, weights, size, initial.files)
 
 
-def _with_progress_bar(layout: Layout) -> Iterable[Fragment]:
-    if not layout.is_large:
-        return layout.fragments
-    return track(layout.fragments, "writing the initial weights", console=Console(stderr=True))
+def _parse_model_rules(chosen: Settings) -> Manifest:
+    """Returns a manifest with only those rules that are needed before the defaults are known."""
+    keys = chosen.keys() & {"name", "seed", "model", "sft"}
+    return parse_config(Manifest, {key: chosen[key] for key in keys}, "init")
+
+
+# ---------------------------------------------------------------- experts
+
+
+def _sharing_settings(sharing: Sharing) -> Settings:
+    settings: dict[str, Any] = {"placement": {}}
+    if sharing.num_peers is not None:
+        settings["stop"] = {"peers": sharing.num_peers}
+    if sharing.num_experts is not None:
+        settings["placement"]["experts_per_peer"] = sharing.num_experts
+    if sharing.placement == "movable":
+        settings["placement"]["num_shares"] = None
+    return settings
+
+
+def _complete_sharing(sharing: Sharing, initial: InitialModel) -> Sharing:
+    """Fills in the defaults. The result lacks a placement only if there are no experts to place."""
+    reason = why_experts_stay_fused(pretrained.build_skeleton(initial.config))
+    if reason is None:
+        is_pretrained = initial.folder is not None
+        placement = sharing.placement or ("owned" if is_pretrained else "movable")
+        trains_dense = sharing.trains_dense or placement == "movable" or not is_pretrained
+        return replace(sharing, placement=placement, trains_dense=trains_dense)
+
+    if sharing.num_experts or sharing.trains_dense or sharing.placement:
+        raise ConfigError(
+            "--num-experts, --shared and --placement are for sharing out experts, and this model "
+            f"has none to share out: {reason or 'it is dense'}. Leave them out"
+        )
+    if reason:
+        warnings.warn(
+            f"the experts of this model are not shared out, since {reason}. "
+            "All peers train the same weights, and experts in fused tensors may stay as they are",
+            stacklevel=3,
+        )
+    return replace(sharing, trains_dense=True)
+
+
+def _warn_of_few_experts(draft: Manifest, num_experts: int, sharing: Sharing) -> None:
+    num_shares = draft.placement.num_shares or 1
+    if num_shares > num_experts:
+        warnings.warn(
+            f"the model has {num_experts} experts for {num_shares} peers: some will share "
+            "an expert, and 'pull --without' cannot take out one of those alone",
+            stacklevel=3,
+        )
+    if (sharing.num_experts or 1) > num_experts:
+        warnings.warn(
+            f"--num-experts {sharing.num_experts}: the model has {num_experts}, "
+            "so each peer trains all of them",
+            stacklevel=3,
+        )
+
+
+# ---------------------------------------------------------------- what is trained
+
+
+def _add_adapter(
+    initial: InitialModel, lora: Lora, sharing: Sharing
+) -> tuple[InitialModel, InitialWeights]:
+    """Returns the model with the files of a new adapter, and the adapter's weights."""
+    assert initial.folder is not None
+    skeleton = pretrained.build_skeleton(initial.config)
+    adapter = make_lora_config(skeleton, lora.rank, lora.targets, with_dense=sharing.trains_dense)
+    adapted = build_adapted_skeleton(initial.config, adapter)
+    files = {**initial.files, ADAPTER: pretrained.serialize_adapter_config(adapter)}
+    if sharing.placement is None:
+        shared = shared_tensors(adapted, may_be_empty=True)
+        names, _ = list_saved_tensors(adapted, {name: each.tensor for name, each in shared.items()})
+        files[EXPORTED_TENSORS_FILE] = json.dumps(names).encode()
+    samples = sample_base_model(adapted, initial.folder, initial.hub)
+    return replace(initial, files=files), replace(adapter_weights(adapted), frozen_samples=samples)
+
+
+def _open_weights(
+    initial: InitialModel, sharing: Sharing, open_files: ExitStack
+) -> tuple[InitialModel, InitialWeights]:
+    """Returns the model with the files that describe its checkpoint's format, and its weights."""
+    assert initial.folder is not None
+    if initial.hub is not None:
+        pretrained.download_weights_for(initial.hub, pretrained.build_skeleton(initial.config))
+    checkpoint = open_files.enter_context(CheckpointReader(initial.folder))
+    files = dict(initial.files)
+    files[CHECKPOINT_FORMAT_FILE] = describe_format(checkpoint.weights, initial.hub)
+    is_declared_tied = getattr(initial.config, "tie_word_embeddings", False)
+    if is_declared_tied and not checkpoint.config.tie_word_embeddings:
+        untied = read_json(initial.folder / CONFIG_FILE) | {"tie_word_embeddings": False}
+        files[CONFIG_FILE] = json.dumps(untied).encode()
+    weights = full_weights(checkpoint.config, checkpoint, trains_dense=sharing.trains_dense)
+    return replace(initial, config=checkpoint.config, files=files), weights
+
+
+# ---------------------------------------------------------------- the defaults
+
+
+def _defaults(
+    initial: InitialModel, weights: InitialWeights, size: ModelSize, sharing: Sharing
+) -> Settings:
+    num_shares = sharing.num_peers or defaults.NUM_SHARES
+    placement = {"num_shares": num_shares} if sharing.placement == "owned" else {}
+    if initial.folder is None:
+        return {"placement": placement, "sft": defaults.pretraining(sharing.num_peers)}
+
+    is_adapter = ADAPTER in initial.files
+    trains_dense = DENSE in weights.modules.values()
+    if not is_adapter:
+        outer_loop = defaults.ALL_WEIGHTS
+        lr = defaults.ALL_WEIGHTS_LR
+    elif sharing.placement is None:
+        outer_loop = defaults.adapter(weights.num_parameters)
+        lr = defaults.adapter_lr(size.hidden_size)
+    else:
+        outer_loop = defaults.EXPERT_ADAPTERS
+        share = sharing.num_experts / weights.num_experts if sharing.num_experts else 1 / num_shares
+        # An adapter on attention sees every token.
+        lr = defaults.expert_adapter_lr(size.hidden_size, 1.0 if trains_dense else min(1.0, share))
+    sft = dict(defaults.finetuning(lr))
+    if sharing.placement is not None and (is_adapter or not trains_dense):
+        sft["router_aux_loss_coef"] = 0.0  # a frozen router has nothing to balance
+    licence = read_licence(initial.folder) or UNKNOWN_LICENCE  # it binds what is made of the model
+    return {**outer_loop, "placement": placement, "sft": sft, "licence": licence}

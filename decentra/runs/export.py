@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from decentra.auth.invite import Invite
-from decentra.config import Manifest, RunKind
+from decentra.config import Manifest
 from decentra.doctor.forecast import FLOAT_BYTES
 from decentra.doctor.machine import check_resources
 from decentra.errors import ConfigError
@@ -20,7 +20,6 @@ from decentra.hf.pretrained import load_model_config
 from decentra.hf.tokenizer import check_chat_template_files
 from decentra.protocol import log
 from decentra.protocol.forks import describe_forks
-from decentra.protocol.messages import Role
 from decentra.runs.admissions import find_admissions, local_forks
 from decentra.runs.fetch import cache_model
 from decentra.runs.fetch_weights import (
@@ -30,13 +29,9 @@ from decentra.runs.fetch_weights import (
     reset_experts,
 )
 from decentra.runs.folder_reader import open_source
-from decentra.runs.kinds.base import Exporter, MergingExporter, TrainedModel
-from decentra.runs.kinds.custom import ModuleExporter
-from decentra.runs.kinds.finetune import DenseExporter
-from decentra.runs.kinds.finetune_experts import ExpertsExporter
-from decentra.runs.kinds.pretrain import PretrainingExporter
 from decentra.runs.reader import RunReader
 from decentra.runs.size_check import check_size
+from decentra.runs.trained_model import TrainedModel, write_merged, write_result
 from decentra.runs.training_record import training_record
 from decentra.runs.weight_average import to_state_dict
 from decentra.runtime import activity
@@ -45,13 +40,6 @@ from decentra.storage.output_folder import OutputFolder
 BASE_FOLDER = "base"  # inside the export, for a base model that only the host has
 LAST_ROUNDS_TIMEOUT_S = 120.0
 LAST_ROUNDS_POLL_S = 1.0
-
-EXPORTERS: dict[RunKind, Exporter] = {
-    RunKind.PRETRAIN: PretrainingExporter(),
-    RunKind.FINETUNE: DenseExporter(),
-    RunKind.FINETUNE_EXPERTS: ExpertsExporter(),
-    RunKind.CUSTOM: ModuleExporter(),
-}
 
 
 @dataclass(frozen=True)
@@ -118,14 +106,13 @@ async def _export(
     folder: Path,
 ) -> dict[str, Any]:
     """Downloads the weights and writes them into `folder`. Returns entries for the summary."""
-    exporter = EXPORTERS[reader.manifest.kind]
     with activity.step("waiting for the run's last rounds"):
         await _wait_for_last_rounds(reader)
     weights = await fetch_weights(reader)
     details = _position_in_log(weights)
 
     num_averaged = 1
-    if exporter.averages_weights:
+    if reader.manifest.is_from_scratch:
         num_averaged = await average_last_rounds(reader, weights)
     if options.without:
         details["without"] = asdict(await reset_experts(reader, weights, options.without))
@@ -134,15 +121,13 @@ async def _export(
     swarm, _ = await reader.status()
     training = training_record(swarm.peers, await reader.evaluations(), details["num_rounds"])
     trained = replace(trained, training=training)
-    if exporter.needs_lineage:
-        trained = replace(trained, lineage=await _lineage(reader, details))
-    # The exporter writes in this thread, because that is where Ctrl-C arrives.
+    # The folder is written in this thread, because that is where Ctrl-C arrives.
     if options.is_merged:
         await export_merged(folder, trained, partial(cache_model, reader))
         details["base"] = None
     else:
         base = await _provide_base_model(reader, options, folder)
-        details |= exporter.write(folder, trained, base)
+        details["base"] = write_result(folder, trained, base)
 
     return {
         "num_parameters": trained.count_parameters(is_merged=options.is_merged),
@@ -162,7 +147,7 @@ async def _warn_of_fork(reader: RunReader, source: Invite | Path) -> None:
 
 def _has_base_model(manifest: Manifest) -> bool:
     """Returns whether peers train an adapter whose base model is on the Hub or at the host."""
-    return manifest.is_adapter and manifest.kind.is_finetuning
+    return manifest.is_adapter and manifest.model.is_pretrained
 
 
 def _check_options(manifest: Manifest, options: _PullOptions) -> None:
@@ -223,18 +208,6 @@ async def _fetch_companions(
     return TrainedModel(reader.manifest, files, state, frozen)
 
 
-async def _lineage(reader: RunReader, details: Mapping[str, Any]) -> dict[str, Any]:
-    swarm, counts = await reader.status()
-    run = {
-        "id": reader.manifest.run_id(),
-        "name": reader.manifest.name,
-        "num_peers": sum(peer.role is Role.TRAINER for peer in swarm.peers),
-        "num_tokens": log.num_tokens(counts.fragment_states),
-        **details,
-    }
-    return {"made_by": "swarm", "run": run}
-
-
 async def _provide_base_model(reader: RunReader, options: _PullOptions, folder: Path) -> str | None:
     """Returns where an adapter's base model is. If only the host has it, it joins the export."""
     manifest = reader.manifest
@@ -251,11 +224,9 @@ async def export_merged(
 ) -> None:
     """Checks the size of the base model before it is downloaded, and merges the adapter into it."""
     manifest = trained.manifest
-    exporter = EXPORTERS[manifest.kind]
-    assert isinstance(exporter, MergingExporter)
     size = manifest.model.size
     model_bytes = 2 * (size.dense_parameters + size.expert_parameters)  # in 16 bits
-    memory_bytes = model_bytes if exporter.merges_in_memory else 0
+    memory_bytes = 0 if manifest.has_experts else model_bytes
     check_resources(manifest, folder, model_bytes, memory_bytes)
 
     base = manifest.hub
@@ -263,4 +234,4 @@ async def export_merged(
         base = str(await fetch_base())
     check_size(manifest, load_model_config(base))
     with activity.step("merging the adapter into the base model"):
-        exporter.write_merged(folder, trained, base)
+        write_merged(folder, trained, base)

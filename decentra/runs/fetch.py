@@ -16,7 +16,6 @@ from pathlib import Path
 from filelock import FileLock, Timeout
 
 from decentra.auth.invite import Invite
-from decentra.config import RunKind
 from decentra.doctor.forecast import FLOAT_BYTES
 from decentra.doctor.machine import check_resources
 from decentra.errors import ConfigError, DecentraError, RunOver, TrainingError
@@ -102,7 +101,7 @@ async def _fetch_training_files(invite: Invite, retry_for_s: float) -> None:
     await fetch_model(invite, retry_for_s)
     await _check_not_over(invite)
     manifest = cached_manifest(invite.run_id)
-    if manifest is not None and manifest.kind is RunKind.PRETRAIN:
+    if manifest is not None and manifest.is_from_scratch:
         # The frozen weights of such a run are a few buffers at most.
         await fetch_model(invite, retry_for_s, with_weights=True)
 

@@ -17,7 +17,6 @@ from decentra.auth.credentials import TrustChain, certificate_in
 from decentra.auth.invite import Invite
 from decentra.auth.keys import Keypair
 from decentra.averaging.frames import verify_entry
-from decentra.data.tokens import TOKENIZER_FILE
 from decentra.errors import ConfigError, DecentraError, IntegrityError, Unreachable
 from decentra.fragments.layout import Layout, unpack_layout
 from decentra.fragments.vectors import as_bytes
@@ -124,8 +123,6 @@ class PeerFolderReader(FolderReader):
 
     async def small_files(self) -> dict[str, bytes]:
         names = small_files_to_fetch(self.manifest)
-        if self.manifest.data.tokenizer is not None:
-            names.append(TOKENIZER_FILE)
         return {name: await self.small_file(name) for name in names}
 
     async def save_large_file(self, name: str, path: Path) -> None:

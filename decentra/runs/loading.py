@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import tempfile
 import warnings
+from collections.abc import Mapping
 from dataclasses import replace
 from math import prod
 from pathlib import Path
@@ -15,10 +16,11 @@ from rich.console import Console
 from rich.progress import track
 from safetensors import safe_open
 
-from decentra.config import Manifest, ModelSpec
+from decentra.config import Manifest
 from decentra.doctor.finding import format_gib
-from decentra.doctor.forecast import FLOAT_BYTES, Workload, forecast_resources, peer_memory
-from decentra.doctor.plan import DevicePlan, PlanRequest, Precision, plan_device
+from decentra.doctor.forecast import Workload, forecast_resources, peer_memory
+from decentra.doctor.inference_plan import plan_inference
+from decentra.doctor.plan import DevicePlan, PlanRequest, Precision
 from decentra.doctor.survey import plan_here, plan_job, read_machine
 from decentra.errors import ConfigError, IntegrityError
 from decentra.fragments.layout import LARGE_MODEL_ELEMENTS
@@ -27,7 +29,9 @@ from decentra.hf.export import FROZEN_WEIGHTS_FILE
 from decentra.hf.gate import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from decentra.hf.pretrained import (
     adapter_view,
+    add_ffa_lora,
     build_skeleton,
+    check_adapter_limits,
     download_weights_for,
     load_adapter_config,
     load_generation_config,
@@ -35,25 +39,24 @@ from decentra.hf.pretrained import (
     load_model_config,
     precision_arguments,
 )
-from decentra.hf.quantization import saved_quantization
 from decentra.models.adapters import add_adapters, load_adapter
-from decentra.models.building import CPU, build_empty, load_tensors
+from decentra.models.building import CPU, build_empty, load_tensors, replace_experts
 from decentra.models.checkpoints import CheckpointReader
-from decentra.models.experts import count_experts, named_projections
+from decentra.models.experts import named_projections
 from decentra.models.frozen import FrozenStorage
 from decentra.models.parallel import shard_model
-from decentra.models.size import measure_model_size
+from decentra.models.scratch import draw_weights
+from decentra.models.size import measure_model_size, why_experts_stay_fused
 from decentra.monitoring.terminal import format_bytes
+from decentra.runs.size_check import max_adapter_parameters
 from decentra.runtime import activity, devices, job
 
 NOTABLE_GROWTH = 1.1  # users are not warned if their memory grows by a smaller factor
-MAX_EXACT_MODEL_FRACTION = 0.5  # of an accelerator's free memory; the rest is for logits
 DTYPES: dict[Precision, torch.dtype] = {
     "fp32": torch.float32,
     "bf16": torch.bfloat16,
     "fp16": torch.float16,
 }
-_IDLE = PlanRequest(num_experts=0, batch_size=1, length=1, is_checkpointed=False, num_ranks=1)
 
 
 def plan_process(manifest: Manifest, request: PlanRequest) -> DevicePlan:
@@ -136,25 +139,34 @@ def storage_of(workload: Workload, folder: Path) -> FrozenStorage:
     )
 
 
-def loading_arguments(plan: DevicePlan) -> dict[str, Any]:
-    """Returns the arguments of `from_pretrained` for a plan's device, precision and bits."""
-    return precision_arguments(plan.workload.bits, building_device(plan), DTYPES[plan.precision])
-
-
-def load_base(folder: Path, storage: FrozenStorage, **arguments: Any) -> Any:
-    """Loads a model with all of its experts frozen.
+def load_base(
+    source: Path | str,
+    storage: FrozenStorage,
+    *,
+    separates_experts: bool = True,
+    device: torch.device = CPU,
+    dtype: torch.dtype = torch.float32,
+    **arguments: Any,
+) -> Any:
+    """Loads a model from its files, to be left frozen.
 
     Args:
-        folder: The model's files.
-        storage: How the experts are kept.
-        **arguments: Arguments of `build_empty`.
+        source: A folder, or `name@commit` on the Hub.
+        storage: The bits and the place of the experts, or else the bits of the whole model.
+        separates_experts: The model gets `Experts`. Otherwise transformers loads it as it is.
+        device: Where it computes.
+        dtype: What it computes in.
+        **arguments: For transformers, such as `attn_implementation`.
 
     Raises:
         ConfigError: transformers does not know the model.
         IntegrityError: Its files are damaged.
     """
+    if not separates_experts:
+        return load_model(source, **precision_arguments(storage.bits, device, dtype) | arguments)
+    folder = download_weights_for(source, build_skeleton(load_model_config(source)))
     with CheckpointReader(folder) as files:
-        model = build_empty(files.config, storage, **arguments)
+        model = build_empty(files.config, storage, device=device, dtype=dtype, **arguments)
         num_elements = sum(prod(shape) for shape in files.shapes.values())
         names = track(
             files.shapes,
@@ -191,16 +203,77 @@ def _load_frozen_tensors(model: Any, folder: Path) -> None:
         parameters[name].requires_grad_(False)
 
 
-def build_untrained(folder: Path, storage: FrozenStorage, **arguments: Any) -> Any:
-    """Builds a run's model with its frozen tensors. `Swarm` later loads the trained ones.
+def model_source(manifest: Manifest, folder: Path) -> Path | str:
+    """Returns where a run's configuration and frozen weights are: on the Hub, or in its folder."""
+    return manifest.hub if manifest.is_adapter and manifest.hub else folder
+
+
+def load_run_model(manifest: Manifest, folder: Path, plan: DevicePlan, **arguments: Any) -> Any:
+    """Returns the model that a peer of a recipe run trains. `Swarm` loads the newest weights.
 
     Args:
-        folder: The run's fetched files.
-        storage: How the experts of other peers are kept.
-        **arguments: Arguments of `build_empty`.
+        manifest: The run.
+        folder: Its fetched files.
+        plan: Gives the device, and the precision of frozen weights.
+        **arguments: Arguments of `from_pretrained`, which override the plan.
+
+    Returns:
+        The model with its initial weights. Only the trainable weights of a checkpoint are zero,
+        since they come through the log.
+
+    Raises:
+        ConfigError: The model cannot be loaded with these arguments.
+        IntegrityError: The run's files do not fit each other.
     """
-    model = build_empty(load_model_config(folder), storage, **arguments)
-    _load_frozen_tensors(model, folder)
+    is_loaded_whole = manifest.is_adapter and not manifest.has_experts
+    if "quantization_config" in arguments and not is_loaded_whole:
+        raise ConfigError("quantization_config is for a dense model with an adapter: give bits")
+    source = model_source(manifest, folder)
+    storage = storage_of(plan.workload, folder)
+    trains_dense = manifest.model.size.logged_dense > 0 and not manifest.is_adapter
+    dtype = torch.float32 if trains_dense else DTYPES[plan.precision]
+    placed = {"device": building_device(plan), "dtype": dtype} | arguments
+
+    if is_loaded_whole and has_own_precision(arguments):
+        model = load_model(source, **arguments)
+    elif manifest.is_adapter:
+        model = load_base(source, storage, separates_experts=manifest.has_experts, **placed)
+    else:
+        model = build_empty(load_model_config(folder), storage, **placed)
+        if manifest.is_from_scratch:
+            draw_weights(model, manifest.seed)
+        _load_frozen_tensors(model, folder)
+    model.generation_config = load_generation_config(folder) or model.generation_config
+    return add_run_adapter(model, manifest, folder) if manifest.is_adapter else model
+
+
+def has_own_precision(arguments: Mapping[str, Any]) -> bool:
+    """Returns whether arguments of `from_pretrained` choose the precision of the weights."""
+    return "quantization_config" in arguments or "dtype" in arguments
+
+
+def add_run_adapter(model: Any, manifest: Manifest, folder: Path) -> Any:
+    """Returns a base model with the adapter of the run whose files are in `folder`.
+
+    Raises:
+        IntegrityError: The adapter is not LoRA, or is larger than the manifest announces.
+    """
+    adapter = load_adapter_config(folder / "adapter")
+    if adapter.peft_type != "LORA":
+        raise IntegrityError(
+            f"run '{manifest.name}': expected a LoRA adapter, got {adapter.peft_type}"
+        )
+    max_parameters = max_adapter_parameters(manifest)
+    check_adapter_limits(load_model_config(model_source(manifest, folder)), adapter, max_parameters)
+    if not manifest.has_experts:
+        return add_ffa_lora(model, adapter)
+
+    # PEFT fills these in for the adapters that it builds itself.
+    name, _, revision = (manifest.hub or "").partition("@")
+    adapter.base_model_name_or_path = name or str(folder)
+    adapter.revision = revision or None
+    replace_experts(model, FrozenStorage(bits=8 * model.dtype.itemsize))
+    add_adapters(model, adapter, max_parameters)
     return model
 
 
@@ -244,46 +317,19 @@ def _load_adapted(folder: Path) -> Any:
 
 
 def _load_fitting(source: Path | str) -> Any:
-    config = load_model_config(source)
-    plan = plan_inference(config)
+    skeleton = build_skeleton(load_model_config(source))
+    has_experts = why_experts_stay_fused(skeleton) is None
+    size = measure_model_size(skeleton, with_experts=has_experts)
+    plan = plan_inference(read_machine(), size)
     dtype = DTYPES[plan.precision]
-    skeleton = build_skeleton(config)
-    has_experts = saved_quantization(config) is None and count_experts(skeleton) > 0
-    fits_unpacked = plan.workload.bits >= 8 * dtype.itemsize and plan.workload.place == "device"
-    if fits_unpacked or not has_experts:
-        return load_model(source, **loading_arguments(plan))
-    storage = storage_of(plan.workload, Path(tempfile.gettempdir()))
-    folder = download_weights_for(source, skeleton)
-    return load_base(folder, storage, device=own_device(plan), dtype=dtype)
-
-
-def plan_inference(config: Any) -> DevicePlan:
-    """Plans for a peer that trains nothing: on the best accelerator, or if it must on the CPU.
-
-    Raises:
-        ConfigError: The model does not fit this machine.
-    """
-    manifest = _idle_run(config)
-    try:
-        return plan_here(manifest, _IDLE)
-    except ConfigError:
-        return plan_here(manifest, replace(_IDLE, device="cpu"))
-
-
-def device_for_exact_model(config: Any) -> torch.device:
-    """Returns the best accelerator if the model fits it in fp32, else the CPU."""
-    machine = read_machine()
-    manifest = _idle_run(config)
-    plan = plan_device(machine, manifest, replace(_IDLE, bits=32))
-    size = manifest.model.size
-    model_bytes = FLOAT_BYTES * (size.dense_parameters + size.expert_parameters)
-    free_bytes = max((each.free_bytes for each in machine.accelerators), default=0)
-    fits = model_bytes <= MAX_EXACT_MODEL_FRACTION * free_bytes
-    return own_device(plan) if fits else CPU
-
-
-def _idle_run(config: Any) -> Manifest:
-    """Returns a run in which nothing of this model is trained."""
-    is_quantized = saved_quantization(config) is not None
-    size = measure_model_size(build_skeleton(config), with_experts=not is_quantized)
-    return Manifest(name="inference", model=ModelSpec(size=size))
+    is_packed = plan.bits < 8 * dtype.itemsize or plan.is_on_disk
+    if is_packed and not size.possible_bits:
+        warnings.warn(f"to fit the memory, the model is loaded in {plan.bits} bits", stacklevel=2)
+    folder = Path(tempfile.gettempdir()) if plan.is_on_disk else None
+    return load_base(
+        source,
+        FrozenStorage(plan.bits, folder=folder),
+        separates_experts=has_experts and is_packed,
+        device=devices.activate(plan.device),
+        dtype=dtype,
+    )

@@ -18,7 +18,6 @@ from decentra.auth.invite import Invite
 from decentra.auth.keys import Keypair
 from decentra.averaging.client import AveragingClient
 from decentra.config import Manifest
-from decentra.data.tokens import TOKENIZER_FILE
 from decentra.errors import DecentraError, IntegrityError
 from decentra.gossip.exchange import Exchange
 from decentra.gossip.messages import FetchRequest
@@ -98,9 +97,6 @@ class RunReader(ABC):
         files = {}
         for name in small_files_to_fetch(self.manifest):
             files[name] = await self.small_file(name)
-        if self.manifest.data.tokenizer is not None:
-            tokenizer = await self.blob(self.manifest.data.tokenizer)
-            files[TOKENIZER_FILE] = gate.sanitize(TOKENIZER_FILE, tokenizer)
         return files
 
     async def save_large_file(self, name: str, path: Path) -> None:

@@ -207,8 +207,6 @@ def check_genesis(folder: Path, manifest: Manifest) -> None:
     descriptions: dict[Digest, str] = {}
     for fragment, digest in manifest.genesis.items():
         descriptions[digest] = f"initial weights of {fragment}"
-    if manifest.data.tokenizer is not None:
-        descriptions[manifest.data.tokenizer] = "the tokenizer"
     descriptions[manifest.layout_digest] = "the layout of what peers share"
     for name, parts in manifest.small_files.items():
         descriptions |= dict.fromkeys(parts, f"the model's {name}")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from decentra.config import Manifest, RunKind
+from decentra.config import Manifest
 from decentra.errors import IntegrityError
 from decentra.hf.export import MAX_EXPORT_FACTOR
 from decentra.hf.pretrained import build_skeleton, check_is_causal_lm, max_checkpoint_bytes
@@ -72,7 +72,7 @@ def _check_size(manifest: Manifest, config: Any) -> None:
     # Without an adapter, the memory forecast counts the values in the log.
     if real.expert_parameters > (1 + TOLERANCE) * announced.logged_experts:
         raise mismatch("logged_experts", real.expert_parameters, announced.logged_experts)
-    is_dense_frozen = announced.logged_dense == 0 and manifest.kind is RunKind.FINETUNE_EXPERTS
+    is_dense_frozen = announced.logged_dense == 0 and manifest.has_experts
     if not is_dense_frozen and real.dense_parameters > ROUGH_FACTOR * announced.logged_dense:
         raise mismatch("logged_dense", real.dense_parameters, announced.logged_dense)
 

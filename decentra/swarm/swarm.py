@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from decentra.config import parse_settings
 from decentra.errors import ConfigError, DecentraError, ExitCode
 from decentra.ids import STATISTICS
 from decentra.ipc.messages import StepReport, StopCalled
@@ -154,7 +155,7 @@ class Swarm:
             ConfigError: The model cannot be shared, or a setting is wrong.
         """
         from decentra.hf.export import collect_model_files
-        from decentra.runs.kinds.custom import create_custom_run
+        from decentra.runs.custom import create_custom_run
 
         if any(map(is_sharded, model.parameters())):
             raise ConfigError("the model is sharded: create the run before you call fully_shard")
@@ -164,7 +165,7 @@ class Swarm:
             parameters=parameters,
             experts=experts,
             inner_steps=inner_steps,
-            settings=settings,
+            settings=parse_settings(settings),
             files=collect_model_files(model, tokenizer),
         )
 

@@ -43,8 +43,8 @@ from decentra.hf.pretrained import load_model
 from decentra.hf.tokenizer import load_tokenizer
 from decentra.models.folder import atomic_folder, check_target
 from decentra.runtime import activity
-from decentra.tools.lineage import Report
 from decentra.tools.question_matching import QuestionEncoder, QuestionScorer
+from decentra.tools.sources import Report
 
 CARD_FILE = "decentra-parts.json"
 STATES_FILE = "gate.safetensors"
@@ -200,7 +200,7 @@ def combine_adapters(
                 "threshold": thresholds[owner],
             }
         _write_card_and_states(draft, card, tensors)
-    return inspect(target)
+    return _describe(target)
 
 
 def remove_adapter(folder: Path, target: Path, owner: str) -> Report:
@@ -228,28 +228,19 @@ def remove_adapter(folder: Path, target: Path, owner: str) -> Report:
         for other in card["parts"]:
             shutil.copytree(folder / ADAPTERS_FOLDER / other, draft / ADAPTERS_FOLDER / other)
         _write_card_and_states(draft, card, kept)
-    return inspect(target) | {"forgotten": owner}
+    return _describe(target) | {"forgotten": owner}
+
+
+def _describe(folder: Path) -> Report:
+    """Returns the base model, and the licence of each owner's adapter."""
+    card = _read_card(folder)
+    licences = {owner: adapter["licence"] for owner, adapter in card["parts"].items()}
+    return {"ok": True, "dir": str(folder), "base": card["base"], "parts": licences}
 
 
 def has_routed_adapters(folder: Path) -> bool:
     """Returns whether a folder holds a model that `combine_adapters` wrote."""
     return (folder / CARD_FILE).is_file()
-
-
-def inspect(folder: Path) -> Report:
-    """Returns the base model, and the licence of each owner's adapter.
-
-    Raises:
-        ConfigError: The folder holds no model that `combine_adapters` wrote.
-        IntegrityError: Its card is damaged.
-    """
-    card = _read_card(folder)
-    return {
-        "ok": True,
-        "dir": str(folder),
-        "base": card["base"],
-        "parts": {owner: adapter["licence"] for owner, adapter in card["parts"].items()},
-    }
 
 
 def route_question(folder: Path, question: str, load: LoadModel = load_model) -> Report:

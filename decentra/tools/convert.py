@@ -6,16 +6,14 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
-from decentra.config import RunKind
 from decentra.errors import ConfigError
 from decentra.hf.pretrained import build_skeleton, count_parameters
 from decentra.models.checkpoints import tensor_shapes
 from decentra.models.folder import check_target, open_checkpoint
 from decentra.models.slicing import slice_config
-from decentra.tools.lineage import (
+from decentra.tools.sources import (
     Report,
     describe_experts,
-    extend_lineage,
     open_compatible,
     save_derived,
 )
@@ -57,11 +55,8 @@ def upcycle_model(
             num_models=len(models),
             noise=noise,
         )
-        options = {"noise": noise, "seed": seed, "others": [other.name for other in others]}
-        lineage = extend_lineage(first, "upcycle", options=options)
         read = UpcycledReader(models, first.config, plan.config, noise=noise, seed=seed)
-        # Copies of an expert only grow apart if the router and all their weights are trained.
-        save_derived(target, first, plan.config, read, lineage, run_kind=RunKind.PRETRAIN)
+        save_derived(target, first, plan.config, read, "upcycle")
     return {
         "ok": True,
         "dir": str(target),
@@ -95,6 +90,5 @@ def slice_model(source: Path, target: Path, num_layers: int) -> Report:
                 f"slice: the first layers of a model of type {config.model_type!r} "
                 "are not a model of that type"
             )
-        lineage = extend_lineage(checkpoint, "slice", layers=num_layers)
-        save_derived(target, checkpoint, config, read=checkpoint, lineage=lineage)
+        save_derived(target, checkpoint, config, read=checkpoint, command="slice")
     return {"ok": True, "dir": str(target), "kind": describe_experts(config), "layers": num_layers}

@@ -16,12 +16,13 @@ from typing import Any
 
 from decentra.auth.invite import Invite, parse_invite
 from decentra.averaging.client import AveragingClient
+from decentra.config import parse_settings
 from decentra.errors import DecentraError, Unreachable
 from decentra.monitoring import reader
 from decentra.monitoring.logs import TRAINING_MESSAGE
 from decentra.monitoring.snapshot import RunSnapshot
+from decentra.runs.create import create_run
 from decentra.runs.export import pull
-from decentra.runs.kinds.pretrain import create_pretraining_run
 from decentra.runs.run_dir import RunDir
 from decentra.runtime import activity
 from decentra.runtime.event_loop import StopRequest
@@ -196,7 +197,8 @@ class Demo:
             if self._num_rounds >= MIN_ROUNDS_FOR_FIXED_END:
                 # With a fixed end, the learning rate decays towards it.
                 defaults.append(f"stop.rounds={self._num_rounds}")
-        run, _ = create_pretraining_run(self._root / "run", source, [*defaults, *settings])
+        run = RunDir(self._root / "run")
+        create_run(run.root, rules=source, settings=parse_settings([*defaults, *settings]))
         return run
 
     async def _run_swarm(self, run: RunDir) -> DemoResult:

@@ -14,7 +14,6 @@ from torch import Tensor
 
 from decentra.errors import ConfigError
 from decentra.hf.tokenizer import check_chat_template, load_tokenizer
-from decentra.models.folder import CARD_FILE, verify
 from decentra.models.generate import generate
 from decentra.runs.loading import load_for_inference
 from decentra.tools import adapter_routing
@@ -43,7 +42,7 @@ def generate_text(
 
     Raises:
         ConfigError: The folder holds no model that can read this prompt.
-        IntegrityError: Its files are not as decentra wrote them.
+        IntegrityError: Its files are damaged.
     """
     prompt = prompt.encode(errors="replace").decode()  # arguments may hold bytes that are no UTF-8
     tokenizer: Any
@@ -67,16 +66,9 @@ def generate_text(
 
 
 def check_model_folder(folder: Path) -> None:
-    """Checks that a folder exists, and that its files match its card if it has one.
-
-    Raises:
-        ConfigError: There is no such folder.
-        IntegrityError: A file differs from the card.
-    """
+    """Raises ConfigError if there is no such folder."""
     if not folder.is_dir():
         raise ConfigError(f"{folder}: no such folder; get a model with 'decentra pull'")
-    if (folder / CARD_FILE).is_file():
-        verify(folder)
 
 
 def _encode_prompt(tokenizer: Any, prompt: str) -> Tensor:

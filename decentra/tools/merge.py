@@ -4,26 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from dataclasses import asdict
 from pathlib import Path
-from typing import Any
 
 from torch import Tensor
 
 from decentra.errors import ConfigError
+from decentra.hf.tokenizer import load_tokenizer
+from decentra.models.building import build_empty, load_tensors
 from decentra.models.checkpoints import StateDict
-from decentra.models.folder import ModelFolder, check_target
-from decentra.tools.lineage import (
+from decentra.models.evaluate import compute_mean_loss, window_length
+from decentra.models.folder import check_target
+from decentra.tools.merge_methods import MergeConfig, make_merged_reader
+from decentra.tools.soup import select_greedy_soup
+from decentra.tools.sources import (
     Report,
     describe_experts,
-    extend_lineage,
     open_compatible,
     save_derived,
 )
-from decentra.tools.losses import NUM_EVAL_WINDOWS, build_for_evaluation, compute_mean_loss
-from decentra.tools.merge_methods import MergeConfig, make_merged_reader
-from decentra.tools.soup import select_greedy_soup
-from decentra.tools.texts import tokenize_eval_texts
+from decentra.tools.texts import read_eval_texts, tokenize
+
+NUM_EVAL_WINDOWS = 64  # from each text
 
 
 def merge(folders: Sequence[Path], target: Path, config: MergeConfig, base: Path | None) -> Report:
@@ -50,14 +51,7 @@ def merge(folders: Sequence[Path], target: Path, config: MergeConfig, base: Path
         base_model = None if base is None else models.pop()
         first = models[0]
         read = make_merged_reader(models, base_model, config)
-        lineage = extend_lineage(
-            first,
-            "merge",
-            recipe=asdict(config),
-            models=[_describe(model) for model in models],
-            base=None if base_model is None else base_model.hashes,
-        )
-        save_derived(target, first, first.config, read, lineage)
+        save_derived(target, first, first.config, read, "merge")
     return {
         "ok": True,
         "dir": str(target),
@@ -93,20 +87,23 @@ def write_greedy_soup(
     with ExitStack() as stack:
         models = open_compatible(stack, folders)
         first = models[0]
-        held_out = tokenize_eval_texts(texts, first)
+        tokenizer = load_tokenizer(first.folder)
+        held_out = {
+            name: tokenize(tokenizer, text) for name, text in read_eval_texts(texts).items()
+        }
+        candidate = build_empty(first.config)
+        length = window_length(first.config)
 
         def compute_loss(state: StateDict) -> float:
-            model = build_for_evaluation(first.config, state.__getitem__)
-            return compute_mean_loss(model, held_out, first.manifest.data.seq_len, NUM_EVAL_WINDOWS)
+            load_tensors(candidate, state, state.__getitem__)
+            return compute_mean_loss(candidate, held_out, length, NUM_EVAL_WINDOWS)
 
         soup = select_greedy_soup([model.state() for model in models], compute_loss, log)
 
         def read(name: str) -> Tensor:
             return soup.state[name].to(first(name).dtype)
 
-        ingredients = [_describe(models[index]) for index in soup.ingredients]
-        lineage = extend_lineage(first, "soup", models=ingredients, loss=soup.loss)
-        save_derived(target, first, first.config, read, lineage)
+        save_derived(target, first, first.config, read, "soup")
 
     trials = soup.trial_losses.items()
     return {
@@ -116,7 +113,3 @@ def write_greedy_soup(
         "loss": soup.loss,
         "tried": [{"model": str(folders[index]), "loss": loss} for index, loss in trials],
     }
-
-
-def _describe(model: ModelFolder) -> dict[str, Any]:
-    return {"name": model.folder.resolve().name, "files": model.hashes}

@@ -4,51 +4,53 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import Any
 
-from decentra.config import DataSpec
+import torch
+from torch import Tensor
+
 from decentra.data.domains import embedded_domain_names, read_embedded_domain
 from decentra.data.rows import read_text
 from decentra.errors import ConfigError
 
-if TYPE_CHECKING:
-    from decentra.data.tokens import Tokens
-    from decentra.models.folder import ModelFolder
+# A tokenizer needs up to a hundred times the memory of the text that it is given.
+CHUNK_CHARS = 1 << 16
 
 
-def read_eval_texts(text_specs: Sequence[str], data_spec: DataSpec) -> dict[str, bytes]:
+def read_eval_texts(text_specs: Sequence[str]) -> dict[str, bytes]:
     """Returns the texts for an evaluation in UTF-8, by name.
 
     Args:
         text_specs: Each is an embedded domain, `PATH` or `NAME=PATH`. A domain gives its held-out
-            text, and a file or folder gives all of its text.
-        data_spec: The sizes of the embedded domains.
+            text, and a file or folder gives all of its text. Default: all embedded domains.
 
     Raises:
-        ConfigError: There is no text, a text does not exist, or two have the same name.
+        ConfigError: A text does not exist, or two have the same name.
         DataError: A text cannot be read.
     """
-    if not text_specs:
-        raise ConfigError("no text was given; name embedded domains or files with --text")
     texts = {}
-    for spec in text_specs:
+    for spec in text_specs or embedded_domain_names():
         name, path = _parse_text_spec(spec)
         if name in texts:
             raise ConfigError(
                 f"two texts are called {name!r}; give them names of their own: --text NAME=PATH"
             )
         if path is None:
-            texts[name] = read_embedded_domain(name, data_spec).held_out
+            texts[name] = read_embedded_domain(name).held_out
         else:
             texts[name] = read_text([path])
     return texts
 
 
-def tokenize_eval_texts(text_specs: Sequence[str], checkpoint: ModelFolder) -> dict[str, Tokens]:
-    """Returns the texts of `read_eval_texts` in the tokens of a model."""
-    tokenizer = checkpoint.tokenizer()
-    texts = read_eval_texts(text_specs, checkpoint.manifest.data)
-    return {name: tokenizer.encode(text) for name, text in texts.items()}
+def tokenize(tokenizer: Any, text: bytes) -> Tensor:
+    """Returns the token ids of a text in UTF-8, int64 [N], with nothing added before or after."""
+    decoded = text.decode(errors="replace")
+    chunks = []
+    for start in range(0, max(1, len(decoded)), CHUNK_CHARS):
+        chunk = decoded[start : start + CHUNK_CHARS]
+        token_ids = tokenizer.encode(chunk, add_special_tokens=False, verbose=False)
+        chunks.append(torch.tensor(token_ids, dtype=torch.int64))
+    return torch.cat(chunks)
 
 
 def _parse_text_spec(spec: str) -> tuple[str, str | None]:

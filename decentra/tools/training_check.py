@@ -16,10 +16,12 @@ from typing import Any
 
 import torch
 
+from decentra.config import parse_settings
 from decentra.doctor.finding import Finding, Level
 from decentra.doctor.plan import PlanRequest
 from decentra.doctor.survey import check_accelerators, plan_here
-from decentra.runs.kinds.pretrain import create_pretraining_run
+from decentra.runs.create import create_run
+from decentra.runs.run_dir import RunDir
 from decentra.runtime import activity
 from decentra.storage.files import Folder
 from decentra.tools.child_command import HOST_OPTIONS, PEER_OPTIONS, ChildCommand
@@ -58,7 +60,8 @@ async def check_training(device: str) -> list[Finding]:
     with tempfile.TemporaryDirectory(prefix="decentra-doctor-") as folder:
         root = Path(folder)
         with activity.step("creating the run"):
-            run, _ = await asyncio.to_thread(create_pretraining_run, root / "run", None, SETTINGS)
+            run = RunDir(root / "run")
+            await asyncio.to_thread(create_run, run.root, settings=parse_settings(SETTINGS))
         plan = plan_here(run.manifest(), PlanRequest(device=device))
         findings.append(Finding("plan", Level.OK, "; ".join(plan.reasons)))
         return findings + await _run_swarm(root, device)

@@ -20,10 +20,10 @@ from decentra.config import DataSpec
 from decentra.data.domains import read_embedded_domain
 from decentra.data.windows import WindowSampler
 from decentra.models.checkpoints import StateDict
+from decentra.models.evaluate import compute_mean_loss
 from decentra.models.scratch import build_model, make_config
-from decentra.tools.losses import build_for_evaluation, compute_mean_loss
 from tests.training import train
-from tests.unit.tiny import copy_state
+from tests.unit.tiny import copy_state, model_with
 
 SEQ_LEN = 128
 NUM_WINDOWS = 96  # of held-out text, for each domain
@@ -75,7 +75,7 @@ class Snapshot:
     state: StateDict
 
     def build(self) -> Any:
-        return build_for_evaluation(self.config, self.state.__getitem__)
+        return model_with(self.config, self.state.__getitem__)
 
 
 class Workbench:

@@ -14,8 +14,8 @@ from torch import Tensor
 from decentra.data.windows import WindowSampler
 from decentra.hf.pretrained import build_skeleton
 from decentra.models.checkpoints import StateDict, tensor_shapes
+from decentra.models.evaluate import compute_mean_loss
 from decentra.models.scratch import build_model, make_config
-from decentra.tools.losses import compute_mean_loss
 from decentra.tools.soup import select_greedy_soup
 from decentra.tools.upcycle import UpcycledReader, plan_upcycling
 from tests.acceptance.harness import (

@@ -23,10 +23,10 @@ from decentra.host.service import RunningService, averaging_service
 from decentra.peer.agent import Agent
 from decentra.protocol.messages import Hello, Role, SwarmView
 from decentra.runs.access import host_exchange
-from decentra.runs.kinds.pretrain import create_pretraining_run
 from decentra.runs.run_dir import RunDir
 from decentra.runtime.event_loop import run_in_background
 from tests.recorder import Recorder
+from tests.runs import scratch_run
 
 DEADLINE_S = 60.0
 SCENARIO_S = 100.0
@@ -58,7 +58,7 @@ def _template() -> TemporaryDirectory[str]:
     folder = TemporaryDirectory()
     settings = [f"model.config.{key}={value}" for key, value in MODEL_CONFIG.items()]
     settings.append("rounds.reducers=peers")  # so that a hostile guest gets tasks
-    create_pretraining_run(Path(folder.name) / "run", None, settings)
+    scratch_run(Path(folder.name) / "run", settings)
     return folder
 
 

@@ -29,7 +29,7 @@ from decentra.recipes.runner import ask_about_tokenizer
 from decentra.runs.cache import MODEL_MANIFEST, model_folder
 from decentra.runs.export import export_merged
 from decentra.runs.fetch import fetch_model
-from decentra.runs.kinds.base import TrainedModel
+from decentra.runs.trained_model import TrainedModel
 from tests.unit.pretrained import TEMPLATE, pretrained
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*(ignoring|no chat template)")

@@ -32,10 +32,9 @@ from decentra.ids import DENSE, Digest, ModuleId, digest_of, experts_of
 from decentra.recipes import Run, create_run
 from decentra.runs.export import pull
 from decentra.runs.fetch import fetch_model
-from decentra.runs.kinds.base import TrainedModel
-from decentra.runs.kinds.finetune_experts import ExpertsExporter
 from decentra.runs.loading import load_for_inference
 from decentra.runs.run_dir import RunDir
+from decentra.runs.trained_model import TrainedModel, write_result
 from tests.e2e.in_process import decentra
 from tests.e2e.processes import LocalCluster
 from tests.unit.mixtures import save_mixture
@@ -309,7 +308,7 @@ def test_the_adapters_of_experts_are_no_larger_than_announced(tmp_path: Path) ->
         run.model(bits=32)
     files = {name: gate.read(run.folder, name) for name in run.manifest.small_files}
     with pytest.raises(IntegrityError, match="parameters"):
-        ExpertsExporter().write(tmp_path, TrainedModel(run.manifest, files, {}), None)
+        write_result(tmp_path, TrainedModel(run.manifest, files, {}), None)
 
 
 def test_the_list_of_tensor_names_cannot_inflate_the_export(tmp_path: Path) -> None:

@@ -41,7 +41,6 @@ from decentra.protocol.messages import (
     UpdateReport,
     WitnessReport,
 )
-from decentra.runs.kinds.pretrain import create_pretraining_run
 from decentra.runs.run_dir import RunDir
 from decentra.storage.log_store import LogStore
 from tests.bench.measure import (
@@ -53,6 +52,7 @@ from tests.bench.measure import (
 )
 from tests.e2e.command_line import CLI, loopback_options
 from tests.e2e.event_log import EventLog
+from tests.runs import scratch_run
 from tests.sim.clock import run as run_on_virtual_time
 
 SETTINGS = (
@@ -225,7 +225,7 @@ async def measure_churn(run: RunDir, num_peers: int) -> dict[str, Any]:
 
 def create_warm_run(folder: Path) -> RunDir:
     """Creates a run and starts its host once, which makes its keys and fills the page cache."""
-    run, _ = create_pretraining_run(folder, None, SETTINGS)
+    run, _ = scratch_run(folder, SETTINGS)
     measure_startup(run)
     return run
 
@@ -247,7 +247,7 @@ def main() -> None:
         old_startup = measure_startup(old_run)
 
         report_progress(f"{num_peers} peers join and leave ...")
-        busy_run, _ = create_pretraining_run(Path(root) / "busy", None, SETTINGS)
+        busy_run, _ = scratch_run(Path(root) / "busy", SETTINGS)
         churn = run_on_virtual_time(measure_churn(busy_run, num_peers))
 
     result = {

@@ -41,7 +41,7 @@ from decentra.hf.hub import download_weights
 from decentra.hf.pretrained import build_skeleton
 from decentra.models.adapters import add_adapters, make_lora_config
 from decentra.models.frozen import FrozenStorage
-from decentra.runs.kinds.finetune_experts import LORA_RANK
+from decentra.runs.defaults import LORA_RANK
 from decentra.runs.loading import load_base
 from tests.bench import experts_learning, experts_needs
 from tests.bench.commands import hosted_run, run_decentra, scratch_folder

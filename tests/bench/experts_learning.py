@@ -154,7 +154,7 @@ def measure(model_name: str, rates: Sequence[float] = RATES) -> dict[str, Any]:
     with CheckpointReader(folder) as files:
         model = build_empty(files.config)
         load_tensors(model, files.shapes, files)
-    add_adapters(model, make_lora_config(build_skeleton(files.config), RANK, with_attention=True))
+    add_adapters(model, make_lora_config(build_skeleton(files.config), RANK, with_dense=True))
     tokenizer = AutoTokenizer.from_pretrained(folder)
     languages = [translations(tokenizer, code) for code in LANGUAGES]
     held_out = [rows[:NUM_HELD_OUT] for rows in languages]

@@ -8,21 +8,16 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-import torch
 from transformers import AutoConfig
 
-from decentra.config import ADAPTER, Manifest, RunKind
+from decentra.config import ADAPTER, Manifest
 from decentra.doctor.forecast import Workload, forecast_resources, peer_memory
 from decentra.hf.pretrained import build_skeleton
-from decentra.models.adapters import make_lora_config
-from decentra.models.size import assign_modules, measure_model_size
-from decentra.runs.create import InitialWeights, add_layout, draft_manifest
-from decentra.runs.kinds.finetune_experts import (
-    ADAPTER_DEFAULTS,
-    DEFAULT_NUM_PEERS,
-    LORA_RANK,
-    adapter_shapes,
-)
+from decentra.models.adapters import build_adapted_skeleton, make_lora_config
+from decentra.models.size import measure_model_size
+from decentra.runs import defaults
+from decentra.runs.genesis import add_layout
+from decentra.runs.initial_weights import adapter_weights
 
 # The shapes in the config.json of each model on the Hugging Face Hub.
 MODELS: dict[str, dict[str, Any]] = {
@@ -67,11 +62,14 @@ def adapter_run(name: str) -> Manifest:
     """Returns the manifest of a run with the default settings, without writing the run."""
     config = AutoConfig.for_model(**MODELS[name])
     skeleton = build_skeleton(config)
-    shapes = adapter_shapes(config, make_lora_config(skeleton, LORA_RANK))
-    weights = InitialWeights(shapes, assign_modules(skeleton, shapes), lambda _: torch.empty(0))
-    base = Manifest(name="needs", kind=RunKind.FINETUNE_EXPERTS, sft={}, files={ADAPTER: ()})
-    draft = draft_manifest(
-        base, [*ADAPTER_DEFAULTS, f"placement.num_shares={DEFAULT_NUM_PEERS}"], []
+    adapter = make_lora_config(skeleton, defaults.LORA_RANK)
+    weights = adapter_weights(build_adapted_skeleton(config, adapter))
+    draft = Manifest(
+        name="needs",
+        model={"is_pretrained": True},
+        placement={"num_shares": defaults.NUM_SHARES},
+        files={ADAPTER: ()},
+        **defaults.EXPERT_ADAPTERS,
     )
     return add_layout(draft, weights, measure_model_size(skeleton))[0]
 

@@ -44,8 +44,8 @@ from decentra.protocol.limits import limit_of, next_limit
 from decentra.protocol.log import FragmentState
 from decentra.protocol.messages import Stamp
 from decentra.recipes.pretrain import learning_rate, optimizer_for, optimizer_step
-from decentra.runs.create import add_layout
-from decentra.runs.kinds.pretrain import pretraining_weights
+from decentra.runs.genesis import add_layout
+from decentra.runs.initial_weights import full_weights
 from decentra.runs.weight_average import to_state_dict
 from tests.bench.measure import describe_machine, make_parser, print_result
 from tests.training import backward
@@ -58,7 +58,7 @@ FragmentWeights = dict[FragmentId, Tensor]
 def describe_run(manifest: Manifest) -> tuple[Manifest, Layout]:
     """Returns the manifest with what `decentra init` computes from the model, and its layout."""
     config = make_config(manifest.model.config)
-    weights = pretraining_weights(config, lambda _name: torch.empty(0))
+    weights = full_weights(config, lambda _name: torch.empty(0))
     manifest, layout, _ = add_layout(manifest, weights, measure_model_size(build_skeleton(config)))
     return manifest, layout
 

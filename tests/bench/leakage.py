@@ -37,8 +37,8 @@ from decentra.hf.pretrained import add_ffa_lora
 from decentra.models.shared import shared_tensors
 from decentra.outer.step import codec_of_deltas
 from decentra.recipes import pretrain
-from decentra.runs.kinds.custom import create_custom_run
-from decentra.runs.kinds.finetune_experts import ALL_WEIGHTS_LR, LORA_RANK
+from decentra.runs.custom import create_custom_run
+from decentra.runs.defaults import ALL_WEIGHTS_LR, LORA_RANK
 from decentra.runs.run_dir import RunDir
 from peers.differential_privacy import EPSILON, make_private, private_step
 from tests.bench import lab

@@ -37,7 +37,6 @@ from typing import Any
 import torch
 
 from decentra.fragments.layout import Layout
-from decentra.runs.kinds.pretrain import create_pretraining_run
 from tests.bench.commands import run_decentra, run_process
 from tests.bench.launcher import Launcher, final_result
 from tests.bench.measure import (
@@ -50,6 +49,7 @@ from tests.bench.measure import (
 from tests.bench.round import BACK_TO_BACK_ROUNDS
 from tests.e2e.command_line import CLI
 from tests.e2e.event_log import EventLog, unix_time_s
+from tests.runs import scratch_run
 
 NUM_EXPERTS = 64
 NUM_ROUNDS_AWAY = 2
@@ -144,7 +144,7 @@ class Scenario:
 
     def __init__(self, launcher: Launcher, settings: Sequence[str]) -> None:
         self._launcher = launcher
-        self.run, self.manifest = create_pretraining_run(launcher.folder / "run", None, settings)
+        self.run, self.manifest = scratch_run(launcher.folder / "run", settings)
         self.host, self.invite = launcher.start_host(self.run, "--verbose")
         self.commits = EventLog(launcher.log_path("host"), "committed")
         self.survivor = self._join(SURVIVOR, log_name=SURVIVOR)

@@ -38,7 +38,6 @@ from typing import Any
 
 import torch
 
-from decentra.runs.kinds.pretrain import create_pretraining_run
 from tests.bench.deltas import SHAPE, TINY, bench_manifest
 from tests.bench.lab import layout_for
 from tests.bench.launcher import ORGANISER, Launcher, read_json_line
@@ -53,6 +52,7 @@ from tests.bench.measure import (
 from tests.e2e.command_line import REPOSITORY
 from tests.e2e.event_log import EventLog, unix_time_s
 from tests.netlab.wan import Link, WanLab, wan_unavailable_reason
+from tests.runs import scratch_run
 
 BENCH_FOLDER = Path(__file__).parent
 TORCHFT_PYTHON = REPOSITORY / ".venv-torchft" / "bin" / "python"
@@ -146,7 +146,7 @@ def measure_decentra(
         "rounds.straggler_timeout_s=300",
     ]
     with make_launcher(setup) as launcher:
-        run, _ = create_pretraining_run(launcher.folder / "run", None, settings)
+        run, _ = scratch_run(launcher.folder / "run", settings)
         _, invite = launcher.start_host(run, "--verbose")
         manifest_path = str(run.root / "manifest.json")
         for name in setup.peer_names:

@@ -31,7 +31,7 @@ from pathlib import Path
 from statistics import mean
 from typing import Any
 
-from decentra.runs.kinds.finetune_experts import LORA_RANK
+from decentra.runs.defaults import LORA_RANK
 from decentra.runs.run_dir import RunDir
 from tests.bench import worth_baselines as baselines
 from tests.bench.commands import hosted_run, join_together, run_decentra, scratch_folder

@@ -25,7 +25,6 @@ from decentra.auth.invite import parse_invite
 from decentra.auth.keys import load_key
 from decentra.ids import FragmentId
 from decentra.protocol import log
-from decentra.runs.kinds.pretrain import create_pretraining_run
 from decentra.runs.run_dir import RunDir
 from decentra.runtime.event_loop import die_with_parent
 from decentra.storage.log_store import LogStore
@@ -33,6 +32,7 @@ from tests.e2e.command_line import CLI_MODULE, loopback_options
 from tests.e2e.event_log import Event, EventLog
 from tests.e2e.fork_server import ForkedProcess, ForkRequest, fork
 from tests.e2e.in_process import decentra
+from tests.runs import scratch_run
 
 DEADLINE_S = 60.0  # a loaded machine imports torch slowly
 LEFTOVER_S = 6.0  # p2pd ends by itself within 3 s after its parent is killed
@@ -300,7 +300,7 @@ class LocalCluster:
     def init(self, *settings: str) -> RunDir:
         """Creates a run that trains the tiny model from scratch."""
         name = f'name="{self.root.name[:40]}"'
-        run, _ = create_pretraining_run(self.root / "run", None, [name, *TINY, *settings])
+        run, _ = scratch_run(self.root / "run", [name, *TINY, *settings])
         return run
 
     def run(self, *args: str | Path) -> dict[str, Any]:

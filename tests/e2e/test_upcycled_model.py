@@ -6,44 +6,49 @@ from pathlib import Path
 
 import pytest
 import torch
-from transformers import AutoModelForCausalLM, AutoTokenizer
+from transformers import AutoModelForCausalLM
 
-from decentra.data.tokens import tokens_to_tensor
 from decentra.models.folder import open_checkpoint
 from decentra.runs.run_dir import RunDir
-from decentra.tools.losses import build_for_evaluation
 from tests.e2e.chats import write_jsonl
 from tests.e2e.command_line import repeat_option
 from tests.e2e.processes import LocalCluster
-from tests.unit.tiny import DENSE_CONFIG, save_model, tiny_model
+from tests.unit.tiny import DENSE_CONFIG, model_with, save_model, tiny_model
 from tests.unit.tokenizer import save_tokenizer
 
 SETTINGS = (
     "name=upcycled",
-    "data.seq_len=32",
-    "data.bytes_per_domain=60000",
-    "data.held_out_bytes=2048",
+    "sft.max_length=32",
     "placement.experts_per_peer=4",
     "rounds.inner_steps=5",
     "rounds.heartbeat_s=1",
     "rounds.lease_s=4",
     "stop.rounds=4",
-    "train.batch_size=4",
+    "sft.per_device_train_batch_size=4",
 )
 
 
 def train_and_pull(cluster: LocalCluster, base: Path, target: Path) -> None:
-    """Trains with two peers: one on the embedded texts, and one on rows of its own."""
+    """Continues the pretraining with two peers."""
     rows = [{"text": "area of a circle? 3.14 * r * r"}] * 200
     data = write_jsonl(cluster.root / "rows.jsonl", rows)
     run = RunDir(cluster.root / "run")
-    cluster.run("init", run.root, "--model", base, *repeat_option("--set", SETTINGS))
+    cluster.run(
+        "init",
+        run.root,
+        "--model",
+        base,
+        "--full",
+        "--placement",
+        "movable",
+        *repeat_option("--set", SETTINGS),
+    )
     host = cluster.host(run).start()
     invite = cluster.invite_of(host)
-    options = ["--threads", "1", "--min-peers", "2"]
+    options = ["--min-peers", "2", "--data", str(data)]
     peers = [
         cluster.peer("join", invite, "peer-0", *options).start(),
-        cluster.peer("join", invite, "peer-1", *options, "--data", str(data)).start(),
+        cluster.peer("join", invite, "peer-1", *options).start(),
     ]
     for peer in peers:
         peer.wait_for_success(150)
@@ -58,13 +63,9 @@ def are_first_experts_equal(folder: Path) -> bool:
 
 
 def assert_transformers_agrees(folder: Path) -> None:
-    """Asserts that transformers computes the same tokens and logits as decentra."""
-    text = "<|im_start|>user\nGr\u00fc\u00dfe<|im_end|>\n"
+    """Asserts that transformers computes the same logits as decentra."""
     with open_checkpoint(folder) as checkpoint:
-        model = build_for_evaluation(checkpoint.config, checkpoint)
-        token_ids = tokens_to_tensor(checkpoint.tokenizer().encode(text.encode())).tolist()
-    reference_tokenizer = AutoTokenizer.from_pretrained(folder)
-    assert reference_tokenizer(text, add_special_tokens=False)["input_ids"] == token_ids
+        model = model_with(checkpoint.config, checkpoint)
 
     reference = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
     tokens_BT = torch.randint(0, 320, (2, 30))
@@ -78,7 +79,6 @@ def assert_transformers_agrees(folder: Path) -> None:
 @pytest.mark.timeout(240)
 def test_an_upcycled_model_is_trained_and_loads_in_transformers(tmp_path: Path) -> None:
     dense = save_model(tmp_path / "dense", tiny_model(DENSE_CONFIG | {"vocab_size": 384}))
-    (dense / "decentra.json").unlink()  # a model from elsewhere has no card
     tokenizer_bytes = save_tokenizer(dense / "tokenizer.json").read_bytes()
     upcycled = tmp_path / "upcycled"
     pulled = tmp_path / "pulled"

@@ -22,7 +22,6 @@ from decentra.doctor.survey import read_machine
 from decentra.models.adapters import add_adapters, make_lora_config
 from decentra.models.building import build_skeleton
 from decentra.models.frozen import FrozenStorage
-from decentra.runs.kinds.pretrain import create_pretraining_run
 from decentra.runs.loading import load_base
 from decentra.runs.run_dir import RunDir
 from tests.e2e.chats import chat, write_jsonl
@@ -30,6 +29,7 @@ from tests.e2e.command_line import repeat_option
 from tests.e2e.in_process import decentra as run_command
 from tests.e2e.processes import Command, LocalCluster
 from tests.gpu import device_loop, measured_command
+from tests.runs import scratch_run
 from tests.unit.mixtures import save_mixture
 from tests.unit.pretrained import pretrained
 
@@ -216,7 +216,7 @@ def pretrain(cluster: LocalCluster, device: torch.device, size: str, num_peers: 
         settings += ["stop.rounds=2", "rounds.inner_steps=2", "data.seq_len=8"]
     else:
         settings += ["stop.rounds=30", "rounds.inner_steps=20"]
-    create_pretraining_run(cluster.root / name, None, settings)
+    scratch_run(cluster.root / name, settings)
     invite = serve(cluster, name)
 
     options = ("--device", str(device), "--min-peers", str(num_peers))

@@ -156,7 +156,7 @@ def test_adapters_get_gradients_also_for_experts_without_tokens(
 
     def gradients(on: torch.device) -> Tensor:
         model = load_base(folder, FrozenStorage(8), device=on)
-        add_adapters(model, make_lora_config(build_skeleton(model.config), 4, with_attention=True))
+        add_adapters(model, make_lora_config(build_skeleton(model.config), 4, with_dense=True))
         model(TOKENS_BT1[:1, :1].to(on)).logits.square().sum().backward()
         assert all(each.grad is not None for each in model.parameters() if each.requires_grad)
         return gradients_of(model)

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any, Self
 
 from decentra.protocol import log
-from decentra.runs.kinds.pretrain import create_pretraining_run
 from tests.e2e.processes import DEADLINE_S, Command, LocalCluster, read_log
 from tests.netlab.namespaces import NetworkLab
+from tests.runs import scratch_run
 
 ORGANISER = "org"
 
@@ -52,7 +52,7 @@ class LabSwarm:
         self.folder = folder
         self._lab = lab
         self._cluster = LocalCluster(folder)
-        self._run, _ = create_pretraining_run(folder / "run", None, (*SETTINGS, *settings))
+        self._run, _ = scratch_run(folder / "run", (*SETTINGS, *settings))
         address = lab.address(ORGANISER)
         self.host = self._command(ORGANISER, "host", str(self._run.root), "--address", address)
         self.peers: list[Command] = []

@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 
-from decentra.runs.kinds.pretrain import create_pretraining_run
 from decentra.runs.run_dir import RunDir
 from tests.e2e.processes import Command, LocalCluster
 from tests.netlab.home_router import (
@@ -24,6 +23,7 @@ from tests.netlab.home_router import (
 )
 from tests.netlab.lab_swarm import ORGANISER, SETTINGS
 from tests.netlab.namespaces import lab_unavailable_reason
+from tests.runs import scratch_run
 
 NO_LAB_REASON = lab_unavailable_reason(needs_filter=True) or (
     None if shutil.which("nft") else "nft is missing"
@@ -75,7 +75,7 @@ class Homes:
 
 @pytest.fixture
 def homes(tmp_path: Path) -> Iterator[Homes]:
-    run, _ = create_pretraining_run(tmp_path / "run", None, (*SETTINGS, "rounds.reducers=peers"))
+    run, _ = scratch_run(tmp_path / "run", (*SETTINGS, "rounds.reducers=peers"))
     with HomeRouterLab((ORGANISER, *PEERS)) as lab, LocalCluster(tmp_path) as cluster:
         yield Homes(lab, cluster, run)
 

@@ -18,7 +18,7 @@ from decentra.gossip.address import parse_multiaddr
 from decentra.hf.pretrained import build_skeleton
 from decentra.ids import PeerId
 from decentra.models.scratch import DEFAULT_CONFIG, make_config
-from decentra.runs.kinds.pretrain import create_pretraining_run
+from tests.runs import scratch_run
 from tests.unit.cli_lines import commands_in_comments, find_problem
 
 torch.set_num_threads(1)
@@ -34,7 +34,6 @@ KEYS_NOT_SHOWN = {
     "codec.updates",
     "codec.name",
     "data.held_out",
-    "data.tokenizer",
     "dataset",
     "file_sizes",
     "files",
@@ -106,8 +105,7 @@ def test_host_toml_shows_the_default_model_in_comments() -> None:
 
 
 def test_host_toml_makes_a_run(tmp_path: Path) -> None:
-    run, manifest = create_pretraining_run(tmp_path / "run", HOST_TOML, ())
-    assert set(manifest.data.held_out) == set(manifest.data.domains)
+    run, manifest = scratch_run(tmp_path / "run", rules=HOST_TOML)
     num_elements = run.layout(manifest).num_elements
     assert f"{num_elements / 1e6:.2f} M parameters" in HOST_TOML.read_text()
 

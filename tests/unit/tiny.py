@@ -6,10 +6,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from decentra.config import Manifest
+from decentra.hf.new_tokenizer import make_byte_tokenizer
 from decentra.hf.pretrained import build_skeleton
-from decentra.models.building import read_tensor
-from decentra.models.checkpoints import StateDict, tensor_shapes
+from decentra.hf.tokenizer import tokenizer_files
+from decentra.models.building import build_empty, load_tensors, read_tensor
+from decentra.models.checkpoints import ReadTensor, StateDict, tensor_shapes
 from decentra.models.folder import save_checkpoint
 from decentra.models.scratch import build_model, make_config
 
@@ -38,9 +39,15 @@ def copy_state(model: Any) -> StateDict:
     return {name: read_tensor(model, name).clone() for name in names}
 
 
-def save_model(folder: Path, model: Any, **settings: Any) -> Path:
-    """Writes a folder as `pull` does. `settings` are fields of the manifest."""
-    manifest = Manifest(name=folder.name[:64], **settings)
-    read = partial(read_tensor, model)
-    save_checkpoint(folder, manifest, model.config, read, {"made_by": "a test"})
+def model_with(config: Any, read: ReadTensor) -> Any:
+    """Returns a model in evaluation mode with the tensors that `read` gives by name."""
+    model = build_empty(config)
+    load_tensors(model, tensor_shapes(build_skeleton(config)), read)
+    return model.eval()
+
+
+def save_model(folder: Path, model: Any) -> Path:
+    """Writes a Hugging Face folder with bytes as tokens."""
+    files = tokenizer_files(make_byte_tokenizer())
+    save_checkpoint(folder, model.config, partial(read_tensor, model), files)
     return folder

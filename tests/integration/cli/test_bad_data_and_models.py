@@ -82,5 +82,5 @@ def test_damaged_weights_or_a_damaged_card_are_noticed(tmp_path: Path) -> None:
     decentra("model", "eval", model).refused(INTEGRITY, "damaged", "the model again")
 
     weights.write_bytes(intact)
-    (model / "decentra.json").write_text("{")
+    (model / "config.json").write_text("{")
     decentra("model", "eval", model).refused(INTEGRITY, "damaged", "the model again")

@@ -25,9 +25,9 @@ from decentra.doctor.finding import Finding, Level, exit_code
 from decentra.errors import ExitCode
 from decentra.gossip.node import MAX_CLOCK_SKEW_S, GossipNode
 from decentra.host.service import averaging_service
-from decentra.runs.kinds.pretrain import create_pretraining_run
 from decentra.runs.peer_state import state_dir
 from tests.e2e.in_process import decentra
+from tests.runs import scratch_run
 
 torch.set_num_threads(1)
 
@@ -68,7 +68,7 @@ async def serve_run(
     copied_manifest: Manifest | None = None,
 ) -> AsyncIterator[ServedRun]:
     """Creates a run with a new run key, and starts its averaging service."""
-    run, manifest = create_pretraining_run(root / "run", None, SMALL_MODEL)
+    run, manifest = scratch_run(root / "run", SMALL_MODEL)
     if copied_manifest is not None:
         manifest = copied_manifest
         (run.root / "manifest.json").write_bytes(manifest.canonical_bytes())

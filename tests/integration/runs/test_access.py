@@ -20,9 +20,9 @@ from decentra.errors import ConfigError, LogBehind, Refused
 from decentra.host.app import current_invite
 from decentra.host.service import RunningService, averaging_service, service_identity
 from decentra.protocol.messages import Hello, Role
-from decentra.runs.kinds.pretrain import create_pretraining_run
 from decentra.runs.run_dir import DAY_S, RunDir
 from tests.recorder import Recorder
+from tests.runs import scratch_run
 
 TIMEOUT_S = 60
 PROCESS = "process"
@@ -38,7 +38,7 @@ TINY_MODEL = (
 
 @pytest.fixture
 def run(tmp_path: Path) -> RunDir:
-    run_dir, _ = create_pretraining_run(tmp_path / "run", None, ['name="credentials"', *TINY_MODEL])
+    run_dir, _ = scratch_run(tmp_path / "run", ['name="credentials"', *TINY_MODEL])
     return run_dir
 
 
@@ -167,7 +167,7 @@ def test_a_host_needs_the_run_key_only_to_sign_a_new_certificate(
     first_identity = service_identity(run, manifest)
     run_key = run.run_key_file.read_bytes()
 
-    other_run, _ = create_pretraining_run(tmp_path / "other", None, TINY_MODEL)
+    other_run, _ = scratch_run(tmp_path / "other", TINY_MODEL)
     run.run_key_file.write_bytes(other_run.run_key_file.read_bytes())
     with pytest.raises(ConfigError, match="not the key this run began with"):
         service_identity(run, manifest)

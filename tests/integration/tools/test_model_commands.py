@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 
-from decentra.config import DataSpec, TrainSpec
+from decentra.config import DataSpec
 from decentra.data.domains import read_embedded_domain
 from decentra.data.windows import WindowSampler
 from decentra.models.folder import open_checkpoint
-from decentra.tools.losses import build_for_evaluation
 from tests.e2e.in_process import decentra
 from tests.training import train
 from tests.unit.mixtures import FAMILIES, save_mixture
-from tests.unit.tiny import DENSE_CONFIG, save_model, tiny_model
+from tests.unit.tiny import DENSE_CONFIG, model_with, save_model, tiny_model
 from tests.unit.tokenizer import save_tokenizer
 
 DATA = DataSpec(seq_len=64, bytes_per_domain=60_000, held_out_bytes=8192)
@@ -31,7 +29,7 @@ def run_command(*args: str | Path) -> dict[str, Any]:
 
 
 def eval_loss(folder: Path, text: str) -> float:
-    return run_command("model", "eval", folder, "--text", text)["loss"]
+    return run_command("model", "eval", folder, "--text", text, "--length", "8")["loss"]
 
 
 def windows_of_domain(domain: str, seed: int, key: str) -> WindowSampler:
@@ -44,10 +42,10 @@ def base(tmp_path_factory: pytest.TempPathFactory) -> Path:
     torch.set_num_threads(1)
     model = tiny_model(DENSE_CONFIG, seed=1)
     train(model, windows_of_domain("prose", 0, "base"), 60, lr=4e-3)
-    return save_model(tmp_path_factory.mktemp("base") / "base", model, data=DATA)
+    return save_model(tmp_path_factory.mktemp("base") / "base", model)
 
 
-def test_a_dense_model_is_upcycled_twice_and_inspected(base: Path, tmp_path: Path) -> None:
+def test_a_dense_model_is_upcycled_twice(base: Path, tmp_path: Path) -> None:
     moe = tmp_path / "moe"
     report = run_command("model", "upcycle", base, moe, "--experts", "4")
     assert report["before"] == "dense"
@@ -58,11 +56,7 @@ def test_a_dense_model_is_upcycled_twice_and_inspected(base: Path, tmp_path: Pat
     larger = tmp_path / "larger"
     report = run_command("model", "upcycle", moe, larger, "--experts", "8")
     assert report["after"] == "8 experts, 4 per token"
-    assert "upcycle, upcycle" in (larger / "README.md").read_text()
-
-    result = decentra("model", "inspect", str(moe), "--text", "code", "--text", "prose")
-    assert result.code == 0, result.err
-    assert "max violation" in result.out
+    assert "model upcycle" in (larger / "README.md").read_text()
 
 
 def test_two_dense_models_are_upcycled_into_one(base: Path, tmp_path: Path) -> None:
@@ -71,18 +65,16 @@ def test_two_dense_models_are_upcycled_into_one(base: Path, tmp_path: Path) -> N
     assert report["after"] == "2 experts, 2 per token"
 
 
-def test_eval_and_inspect_read_all_of_a_short_file(base: Path, tmp_path: Path) -> None:
+def test_eval_reads_all_of_a_short_file(base: Path, tmp_path: Path) -> None:
     """The tenth of it that training would hold out is shorter than a window."""
     notes = tmp_path / "notes.txt"
     notes.write_bytes(read_embedded_domain("prose", DATA).held_out[: 6 * DATA.seq_len])
     evaluated = run_command("model", "eval", base, "--text", f"mine={notes}")
-    inspected = run_command("model", "inspect", base, "--text", f"mine={notes}")
-    assert evaluated["loss_per_domain"] == inspected["loss_per_domain"]
     assert evaluated["loss"] < 5, "the model was trained on such text"
 
 
-def test_eval_reads_the_domains_of_the_run_by_default(base: Path) -> None:
-    losses = run_command("model", "eval", base)["loss_per_domain"]
+def test_eval_reads_the_embedded_domains_by_default(base: Path) -> None:
+    losses = run_command("model", "eval", base, "--length", "8")["loss_per_domain"]
     assert eval_loss(base, "prose") == losses["prose"]
 
 
@@ -90,8 +82,6 @@ def test_models_with_different_vocabularies_do_not_merge(tmp_path: Path) -> None
     for name, num_tokens in (("first", 320), ("second", 330)):
         folder = save_model(tmp_path / name, tiny_model(DENSE_CONFIG | {"vocab_size": 384}))
         save_tokenizer(folder / "tokenizer.json", num_tokens)
-        # Without a card, the model's tokenizer is the file in its folder.
-        (folder / "decentra.json").unlink()
 
     folders = [str(tmp_path / name) for name in ("out", "first", "second")]
     decentra("model", "merge", *folders).refused(2, "different vocabularies")
@@ -103,9 +93,9 @@ def test_fine_tuned_models_merge_and_make_a_soup(base: Path, tmp_path: Path) -> 
     folders = []
     for seed, lr in enumerate((1e-3, 3e-3)):
         with open_checkpoint(base) as checkpoint:
-            model = build_for_evaluation(checkpoint.config, checkpoint)
+            model = model_with(checkpoint.config, checkpoint)
         train(model, windows_of_domain("code", seed, "merging"), 15, lr=lr)
-        folders.append(save_model(tmp_path / f"model-{seed}", model, data=DATA))
+        folders.append(save_model(tmp_path / f"model-{seed}", model))
 
     assert run_command("model", "merge", tmp_path / "mean", *folders)["num_models"] == 2
     ties_options = ["--method", "ties", "--base", str(base), "--density", "0.5"]
@@ -134,28 +124,18 @@ def test_wrong_input_is_explained_in_one_line(base: Path, tmp_path: Path) -> Non
     check_refused(["merge", out, base, base, "--weights", "a,b"], "0.5,0.5")
     check_refused(["merge", out, base], "is not merged with anything")
     check_refused(["merge", base, moe, moe], "nothing is written over")
-    check_refused(["inspect", moe, "--text", "code", "--text", "code"], "two texts are called")
+    check_refused(["eval", moe, "--text", "code", "--text", "code"], "two texts are called")
+    check_refused(["eval", moe, "--length", "999"], "at most the model's 128")
     check_refused(["route", moe, "x"], "too short")
     check_refused(["route", base, "some text"], "has no experts")
 
 
-def test_verify_notices_truncated_weights(base: Path, tmp_path: Path) -> None:
-    assert run_command("model", "verify", base)["ok"]
-
-    damaged = shutil.copytree(base, tmp_path / "damaged")
-    weights = damaged / "model.safetensors"
-    weights.write_bytes(weights.read_bytes()[:-1])
-    decentra("model", "verify", str(damaged)).refused(5, "changed or damaged")
-
-
-def test_a_slice_has_the_early_exit_loss_of_its_source(tmp_path: Path) -> None:
-    source = save_model(tmp_path / "source", tiny_model(), data=DATA, train=TrainSpec(elastic=True))
+def test_a_slice_is_a_model_with_fewer_layers(tmp_path: Path) -> None:
+    source = save_model(tmp_path / "source", tiny_model())
     small = tmp_path / "small"
     assert run_command("model", "slice", source, small, "--layers", "1")["layers"] == 1
 
-    source_report = run_command("model", "inspect", source, "--text", "prose")
-    small_report = run_command("model", "inspect", small, "--text", "prose")
-    assert small_report["loss"] == source_report["loss_after_layers"]["1"]
+    assert eval_loss(small, "prose") != eval_loss(source, "prose")
 
     too_deep = decentra("model", "slice", str(source), str(tmp_path / "none"), "--layers", "3")
     too_deep.refused(2, "has 2")

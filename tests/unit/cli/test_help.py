@@ -101,7 +101,7 @@ def test_the_documented_commands_exist() -> None:
     for_peers = {"join", "store", "status", "show", "pull", "generate", "history", "doctor"}
     for_organisers = {"init", "host", "bootstrap", "invite", "revoke", "stop", "rollback", "demo"}
     assert for_peers | for_organisers <= COMMANDS.keys()
-    for name in ("verify", "eval", "route", "inspect"):
+    for name in ("eval", "route"):
         assert f"model {name}" in COMMANDS
     for name in ("upcycle", "merge", "soup", "slice", "add-expert", "forget"):
         assert f"model {name}" in COMMANDS

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from decentra.config import Manifest, ModelSize, ModelSpec, RunKind
+from decentra.config import Manifest, ModelSize, ModelSpec
 from decentra.config.manifest import ADAPTER
 from decentra.doctor.finding import GIB
 from decentra.doctor.forecast import peer_memory
@@ -51,7 +51,7 @@ def llama(billions: float, num_layers: int, hidden_size: int, *, is_adapter: boo
         logged_dense=num_parameters // 400 if is_adapter else num_parameters,
     )
     files = {ADAPTER: ()} if is_adapter else {}
-    return Manifest(name="a", kind=RunKind.FINETUNE, model=ModelSpec(size=size), files=files)
+    return Manifest(name="a", model=ModelSpec(size=size, is_pretrained=True), files=files)
 
 
 RUNS = {

@@ -39,11 +39,9 @@ def load(folder: Path, bits: int = 32) -> Any:
     return model
 
 
-def add_random_adapters(model: Any, *, with_attention: bool = False) -> Any:
+def add_random_adapters(model: Any, *, with_dense: bool = False) -> Any:
     """Returns the configuration of the adapters."""
-    config = adapters.make_lora_config(
-        build_skeleton(model.config), 4, with_attention=with_attention
-    )
+    config = adapters.make_lora_config(build_skeleton(model.config), 4, with_dense=with_dense)
     adapters.add_adapters(model, config)
     torch.manual_seed(0)
     for parameter in model.parameters():
@@ -75,18 +73,18 @@ def test_logits_and_gradients_are_those_of_transformers(family: str, tmp_path: P
     assert all(matrix.weight.grad is not None for matrix in named_projections(trained).values())
 
 
-@pytest.mark.parametrize("with_attention", [False, True])
+@pytest.mark.parametrize("with_dense", [False, True])
 @pytest.mark.parametrize("family", FAMILIES)
 def test_peft_and_the_merged_folder_compute_what_was_trained(
     family: str,
-    with_attention: bool,
+    with_dense: bool,
     tmp_path: Path,
 ) -> None:
     base = save_mixture(tmp_path / "base", family)
     ours = load(base)
     base_logits = logits(ours)
-    config = add_random_adapters(ours, with_attention=with_attention)
-    assert bool(config.target_modules) == with_attention
+    config = add_random_adapters(ours, with_dense=with_dense)
+    assert bool(config.target_modules) == with_dense
     assert (logits(ours) - base_logits).abs().max() > 0.01
     with ours.disable_adapter():
         torch.testing.assert_close(logits(ours), base_logits)

@@ -11,24 +11,19 @@ import safetensors.torch
 import torch
 import transformers
 
-from decentra.config import Manifest
 from decentra.errors import ConfigError, IntegrityError
 from decentra.hf import files
 from decentra.models.building import read_tensor
 from decentra.models.folder import (
-    FINETUNING_LR,
-    continues_pretraining,
     open_checkpoint,
     save_checkpoint,
-    verify,
 )
 from decentra.models.scratch import make_config
-from decentra.tools.convert import slice_model, upcycle_model
 from decentra.tools.merge import merge
 from decentra.tools.merge_methods import MergeConfig
 from tests.unit.mixtures import FAMILIES, save_mixture
 from tests.unit.pretrained import TEMPLATE, pretrained
-from tests.unit.tiny import CONFIG, DENSE_CONFIG, save_model, tiny_model
+from tests.unit.tiny import CONFIG, save_model, tiny_model
 
 TOKENS_BT = torch.randint(0, 64, (2, 20), generator=torch.Generator().manual_seed(0))
 
@@ -39,10 +34,8 @@ def test_a_sharded_folder_round_trips_and_is_not_overwritten(
     monkeypatch.setattr(files, "SHARD_BYTES", 4096)
     model = tiny_model()
     with open_checkpoint(save_model(tmp_path, model)) as checkpoint:
-        assert len(checkpoint.hashes) > 1, "expected several shards"
+        assert len(checkpoint.weights.files) > 1, "expected several shards"
         assert all(checkpoint(name).equal(read_tensor(model, name)) for name in checkpoint.shapes)
-        assert checkpoint.lineage == {"made_by": "a test"}
-    assert verify(tmp_path) == checkpoint.hashes
     reference = transformers.AutoModelForCausalLM.from_pretrained(tmp_path)
     torch.testing.assert_close(reference(TOKENS_BT).logits, model(TOKENS_BT).logits)
 
@@ -55,7 +48,7 @@ def test_a_sharded_folder_round_trips_and_is_not_overwritten(
 def test_a_failed_save_leaves_no_files(tmp_path: Path) -> None:
     config = make_config(CONFIG)
     with pytest.raises(ConfigError, match="expected shape"):
-        save_checkpoint(tmp_path / "out", Manifest(name="m"), config, lambda _: torch.zeros(3), {})
+        save_checkpoint(tmp_path / "out", config, lambda _: torch.zeros(3), {})
     assert not list(tmp_path.iterdir())
 
 
@@ -84,23 +77,6 @@ def test_a_merge_with_itself_gives_the_model_back(tmp_path: Path, family: str) -
             config["rope_scaling"] = config["rope_parameters"]
     assert files.read_json(out / files.CONFIG_FILE) == config
     assert transformers.AutoTokenizer.from_pretrained(out).chat_template == TEMPLATE
-
-
-def test_only_mixtures_from_scratch_or_upcycling_continue_pretraining(tmp_path: Path) -> None:
-    ours = save_model(tmp_path / "ours", tiny_model())
-    foreign = save_mixture(tmp_path / "foreign")
-    upcycle_model(pretrained(tmp_path / "llama"), tmp_path / "upcycled", num_experts=2)
-    for source, expected in ((ours, True), (tmp_path / "upcycled", True), (foreign, False)):
-        merged = tmp_path / f"{source.name}-merged"
-        small = tmp_path / f"{source.name}-small"
-        merge([source, source], merged, MergeConfig(), None)
-        slice_model(merged, small, 1)
-        for folder in (source, merged, small):
-            assert continues_pretraining(folder) == expected, folder
-    assert not continues_pretraining(save_model(tmp_path / "dense", tiny_model(DENSE_CONFIG)))
-    assert not continues_pretraining("some/name-on-the-hub")
-    with open_checkpoint(tmp_path / "upcycled") as checkpoint:
-        assert checkpoint.manifest.train.lr == FINETUNING_LR
 
 
 def test_transformers_tokenizes_a_byte_model_into_bytes(tmp_path: Path) -> None:
@@ -149,14 +125,6 @@ def test_truncated_weights_are_refused(folder: Path) -> None:
         open_checkpoint(folder)
 
 
-def test_verify_notices_a_flipped_bit(folder: Path) -> None:
-    data = bytearray((folder / files.WEIGHTS_FILE).read_bytes())
-    data[-1] ^= 1
-    (folder / files.WEIGHTS_FILE).write_bytes(data)
-    with pytest.raises(IntegrityError, match="changed or damaged"):
-        verify(folder)
-
-
 def test_a_missing_tensor_is_refused(folder: Path) -> None:
     remove_tensors(folder, "lm_head")
     with pytest.raises(IntegrityError, match="lacks 1 tensors"):
@@ -167,23 +135,6 @@ def test_a_missing_expert_is_refused(folder: Path) -> None:
     remove_tensors(folder, "experts.3")
     with pytest.raises(IntegrityError, match="do not fit"), open_checkpoint(folder) as checkpoint:
         checkpoint.state()
-
-
-def test_verify_notices_an_index_that_leads_to_other_weights(folder: Path) -> None:
-    other_weights = shutil.copy(folder / files.WEIGHTS_FILE, folder / "evil.safetensors")
-    names = safetensors.torch.load_file(other_weights)
-    write_index(folder, dict.fromkeys(names, "evil.safetensors"))
-    message = r"read from evil\.safetensors, which decentra\.json does not name"
-    with pytest.raises(IntegrityError, match=message):
-        verify(folder)
-
-
-def test_a_card_cannot_name_a_file_outside_its_folder(folder: Path) -> None:
-    card = files.read_json(folder / "decentra.json")
-    card["files"] = {"../secret": "00"}
-    (folder / "decentra.json").write_text(json.dumps(card))
-    with pytest.raises(IntegrityError, match="no file of its folder"):
-        verify(folder)
 
 
 def test_a_missing_shard_is_refused(folder: Path) -> None:

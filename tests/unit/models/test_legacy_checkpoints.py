@@ -14,12 +14,13 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
 from decentra.errors import ConfigError
 from decentra.hf.files import CONFIG_FILE, WEIGHTS_FILE, read_json, save_tensors
+from decentra.hf.tokenizer import load_tokenizer
 from decentra.models.checkpoints import StateDict
 from decentra.models.evaluate import evaluate
 from decentra.models.folder import open_checkpoint
-from decentra.tools.losses import build_for_evaluation
 from decentra.tools.merge import merge
 from decentra.tools.merge_methods import MergeConfig
+from tests.unit.tiny import model_with
 from tests.unit.tokenizer import save_tokenizer, train_tokenizer
 
 torch.set_num_threads(1)
@@ -56,7 +57,7 @@ def check_matches_transformers(folder: Path) -> Path:
     copy = folder.parent / "copy"
     merge([folder, folder], copy, MergeConfig(), None)
     with open_checkpoint(folder) as checkpoint:
-        ours = build_for_evaluation(checkpoint.config, checkpoint)
+        ours = model_with(checkpoint.config, checkpoint)
     reference = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
     reloaded = AutoModelForCausalLM.from_pretrained(copy, dtype=torch.float32)
     with torch.no_grad():
@@ -135,13 +136,13 @@ def test_a_token_beyond_the_embeddings_is_refused_only_when_it_occurs(folder: Pa
 
     copy = check_matches_transformers(folder)
     with open_checkpoint(copy) as checkpoint:
-        tokens_N = torch.tensor(checkpoint.tokenizer().encode(b"a <picture 19>"))
-        model = build_for_evaluation(checkpoint.config, checkpoint)
+        tokens_N = load_tokenizer(copy).encode("a <picture 19>")
+        model = model_with(checkpoint.config, checkpoint)
     with pytest.raises(ConfigError, match="embeddings of 330"):
         evaluate(model, tokens_N, seq_len=1)
 
 
-def test_a_tokenizer_in_legacy_files_is_converted(folder: Path) -> None:
+def test_a_tokenizer_in_legacy_files_is_kept(folder: Path) -> None:
     save_random_model(folder, "qwen2", num_key_value_heads=4)
     bpe = json.loads(train_tokenizer())["model"]
     merges = [pair if isinstance(pair, str) else " ".join(pair) for pair in bpe["merges"]]
@@ -151,8 +152,7 @@ def test_a_tokenizer_in_legacy_files_is_converted(folder: Path) -> None:
     copy = check_matches_transformers(folder)
     text = "def area(r):"
     expected = AutoTokenizer.from_pretrained(folder)(text)["input_ids"]
-    with open_checkpoint(copy) as checkpoint:
-        assert list(checkpoint.tokenizer().encode(text.encode())) == expected
+    assert load_tokenizer(copy).encode(text) == expected
 
 
 def test_models_merge_only_if_equal_ids_are_equal_tokens(tmp_path: Path) -> None:

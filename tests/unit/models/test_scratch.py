@@ -19,11 +19,10 @@ from decentra.models.experts import fused_modules
 from decentra.models.scratch import EARLY_EXIT_WEIGHT, make_config, training_loss
 from decentra.models.slicing import slice_config
 from decentra.outer.aggregation import is_router
-from decentra.tools.losses import build_for_evaluation
 from tests.training import train
 from tests.unit.mixtures import FAMILIES, NUM_EXPERTS
 from tests.unit.pretrained import SHAPE
-from tests.unit.tiny import CONFIG, DENSE_CONFIG, copy_state, tiny_model
+from tests.unit.tiny import CONFIG, DENSE_CONFIG, copy_state, model_with, tiny_model
 
 TOKENS_BT1 = torch.randint(0, 256, (4, 17), generator=torch.Generator().manual_seed(0))
 
@@ -96,9 +95,7 @@ def test_an_elastic_step_adds_the_loss_of_the_first_layers() -> None:
     model = tiny_model()
     plain = training_loss(model, TOKENS_BT1, TrainSpec())
     elastic = training_loss(model, TOKENS_BT1, TrainSpec(elastic=True))
-    first_layer = build_for_evaluation(
-        slice_config(model.config, 1), lambda name: read_tensor(model, name)
-    )
+    first_layer = model_with(slice_config(model.config, 1), lambda name: read_tensor(model, name))
     logits_BTV = first_layer(TOKENS_BT1[:, :-1]).logits
     early = F.cross_entropy(logits_BTV.flatten(0, 1), TOKENS_BT1[:, 1:].flatten())
     torch.testing.assert_close(elastic.cross_entropy, plain.cross_entropy)

@@ -98,7 +98,7 @@ def test_the_headline_says_whose_data_it_covers(run: EvaluatingRun) -> None:
     run.report("fred", 10, 1.0)
     run.report("gus", 10, None)
     headline = run.status()["headline"]
-    assert "1.000 nats per byte, at first 4.500 (on 14 rows of fred; round 10)" in headline
+    assert "1.000 nats per token, at first 4.500 (on 14 rows of fred; round 10)" in headline
     assert "does not cover the data of gus." in headline
     assert "+0.250 against the base model" in headline
 
@@ -190,9 +190,7 @@ def test_the_evaluation_of_a_peer_that_left_long_ago_does_not_count() -> None:
 @pytest.mark.parametrize(
     ("kind", "unit"),
     [
-        (RunKind.PRETRAIN, "nats per byte"),
-        (RunKind.FINETUNE, "nats per token"),
-        (RunKind.FINETUNE_EXPERTS, "nats per token"),
+        (RunKind.RECIPE, "nats per token"),
         (RunKind.CUSTOM, ""),
     ],
 )

@@ -226,7 +226,7 @@ def test_the_plot_has_labels_and_caps_a_diverging_loss() -> None:
         "_$x^": [(1.0, 5.4), (9.0, 1e300)],
     }
     plot = plot_curves(manifest, RunCurves(training=curves))
-    assert "nats per byte" in plot
+    assert "nats per token" in plot
     assert "round" in plot
     assert "11.1" in plot, "twice the loss of guessing"
     assert "\x1b" not in plot

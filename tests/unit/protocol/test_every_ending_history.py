@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import pytest
 
-from decentra.config import Manifest, RunKind, StopSpec
+from decentra.config import Manifest, StopSpec
 from decentra.ids import PeerId
 from decentra.protocol import log
 from decentra.protocol.convergence import ABSENCE_LEASES
@@ -41,7 +41,8 @@ class Account:
 
 
 def finetuning(**stop: int) -> Manifest:
-    return manifest().model_copy(update={"kind": RunKind.FINETUNE, "stop": StopSpec(**stop)})
+    model = manifest().model.model_copy(update={"is_pretrained": True})
+    return manifest().model_copy(update={"model": model, "stop": StopSpec(**stop)})
 
 
 class History:

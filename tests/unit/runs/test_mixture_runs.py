@@ -15,7 +15,7 @@ import torch
 import transformers
 from torch import Tensor
 
-from decentra.config import Manifest, PeerConfig, RunKind, parse_config
+from decentra.config import Manifest, PeerConfig
 from decentra.doctor.forecast import (
     Workload,
     default_workload,
@@ -26,9 +26,9 @@ from decentra.doctor.plan import USABLE_DEVICE_FRACTION, Machine, PlanRequest, p
 from decentra.errors import ConfigError
 from decentra.hf.pretrained import load_model
 from decentra.recipes import Sharing, create_run
-from decentra.runs.kinds.pretrain import create_pretraining_run
 from decentra.runs.peer_state import expected_share_size, save_share_size
 from decentra.runtime.devices import Accelerator
+from tests.runs import scratch_run
 from tests.unit.mixtures import save_mixture
 from tests.unit.pretrained import SHAPE, pretrained
 from tests.unit.runs.without_host import export, fetch, finetuning_run, initial_state
@@ -94,7 +94,7 @@ def test_a_quantised_mixture_is_fine_tuned_like_a_dense_model_with_a_warning(
         create_run(tmp_path / "run", str(base), sharing=Sharing(2, num_experts=2))
     with pytest.warns(UserWarning, match="are not shared out"):
         manifest = create_run(tmp_path / "run", str(base))
-    assert manifest.kind is RunKind.FINETUNE
+    assert not manifest.has_experts
     assert not manifest.placement.has_fixed_shares
 
 
@@ -102,12 +102,6 @@ def test_a_quantised_mixture_is_fine_tuned_like_a_dense_model_with_a_warning(
 def manifest(tmp_path_factory: pytest.TempPathFactory) -> Manifest:
     folder = tmp_path_factory.mktemp("forecast")
     return create_run(folder / "run", str(save_mixture(folder / "base")), is_full=True)
-
-
-def test_a_manifest_cannot_pass_a_mixture_off_as_a_dense_model(manifest: Manifest) -> None:
-    assert manifest.kind is RunKind.FINETUNE_EXPERTS
-    with pytest.raises(ConfigError, match="kind 'finetune' does not fit"):
-        parse_config(Manifest, manifest.model_dump() | {"kind": "finetune"}, "test")
 
 
 def test_memory_and_upload_grow_linearly_with_the_share(manifest: Manifest) -> None:
@@ -153,9 +147,7 @@ def test_a_returning_peer_plans_for_the_share_that_it_owns(
 def test_a_run_from_scratch_takes_the_config_that_transformers_wrote(tmp_path: Path) -> None:
     """The configuration of a Mamba hybrid contains an infinity."""
     config = save_mixture(tmp_path / "base", "nemotron_h") / "config.json"
-    _, manifest = create_pretraining_run(tmp_path / "run", None, [], config_file=config)
+    _, manifest = scratch_run(tmp_path / "run", [], config_file=config)
     assert manifest.model.num_experts == 4
     with pytest.raises(ConfigError, match="did you mean 'hidden_size'"):
-        create_pretraining_run(
-            tmp_path / "other", None, ["model.config.hiden_size=3"], config_file=config
-        )
+        scratch_run(tmp_path / "other", ["model.config.hiden_size=3"], config_file=config)

@@ -10,9 +10,8 @@ from torch import Tensor
 
 from decentra.hf.export import FROZEN_WEIGHTS_FILE
 from decentra.recipes import Run, create_run
-from decentra.runs.export import EXPORTERS
-from decentra.runs.kinds.base import TrainedModel
 from decentra.runs.run_dir import RunDir
+from decentra.runs.trained_model import TrainedModel, write_merged, write_result
 from decentra.runs.weight_average import to_state_dict
 from decentra.storage.fragment_store import decode_weights
 
@@ -59,7 +58,7 @@ def merge(run: RunDir, state: dict[str, Tensor], base: Path | str) -> Path:
     trained = with_state(run, state)
     folder = run.root.with_name("merged")
     folder.mkdir()
-    EXPORTERS[trained.manifest.kind].write_merged(folder, trained, str(base))
+    write_merged(folder, trained, str(base))
     return folder
 
 
@@ -77,5 +76,5 @@ def export(run: RunDir, state: dict[str, Tensor], base: Path | str | None = None
     trained = with_state(run, state)
     folder = run.root.with_name("exported")
     folder.mkdir()
-    EXPORTERS[trained.manifest.kind].write(folder, trained, None if base is None else str(base))
+    write_result(folder, trained, None if base is None else str(base))
     return folder

@@ -1,26 +1,24 @@
-"""Opens the models that an operation combines, and saves its result with its lineage."""
+"""Opens the models that an operation combines, and saves its result."""
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from tokenizers import Tokenizer
-
-from decentra.config import ModelSpec, RunKind
-from decentra.data.tokens import FileTokenizer
 from decentra.errors import ConfigError
+from decentra.hf import gate
+from decentra.hf.card import UNKNOWN_LICENCE, escape, front_matter, read_licence
+from decentra.hf.files import README_FILE
 from decentra.hf.pretrained import build_skeleton
-from decentra.models.checkpoints import ReadTensor
+from decentra.hf.tokenizer import load_tokenizer
+from decentra.models.checkpoints import CheckpointReader, ReadTensor
 from decentra.models.experts import count_experts
-from decentra.models.folder import ModelFolder, open_checkpoint, save_checkpoint
+from decentra.models.folder import open_checkpoint, save_checkpoint
 
 Report = dict[str, Any]  # the result of a tool, as its command prints it with --json
 
-MAX_LINEAGE_STEPS = 12
 # Keys of config.json that may differ between models whose weights mean the same.
 _IGNORED_CONFIG_KEYS = {
     "_name_or_path",
@@ -39,7 +37,7 @@ _IGNORED_CONFIG_KEYS = {
 }
 
 
-def open_compatible(stack: ExitStack, folders: Sequence[Path]) -> list[ModelFolder]:
+def open_compatible(stack: ExitStack, folders: Sequence[Path]) -> list[CheckpointReader]:
     """Opens models whose weights can be combined. They stay open as long as `stack`.
 
     Raises:
@@ -52,65 +50,24 @@ def open_compatible(stack: ExitStack, folders: Sequence[Path]) -> list[ModelFold
     return models
 
 
-def extend_lineage(source: ModelFolder, made_by: str, **details: Any) -> dict[str, Any]:
-    """Returns the lineage of a model that is derived from `source`, for its card.
-
-    Args:
-        source: Its lineage becomes `steps_before`, the newest step first.
-        made_by: The operation, such as "merge".
-        **details: The operation's settings and other inputs, as JSON values.
-    """
-    step = {"made_by": source.lineage.get("made_by"), "files": source.hashes}
-    if "run" in source.lineage:
-        step["run"] = source.lineage["run"]
-    earlier = source.lineage.get("steps_before")
-    steps = [step, *earlier] if isinstance(earlier, list) else [step]
-    return {
-        "made_by": made_by,
-        "from": source.folder.resolve().name,
-        "steps_before": steps[:MAX_LINEAGE_STEPS],
-        "at": int(time.time()),
-        **details,
-    }
-
-
 def save_derived(
-    target: Path,
-    source: ModelFolder,
-    config: Any,
-    read: ReadTensor,
-    lineage: dict[str, Any],
-    *,
-    run_kind: RunKind | None = None,
+    target: Path, source: CheckpointReader, config: Any, read: ReadTensor, command: str
 ) -> None:
-    """Writes a model that is derived from `source`, with the companion files of `source`.
+    """Writes a model that is derived from `source`, with its tokenizer, template and licence.
 
     Args:
         target: The new folder.
         source: Also gives the convention for tensor names, if it is of the same family.
         config: The new model's configuration.
         read: Returns the new model's tensors.
-        lineage: From `extend_lineage`.
-        run_kind: Replaces the kind of run in the manifest of `source`.
+        command: The one of `decentra model` that made it, for the model card.
     """
-    num_experts = max(1, count_experts(build_skeleton(config)))
-    changes: dict[str, Any] = {
-        "kind": run_kind or source.manifest.kind,
-        "model": ModelSpec(num_experts=num_experts),
-        "genesis": {},
-    }
-    manifest = source.manifest.model_copy(update=changes)
+    metadata = front_matter("transformers", read_licence(source.folder) or UNKNOWN_LICENCE)
+    card = f"{metadata}\n\n# {escape(target.name)}\n\nMade with `decentra model {command}`.\n"
+    files = gate.read_companions(source.folder) | {README_FILE: card.encode()}
     is_same_family = config.model_type == source.config.model_type
     named_like = source.weights if is_same_family else None
-    save_checkpoint(
-        target,
-        manifest=manifest,
-        config=config,
-        read=read,
-        lineage=lineage,
-        files=source.files(),
-        named_like=named_like,
-    )
+    save_checkpoint(target, config, read, files, named_like=named_like)
 
 
 def describe_experts(config: Any) -> str:
@@ -124,7 +81,7 @@ def describe_experts(config: Any) -> str:
     return f"{num_experts} experts, {top_k} per token"
 
 
-def _check_same_architecture(first: ModelFolder, other: ModelFolder) -> None:
+def _check_same_architecture(first: CheckpointReader, other: CheckpointReader) -> None:
     def check_equal(setting: str, expected: Any, value: Any) -> None:
         if value != expected:
             raise ConfigError(
@@ -141,10 +98,11 @@ def _check_same_architecture(first: ModelFolder, other: ModelFolder) -> None:
         check_equal(f"the shape of {name}", first.shapes.get(name), other.shapes.get(name))
 
 
-def _check_same_vocabulary(first: ModelFolder, other: ModelFolder) -> None:
+def _check_same_vocabulary(first: CheckpointReader, other: CheckpointReader) -> None:
     """Special tokens that only one of the vocabularies has do not count."""
-    digests = {first.manifest.data.tokenizer, other.manifest.data.tokenizer}
-    if None in digests or len(digests) == 1:
+    first_files = gate.read_companions(first.folder, gate.is_tokenizer_file)
+    other_files = gate.read_companions(other.folder, gate.is_tokenizer_file)
+    if not first_files or not other_files or first_files == other_files:
         return
     first_tokens, first_special = _read_vocabulary(first)
     other_tokens, other_special = _read_vocabulary(other)
@@ -157,10 +115,8 @@ def _check_same_vocabulary(first: ModelFolder, other: ModelFolder) -> None:
             )
 
 
-def _read_vocabulary(checkpoint: ModelFolder) -> tuple[dict[int, str], set[int]]:
+def _read_vocabulary(checkpoint: CheckpointReader) -> tuple[dict[int, str], set[int]]:
     """Returns the tokens by id, and the ids of the special ones."""
-    file = checkpoint.tokenizer()
-    assert isinstance(file, FileTokenizer)
-    tokenizer = Tokenizer.from_str(file.data.decode())
+    tokenizer = load_tokenizer(checkpoint.folder)
     tokens = {token_id: token for token, token_id in tokenizer.get_vocab().items()}
-    return tokens, set(tokenizer.get_added_tokens_decoder())
+    return tokens, set(tokenizer.added_tokens_decoder)

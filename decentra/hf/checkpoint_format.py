@@ -10,7 +10,6 @@ from pathlib import Path
 
 import torch
 
-from decentra.errors import IntegrityError
 from decentra.hf.files import TensorFiles
 from decentra.hf.gate import CHECKPOINT_FORMAT_FILE
 
@@ -52,13 +51,9 @@ def describe_format(weights: TensorFiles, hub: str | None) -> bytes:
 
 
 def read_format(files: Mapping[str, bytes]) -> CheckpointFormat:
-    """Returns the format that is described among a run's small files.
-
-    Raises:
-        IntegrityError: The run has no such file.
-    """
+    """Returns the format in a run's small files. A run from scratch names none, and has fp32."""
     if CHECKPOINT_FORMAT_FILE not in files:
-        raise IntegrityError(f"the run has no {CHECKPOINT_FORMAT_FILE}; tell its organiser")
+        return CheckpointFormat(frozenset(), torch.float32)
     description = json.loads(files[CHECKPOINT_FORMAT_FILE])
     dtype = _DTYPES.get(description["dtype"], torch.float32)
     return CheckpointFormat(frozenset(description["names"]), dtype)

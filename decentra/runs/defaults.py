@@ -1,0 +1,82 @@
+"""The default settings of a new run. tests/bench/LOG.md has the measurements, by date. No I/O.
+
+They are written into the run's manifest, so a change here affects no existing run.
+"""
+
+from __future__ import annotations
+
+from decentra.config import Settings
+from decentra.config.sft import PRETRAINING_DEFAULTS
+
+LORA_RANK = 16
+NUM_SHARES = 4  # of a mixture whose experts are owned
+WARMUP_STEPS = 10
+
+# From scratch, the batch sizes of all peers add up to about `GLOBAL_BATCH_SIZE`.
+GLOBAL_BATCH_SIZE = 16
+MIN_BATCH_SIZE = 4
+MAX_BATCH_SIZE = 8
+
+ALL_WEIGHTS_LR = 2e-5
+# An adapter's learning rate is its scale divided by the hidden size (21 and 26 December 2026).
+ADAPTER_LR_SCALE = 1.2
+EXPERT_ADAPTER_LR_SCALE = 0.5
+MAX_LR_BOOST = 2.0
+SMALL_ADAPTER_PARAMETERS = 4_000_000  # up to about this size, a round takes at most 0.4 MB
+
+# ---------------------------------------------------------------- the inner loop
+
+
+def pretraining(num_peers: int | None) -> Settings:
+    """Returns the arguments of `trl.SFTConfig` for random weights and this many peers."""
+    batch_size = GLOBAL_BATCH_SIZE // (num_peers or 1)
+    return {
+        **PRETRAINING_DEFAULTS,
+        "per_device_train_batch_size": max(MIN_BATCH_SIZE, min(MAX_BATCH_SIZE, batch_size)),
+    }
+
+
+def finetuning(learning_rate: float) -> Settings:
+    """Returns the arguments of `trl.SFTConfig` for a pretrained model."""
+    return {"learning_rate": learning_rate, "warmup_steps": WARMUP_STEPS}
+
+
+def adapter_lr(hidden_size: int) -> float:
+    """Returns the learning rate of an adapter on a dense model."""
+    return round(ADAPTER_LR_SCALE / hidden_size, 5)
+
+
+def expert_adapter_lr(hidden_size: int, share: float) -> float:
+    """Returns the learning rate of adapters that see this share of a peer's tokens."""
+    boost: float = min(MAX_LR_BOOST, share**-0.5)
+    return round(boost * EXPERT_ADAPTER_LR_SCALE / hidden_size, 5)
+
+
+# ---------------------------------------------------------------- the outer loop
+# A run from scratch has the defaults of `config.sections`. With an outer rate of 2, peers with
+# different data get the sum of two peers' progress instead of the mean.
+
+ALL_WEIGHTS: Settings = {
+    "outer": {"rule": "average", "lr": 2},
+    "codec": {"name": "int4"},
+    "rounds": {"inner_steps": 50},
+}
+# The codec is dense. What a sparse one holds back stays with an expert's owner, so the other peers
+# would train beside weights that the final model does not have (26 December 2026).
+EXPERT_ADAPTERS: Settings = {
+    "outer": {"rule": "average", "lr": 2},
+    "codec": {"name": "int2"},
+    "rounds": {"inner_steps": 5},
+}
+CUSTOM: Settings = {"outer": {"lr": 2}}  # over `ALL_WEIGHTS` or `adapter`, for own training loops
+
+
+def adapter(num_parameters: int) -> Settings:
+    """Returns the outer loop for an adapter of this size, which all peers train."""
+    top_k = 256 if num_parameters < SMALL_ADAPTER_PARAMETERS else 128
+    return {
+        # A longer step learns a little faster and forgets three times as much (27 December 2026).
+        "outer": {"rule": "average", "lr": 1},
+        "codec": {"name": f"topk{top_k}", "updates": f"topk{2 * top_k}"},
+        "rounds": {"inner_steps": 5},
+    }

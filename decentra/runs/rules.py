@@ -1,0 +1,69 @@
+"""Reads the rules that an organiser chose for a new run, and writes them as its `run.toml`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import tomli_w
+
+from decentra.config import Manifest, ModelSpec, Settings, merge_settings, read_toml
+from decentra.errors import ConfigError
+from decentra.runs.run_dir import RunDir
+
+_TOML_HEADER = (
+    "# The rules of this run, frozen by 'decentra init'. "
+    "To change them make another run: --from this file.\n\n"
+)
+_COMPUTED_KEYS = ("nonce", "kind", "genesis", "files", "file_sizes", "hub", "libraries")
+_COMPUTED_MODEL_KEYS = ("layout", "num_experts", "is_pretrained", "size")
+
+
+def read_rules(run: RunDir, file: Path | None, *overrides: Settings) -> dict[str, Any]:
+    """Returns the run's name and the settings that the organiser chose, without defaults.
+
+    Args:
+        run: The new run's folder.
+        file: A run.toml; default: the one in that folder, if there is one.
+        *overrides: Settings over those of the file.
+
+    Raises:
+        ConfigError: The file cannot be read, or a setting is one that `init` computes.
+    """
+    written = read_toml(file or run.toml) if file or run.toml.exists() else {}
+    name = run.root.resolve().name[:64] or "run"
+    empty = {"name": name, "model": {}, "placement": {}, "sft": {}}
+    rules = merge_settings(empty, written, *overrides)
+    for table in ("model", "placement", "sft"):
+        if not isinstance(rules[table], Mapping):
+            raise ConfigError(f"init: expected a table for '{table}', got {rules[table]!r:.80}")
+    for key in _COMPUTED_KEYS:
+        if key in rules:
+            raise ConfigError(f"init: '{key}' is computed; leave it out")
+    for key in rules["model"]:
+        if key in _COMPUTED_MODEL_KEYS or key not in ModelSpec.model_fields:
+            raise ConfigError(
+                f"model.{key:.60}: a model's shape is its configuration in transformers; "
+                "change that with --set model.config.KEY=VALUE, or give one with --config"
+            )
+    return rules
+
+
+def to_toml(manifest: Manifest) -> str:
+    """Returns the contents of `run.toml`: the manifest without its computed keys."""
+    rules = manifest.model_dump(mode="json", exclude=set(_COMPUTED_KEYS))
+    for key in _COMPUTED_MODEL_KEYS:
+        del rules["model"][key]
+    return _TOML_HEADER + tomli_w.dumps(_without_nulls(rules))
+
+
+def _without_nulls(table: dict[str, Any]) -> dict[str, Any]:
+    """Drops the keys whose value is None, which TOML cannot express."""
+    result = {}
+    for key, value in table.items():
+        if isinstance(value, dict):
+            result[key] = _without_nulls(value)
+        elif value is not None:
+            result[key] = value
+    return result
