@@ -14,7 +14,6 @@ Needs `pip install opacus scikit-learn`.
 
 import secrets
 import sys
-from itertools import islice
 
 import torch
 from opacus import PrivacyEngine
@@ -108,8 +107,7 @@ def train(invite: str, name: str) -> None:
 
     try:
         with decentra.Swarm(invite, model, optimizer, name=name) as swarm:
-            # `batches` goes on until all peers are done. `islice` ends it with the budget.
-            for pictures, labels in islice(swarm.batches(loader, NUM_STEPS), NUM_STEPS):
+            for pictures, labels in swarm.batches(loader, NUM_STEPS):
                 # The loss has no noise, so it is not given to `swarm.loss`.
                 private_step(cross_entropy(model(pictures), labels), optimizer)
     finally:

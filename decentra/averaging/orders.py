@@ -72,7 +72,7 @@ class OrderHandler:
                 "the run is still ending; resume it once 'decentra status' says that it is "
                 "finished, for which its host has to run"
             )
-        point = ResumePoint(state.num_rounds, state.num_tokens, self.wall_clock())
+        point = ResumePoint(state.num_rounds, state.num_tokens, self.wall_clock(), state.epochs)
         await self.submit(log.Resumed(point))
         return f"the run goes on after round {point.num_rounds}; peers join with the same invite"
 

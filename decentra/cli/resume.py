@@ -10,8 +10,8 @@ from decentra.cli.output import print_answer
 def resume(run_dir: RunDirArg, service: ServiceOpt = None, as_json: JsonOpt = False) -> None:
     """Continue a run that has ended, from its last weights.
 
-    Peers join again with the same invite. The run ends as it did before: when it has converged, or
-    after as many rounds or tokens again. Its host need not be running.
+    This adds the run's budget once more: as many epochs, rounds or tokens as at first. Peers join
+    again with the same invite. The host need not be running.
     """
     from decentra.host.resume import resume_run
     from decentra.runs.run_dir import RunDir

@@ -156,10 +156,10 @@ def _describe_data(manifest: Manifest) -> str:
 
 
 def _describe_end(manifest: Manifest) -> str:
-    limits = manifest.stop.model_dump(include={"rounds", "tokens", "date"}, exclude_none=True)
+    limits = manifest.stop.model_dump(
+        include={"epochs", "rounds", "tokens", "date"}, exclude_none=True
+    )
     ends = [f"{name} {value}" for name, value in limits.items()]
-    if manifest.ends_when_converged:
-        ends.append(
-            f"when no peer's loss improves any more (expected peers: {manifest.stop.peers})"
-        )
+    if manifest.stop.epochs is not None:
+        ends.append(f"expected peers {manifest.stop.peers}")
     return ", ".join(ends) or "when the organiser says so"

@@ -223,20 +223,14 @@ class Manifest(FrozenConfig):
         return None
 
     @property
-    def ends_when_converged(self) -> bool:
-        """Whether each trainer lowers its own learning rate, and the run ends when all have."""
-        has_length = self.stop.rounds is not None or self.stop.tokens is not None
-        return self.model.is_pretrained and self.stop.when_converged and not has_length
-
-    @property
     def full_rate_rms(self) -> float:
-        """The usual RMS of a delta at the peak learning rate; 0 unless `ends_when_converged`.
+        """The usual RMS of a delta at the peak learning rate; 0 without `stop.epochs`.
 
         In such a run most deltas may be far shorter than that of an honest peer which still
         improves, so they are no measure of it. Under Adam a weight walks at random, by about the
         learning rate in a step.
         """
-        if not self.ends_when_converged:
+        if self.stop.epochs is None:
             return 0.0
         return (self.inner_lr or 0.0) * math.sqrt(self.rounds.inner_steps)
 

@@ -307,19 +307,38 @@ class AdmissionSpec(FrozenConfig):
 
 
 class StopSpec(FrozenConfig):
-    """The limits of a run. At the first one, peers send their last deltas and leave.
+    """The run's budget. When it is used up, peers send their last deltas and leave.
 
-    Rounds and tokens count from the start of the run, or from its newest `decentra resume`.
+    It counts from the start of the run, and again from each `decentra resume`.
     """
 
+    epochs: float | None = Field(
+        None,
+        ge=1e-3,
+        le=1e5,
+        description="passes of each peer over its own rows; all peers read at the same pace",
+    )
     rounds: int | None = Field(None, ge=1, description="committed rounds")
     tokens: int | None = Field(None, ge=1, description="tokens that all peers trained on")
     date: float | None = Field(None, description="Unix time in seconds")
-    when_converged: bool = Field(
-        True,
-        description="fine-tuning without `rounds` and `tokens`: end when no peer improves any more",
+    peers: int = Field(1, ge=1, le=4096, description="with epochs: the peers to wait for at first")
+    patience_s: float = Field(
+        300.0,
+        gt=0,
+        le=1e8,
+        description="with epochs: how long peers wait for one that is away or does not advance",
     )
-    peers: int = Field(2, ge=1, le=4096, description="peers that must train before that end")
+
+    @model_validator(mode="after")
+    def _check(self) -> StopSpec:
+        if self.epochs is not None and not self.is_paced:
+            raise ValueError("expected either epochs, or rounds and tokens; leave one of them out")
+        return self
+
+    @property
+    def is_paced(self) -> bool:
+        """Whether a trainer that is ahead waits for the others, see `protocol.clock`."""
+        return self.rounds is None and self.tokens is None
 
     def progress(self, num_rounds: float, num_tokens: float) -> float:
         """Returns the fraction of the nearer limit that these counts are; 0 without a limit."""

@@ -45,14 +45,12 @@ class DeltaHeader:
         stamp: Identifies the delta among those of its trainer.
         tokens: The tokens trained, per expert. Empty if nothing was trained since the last delta.
         num_bytes: The length of the delta's packet.
-        is_reminder: Whether a finished peer repeats its progress, so that the tokens are not new.
     """
 
     fragment: FragmentId
     stamp: Stamp
     tokens: PerExpert[Count] = ()
     num_bytes: Count = 0
-    is_reminder: bool = False
 
 
 @dataclass(frozen=True, slots=True)

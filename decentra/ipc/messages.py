@@ -14,6 +14,7 @@ vector for each fragment. The trainer reads its messages only between two optimi
                         <- ForeignTensors    again whenever the peer's experts change
                         <- TransferRequest   "load" the run's weights
     RequestServed    ->
+                        <- Pace              again whenever the run's clock changes
                         <- StartTraining
 
     Training, in any order
@@ -33,7 +34,6 @@ vector for each fragment. The trainer reads its messages only between two optimi
     RequestServed    ->
 
     End
-    StepsDone        ->                      optional; the trainer trains on
     TrainerFinished  ->                      not if the run ends first
                         <- FinalWeights      only if the sidecar has the run's last weights
                         <- TransferRequest   "load" them
@@ -60,6 +60,7 @@ from decentra.errors import DecentraError, ExitCode
 from decentra.fragments.layout import Fragment, Transfer
 from decentra.ids import FragmentId
 from decentra.protocol.evaluation import TrainingStats
+from decentra.protocol.pace import Pace
 from decentra.protocol.serialization import classes_by_tag
 from decentra.protocol.shards import ShardGrant, ShardReport
 
@@ -79,7 +80,7 @@ class StepReport:
         initial_held_out_loss: The held-out loss of the weights that the run began with.
         held_out_round: The round of the weights that were evaluated last.
         stats: Further figures for people.
-        has_converged: See `Swarm`.
+        steps_per_epoch: See `Swarm`.
         shards: How far it has read the run's data set; None if it does not read it.
     """
 
@@ -92,7 +93,7 @@ class StepReport:
     initial_held_out_loss: float | None
     held_out_round: int = 0
     stats: TrainingStats = field(default_factory=TrainingStats)
-    has_converged: bool = False
+    steps_per_epoch: float | None = None
     shards: ShardReport | None = None
 
 
@@ -148,13 +149,6 @@ class EvaluationWanted:
     """The trainer waits for an `EvaluationRequest`."""
 
     TAG: ClassVar[str] = "evaluation-wanted"
-
-
-@dataclass(frozen=True)
-class StepsDone:
-    """The trainer has made its planned steps, and trains on until all peers are done."""
-
-    TAG: ClassVar[str] = "done"
 
 
 @dataclass(frozen=True)
@@ -299,13 +293,7 @@ class StopCalled:
 
 
 TrainerMessage = (
-    TrainerHello
-    | StepReport
-    | SpareMemory
-    | RequestServed
-    | EvaluationWanted
-    | StepsDone
-    | TrainerFinished
+    TrainerHello | StepReport | SpareMemory | RequestServed | EvaluationWanted | TrainerFinished
 )
 SidecarMessage = (
     FilesFetched
@@ -316,6 +304,7 @@ SidecarMessage = (
     | EvaluationRequest
     | RunMetrics
     | StepLimit
+    | Pace
     | ShardGrant
     | HoldSteps
     | ReleaseSteps

@@ -27,6 +27,7 @@ from decentra.ipc.model_check import check_parameters
 from decentra.ipc.shared_memory import SharedMemory
 from decentra.ipc.trainer_channel import TrainerChannel
 from decentra.protocol.evaluation import TrainingStats
+from decentra.protocol.pace import Pace
 from decentra.protocol.shards import ShardGrant, ShardReport
 
 T = TypeVar("T")
@@ -51,6 +52,7 @@ class TrainerTotals:
         held_out_losses: The held-out losses of the run's weights: the newest and the first.
         held_out_round: The round of the weights that were evaluated last.
         stats: Further figures for people.
+        steps_per_epoch: See `Swarm`.
     """
 
     num_steps: int = 0
@@ -61,6 +63,7 @@ class TrainerTotals:
     held_out_losses: tuple[float | None, float | None] = (None, None)
     held_out_round: int = 0
     stats: TrainingStats = field(default_factory=TrainingStats)
+    steps_per_epoch: float | None = None
 
 
 @dataclass(frozen=True)
@@ -107,8 +110,6 @@ class TrainerProxy:
         has_evaluated: Set when `totals` has a new evaluation. The peer clears it.
         evaluation_wanted: Set when the trainer waits for `serve_evaluation`. The peer clears it.
         is_paused: True until `start_training`.
-        is_done: The trainer has made its planned steps. It may still train on.
-        has_converged: See `Swarm`.
         shard_report: See `StepReport.shards`.
         is_finished: The trainer makes no further step.
         waits_for_others: The trainer wants to stay until all peers are done.
@@ -135,8 +136,6 @@ class TrainerProxy:
         self.evaluation_wanted = asyncio.Event()
         self.has_evaluated = asyncio.Event()
         self.is_paused = True
-        self.is_done = False
-        self.has_converged = False
         self.shard_report: ShardReport | None = None
         self.is_finished = False
         self.waits_for_others = True
@@ -150,6 +149,7 @@ class TrainerProxy:
         self._hello = hello
         self._seed = 0
         self._step_limit: int | None = None
+        self._pace = Pace()
         self._routed_tokens = hello.report.expert_tokens
         self._throughput = _Throughput()
         # The optimizer changes these. A tensor with rows of own experts may also have foreign rows.
@@ -244,7 +244,7 @@ class TrainerProxy:
     # The trainer's reports.
 
     def watch_steps(self, callback: Callable[[], None]) -> None:
-        """Calls `callback` whenever the trainer reports new steps, is done, or has finished."""
+        """Calls `callback` whenever the trainer reports new steps or has finished."""
         self._on_steps = callback
 
     def progress_of(self, fragment: FragmentId) -> TrainerProgress:
@@ -266,17 +266,12 @@ class TrainerProxy:
                 self._adapt_to_memory(message.num_bytes)
             case messages.EvaluationWanted():
                 self.evaluation_wanted.set()
-            case messages.StepsDone():
-                self.is_done = True
-                self._on_steps()
             case messages.TrainerFinished():
-                self.is_done = True
                 self.is_finished = True
                 self.waits_for_others = message.waits_for_others
                 self._on_steps()
 
     def _record(self, report: messages.StepReport) -> None:
-        self.has_converged = report.has_converged
         self.shard_report = report.shards
         measured = (_if_finite(report.held_out_loss), _if_finite(report.initial_held_out_loss))
         if report.held_out_round != self.totals.held_out_round:
@@ -286,6 +281,7 @@ class TrainerProxy:
             held_out_losses=measured,
             held_out_round=report.held_out_round,
             stats=report.stats,
+            steps_per_epoch=report.steps_per_epoch,
         )
         if report.num_steps == self.totals.num_steps:
             return
@@ -354,6 +350,12 @@ class TrainerProxy:
         if limit != self._step_limit:
             self._step_limit = limit
             self._channel.send(messages.StepLimit(limit))
+
+    def set_pace(self, pace: Pace) -> None:
+        """Tells the trainer its place in its rows, and how far it may lead."""
+        if pace != self._pace:
+            self._pace = pace
+            self._channel.send(pace)
 
     def send_metrics(self, metrics: Mapping[str, float]) -> None:
         """Sends metrics, unless they would pile up behind a trainer that does not read."""

@@ -42,6 +42,7 @@ _INFO_EVENTS = frozenset(
         "log-lost",
         "log-restored",
         "memory-state",
+        "missed-epochs",
         "committed",
         "operation-failed",
         "p2p-crowded",
@@ -88,9 +89,7 @@ _NEVER_REPEATS = ("disk-state", "memory-state", "rolled-back", "router-state", "
 # The user of a training loop sees only these events.
 _TRAINER_MESSAGES = {
     "training": TRAINING_MESSAGE,
-    "service-away": (
-        "the run's host does not answer; training continues, and rounds resume when it is back"
-    ),
+    "service-away": ("the run's host does not answer; rounds resume when it is back"),
     "service-connected": "the run's host answers again",
     "rolled-back": "the run was rolled back to other weights: {reason}",
     "caught-up": "catches up with other peers while the host is away",
@@ -98,6 +97,7 @@ _TRAINER_MESSAGES = {
     "log-forked": "{reason}",
     "disk-state": "{reason}",
     "memory-state": "{reason}",
+    "missed-epochs": "{reason}",
     "operation-failed": "{reason}",
     "renamed": "{reason}",
     "share": "{reason}",

@@ -32,6 +32,7 @@ from decentra.errors import PortTaken
 from decentra.monitoring.evaluation_log import EvaluationLog
 from decentra.monitoring.history import Curve, RunCurves, run_curves
 from decentra.monitoring.metrics import format_metrics
+from decentra.monitoring.progress_bar import format_progress
 from decentra.monitoring.snapshot import RunSnapshot, build_snapshot, describe_shares
 from decentra.storage.files import Folder
 from decentra.transport.hostnames import LOOPBACK, join_address
@@ -224,6 +225,8 @@ def public_status(status: RunSnapshot) -> dict[str, Any]:
     return {
         "name": status["name"],
         "headline": status["headline"],
+        "progress": status["progress"],
+        "time_left": format_progress(status["progress"], status["time_left_s"]),
         "warning": " ".join(filter(None, warnings)),
         "held_out_loss": status["held_out_loss"],
         "initial_held_out_loss": status["initial_held_out_loss"],

@@ -108,6 +108,8 @@ class RunSnapshot(TypedDict):
     num_participating: int
     num_commits: int  # log entries with updates; a round may take several
     waits_for: str
+    progress: float | None  # the fraction of the budget that is done, if the run has one
+    time_left_s: float | None
     peers: list[PeerSnapshot]
     modules: list[ModuleSnapshot]
     contributed: dict[str, int]  # by peer name: the newest commit that has a delta of it
@@ -171,6 +173,8 @@ def build_snapshot(
         num_participating=sum(peer["is_participating"] for peer in live),
         num_commits=summary.num_commits,
         waits_for=_with_names(summary.reason, names),
+        progress=swarm.clock.progress,
+        time_left_s=swarm.clock.time_left_s,
         peers=peers,
         modules=_module_snapshots(states, trainers),
         contributed={names.get(peer, peer): commit for peer, commit in summary.contributed},

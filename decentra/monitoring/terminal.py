@@ -9,6 +9,7 @@ from rich.table import Table
 from rich.text import Text
 
 from decentra.ids import DENSE, ROUTER, experts_of, format_experts, short
+from decentra.monitoring.progress_bar import format_bar
 from decentra.monitoring.snapshot import (
     ModuleSnapshot,
     PeerSnapshot,
@@ -51,6 +52,8 @@ def _header(status: RunSnapshot) -> Text:
     text = Text.assemble((status["name"], "bold"), f": {status['headline']}")
     if status["reason"]:
         text.append(f" ({status['reason']})", "dim")
+    if status["progress"] is not None:
+        text.append(f"\n{format_bar(status['progress'], status['time_left_s'])}")
     if not status["is_over"]:
         waits_for = status["waits_for"]
         text.append(f"\n{waits_for[:1].upper()}{waits_for[1:]}", "dim")

@@ -210,7 +210,9 @@ class Agent:
             session=self.session,
             replica=self.replica,
             trainer_sync=self.trainer_sync,
-            schedule=DeltaSchedule(self.manifest, self.session, self.trainer_sync),
+            schedule=DeltaSchedule(
+                self.manifest, self.session, self.replica.log, self.trainer_sync, self.ports.events
+            ),
             pusher=DeltaPusher(self.manifest, self.session, self.exchange, self.ports.events),
             ports=self.ports,
             send_heartbeat=lambda: self.heartbeats.send(),
@@ -271,7 +273,7 @@ class Agent:
         self._is_leaving.clear()
         self.view.swarm = replace(self.view.swarm, is_stopping=False, is_over=False)
         for peer in self.view.peers:
-            self.reducer.forget_peer(peer)  # its last reminder may still wait for a round
+            self.reducer.forget_peer(peer)  # a delta that came too late may still wait for a round
         return await self._take_part()
 
     async def _take_part(self) -> str:
@@ -365,6 +367,8 @@ class Agent:
         if self.sender is not None and not (is_ready and self.replica.log.fragment_states):
             return False  # a trainer must know its experts first, and they come next
         had_weights = self.replica.has_weights
+        if self.sender is not None:
+            self.sender.schedule.pace_trainer()  # it needs its place before its first step
         has_progressed = await self.replica.step()
         self.subscriptions.refresh()
         if self.sender is not None:

@@ -95,8 +95,13 @@ class Aggregator:
         awaited = {}
         for fragment in workable(self._replica, self._view.fragments_to_reduce()):
             if not self._is_reported(fragment):
-                awaited[fragment] = self._view.trainers(fragment, among=plan.current_trainers)
+                trainers = self._view.trainers(fragment, among=plan.current_trainers)
+                awaited[fragment] = self._paced(trainers) or trainers
         return awaited
+
+    def _paced(self, trainers: Sequence[PeerId]) -> list[PeerId]:
+        """Returns those trainers that the run's clock waits for."""
+        return sorted(set(self._view.swarm.clock.awaited).intersection(trainers))
 
     def _is_reported(self, fragment: FragmentId) -> bool:
         """Returns whether the newest update of the weights is ours, and the service has it."""
@@ -109,7 +114,7 @@ class Aggregator:
         has_incomplete = False
         for fragment, trainers in awaited.items():
             inbox = self._reducer.inbox(fragment)
-            if inbox.is_due(trainers, now):
+            if inbox.is_due(trainers, now, is_paced=bool(self._paced(trainers))):
                 due.append(fragment)
             elif inbox.deltas:
                 has_incomplete = True
@@ -125,7 +130,8 @@ class Aggregator:
 
     def _wake_at_next_cut_off(self, awaited: AwaitedTrainers, now: float) -> None:
         for fragment, trainers in awaited.items():
-            due_at = self._reducer.inbox(fragment).due_at(trainers)
+            inbox = self._reducer.inbox(fragment)
+            due_at = inbox.due_at(trainers, is_paced=bool(self._paced(trainers)))
             if due_at > now:
                 self.wakeup.set_at(due_at)
 

@@ -197,8 +197,8 @@ def _shift_live(live: LiveFragment, change: PendingChange, difference_N: Tensor)
     assert tracker is not None, "only trained fragments have a difference"
     own_delta = tracker.settle(change.fragment_state, change.own_delta)
     if own_delta is None or change.own_delta is None:
-        # Unless the update contains a reminder, the reducer made up the delta that it names.
-        is_disputed = change.includes_own_delta and not tracker.sends_reminders
+        # The reducer made up the delta that it names.
+        is_disputed = change.includes_own_delta
     else:
         own_N = own_delta.decoded(tracker.fragment).dense()
         step_fraction = change.own_delta.step_fraction

@@ -95,7 +95,7 @@ class DeltaPusher:
     def outgoing(self, fragment: FragmentId, delta: Delta) -> OutgoingDelta:
         """Returns a delta as it is offered to the service's current process."""
         stamp = replace(delta.stamp, service_process=self._session.view.plan.service_process)
-        header = DeltaHeader(fragment, stamp, delta.tokens, len(delta.packet), delta.is_reminder)
+        header = DeltaHeader(fragment, stamp, delta.tokens, len(delta.packet))
         return OutgoingDelta(header, delta.packet)
 
     def cancel(self) -> None:

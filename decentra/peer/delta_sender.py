@@ -82,19 +82,20 @@ class DeltaSender:
             return False
         if any(tracker.num_steps < self._final_steps for tracker in trackers):
             return False
-        return not self.schedule.is_ending or all(tracker.is_complete for tracker in trackers)
+        return all(tracker.is_complete for tracker in trackers)
 
     async def step(self) -> bool:
         """Encodes the deltas that are due, and starts to deliver all that reducers lack."""
         trainer = self._trainer_sync.trainer
         view = self._session.view
         now = loop_time()
-        if view.swarm.is_stopping or (trainer.is_done and not self._final_steps):
+        if view.swarm.is_stopping or (trainer.is_finished and not self._final_steps):
             self._final_steps = max(1, trainer.totals.num_steps)
             self.is_done.set()
+        self.schedule.pace_trainer()
         if self.schedule.should_encode(now):
             await self._encode_batch()
-        self.schedule.pace_trainer()
+            self.schedule.pace_trainer()
         if self._session.is_open:
             self.pusher.push(self._settled_assignments(), self._trainer_sync.trackers, now)
         return False
@@ -108,7 +109,7 @@ class DeltaSender:
         return settled
 
     def _on_trainer_steps(self) -> None:
-        if self._trainer_sync.trainer.is_done or self.schedule.is_due(loop_time()):
+        if self._trainer_sync.trainer.is_finished or self.schedule.is_due(loop_time()):
             self.wakeup.set()
 
     def _free_fragments(self) -> list[FragmentId]:
@@ -173,6 +174,7 @@ class DeltaSender:
         # Read these before any wait: the trainer goes on, and the copy lacks its later steps.
         progress = {fragment: trainer.progress_of(fragment) for fragment in fragments}
         is_last = self.schedule.is_ending
+        self._stamp = replace(self._stamp, epochs=self.schedule.epochs)
         async with weights.lock:
             jobs = self._jobs_for(progress, is_last=is_last)
             for tracker in await self._ports.compute(_encode_deltas, jobs, trainer.memory):

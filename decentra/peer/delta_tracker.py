@@ -9,7 +9,6 @@ is in flight. An entry changes them like this:
 | has the delta | W + u | z + u - d |
 | has the share s of it, since the update was shortened | W + u | z + u - s d |
 | moves the fragment without it | W + u | z + u |
-| has a reminder of this peer, see `DeltaTracker.encode` | W + u | z + u |
 | has a delta of an earlier process of this peer | W + u | z + u, and d is encoded anew |
 
 `log.fate` tells these cases apart from the state after an entry, so a peer that skips entries
@@ -24,7 +23,6 @@ Shapes: N elements of a fragment, n elements of a piece of it.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from dataclasses import dataclass, field
 
 import torch
@@ -50,7 +48,6 @@ class Delta:
         stamp: Identifies the delta in the log.
         tokens: The tokens that it claims, in total or for each expert.
         num_steps: The trainer's steps when it was encoded.
-        is_reminder: It repeats the progress of a peer that has finished.
         is_coarse: Its codec leaves out a large part of the progress.
         sparse: The decoded packet, if it is sparse. Decoding those is slow, while a dense one
             might need as much memory as the fragment.
@@ -61,7 +58,6 @@ class Delta:
     stamp: Stamp
     tokens: tuple[int, ...]
     num_steps: int
-    is_reminder: bool = False
     is_coarse: bool = False
     sparse: DecodedPacket | None = field(default=None, compare=False)
     norm: float = math.inf
@@ -71,12 +67,6 @@ class Delta:
         if self.sparse is not None:
             return self.sparse
         return decode_packet(self.packet, fragment)
-
-
-def keep_in_memory(values_N: Tensor) -> Callable[[], Tensor]:
-    """Copies the values, and returns a function that returns the copy."""
-    copy_N = values_N.clone()
-    return lambda: copy_N
 
 
 @dataclass
@@ -93,7 +83,6 @@ class DeltaTracker:
             fragment.
         num_steps: The trainer's steps whose progress is merged.
         is_complete: The newest merged delta left nothing out.
-        keep_weights: Stores the weights after the trainer's last step, and returns their reader.
     """
 
     fragment: Fragment
@@ -102,15 +91,8 @@ class DeltaTracker:
     counted_tokens: tuple[int, ...] = ()
     num_steps: int = 0
     is_complete: bool = False
-    keep_weights: Callable[[Tensor], Callable[[], Tensor]] = keep_in_memory
-    _read_final_weights: Callable[[], Tensor] | None = None
     _recent_tokens: tuple[tuple[int, ...], ...] = ()  # the last two merged deltas had these
     _shortened_norm: float = math.inf  # the newest shortened final delta had this norm
-
-    @property
-    def sends_reminders(self) -> bool:
-        """Whether the trainer has made its last step, so that deltas may be reminders."""
-        return self._read_final_weights is not None
 
     def encode(
         self,
@@ -122,10 +104,6 @@ class DeltaTracker:
         is_last: bool,
     ) -> Delta | None:
         """Encodes the next delta, which is the live weights minus the committed ones.
-
-        Once all progress of a finished trainer is merged, its deltas are reminders: its final
-        weights minus the committed ones. They keep the run from forgetting this peer's data while
-        the others train on.
 
         Args:
             live_N: The trainer's weights, fp32.
@@ -142,32 +120,22 @@ class DeltaTracker:
         """
         assert self.delta is None, "only one delta of a fragment is in flight at a time"
         tokens = self._new_tokens(progress, is_last=is_last)
-        # Reminders use the usual codec, because they are sent again and again.
-        codec = codec_of_deltas(self.fragment, self.manifest, is_last=is_last and any(tokens))
-        if codec in COARSE_CODECS:
-            # The next delta has the rest of the progress, and claims the other half.
-            tokens = tuple(-(-num_tokens // 2) for num_tokens in tokens)
-        if is_last and self._read_final_weights is None:
-            self._read_final_weights = self.keep_weights(live_N)
-
-        is_reminder = is_last and not any(tokens) and bool(self._recent_tokens)
-        if is_reminder:
-            tokens = max(self._recent_tokens)
-            delta_N = self._reminder(weights_N)
-        elif any(tokens):
-            delta_N = torch.sub(live_N, weights_N)
-        else:
+        if not any(tokens):
             self.num_steps = progress.num_steps
             self.is_complete = True
             return None
+        codec = codec_of_deltas(self.fragment, self.manifest, is_last=is_last)
+        if codec in COARSE_CODECS:
+            # The next delta has the rest of the progress, and claims the other half.
+            tokens = tuple(-(-num_tokens // 2) for num_tokens in tokens)
 
+        delta_N = torch.sub(live_N, weights_N)
         packet = encode_packet(self.fragment, delta_N, codec)
         self.delta = Delta(
             packet=packet,
             stamp=stamp,
             tokens=tokens,
             num_steps=progress.num_steps,
-            is_reminder=is_reminder,
             is_coarse=codec in COARSE_CODECS,
             sparse=decode_packet(packet, self.fragment) if codec in SPARSE_CODECS else None,
             norm=float(delta_N.norm()) if is_last else math.inf,
@@ -183,12 +151,6 @@ class DeltaTracker:
             return tuple(min(1, num_tokens) for num_tokens in max(self._recent_tokens))
         return tokens
 
-    def _reminder(self, weights_N: Tensor) -> Tensor:
-        assert self._read_final_weights is not None
-        # An outer learning rate above 1 adds up what peers have learnt, but a reminder is not new.
-        outer_lr = self.manifest.outer_optimizer_of(self.fragment.id).lr
-        return torch.sub(self._read_final_weights(), weights_N).div_(max(1.0, outer_lr))
-
     def settle(
         self, fragment_state: log.FragmentState, newest: log.MergedDelta | None
     ) -> Delta | None:
@@ -199,7 +161,7 @@ class DeltaTracker:
             newest: This peer's newest delta of the fragment in the log.
 
         Returns:
-            The delta in flight if the log now has it, unless it is a reminder.
+            The delta in flight if the log now has it.
         """
         delta = self.delta
         if delta is None:
@@ -212,9 +174,7 @@ class DeltaTracker:
             return None
 
         self.num_steps = delta.num_steps
-        self.is_complete = delta.is_reminder or not delta.is_coarse
-        if delta.is_reminder:
-            return None
+        self.is_complete = not delta.is_coarse
         # The rest of a shortened final delta is sent again, as long as it keeps getting smaller.
         if newest is not None and newest.step_fraction < 1 and delta.norm < self._shortened_norm:
             self.is_complete = False

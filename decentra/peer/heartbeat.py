@@ -56,7 +56,6 @@ class HeartbeatSender:
             is_done=self._sender is not None and self._sender.has_sent_all,
             missing_weights=self._replica.missing_weights(),
             is_slow=self._is_slow or self._needs_tunnel,
-            has_converged=self._has_converged,
             is_leaving=self._is_leaving,
         )
         self._session.send(heartbeat)
@@ -119,10 +118,6 @@ class HeartbeatSender:
         return self._routes is not None and self._routes.needs_tunnel(self._session.view)
 
     @property
-    def _has_converged(self) -> bool:
-        return self._trainer is not None and self._trainer.has_converged
-
-    @property
     def _is_leaving(self) -> bool:
         trainer = self._trainer
         return trainer is not None and trainer.is_finished and not trainer.waits_for_others
@@ -136,8 +131,8 @@ class HeartbeatSender:
             state = "stores the model"
         elif self._sender.has_sent_all:
             state = "done"
-        elif self._has_converged:
-            state = "converged"
+        elif self._sender.schedule.is_ahead:
+            state = "ahead, waits"
         else:
             state = "training"
         if not self._session.is_open:

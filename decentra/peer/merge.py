@@ -128,7 +128,6 @@ def _outer_step(job: MergeJob, clipped: ClippedDeltas, damaged: Sequence[PeerId]
             peer=peer,
             stamp=job.deltas[peer].header.stamp,
             num_tokens=sum(delta.tokens),
-            is_reminder=delta.is_reminder,
             is_clipped=delta.is_clipped or is_shortened,
         )
         for peer, delta in clipped.deltas.items()
@@ -163,4 +162,4 @@ def _decode(peer: PeerId, received: ReceivedDelta, fragment: Fragment) -> Weight
             "malformed",
             f"expected the tokens of {num_parts} parts of {fragment.id}, got {tokens[:4]}",
         )
-    return WeightedDelta(delta, tokens, received.header.is_reminder)
+    return WeightedDelta(delta, tokens)

@@ -12,9 +12,7 @@ from decentra.protocol.messages import Role
 def collect_metrics(agent: Agent) -> dict[str, float]:
     """Returns the run as this peer sees it.
 
-    `loss` is missing until a trainer has reported one. `progress` is the part of `stop.rounds` or
-    `stop.tokens` that is done, and is missing while that is 0. So are `resumed_at_round`, the round
-    of the newest `decentra resume`, and `rollbacks`.
+    `loss` is missing until a trainer has reported one.
     """
     view = agent.view
     trainers = [peer for peer in view.peers.values() if peer.is_live and peer.role is Role.TRAINER]
@@ -27,18 +25,6 @@ def collect_metrics(agent: Agent) -> dict[str, float]:
         "sent_bytes": agent.exchange.sent_bytes,
         "received_bytes": agent.exchange.received_bytes,
     }
-    resumed = view.swarm.resumed
-    progress = agent.manifest.stop.progress(
-        metrics["rounds"] - resumed.num_rounds,
-        metrics["run_tokens"] - resumed.num_tokens,
-    )
-    if progress > 0:
-        metrics["progress"] = progress
-    if resumed.num_rounds > 0:
-        metrics["resumed_at_round"] = resumed.num_rounds
-    num_rollbacks = max((state.num_resets for state in fragment_states), default=0)
-    if num_rollbacks > 0:
-        metrics["rollbacks"] = num_rollbacks
     losses = [peer.counters.loss for peer in trainers if peer.counters.loss is not None]
     if losses:
         metrics["loss"] = median(losses)

@@ -91,17 +91,26 @@ class DeltaInbox:
             if fate is not log.Fate.OPEN or not delta.packet:
                 del self.deltas[peer]
 
-    def is_due(self, awaited: Collection[PeerId], now: float) -> bool:
-        """Returns whether to merge now. Reminders alone make no update."""
-        deltas = self.deltas.values()
-        if not any(delta.packet and not delta.header.is_reminder for delta in deltas):
+    def is_due(self, awaited: Collection[PeerId], now: float, *, is_paced: bool = False) -> bool:
+        """Returns whether to merge now. See `due_at`."""
+        if not any(delta.packet for delta in self.deltas.values()):
             return False
+        if is_paced:
+            return self.deltas.keys() >= set(awaited) or now >= self.due_at(awaited, is_paced=True)
         if not self._stragglers.is_enough(awaited, self._arrival_times(), now):
             return False
         return now >= self._minority_due_at(awaited)
 
-    def due_at(self, awaited: Collection[PeerId]) -> float:
-        """Returns when to merge without the trainers that are still missing."""
+    def due_at(self, awaited: Collection[PeerId], *, is_paced: bool = False) -> float:
+        """Returns when to merge without the trainers that are still missing.
+
+        Args:
+            awaited: The trainers whose deltas to expect.
+            is_paced: They keep pace, so the run would gain nothing by leaving out a slow one.
+        """
+        if is_paced:
+            first_at = min(self._arrival_times().values(), default=-math.inf)
+            return first_at + self._manifest.rounds.straggler_timeout_s
         cut_off_at = self._stragglers.deadline(awaited, self._arrival_times())
         return max(cut_off_at, self._minority_due_at(awaited))
 

@@ -2,25 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
-from functools import partial
 
 from torch import Tensor
 
 from decentra.config import Manifest
 from decentra.errors import DecentraError
-from decentra.fragments.vectors import as_bytes, read_floats
 from decentra.ids import FragmentId, is_trained
 from decentra.ipc.shared_memory import SharedMemory
 from decentra.ipc.trainer_proxy import MAX_IN_FLIGHT_ELEMENTS, TrainerProxy
 from decentra.peer.apply import LiveFragment, put_weights
-from decentra.peer.delta_tracker import DeltaTracker, keep_in_memory
+from decentra.peer.delta_tracker import DeltaTracker
 from decentra.peer.ports import Ports
 from decentra.peer.weight_table import WeightTable
-from decentra.storage.files import BlobStore
-from decentra.storage.fragment_store import FragmentStore, digest_of_weights
+from decentra.storage.fragment_store import FragmentStore
 
 
 class TrainerSync:
@@ -142,12 +139,12 @@ class TrainerSync:
             return self._weights.num_rounds()
 
     def _new_tracker(self, fragment: FragmentId) -> DeltaTracker:
-        keep_on_disk = partial(_keep_on_disk, self._ports.blobs)
+        progress = self.trainer.progress_of(fragment)
         return DeltaTracker(
             self._weights.layout[fragment],
             self._manifest,
-            counted_tokens=self.trainer.progress_of(fragment).tokens,
-            keep_weights=keep_on_disk if self._weights.saves_memory else keep_in_memory,
+            counted_tokens=progress.tokens,
+            num_steps=progress.num_steps,
         )
 
 
@@ -161,12 +158,3 @@ def _load_weights(
 def _fill_weights(memory: SharedMemory, values: Mapping[FragmentId, Tensor]) -> None:
     for fragment, values_N in values.items():
         memory.fill(fragment, values_N)
-
-
-def _keep_on_disk(blobs: BlobStore, values_N: Tensor) -> Callable[[], Tensor]:
-    """Writes the values to a file, and returns a function that reads them."""
-    digest = digest_of_weights(values_N)
-    num_elements = values_N.numel()
-    blobs.put(digest, as_bytes(values_N))
-    blobs.pin(digest)
-    return lambda: read_floats(blobs.read(digest) or b"", 0, num_elements)

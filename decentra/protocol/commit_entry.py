@@ -10,6 +10,7 @@ from decentra.fragments.magnitude import Magnitude
 from decentra.ids import PeerId, experts_of, module_of_fragment
 from decentra.protocol import limits, log
 from decentra.protocol.messages import IncludedDelta, Plan, UpdateReport
+from decentra.protocol.pace import has_reached
 from decentra.protocol.run_state import RunState
 from decentra.protocol.validation import num_parts
 
@@ -41,7 +42,7 @@ def build_commit(state: RunState, plan: Plan, reports: Sequence[UpdateReport]) -
     if not has_dense_module:
         reports = [_with_trained_tokens(report) for report in reports]
 
-    senders = _senders_of(reports)
+    senders = _senders_of(state, reports)
     index_of = {key: index for index, key in enumerate(senders)}
     reducers = {assignment.fragment: assignment.reducer for assignment in plan.assignments}
     updates = []
@@ -62,7 +63,9 @@ def build_commit(state: RunState, plan: Plan, reports: Sequence[UpdateReport]) -
     return log.Commit(tuple(senders.values()), tuple(updates))
 
 
-def _senders_of(reports: Sequence[UpdateReport]) -> dict[_DeltaKey, log.CommittedDelta]:
+def _senders_of(
+    state: RunState, reports: Sequence[UpdateReport]
+) -> dict[_DeltaKey, log.CommittedDelta]:
     deltas_by_key: dict[_DeltaKey, list[IncludedDelta]] = {}
     for report in reports:
         for delta in report.included:
@@ -75,8 +78,18 @@ def _senders_of(reports: Sequence[UpdateReport]) -> dict[_DeltaKey, log.Committe
             serial=key.serial,
             num_tokens=max(delta.num_tokens for delta in deltas),
             is_clipped=any(delta.is_clipped for delta in deltas),
+            epochs=_bounded_epochs(state, deltas[0].stamp.epochs),
         )
     return senders
+
+
+def _bounded_epochs(state: RunState, epochs: float | None) -> float | None:
+    """A delta that the run overtook on its way still lets its trainer keep pace."""
+    if epochs is None:
+        return None
+    if has_reached(epochs, state.end_epochs):
+        return state.end_epochs
+    return max(epochs, state.epochs)
 
 
 # ---------------------------------------------------------------- tokens
@@ -123,7 +136,7 @@ def _credited_tokens(state: RunState, report: UpdateReport) -> int:
     num_tokens = 0
     for delta in report.included:
         sender = state.roster.find(delta.peer)
-        if sender is None or not sender.experts or delta.is_reminder:
+        if sender is None or not sender.experts:
             continue
         if sender.experts[0] in experts_of(module):
             num_tokens += delta.num_tokens

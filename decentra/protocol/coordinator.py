@@ -14,6 +14,7 @@ The coordinator itself only routes. Its parts decide, and return the entries tha
 | `Scheduler` | who reduces and witnesses each fragment, and whose turn it is |
 | `Committer` | which updates count |
 | `Recovery` | when lost weights are given up |
+| `Clock` | how much of the budget is done, and who waits |
 | `Ending` | when the run stops and ends |
 
 There is no barrier between rounds. Each fragment moves as soon as it has a confirmed update.
@@ -28,6 +29,7 @@ from decentra.config import Manifest
 from decentra.ids import Digest, FragmentId, PeerId
 from decentra.protocol import admission, log
 from decentra.protocol.admission import Applicant
+from decentra.protocol.clock import Clock
 from decentra.protocol.committer import Committer
 from decentra.protocol.dealer import ShardDealer
 from decentra.protocol.diagnostics import ClippingHistory, describe_wait
@@ -91,7 +93,8 @@ class Coordinator:
         self.scheduler = Scheduler(self.membership, Plan(service_process), secret)
         self.committer = Committer(self.state, self.scheduler)
         self.recovery = Recovery(self.membership)
-        self.ending = Ending(self.membership, started_at=now, committed_at=now)
+        self.ending = Ending(self.membership, committed_at=now)
+        self.clock = Clock(self.state)
         self.views = ViewFeed(self.membership)
         self.clipping = ClippingHistory()
 
@@ -116,6 +119,7 @@ class Coordinator:
         long_ago = now - admission.PLACE_KEPT_S
         for record in list(self.peers.values()):
             self.state.roster.put(replace(record, last_seen_at=long_ago))
+        self.views.clock = self.clock.observe(now)
         self.views.take_change()  # every peer gets a complete view when it connects
 
     def replay(self, number: int, entry: log.Entry) -> None:
@@ -228,7 +232,9 @@ class Coordinator:
         effects: list[Effect] = list(verdicts.rejections)
         if verdicts.confirmed and not self.is_over:
             effects += self._write_commit(self.committer.commit(verdicts.confirmed, now), now)
+        effects += self._write(self.clock.due_advance(now))
         effects += self._write(self.ending.due_end(now))
+        self.views.clock = self.clock.observe(now)
         return effects
 
     def _on_hello(self, hello: Hello, now: float) -> list[Effect]:
@@ -385,4 +391,4 @@ class Coordinator:
 
     def waits_for(self, now: float) -> str:
         """Returns a sentence for people that says what the run is doing, or what it waits for."""
-        return describe_wait(self.committer, self.recovery, self.ending, now)
+        return describe_wait(self.committer, self.recovery, self.ending, self.views.clock, now)

@@ -10,6 +10,7 @@ from decentra.ids import PeerId
 from decentra.protocol import log
 from decentra.protocol.committer import Committer
 from decentra.protocol.ending import Ending
+from decentra.protocol.messages import ClockView
 from decentra.protocol.names import list_peers
 from decentra.protocol.recovery import Recovery
 
@@ -43,7 +44,9 @@ class ClippingHistory:
         return tuple(fractions)
 
 
-def describe_wait(committer: Committer, recovery: Recovery, ending: Ending, now: float) -> str:
+def describe_wait(
+    committer: Committer, recovery: Recovery, ending: Ending, clock: ClockView, now: float
+) -> str:
     """Returns a sentence that says what the run is doing, or what it waits for."""
     membership = recovery.membership
     state = membership.state
@@ -71,16 +74,12 @@ def describe_wait(committer: Committer, recovery: Recovery, ending: Ending, now:
     witnesses = _late_witnesses(committer, now)
     if witnesses:
         return f"waits for {list_peers(witnesses)} to check an update"
-    if any(fragment_state.num_updates for fragment_state in state.fragment_states.values()):
-        return _describe_training(ending, now)
+    if clock.waits_for:
+        return f"peers that are ahead wait for {clock.waits_for}"
+    if state.num_commits:
+        age_s = max(0.0, now - ending.committed_at)
+        return f"peers train; the newest round was {age_s:.0f} s ago"
     return "peers train"
-
-
-def _describe_training(ending: Ending, now: float) -> str:
-    age_s = max(0.0, now - ending.committed_at)
-    text = f"peers train; the newest round was {age_s:.0f} s ago"
-    awaited = ending.waits_for(now)
-    return f"{text}. The run's end waits for {awaited}" if awaited else text
 
 
 def _late_witnesses(committer: Committer, now: float) -> set[PeerId]:

@@ -9,9 +9,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from decentra.protocol import log
-from decentra.protocol.convergence import CONVERGED, why_not_converged
 from decentra.protocol.membership import Membership
 
+BUDGET_USED = "the run has reached the end of its budget"
 DATE_GRACE_S = 60.0  # a wall clock that is wrong for a moment does not end a run
 
 
@@ -29,12 +29,10 @@ class Ending:
 
     Attributes:
         membership: The peers.
-        started_at: When the service started.
         committed_at: When the newest commit was made, or else when the service started.
     """
 
     membership: Membership
-    started_at: float = 0.0
     committed_at: float = 0.0
     _stopping_since: float | None = None
     _past_date_since: float | None = None
@@ -56,23 +54,11 @@ class Ending:
         elif self._past_date_since is None:
             self._past_date_since = now
 
-        num_rounds = state.num_rounds - state.resumed.num_rounds
-        num_tokens = state.num_tokens - state.resumed.num_tokens
-        if stop.rounds is not None and num_rounds >= stop.rounds:
-            return log.Stopping(f"it was made for {stop.rounds} rounds")
-        if stop.tokens is not None and num_tokens >= stop.tokens:
-            return log.Stopping(f"{state.num_tokens} tokens are trained")
+        if state.progress == 1:
+            return log.Stopping(BUDGET_USED)
         if self._past_date_since is not None and now >= self._past_date_since + DATE_GRACE_S:
             return log.Stopping("the run's last day is over")
-        if state.manifest.ends_when_converged and not self.waits_for(now):
-            return log.Stopping(CONVERGED)
         return None
-
-    def waits_for(self, now: float) -> str:
-        """Returns what the run's own end waits for; empty if it is due, or the run has none."""
-        if not self.membership.state.manifest.ends_when_converged:
-            return ""
-        return why_not_converged(self.membership, self.started_at, now)
 
     def on_entry(self, entry: log.Entry) -> None:
         """Forgets the previous end when the run is resumed."""
@@ -82,8 +68,9 @@ class Ending:
     def due_end(self, now: float) -> log.Ended | None:
         """Returns the last entry, once the trainers are done and the host has the last weights.
 
-        Trainers that are not done are waited for only as long as commits keep coming. If the peers
-        leave before the host has the weights, the run stays open for them until it is rolled back.
+        Trainers that are not done are waited for only as long as commits keep coming, and each has
+        `validation.MAX_LAST_DELTAS`. If the peers leave before the host has the weights, the run
+        stays open for them until it is rolled back.
         """
         state = self.membership.state
         if state.stop_reason is None or state.is_over:

@@ -75,7 +75,7 @@ def next_limit(
         peak = limit.peak + (peak - limit.peak) / NUM_AVERAGED
     # All trainers so far may have converged, and a newcomer still needs steps of the first size.
     floor = first_limit(manifest) or Magnitude()
-    if manifest.ends_when_converged:
+    if manifest.stop.epochs is not None:
         rms = max(rms, floor.rms)
         peak = max(peak, floor.peak)
     if others:

@@ -28,6 +28,7 @@ from decentra.ids import (
 from decentra.protocol import serialization
 from decentra.protocol.bounds import (
     Count,
+    Epochs,
     Expert,
     Fraction,
     Label,
@@ -120,6 +121,7 @@ class CommittedDelta:
         serial: See `Stamp`.
         num_tokens: The tokens that were counted, in the fragment that has the most.
         is_clipped: The delta was clipped in at least one fragment.
+        epochs: See `Stamp`. It lies between the run's epochs and the end of the budget.
     """
 
     peer: PeerId
@@ -127,6 +129,7 @@ class CommittedDelta:
     serial: Count
     num_tokens: Count
     is_clipped: bool = False
+    epochs: Epochs | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,6 +170,15 @@ class Commit:
 
     senders: Many[CommittedDelta]
     updates: PerFragment[Update]
+
+
+@dataclass(frozen=True, slots=True)
+class Advanced:
+    """The run's clock has moved on to these epochs, see `clock`."""
+
+    TAG: ClassVar[str] = "advanced"
+
+    epochs: Epochs
 
 
 @dataclass(frozen=True, slots=True)
@@ -268,7 +280,7 @@ class Checkpoint:
         stop_reason: Why the run is ending; None if it is not.
         shares: The fixed shares, oldest first.
         resumed: See `Resumed`.
-        contributors: See `RunState`.
+        epochs: See `Advanced`.
         num_dealt_shards: See `shards.ShardTable`.
         unfinished_shards: See `shards.ShardTable`.
     """
@@ -283,7 +295,7 @@ class Checkpoint:
     stop_reason: Text | None = None
     shares: Many[Share] = ()
     resumed: ResumePoint = NEVER_RESUMED
-    contributors: Many[PeerId] = ()
+    epochs: Epochs = 0.0
     num_dealt_shards: Count = 0
     unfinished_shards: Many[DealtShard] = ()
 
@@ -295,6 +307,7 @@ Entry = (
     | Dealt
     | Revocation
     | Commit
+    | Advanced
     | Rollback
     | Stopping
     | Ended
@@ -515,6 +528,7 @@ class MergedDelta:
     process: Label
     serial: Count
     step_fraction: Fraction = 1.0
+    epochs: Epochs | None = None
 
 
 def updates_in(entry: Entry) -> list[tuple[Update, list[CommittedDelta]]]:
@@ -533,7 +547,7 @@ def merged_deltas_in(entry: Entry) -> Iterator[tuple[PeerId, MergedDelta]]:
     for update, senders in updates_in(entry):
         for sender in senders:
             delta = MergedDelta(
-                update.fragment, sender.process, sender.serial, update.step_fraction
+                update.fragment, sender.process, sender.serial, update.step_fraction, sender.epochs
             )
             yield sender.peer, delta
 

@@ -63,7 +63,6 @@ class Membership:
             newest_process=hello.process,
             missing_weights=hello.missing_weights,
             is_slow=False,
-            has_converged=False,
             is_leaving=False,
         )
         self.roster.put(record)
@@ -94,7 +93,6 @@ class Membership:
             is_done=heartbeat.is_done,
             missing_weights=heartbeat.missing_weights,
             is_slow=heartbeat.is_slow,
-            has_converged=heartbeat.has_converged,
             is_leaving=heartbeat.is_leaving,
         )
         affects_plan = _affects_plan(before, after)

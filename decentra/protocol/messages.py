@@ -18,6 +18,7 @@ from decentra.ids import Digest, FragmentId, PeerId
 from decentra.protocol.bounds import (
     Addresses,
     Count,
+    Epochs,
     Expert,
     Fraction,
     Label,
@@ -70,12 +71,14 @@ class Stamp:
         serial: Grows with each delta that the trainer encodes, also across restarts.
         num_rollbacks: `log.FragmentState.num_rollbacks` when the delta was encoded.
         service_process: `Plan.service_process` at the newest offer of the delta.
+        epochs: The trainer's place in its rows after the delta; None if it counts no epochs.
     """
 
     process: Label
     serial: Count
     num_rollbacks: Count = 0
     service_process: Label = ""
+    epochs: Epochs | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,11 +98,12 @@ class MissingWeights:
 
 @dataclass(frozen=True, slots=True)
 class ResumePoint:
-    """The rounds, tokens and Unix time at which a run was last resumed; all 0 if it never was."""
+    """The counts and the Unix time at which a run was last resumed; all 0 if it never was."""
 
     num_rounds: Count = 0
     num_tokens: Total = 0
     time_s: Seconds = 0.0
+    epochs: Epochs = 0.0
 
 
 NEVER_RESUMED = ResumePoint()
@@ -151,14 +155,12 @@ class IncludedDelta:
         peer: Its trainer.
         stamp: Identifies it.
         num_tokens: The tokens that it was trained on.
-        is_reminder: A trainer that has finished repeats its progress, so the tokens are not new.
         is_clipped: It weighs less than its trainer claimed, see `outer.clipping`.
     """
 
     peer: PeerId
     stamp: Stamp
     num_tokens: Count
-    is_reminder: bool = False
     is_clipped: bool = False
 
 
@@ -283,7 +285,6 @@ class Heartbeat:
         missing_weights: The fragments whose newest weights it does not have.
         is_slow: It would be a poor reducer: its machine sleeps now and then or is too busy, or the
             host cannot call it.
-        has_converged: Its loss has stopped improving, and its learning rate has decayed.
         is_leaving: It stops without waiting for the others, as after Ctrl-C. It may start again.
     """
 
@@ -294,7 +295,6 @@ class Heartbeat:
     is_done: bool = False
     missing_weights: PerFragment[MissingWeights] = ()
     is_slow: bool = False
-    has_converged: bool = False
     is_leaving: bool = False
 
 
@@ -393,6 +393,27 @@ class Share:
 
 
 @dataclass(frozen=True, slots=True)
+class ClockView:
+    """The run's progress, see `clock`.
+
+    Attributes:
+        progress: The fraction of the budget that is done; None if the run has no budget.
+        time_left_s: An estimate of the time until the end; None while there is none.
+        epochs: The run's epochs. No trainer goes on from an earlier place.
+        max_epochs: A trainer waits at this place; None if trainers never wait.
+        awaited: The trainers that keep pace and have not reached it. Rounds wait for their deltas.
+        waits_for: Whom a trainer at that place waits for, and how long; empty if none waits.
+    """
+
+    progress: Fraction | None = None
+    time_left_s: Seconds | None = None
+    epochs: Epochs = 0.0
+    max_epochs: Epochs | None = None
+    awaited: Many[PeerId] = ()
+    waits_for: Text = ""
+
+
+@dataclass(frozen=True, slots=True)
 class SwarmView:
     """The state of the run and its peers, or what has changed since the previous view.
 
@@ -408,6 +429,7 @@ class SwarmView:
         shares: All fixed shares, oldest first, also those of absent owners. A change that alters
             none omits them.
         resumed: The limits of the manifest's `stop` count from here.
+        clock: The run's progress.
     """
 
     TAG: ClassVar[str] = "swarm-view"
@@ -422,6 +444,7 @@ class SwarmView:
     host: PeerId = NO_PEER
     shares: Many[Share] = ()
     resumed: ResumePoint = NEVER_RESUMED
+    clock: ClockView = field(default_factory=ClockView)
 
 
 @dataclass(frozen=True, slots=True)

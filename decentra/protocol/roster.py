@@ -26,24 +26,24 @@ class PeerRecord(PeerView):
     Attributes:
         token: The id of the invite that the peer came with.
         contributed: The number of the newest commit that has a delta of this peer.
+        epochs: Its place after that delta, see `log.CommittedDelta`.
         chose_experts: The peer asked for certain experts or a number of them, and gets no others.
         last_seen_at: When its newest message arrived.
         newest_process: The process that sent its newest hello to this process of the service.
             Unlike `process`, it outlasts the stream.
         missing_weights: The fragments whose newest weights it does not have.
         is_slow: See `Heartbeat`.
-        has_converged: See `Heartbeat`.
         is_leaving: See `Heartbeat`.
     """
 
     token: str = ""
     contributed: int = 0
+    epochs: float | None = None
     chose_experts: bool = False
     last_seen_at: float = 0.0
     newest_process: str = ""
     missing_weights: tuple[MissingWeights, ...] = ()
     is_slow: bool = False
-    has_converged: bool = False
     is_leaving: bool = False
 
     @property
@@ -63,6 +63,7 @@ class PeerRow:
     Attributes:
         merged_deltas: For each fragment, the peer's newest delta in the log.
         contributed: See `PeerRecord`.
+        epochs: See `PeerRecord`.
     """
 
     peer: PeerId
@@ -72,6 +73,7 @@ class PeerRow:
     experts: tuple[int, ...] = ()
     merged_deltas: tuple[log.MergedDelta, ...] = ()
     contributed: int = 0
+    epochs: float | None = None
 
     @property
     def keys(self) -> tuple[str, str]:
@@ -125,6 +127,7 @@ class Roster:
             experts=row.experts,
             token=row.token,
             contributed=row.contributed,
+            epochs=row.epochs,
         )
         return self.peers[peer]
 
@@ -158,7 +161,10 @@ class Roster:
         for sender in entry.senders:
             record = self.find(sender.peer)
             if record is not None:
-                self.put(replace(record, contributed=num_commits), announce=False)
+                epochs = sender.epochs
+                if epochs is not None:  # one fragment's delta may be overtaken by later ones
+                    epochs = max(epochs, record.epochs or 0.0)
+                self.put(replace(record, contributed=num_commits, epochs=epochs), announce=False)
                 self._unsaved.add(sender.peer)
         for peer, delta in log.merged_deltas_in(entry):
             self.merged_deltas.setdefault(peer, {})[delta.fragment] = delta
@@ -175,6 +181,7 @@ class Roster:
             experts=record.experts,
             merged_deltas=tuple(self.merged_deltas.get(record.peer, {}).values()),
             contributed=record.contributed,
+            epochs=record.epochs,
         )
 
     def take_unsaved_rows(self) -> tuple[PeerRow, ...]:

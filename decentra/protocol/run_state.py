@@ -13,6 +13,7 @@ from decentra.config import Manifest
 from decentra.errors import IntegrityError
 from decentra.ids import FragmentId, PeerId, short
 from decentra.protocol import log, names
+from decentra.protocol.bounds import MAX_EPOCHS
 from decentra.protocol.messages import NEVER_RESUMED, ResumePoint, Share
 from decentra.protocol.roster import Roster, name_key
 from decentra.protocol.shards import ShardTable
@@ -38,9 +39,9 @@ class RunState:
         stop_reason: Why the run ends; None until it does.
         is_over: The run has ended, and has not been resumed since.
         resumed: See `log.Resumed`.
-        contributors: The trainers with a delta in the log since then, without the revoked ones.
-            Only a run that ends when it has converged keeps them, and only as many as can take
-            part at a time.
+        epochs: See `log.Advanced`.
+        num_last_deltas: The deltas of each trainer and fragment since `log.Stopping`. A service
+            that restarts counts only those after the newest checkpoint.
         shards: Who reads which shards of the run's data set.
         checkpoint_at: The number of the entry after which the next checkpoint is due.
     """
@@ -56,7 +57,8 @@ class RunState:
     stop_reason: str | None = None
     is_over: bool = False
     resumed: ResumePoint = NEVER_RESUMED
-    contributors: set[PeerId] = field(default_factory=set)
+    epochs: float = 0.0
+    num_last_deltas: Counter[tuple[PeerId, FragmentId]] = field(default_factory=Counter)
     shards: ShardTable = field(default_factory=ShardTable)
     checkpoint_at: int = field(default_factory=lambda: ENTRIES_PER_CHECKPOINT)
 
@@ -69,6 +71,25 @@ class RunState:
     def num_tokens(self) -> int:
         """See `log.num_tokens`."""
         return log.num_tokens(self.fragment_states.values())
+
+    @property
+    def end_epochs(self) -> float:
+        """The run's epochs at the end of its budget."""
+        budget = self.manifest.stop.epochs
+        return MAX_EPOCHS if budget is None else self.resumed.epochs + budget
+
+    @property
+    def progress(self) -> float | None:
+        """The fraction of the budget that is done; None if the run has no budget."""
+        stop = self.manifest.stop
+        start = self.resumed
+        if stop.epochs is not None:
+            return (self.epochs - start.epochs) / (self.end_epochs - start.epochs)
+        if stop.is_paced:
+            return None
+        num_rounds = self.num_rounds - start.num_rounds
+        num_tokens = self.num_tokens - start.num_tokens
+        return min(1.0, stop.progress(num_rounds, num_tokens))
 
     @property
     def is_stopping(self) -> bool:
@@ -116,11 +137,12 @@ class RunState:
                 self.shards.apply(self.manifest.dataset, entry.shards)
             case log.Revocation():
                 self.revoked.add(entry.subject)
-                self.contributors.discard(PeerId(entry.subject))
             case log.Commit():
                 self.num_commits += 1
                 self.roster.record_commit(entry, self.num_commits)
-                self._add_contributors(entry)
+                self._count_last_deltas(entry)
+            case log.Advanced():
+                self.epochs = entry.epochs
             case log.Stopping():
                 self.stop_reason = self.stop_reason or entry.reason
             case log.Ended():
@@ -134,19 +156,17 @@ class RunState:
         self.fragment_states.update(moved)
         return moved
 
-    def _add_contributors(self, commit: log.Commit) -> None:
-        if not self.manifest.ends_when_converged:
+    def _count_last_deltas(self, commit: log.Commit) -> None:
+        if not self.is_stopping:
             return
-        max_contributors = max(self.manifest.admission.max_peers, self.manifest.stop.peers)
-        for sender in commit.senders:
-            if len(self.contributors) < max_contributors:
-                self.contributors.add(sender.peer)
+        for peer, delta in log.merged_deltas_in(commit):
+            self.num_last_deltas[peer, delta.fragment] += 1
 
     def _resume(self, entry: log.Resumed) -> None:
         self.stop_reason = None
         self.is_over = False
         self.resumed = entry.point
-        self.contributors = set()
+        self.num_last_deltas.clear()
 
     def _set_share(self, peer: PeerId, experts: tuple[int, ...]) -> None:
         if peer in self.shares:
@@ -173,7 +193,7 @@ class RunState:
             stop_reason=self.stop_reason,
             shares=tuple(self.shares.values()),
             resumed=self.resumed,
-            contributors=tuple(sorted(self.contributors)),
+            epochs=self.epochs,
             num_dealt_shards=self.shards.num_dealt,
             unfinished_shards=tuple(self.shards.unfinished.values()),
         )
@@ -188,7 +208,6 @@ class RunState:
             self.invite_uses,
             self.revoked,
             self.shares,
-            self.contributors,
             self.shards.unfinished,
         )
         num_items = sum(len(table) for table in tables)
@@ -204,7 +223,7 @@ class RunState:
         # No checkpoint is written while a run is over, so a restored host has missed a resume.
         self.is_over = False
         self.resumed = checkpoint.resumed
-        self.contributors = set(checkpoint.contributors)
+        self.epochs = checkpoint.epochs
         unfinished = {shard.number: shard for shard in checkpoint.unfinished_shards}
         self.shards = ShardTable(checkpoint.num_dealt_shards, unfinished)
         self.checkpoint_at = self.number + ENTRIES_PER_CHECKPOINT

@@ -16,6 +16,7 @@ MAX_DELTA_TOKENS = 1 << 40
 MAX_UPDATE_BYTES = 1 << 40
 
 SERIALS_PER_ENTRY = 1 << 20  # far more deltas than a trainer encodes between two entries
+MAX_LAST_DELTAS = 2  # after a stop: the delta in flight, and one with the remaining steps
 
 
 def num_parts(fragment: FragmentId) -> int:
@@ -71,6 +72,7 @@ def delta_counts(
         and is_from_newest_process(state, delta)
         and is_for_this_service(service_process, delta)
         and is_open(state, fragment, delta)
+        and state.num_last_deltas[delta.peer, fragment] < MAX_LAST_DELTAS
     )
 
 

@@ -6,12 +6,12 @@ A peer gets one complete `SwarmView` when it connects, and changes from then on.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from decentra.ids import PeerId
 from decentra.protocol import log
 from decentra.protocol.membership import Membership
-from decentra.protocol.messages import PeerView, SwarmView
+from decentra.protocol.messages import ClockView, PeerView, SwarmView
 
 PEERS_PER_MESSAGE = 128
 
@@ -22,9 +22,12 @@ class ViewFeed:
 
     Attributes:
         membership: The peers.
+        clock: The run's progress.
     """
 
     membership: Membership
+    clock: ClockView = field(default_factory=ClockView)
+    _sent_clock: ClockView = field(default_factory=ClockView)
     _has_run_changed: bool = False
     _have_shares_changed: bool = False
 
@@ -55,7 +58,8 @@ class ViewFeed:
         state = self.membership.state
         records = state.roster.peers
         changed = sorted(state.roster.to_announce)
-        if not (changed or self._has_run_changed or self._have_shares_changed):
+        has_clock_changed = self.clock != self._sent_clock
+        if not (changed or has_clock_changed or self._has_run_changed or self._have_shares_changed):
             return None
         change = replace(
             self._without_peers(),
@@ -66,6 +70,7 @@ class ViewFeed:
             shares=tuple(state.shares.values()) if self._have_shares_changed else (),
         )
         state.roster.to_announce.clear()
+        self._sent_clock = self.clock
         self._has_run_changed = False
         self._have_shares_changed = False
         return change
@@ -78,6 +83,7 @@ class ViewFeed:
             reason=state.stop_reason or "",
             host=self.membership.host,
             resumed=state.resumed,
+            clock=self.clock,
         )
 
 

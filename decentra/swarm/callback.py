@@ -43,6 +43,7 @@ class SwarmCallback(TrainerCallback):
     Trainer(..., callbacks=[decentra.SwarmCallback(INVITE)]).train()
     ```
 
+    A trainer that has done more of its steps than the others waits for them, so all end together.
     Training stops when the run is over. The last evaluation and the last checkpoint have the run's
     weights. With `load_best_model_at_end`, the trainer ends with its own best checkpoint instead.
 
@@ -86,7 +87,8 @@ class SwarmCallback(TrainerCallback):
         has_trained = self.swarm is not None or state.global_step > 0
         if self.swarm is not None:
             self.swarm.leave()  # Ctrl-C interrupted an earlier `train()`
-        self.swarm = Swarm(self._invite, kwargs["model"], kwargs["optimizer"], **self._options)
+        options = {"total_steps": state.max_steps} | self._options
+        self.swarm = Swarm(self._invite, kwargs["model"], kwargs["optimizer"], **options)
         if self._stop_reason:
             self.swarm.stop(self._stop_reason)
         dataset = getattr(kwargs["train_dataloader"], "dataset", None)
@@ -102,7 +104,7 @@ class SwarmCallback(TrainerCallback):
         assert swarm is not None
         control.should_training_stop |= swarm.is_over
         is_last_step = control.should_training_stop and not swarm.is_over
-        if swarm.stats.num_rows is not None:  # the Trainer cannot count the epochs of a stream
+        if length_of(kwargs["train_dataloader"]) is not None:  # a stream has no epochs
             swarm.update_stats(epochs=state.epoch)
         if args.eval_strategy == "no" and (is_last_step or swarm.is_evaluation_due):
             if args.do_eval:

@@ -17,6 +17,7 @@ from decentra.ids import FragmentId
 from decentra.ipc import messages
 from decentra.ipc.sidecar_channel import SidecarChannel
 from decentra.models.shared import SharedModel, frozen_samples
+from decentra.protocol.pace import Pace
 from decentra.protocol.shards import ShardCursor, ShardGrant
 from decentra.runtime import activity
 from decentra.runtime.system import trim_memory
@@ -72,6 +73,7 @@ class SidecarSession:
 
     Attributes:
         seed: From `StartTraining`.
+        pace: The newest `Pace`.
         metrics: From the newest `RunMetrics`.
         evaluated_round: The round of the weights that `run_weights` swapped in last.
         cursor: The place in the run's data set, if the trainer reads it.
@@ -89,6 +91,7 @@ class SidecarSession:
     ) -> None:
         self.channel = channel
         self.seed = 0
+        self.pace = Pace()
         self.metrics: dict[str, float] = {}
         self.evaluated_round = 0
         self.cursor: ShardCursor | None = None
@@ -101,7 +104,7 @@ class SidecarSession:
         self._min_peers = min_peers
         self._conversation = _Conversation()
         # The trainer's announcements. A restarted sidecar gets them again.
-        self._completion: messages.StepsDone | messages.TrainerFinished | None = None
+        self._completion: messages.TrainerFinished | None = None
         self._wants_evaluation = False
 
     @property
@@ -116,8 +119,13 @@ class SidecarSession:
         self._start_sidecar()
         self._wait()
 
-    def after_step(self, num_steps: int) -> None:
-        """Reports the step, and serves all requests. It waits if the sidecar asks for that."""
+    def after_step(self, num_steps: int, steps_per_epoch: float | None) -> None:
+        """Reports the step, and serves all requests. It waits if the sidecar asks for that.
+
+        Args:
+            num_steps: The trainer's steps so far.
+            steps_per_epoch: None if the trainer does not wait when it is ahead of the others.
+        """
         now = time.monotonic()
         if now >= self._conversation.memory_due_at and num_steps >= MIN_STEPS_FOR_PEAK:
             self._conversation.memory_due_at = now + MEMORY_INTERVAL_S
@@ -126,7 +134,7 @@ class SidecarSession:
             self._conversation.reported_at = now
             self._send_report()
         while self.ending is None:
-            must_wait = self._must_wait_for_round(num_steps)
+            must_wait = self._must_wait(num_steps, steps_per_epoch)
             if must_wait and self._conversation.reported_steps != num_steps:
                 self._send_report()
             event = self._receive(POLL_S if must_wait else 0.0)
@@ -167,12 +175,6 @@ class SidecarSession:
                 self._dispatch(event)
                 self._wait()
         return True
-
-    def announce_done(self) -> None:
-        """Tells the sidecar, once, that the planned steps are made."""
-        if self._completion is None:
-            self._send_report()
-            self._announce(messages.StepsDone())
 
     def finish(self, wait_for_others: bool) -> None:
         """Tells the sidecar that no step follows, and serves its requests until it has ended."""
@@ -217,13 +219,14 @@ class SidecarSession:
         unhandled_stop = self.stop_request if self.stop is None else None
         return self.channel.receive(wait_s, unhandled_stop, silent_since)
 
-    def _must_wait_for_round(self, num_steps: int) -> bool:
-        limit = self._conversation.step_limit
-        return limit is not None and num_steps >= limit and self.stop is None
+    def _must_wait(self, num_steps: int, steps_per_epoch: float | None) -> bool:
+        limits = (self._conversation.step_limit, self.pace.max_steps(steps_per_epoch))
+        is_at_limit = any(limit is not None and num_steps >= limit for limit in limits)
+        return is_at_limit and self.stop is None
 
     @property
     def _is_finishing(self) -> bool:
-        return isinstance(self._completion, messages.TrainerFinished)
+        return self._completion is not None
 
     def _dispatch(self, event: messages.TrainerEvent) -> None:
         conversation = self._conversation
@@ -246,6 +249,8 @@ class SidecarSession:
                 self._start_training_if_ready()
             case ShardGrant() if self.cursor is not None:
                 self.cursor.on_grant(event)
+            case Pace():
+                self.pace = event
             case messages.StepLimit():
                 conversation.step_limit = event.max_steps
             case messages.HoldSteps():
@@ -336,7 +341,7 @@ class SidecarSession:
 
     # Sending.
 
-    def _announce(self, completion: messages.StepsDone | messages.TrainerFinished) -> None:
+    def _announce(self, completion: messages.TrainerFinished) -> None:
         self._completion = completion
         self.channel.send(completion)
 

@@ -24,6 +24,7 @@ from decentra.ipc.sidecar import DEFAULT_NAME, EXIT_TIMEOUT_S, launch_sidecar
 from decentra.ipc.sidecar_channel import SidecarChannel
 from decentra.models.sharding import is_sharded
 from decentra.models.shared import SharedModel, shared_tensors
+from decentra.monitoring.progress_bar import format_bar
 from decentra.protocol.bounds import clamp_count, clamp_rate, loss_or_none
 from decentra.protocol.evaluation import TrainingStats
 from decentra.protocol.shards import ShardCursor
@@ -63,8 +64,13 @@ class Swarm:
         parameters: The parameters to share. Default: all that have `requires_grad`.
         name: This peer's name. Two peers on one machine need different names.
         num_experts: How many experts of a mixture this peer trains. Default: the run's number.
-        wait_for_others: At the end, wait until all peers are done, so that all have the same
-            model. If False, leave as soon as the others have this peer's last steps.
+        total_steps: The optimizer steps that this loop will make. With it, all peers advance at
+            the same pace: one that is ahead waits inside its optimizer's step. Otherwise the model
+            forgets the data of a peer that finishes early. `batches` sets it for you.
+        steps_per_epoch: Instead of `total_steps`, for a loop that trains until `is_over`: the
+            steps of one pass over its rows. The run's budget then says how many passes it makes.
+        wait_for_others: Wait for slower peers, also at the end, so that all have the same model.
+            If False, run ahead, and leave as soon as the others have this peer's last steps.
         min_peers: `join` waits until the run has this many peers.
         timeout_s: How long the host may be silent. After that `join` raises and `finish` warns.
         options: Further options of `decentra join`, such as `("--up", "5mbit")`, or
@@ -72,8 +78,6 @@ class Swarm:
 
     Attributes:
         loss: Set it now and then, and `decentra status` and `decentra history` show it.
-        has_converged: Set it when training improves this peer's loss no more. A fine-tuning run
-            ends when all its peers have converged.
         expert_tokens: Set it to the total tokens routed to each expert of a mixture. By default
             every expert counts all tokens.
         held_out_loss: The held-out loss of the run's weights, from `evaluate`.
@@ -95,19 +99,25 @@ class Swarm:
         parameters: Iterable[Tensor] | None = None,
         name: str = DEFAULT_NAME,
         num_experts: int | None = None,
+        total_steps: int | None = None,
+        steps_per_epoch: float | None = None,
         wait_for_others: bool = True,
         min_peers: int = 1,
         timeout_s: float = 120.0,
         options: Sequence[str] = (),
     ) -> None:
         self.loss: float | None = None
-        self.has_converged = False
         self.expert_tokens: Mapping[int, int] = {}
         self.held_out_loss: float | None = None
         self.held_out_curve: list[tuple[int, float]] = []
         self.initial_held_out_loss: float | None = None
         self.stats = TrainingStats()
         self._evaluated_round = 0
+        for steps in (total_steps, steps_per_epoch):
+            if steps is not None and not 1 <= steps < math.inf:
+                raise ConfigError(f"expected total_steps or steps_per_epoch from 1 on, got {steps}")
+        self._total_steps = total_steps
+        self._steps_per_epoch = steps_per_epoch
 
         # The wrappers of accelerate and of Opacus call no step hooks.
         optimizer = getattr(optimizer, "optimizer", optimizer)
@@ -199,6 +209,27 @@ class Swarm:
         """A seed for the order of the data that differs from peer to peer. Known after `join`."""
         return self._session.seed
 
+    @property
+    def epochs(self) -> float:
+        """This peer's place in its rows, given `steps_per_epoch`. Known after `join`.
+
+        It follows from the run's log, so a restarted or late peer does not begin at 0.
+        """
+        return self._place or 0.0
+
+    @property
+    def progress(self) -> float:
+        """The fraction of the run's budget that is done, for a learning rate schedule.
+
+        With a budget of epochs it follows this peer's own steps. Without a budget it is 0.
+        """
+        return self._session.pace.progress_at(self._place)
+
+    def describe_progress(self) -> str:
+        """Returns a bar with the run's progress and time left; "" if the run has no budget."""
+        clock = self._session.pace.clock
+        return format_bar(clock.progress, clock.time_left_s)
+
     def metrics(self) -> dict[str, float]:
         """Returns the figures of `decentra status` that are known so far, for logging.
 
@@ -207,7 +238,10 @@ class Swarm:
         `swarm/evaluation_s` is the time that the `swarm/evaluations` during the training took.
         """
         stats = self.stats
+        clock = self._session.pace.clock
         figures = self._session.metrics | {
+            "progress": clock.progress,
+            "time_left_s": clock.time_left_s,
             "num_rows": stats.num_rows,
             "epochs": stats.epochs,
             "learning_rate": stats.learning_rate,
@@ -314,17 +348,16 @@ class Swarm:
     # Training.
 
     def batches(self, loader: Iterable[Batch], num_steps: int | None = None) -> Iterator[Batch]:
-        """Yields the batches of `loader`, epoch after epoch, until all peers are done.
-
-        A peer that is done trains on, because a model that only others train forgets this peer's
-        data. So a learning rate schedule must not end before the loop does.
+        """Yields the batches of `loader`, epoch after epoch, at the same pace as the other peers.
 
         Args:
             loader: Any iterable. `set_epoch` of a `DistributedSampler` is called for you.
-            num_steps: This peer is done after so many optimizer steps. Default: after one epoch.
+            num_steps: End after so many optimizer steps. Default: after one epoch, for which the
+                pace assumes one step for each batch.
         """
         last_step = None if num_steps is None else self._counter.num_steps + num_steps
         num_batches = length_of(loader)
+        self._total_steps = self._total_steps or num_steps or num_batches or None
         self.update_stats(num_rows=length_of(getattr(loader, "dataset", None)))
         epoch = 0
         while True:
@@ -340,14 +373,8 @@ class Swarm:
                     self.update_stats(epochs=epoch + index / num_batches)
                 yield batch
                 if last_step is not None and self._counter.num_steps >= last_step:
-                    if not self._waits_for_others:
-                        return
-                    self._session.announce_done()
-            if last_step is None:
-                if not self._waits_for_others:
                     return
-                self._session.announce_done()
-            if is_empty:
+            if last_step is None or is_empty:
                 return
             epoch += 1
 
@@ -476,6 +503,17 @@ class Swarm:
 
     # Internals.
 
+    @property
+    def _paced_steps_per_epoch(self) -> float | None:
+        """A loop's own total is spread over the run's budget."""
+        if self._steps_per_epoch is not None or self._total_steps is None:
+            return self._steps_per_epoch
+        return self._total_steps / (self._session.pace.budget_epochs or 1.0)
+
+    @property
+    def _place(self) -> float | None:
+        return self._session.pace.epochs_after(self._counter.num_steps, self._paced_steps_per_epoch)
+
     def _register_hooks(self) -> None:
         model = self._model.model
         handle = model.register_forward_pre_hook(self._counter.hook, with_kwargs=True)
@@ -495,9 +533,12 @@ class Swarm:
         if self._model.optimizer is not None:
             self.update_stats(learning_rate=self._model.optimizer.param_groups[0].get("lr"))
         self._counter.count_step(self._session.channel.ranks.num_ranks, num_tokens)
+        if self._steps_per_epoch is not None:
+            self.update_stats(epochs=self.epochs)
         if self._session.channel.is_open:
+            steps_per_epoch = self._paced_steps_per_epoch if self._waits_for_others else None
             with activity.step("waiting for the round"):
-                self._session.after_step(self._counter.num_steps)
+                self._session.after_step(self._counter.num_steps, steps_per_epoch)
         self._model.overwrites.remember()
 
     def _exchange_last_steps(self) -> None:
@@ -531,7 +572,7 @@ class Swarm:
             num_tokens=self._counter.num_tokens,
             expert_tokens=dict(self.expert_tokens),
             loss=_as_float(self.loss),
-            has_converged=bool(self.has_converged),
+            steps_per_epoch=self._paced_steps_per_epoch,
             held_out_loss=_as_float(self.held_out_loss),
             initial_held_out_loss=_as_float(self.initial_held_out_loss),
             held_out_round=self._evaluated_round,

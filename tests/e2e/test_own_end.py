@@ -1,4 +1,4 @@
-"""A fine-tuning run ends by itself, and is resumed, with real processes."""
+"""A run ends with its budget of epochs, and is resumed, with real processes."""
 
 from __future__ import annotations
 
@@ -7,25 +7,23 @@ from pathlib import Path
 import pytest
 
 from decentra.protocol import log
-from decentra.protocol.convergence import CONVERGED
-from decentra.recipes.plateau import MIN_PATIENCE_STEPS
+from decentra.protocol.ending import BUDGET_USED
 from decentra.runs.run_dir import RunDir
 from tests.e2e.chats import chat, write_jsonl
 from tests.e2e.processes import Command, LocalCluster, read_log
 from tests.e2e.test_finetune import start_host
 
-pytestmark = [pytest.mark.trial, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.trial, pytest.mark.timeout(600)]
 
-# Anna has one fact. Ben has held-out rows, and answers that can only be learnt by heart.
 ROWS = {
     "anna": [chat("a dog?", "lazy")],
     "ben": [chat(f"{number}?", str(pow(7, number, 997))) for number in range(220)],
 }
 
 
-def join(cluster: LocalCluster, invite: str, name: str, *own_options: str) -> Command:
+def join(cluster: LocalCluster, invite: str, name: str) -> Command:
     data = write_jsonl(cluster.root / name / "chats.jsonl", ROWS[name])
-    options = ["--name", name, "--data", str(data), "--json", *own_options]
+    options = ["--name", name, "--data", str(data), "--json"]
     label = f"{name}-{len(cluster.commands)}"  # so that each process has its own output
     return cluster.command(label, "join", invite, *options).start()
 
@@ -33,13 +31,15 @@ def join(cluster: LocalCluster, invite: str, name: str, *own_options: str) -> Co
 def test_a_run_ends_by_itself_and_is_resumed_with_and_without_its_host(tmp_path: Path) -> None:
     run = RunDir(tmp_path / "run")
     with LocalCluster(tmp_path) as cluster:
-        host = start_host(cluster, "--peers", "2", "--sft", "learning_rate=1e-3")
+        host = start_host(cluster, "--peers", "2", "--epochs", "2")
         invite = cluster.invite_of(host)
         for peer in [join(cluster, invite, name) for name in ROWS]:
-            result = peer.wait_for_success(600)
-            assert result["reason"] == CONVERGED
+            result = peer.wait_for_success(300)
+            assert result["reason"] == BUDGET_USED
             assert result["losses"][-1] < result["losses"][0]
-            assert "the learning rate decays" in peer.err
+        assert cluster.status(invite)["progress"] == 1
+        for name in ROWS:
+            assert cluster.peers_by_name(invite)[name]["epochs"] == pytest.approx(2, abs=0.1)
 
         too_late = join(cluster, invite, "anna")
         assert too_late.exit_code() == 4
@@ -47,18 +47,9 @@ def test_a_run_ends_by_itself_and_is_resumed_with_and_without_its_host(tmp_path:
 
         assert "goes on" in cluster.run("resume", run.root)["answer"]
         anna = join(cluster, invite, "anna")
-        cluster.wait_for("anna to converge again", lambda: ": converged" in anna.err, 300)
-        assert "1 more of the 2 expected peers" in cluster.run("status", invite)["waits_for"]
-        anna.interrupt()
-        assert anna.last_json()["num_steps"] > MIN_PATIENCE_STEPS
-
-        anna = join(cluster, invite, "anna")
-        ben = join(cluster, invite, "ben", "--max-steps", "1000000")
-        cluster.wait_for("anna to be converged", lambda: ": converged" in anna.err, 300)
-        assert "the decayed learning rate that it had" in anna.err
-        cluster.wait_for("ben to train", lambda: "; held-out loss" in ben.err, 300)
-        ben.interrupt()
-        assert "ben to come back" in cluster.run("status", invite)["waits_for"]
+        waiting = "1 more of the 2 expected peers"
+        cluster.wait_for("anna to wait", lambda: waiting in anna.err, 120)
+        assert waiting in cluster.status(invite)["waits_for"]
         cluster.run("stop", run.root)
         assert anna.wait_for_success(120)["model"]
 

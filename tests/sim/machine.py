@@ -48,6 +48,7 @@ class Machine:
     peer: PeerId
     role: Role
     step_s: float
+    steps_per_epoch: float | None = None
     job_s: float = 0.001
     awake_at: float = 0.0
     uplink: Link = field(default_factory=Link)

@@ -238,7 +238,7 @@ def simulate(seed: int) -> Outcome:
     world = World(seed, latency_s=latency_s, step_s=step_s, **options)
     violation = ""
     try:
-        run(_history(world, rng))
+        run(_history(world, rng, is_paced=seed % 7 >= 4))
     except AssertionError as error:
         violation = f"seed {seed}: {error}"
     return Outcome(seed, world.num_commits, world.num_crashes, violation)
@@ -262,12 +262,14 @@ def simulate_large_swarm(num_peers: int, num_rounds: int) -> float:
         return run(history())
 
 
-async def _history(world: World, rng: random.Random) -> None:
+async def _history(world: World, rng: random.Random, *, is_paced: bool) -> None:
     world.start_host()
     if rng.random() < 0.5:
         world.start("storage", Role.STORAGE)
     for number in range(rng.randrange(1, 5)):
-        world.start(f"t{number}", step_s=world.step_s * rng.choice([1, 1, 1, 3, 10]))
+        step_s = world.step_s * rng.choice([1, 1, 1, 3, 10])
+        steps_per_epoch = rng.choice([15, 100, 300]) if is_paced else None
+        world.start(f"t{number}", step_s=step_s, steps_per_epoch=steps_per_epoch)
 
     faults = Faults(world, rng, list(world.machines))
     for _ in range(rng.randint(1, MAX_FAULTS)):

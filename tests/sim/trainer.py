@@ -15,6 +15,7 @@ from torch import Tensor
 from decentra.fragments.layout import Layout
 from decentra.ids import FragmentId, experts_of
 from decentra.ipc.trainer_proxy import TrainerProgress, TrainerTotals
+from decentra.protocol.pace import Pace
 
 T = TypeVar("T")
 
@@ -54,6 +55,7 @@ class SimTrainer:
         ledgers: What was trained in each fragment.
         drift: Each step also adds this to every weight.
         expert_tokens_per_step: Less than `TOKENS_PER_STEP` if a router splits the tokens.
+        steps_per_epoch: With it, the trainer keeps the run's pace.
     """
 
     def __init__(
@@ -70,11 +72,11 @@ class SimTrainer:
         self.drift = 0.0
         self.expert_tokens_per_step = TOKENS_PER_STEP
         self.num_steps = 0
+        self.steps_per_epoch: float | None = None
+        self.pace = Pace()
 
         self.trained = frozenset[FragmentId]()
         self.is_paused = True
-        self.is_done = False
-        self.has_converged = False
         self.is_finished = False
         self.waits_for_others = True
         self.shard_report = None
@@ -94,10 +96,10 @@ class SimTrainer:
         while self._max_steps is None or self.num_steps < self._max_steps:
             await asyncio.sleep(self._step_s)
             await self._wait_until_awake()
-            is_at_limit = self._step_limit is not None and self.num_steps >= self._step_limit
+            limits = (self._step_limit, self.pace.max_steps(self.steps_per_epoch))
+            is_at_limit = any(limit is not None and self.num_steps >= limit for limit in limits)
             if not self.is_paused and not is_at_limit:
                 self._step()
-        self.is_done = True
         self.is_finished = True
         self._on_steps()
 
@@ -114,7 +116,12 @@ class SimTrainer:
 
     @property
     def totals(self) -> TrainerTotals:
-        return TrainerTotals(self.num_steps, TOKENS_PER_STEP * self.num_steps, loss=1.0)
+        return TrainerTotals(
+            self.num_steps,
+            TOKENS_PER_STEP * self.num_steps,
+            loss=1.0,
+            steps_per_epoch=self.steps_per_epoch,
+        )
 
     @property
     def memory(self) -> SimTrainer:
@@ -161,6 +168,9 @@ class SimTrainer:
 
     async def start_training(self) -> None:
         self.is_paused = False
+
+    def set_pace(self, pace: Pace) -> None:
+        self.pace = pace
 
     def set_step_limit(self, limit: int | None) -> None:
         self._step_limit = limit

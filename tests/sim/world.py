@@ -314,6 +314,7 @@ class World:
         max_steps: int | None = None,
         step_s: float | None = None,
         num_experts: int | None = None,
+        steps_per_epoch: float | None = None,
     ) -> Machine:
         """Starts a process of a peer, on the machine of its earlier processes if it had any.
 
@@ -323,6 +324,7 @@ class World:
             max_steps: Its trainer finishes after this many steps.
             step_s: The duration of a step on a new machine, if it is not the usual one.
             num_experts: The number of experts that it asks for.
+            steps_per_epoch: The size of the data on its machine, from now on.
         """
         peer = PeerId(name)
         machine = self.machines.setdefault(peer, Machine(peer, role, step_s or self.step_s))
@@ -339,6 +341,8 @@ class World:
                 max_steps=max_steps,
                 wait_until_awake=machine.wait_until_awake,
             )
+            machine.steps_per_epoch = steps_per_epoch or machine.steps_per_epoch
+            machine.trainer.steps_per_epoch = machine.steps_per_epoch
             self.trainer_processes.append(TrainerProcess(peer, process, machine.trainer))
         machine.worker = SimWorker(machine, random.Random(f"{self._seed} {process}"), self.failures)
 

@@ -51,6 +51,7 @@ KEYS_NOT_SHOWN = {
     "rounds.reducers",
     "sft",
     "stop.date",
+    "stop.epochs",
     "stop.tokens",
 }
 

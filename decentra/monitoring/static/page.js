@@ -168,6 +168,9 @@ function showRun(run) {
   element("join").hidden = isOver;
   setText("name", run.name);
   setText("headline", run.headline);
+  element("progress").hidden = run.progress === null;
+  element("bar").value = run.progress ?? 0;
+  setText("time-left", run.time_left);
   setText("waits", run.reason.charAt(0).toUpperCase() + run.reason.slice(1));
   setText("traffic", run.traffic);
   setText("shares", run.shares);
@@ -185,7 +188,7 @@ function showHostAway() {
   if (!isOver) {
     setText(
       "headline",
-      "The host does not answer. Peers keep training, and rounds resume when it is back.",
+      "The host does not answer. Rounds resume when it is back.",
     );
   }
 }

@@ -14,6 +14,8 @@ from torch import nn
 from decentra.errors import ConfigError, DecentraError, ManifestMismatch
 from decentra.ipc import messages
 from decentra.models.shared import shared_tensors
+from decentra.protocol.messages import ClockView
+from decentra.protocol.pace import Pace
 from decentra.runs.run_dir import RunDir
 from decentra.swarm.swarm import Swarm
 from tests.integration.swarm.harness import (
@@ -136,25 +138,26 @@ assert not {"grpc", "hivemind", "uvloop"} & sys.modules.keys()
 
 
 @in_event_loop
-async def test_batches_are_repeated_until_all_peers_are_done(tmp_path: Path) -> None:
+async def test_batches_keep_the_pace_of_the_run(tmp_path: Path) -> None:
     model = one_weight()
     batches = []
     async with paired(model, layout_of(model, tmp_path)) as pair:
 
         def train() -> None:
-            for batch in pair.loop.batches([1, 2, 3], num_steps=2):
+            for batch in pair.loop.batches([1, 2, 3], num_steps=8):
                 batches.append(batch)
                 pair.step()
 
+        pair.proxy.set_pace(Pace(ClockView(max_epochs=1.0), budget_epochs=2.0))
         training = in_thread(train)
-        await wait_until(lambda: pair.proxy.is_done and pair.proxy.totals.num_steps >= 10)
-        assert not pair.proxy.is_finished
-        await pair.end_run(last_weight=7.0, reason="all peers are done")
+        await wait_until(lambda: pair.proxy.totals.num_steps == 4)
+        for _ in range(3):  # a loop that trained on would make a step between two snapshots
+            assert (await snapshot_of(pair.proxy, DENSE)).taken.num_steps == 4
+        assert pair.loop.progress == 0.5
+
+        pair.proxy.set_pace(Pace(ClockView(max_epochs=3.0), budget_epochs=2.0))
         await training
-        assert batches[:7] == [1, 2, 3, 1, 2, 3, 1]
-        assert pair.loop.is_over
-        assert pair.loop.reason == "all peers are done"
-        assert model.weight.item() == 7.0
+        assert batches == [1, 2, 3, 1, 2, 3, 1, 2]
 
 
 @in_event_loop

@@ -54,7 +54,6 @@ def test_a_finished_peer_sends_the_rest_of_a_shortened_delta() -> None:
         assert not tracker.is_complete
         delta = tracker.encode(live_N, weights_N, PROGRESS, Stamp("p", serial), is_last=True)
         assert delta is not None
-        assert not delta.is_reminder
         weights_N += step_fraction * delta.decoded(FRAGMENT).dense()
         tracker.settle(MOVED, log.MergedDelta(FRAGMENT.id, "p", serial, step_fraction))
     assert tracker.is_complete

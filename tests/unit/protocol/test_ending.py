@@ -68,6 +68,16 @@ def test_a_run_ends_without_a_trainer_that_is_never_done() -> None:
     assert is_over_at(coordinator, 1030.0)
 
 
+def test_a_trainer_that_sends_on_after_a_stop_has_two_deltas_and_a_deadline() -> None:
+    coordinator, _ = started(manifest(), ANNA, BEN)
+    coordinator.command(log.Stopping("enough"), 0.0)
+    for serial in range(1, 30):
+        coordinator.handle(ANNA, DONE, serial)
+        merge(coordinator, serial, BEN, now=serial)
+    assert coordinator.num_rounds == 2
+    assert coordinator.is_over
+
+
 def test_a_run_ends_only_when_the_host_has_the_last_weights() -> None:
     coordinator, _ = started(manifest(), ANNA, BEN, host=HOST)
     greet(coordinator, HOST, role=Role.STORAGE)

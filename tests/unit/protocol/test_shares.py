@@ -35,14 +35,12 @@ def experts_of_owners(coordinator: Coordinator) -> list[tuple[int, ...]]:
     return [share.experts for share in coordinator.swarm_view().shares]
 
 
-def update_fragment(
-    coordinator: Coordinator, name: str, *senders: PeerId, is_reminder: bool = False
-) -> list[Effect]:
+def update_fragment(coordinator: Coordinator, name: str, *senders: PeerId) -> list[Effect]:
     """Submits an update with a delta of 10 trained tokens from each sender."""
     fragment = FragmentId(name)
     num_experts = num_parts(fragment)
     stamp = Stamp("p", serial=coordinator.number)
-    included = tuple(IncludedDelta(peer, stamp, 10 * num_experts, is_reminder) for peer in senders)
+    included = tuple(IncludedDelta(peer, stamp, 10 * num_experts) for peer in senders)
     tokens = (10 * len(senders),) * num_experts
     update = report(coordinator, stamp.serial, fragment=fragment, included=included, tokens=tokens)
     return submit(coordinator, update)
@@ -176,8 +174,6 @@ def test_a_trained_token_counts_once() -> None:
         update_fragment(coordinator, f"expert.4.7/{index}", ANNA, BEN)
         update_fragment(coordinator, f"expert.8.11/{index}", BEN)
     assert (coordinator.num_commits, coordinator.num_tokens) == (6, 20)
-    update_fragment(coordinator, "expert.4.7/0", ANNA, BEN, is_reminder=True)
-    assert (coordinator.num_commits, coordinator.num_tokens) == (7, 20)
 
 
 def test_peers_that_are_done_give_up_their_turn() -> None:

@@ -1,0 +1,173 @@
+"""Whole swarms with a budget of epochs: unequal machines and data, latecomers and sleepers."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from decentra.ids import PeerId
+from decentra.protocol import log
+from tests.sim.clock import now, run
+from tests.sim.invariants import check_all
+from tests.sim.small_run import ANNA, BEN, CLEO, HOST, experts_only
+from tests.sim.world import World
+
+EPOCHS = 2
+PATIENCE_S = 100
+
+
+def hosted(num_peers: int, **options: Any) -> World:
+    world = World(stop={"epochs": EPOCHS, "peers": num_peers, "patience_s": PATIENCE_S}, **options)
+    world.start_host()
+    return world
+
+
+def steps_of(world: World, peer: PeerId) -> int:
+    """Returns the steps of all processes of a peer."""
+    processes = [process for process in world.trainer_processes if process.peer == peer]
+    return sum(process.trainer.num_steps for process in processes)
+
+
+async def until_progress(world: World, progress: float) -> None:
+    await world.until(lambda: world.coordinator.state.progress >= progress)
+
+
+async def until_over(world: World, timeout_s: float) -> None:
+    machines = world.machines.values()
+    await world.until(lambda: all(machine.agent is None for machine in machines), timeout_s)
+    assert world.coordinator.is_over
+    check_all(world)
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"rounds": {"overlap": False}}, experts_only(num_experts=3, num_shares=3)]
+)
+@pytest.mark.parametrize("fast_peer", [ANNA, CLEO])
+def test_each_peer_reads_its_epochs_in_the_time_of_the_slowest(
+    fast_peer: PeerId, options: dict[str, Any]
+) -> None:
+    sizes = {ANNA: 75, BEN: 38, CLEO: 15}
+    step_s = dict.fromkeys(sizes, 2.0) | {fast_peer: 0.1}
+    slowest_s = max(EPOCHS * sizes[peer] * step_s[peer] for peer in sizes)
+
+    async def scenario() -> None:
+        world = hosted(3, **options)
+        for peer, size in sizes.items():
+            world.start(peer, steps_per_epoch=size, step_s=step_s[peer])
+        await until_progress(world, 0.25)
+        asked_at = now()
+        announced_s = world.coordinator.swarm_view().clock.time_left_s
+        await until_over(world, 1.25 * slowest_s)
+        assert announced_s == pytest.approx(now() - asked_at, rel=0.33)
+        for peer, size in sizes.items():
+            assert steps_of(world, peer) == EPOCHS * size
+
+    run(scenario())
+
+
+def test_a_lone_fast_peer_waits_for_the_expected_one() -> None:
+    async def scenario() -> None:
+        world = hosted(2)
+        world.start(ANNA, steps_per_epoch=50)
+        await asyncio.sleep(2 * PATIENCE_S)
+        assert steps_of(world, ANNA) == 5
+        assert "1 more of the 2 expected peers, for at most" in world.coordinator.waits_for(now())
+
+        world.start(BEN, steps_per_epoch=20)
+        await until_over(world, 100)
+        assert steps_of(world, BEN) == 40
+
+    run(scenario())
+
+
+def test_restarts_of_a_peer_and_of_the_host_keep_the_place() -> None:
+    async def scenario() -> None:
+        world = hosted(2)
+        world.start(ANNA, steps_per_epoch=50)
+        world.start(BEN, steps_per_epoch=50)
+        await until_progress(world, 0.5)
+        world.crash(BEN)
+        world.crash_service()
+        world.start_service()
+        await asyncio.sleep(PATIENCE_S / 2)
+        assert "ben, for at most" in world.coordinator.waits_for(now())
+
+        world.start(BEN)
+        await until_over(world, 100)
+        assert 100 <= steps_of(world, BEN) <= 105  # the unmerged steps are made again
+        assert not world.events_of(BEN, "missed-epochs")
+
+    run(scenario())
+
+
+def test_the_run_passes_a_peer_that_is_gone_and_tells_a_latecomer_what_it_missed() -> None:
+    async def scenario() -> None:
+        world = hosted(2)
+        world.start(ANNA, steps_per_epoch=50)
+        world.start(BEN, steps_per_epoch=50)
+        await until_progress(world, 0.2)
+        world.crash(BEN)
+        await until_progress(world, 0.5)
+        world.start(CLEO, steps_per_epoch=200)
+        await until_over(world, PATIENCE_S)
+        assert steps_of(world, ANNA) == 100
+        assert 140 <= steps_of(world, CLEO) <= 200
+        assert "has missed 1." in world.events_of(CLEO, "missed-epochs")[0]["reason"]
+
+    run(scenario())
+
+
+def test_a_peer_with_a_hundred_times_the_rows_is_hardly_slowed_down() -> None:
+    async def scenario() -> None:
+        world = hosted(3, rounds={"inner_steps": 20})
+        for peer, size in {ANNA: 1000, BEN: 10, CLEO: 10}.items():
+            world.start(peer, steps_per_epoch=size)
+        await until_over(world, 1.2 * 2000 * world.step_s)
+        assert [steps_of(world, peer) for peer in (ANNA, BEN, CLEO)] == [2000, 20, 20]
+
+    run(scenario())
+
+
+def test_a_machine_whose_inner_steps_outlast_the_patience_is_not_passed() -> None:
+    async def scenario() -> None:
+        world = hosted(2)
+        world.start(ANNA, steps_per_epoch=10)
+        world.start(BEN, steps_per_epoch=50, step_s=PATIENCE_S / 3)
+        await until_progress(world, 0.12)
+        assert not world.events_of(BEN, "missed-epochs")
+
+    run(scenario())
+
+
+def test_resume_adds_the_budget_again() -> None:
+    async def scenario() -> None:
+        world = hosted(1)
+        world.start(ANNA, steps_per_epoch=10)
+        await until_over(world, 100)
+        await world.service.command("resume", "")
+        world.start(HOST, world.machines[HOST].role)
+        world.start(ANNA)
+        await until_over(world, 100)
+        assert steps_of(world, ANNA) == 40
+        entries = [logged.entry for logged in world.entries()]
+        epochs = [entry.epochs for entry in entries if isinstance(entry, log.Advanced)]
+        assert epochs == sorted(set(epochs))
+        assert epochs[-1] == 2 * EPOCHS
+
+    run(scenario())
+
+
+def test_own_loops_with_different_totals_end_together_in_a_run_without_a_budget() -> None:
+    async def scenario() -> None:
+        world = World()
+        world.start_host()
+        world.start(ANNA, steps_per_epoch=20, max_steps=20)
+        world.start(BEN, steps_per_epoch=200, max_steps=200)
+        await world.until(lambda: steps_of(world, ANNA) == 20)
+        assert steps_of(world, BEN) >= 180
+        await world.until(lambda: world.machines[BEN].agent is None, 30)
+        assert not world.coordinator.state.is_stopping
+
+    run(scenario())
