@@ -145,6 +145,9 @@ def create_run(
         initial = open_pretrained(model, is_full=is_full, chat_template=chat_template)
         computed = {"model": {"is_pretrained": True}, "hub": initial.hub if is_adapter else None}
     sharing = _complete_sharing(sharing, initial)
+    if sharing.placement == "owned" and sharing.num_peers is not None:
+        shares = {"placement": {"num_shares": sharing.num_peers}}
+        chosen = merge_settings(chosen, shares, settings or {})
 
     with ExitStack() as open_files:
         if is_adapter:

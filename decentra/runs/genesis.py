@@ -218,7 +218,7 @@ def write_run(
 
     run.root.mkdir(parents=True, exist_ok=True)
     if not run.toml.exists():
-        run.toml.write_text(to_toml(draft), encoding="utf-8")
+        run.toml.write_text(to_toml(manifest), encoding="utf-8")
     writer = _GenesisWriter(run)
     genesis = {}
     for fragment in _with_progress_bar(layout):

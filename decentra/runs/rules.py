@@ -51,10 +51,14 @@ def read_rules(run: RunDir, file: Path | None, *overrides: Settings) -> dict[str
 
 
 def to_toml(manifest: Manifest) -> str:
-    """Returns the contents of `run.toml`: the manifest without its computed keys."""
+    """Returns the contents of `run.toml`: the manifest without computed or unused keys."""
     rules = manifest.model_dump(mode="json", exclude=set(_COMPUTED_KEYS))
     for key in _COMPUTED_MODEL_KEYS:
         del rules["model"][key]
+    if manifest.model.num_experts == 1:
+        del rules["placement"]
+    if not manifest.is_from_scratch:
+        del rules["model"]["config"]
     return _TOML_HEADER + tomli_w.dumps(_without_nulls(rules))
 
 

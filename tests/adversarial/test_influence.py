@@ -171,7 +171,9 @@ def test_trainers_distinguish_an_honest_update_from_a_forged_one(rule: str) -> N
 
 def test_peers_that_have_converged_neither_hold_back_nor_dispute_one_that_improves() -> None:
     sections = {"sft": {"learning_rate": 1.0}, "rounds": {"inner_steps": 1}}
-    manifest = parse_config(Manifest, {"name": "m", "kind": "finetune", **sections}, "test")
+    manifest = parse_config(
+        Manifest, {"name": "m", "model": {"is_pretrained": True}, **sections}, "test"
+    )
     deltas = {peer: as_delta(0.01 * noise(seed)) for seed, peer in enumerate(HONEST)}
     converged_N = deltas[HONEST[0]].delta.dense()
     deltas[MALLORY] = as_delta(noise(9))

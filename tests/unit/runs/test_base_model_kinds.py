@@ -220,7 +220,8 @@ def test_an_end_of_turn_beyond_the_vocabulary_is_refused(tmp_path: Path) -> None
 def test_run_toml_has_only_the_rules_that_apply(tmp_path: Path) -> None:
     run = finetuning_run(tmp_path, pretrained(tmp_path / "source"))
     rules = tomllib.loads(run.toml.read_text())
-    assert rules.keys().isdisjoint({"model", "data", "train", "placement"})
+    assert "placement" not in rules
+    assert "config" not in rules["model"]
     assert rules["sft"]["learning_rate"] == run.manifest().inner_lr
 
 

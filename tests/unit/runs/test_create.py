@@ -88,6 +88,13 @@ def test_an_upcycled_model_is_fine_tuned_or_pretrained_further(bases: Path, tmp_
     assert further.model.size.logged_dense == further.model.size.dense_parameters
 
 
+def test_the_peers_override_the_shares_in_a_file(bases: Path, tmp_path: Path) -> None:
+    rules = tmp_path / "rules.toml"
+    rules.write_text("[placement]\nnum_shares = 4\n")
+    run = finetuning_run(tmp_path, bases / "mixture", rules=rules, sharing=Sharing(num_peers=2))
+    assert run.manifest().placement.num_shares == 2
+
+
 def test_each_source_of_rules_overrides_the_one_before(bases: Path, tmp_path: Path) -> None:
     rules = tmp_path / "rules.toml"
     rules.write_text("[sft]\nlearning_rate = 0.1\nweight_decay = 0.1\nmax_grad_norm = 0.1\n")

@@ -221,6 +221,26 @@ def model_with_initial_state(run: RunDir) -> nn.Module:
     return model
 
 
+@pytest.mark.trial
+@pytest.mark.parametrize(
+    ("family", "shape"),
+    [
+        ("gpt2", FAMILIES["gpt2"]),
+        ("gemma3_text", FAMILIES["gemma3_text"]),
+        ("gptj", {"rotary_dim": 4}),
+        ("gpt_neo", {"attention_types": [[["global", "local"], 1]]}),
+        ("gpt_neox", {}),
+        ("mamba", {}),
+    ],
+)
+def test_a_model_that_is_built_empty_gets_its_masks_and_tables(
+    family: str, shape: dict[str, Any], tmp_path: Path
+) -> None:
+    source = pretrained(tmp_path / "source", family, **shape)
+    model = model_with_initial_state(finetuning_run(tmp_path, source, is_full=True))
+    torch.testing.assert_close(logits(model), logits_of_folder(source))
+
+
 def test_buffers_reach_the_peers_and_the_export(tmp_path: Path) -> None:
     """The routers of GLM-4 keep a correction for each expert in a buffer."""
     source = pretrained(
