@@ -35,11 +35,18 @@ def init(
             "Without one, the run trains from scratch"
         ),
     ] = None,
+    epochs: Annotated[
+        float | None,
+        typer.Option(
+            help="the budget: passes of each peer over its own rows. Default: 3 with --model, "
+            "else 1000 rounds; --set stop.rounds=N or stop.tokens=N gives other budgets"
+        ),
+    ] = None,
     peers: Annotated[
         int | None,
         typer.Option(
             min=1,
-            help="how many peers you expect. Fine-tuning does not end before they have trained "
+            help="how many peers you expect. A run with epochs waits for them at its start "
             "(default: 2), and a mixture's experts are split between them (default: 4); "
             "from scratch, this chooses the batch size",
         ),
@@ -138,6 +145,8 @@ def init(
     options = _dataset_settings(dataset, dataset_config, dataset_split, model is not None)
     if upload is not None:
         options["rounds"] = {"up": upload}
+    if epochs is not None:
+        options["stop"] = {"epochs": epochs}
     lora = None
     if lora_rank is not None or lora_targets is not None:
         targets = [] if lora_targets is None else lora_targets.split(",")

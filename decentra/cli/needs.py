@@ -49,7 +49,7 @@ def describe_model(manifest: Manifest, base: str | None = None) -> str:
 def describe_needs(manifest: Manifest, num_peers: int | None = None) -> dict[str, str]:
     """Returns what a peer and the host need, by topic. `num_peers` is the expected number."""
     forecast = forecast_resources(manifest)
-    topics = {}
+    topics = {"budget": _describe_budget(manifest)}
     if manifest.kind is not RunKind.CUSTOM:
         topics["memory"] = _describe_memory(manifest)
         topics["here"] = _describe_plan(manifest)
@@ -58,6 +58,23 @@ def describe_needs(manifest: Manifest, num_peers: int | None = None) -> dict[str
     topics["host"] = _describe_host(manifest, forecast)
     topics["host's uplink"] = describe_host_uplink(manifest, num_peers)
     return topics
+
+
+def _describe_budget(manifest: Manifest) -> str:
+    stop = manifest.stop
+    limits = []
+    if stop.epochs is not None:
+        limits.append(f"{stop.epochs:g} epochs over each peer's rows")
+    if stop.rounds is not None:
+        limits.append(f"{stop.rounds} rounds")
+    if stop.tokens is not None:
+        limits.append(f"{stop.tokens} tokens")
+    if stop.date is not None:
+        limits.append(f"until Unix time {stop.date:.0f}")
+    text = ", or ".join(limits) or "until 'decentra stop'"
+    if stop.is_paced and stop.peers > 1:
+        text += f"; the run waits for {stop.peers} peers at its start (init --peers)"
+    return text
 
 
 def describe_host_uplink(manifest: Manifest, num_peers: int | None = None) -> str:

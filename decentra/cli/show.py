@@ -121,7 +121,6 @@ def _print_description(invite: Invite, manifest: Manifest) -> None:
             "model": describe_model(manifest),
             "data": _describe_data(manifest),
             **describe_needs(manifest),
-            "ends": _describe_end(manifest),
             "leaves your machine": privacy.LEAVES_YOUR_MACHINE,
             **privacy.who_learns_what(has_custom_loops=_has_custom_loops(manifest)),
         }
@@ -153,13 +152,3 @@ def _describe_data(manifest: Manifest) -> str:
         f"{', '.join(data.domains)}; windows of {data.seq_len} tokens, "
         f"{data.shared_fraction:.0%} of them common text"
     )
-
-
-def _describe_end(manifest: Manifest) -> str:
-    limits = manifest.stop.model_dump(
-        include={"epochs", "rounds", "tokens", "date"}, exclude_none=True
-    )
-    ends = [f"{name} {value}" for name, value in limits.items()]
-    if manifest.stop.epochs is not None:
-        ends.append(f"expected peers {manifest.stop.peers}")
-    return ", ".join(ends) or "when the organiser says so"

@@ -121,6 +121,11 @@ class Manifest(FrozenConfig):
                 f"hub: expected owner/name@commit with 40 hex digits, got {self.hub!r:.80}"
             )
         check_shared_arguments(self.sft or {})
+        if self.dataset is not None and self.stop.epochs is not None:
+            raise ValueError(
+                "epochs are passes over a peer's own rows; "
+                "a public data set needs --set stop.tokens=N or stop.rounds=N instead"
+            )
         if self.model.layout is not None:  # the experts are unknown before `decentra init`
             self._check_experts()
         return self

@@ -129,6 +129,7 @@ def create_run(
     run = new_run(folder)
     chosen = read_rules(run, rules, _sharing_settings(sharing), {"sft": arguments}, settings or {})
     early = _parse_model_rules(chosen)
+    chosen = merge_settings({"stop": _default_budget(early, model is not None)}, chosen)
 
     if model is None:
         values = early.model.config
@@ -168,8 +169,16 @@ def create_run(
 
 def _parse_model_rules(chosen: Settings) -> Manifest:
     """Returns a manifest with only those rules that are needed before the defaults are known."""
-    keys = chosen.keys() & {"name", "seed", "model", "sft"}
+    keys = chosen.keys() & {"name", "seed", "model", "sft", "stop", "dataset"}
     return parse_config(Manifest, {key: chosen[key] for key in keys}, "init")
+
+
+def _default_budget(rules: Manifest, is_pretrained: bool) -> Settings:
+    if not rules.stop.is_paced:
+        return {}
+    if rules.stop.epochs is not None or (is_pretrained and rules.dataset is None):
+        return {"epochs": defaults.EPOCHS, "peers": defaults.EXPECTED_PEERS}
+    return {"rounds": defaults.ROUNDS}
 
 
 # ---------------------------------------------------------------- experts

@@ -24,6 +24,12 @@ EXPERT_ADAPTER_LR_SCALE = 0.5
 MAX_LR_BOOST = 2.0
 SMALL_ADAPTER_PARAMETERS = 4_000_000  # up to about this size, a round takes at most 0.4 MB
 
+# ---------------------------------------------------------------- the budget
+
+EPOCHS = 3  # for a pretrained model on the peers' own rows
+EXPECTED_PEERS = 2
+ROUNDS = 1000  # from scratch, or on a public data set
+
 # ---------------------------------------------------------------- the inner loop
 
 
