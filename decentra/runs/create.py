@@ -126,8 +126,12 @@ def create_run(
             "give --model without --full, or leave them out"
         )
     sharing = sharing or Sharing()
+    settings = settings or {}
     run = new_run(folder)
-    chosen = read_rules(run, rules, _sharing_settings(sharing), {"sft": arguments}, settings or {})
+    chosen = read_rules(run, rules, _sharing_settings(sharing), {"sft": arguments}, settings)
+    if model is not None or config_file is not None:  # it replaces the shape in a run.toml
+        changes = settings.get("model", {}).get("config", {})
+        chosen["model"] = {**chosen["model"], "config": changes}
     early = _parse_model_rules(chosen)
     chosen = merge_settings({"stop": _default_budget(early, model is not None)}, chosen)
 
@@ -148,7 +152,7 @@ def create_run(
     sharing = _complete_sharing(sharing, initial)
     if sharing.placement == "owned" and sharing.num_peers is not None:
         shares = {"placement": {"num_shares": sharing.num_peers}}
-        chosen = merge_settings(chosen, shares, settings or {})
+        chosen = merge_settings(chosen, shares, settings)
 
     with ExitStack() as open_files:
         if is_adapter:

@@ -19,7 +19,7 @@ from decentra.errors import ConfigError, IntegrityError
 from decentra.fragments.layout import pack_layout, unpack_layout
 from decentra.hf import gate
 from decentra.hf.companions import PART_BYTES, check_part
-from decentra.hf.export import write_export, write_small_files
+from decentra.hf.export import write_listed_tensors, write_small_files
 from decentra.hf.pretrained import (
     check_adapter_limits,
     config_from_bytes,
@@ -314,7 +314,7 @@ def test_the_adapters_of_experts_are_no_larger_than_announced(tmp_path: Path) ->
 def test_the_list_of_tensor_names_cannot_inflate_the_export(tmp_path: Path) -> None:
     names = json.dumps({"a": ["unknown", "float32", [10**6, 10**6]]}).encode()
     with pytest.raises(IntegrityError, match="far more"):
-        write_export(
+        write_listed_tensors(
             tmp_path, {gate.EXPORTED_TENSORS_FILE: names}, {"b": torch.zeros(4)}, None, None
         )
 

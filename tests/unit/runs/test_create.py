@@ -88,9 +88,9 @@ def test_an_upcycled_model_is_fine_tuned_or_pretrained_further(bases: Path, tmp_
     assert further.model.size.logged_dense == further.model.size.dense_parameters
 
 
-def test_the_peers_override_the_shares_in_a_file(bases: Path, tmp_path: Path) -> None:
+def test_options_replace_the_shares_and_the_model_in_a_file(bases: Path, tmp_path: Path) -> None:
     rules = tmp_path / "rules.toml"
-    rules.write_text("[placement]\nnum_shares = 4\n")
+    rules.write_text("[placement]\nnum_shares = 4\n[model.config]\nhidden_size = 8\n")
     run = finetuning_run(tmp_path, bases / "mixture", rules=rules, sharing=Sharing(num_peers=2))
     assert run.manifest().placement.num_shares == 2
 
