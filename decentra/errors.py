@@ -58,6 +58,14 @@ class TrainingError(DecentraError):
     """The trainer cannot continue, for example because its loss is no longer finite."""
 
 
+class OutOfMemory(TrainingError):
+    """A micro-batch of so many rows did not fit a device."""
+
+    def __init__(self, device: str, micro_batch_size: int) -> None:
+        super().__init__(f"{device} ran out of memory with micro-batches of {micro_batch_size}")
+        self.micro_batch_size = micro_batch_size
+
+
 # ---------------------------------------------------------------- the other side
 
 

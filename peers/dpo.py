@@ -16,7 +16,6 @@ from trl import DPOConfig, DPOTrainer
 
 import decentra
 from decentra.recipes import fetch_run
-from decentra.recipes.trainer_devices import on_planned_device
 
 DEVICE_KEYS = ("use_cpu", "bf16", "fp16", "dataloader_pin_memory")  # chosen for this machine
 ARGUMENTS = {
@@ -45,7 +44,7 @@ def train(invite: str, data: str, callback: decentra.SwarmCallback, **own: Any) 
     # The run's newest adapter arrives in `train`, so a peer that joins late has the same reference.
     trainer = DPOTrainer(
         model=model,
-        args=on_planned_device(DPOConfig(**for_device | ARGUMENTS | own), plan),
+        args=DPOConfig(**for_device | ARGUMENTS | own),
         train_dataset=load_dataset("json", data_files=data, split="train"),
         processing_class=run.tokenizer(),
         callbacks=[callback],

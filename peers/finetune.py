@@ -1,1 +1,1 @@
-../decentra/recipes/finetune.py
+../decentra/recipes/recipe.py

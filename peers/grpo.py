@@ -18,7 +18,6 @@ from trl import GRPOConfig, GRPOTrainer
 
 import decentra
 from decentra.recipes import fetch_run
-from decentra.recipes.trainer_devices import on_planned_device
 
 WRONG_NUMBER_REWARD = 0.1  # so that a model that is never right has something to learn
 DEVICE_KEYS = ("use_cpu", "bf16", "fp16", "dataloader_pin_memory")  # chosen for this machine
@@ -64,7 +63,7 @@ def train(invite: str, data: str, callback: decentra.SwarmCallback, **own: Any) 
     trainer = GRPOTrainer(
         model=model,
         reward_funcs=reward_last_number,
-        args=on_planned_device(GRPOConfig(**for_device | ARGUMENTS | own), plan),
+        args=GRPOConfig(**for_device | ARGUMENTS | own),
         train_dataset=load_dataset("json", data_files=data, split="train"),
         processing_class=run.tokenizer(),
         callbacks=[callback],

@@ -12,13 +12,13 @@ from __future__ import annotations
 import sys
 import time
 from itertools import takewhile
+from typing import Any
 
-from torch import Tensor, nn
+from torch import nn
 
 from decentra.cli.main import main
-from decentra.config import TrainSpec
 from decentra.models.scratch import TrainingLoss, training_loss
-from decentra.recipes import gradients
+from decentra.recipes import trainer
 
 UNALTERED = ("-m", "decentra.cli.main")
 
@@ -36,9 +36,11 @@ def alter(*, pad_s: str = "0", nan_steps: str = "", climbs: str = "") -> None:
     first_nan, last_nan = map(int, (nan_steps or "0-0").split("-"))
     num_steps = 0
 
-    def altered_loss(model: nn.Module, tokens_BT1: Tensor, train: TrainSpec) -> TrainingLoss:
+    def altered_loss(model: nn.Module, batch: Any, **options: Any) -> TrainingLoss:
         nonlocal num_steps
-        total, cross_entropy = training_loss(model, tokens_BT1, train)
+        total, cross_entropy = training_loss(model, batch, **options)
+        if not model.training:
+            return TrainingLoss(total, cross_entropy)
         num_steps += 1
         time.sleep(float(pad_s))
         if climbs:
@@ -47,7 +49,7 @@ def alter(*, pad_s: str = "0", nan_steps: str = "", climbs: str = "") -> None:
             return TrainingLoss(total * float("nan"), cross_entropy * float("nan"))
         return TrainingLoss(total, cross_entropy)
 
-    gradients.training_loss = altered_loss
+    trainer.training_loss = altered_loss
 
 
 if __name__ == "__main__":

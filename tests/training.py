@@ -1,20 +1,77 @@
-"""Trains briefly outside any run, for tests that need a model that has learnt something."""
+"""Trains briefly outside any run, with the loss and the optimizer of runs from scratch.
+
+Shapes: B batch, T1 the tokens that are predicted, plus one.
+"""
 
 from __future__ import annotations
 
+import hashlib
+from bisect import bisect_right
+from collections.abc import Sequence
+from itertools import accumulate
 from typing import Any
 
 import torch
+from torch import Tensor
 
-from decentra.config import TrainSpec
-from decentra.data.windows import WindowSampler
+from decentra.config.sft import PRETRAINING_DEFAULTS
 from decentra.models.experts import unfreeze_experts
 from decentra.models.optimizer import make_optimizer
 from decentra.models.scratch import training_loss
-from decentra.recipes.gradients import Backward
-from decentra.recipes.micro_batches import MicroBatcher
 
 WARMUP_STEPS = 10
+MAX_GRAD_NORM = 1.0
+# With the defaults of `SFTConfig` that a run from scratch leaves as they are.
+ARGUMENTS = {"adam_beta1": 0.9, "adam_epsilon": 1e-8, **PRETRAINING_DEFAULTS}
+
+
+class WindowSampler:
+    """Draws random windows of texts. Their order depends only on `seed` and `peer_key`.
+
+    Args:
+        texts: Bytes, or sequences of tokens. Each has at least one window.
+        seq_len: A window has one token more.
+        seed: The run's seed.
+        peer_key: Gives each peer a sequence of its own.
+    """
+
+    def __init__(self, texts: Sequence[Any], seq_len: int, seed: int, peer_key: str) -> None:
+        self.seq_len = seq_len
+        self._texts = texts
+        self._first_windows = [0, *accumulate(len(text) - seq_len for text in texts)]
+        self._key = hashlib.sha256(f"{seed}:{peer_key}".encode()).digest()
+        self._num_drawn = 0
+
+    def next_batch(self, batch_size: int) -> Tensor:
+        """Returns the next windows, int64 [B, T1]."""
+        return torch.tensor([self._next_window() for _ in range(batch_size)])
+
+    def _next_window(self) -> list[int]:
+        counter = self._num_drawn.to_bytes(16, "little")
+        self._num_drawn += 1
+        digest = hashlib.blake2b(counter, key=self._key, digest_size=16).digest()
+        number = int.from_bytes(digest[8:], "little") * self._first_windows[-1] >> 64
+        index = bisect_right(self._first_windows, number) - 1
+        start = number - self._first_windows[index]
+        return list(map(int, self._texts[index][start : start + self.seq_len + 1]))
+
+
+def as_batch(tokens_BT1: Tensor) -> dict[str, Tensor]:
+    return {"input_ids": tokens_BT1, "labels": tokens_BT1}
+
+
+def backward(model: Any, tokens_BT1: Tensor, *, has_early_exits: bool = False) -> float:
+    """Computes and clips the gradients of a batch, and returns its cross entropy."""
+    loss = training_loss(model, as_batch(tokens_BT1), has_early_exits=has_early_exits)
+    loss.total.backward()
+    torch.nn.utils.clip_grad_norm_(model.parameters(), MAX_GRAD_NORM)
+    return loss.cross_entropy.item()
+
+
+def optimizer_step(optimizer: torch.optim.Optimizer, lr: float) -> None:
+    for group in optimizer.param_groups:
+        group["lr"] = lr
+    optimizer.step()
 
 
 def train(
@@ -27,23 +84,10 @@ def train(
     elastic: bool = False,
 ) -> None:
     """Trains all weights of the model in place, and leaves it in evaluation mode."""
-    settings = TrainSpec(elastic=elastic)
     unfreeze_experts(model)
     model.train()
-    optimizer = make_optimizer(model, settings, is_orthogonal=False)
+    optimizer = make_optimizer(model, ARGUMENTS, is_orthogonal=False)
     for step in range(steps):
-        for group in optimizer.param_groups:
-            group["lr"] = lr * min(1.0, (step + 1) / WARMUP_STEPS)
-        loss = training_loss(model, source.next_batch(batch_size), settings)
-        loss.total.backward()
-        parameters = model.parameters()
-        torch.nn.utils.clip_grad_norm_(parameters, settings.grad_clip, error_if_nonfinite=True)
-        optimizer.step()
-        optimizer.zero_grad()
+        backward(model, source.next_batch(batch_size), has_early_exits=elastic)
+        optimizer_step(optimizer, lr * min(1.0, (step + 1) / WARMUP_STEPS))
     model.eval()
-
-
-def backward(model: Any, tokens_BT1: torch.Tensor, settings: TrainSpec) -> float | None:
-    """Computes the gradients of a whole batch in fp32, as a peer on a CPU does."""
-    batcher = MicroBatcher(len(tokens_BT1), tokens_BT1.device)
-    return Backward(model, settings, batcher, "fp32")(tokens_BT1)

@@ -20,6 +20,7 @@ from decentra.cli import (  # noqa: F401
     show,
     status,
     stop,
+    store,
 )
 from decentra.cli.app import app
 

@@ -28,11 +28,6 @@ def agree_on_dataset(manifest: Manifest, config: PeerConfig) -> PeerConfig:
                 "give data of your own with --data"
             )
         return config
-    if config.domain is not None or config.shared_fraction:
-        raise ConfigError(
-            "--domain and --shared-fraction are for runs on the embedded text; "
-            "this one has a public data set"
-        )
     if config.data:
         if config.dataset is not None:
             raise ConfigError("--data replaces the run's data set; leave out --data or --dataset")

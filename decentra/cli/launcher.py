@@ -44,8 +44,19 @@ def launch_ranks(
         max_restarts: How often all ranks are started again after one has died.
         variables: Added to the environment of the ranks.
     """
-    hidden = {HIDDEN_ARGUMENTS_VARIABLE: json.dumps({INVITE_PLACEHOLDER: invite})}
     arguments = ["-P", "-m", "decentra.cli.launcher", str(num_ranks), str(max_restarts), *options]
+    _replace_process(arguments, invite, variables)
+
+
+def restart_join(invite: str, options: Sequence[str], variables: Mapping[str, str]) -> NoReturn:
+    """Replaces this process with a single `decentra join`. See `launch_ranks` for the arguments."""
+    _replace_process([*_COMMAND, "join", INVITE_PLACEHOLDER, *options], invite, variables)
+
+
+def _replace_process(
+    arguments: Sequence[str], invite: str, variables: Mapping[str, str]
+) -> NoReturn:
+    hidden = {HIDDEN_ARGUMENTS_VARIABLE: json.dumps({INVITE_PLACEHOLDER: invite})}
     environment = {**os.environ, **variables, **hidden}
     os.execve(sys.executable, [sys.executable, *arguments], environment)
 

@@ -94,7 +94,7 @@ def _to_json(invite: Invite, manifest: Manifest, clock_offset_s: float) -> dict[
         "summary": describe_model(manifest),
         "num_parameters": size.logged_dense + size.logged_experts,
         "num_parameters_trained": size.logged_dense + round(expert_fraction * size.logged_experts),
-        "data": manifest.data.model_dump(mode="json", exclude={"held_out"}),
+        "sft": manifest.sft,
         "dataset": None if manifest.dataset is None else manifest.dataset.model_dump(mode="json"),
         "inner_steps": manifest.rounds.inner_steps,
         "codec": manifest.codec_name,

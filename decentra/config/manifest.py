@@ -19,14 +19,12 @@ from decentra.config.sections import (
     CodecName,
     CodecSpec,
     Count,
-    DataSpec,
     FrozenConfig,
     ModelSpec,
     OuterSpec,
     PlacementSpec,
     RoundSpec,
     StopSpec,
-    TrainSpec,
     bytes_per_s,
 )
 from decentra.config.sft import SFT_BATCH_SIZE, SFT_MAX_LENGTH, check_shared_arguments
@@ -77,9 +75,7 @@ class Manifest(FrozenConfig):
     seed: int = Field(0, ge=0, lt=1 << 63)
     kind: RunKind = Field(RunKind.RECIPE, description="how peers train")
     model: ModelSpec = ModelSpec()
-    data: DataSpec = DataSpec()
     dataset: DatasetSpec | None = Field(None, description="the public data set that peers read")
-    train: TrainSpec = TrainSpec()
     rounds: RoundSpec = RoundSpec()
     outer: OuterSpec = OuterSpec()
     codec: CodecSpec = CodecSpec()
@@ -208,6 +204,11 @@ class Manifest(FrozenConfig):
         return "topk256" if is_slow else "int2"
 
     @property
+    def has_pretraining_loss(self) -> bool:
+        """Whether peers compute `models.scratch.training_loss` instead of TRL's loss."""
+        return self.is_from_scratch or self.model.early_exits
+
+    @property
     def batch_size(self) -> int:
         """The rows in a batch of one rank, unless a peer overrides it."""
         return int((self.sft or {}).get("per_device_train_batch_size") or SFT_BATCH_SIZE)
@@ -220,8 +221,6 @@ class Manifest(FrozenConfig):
     @property
     def inner_lr(self) -> float | None:
         """The peers' peak learning rate, or None if they bring their own optimizers."""
-        if self.is_from_scratch:
-            return self.train.lr
         lr = (self.sft or {}).get("learning_rate")
         if isinstance(lr, float) and lr > 0:
             return lr

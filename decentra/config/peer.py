@@ -39,7 +39,6 @@ class PeerConfig(FrozenConfig):
         description="how several ranks hold the model; default: ddp where it fits",
     )
     max_restarts: int = Field(3, ge=0, description="how often the ranks start again if one dies")
-    threads: int = Field(1, ge=1, le=1024, description="torch threads of the trainer")
     experts: tuple[int, ...] | None = Field(
         None,
         description="the experts to train; default: the averaging service chooses",
@@ -51,25 +50,15 @@ class PeerConfig(FrozenConfig):
     )
     data: tuple[str, ...] = Field(
         (),
-        description="files or folders of text, JSONL or Parquet; default: the embedded domains",
+        description="files or folders of text, JSONL or Parquet; default: the run's data set",
     )
     dataset: str | None = Field(
         None,
         description="where to read the run's data set: its URL, a mirror, or a folder with a copy",
     )
-    domain: str | None = Field(
-        None,
-        description="the embedded domain to train on; default: all of them",
-    )
-    shared_fraction: float | None = Field(
-        None,
-        ge=0,
-        le=1,
-        description="overrides the manifest's data.shared_fraction",
-    )
     sft: dict[str, Any] = Field(
         default_factory=dict,
-        description="arguments of trl.SFTConfig, in a run that fine-tunes a pretrained model",
+        description="arguments of trl.SFTConfig, which override the run's",
     )
     trust_tokenizer: bool = Field(
         False,
@@ -98,12 +87,20 @@ class PeerConfig(FrozenConfig):
         ge=1,
         description="stop after this many steps, and leave once the other peers have them",
     )
+    personalise: bool = Field(
+        False,
+        description="after the run's end, train on alone, and keep that model if it is better",
+    )
     up: str | None = Field(None, description="limit for uploads, such as '5mbit'")
 
     @model_validator(mode="after")
     def _check(self) -> PeerConfig:
         if self.up is not None:
             bytes_per_s(self.up)
+        if self.personalise and not self.data:
+            raise ValueError("personalise trains on this peer's own rows: give them with --data")
+        if self.personalise and self.has_own_end:
+            raise ValueError("personalise begins at the run's end: set no limit on steps or epochs")
         return self
 
     @field_validator("name")
@@ -119,6 +116,11 @@ class PeerConfig(FrozenConfig):
                 "the first one neither a dot nor a hyphen"
             )
         return name
+
+    @property
+    def has_own_end(self) -> bool:
+        """Whether the peer leaves after its own number of steps or epochs, and waits for nobody."""
+        return bool(self.max_steps or self.sft.keys() & {"max_steps", "num_train_epochs"})
 
     @property
     def peer_name(self) -> str:

@@ -11,9 +11,7 @@ from pydantic import BaseModel, ConfigDict, Field, JsonValue, model_validator
 from decentra.ids import MAX_EXPERTS, Digest
 
 MAX_COUNT = 1 << 50  # the product of a few such counts still fits a float
-MAX_DOMAIN_BYTES = 64 << 20
 MIN_UPLINK_BYTES_PER_S = 1000
-MIN_LR_FACTOR = 0.1  # at the end of a decay
 
 _BIT_RATE = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?) ?([kmg])bit", re.IGNORECASE)
 _BITS_PER_UNIT = {"k": 1e3, "m": 1e6, "g": 1e9}
@@ -101,63 +99,6 @@ class ModelSpec(FrozenConfig):
         description="also train early exits, so that the first layers are a smaller model",
     )
     size: ModelSize = ModelSize()
-
-
-class DataSpec(FrozenConfig):
-    """The text of a pretraining run. The manifest holds only names and digests."""
-
-    seq_len: int = Field(128, ge=2, le=1 << 20)
-    domains: tuple[str, ...] = Field(
-        ("code", "prose", "headers", "math"),
-        max_length=64,
-        description="names of embedded domains, or names of your choice",
-    )
-    bytes_per_domain: int = Field(400_000, ge=1024, le=MAX_DOMAIN_BYTES)
-    held_out_bytes: int = Field(
-        32_768,
-        ge=1024,
-        le=MAX_DOMAIN_BYTES,
-        description="bytes at the end of each domain that are not trained on",
-    )
-    shared_fraction: float = Field(
-        0.3,
-        ge=0,
-        le=1,
-        description="fraction of a peer's windows that are drawn from all domains",
-    )
-    held_out: dict[str, Digest] = Field(
-        default_factory=dict,
-        description="digest of the held-out bytes of each domain",
-    )
-
-
-class TrainSpec(FrozenConfig):
-    """The inner loop of every peer in a pretraining run."""
-
-    batch_size: int = Field(8, ge=1, le=65536)
-    lr: float = Field(1.4e-3, gt=0, le=10)
-    warmup_steps: int = Field(20, ge=0, description="counted in each peer's own steps")
-    decay_fraction: float = Field(
-        0.25,
-        ge=0,
-        lt=1,
-        description="if the run has an end, lr decays to a tenth over this last fraction of it",
-    )
-    weight_decay: float = Field(0.1, ge=0, le=10)
-    beta1: float = Field(0.9, ge=0, lt=1)
-    beta2: float = Field(0.95, ge=0, lt=1)
-    grad_clip: float = Field(1.0, gt=0)
-    z_loss_weight: float = Field(0.001, ge=0, description="router z-loss, arXiv 2202.08906, eq. 5")
-    elastic: bool = Field(
-        False,
-        description="also train early exits, so that the first layers are a smaller model",
-    )
-
-    def lr_factor(self, progress: float) -> float:
-        """Returns the factor on the learning rate at this `StopSpec.progress` of a run."""
-        if not self.decay_fraction:
-            return 1.0
-        return min(1.0, max(MIN_LR_FACTOR, (1.0 - progress) / self.decay_fraction))
 
 
 class RoundSpec(FrozenConfig):

@@ -1,4 +1,4 @@
-"""Four domains of text, read from what is installed on every machine that runs decentra.
+"""Four domains of text for the demo and for checks, read from what is installed with decentra.
 
 Nothing is copied or downloaded. The same versions of Python, torch and sympy give the same bytes.
 """
@@ -13,10 +13,10 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
 
-from decentra.config import DataSpec
 from decentra.errors import DataError
-from decentra.ids import Digest, digest_of
 
+DOMAIN_BYTES = 400_000
+HELD_OUT_BYTES = 32_768
 # Only the start of each file is read, so that one huge generated file cannot fill a domain.
 MAX_FILE_BYTES = 24_000
 
@@ -41,20 +41,6 @@ def embedded_domain_names() -> tuple[str, ...]:
     return tuple(_DOCUMENT_READERS)
 
 
-def read_embedded_domain(name: str, spec: DataSpec | None = None) -> DomainText:
-    """Returns the text of an embedded domain.
-
-    Args:
-        name: One of `embedded_domain_names`.
-        spec: Gives the domain's size, `bytes_per_domain`, of which `held_out_bytes` are held out.
-
-    Raises:
-        DataError: The domain is unknown, not installed or too small, or all of it is held out.
-    """
-    spec = spec or DataSpec()
-    return _read_domain(name, spec.bytes_per_domain, spec.held_out_bytes)
-
-
 def write_domain(name: str, folder: Path, part: slice = slice(None)) -> Path:
     """Writes the training text of an embedded domain, for `decentra join --data`.
 
@@ -73,52 +59,29 @@ def write_domain(name: str, folder: Path, part: slice = slice(None)) -> Path:
     return path
 
 
-def held_out_digests(spec: DataSpec) -> dict[str, Digest]:
-    """Returns the digest of the held-out text of each embedded domain in `spec`.
-
-    Raises:
-        DataError: A domain cannot be read, see `read_embedded_domain`.
-    """
-    names = [name for name in spec.domains if name in _DOCUMENT_READERS]
-    return {name: digest_of(read_embedded_domain(name, spec).held_out) for name in names}
-
-
-def find_differing_domains(spec: DataSpec) -> tuple[str, ...]:
-    """Returns the domains whose held-out text on this machine differs from the run's.
-
-    That happens with another version of Python, torch or sympy.
-
-    Raises:
-        DataError: A domain cannot be read, see `read_embedded_domain`.
-    """
-    digests = held_out_digests(spec)
-    comparable = [name for name in digests if name in spec.held_out]
-    return tuple(name for name in comparable if digests[name] != spec.held_out[name])
-
-
 @lru_cache(maxsize=16)
-def _read_domain(name: str, num_bytes: int, held_out_bytes: int) -> DomainText:
-    if name not in _DOCUMENT_READERS:
-        raise DataError(
-            f"unknown embedded domain '{name}'; known: {', '.join(_DOCUMENT_READERS)}; "
-            "other text is given as files (data = [...])"
-        )
-    if held_out_bytes >= num_bytes:
-        raise DataError(
-            f"data.held_out_bytes {held_out_bytes} leaves nothing of "
-            f"data.bytes_per_domain {num_bytes} to train on"
-        )
+def read_embedded_domain(
+    name: str, num_bytes: int = DOMAIN_BYTES, held_out_bytes: int = HELD_OUT_BYTES
+) -> DomainText:
+    """Returns the text of an embedded domain.
 
+    Args:
+        name: One of `embedded_domain_names`.
+        num_bytes: How much of it to read.
+        held_out_bytes: How many of these bytes are held out.
+
+    Raises:
+        DataError: The domain is unknown, not installed or too small.
+    """
+    if name not in _DOCUMENT_READERS:
+        raise DataError(f"unknown embedded domain '{name}'; known: {', '.join(_DOCUMENT_READERS)}")
     text = bytearray()
     for document in _DOCUMENT_READERS[name]():
         text += document + b"\n"
         if len(text) >= num_bytes:
             break
     if len(text) < num_bytes:
-        raise DataError(
-            f"embedded domain '{name}' has {len(text)} bytes here, "
-            f"data.bytes_per_domain asks for {num_bytes}; lower it"
-        )
+        raise DataError(f"embedded domain '{name}' has {len(text)} bytes here, not {num_bytes}")
 
     train_bytes = num_bytes - held_out_bytes
     return DomainText(

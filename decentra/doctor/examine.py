@@ -8,9 +8,9 @@ from pathlib import Path
 from decentra.auth.invite import Invite
 from decentra.config import Manifest, RunKind
 from decentra.doctor import machine, network
-from decentra.doctor.finding import Finding, Level, failure
+from decentra.doctor.finding import Finding, Level
 from decentra.doctor.own_host import OwnHost, check_reach, explain_silence
-from decentra.errors import ConfigError, DecentraError
+from decentra.errors import ConfigError
 
 HOST_PORTS = (7410, 7411)  # the default ports of the bootstrap node and the averaging service
 
@@ -62,10 +62,8 @@ def _check_run(manifest: Manifest) -> list[Finding]:
         findings.append(_check_memory_for_run(manifest))
     warning = lr_warning(manifest)
     if warning:
-        fix = "ask the organiser for a run with a lower train.lr"
+        fix = "ask the organiser for a run with a lower learning_rate"
         findings.append(Finding("learning rate", Level.WARN, warning, fix))
-    if manifest.data.held_out:
-        findings.append(_check_embedded_text(manifest))
     return findings
 
 
@@ -93,22 +91,3 @@ def _check_accelerators() -> Finding:
     except (ImportError, OSError) as error:
         return Finding("device", Level.FAIL, f"torch does not load: {error}", "install it again")
     return check_accelerators()
-
-
-def _check_embedded_text(manifest: Manifest) -> Finding:
-    from decentra.data.domains import find_differing_domains
-
-    check = "embedded text"
-    try:
-        differing = find_differing_domains(manifest.data)
-    except DecentraError as error:
-        return failure(check, error, "join with text of your own: --data FOLDER")
-    if differing:
-        detail = (
-            f"{', '.join(differing)} differ from the organiser's (another Python, torch or sympy), "
-            "so held-out losses cannot be compared"
-        )
-        fix = "install the organiser's versions, or ignore your own held-out losses"
-        return Finding(check, Level.WARN, detail, fix)
-    domains = ", ".join(manifest.data.held_out)
-    return Finding(check, Level.OK, f"the held-out text of {domains} matches the organiser's")

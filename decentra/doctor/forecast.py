@@ -25,8 +25,6 @@ SMALL_ROUND_BYTES = 400_000  # for a delta of all fragments
 # The learning rates that suit narrower models are too high for wider ones.
 LARGE_HIDDEN_SIZE = 256
 MAX_TUNING_LR = 2e-4
-SFT_BATCH_SIZE = 8  # the defaults of TRL
-SFT_MAX_LENGTH = 1024
 SFT_TILE_TOKENS = 4096  # TRL computes logits in tiles of this size
 SFT_TILE_VOCAB = 32768
 
@@ -88,12 +86,7 @@ class Memory:
 
 def default_batch(manifest: Manifest) -> tuple[int, int]:
     """Returns the rows of the run's batch, and the tokens of a row of full length."""
-    if not manifest.model.is_pretrained:
-        return manifest.train.batch_size, manifest.data.seq_len
-    sft = manifest.sft or {}
-    batch_size = sft.get("per_device_train_batch_size") or SFT_BATCH_SIZE
-    length = sft.get("max_length") or SFT_MAX_LENGTH
-    return int(batch_size), int(length)
+    return manifest.batch_size, manifest.max_length
 
 
 def default_workload(manifest: Manifest, bits: int = 32) -> Workload:
@@ -120,7 +113,7 @@ def activation_bytes(manifest: Manifest, workload: Workload) -> float:
         values_per_token = size.num_layers * size.layer_activations
     value_bytes = 2.0 if workload.has_accelerator else FLOAT_BYTES * HEAP_FACTOR
     num_logits = workload.step_tokens * size.vocab_size
-    if manifest.model.is_pretrained:
+    if not manifest.has_pretraining_loss:
         tile_tokens = min(workload.step_tokens, SFT_TILE_TOKENS)
         tile_vocab = min(size.vocab_size, SFT_TILE_VOCAB)
         num_logits = tile_tokens * tile_vocab
@@ -160,8 +153,8 @@ def _rank_memory(manifest: Manifest, workload: Workload) -> Memory:
         # Each B has an A of about its size, and other peers' B are there without a gradient.
         trainer_bytes += FLOAT_BYTES * (num_trained + 2 * num_of_others)
     trainer_bytes /= workload.num_shards
-    if workload.is_replicated:
-        trainer_bytes += FLOAT_BYTES * num_trained
+    if workload.is_replicated:  # DDP has buckets for all that may be trained
+        trainer_bytes += FLOAT_BYTES * (num_trained + num_of_others)
     if manifest.is_adapter or not size.logged_dense:
         dense_bytes = frozen_dense_bytes(size, workload)
         is_packed = workload.bits < 16 and not size.expert_parameters

@@ -5,7 +5,7 @@ The plan is the first way to train that fits the free memory. It gives up, in th
 1. speed: smaller micro-batches with gradient accumulation, and activation checkpointing;
 2. the precision of frozen weights;
 3. a whole model on each device: FSDP2 instead of DDP;
-4. frozen experts on the device: they go to host memory, then to mapped files.
+4. frozen experts on the device: with one rank, they go to host memory, then to mapped files.
 
 Every rank takes the run's batch in each step, whatever the micro-batch.
 """
@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from itertools import product
 from typing import Literal
 
 from decentra.config import Manifest, ModelSize
@@ -124,7 +125,10 @@ def plan_device(machine: Machine, manifest: Manifest, request: PlanRequest) -> D
     free = _free_memory(machine, accelerators)
     candidates = list(_candidates(manifest, request, accelerators, free))
     if not candidates:
-        raise ConfigError("FSDP2 cannot shard quantised weights: take --strategy ddp")
+        raise ConfigError(
+            "FSDP2 needs accelerators, and cannot shard quantised weights or the frozen experts "
+            "below an adapter: take --strategy ddp"
+        )
     fitting = (plan for plan in candidates if _fits(manifest, plan, free, accelerators))
     plan = next(fitting, None)
     if plan is None:
@@ -270,31 +274,26 @@ def _layouts(
     manifest: Manifest, request: PlanRequest, num_ranks: int, accelerators: list[Accelerator]
 ) -> Iterator[tuple[Place, Strategy, int]]:
     """Yields the ways to hold the weights: the place of frozen ones, a strategy, and their bits."""
-    is_mixture = manifest.model.size.expert_parameters > 0
-    places: tuple[Place, ...] = ("device", "host", "disk") if is_mixture else ("device",)
-    strategies: tuple[Strategy, ...] = ("single",)
-    if num_ranks > 1:
-        strategies = (request.strategy,) if request.strategy else ("ddp", "fsdp")
     all_bits = possible_bits(manifest.model.size, request.bits, has_accelerator=bool(accelerators))
+    if num_ranks == 1:
+        places: list[Place] = ["device", "host", "disk"] if manifest.has_experts else ["device"]
+        for place, bits in product(places, all_bits):
+            if place != "disk" or bits <= 16 or len(all_bits) == 1:
+                yield place, "single", bits
+        return
 
-    for place in places:
-        for strategy in strategies:
-            if strategy == "fsdp" and is_mixture and not manifest.is_adapter:
-                if place == "device":  # FSDP2 shards all experts, so none is packed
-                    yield place, strategy, 32
-                continue
-            for bits in all_bits:
-                if strategy == "fsdp" and _is_quantised(manifest, bits):
-                    continue
-                if place != "disk" or bits <= 16 or len(all_bits) == 1:
-                    yield place, strategy, bits
+    if manifest.has_experts and not manifest.is_adapter:
+        all_bits = [32]  # the Trainer wraps all experts before the peer knows its share
+    strategies: list[Strategy] = [request.strategy] if request.strategy else ["ddp", "fsdp"]
+    for strategy, bits in product(strategies, all_bits):
+        if strategy == "ddp" or (accelerators and not _has_packed_base(manifest, bits)):
+            yield "device", strategy, bits
 
 
-def _is_quantised(manifest: Manifest, bits: int) -> bool:
-    """Returns whether a dense base model is loaded in a format that FSDP2 cannot shard."""
-    size = manifest.model.size
-    is_dense_base = manifest.is_adapter and not size.expert_parameters
-    return is_dense_base and (bits < 16 or bool(size.possible_bits))
+def _has_packed_base(manifest: Manifest, bits: int) -> bool:
+    """Returns whether an adapter's base model is in a format that FSDP2 cannot shard."""
+    is_quantised = bits < 16 or bool(manifest.model.size.possible_bits)
+    return manifest.is_adapter and (is_quantised or manifest.has_experts)
 
 
 def possible_bits(size: ModelSize, bits: int | None, *, has_accelerator: bool) -> list[int]:
@@ -326,7 +325,7 @@ def _fits(
 
 
 def _too_large(manifest: Manifest, smallest: DevicePlan, free: Memory) -> ConfigError:
-    remedies = ["shorter rows"] if manifest.model.is_pretrained else []
+    remedies = ["shorter rows"]
     if manifest.model.size.expert_parameters:
         remedies.append("fewer experts (--num-experts)")
     if smallest.workload.num_local_ranks > 1:

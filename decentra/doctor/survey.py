@@ -59,7 +59,7 @@ def plan_here(manifest: Manifest, request: PlanRequest) -> DevicePlan:
 
 
 def choose_ranks(device: str, num_ranks: int | None) -> tuple[int, dict[str, str]]:
-    """Returns how many ranks to start on this machine, and the variables that grant their devices.
+    """Returns how many ranks to start on this machine, and the variables that hide other devices.
 
     Args:
         device: The value of `--device`.
@@ -68,13 +68,13 @@ def choose_ranks(device: str, num_ranks: int | None) -> tuple[int, dict[str, str
     Raises:
         ConfigError: The machine lacks the requested device, or has too few.
     """
-    if num_ranks == 1:
-        return 1, {}
     request = PlanRequest(device=device, num_ranks=num_ranks)
     chosen = [each.device for each in choose_accelerators(read_machine(device), request)]
     if not chosen:
         return num_ranks or 1, {}
     _check_device_for_each(num_ranks or len(chosen), chosen)
+    if chosen == devices.visible_devices():
+        return len(chosen), {}
     return len(chosen), devices.narrowed_visibility(chosen)
 
 

@@ -96,17 +96,6 @@ def _is_needed_by_tokenizer(name: str) -> bool:
     return name == CONFIG_FILE or gate.is_tokenizer_file(name)
 
 
-def check_tokenizer_file(data: bytes) -> None:
-    """Raises IntegrityError if a tokenizer.json exceeds the limits."""
-    from tokenizers import Tokenizer
-
-    def encode(text: str) -> list[int]:
-        tokens: list[int] = Tokenizer.from_str(data.decode()).encode(text).ids
-        return tokens
-
-    _check_encoding_limits(encode)
-
-
 def _max_output_length(input_length: int) -> int:
     return MAX_GROWTH_FACTOR * input_length + MAX_ADDED_LENGTH
 

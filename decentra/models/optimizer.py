@@ -6,12 +6,12 @@ Shapes: B blocks that are processed together, R rows of a block, N its columns.
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
-from decentra.config import TrainSpec
 from decentra.models.sharding import local_part
 from decentra.outer.aggregation import is_hidden_matrix, orthogonalise
 
@@ -33,28 +33,37 @@ class _RowBlock(NamedTuple):
     exp_avg_sq_RN: Tensor
 
 
-def make_optimizer(model: nn.Module, train: TrainSpec, *, is_orthogonal: bool) -> torch.optim.AdamW:
+def make_optimizer(
+    model: nn.Module, arguments: Mapping[str, Any], *, is_orthogonal: bool
+) -> torch.optim.AdamW:
     """Returns AdamW (arXiv 1711.05101) for all parameters that have `requires_grad`.
 
     That includes frozen experts, which get state only once they have a gradient. Matrices decay;
-    norms and biases do not.
+    norms and biases do not. Each step frees the gradients.
 
     Args:
         model: The model to train.
-        train: The rate, the betas and the decay.
+        arguments: Of `SFTConfig`: the rate, the decay, and those of Adam.
         is_orthogonal: Add `BlockOrthogonalizer` to each step.
     """
     trainable = {name: value for name, value in model.named_parameters() if value.requires_grad}
     matrices = {name: value for name, value in trainable.items() if value.ndim >= 2}
     vectors = [value for value in trainable.values() if value.ndim < 2]
     groups = [
-        {"params": list(matrices.values()), "weight_decay": train.weight_decay},
+        {"params": list(matrices.values()), "weight_decay": arguments["weight_decay"]},
         {"params": vectors, "weight_decay": 0.0},
     ]
-    betas = (train.beta1, train.beta2)
-    optimizer = torch.optim.AdamW(groups, lr=train.lr, betas=betas, fused=True)
+    optimizer = torch.optim.AdamW(
+        groups,
+        lr=arguments["learning_rate"],
+        betas=(arguments["adam_beta1"], arguments["adam_beta2"]),
+        eps=arguments["adam_epsilon"],
+        fused=not arguments.get("fp16"),  # a fused step calls its hooks even after an overflow
+    )
     if is_orthogonal:
-        optimizer.register_step_post_hook(BlockOrthogonalizer(matrices))
+        optimizer.register_step_post_hook(BlockOrthogonalizer(list(matrices)))
+    # This hook runs before the swarm's, whose exchange reuses the memory of the gradients.
+    optimizer.register_step_post_hook(lambda *_: optimizer.zero_grad())
     return optimizer
 
 
@@ -67,11 +76,11 @@ class BlockOrthogonalizer:
     `BLOCK_ROWS`, so the cost of a parameter does not grow with the width of the model.
 
     Args:
-        matrices: The matrices of the optimizer's first group, by name.
+        names: Those of the optimizer's first group. FSDP2 replaces the matrices themselves.
     """
 
-    def __init__(self, matrices: dict[str, nn.Parameter]) -> None:
-        self._matrices = list(matrices.items())
+    def __init__(self, names: Sequence[str]) -> None:
+        self._names = names
         self._num_steps = 0
 
     @torch.no_grad()
@@ -79,7 +88,8 @@ class BlockOrthogonalizer:
         self._num_steps += 1
         blocks_by_shape = defaultdict[torch.Size, list[_RowBlock]](list)
         turn = self._num_steps % PERIOD_STEPS
-        for name, matrix in self._matrices[turn::PERIOD_STEPS]:
+        matrices = list(zip(self._names, optimizer.param_groups[0]["params"], strict=True))
+        for name, matrix in matrices[turn::PERIOD_STEPS]:
             if matrix.grad is not None and is_hidden_matrix(name, matrix.shape):
                 for block in _split_into_blocks(matrix, optimizer.state[matrix]):
                     blocks_by_shape[block.weights_RN.shape].append(block)

@@ -16,7 +16,6 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from decentra.config import TrainSpec
 from decentra.errors import ConfigError
 from decentra.hf.pretrained import build_skeleton, check_is_causal_lm, config_from_bytes
 from decentra.models.building import CPU, EXACT, build_empty, write_tensor
@@ -46,6 +45,8 @@ DEFAULT_CONFIG: Mapping[str, Any] = {
 HIDDEN_SCALE = 0.5
 EMBEDDING_STD_DIVISOR = 128  # an untied embedding has a standard deviation of sqrt(D) over this
 EARLY_EXIT_WEIGHT = 0.5
+Z_LOSS_WEIGHT = 0.001
+IGNORE_INDEX = -100  # a label that `cross_entropy` skips
 
 
 def make_config(values: Mapping[str, Any]) -> Any:
@@ -165,25 +166,35 @@ def has_router_losses(config: Any) -> bool:
     return hasattr(config.get_text_config(), "output_router_logits")
 
 
-def training_loss(model: Any, tokens_BT1: Tensor, train: TrainSpec) -> TrainingLoss:
+def training_loss(
+    model: Any,
+    batch: Mapping[str, Any],
+    *,
+    has_early_exits: bool = False,
+    router_aux_loss_coef: float | None = None,
+) -> TrainingLoss:
     """Returns the next-token loss and the total with the weighted auxiliary losses.
 
-    These are the balancing loss (arXiv 2101.03961, eq. 4-6) with the configuration's
-    `router_aux_loss_coef`, the router z-loss (arXiv 2202.08906, eq. 5), and with `train.elastic`
-    the early-exit loss after a random layer (arXiv 2404.16710, section 4.1.2).
+    These are the balancing loss (arXiv 2101.03961, eq. 4-6), the router z-loss (arXiv 2202.08906,
+    eq. 5), and the early-exit loss after a random layer (arXiv 2404.16710, section 4.1.2).
 
     Args:
-        model: A causal language model of transformers.
-        tokens_BT1: Windows of text, int64 [B, T + 1].
-        train: The run's settings.
+        model: A causal language model of transformers, or DDP around one.
+        batch: The model's inputs, and `labels`, int64 [B, T], which are not shifted yet.
+        has_early_exits: Whether to add the early-exit loss.
+        router_aux_loss_coef: The weight of the balancing loss; default: the configuration's.
     """
-    config = model.config.get_text_config()
-    targets_N = tokens_BT1[:, 1:].flatten()
-    options = {"output_router_logits": True} if has_router_losses(config) else {}
-    exits_early = train.elastic and config.num_hidden_layers > 1
-    early_exit = _early_exit(model) if exits_early else nullcontext()
-    with early_exit:
-        output = model(tokens_BT1[:, :-1], use_cache=False, **options)
+    unwrapped = getattr(model, "module", model)
+    config = unwrapped.config.get_text_config()
+    if router_aux_loss_coef is None:
+        router_aux_loss_coef = getattr(config, "router_aux_loss_coef", 0.0)
+    inputs = dict(batch)
+    targets_N = F.pad(inputs.pop("labels")[:, 1:], (0, 1), value=IGNORE_INDEX).flatten()
+    if has_router_losses(config):
+        inputs["output_router_logits"] = True
+    exits_early = has_early_exits and config.num_hidden_layers > 1
+    with _early_exit(unwrapped) if exits_early else nullcontext():
+        output = model(**inputs, use_cache=False)
 
     # In fp32 whatever autocast chose: bf16 would round the loss that people compare.
     logits = output.logits.float().flatten(0, 1)
@@ -193,11 +204,11 @@ def training_loss(model: Any, tokens_BT1: Tensor, train: TrainSpec) -> TrainingL
     for early_NV in early_exits:
         total = total + EARLY_EXIT_WEIGHT * F.cross_entropy(early_NV, targets_N)
     if getattr(output, "aux_loss", None) is not None:
-        total = total + getattr(config, "router_aux_loss_coef", 0.0) * output.aux_loss
+        total = total + router_aux_loss_coef * output.aux_loss
     if getattr(output, "router_logits", None):
         logits_NE = torch.cat([layer.flatten(0, -2) for layer in output.router_logits])
         z_loss = logits_NE.float().logsumexp(-1).square().mean()
-        total = total + train.z_loss_weight * z_loss
+        total = total + Z_LOSS_WEIGHT * z_loss
     return TrainingLoss(total, cross_entropy)
 
 

@@ -1,12 +1,11 @@
-"""The training loops that `decentra join` runs, and the parts for fine-tuning scripts of your own.
+"""The recipe that `decentra join` runs, and the parts for training scripts of your own.
 
-A fine-tuning script gets the model, tokenizer, rows and arguments from `fetch_run`, trains with
-TRL, and joins the run with a `decentra.SwarmCallback`. `finetune.py` is a complete example.
+A script gets the model, tokenizer, rows and arguments from `fetch_run`, trains with TRL, and joins
+the run with a `decentra.SwarmCallback`. `recipe.py` is a complete example.
 """
 
-from decentra.recipes.evaluation import add_evaluation
-from decentra.recipes.finetuning_run import Run, fetch_run
 from decentra.recipes.preparation import PreparedRows
+from decentra.recipes.run import Run, fetch_run
 from decentra.runs.create import Lora, Sharing, create_run
 
 __all__ = [
@@ -14,7 +13,6 @@ __all__ = [
     "PreparedRows",
     "Run",
     "Sharing",
-    "add_evaluation",
     "create_run",
     "fetch_run",
 ]

@@ -13,8 +13,8 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
+from decentra.config.sft import SFT_MAX_LENGTH
 from decentra.data.normalize import ChatMessage, DataRow, UnusableRow
-from decentra.doctor.forecast import SFT_MAX_LENGTH
 from decentra.errors import ConfigError
 from decentra.hf.pretrained import load_generation_config
 from decentra.hf.tokenizer import check_growth

@@ -8,7 +8,8 @@ from typing import Any
 import torch
 from torch.nn.functional import cross_entropy
 
-from decentra.recipes.finetuning_run import Run
+from decentra.config import Manifest
+from decentra.swarm.callback import Evaluator
 
 MAX_PASSAGE_TOKENS = 48
 # Written for decentra, so no model has been trained on them: a story, an explanation, an argument.
@@ -52,32 +53,25 @@ class GeneralTextLoss:
         return float(cross_entropy(predictions, tokens_BT[:, 1:].flatten()))
 
 
-def add_evaluation(trainer: Any, run: Run) -> None:
-    """Makes a trainer evaluate the base model first, and measure forgetting from then on.
+def make_evaluator(trainer: Any, manifest: Manifest) -> Evaluator:
+    """Returns what measures the held-out loss and, of a pretrained model, the forgetting.
 
     Args:
-        trainer: A `trl.SFTTrainer` that has not trained yet, with a `decentra.SwarmCallback`.
-        run: The run that its model comes from.
+        trainer: A `trl.SFTTrainer`.
+        manifest: The run that its model comes from.
     """
-    # Importing the Trainer's callbacks is slow, and pretraining does not need them.
-    from decentra.swarm.callback import Evaluator, SwarmCallback
-
-    num_held_out_rows = 0
-    if trainer.eval_dataset is None:
-        print("too few rows to hold any out, so only forgetting is measured", file=sys.stderr)
-    else:
-        num_held_out_rows = len(trainer.eval_dataset)
+    num_held_out_rows = len(trainer.eval_dataset or ())
+    if num_held_out_rows:
         print(f"{num_held_out_rows} rows are held out to evaluate the model", file=sys.stderr)
+    else:
+        print("too few rows to hold any out, so there is no held-out loss", file=sys.stderr)
 
     def held_out_loss() -> float | None:
         return float(trainer.evaluate()["eval_loss"]) if num_held_out_rows else None
 
-    evaluator = Evaluator(
+    return Evaluator(
         held_out_loss=held_out_loss,
-        general_loss=GeneralTextLoss(trainer),
+        general_loss=GeneralTextLoss(trainer) if manifest.model.is_pretrained else lambda: None,
         num_held_out_rows=num_held_out_rows,
-        has_base_weights=run.manifest.is_adapter,
+        has_base_weights=manifest.is_adapter or manifest.is_from_scratch,
     )
-    for callback in trainer.callback_handler.callbacks:
-        if isinstance(callback, SwarmCallback):
-            callback.evaluator = evaluator

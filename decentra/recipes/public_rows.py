@@ -19,9 +19,9 @@ from decentra.data.report import RowReport
 from decentra.errors import ConfigError, DataError
 from decentra.protocol.shards import ShardCursor
 from decentra.recipes.encoding import EncodedRow, TokenSequence
-from decentra.recipes.finetuning_run import Run
 from decentra.recipes.packing import pack
 from decentra.recipes.preparation import add_to_report, encode_rows, keep_usable, store_sequences
+from decentra.recipes.run import Run
 from decentra.runtime import activity
 from decentra.runtime.ranks import Ranks
 from decentra.swarm.swarm import Swarm

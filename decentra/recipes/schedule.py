@@ -1,51 +1,89 @@
-"""Lets a `Trainer`'s learning rate decay towards the end of a fine-tuning run."""
+"""The learning rate as a function of a run's progress. The curves are those of transformers."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
-from transformers import TrainerCallback
+import torch
+from torch.optim.lr_scheduler import LambdaLR
+from transformers import get_scheduler
 
-from decentra.config import Manifest
-from decentra.swarm.callback import SwarmCallback
+from decentra.errors import ConfigError
+
+DEFAULT_SCHEDULER = "warmup_stable_decay"
+CURVE_STEPS = 10_000  # a whole run, for the curves and for steps in `lr_scheduler_kwargs`
+DEFAULT_DECAY = {"num_decay_steps": CURVE_STEPS // 4, "decay_type": "linear", "min_lr_ratio": 0.1}
+MIN_LR_FACTOR = 0.01  # progress stays 0 for a whole round, and a step at rate 0 wastes its rows
 
 
-def add_schedule(trainer: Any, manifest: Manifest, own: Mapping[str, Any]) -> None:
-    """Makes a trainer lower its learning rate, and report to the run when it has converged.
-
-    A peer that has its own `max_steps` or `num_train_epochs` is left as it is. With an
-    `lr_scheduler_type` of the peer or the run, the rate is left as it is.
+class Schedule:
+    """Computes the factor on the peak learning rate.
 
     Args:
-        trainer: A `Trainer` with a `decentra.SwarmCallback`.
-        manifest: The run's rules.
-        own: The arguments of `SFTConfig` that this peer chose itself.
+        arguments: Of `SFTConfig`. `warmup_steps` below 1 is a fraction of the run, and otherwise
+            a number of the peer's steps.
+
+    Raises:
+        ConfigError: `lr_scheduler_type` is not a function of the progress, or lacks an argument.
     """
-    if "max_steps" in own or "num_train_epochs" in own:
-        return
-    sets_rate = "lr_scheduler_type" not in {**(manifest.sft or {}), **own}
-    for callback in list(trainer.callback_handler.callbacks):
-        if not isinstance(callback, SwarmCallback):
-            continue
-        if sets_rate:
-            trainer.add_callback(_DecayWithRun(callback, manifest))
+
+    def __init__(self, arguments: Mapping[str, Any]) -> None:
+        name = arguments.get("lr_scheduler_type", DEFAULT_SCHEDULER)
+        warmup = 0 if name == "constant" else arguments.get("warmup_steps", 0)
+        warmup_fraction = warmup if warmup < 1 else 0
+        options = arguments.get("lr_scheduler_kwargs") or {}
+        if name == DEFAULT_SCHEDULER:
+            options = DEFAULT_DECAY | options
+
+        peak_lr = arguments.get("learning_rate") or 1.0  # `min_lr` is relative to it
+        stand_in = torch.optim.SGD([torch.zeros(())], lr=peak_lr)
+        num_warmup_steps = round(warmup_fraction * CURVE_STEPS)
+        try:
+            scheduler = get_scheduler(name, stand_in, num_warmup_steps, CURVE_STEPS, options)
+        except (TypeError, ValueError) as error:
+            raise ConfigError(f"lr_scheduler_type={name}: {error}") from None
+        if not isinstance(scheduler, LambdaLR):
+            raise ConfigError(
+                f"lr_scheduler_type={name} does not follow the run's progress; "
+                f"take one that does, such as {DEFAULT_SCHEDULER}, linear or cosine"
+            )
+        self._curve = scheduler.lr_lambdas[0]
+        self._warmup_steps: float = max(1, warmup)
+
+    def factor(self, num_steps: int, progress: float) -> float:
+        """Returns the factor for a peer's next step. It is never zero.
+
+        Args:
+            num_steps: The steps that the peer has made in the run.
+            progress: The run's progress, from 0 to 1.
+        """
+        warmup = min(1.0, (num_steps + 1) / self._warmup_steps)
+        on_curve = self._curve(round(min(1.0, progress) * CURVE_STEPS))
+        return warmup * max(MIN_LR_FACTOR, on_curve)
 
 
-class _DecayWithRun(TrainerCallback):
-    """Lowers the rate towards `stop.rounds` or `stop.tokens`, if the run has one of them."""
+class ProgressScheduler(LambdaLR):
+    """Applies a `Schedule` to an optimizer.
 
-    def __init__(self, joined: SwarmCallback, manifest: Manifest) -> None:
-        self._joined = joined
-        self._manifest = manifest
+    Args:
+        optimizer: Its groups have the peak rate.
+        args: An `SFTConfig`.
+        position: Takes the steps of this scheduler, and returns the arguments of `Schedule.factor`.
+    """
 
-    def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        assert self._joined.swarm is not None
-        progress = self._joined.swarm.metrics().get("swarm/progress", 0.0)
-        _scale_rate(kwargs["lr_scheduler"], self._manifest.train.lr_factor(progress))
+    def __init__(
+        self, optimizer: Any, args: Any, position: Callable[[int], tuple[int, float]]
+    ) -> None:
+        schedule = Schedule(args.to_dict())
+        super().__init__(optimizer, lambda num_steps: schedule.factor(*position(num_steps)))
 
+    def refresh(self) -> None:
+        """Sets the rate anew without counting a step, for when the position has changed."""
+        factor = self.lr_lambdas[0](self.last_epoch)
+        for group in self.optimizer.param_groups:
+            group["lr"] = factor * group["initial_lr"]
 
-def _scale_rate(scheduler: Any, factor: float) -> None:
-    """Sets the peak rate of a constant schedule, so its warm-up and the trainer's logs hold."""
-    groups = scheduler.optimizer.param_groups
-    scheduler.base_lrs = [factor * group["initial_lr"] for group in groups]
+    def get_last_lr(self) -> list[Any]:
+        """Returns the present rate of each group, which the `Trainer` logs."""
+        return [group["lr"] for group in self.optimizer.param_groups]

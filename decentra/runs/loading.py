@@ -44,7 +44,6 @@ from decentra.models.building import CPU, build_empty, load_tensors, replace_exp
 from decentra.models.checkpoints import CheckpointReader
 from decentra.models.experts import named_projections
 from decentra.models.frozen import FrozenStorage
-from decentra.models.parallel import shard_model
 from decentra.models.scratch import draw_weights
 from decentra.models.size import measure_model_size, why_experts_stay_fused
 from decentra.monitoring.terminal import format_bytes
@@ -75,8 +74,8 @@ def plan_process(manifest: Manifest, request: PlanRequest) -> DevicePlan:
         warnings.warn(f"--strategy {request.strategy} is ignored: one rank trains", stacklevel=2)
     if request.bits and request.bits != plan.workload.bits:
         cause = "the checkpoint is quantised, and loads"
-        if plan.strategy == "fsdp":
-            cause = "FSDP2 shards all experts"
+        if plan.num_ranks > 1 and not manifest.is_adapter:
+            cause = "several ranks hold all experts"
         warnings.warn(
             f"--bits {request.bits} is ignored: {cause} in {plan.workload.bits} bits",
             stacklevel=2,
@@ -92,12 +91,6 @@ def own_device(plan: DevicePlan) -> torch.device:
 def building_device(plan: DevicePlan) -> torch.device:
     """Returns where a model is built. One that is to be sharded may not fit this rank's device."""
     return CPU if plan.strategy == "fsdp" else own_device(plan)
-
-
-def shard_if_planned(model: Any, manifest: Manifest, plan: DevicePlan) -> None:
-    """Shards a model from the `building_device` over the devices of all ranks."""
-    if plan.strategy == "fsdp":
-        shard_model(model, own_device(plan), trains_whole_experts=not manifest.is_adapter)
 
 
 def print_plan(manifest: Manifest, plan: DevicePlan) -> None:

@@ -122,9 +122,3 @@ def is_out_of_memory(error: BaseException) -> bool:
         return True
     signs = ("out of memory", "can't allocate memory", "_ALLOC_FAILED", "Invalid buffer size")
     return isinstance(error, RuntimeError) and any(sign in str(error) for sign in signs)
-
-
-def release_cached_memory(device: torch.device) -> None:
-    """Gives the memory that torch holds for later tensors back to the device."""
-    if device.type != "cpu":
-        torch.get_device_module(device.type).empty_cache()

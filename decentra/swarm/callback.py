@@ -21,17 +21,17 @@ NUM_SEEDS = 1 << 64  # that torch accepts
 
 @dataclass(frozen=True)
 class Evaluator:
-    """Measures the present weights of a language model. `recipes.add_evaluation` makes one.
+    """Measures the present weights of a language model. `recipes.evaluation` makes one.
 
     Attributes:
         held_out_loss: Returns the loss on the held-out rows, or None if there are none.
-        general_loss: Returns the loss on a general text.
+        general_loss: Returns the loss on a general text, or None if there is nothing to forget.
         num_held_out_rows: The number of held-out rows.
         has_base_weights: The model is the base model before it joins, as with a new adapter.
     """
 
     held_out_loss: Callable[[], float | None]
-    general_loss: Callable[[], float]
+    general_loss: Callable[[], float | None]
     num_held_out_rows: int
     has_base_weights: bool
 
@@ -53,17 +53,18 @@ class SwarmCallback(TrainerCallback):
 
     Args:
         invite: The invite that `decentra host` printed, or a file with it.
+        evaluator: With one, the curves begin with the base model, and show its forgetting.
         **options: Keyword arguments of `Swarm`.
 
     Attributes:
         swarm: Set when the training begins. `swarm.reason` says why it ended.
-        evaluator: If it is set before the training, the curves begin with the base model, and each
-            evaluation also measures forgetting.
     """
 
-    def __init__(self, invite: str | Path, **options: Any) -> None:
+    def __init__(
+        self, invite: str | Path, *, evaluator: Evaluator | None = None, **options: Any
+    ) -> None:
         self.swarm: Swarm | None = None
-        self.evaluator: Evaluator | None = None
+        self.evaluator = evaluator
         self._invite = invite
         self._options = options
         self._stop_reason = ""

@@ -19,7 +19,7 @@ NUM_TAIL_LINES = 8
 # These keys of the host's output hold the invite or lead to it.
 SECRET_KEYS = ("invite", "organiser_page")
 HOST_OPTIONS = "--address 127.0.0.1 --listen 127.0.0.1 --bootstrap-port 0 --service-port 0 --json"
-PEER_OPTIONS = "--listen /ip4/127.0.0.1/tcp/0 --threads 1 --json"
+PEER_OPTIONS = "--listen /ip4/127.0.0.1/tcp/0 --json"
 
 
 class ChildCommand:

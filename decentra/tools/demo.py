@@ -17,6 +17,7 @@ from typing import Any
 from decentra.auth.invite import Invite, parse_invite
 from decentra.averaging.client import AveragingClient
 from decentra.config import parse_settings
+from decentra.data.domains import embedded_domain_names, write_domain
 from decentra.errors import DecentraError, Unreachable
 from decentra.monitoring import reader
 from decentra.monitoring.logs import TRAINING_MESSAGE
@@ -37,6 +38,7 @@ DEMO_SETTINGS = (
     "rounds.up=1gbit",  # traffic on loopback is free
     "rounds.inner_steps=10",  # all peers share one machine's cores, so rounds cost training time
 )
+EXCERPT_BYTES = 36_000  # of each other domain, so that a quarter of a peer's text is mixed
 # Fractions of the run's rounds.
 KILL_AT_FRACTION = 0.35
 DOWNTIME_FRACTION = 0.12
@@ -52,6 +54,7 @@ DEADLINE_S = 1500.0
 
 RESULT_FILE = "decentra-demo.json"
 INVITE_FILE = "invite.txt"
+TEXTS_FOLDER = "texts"
 MODEL_FOLDER = "model"
 INITIAL_MODEL_FOLDER = "initial-model"
 
@@ -174,7 +177,7 @@ class Demo:
             Unreachable: A process failed, or the demo took too long.
         """
         outputs = ["run", "logs", MODEL_FOLDER, INITIAL_MODEL_FOLDER, INVITE_FILE, RESULT_FILE]
-        outputs += self._peer_names
+        outputs += [TEXTS_FOLDER, *self._peer_names]
         with OutputFolder(self._root, "demo").writing(outputs):
             (self._root / "logs").mkdir(exist_ok=True)
             run = await asyncio.to_thread(self._create_run, source, settings)
@@ -209,7 +212,7 @@ class Demo:
         with activity.step("saving the initial model"):
             await pull(invite, self._root / INITIAL_MODEL_FOLDER)
         with activity.step("starting the peers"):
-            await self._start_peers(invite, manifest.data.domains)
+            await self._start_peers(invite)
 
         crash = _CrashScenario(self._peers, self._num_rounds, self._display)
         async with reader.read_only_client(invite) as client:
@@ -231,13 +234,16 @@ class Demo:
         self._display.report(f"see the run in a browser: {addresses['page']}")
         return parse_invite(addresses["invite"])
 
-    async def _start_peers(self, invite: Invite, domains: Sequence[str]) -> None:
+    async def _start_peers(self, invite: Invite) -> None:
         # The invite goes in a file, because other users can read command lines.
         Folder(self._root).replace(INVITE_FILE, invite.encode().encode())
+        domains = embedded_domain_names()
         for index, name in enumerate(self._peer_names):
             domain = domains[index % len(domains)]
+            texts = self._root / TEXTS_FOLDER / name
+            await asyncio.to_thread(_write_texts, texts, domain)
             arguments = ["join", self._root / INVITE_FILE, *PEER_OPTIONS.split()]
-            arguments += ["--name", name, "--dir", self._root / name, "--domain", domain]
+            arguments += ["--name", name, "--dir", self._root / name, "--data", texts]
             peer = ChildCommand(name, arguments, self._root / "logs")
             self._peers.append(peer)
             self._domain_of[name] = domain
@@ -353,6 +359,15 @@ class Demo:
 
     def _elapsed_s(self) -> float:
         return time.monotonic() - self._start_s
+
+
+def _write_texts(folder: Path, own_domain: str) -> None:
+    """Writes a peer's data: all of one domain, and an excerpt of each other."""
+    domains = embedded_domain_names()
+    start = domains.index(own_domain) * EXCERPT_BYTES
+    excerpt = slice(start, start + EXCERPT_BYTES)
+    for domain in domains:
+        write_domain(domain, folder, slice(None) if domain == own_domain else excerpt)
 
 
 async def _evaluate_folder(folder: Path) -> dict[str, Any]:

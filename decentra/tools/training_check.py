@@ -17,6 +17,7 @@ from typing import Any
 import torch
 
 from decentra.config import parse_settings
+from decentra.data.domains import write_domain
 from decentra.doctor.finding import Finding, Level
 from decentra.doctor.plan import PlanRequest
 from decentra.doctor.survey import check_accelerators, plan_here
@@ -29,15 +30,15 @@ from decentra.tools.child_command import HOST_OPTIONS, PEER_OPTIONS, ChildComman
 SETTINGS = (
     'name="doctor"',
     'model.config={"num_hidden_layers": 2, "hidden_size": 64, "num_experts": 4}',
-    "data.seq_len=64",
-    'data.domains=["prose"]',
-    "train.warmup_steps=1",
+    "sft.max_length=64",
+    "sft.warmup_steps=1",
     "placement.experts_per_peer=2",
     "rounds.up=1gbit",
     "rounds.inner_steps=4",
     "rounds.overlap=false",  # so that the faster peer does not end the run alone
     "stop.rounds=3",
 )
+TEXT_BYTES = 20_000
 LIBRARIES = ("decentra", "torch", "transformers")
 START_TIMEOUT_S = 120.0
 TRAINING_TIMEOUT_S = 600.0
@@ -104,6 +105,7 @@ async def _run_swarm(root: Path, device: str) -> list[Finding]:
 def _make_peer(root: Path, name: str, device: str) -> ChildCommand:
     arguments = ["join", root / "invite", *PEER_OPTIONS.split(), "--min-peers", "2"]
     arguments += ["--name", name, "--dir", root / name, "--device", device]
+    arguments += ["--data", write_domain("prose", root, slice(TEXT_BYTES))]
     return ChildCommand(name, arguments, root)
 
 

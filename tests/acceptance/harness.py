@@ -16,19 +16,17 @@ from typing import Any
 
 import torch
 
-from decentra.config import DataSpec
 from decentra.data.domains import read_embedded_domain
-from decentra.data.windows import WindowSampler
 from decentra.models.checkpoints import StateDict
 from decentra.models.evaluate import compute_mean_loss
 from decentra.models.scratch import build_model, make_config
-from tests.training import train
+from tests.training import WindowSampler, train
 from tests.unit.tiny import copy_state, model_with
 
 SEQ_LEN = 128
 NUM_WINDOWS = 96  # of held-out text, for each domain
 DOMAINS = ("prose", "code", "headers", "math")
-DATA = DataSpec(seq_len=SEQ_LEN, bytes_per_domain=300_000, held_out_bytes=16_384)
+SIZES = {"num_bytes": 300_000, "held_out_bytes": 16_384}
 SHAPE = {
     "vocab_size": 256,
     "hidden_size": 96,
@@ -91,8 +89,8 @@ class Workbench:
         self.seed = seed
         self.num_steps = num_steps
         self.num_windows = num_windows
-        self.train_texts = {name: read_embedded_domain(name, DATA).train for name in DOMAINS}
-        self.held_out = {name: read_embedded_domain(name, DATA).held_out for name in DOMAINS}
+        self.train_texts = {name: read_embedded_domain(name, **SIZES).train for name in DOMAINS}
+        self.held_out = {name: read_embedded_domain(name, **SIZES).held_out for name in DOMAINS}
         self._start_s = time.monotonic()
 
     @cached_property

@@ -11,7 +11,6 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from decentra.data.windows import WindowSampler
 from decentra.hf.pretrained import build_skeleton
 from decentra.models.checkpoints import StateDict, tensor_shapes
 from decentra.models.evaluate import compute_mean_loss
@@ -28,6 +27,7 @@ from tests.acceptance.harness import (
     Workbench,
     main,
 )
+from tests.training import WindowSampler
 
 
 def upcycle(source: Snapshot, num_experts: int, *, noise: float = 0.0, seed: int = 0) -> Snapshot:

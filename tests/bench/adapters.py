@@ -29,7 +29,6 @@ from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from decentra.config import DataSpec
 from decentra.data.domains import read_embedded_domain
 from decentra.runs.loading import load_for_inference
 from decentra.tools.adapter_routing import RoutedAdapterModel, combine_adapters, evaluate
@@ -132,7 +131,7 @@ def routed_answers(model: RoutedAdapterModel, questions: Sequence[str]) -> dict[
 def cost_on_common_text(model_folder: Path) -> float:
     texts = {}
     for domain in ("prose", "code"):
-        held_out = read_embedded_domain(domain, DataSpec()).held_out[:COMMON_TEXT_BYTES]
+        held_out = read_embedded_domain(domain).held_out[:COMMON_TEXT_BYTES]
         texts[domain] = bytes(held_out).decode(errors="ignore")
     losses = evaluate(model_folder, texts, load_for_inference)
     return losses["loss"] / losses["loss_of_base"] - 1

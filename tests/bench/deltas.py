@@ -10,14 +10,19 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor
 
 from decentra.compression.packet import decode_packet, encode_packet
-from decentra.config import Manifest, PeerConfig, parse_config
-from decentra.data.windows import make_window_sampler
+from decentra.config import Manifest
 from decentra.fragments.flatten import flatten
-from decentra.ids import FragmentId, PeerId, digest_of
-from decentra.recipes.pretrain import optimizer_for, optimizer_step
-from tests.bench.lab import layout_for, start_weights, trainable_model
+from decentra.ids import FragmentId, digest_of
+from tests.bench.lab import (
+    domain_windows,
+    layout_for,
+    optimizer_for,
+    scratch_manifest,
+    start_weights,
+    trainable_model,
+)
 from tests.bench.measure import report_progress
-from tests.training import backward
+from tests.training import backward, optimizer_step
 
 # A model of about 11 million parameters.
 SHAPE: dict[str, Any] = {
@@ -50,10 +55,10 @@ def bench_manifest(**config: Any) -> Manifest:
     settings = {
         "name": "bench",
         "model": {"config": SHAPE | config},
-        "train": {"lr": 1e-3},
+        "sft": {"learning_rate": 1e-3},
         "outer": {"rule": "average"},  # the inner optimizer is then plain AdamW
     }
-    return parse_config(Manifest, settings, "bench")
+    return scratch_manifest(settings)
 
 
 def real_deltas(manifest: Manifest) -> dict[FragmentId, Tensor]:
@@ -74,16 +79,15 @@ def _train(manifest: Manifest) -> dict[FragmentId, Tensor]:
     """Trains a single peer with error feedback: what a packet omits stays in the live weights."""
     fragments = layout_for(manifest).fragments
     model = trainable_model(manifest, start_weights(manifest)).train()
-    source = make_window_sampler(manifest, PeerConfig(), PeerId("bench"))
+    source = domain_windows(manifest, None, "bench")
     optimizer = optimizer_for(model, manifest)
     parameters = dict(model.named_parameters())
 
     def train(num_steps: int) -> None:
         for _ in range(num_steps):
-            batch_BT1 = source.next_batch(manifest.train.batch_size)
-            loss = backward(model, batch_BT1, manifest.train)
-            if loss is not None:
-                optimizer_step(optimizer, manifest.train.lr)
+            batch_BT1 = source.next_batch(manifest.batch_size)
+            backward(model, batch_BT1)
+            optimizer_step(optimizer, manifest.inner_lr)
 
     train(WARMUP_STEPS)
     committed = {fragment.id: flatten(parameters, fragment) for fragment in fragments}

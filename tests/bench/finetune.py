@@ -16,7 +16,6 @@ from typing import Any
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from decentra.config import DataSpec
 from decentra.data.domains import read_embedded_domain
 from tests.bench.commands import (
     hosted_run,
@@ -40,7 +39,7 @@ INIT_OPTIONS = (
 
 def write_text(folder: Path, domain: str) -> str:
     path = folder / f"{domain}.txt"
-    path.write_bytes(read_embedded_domain(domain, DataSpec()).train)
+    path.write_bytes(read_embedded_domain(domain).train)
     return str(path)
 
 
@@ -50,7 +49,7 @@ def held_out_losses(model_folder: Path, num_windows: int) -> dict[str, float]:
     model = AutoModelForCausalLM.from_pretrained(model_folder, dtype=torch.float32).eval()
     losses = {}
     for domain in DOMAINS:
-        text = read_embedded_domain(domain, DataSpec()).held_out.decode(errors="replace")
+        text = read_embedded_domain(domain).held_out.decode(errors="replace")
         tokens = tokenizer(text, return_tensors="pt")["input_ids"][0]
         windows_BT = tokens[: num_windows * WINDOW_TOKENS].view(-1, WINDOW_TOKENS)
         with torch.inference_mode():

@@ -18,13 +18,21 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decentra.config import Manifest, parse_config
+from decentra.config import Manifest
 from decentra.fragments.flatten import flatten, slot_views
 from decentra.fragments.layout import Fragment
 from decentra.ids import FragmentId, is_trained
 from decentra.models.frozen import FrozenStorage
 from decentra.outer.clipping import WeightedDelta
-from tests.bench.lab import DOMAINS, Peer, layout_for, mean_loss, model_after, start_weights
+from tests.bench.lab import (
+    DOMAINS,
+    Peer,
+    layout_for,
+    mean_loss,
+    model_after,
+    scratch_manifest,
+    start_weights,
+)
 from tests.bench.measure import describe_machine, make_parser, print_result
 
 SHARES = ((0, 1, 2, 3), (4, 5, 6, 7), (0, 2, 4, 6), (1, 3, 5, 7))
@@ -78,7 +86,7 @@ def held_out_loss(bits: int, num_steps: int, seed: int) -> float:
         "rounds": {"up": "1gbit", "inner_steps": INNER_STEPS},
         "stop": {"rounds": num_rounds},
     }
-    manifest = parse_config(Manifest, settings, "frozen copies")
+    manifest = scratch_manifest(settings)
     start = start_weights(manifest)
     peers = [SharingPeer(manifest, index, start, bits) for index in range(len(SHARES))]
     return mean_loss(manifest, model_after(num_rounds, manifest, peers, start))

@@ -28,9 +28,8 @@ import torch
 from torch import Tensor
 
 from decentra.compression.packet import decode_packet, encode_packet
-from decentra.config import Manifest, PeerConfig, parse_config
+from decentra.config import Manifest
 from decentra.data.domains import read_embedded_domain
-from decentra.data.windows import make_window_sampler
 from decentra.fragments.flatten import flatten
 from decentra.fragments.layout import Fragment
 from decentra.ids import FragmentId, PeerId
@@ -38,7 +37,14 @@ from decentra.models.evaluate import evaluate
 from decentra.outer.clipping import WeightedDelta
 from decentra.outer.step import codec_of_deltas
 from tests.attacks import ATTACKS, Attack
-from tests.bench.lab import DOMAINS, Peer, model_after, start_weights
+from tests.bench.lab import (
+    DOMAINS,
+    Peer,
+    domain_windows,
+    model_after,
+    scratch_manifest,
+    start_weights,
+)
 from tests.bench.measure import describe_machine, make_parser, print_result, report_progress
 
 SHAPE = {
@@ -97,9 +103,8 @@ class ConfiguredPeer(Peer):
         self, manifest: Manifest, index: int, setting: PeerSetting, start: Mapping[str, Tensor]
     ) -> None:
         super().__init__(manifest, setting.domain, start)
-        config = PeerConfig(domain=setting.domain, shared_fraction=0.0 if setting.domain else 1.0)
         self.peer_id = PeerId(f"peer-{index}")
-        self.source = make_window_sampler(manifest, config, self.peer_id)
+        self.source = domain_windows(manifest, setting.domain, self.peer_id)
         self.batch_size = setting.batch_size
         self._setting = setting
         self._honest_deltas: dict[FragmentId, WeightedDelta | None] = {}
@@ -144,17 +149,17 @@ def held_out_loss(setting: RunSetting, seed: int) -> float:
         "name": "hostile",
         "seed": seed,
         "model": {"config": SHAPE, "num_experts": SHAPE["num_experts"]},
-        "data": {"seq_len": SEQ_LEN},
+        "sft": {"max_length": SEQ_LEN},
         "outer": {"merge": setting.merge},
     }
-    manifest = parse_config(Manifest, settings, "hostile")
+    manifest = scratch_manifest(settings)
     start = start_weights(manifest)
     peers = [
         ConfiguredPeer(manifest, index, peer_setting, start)
         for index, peer_setting in enumerate(setting.peers)
     ]
     model = model_after(setting.num_rounds, manifest, peers, start)
-    texts = [read_embedded_domain(domain, manifest.data).held_out for domain in DOMAINS]
+    texts = [read_embedded_domain(domain).held_out for domain in DOMAINS]
     losses = [evaluate(model, text, SEQ_LEN, max_windows=NUM_WINDOWS) for text in texts]
     return statistics.mean(losses)
 

@@ -2,7 +2,8 @@
 
     python -m tests.bench.lab [--json] [--steps 400] [--set outer.lr=2 ...]
 
-The training steps, codecs, clipping, limits and outer steps are those of the product.
+The loss, optimizer, schedule, codecs, clipping, limits and outer steps are those of the product.
+A plain loop stands in for the `Trainer`, so that the peers can take turns.
 
 Each row has the mean held-out loss over the four embedded domains, in nats per byte. The rows
 compare four peers that train alone on one domain each, the same peers together, and one machine
@@ -23,9 +24,9 @@ import torch
 from torch import Tensor
 
 from decentra.compression.packet import decode_packet
-from decentra.config import Manifest, PeerConfig, parse_config
+from decentra.config import Manifest, parse_config
+from decentra.config.sft import PRETRAINING_DEFAULTS
 from decentra.data.domains import read_embedded_domain
-from decentra.data.windows import make_window_sampler
 from decentra.fragments.flatten import flatten, rows_of_slot, slot_views
 from decentra.fragments.layout import Fragment, Layout
 from decentra.hf.pretrained import build_skeleton
@@ -35,6 +36,7 @@ from decentra.models.building import build_empty, load_tensors, read_tensor
 from decentra.models.checkpoints import tensor_shapes
 from decentra.models.evaluate import evaluate
 from decentra.models.experts import unfreeze_experts
+from decentra.models.optimizer import make_optimizer
 from decentra.models.scratch import build_model, make_config
 from decentra.models.size import measure_model_size
 from decentra.outer.clipping import ClippedDeltas, Clipper, WeightedDelta
@@ -43,16 +45,34 @@ from decentra.peer.delta_tracker import DeltaTracker
 from decentra.protocol.limits import limit_of, next_limit
 from decentra.protocol.log import FragmentState
 from decentra.protocol.messages import Stamp
-from decentra.recipes.pretrain import learning_rate, optimizer_for, optimizer_step
+from decentra.recipes.schedule import Schedule
 from decentra.runs.genesis import add_layout
 from decentra.runs.initial_weights import full_weights
 from decentra.runs.weight_average import to_state_dict
 from tests.bench.measure import describe_machine, make_parser, print_result
-from tests.training import backward
+from tests.training import ARGUMENTS, WindowSampler, backward, optimizer_step
 
 DOMAINS = ("code", "prose", "headers", "math")
 
 FragmentWeights = dict[FragmentId, Tensor]
+
+
+def scratch_manifest(settings: Mapping[str, Any]) -> Manifest:
+    """Returns a manifest with these tables, and the training settings of a run from scratch."""
+    sft = {**PRETRAINING_DEFAULTS, **settings.get("sft", {})}
+    return parse_config(Manifest, {**settings, "sft": sft}, "settings")
+
+
+def optimizer_for(model: Any, manifest: Manifest) -> torch.optim.Optimizer:
+    is_orthogonal = manifest.outer.rule == "orthogonal"
+    return make_optimizer(model, ARGUMENTS | manifest.sft, is_orthogonal=is_orthogonal)
+
+
+def domain_windows(manifest: Manifest, domain: str | None, peer_key: str) -> WindowSampler:
+    """Returns the windows of one embedded domain, or for None those of all."""
+    names = DOMAINS if domain is None else [domain]
+    texts = [read_embedded_domain(name).train for name in names]
+    return WindowSampler(texts, manifest.max_length, manifest.seed, peer_key)
 
 
 def describe_run(manifest: Manifest) -> tuple[Manifest, Layout]:
@@ -104,14 +124,14 @@ class Peer:
         start: Mapping[str, Tensor],
         batch_factor: int = 1,
     ) -> None:
-        config = PeerConfig(domain=domain, shared_fraction=0.0 if domain else 1.0)
         self.manifest = manifest
         self.peer_id = PeerId(domain or "all")
-        self.source = make_window_sampler(manifest, config, self.peer_id)
-        self.batch_size = manifest.train.batch_size * batch_factor
+        self.source = domain_windows(manifest, domain, self.peer_id)
+        self.batch_size = manifest.batch_size * batch_factor
         self.model = trainable_model(manifest, start).train()
         self.parameters = dict(self.model.named_parameters())
         self.optimizer = optimizer_for(self.model, manifest)
+        self.schedule = Schedule(manifest.sft)
         self.num_steps = 0
         self.trackers = {
             fragment.id: DeltaTracker(fragment, manifest)
@@ -122,11 +142,9 @@ class Peer:
         for _ in range(num_steps):
             num_rounds = self.num_steps / self.manifest.rounds.inner_steps
             progress = self.manifest.stop.progress(num_rounds, 0)
-            lr = learning_rate(self.manifest, self.num_steps, progress)
-            batch_BT1 = self.source.next_batch(self.batch_size)
-            loss = backward(self.model, batch_BT1, self.manifest.train)
-            if loss is not None:
-                optimizer_step(self.optimizer, lr)
+            lr = self.manifest.inner_lr * self.schedule.factor(self.num_steps, progress)
+            backward(self.model, self.source.next_batch(self.batch_size))
+            optimizer_step(self.optimizer, lr)
             self.num_steps += 1
 
     def offer(
@@ -280,8 +298,8 @@ def train_together(manifest: Manifest, domains: Sequence[str], num_steps: int) -
 
 def mean_loss(manifest: Manifest, model: Any) -> float:
     """Returns the mean held-out loss over the embedded domains, in nats per byte."""
-    texts = [read_embedded_domain(domain, manifest.data).held_out for domain in DOMAINS]
-    losses = [evaluate(model, text, manifest.data.seq_len) for text in texts]
+    texts = [read_embedded_domain(domain).held_out for domain in DOMAINS]
+    losses = [evaluate(model, text, manifest.max_length) for text in texts]
     return sum(losses) / len(losses)
 
 
@@ -305,7 +323,7 @@ def manifest_with(overrides: Sequence[str]) -> Manifest:
         section, _, key = path.partition(".")
         value = text if text[:1].isalpha() else json.loads(text)
         settings.setdefault(section, {})[key] = value
-    return parse_config(Manifest, settings, "--set")
+    return scratch_manifest(settings)
 
 
 def main() -> None:

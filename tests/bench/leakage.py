@@ -29,21 +29,22 @@ from torch.utils.data import DataLoader, TensorDataset
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from decentra.compression.packet import decode_packet, encode_packet
-from decentra.config import DataSpec, Manifest, parse_config
+from decentra.config import Manifest
 from decentra.data.domains import read_embedded_domain
 from decentra.fragments.flatten import flatten, rows_of_slot, slot_views
 from decentra.fragments.layout import Layout
 from decentra.hf.pretrained import add_ffa_lora
 from decentra.models.shared import shared_tensors
 from decentra.outer.step import codec_of_deltas
-from decentra.recipes import pretrain
+from decentra.recipes.schedule import Schedule
 from decentra.runs.custom import create_custom_run
 from decentra.runs.defaults import ALL_WEIGHTS_LR, LORA_RANK
 from decentra.runs.run_dir import RunDir
 from peers.differential_privacy import EPSILON, make_private, private_step
 from tests.bench import lab
+from tests.bench.lab import optimizer_for, scratch_manifest
 from tests.bench.measure import describe_machine, make_parser, print_result
-from tests.training import backward
+from tests.training import backward, optimizer_step
 
 VOCAB_SIZE = 4096
 BATCH_SIZE = 8
@@ -65,8 +66,7 @@ class Run(NamedTuple):
 def tokens_of_prose() -> Tensor:
     """Returns the embedded prose in tokens of a tokenizer that was trained on all domains."""
     texts = {
-        name: read_embedded_domain(name, DataSpec()).train.decode(errors="replace")
-        for name in lab.DOMAINS
+        name: read_embedded_domain(name).train.decode(errors="replace") for name in lab.DOMAINS
     }
     tokenizer = ByteLevelBPETokenizer()
     tokenizer.train_from_iterator(texts.values(), vocab_size=VOCAB_SIZE, show_progress=False)
@@ -165,15 +165,15 @@ def attack_pretraining(rows_RT1: Tensor, uplink: str) -> dict[str, Any]:
         "model": {"config": {"vocab_size": VOCAB_SIZE}},
         "rounds": {"up": uplink},
     }
-    run = Run(*lab.describe_run(parse_config(Manifest, settings, "leakage")))
+    run = Run(*lab.describe_run(scratch_manifest(settings)))
     manifest = run.manifest
     before = lab.start_weights(manifest)
     model = lab.trainable_model(manifest, before).train()
-    optimizer = pretrain.optimizer_for(model, manifest)
+    optimizer = optimizer_for(model, manifest)
     rows_RT1 = rows_RT1[: manifest.rounds.inner_steps * BATCH_SIZE]
     for step, batch_RT1 in enumerate(rows_RT1.split(BATCH_SIZE)):
-        backward(model, batch_RT1, manifest.train)
-        pretrain.optimizer_step(optimizer, pretrain.learning_rate(manifest, step, 0))
+        backward(model, batch_RT1)
+        optimizer_step(optimizer, manifest.inner_lr * Schedule(manifest.sft).factor(step, 0))
     delta = decoded_delta(run, before, dict(model.named_parameters()))
     return recovered_tokens(run, delta[EMBEDDING], rows_RT1)
 

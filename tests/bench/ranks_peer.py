@@ -21,11 +21,9 @@ from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 
 import decentra
-from decentra.config import DataSpec
 from decentra.data.domains import read_embedded_domain
-from decentra.data.tokens import BYTE_TOKENIZER
-from decentra.data.windows import WindowSampler
 from tests.bench.measure import proc_bytes
+from tests.training import WindowSampler
 
 SEQ_LEN = 64
 BATCH_SIZE = 4
@@ -76,10 +74,10 @@ def train_mixture(args: argparse.Namespace) -> dict[str, Any]:
         model = DistributedDataParallel(model)
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
 
-    text = read_embedded_domain("code", DataSpec())
+    text = read_embedded_domain("code")
     key = f"{args.name}/{os.environ.get('RANK')}"
-    windows = WindowSampler([BYTE_TOKENIZER.encode(text.train)], SEQ_LEN, 0, key)
-    held_out = WindowSampler([BYTE_TOKENIZER.encode(text.held_out)], SEQ_LEN, 0, "held-out")
+    windows = WindowSampler([text.train], SEQ_LEN, 0, key)
+    held_out = WindowSampler([text.held_out], SEQ_LEN, 0, "held-out")
     held_out_BT = held_out.next_batch(NUM_HELD_OUT_WINDOWS)
 
     @torch.no_grad()

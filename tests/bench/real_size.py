@@ -90,7 +90,7 @@ POLL_S = 0.1
 SAMPLES_PER_DISK_SAMPLE = 10
 PRINT_MEMORY_OF_IMPORTS = """
 import decentra.peer.app
-import decentra.recipes.pretrain
+import decentra.recipes.runner
 from transformers import Qwen3MoeForCausalLM
 from tests.bench.real_size import tree_memory_bytes
 print(tree_memory_bytes())

@@ -39,8 +39,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from decentra.config import Manifest, bytes_per_s, parse_config
-from decentra.data.windows import WindowSampler
+from decentra.config import Manifest, bytes_per_s
 from decentra.doctor.forecast import up_bytes_per_round, with_round_defaults
 from decentra.ids import PeerId
 from decentra.models.evaluate import window_losses
@@ -52,6 +51,7 @@ from tests.bench.lab import (
     describe_run,
     model_with,
     run_rounds,
+    scratch_manifest,
     start_weights,
 )
 from tests.bench.measure import (
@@ -61,6 +61,7 @@ from tests.bench.measure import (
     print_result,
     report_progress,
 )
+from tests.training import WindowSampler
 
 PEER_BATCH_SIZE = 4
 STEPS_BY_BATCH_SIZE = {2: 2000, 4: 1250, 8: 750, 16: 600, 32: 400}  # of a single machine
@@ -145,7 +146,7 @@ def load_corpus() -> Corpus:
 
 def make_manifest(**settings: Any) -> Manifest:
     values = {"name": "sooner", "placement": {"experts_per_peer": 8}, **settings}
-    return parse_config(Manifest, values, "sooner")
+    return scratch_manifest(values)
 
 
 def loss_of_mean(
@@ -166,7 +167,7 @@ def train(job: Job) -> Curve:
     torch.set_num_threads(1)
     manifest = make_manifest(seed=job.seed, **job.settings)
     corpus = load_corpus()
-    seq_len = manifest.data.seq_len
+    seq_len = manifest.max_length
     start = start_weights(manifest)
     peers = [Peer(manifest, None, start) for _ in range(job.num_peers)]
     for index, peer in enumerate(peers):
@@ -217,7 +218,9 @@ def measure_step_s(batch_sizes: Sequence[int], num_turns: int = 20) -> dict[int,
     torch.set_num_threads(1)
     peers = {}
     for size in batch_sizes:
-        manifest = parse_config(Manifest, {"name": "sooner", "train": {"batch_size": size}}, "step")
+        manifest = scratch_manifest(
+            {"name": "sooner", "sft": {"per_device_train_batch_size": size}}
+        )
         peers[size] = Peer(manifest, None, start_weights(manifest))
     turns = []
     for _ in range(num_turns):
@@ -240,7 +243,7 @@ def swarm_job(key: Swarm, step_s: float) -> Job:
     inner_steps = max(manifest.rounds.inner_steps, ceil(min_round_s / step_s))
     sending_s = up_bytes_per_round(manifest) * (1 - 1 / key.num_peers) / bytes_per_s(uplink)
     settings = {
-        "train": {"batch_size": PEER_BATCH_SIZE},
+        "sft": {"per_device_train_batch_size": PEER_BATCH_SIZE},
         "rounds": {"inner_steps": inner_steps, "up": uplink},
     }
     return Job(
@@ -253,14 +256,17 @@ def swarm_job(key: Swarm, step_s: float) -> Job:
 
 
 def single_job(key: Baseline) -> Job:
-    settings = {**EXACT_CODEC, "train": {"batch_size": key.size}}  # one machine sends nothing
+    settings = {
+        **EXACT_CODEC,
+        "sft": {"per_device_train_batch_size": key.size},
+    }  # one machine sends nothing
     return Job(settings, key.seed, num_peers=1, num_steps=STEPS_BY_BATCH_SIZE[key.size])
 
 
 def diloco_job(key: Baseline) -> Job:
     settings = {
         **EXACT_CODEC,
-        "train": {"batch_size": PEER_BATCH_SIZE},
+        "sft": {"per_device_train_batch_size": PEER_BATCH_SIZE},
         "rounds": {"inner_steps": 50},
         "outer": {"rule": "average", "merge": "mean"},
     }
@@ -310,7 +316,7 @@ class Experiment:
                 report_progress(f"{progress}: {key} ends at {self._final_loss(key):.3f}")
 
     def over_seconds(self, key: JobKey) -> Curve:
-        step_s = self.step_s[self.jobs[key].settings["train"]["batch_size"]]
+        step_s = self.step_s[self.jobs[key].settings["sft"]["per_device_train_batch_size"]]
         return [(num_steps * step_s, loss) for num_steps, loss in self.curves[key]]
 
     def single_curves(self, seed: int) -> list[Curve]:

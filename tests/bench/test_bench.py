@@ -9,14 +9,18 @@ from pathlib import Path
 import pytest
 import torch
 
-from decentra.config import Manifest, TrainSpec, parse_config
 from decentra.models.scratch import build_model, make_config
 from decentra.recipes import gradients
 from tests.altered import alter
 from tests.bench import all as suite
 from tests.bench.codec import measure_codec
 from tests.bench.deltas import TINY, bench_manifest
-from tests.bench.lab import layout_for, start_weights, train_together
+from tests.bench.lab import (
+    layout_for,
+    scratch_manifest,
+    start_weights,
+    train_together,
+)
 from tests.bench.round import NO_TORCHFT
 from tests.training import backward
 
@@ -102,12 +106,12 @@ def test_a_padded_step_takes_longer_and_has_the_same_loss(monkeypatch: pytest.Mo
     monkeypatch.setattr(gradients, "training_loss", gradients.training_loss)  # undoes `alter` later
     model = build_model(make_config(TINY), 0)
     tokens_BT1 = torch.zeros(1, 4, dtype=torch.int64)
-    plain_loss = backward(model, tokens_BT1, TrainSpec())
+    plain_loss = backward(model, tokens_BT1)
     assert plain_loss is not None
 
     alter(pad_s="0.5")
     start_s = time.perf_counter()
-    assert backward(model, tokens_BT1, TrainSpec()) == plain_loss
+    assert backward(model, tokens_BT1) == plain_loss
     assert time.perf_counter() - start_s >= 0.5
 
 
@@ -115,10 +119,10 @@ def test_rounds_in_one_process_change_the_weights() -> None:
     settings = {
         "name": "b",
         "model": {"config": TINY},
-        "data": {"seq_len": 16},
+        "sft": {"max_length": 16},
         "placement": {"experts_per_peer": 8},
     }
-    manifest = parse_config(Manifest, settings, "test")
+    manifest = scratch_manifest(settings)
     start = start_weights(manifest)
     model = train_together(manifest, ("code", "prose"), 2 * manifest.rounds.inner_steps)
     assert any(not torch.equal(value, start[name]) for name, value in model.named_parameters())

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import argparse
 
-from decentra.recipes.finetune import train
+from decentra.config import PeerConfig
+from decentra.recipes.recipe import make_trainer
 
 
 def main() -> None:
@@ -17,14 +18,10 @@ def main() -> None:
     parser.add_argument("--save", help="a folder for the trained model")
     args = parser.parse_args()
 
-    trainer = train(
-        args.invite,
-        args.data,
-        [],
-        args.bits,
-        max_steps=args.steps,
-        gradient_accumulation_steps=args.accumulation_steps,
-    )
+    sft = {"max_steps": args.steps, "gradient_accumulation_steps": args.accumulation_steps}
+    peer = PeerConfig(data=args.data, bits=args.bits, sft=sft)
+    trainer = make_trainer(args.invite, peer, swarm_options=None)
+    trainer.train()
     if args.save:
         trainer.save_model(args.save)
 

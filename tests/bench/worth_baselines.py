@@ -24,7 +24,6 @@ from torch import Tensor
 from torch.nn import functional as F
 from torch.nn.utils.rnn import pad_sequence
 
-from decentra.config import DataSpec
 from decentra.data.domains import read_embedded_domain
 from decentra.models.evaluate import evaluate
 from tests.bench.translations import Row, Split
@@ -124,7 +123,7 @@ def _base_general_loss(base: str) -> float:
 
 
 def _general_loss(model: Any, base: str) -> float:
-    text = read_embedded_domain("prose", DataSpec()).held_out.decode(errors="ignore")
+    text = read_embedded_domain("prose").held_out.decode(errors="ignore")
     tokens_T = torch.tensor(tokenizer_of(base)(text, verbose=False).input_ids)
     return evaluate(model, tokens_T, GENERAL_WINDOW_TOKENS, max_windows=NUM_GENERAL_WINDOWS)
 

@@ -9,7 +9,6 @@ import psutil
 import pytest
 
 from tests.altered import altered
-from tests.e2e.command_line import CLI_MODULE
 from tests.e2e.processes import LocalCluster
 
 pytestmark = pytest.mark.timeout(200)
@@ -117,18 +116,15 @@ def test_revoked_peers_and_invites_stay_out(tmp_path: Path) -> None:
 
 
 @pytest.mark.trial
-def test_a_peer_whose_loss_is_nan_fails_and_can_rejoin(tmp_path: Path) -> None:
+def test_a_peer_whose_loss_is_nan_goes_on_from_the_runs_weights(tmp_path: Path) -> None:
     with LocalCluster(tmp_path) as cluster:
         host = cluster.host(cluster.init("admission.mode=open")).start()
         invite = cluster.invite_of(host)
         healthy = cluster.peer("join", invite, "healthy").start()
         broken = cluster.peer("join", invite, "broken")
         broken.module = altered(nan_steps="30-60")
-        assert broken.start().exit_code() == 1
-        assert "not finite" in broken.last_json()["error"]
-
-        broken.module = CLI_MODULE
         broken.start()
+        cluster.wait_for("the warning", lambda: "goes on from the run's weights" in broken.err)
         cluster.wait_for_deltas(invite, "healthy", "broken")
         assert cluster.status(invite)["loss"] < 6
         for command in (broken, healthy, host):

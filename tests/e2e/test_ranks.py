@@ -64,13 +64,12 @@ def wait_for_training(cluster: LocalCluster, host: Command, job: Command, num_st
 
 
 @pytest.mark.trial
-@pytest.mark.parametrize("strategy", ["ddp", "fsdp"])
-def test_join_starts_ranks_whose_share_grows(strategy: str, cluster: LocalCluster) -> None:
+def test_join_starts_ranks_whose_share_grows(cluster: LocalCluster) -> None:
     """The plain peer leaves early, so the ranks adopt its experts while they train."""
     run = cluster.init()
     host = cluster.host(run).start()
     invite = cluster.invite_of(host)
-    options = ("--ranks", "2", "--strategy", strategy, "--min-peers", "2", "--max-restarts", "0")
+    options = ("--ranks", "2", "--min-peers", "2", "--max-restarts", "0")
     job = cluster.peer("join", invite, "job", *options).start()
     plain = cluster.peer("join", invite, "plain", "--min-peers", "2", "--max-steps", "15").start()
     wait_for_training(cluster, host, job, num_starts=1)
@@ -102,7 +101,7 @@ def test_a_peer_whose_rank_dies_comes_back(
     run = cluster.init()
     host = cluster.host(run).start()
     invite = cluster.invite_of(host)
-    job = cluster.peer("join", invite, "job", "--ranks", "2", "--strategy", "fsdp")
+    job = cluster.peer("join", invite, "job", "--ranks", "2")
     if launcher == "torchrun":
         job.launcher = (*machines_sharding.TORCHRUN, "--max-restarts", "1")
     wait_for_training(cluster, host, job.start(), num_starts=1)
@@ -122,7 +121,7 @@ def test_a_peer_whose_rank_dies_comes_back(
 SMALL_SECOND_DEVICE = """
 import os
 
-if os.environ.get("RANK") == "1":
+if os.environ.get("RANK") != "0":
     import torch
 
     def limit_memory(module, inputs):
@@ -134,19 +133,22 @@ if os.environ.get("RANK") == "1":
 
 
 @pytest.mark.trial
+@pytest.mark.parametrize("num_ranks", ["1", "2"])
 def test_ranks_that_run_out_of_memory_go_on_with_smaller_micro_batches(
+    num_ranks: str,
     cluster: LocalCluster,
 ) -> None:
     invite = cluster.invite_of(cluster.host(cluster.init()).start())
     site = cluster.root / "site"
     site.mkdir()
     (site / "sitecustomize.py").write_text(SMALL_SECOND_DEVICE)
-    options = ("--ranks", "2", "--max-restarts", "0", "--max-steps", "10")
+    options = ("--ranks", num_ranks, "--max-restarts", "0", "--max-steps", "10")
     job = cluster.peer("join", invite, "job", *options)
     job.env["PYTHONPATH"] = os.pathsep.join([str(site), *sys.path])
+    job.launcher = (sys.executable,)  # a forked process would not run that module
 
     result = job.start().wait_for_success(DEADLINE_S)
-    assert "rank 1: cpu ran out of memory; the peer starts again with micro-batches of 2" in job.err
+    assert "the peer starts again with micro-batches of 2" in job.err
     assert result["held_out_loss"] < result["initial_held_out_loss"]
 
 
@@ -166,20 +168,15 @@ FINETUNING = ("--max-steps", "12", "--sft", "learning_rate=0.01", "--sft", "warm
 
 @pytest.mark.trial
 @pytest.mark.parametrize(
-    ("model", "init_options", "strategy"),
-    [
-        ("dense", (), "fsdp"),
-        ("mixture", ("--peers", "2"), "fsdp"),
-        ("mixture", ("--peers", "2", "--full"), "ddp"),
-        ("mixture", ("--peers", "2", "--full"), "fsdp"),
-    ],
+    ("model", "init_options"),
+    [("mixture", ("--peers", "2")), ("mixture", ("--peers", "2", "--full"))],
 )
 def test_ranks_fine_tune_as_one_peer(
-    model: str, init_options: tuple[str, ...], strategy: str, cluster: LocalCluster
+    model: str, init_options: tuple[str, ...], cluster: LocalCluster
 ) -> None:
     host, data = host_finetuning(cluster, model, *init_options)
     invite = cluster.invite_of(host)
-    options = ("--ranks", "2", "--strategy", strategy, "--max-restarts", "0", "--data", data)
+    options = ("--ranks", "2", "--max-restarts", "0", "--data", data)
     job = cluster.peer("join", invite, "job", *options, *FINETUNING).start()
     result = job.wait_for_success(DEADLINE_S)
     assert result["held_out_loss"] < result["initial_held_out_loss"]
@@ -188,12 +185,12 @@ def test_ranks_fine_tune_as_one_peer(
 
 @pytest.mark.trial
 @pytest.mark.parametrize(("model", "init_options"), [("dense", ()), ("mixture", ("--peers", "2"))])
-def test_fsdp2_fine_tunes_with_the_settings_of_a_full_gpu(
+def test_ranks_fine_tune_with_the_settings_of_a_full_gpu(
     model: str, init_options: tuple[str, ...], cluster: LocalCluster
 ) -> None:
     """Those are frozen weights in 16 bits, autocast, checkpointing and accumulation."""
     host, data = host_finetuning(cluster, model, *init_options)
-    options = ("--ranks", "2", "--strategy", "fsdp", "--max-restarts", "0", "--data", data)
+    options = ("--ranks", "2", "--max-restarts", "0", "--data", data)
     in_16_bits = ("--bits", "16", "--sft", "bf16=true")
     job = cluster.peer("join", cluster.invite_of(host), "job", *options, *in_16_bits, *FINETUNING)
     job.env["DECENTRA_MAX_MICRO_BATCH"] = "4"

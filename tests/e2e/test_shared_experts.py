@@ -28,11 +28,14 @@ TRAINING_S = 200
 OWN_SCRIPT = """
 import sys
 
-import decentra
-from decentra.recipes.finetune import train
+from decentra.config import PeerConfig
+from decentra.recipes.recipe import make_trainer
 
 invite, data, target = sys.argv[1:]
-train(invite, [data], [decentra.SwarmCallback(invite)], max_steps=7).save_model(target)
+peer = PeerConfig(data=[data], sft={"max_steps": 7})
+trainer = make_trainer(invite, peer, {"wait_for_others": False})
+trainer.train()
+trainer.save_model(target)
 """
 TOKENS_BT = torch.arange(1, 25).view(2, 12)
 

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 from transformers import AutoConfig, AutoTokenizer
 
-from decentra.config import DataSpec
 from decentra.data.domains import read_embedded_domain
 from decentra.doctor.machine import free_memory_bytes
 from decentra.hf.files import hash_file
@@ -58,7 +57,7 @@ def fine_tune(cluster: LocalCluster, base: Path) -> Path:
     peers = []
     for domain in DOMAINS:
         text = cluster.root / f"{domain}.txt"
-        text.write_bytes(read_embedded_domain(domain, DataSpec()).train)
+        text.write_bytes(read_embedded_domain(domain).train)
         peers.append(cluster.peer("join", invite, domain, "--data", str(text)).start())
     for peer in peers:
         peer.wait_for_success(3000)
@@ -72,7 +71,7 @@ def held_out_losses(cluster: LocalCluster, model: Path) -> dict[str, float]:
     options = []
     for domain in DOMAINS:
         text = cluster.root / f"{domain}-held-out.txt"
-        text.write_bytes(read_embedded_domain(domain, DataSpec()).held_out[:HELD_OUT_BYTES])
+        text.write_bytes(read_embedded_domain(domain).held_out[:HELD_OUT_BYTES])
         options += ["--text", f"{domain}={text}"]
     return cluster.run("model", "eval", model, *options)["loss_per_domain"]
 

@@ -10,23 +10,20 @@ import pytest
 import torch
 from torch import Tensor
 
-from decentra.config import Manifest, TrainSpec
 from decentra.fragments.layout import build_layout
 from decentra.ipc.messages import Transfer
 from decentra.models.adapters import add_adapters, make_lora_config
 from decentra.models.building import CPU, build_skeleton
 from decentra.models.evaluate import evaluate
-from decentra.models.experts import unfreeze_experts
 from decentra.models.frozen import FrozenStorage
 from decentra.models.generate import generate
 from decentra.models.packing import pack_fragment
 from decentra.models.scratch import build_model, make_config
 from decentra.models.shared import SharedModel, shared_tensors
-from decentra.recipes.gradients import Backward
-from decentra.recipes.micro_batches import MicroBatcher
-from decentra.recipes.pretrain import optimizer_for
-from decentra.runs.loading import DTYPES, load_base, load_for_inference
+from decentra.runs.loading import load_base, load_for_inference
 from decentra.runtime.ranks import Ranks
+from tests.trainers import tiny_scratch_run, trainer_alone
+from tests.training import backward
 from tests.unit.mixtures import save_mixture
 
 pytestmark = pytest.mark.gpu
@@ -121,29 +118,22 @@ def test_snapshots_and_changes_move_the_same_values(
 def test_gradients_pass_frozen_experts(storage: FrozenStorage, device: torch.device) -> None:
     def gradients(on: torch.device) -> Tensor:
         model = mixture(on, storage).train()
-        Backward(model, TrainSpec(), MicroBatcher(2, on), "fp32")(TOKENS_BT1.to(on))
+        backward(model, TOKENS_BT1.to(on))
         return gradients_of(model)
 
     assert_as_on_cpu(gradients, device)
 
 
-def test_pretraining_steps_in_16_bits(device: torch.device, half: torch.dtype) -> None:
+def test_pretraining_steps_in_16_bits(device: torch.device, tmp_path: Path) -> None:
     """Four steps give every matrix its turn with the orthogonal step."""
-    precision = next(name for name, dtype in DTYPES.items() if dtype == half)
+    run = tiny_scratch_run(tmp_path)
 
     def losses(on: torch.device) -> Tensor:
-        model = mixture(on).train()
-        unfreeze_experts(model)
-        model.activation_checkpointing_enable()
-        manifest = Manifest(name="a")
-        optimizer = optimizer_for(model, manifest)
-        batcher = MicroBatcher(4, on)
-        backward = Backward(model, manifest.train, batcher, "fp32" if on == CPU else precision)
-        history = []
-        for _ in range(4):
-            history.append(backward(TOKENS_BT1.to(on)))
-            optimizer.step()
-        return torch.tensor(history).diff()
+        arguments = {"max_steps": 4, "logging_steps": 1, "activation_checkpointing": True}
+        trainer = trainer_alone(run, device=on.type, **arguments)
+        trainer.train()
+        assert trainer.model.device.type == on.type
+        return torch.tensor([entry["loss"] for entry in trainer.state.log_history[:4]]).diff()
 
     assert_as_on_cpu(losses, device, tolerance=0.1)
 

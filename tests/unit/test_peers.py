@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 import torch
+from decentra.data.windows import make_window_sampler
 
 from decentra.config import Manifest, PeerConfig, StopSpec, load_toml
-from decentra.data.windows import make_window_sampler
 from decentra.errors import DecentraError
 from decentra.gossip.address import parse_multiaddr
 from decentra.hf.pretrained import build_skeleton

@@ -19,10 +19,10 @@ from typing import Any
 import pytest
 import torch
 
-from decentra.config import Manifest, parse_config
 from decentra.ids import digest_of
 from decentra.models.evaluate import evaluate
 from tests.bench import lab
+from tests.bench.lab import scratch_manifest
 from tests.unit.tiny import CONFIG
 
 RECORD = Path(__file__).parent / "stored" / "seeded_runs.json"
@@ -58,17 +58,16 @@ def run_seeded(name: str) -> dict[str, Any]:
     values = {
         "name": "seeded",
         "model": {"config": CONFIG},
-        "data": {"seq_len": 32},
-        "train": {"batch_size": 4, "warmup_steps": 2},
+        "sft": {"max_length": 32, "per_device_train_batch_size": 4, "warmup_steps": 2},
         "rounds": {"inner_steps": 3, "up": "1gbit"},
         **SETTINGS[name],
     }
-    manifest = parse_config(Manifest, values, name)
+    manifest = scratch_manifest(values)
     start = lab.start_weights(manifest)
     peers = []
     for domain, text in zip(lab.DOMAINS, TEXTS.values(), strict=False):
         peer = lab.Peer(manifest, domain, start)
-        peer.source = SeededWindows(text, manifest.data.seq_len)
+        peer.source = SeededWindows(text, manifest.max_length)
         peers.append(peer)
     held_out = "".join(text[:200] for text in TEXTS.values())
     held_out_tokens = torch.tensor(list(held_out.encode()))
@@ -77,7 +76,7 @@ def run_seeded(name: str) -> dict[str, Any]:
     digests = []
     for weights in islice(lab.run_rounds(manifest, peers, start, delay_steps=1), NUM_ROUNDS):
         model = lab.model_with(manifest, weights)
-        losses.append(evaluate(model, held_out_tokens, manifest.data.seq_len))
+        losses.append(evaluate(model, held_out_tokens, manifest.max_length))
         values_N = torch.nn.utils.parameters_to_vector(model.parameters()).detach()
         digests.append(digest_of(values_N.numpy().tobytes())[:16])
     return {"losses": losses, "digests": digests}

@@ -69,6 +69,7 @@ def install() -> None:
     torch.accelerator.synchronize = lambda _device=None: None
     torch.accelerator.empty_cache = lambda: None
     os.environ["TORCH_COMPILE_DISABLE"] = "1"  # bitsandbytes would compile for this device
+    os.environ["ACCELERATE_TORCH_DEVICE"] = f"{NAME}:0"  # a Trainer would take the CPU
     torch.autograd.set_multithreading_enabled(False)
 
     fallbacks = torch.library.Library("_", "IMPL")

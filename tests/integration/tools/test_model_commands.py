@@ -8,17 +8,16 @@ from typing import Any
 import pytest
 import torch
 
-from decentra.config import DataSpec
 from decentra.data.domains import read_embedded_domain
-from decentra.data.windows import WindowSampler
 from decentra.models.folder import open_checkpoint
 from tests.e2e.in_process import decentra
-from tests.training import train
+from tests.training import WindowSampler, train
 from tests.unit.mixtures import FAMILIES, save_mixture
 from tests.unit.tiny import DENSE_CONFIG, model_with, save_model, tiny_model
 from tests.unit.tokenizer import save_tokenizer
 
-DATA = DataSpec(seq_len=64, bytes_per_domain=60_000, held_out_bytes=8192)
+SEQ_LEN = 64
+SIZES = {"num_bytes": 60_000, "held_out_bytes": 8192}
 
 
 def run_command(*args: str | Path) -> dict[str, Any]:
@@ -33,7 +32,7 @@ def eval_loss(folder: Path, text: str) -> float:
 
 
 def windows_of_domain(domain: str, seed: int, key: str) -> WindowSampler:
-    return WindowSampler([read_embedded_domain(domain, DATA).train], DATA.seq_len, seed, key)
+    return WindowSampler([read_embedded_domain(domain, **SIZES).train], SEQ_LEN, seed, key)
 
 
 @pytest.fixture(scope="module")
@@ -68,7 +67,7 @@ def test_two_dense_models_are_upcycled_into_one(base: Path, tmp_path: Path) -> N
 def test_eval_reads_all_of_a_short_file(base: Path, tmp_path: Path) -> None:
     """The tenth of it that training would hold out is shorter than a window."""
     notes = tmp_path / "notes.txt"
-    notes.write_bytes(read_embedded_domain("prose", DATA).held_out[: 6 * DATA.seq_len])
+    notes.write_bytes(read_embedded_domain("prose", **SIZES).held_out[: 6 * SEQ_LEN])
     evaluated = run_command("model", "eval", base, "--text", f"mine={notes}")
     assert evaluated["loss"] < 5, "the model was trained on such text"
 

@@ -173,6 +173,12 @@ def test_fsdp2_is_refused_for_a_quantised_model() -> None:
         plan_device(MACHINES["two RTX 4090"], RUNS["8B adapter"], request)
 
 
+def test_fsdp2_is_refused_on_a_cpu_where_the_trainer_would_ignore_it() -> None:
+    request = PlanRequest(num_ranks=2, strategy="fsdp")
+    with pytest.raises(ConfigError, match="needs accelerators"):
+        plan_device(MACHINES["laptop"], RUNS["1B adapter"], request)
+
+
 def test_fewer_ranks_than_cards_take_the_freest() -> None:
     machine = Machine(200 * GIB, cards("A100", 3.0, 38.0, 2.0, 39.0))
     plan = plan_device(machine, RUNS["8B adapter"], PlanRequest(num_ranks=2))

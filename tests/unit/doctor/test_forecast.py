@@ -10,7 +10,6 @@ from decentra.config import (
     ModelSpec,
     PlacementSpec,
     RoundSpec,
-    TrainSpec,
 )
 from decentra.doctor.forecast import (
     forecast_resources,
@@ -48,7 +47,7 @@ def test_a_peer_sends_only_its_delta_if_the_host_reduces() -> None:
 def test_a_learning_rate_that_is_too_high_for_a_pretrained_model_gives_a_warning() -> None:
     def warning(lr: float, *, is_pretrained: bool) -> str:
         model = ModelSpec(is_pretrained=is_pretrained, size=ModelSize(hidden_size=512))
-        return lr_warning(Manifest(name="a", model=model, train=TrainSpec(lr=lr)))
+        return lr_warning(Manifest(name="a", model=model, sft={"learning_rate": lr}))
 
     assert warning(1e-3, is_pretrained=False) == ""
     assert "2e-5" in warning(1e-3, is_pretrained=True)

@@ -7,10 +7,10 @@ from math import log
 import pytest
 import torch
 
-from decentra.config import TrainSpec
 from decentra.errors import DataError
 from decentra.models.evaluate import evaluate
 from decentra.models.scratch import training_loss
+from tests.training import as_batch
 from tests.unit.tiny import tiny_model
 
 
@@ -27,7 +27,7 @@ def test_the_loss_is_the_mean_over_windows_whatever_the_batch_size() -> None:
     losses = []
     with torch.no_grad():
         for start in range(0, 83, 16):
-            loss = training_loss(model, tokens_N[None, start : start + 17], TrainSpec())
+            loss = training_loss(model, as_batch(tokens_N[None, start : start + 17]))
             losses.append(loss.cross_entropy.item())
     assert len(losses) == 6
 

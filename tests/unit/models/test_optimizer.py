@@ -8,17 +8,17 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from decentra.config import TrainSpec
 from decentra.models.experts import named_projections
 from decentra.models.optimizer import PERIOD_STEPS, make_optimizer
 from decentra.models.scratch import training_loss
+from tests.training import ARGUMENTS, as_batch
 from tests.unit.tiny import tiny_model
 
 
 def total_step(gradients: list[Tensor], *, is_orthogonal: bool, beta2: float = 0.95) -> Tensor:
     """Returns the sum of the steps of one hidden matrix."""
     matrix = nn.Parameter(torch.zeros_like(gradients[0]))
-    settings = TrainSpec(lr=1e-3, weight_decay=0.0, beta2=beta2)
+    settings = ARGUMENTS | {"learning_rate": 1e-3, "weight_decay": 0.0, "adam_beta2": beta2}
     model = nn.ParameterDict({"hidden": matrix})
     optimizer = make_optimizer(model, settings, is_orthogonal=is_orthogonal)
     for gradient in gradients:
@@ -32,13 +32,12 @@ def test_without_the_hook_it_is_adamw_that_decays_only_matrices() -> None:
     torch.manual_seed(0)
     ours = nn.Linear(8, 8)
     reference_model = deepcopy(ours)
-    settings = TrainSpec()
     groups = [
-        {"params": [reference_model.weight], "weight_decay": settings.weight_decay},
+        {"params": [reference_model.weight], "weight_decay": 0.1},
         {"params": [reference_model.bias], "weight_decay": 0.0},
     ]
-    reference_optimizer = torch.optim.AdamW(groups, settings.lr, (settings.beta1, settings.beta2))
-    optimizer = make_optimizer(ours, settings, is_orthogonal=False)
+    reference_optimizer = torch.optim.AdamW(groups, 1.4e-3, (0.9, 0.95))
+    optimizer = make_optimizer(ours, ARGUMENTS, is_orthogonal=False)
     for x_BD in torch.randn(10, 4, 8):
         for model, stepper in ((ours, optimizer), (reference_model, reference_optimizer)):
             stepper.zero_grad()
@@ -69,14 +68,14 @@ def test_the_first_steps_have_the_right_length_for_any_beta2(beta2: float) -> No
 
 def test_frozen_experts_do_not_change_and_have_no_state() -> None:
     model = tiny_model()
-    optimizer = make_optimizer(model, TrainSpec(), is_orthogonal=True)
+    optimizer = make_optimizer(model, ARGUMENTS, is_orthogonal=True)
     projections = named_projections(model)
     before = {name: projection.read().clone() for name, projection in projections.items()}
     own = {name for name in projections if ".experts.1." in name}
     for name in own:
         projections[name].unfreeze()
     for tokens_BT1 in torch.randint(0, 256, (PERIOD_STEPS, 4, 17)):
-        training_loss(model, tokens_BT1, TrainSpec()).total.backward()
+        training_loss(model, as_batch(tokens_BT1)).total.backward()
         optimizer.step()
         optimizer.zero_grad()
     for name, projection in projections.items():

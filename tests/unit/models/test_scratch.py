@@ -8,18 +8,16 @@ import pytest
 import torch
 import torch.nn.functional as F
 
-from decentra.config import TrainSpec
-from decentra.data.windows import WindowSampler
 from decentra.errors import ConfigError
 from decentra.hf.pretrained import build_skeleton
 from decentra.models.building import read_tensor
 from decentra.models.checkpoints import tensor_shapes
 from decentra.models.evaluate import evaluate
 from decentra.models.experts import fused_modules
-from decentra.models.scratch import EARLY_EXIT_WEIGHT, make_config, training_loss
+from decentra.models.scratch import EARLY_EXIT_WEIGHT, Z_LOSS_WEIGHT, make_config, training_loss
 from decentra.models.slicing import slice_config
 from decentra.outer.aggregation import is_router
-from tests.training import train
+from tests.training import WindowSampler, as_batch, train
 from tests.unit.mixtures import FAMILIES, NUM_EXPERTS
 from tests.unit.pretrained import SHAPE
 from tests.unit.tiny import CONFIG, DENSE_CONFIG, copy_state, model_with, tiny_model
@@ -79,22 +77,22 @@ def test_routers_are_recognised(family: str) -> None:
 
 
 def test_the_loss_has_a_balancing_loss_and_a_z_loss() -> None:
-    def auxiliary_loss(balancing: float, z_loss: float) -> float:
-        model = tiny_model(CONFIG | {"router_aux_loss_coef": balancing})
-        loss = training_loss(model, TOKENS_BT1, TrainSpec(z_loss_weight=z_loss))
+    model = tiny_model(CONFIG | {"router_aux_loss_coef": 0.5})
+
+    def auxiliary_loss(balancing: float | None) -> float:
+        loss = training_loss(model, as_batch(TOKENS_BT1), router_aux_loss_coef=balancing)
         return (loss.total - loss.cross_entropy).item()
 
-    output = tiny_model()(TOKENS_BT1[:, :-1], output_router_logits=True)
-    z_loss = torch.cat(output.router_logits).logsumexp(-1).square().mean()
-    assert auxiliary_loss(0.0, 0.0) == 0
-    assert auxiliary_loss(0.5, 0.0) == pytest.approx(0.5 * output.aux_loss.item(), abs=1e-5)
-    assert auxiliary_loss(0.0, 0.5) == pytest.approx(0.5 * z_loss.item(), abs=1e-5)
+    output = model(TOKENS_BT1, output_router_logits=True)
+    z_loss = Z_LOSS_WEIGHT * torch.cat(output.router_logits).logsumexp(-1).square().mean().item()
+    assert auxiliary_loss(0.0) == pytest.approx(z_loss, abs=1e-5)
+    assert auxiliary_loss(None) == pytest.approx(z_loss + 0.5 * output.aux_loss.item(), abs=1e-5)
 
 
 def test_an_elastic_step_adds_the_loss_of_the_first_layers() -> None:
     model = tiny_model()
-    plain = training_loss(model, TOKENS_BT1, TrainSpec())
-    elastic = training_loss(model, TOKENS_BT1, TrainSpec(elastic=True))
+    plain = training_loss(model, as_batch(TOKENS_BT1))
+    elastic = training_loss(model, as_batch(TOKENS_BT1), has_early_exits=True)
     first_layer = model_with(slice_config(model.config, 1), lambda name: read_tensor(model, name))
     logits_BTV = first_layer(TOKENS_BT1[:, :-1]).logits
     early = F.cross_entropy(logits_BTV.flatten(0, 1), TOKENS_BT1[:, 1:].flatten())

@@ -293,9 +293,8 @@ def test_a_peers_arguments_override_the_runs_and_those_the_defaults(run: Run) ->
     assert run.arguments(TEXT_ROWS, {"seed": 0, "logging_steps": 0.1})["seed"] == 0
 
 
-def test_a_peer_trains_until_the_run_ends_unless_it_sets_epochs(run: Run) -> None:
-    assert run.arguments(TEXT_ROWS, {})["max_steps"] > 1e6
-    assert "max_steps" not in run.arguments(TEXT_ROWS, {"num_train_epochs": 3})
+def test_a_plain_trainer_gets_the_epochs_of_the_run(run: Run) -> None:
+    assert run.arguments(TEXT_ROWS, {})["num_train_epochs"] == run.manifest.stop.epochs
 
 
 @pytest.mark.parametrize(
@@ -306,7 +305,6 @@ def test_a_peer_trains_until_the_run_ends_unless_it_sets_epochs(run: Run) -> Non
         ({"learning_rate": -1}, "expected a number"),
         ({"learning_rate": [1]}, "expected a number"),
         ({"lr_scheduler_type": "linaer"}, "expected one of linear"),
-        ({"lr_scheduler_type": "cosine"}, "needs an end"),
     ],
 )
 def test_invalid_arguments_are_refused(arguments: dict[str, Any], message: str, run: Run) -> None:

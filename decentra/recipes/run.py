@@ -1,4 +1,4 @@
-"""A fine-tuning run as a peer's script sees it: a model, a tokenizer and arguments for TRL."""
+"""A recipe run as a peer's script sees it: a model, a tokenizer and arguments for TRL."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import Any
 
 from decentra.auth.invite import is_invite
 from decentra.config import Manifest, RunKind
-from decentra.doctor.forecast import SFT_BATCH_SIZE, SFT_MAX_LENGTH
+from decentra.config.sft import SFT_BATCH_SIZE, SFT_MAX_LENGTH
 from decentra.doctor.plan import DevicePlan, PlanRequest, Precision, Strategy, precision_of
 from decentra.doctor.survey import read_machine
 from decentra.errors import ConfigError
@@ -37,7 +37,6 @@ from decentra.runs.loading import (
     model_source,
     plan_process,
     print_plan,
-    shard_if_planned,
 )
 from decentra.runs.run_dir import read_invite
 from decentra.runs.sft_arguments import check_arguments
@@ -45,16 +44,20 @@ from decentra.runs.size_check import check_size, max_weights_bytes
 from decentra.runtime import activity, libraries
 from decentra.runtime.ranks import Ranks
 
-ENDLESS_STEPS = 1_000_000_000  # the end of the run stops the trainer
-
 _BATCH_SIZE = "per_device_train_batch_size"
 _ACCUMULATION = "gradient_accumulation_steps"
 _CHECKPOINTING_KEYS = ("activation_checkpointing", "gradient_checkpointing")
+_STRATEGY_ARGUMENTS: dict[Strategy, dict[str, Any]] = {
+    "single": {},
+    # The experts of other peers get no gradient.
+    "ddp": {"ddp_find_unused_parameters": True, "ddp_broadcast_buffers": False},
+    "fsdp": {"fsdp": True},
+}
 
 
 @dataclass(frozen=True)
 class Run:
-    """A fine-tuning run, as `fetch_run` returns it.
+    """A recipe run, as `fetch_run` returns it.
 
     Attributes:
         folder: The model's small files.
@@ -98,9 +101,7 @@ class Run:
             if not has_own_precision(arguments):
                 print_plan(self.manifest, plan)
             self._fetch_weights()
-            model = load_run_model(self.manifest, self.folder, plan, **arguments)
-        shard_if_planned(model, self.manifest, plan)
-        return model
+            return load_run_model(self.manifest, self.folder, plan, **arguments)
 
     def adapted(self, model: Any) -> Any:
         """Returns a base model that you loaded yourself, with the run's adapter on it.
@@ -203,7 +204,7 @@ class Run:
     def plan(
         self,
         rows: Any,
-        own: Mapping[str, Any],
+        overrides: Mapping[str, Any],
         *,
         device: str = "auto",
         bits: int | None = None,
@@ -214,7 +215,7 @@ class Run:
 
         Args:
             rows: This peer's prepared rows. Others, or None, are assumed to have the full length.
-            own: This peer's arguments for `trl.SFTConfig`.
+            overrides: This peer's arguments for `trl.SFTConfig`.
             device: "auto", "cpu", "mps", "cuda" or "cuda:N".
             bits: The precision of frozen weights; default: the highest that fits.
             num_experts: The size of its share of the experts; default: the run's.
@@ -226,99 +227,98 @@ class Run:
         """
         with libraries.naming_differences(self.manifest.libraries):
             check_size(self.manifest, load_model_config(self._source))
-        arguments = self._merge_arguments(rows, own)
+        arguments = self._merge_arguments(rows, overrides)
         length = arguments.get("max_length", SFT_MAX_LENGTH)
         if is_prepared(rows) and not arguments.get("packing"):
             max_row_tokens = count_max_tokens(rows)
             length = min(length or max_row_tokens, max_row_tokens)
         request = PlanRequest(
-            device="cpu" if own.get("use_cpu") else device,
+            device="cpu" if overrides.get("use_cpu") else device,
             bits=bits,
             num_experts=num_experts or None,
             batch_size=arguments.get(_BATCH_SIZE, SFT_BATCH_SIZE),
             length=length or SFT_MAX_LENGTH,
-            is_checkpointed=self._required_checkpointing(own),
+            is_checkpointed=self._required_checkpointing(overrides),
             strategy=strategy,
         )
         return plan_process(self.manifest, request)
 
-    def _required_checkpointing(self, own: Mapping[str, Any]) -> bool | None:
+    def _required_checkpointing(self, overrides: Mapping[str, Any]) -> bool | None:
         """Returns None if neither the peer nor the model decides."""
-        if any(key in own for key in _CHECKPOINTING_KEYS):
-            return any(own.get(key) for key in _CHECKPOINTING_KEYS)
+        is_wanted = any(overrides.get(key) for key in _CHECKPOINTING_KEYS)
+        has_early_exits = self.manifest.model.early_exits
+        if is_wanted and has_early_exits:  # their hooks are gone when a layer is computed again
+            raise ConfigError("a run with early exits cannot checkpoint activations")
+        if has_early_exits or any(key in overrides for key in _CHECKPOINTING_KEYS):
+            return is_wanted
         skeleton = build_skeleton(load_model_config(self.folder))
         return None if skeleton.supports_gradient_checkpointing else False
 
     def arguments(
-        self, rows: Any, own: Mapping[str, Any], plan: DevicePlan | None = None
+        self, rows: Any, overrides: Mapping[str, Any], plan: DevicePlan | None = None
     ) -> dict[str, Any]:
         """Returns the arguments for `trl.SFTConfig`.
 
-        Without `max_steps` or `num_train_epochs`, the peer trains until the run ends.
+        `num_train_epochs` is the run's budget, or 1 if that is not in epochs.
 
         Args:
             rows: This peer's data set, or None if it is not known yet.
-            own: This peer's arguments. They override the run's, which override the defaults.
+            overrides: This peer's arguments. They go before the run's and the defaults.
             plan: From `plan`; it may split the batch. Without one, the batch stays whole, and an
                 accelerator checkpoints activations.
 
         Raises:
-            ConfigError: An argument is invalid, or the schedule needs a number of steps.
+            ConfigError: An argument is invalid.
         """
-        arguments = self._merge_arguments(rows, own)
+        arguments = self._merge_arguments(rows, overrides)
         if plan is None:
-            machine = read_machine("cpu" if own.get("use_cpu") else "auto")
+            machine = read_machine("cpu" if overrides.get("use_cpu") else "auto")
             precision = precision_of(machine.accelerators)
-            is_checkpointed = precision != "fp32" and self._required_checkpointing(own) is None
+            is_checkpointed = (
+                precision != "fp32" and self._required_checkpointing(overrides) is None
+            )
         else:
             precision = plan.precision
             is_checkpointed = plan.workload.is_checkpointed
             arguments[_BATCH_SIZE] = plan.micro_batch_size
             arguments[_ACCUMULATION] = arguments.get(_ACCUMULATION, 1) * plan.accumulation_steps
-        if not any(key in own for key in _CHECKPOINTING_KEYS):
+            arguments = _STRATEGY_ARGUMENTS[plan.strategy] | arguments
+        if not any(key in overrides for key in _CHECKPOINTING_KEYS):
             arguments["activation_checkpointing"] = is_checkpointed
         batch_size = arguments.get(_BATCH_SIZE, SFT_BATCH_SIZE)
         arguments.setdefault("per_device_eval_batch_size", batch_size)
-        return _precision_arguments(precision, own) | arguments
+        return _precision_arguments(precision, overrides) | arguments
 
-    def _merge_arguments(self, rows: Any, own: Mapping[str, Any]) -> dict[str, Any]:
+    def _merge_arguments(self, rows: Any, overrides: Mapping[str, Any]) -> dict[str, Any]:
         """Returns the arguments that do not depend on the machine."""
-        check_arguments(own)
-        arguments = {**self._default_arguments(rows), **(self.manifest.sft or {}), **own}
-        if "max_length" in own:  # `init` has limited the run's
+        check_arguments(overrides)
+        arguments = {**self._default_arguments(), **(self.manifest.sft or {}), **overrides}
+        if "max_length" in overrides:  # `init` has limited the run's
             arguments = limit_length(load_model_config(self.folder), arguments, SFT_MAX_LENGTH)
         if is_prepared(rows):
             arguments["assistant_only_loss"] = False  # the labels already say what counts
             arguments.setdefault("dataset_kwargs", {"skip_prepare_dataset": True})
-
-        has_end = "max_steps" in own or "num_train_epochs" in own
-        if rows is not None and not has_end:
-            scheduler = arguments.get("lr_scheduler_type", "")
-            if not str(scheduler).startswith("constant"):
-                raise ConfigError(
-                    f"lr_scheduler_type={scheduler} needs an end: "
-                    "give --max-steps, or --sft num_train_epochs=3"
-                )
-            arguments["max_steps"] = ENDLESS_STEPS
         return arguments
 
-    def _default_arguments(self, rows: Any) -> dict[str, Any]:
+    def _default_arguments(self) -> dict[str, Any]:
         return {
             "output_dir": str(self.folder.with_name("training")),
-            "lr_scheduler_type": "constant_with_warmup",  # `recipes.schedule` adds the decay
+            "num_train_epochs": self.manifest.stop.epochs or 1,
             "save_strategy": "no",
             "report_to": "none",
+            "logging_nan_inf_filter": False,  # it would hide that the training diverges
             "prediction_loss_only": True,  # the logits of the held-out rows would fill the memory
         }
 
 
-def _precision_arguments(precision: Precision, own: Mapping[str, Any]) -> dict[str, Any]:
+def _precision_arguments(precision: Precision, overrides: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the defaults of `SFTConfig` for a device. Only a CPU computes in fp32."""
-    has_own_choice = own.get("bf16") or own.get("fp16")
+    has_own_choice = overrides.get("bf16") or overrides.get("fp16")
     return {
         "use_cpu": precision == "fp32",
         "bf16": precision == "bf16" and not has_own_choice,
         "fp16": precision == "fp16" and not has_own_choice,
+        "pad_to_multiple_of": None if precision == "fp32" else "auto",  # it only slows a CPU
         "dataloader_pin_memory": False,  # a batch of tokens is too small to gain from it
     }
 
@@ -333,7 +333,7 @@ def fetch_run(invite: str | Path, *, trust_tokenizer: bool = False) -> Run:
         trust_tokenizer: Use the run's tokenizer and chat template even if the Hub's differ.
 
     Raises:
-        ConfigError: The run cannot be fetched, or its peers bring their own model.
+        ConfigError: The run cannot be fetched, or its peers bring their overrides model.
         VersionMismatch: A library is older or newer than decentra allows.
     """
     libraries.check_supported()
@@ -347,7 +347,7 @@ def fetch_run(invite: str | Path, *, trust_tokenizer: bool = False) -> Run:
     if manifest.kind is RunKind.CUSTOM:
         raise ConfigError(
             f"run '{manifest.name}' trains a model that its peers bring: "
-            "put decentra.Swarm(INVITE, model, optimizer) around your own loop"
+            "put decentra.Swarm(INVITE, model, optimizer) around your overrides loop"
         )
     differences = libraries.describe_differences(manifest.libraries)
     if differences:

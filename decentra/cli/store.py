@@ -1,0 +1,74 @@
+"""The command `store`, which takes part in a run without training."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from decentra.cli.app import (
+    InviteArg,
+    JsonOpt,
+    LogJsonOpt,
+    VerboseOpt,
+    app,
+    configure_logging,
+    parse_invite_argument,
+)
+from decentra.cli.output import print_json
+from decentra.cli.peer_process import (
+    FIRST_CONTACT_S,
+    AnnounceOpt,
+    ConfigOpt,
+    DirOpt,
+    ListenOpt,
+    NameOpt,
+    PeerOptions,
+    WaitOpt,
+    peer_config,
+    run_peer_process,
+)
+from decentra.runtime import activity
+
+
+@app.command()
+def store(
+    invite: InviteArg,
+    config: ConfigOpt = None,
+    name: NameOpt = None,
+    state: DirOpt = None,
+    listen: ListenOpt = None,
+    announce: AnnounceOpt = None,
+    retry_for_s: WaitOpt = FIRST_CONTACT_S,
+    as_json: JsonOpt = False,
+    verbose: VerboseOpt = False,
+    log_json: LogJsonOpt = False,
+) -> None:
+    """Keep a second copy of all weights, without training.
+
+    A storage peer also acts as a reducer. With one, a run survives the loss of the host's disk.
+    """
+    configure_logging(verbose, log_json)
+    overrides = {
+        "name": name or "storage",
+        "dir": state,
+        "listen": listen,
+        "announce": announce,
+        "role": "storage",
+    }
+    parsed_invite = parse_invite_argument(invite)
+    options = PeerOptions(peer_config(config, overrides), retry_for_s, verbose, log_json)
+    result = run_peer_process(parsed_invite, options)
+    if as_json:
+        print_json(result)
+    else:
+        _print_storage_result(result)
+
+
+def _print_storage_result(result: dict[str, Any]) -> None:
+    from decentra.ids import short
+
+    sent_mb = result["sent_bytes"] / 1e6
+    received_mb = result["received_bytes"] / 1e6
+    activity.print_line(
+        f"{result['name']} ({short(result['peer'])}) left: {result['reason']}. "
+        f"{sent_mb:.1f} MB up, {received_mb:.1f} MB down in {result['seconds']:.0f} s"
+    )

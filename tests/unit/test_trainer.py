@@ -1,0 +1,157 @@
+"""The recipe's trainer, without a swarm: its rows, losses, precision and personalisation."""
+
+from __future__ import annotations
+
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from datasets import Dataset
+from torch import Tensor
+
+from decentra.errors import ConfigError
+from decentra.recipes import Run
+from decentra.recipes.expert_tokens import ExpertTokensCallback
+from decentra.recipes.personalise import personalise
+from decentra.recipes.trainer import MIN_EPOCH_STEPS, shuffled_rows
+from decentra.runs.loading import load_for_inference
+from decentra.runtime.devices import is_out_of_memory
+from tests.trainers import ROWS, TOKENS, tiny_scratch_run, trainer_alone
+from tests.unit.mixtures import save_mixture
+from tests.unit.pretrained import pretrained
+from tests.unit.runs.without_host import fetch, finetuning_run
+
+Runs = dict[str, Run]
+
+
+@pytest.fixture(scope="module")
+def runs(tmp_path_factory: pytest.TempPathFactory) -> Runs:
+    dense = tmp_path_factory.mktemp("dense")
+    mixture = tmp_path_factory.mktemp("mixture")
+    return {
+        "scratch": tiny_scratch_run(tmp_path_factory.mktemp("scratch")),
+        "exits": tiny_scratch_run(tmp_path_factory.mktemp("exits"), "model.early_exits=true"),
+        "dense": fetch(finetuning_run(dense, pretrained(dense / "source"))),
+        "mixture": fetch(finetuning_run(mixture, save_mixture(mixture / "source"))),
+    }
+
+
+def cross_entropy_of(model: Any) -> float:
+    tokens_BT = torch.tensor(TOKENS)
+    logits_NV = model(input_ids=tokens_BT).logits[:, :-1].flatten(0, 1)
+    return torch.nn.functional.cross_entropy(logits_NV, tokens_BT[:, 1:].flatten()).item()
+
+
+def trainable_weights(model: Any) -> Tensor:
+    return torch.cat([each.detach().flatten() for each in model.parameters() if each.requires_grad])
+
+
+def test_rows_go_on_at_any_place_and_each_pass_has_all_of_them() -> None:
+    rows = range(30)
+    stream = list(islice(shuffled_rows(rows, seed=7, first_row=0), 90))
+    assert sorted(stream[:30]) == sorted(stream[30:60]) == list(rows)
+    assert stream[:30] != stream[30:60]
+    assert list(islice(shuffled_rows(rows, seed=7, first_row=41), 49)) == stream[41:]
+    assert list(islice(shuffled_rows(rows, seed=8, first_row=0), 90)) != stream
+
+
+def test_few_rows_repeat_within_an_epoch(runs: Runs) -> None:
+    assert trainer_alone(runs["dense"]).steps_per_epoch == MIN_EPOCH_STEPS
+
+
+@pytest.mark.parametrize("name", ["scratch", "exits", "mixture"])
+def test_the_held_out_loss_has_no_auxiliary_loss(name: str, runs: Runs) -> None:
+    trainer = trainer_alone(runs[name], router_aux_loss_coef=5.0)
+    assert trainer.evaluate()["eval_loss"] == pytest.approx(cross_entropy_of(trainer.model), 1e-4)
+
+
+def test_early_exits_change_the_step_but_not_the_logged_loss(runs: Runs) -> None:
+    plain = trainer_alone(runs["scratch"], max_steps=1)
+    with_exits = trainer_alone(runs["exits"], max_steps=1)
+    assert with_exits.train().training_loss == pytest.approx(plain.train().training_loss)
+    assert not trainable_weights(with_exits.model).allclose(trainable_weights(plain.model))
+
+
+@pytest.mark.parametrize("name", ["scratch", "dense"])
+def test_micro_batches_make_the_step_of_the_whole_batch(
+    name: str, runs: Runs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The weights of plain SGD show the length of the gradients."""
+    sgd = {"optim": "sgd", "learning_rate": 0.1, "max_grad_norm": 0.0, "router_aux_loss_coef": 0.0}
+    whole = trainer_alone(runs[name], **sgd)
+    initial = trainable_weights(whole.model)
+    whole.train()
+    monkeypatch.setenv("DECENTRA_MAX_MICRO_BATCH", "2")
+    split = trainer_alone(runs[name], **sgd)
+    split.train()
+    assert split.args.gradient_accumulation_steps == 4
+    assert (trainable_weights(whole.model) - initial).abs().max() > 1e-4
+    torch.testing.assert_close(trainable_weights(split.model), trainable_weights(whole.model))
+
+
+@pytest.mark.parametrize("limit", ["0", "-1", "half"])
+def test_a_wrong_limit_on_the_micro_batch_is_refused(
+    limit: str, runs: Runs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("DECENTRA_MAX_MICRO_BATCH", limit)
+    with pytest.raises(ConfigError, match="expected a number of rows"):
+        runs["dense"].plan(ROWS, {})
+
+
+def test_only_failed_allocations_count_as_out_of_memory() -> None:
+    with pytest.raises(RuntimeError) as on_cpu:
+        torch.empty(1 << 60, dtype=torch.uint8)
+    assert is_out_of_memory(on_cpu.value)
+    assert is_out_of_memory(RuntimeError("MPS backend out of memory (MPS allocated: 9 GB)"))
+    assert not is_out_of_memory(RuntimeError("CUDA error: an illegal memory access"))
+
+
+@pytest.mark.parametrize("is_checkpointed", [False, True])
+def test_an_expert_counts_each_token_once(is_checkpointed: bool, runs: Runs) -> None:
+    counts: dict[int, int] = {}
+    trainer = trainer_alone(runs["scratch"], activation_checkpointing=is_checkpointed)
+    trainer.add_callback(ExpertTokensCallback(counts.update))
+    trainer.train()
+    assert counts == dict.fromkeys([0, 1], 2 * sum(map(len, TOKENS)))
+
+
+def test_trainable_weights_stay_fp32_on_a_quantised_base(runs: Runs) -> None:
+    model = trainer_alone(runs["dense"], bits=4, bf16=True).model
+    assert model.is_loaded_in_4bit
+    assert {each.dtype for each in model.parameters() if each.requires_grad} == {torch.float32}
+
+
+@pytest.mark.parametrize(
+    ("name", "overrides", "message"),
+    [
+        ("dense", {"dataloader_num_workers": 2}, "no effect"),
+        ("scratch", {"loss_type": "dft"}, "no effect"),
+        ("exits", {"activation_checkpointing": True}, "cannot checkpoint"),
+    ],
+)
+def test_arguments_that_cannot_be_followed_are_refused(
+    name: str, overrides: dict[str, Any], message: str, runs: Runs
+) -> None:
+    with pytest.raises(ConfigError, match=message):
+        trainer_alone(runs[name], **overrides)
+
+
+@pytest.mark.parametrize("name", ["scratch", "dense", "mixture"])
+def test_a_better_personalised_model_is_saved(name: str, runs: Runs, tmp_path: Path) -> None:
+    trainer = trainer_alone(runs[name])
+    trainer.train()
+    shared_loss = cross_entropy_of(trainer.model)
+    assert personalise(trainer, tmp_path / "own")
+    assert cross_entropy_of(load_for_inference(tmp_path / "own")) < shared_loss
+    assert not list(tmp_path.rglob("*.bin"))
+
+
+def test_a_worse_personalised_model_is_not_saved(runs: Runs, tmp_path: Path) -> None:
+    unseen = [list(range(start, start + 12)) for start in range(100, 200, 12)]
+    held_out = Dataset.from_dict({"input_ids": unseen, "labels": unseen})
+    trainer = trainer_alone(runs["scratch"], held_out=held_out, learning_rate=0.01)
+    trainer.train()
+    assert not personalise(trainer, tmp_path / "own")
+    assert not (tmp_path / "own").exists()
