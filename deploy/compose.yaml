@@ -1,7 +1,7 @@
 # Organiser, once:   docker compose -f deploy/compose.yaml run --rm init
 # Organiser:         DECENTRA_ADDRESS=my.public.name docker compose -f deploy/compose.yaml up -d host
 #                    docker compose -f deploy/compose.yaml logs host     shows the invite
-# Peer, elsewhere:   put the invite into deploy/secrets/invite (user 10001 has to be able to read it), then
+# Peer, elsewhere:   put the invite into deploy/secrets/invite and your text into deploy/data (user 10001 has to be able to read both), then
 #                    docker compose -f deploy/compose.yaml up -d trainer
 # A second storage peer that others can reach (open port 7420 to it):
 #                    DECENTRA_ANNOUNCE=/dns4/my.other.name/tcp/7420 docker compose -f deploy/compose.yaml up -d storage
@@ -84,9 +84,11 @@ services:
     <<: *decentra
     profiles: [peer]
     restart: on-failure:10  # a run that is over ends the container with 0
-    command: ["join", "/run/secrets/invite", "--config", "/peers/trainer-cpu.toml", "--dir", "/state/trainer", "--listen", "/ip4/0.0.0.0/tcp/7420"]
+    command: ["join", "/run/secrets/invite", "--config", "/peers/trainer-cpu.toml", "--data", "/data",
+              "--dir", "/state/trainer", "--listen", "/ip4/0.0.0.0/tcp/7420"]
     volumes:
       - trainer:/state
+      - ./data:/data:ro
       - ../peers:/peers:ro
     secrets: [invite]
     healthcheck: *peer-health

@@ -15,11 +15,12 @@ set -euo pipefail
 invite=${1:?usage: sbatch deploy/swarm.sbatch INVITE_FILE TEXT_FOLDER}
 text=${2:?usage: sbatch deploy/swarm.sbatch INVITE_FILE TEXT_FOLDER}
 state=${DECENTRA_STATE:-$HOME/decentra-state}
+export OMP_NUM_THREADS=${SLURM_CPUS_PER_TASK:-1}
 
 # --signal reaches this shell: pass it on (srun takes a first SIGINT for a question, but for --disable-status), so that peers leave cleanly
 trap 'kill -INT "$step"; wait "$step"' INT TERM
 srun --disable-status --kill-on-bad-exit=0 bash -c '
-    exec decentra join "$1" --name "peer-$SLURM_PROCID" --dir "$3/peer-$SLURM_PROCID" --data "$2" --threads "$SLURM_CPUS_PER_TASK" --log-json
+    exec decentra join "$1" --name "peer-$SLURM_PROCID" --dir "$3/peer-$SLURM_PROCID" --data "$2" --log-json
 ' peer "$invite" "$text" "$state" &
 step=$!
 wait "$step"

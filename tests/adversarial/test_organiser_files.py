@@ -173,8 +173,6 @@ def test_a_configuration_cannot_refer_to_another_one() -> None:
         {"hub": "../name@" + "1" * 40},
         {"name": "run\x1b[2J"},
         {"description": "nice\rlicence: none"},
-        {"data": {"domains": ["\x1b]0;title\x07"]}},
-        {"data": {"bytes_per_domain": 10**12}},
         {"sft": {"report_to": "wandb"}},
         {"sft": {"chat_template_path": "someone/repo"}},
         {"sft": {"loss_type": "someone/repo"}},

@@ -57,8 +57,6 @@ from tests.sim.clock import run as run_on_virtual_time
 
 SETTINGS = (
     "name=ages",
-    "data.bytes_per_domain=60000",
-    "data.held_out_bytes=2048",
     "admission.max_peers=4096",
     "model.config.num_hidden_layers=1",
 )

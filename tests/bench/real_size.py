@@ -47,7 +47,7 @@ from tests.bench.measure import (
     tree_memory_bytes,
 )
 from tests.bench.round import BACK_TO_BACK_ROUNDS
-from tests.e2e.command_line import CLI
+from tests.e2e.command_line import CLI, data_options
 from tests.e2e.event_log import EventLog, unix_time_s
 from tests.runs import scratch_run
 
@@ -74,10 +74,8 @@ QUICK_SHAPE = {
 SETTINGS = (
     *BACK_TO_BACK_ROUNDS,
     "name=real-size",
-    "data.seq_len=32",
-    "data.bytes_per_domain=60000",
-    "data.held_out_bytes=2048",
-    "train.batch_size=1",
+    "sft.max_length=32",
+    "sft.per_device_train_batch_size=1",
     "rounds.inner_steps=2",
     f"model.config.num_experts={NUM_EXPERTS}",
     "model.config.num_experts_per_tok=8",
@@ -187,6 +185,7 @@ class Scenario:
 
     def _join(self, name: str, log_name: str) -> subprocess.Popen[str]:
         options = ["--name", name, "--json", *self._launcher.peer_options(name)]
+        options += data_options(self._launcher.folder)
         return self._launcher.start(log_name, [*CLI, "join", self.invite, *options])
 
 

@@ -137,8 +137,6 @@ def measure_decentra(
         *BACK_TO_BACK_ROUNDS,
         *(f"model.config.{key}={value}" for key, value in shape.items()),
         "name=bench",
-        "data.bytes_per_domain=60000",
-        "data.held_out_bytes=2048",
         "rounds.inner_steps=1",
         "rounds.overlap=false",
         f"placement.experts_per_peer={shape['num_experts']}",

@@ -28,7 +28,7 @@ from decentra.protocol import log
 from decentra.runs.run_dir import RunDir
 from decentra.runtime.event_loop import die_with_parent
 from decentra.storage.log_store import LogStore
-from tests.e2e.command_line import CLI_MODULE, loopback_options
+from tests.e2e.command_line import CLI_MODULE, data_options, loopback_options
 from tests.e2e.event_log import Event, EventLog
 from tests.e2e.fork_server import ForkedProcess, ForkRequest, fork
 from tests.e2e.in_process import decentra
@@ -51,12 +51,10 @@ TINY = (
     "model.config.num_experts=4",
     "model.config.moe_intermediate_size=32",
     "model.config.max_position_embeddings=64",
-    "data.seq_len=64",
-    "data.bytes_per_domain=60000",
-    "data.held_out_bytes=2048",
-    "train.batch_size=4",
-    "train.warmup_steps=5",
-    "train.lr=0.005",
+    "sft.max_length=64",
+    "sft.per_device_train_batch_size=4",
+    "sft.warmup_steps=5",
+    "sft.learning_rate=0.005",
     "placement.experts_per_peer=2",
     "rounds.inner_steps=5",
     "rounds.overlap=false",
@@ -280,9 +278,14 @@ class LocalCluster:
         return self.command(name, *_host_args(run, loopback_options()), *options)
 
     def peer(self, verb: str, invite: str, name: str, *options: str) -> Command:
-        """Returns `decentra join` or `decentra store` on loopback, with its own directory."""
+        """Returns `decentra join` or `decentra store` on loopback, with its own directory.
+
+        A trainer gets a small text, unless the options name its data.
+        """
         args = [verb, invite, "--name", name, "--dir", str(self.root / name)]
         args += ["--listen", "/ip4/127.0.0.1/tcp/0", "--json", "--log-json"]
+        if verb == "join" and {"--data", "--dataset"}.isdisjoint(options):
+            args += data_options(self.root)
         return self.command(name, *args, *options)
 
     def restart_host(self, host: Command, run: RunDir, invite: str) -> None:

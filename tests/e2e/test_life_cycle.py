@@ -38,7 +38,7 @@ def test_a_run_on_private_text_from_join_to_a_late_pull(tmp_path: Path) -> None:
         run = cluster.init()
         host = cluster.host(run).start()
         invite = cluster.invite_of(host)
-        options = ["--data", str(texts), "--shared-fraction", "0", "--verbose"]
+        options = ["--data", str(texts), "--verbose"]
         trainer = cluster.peer("join", invite, "writer", *options).start()
         storage_peer = cluster.peer("store", invite, "second").start()
         cluster.wait_for_deltas(invite, "writer")

@@ -31,11 +31,11 @@ def test_a_peer_without_p2p_contributes_rejoins_and_ends_with_the_same_model(
         invite = cluster.invite_of(host)
 
         # A trainer takes all the CPU time that it can get, so the slow starter goes first.
-        relayed = cluster.peer("join", invite, "relayed", "--domain", "prose", "--verbose")
+        relayed = cluster.peer("join", invite, "relayed", "--verbose")
         hide_hivemind(relayed, tmp_path / "site")
         relayed.start()
         cluster.wait_for_deltas(invite, "relayed")
-        direct = cluster.peer("join", invite, "direct", "--domain", "code", "--verbose").start()
+        direct = cluster.peer("join", invite, "direct", "--verbose").start()
         cluster.wait_for_deltas(invite, "direct", "relayed")
         assert "hivemind" in relayed.events("through-host")[0]["reason"]
 

@@ -21,9 +21,8 @@ DEADLINE_S = 600.0
 # The smallest model, with the usual heartbeats and timeouts. Peers reduce, so they have to connect.
 SETTINGS = (
     "model.config.num_hidden_layers=1",
-    "data.seq_len=16",
-    "data.held_out_bytes=1024",
-    "train.batch_size=1",
+    "sft.max_length=16",
+    "sft.per_device_train_batch_size=1",
     "rounds.inner_steps=2",
     'rounds.reducers="peers"',
     "rounds.heartbeat_s=5",

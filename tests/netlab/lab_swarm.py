@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from decentra.protocol import log
+from tests.e2e.command_line import data_options
 from tests.e2e.processes import DEADLINE_S, Command, LocalCluster, read_log
 from tests.netlab.namespaces import NetworkLab
 from tests.runs import scratch_run
@@ -23,11 +24,9 @@ SETTINGS = (
     "model.config.head_dim=16",
     "model.config.moe_intermediate_size=32",
     "model.config.num_experts=4",
-    "data.seq_len=64",
-    "data.bytes_per_domain=65536",
-    "data.held_out_bytes=4096",
-    "train.batch_size=4",
-    "train.warmup_steps=2",
+    "sft.max_length=64",
+    "sft.per_device_train_batch_size=4",
+    "sft.warmup_steps=2",
     "rounds.inner_steps=5",
     "rounds.straggler_timeout_s=15",
     "rounds.witness_timeout_s=15",
@@ -69,6 +68,7 @@ class LabSwarm:
 
     def join(self, name: str, invite: str, *options: str) -> None:
         state = str(self._cluster.root / name)
+        options += tuple(data_options(self.folder))
         peer = self._command(name, "join", invite, "--name", name, "--dir", state, *options)
         self.peers.append(peer.start())
 

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from decentra.runs.run_dir import RunDir
+from tests.e2e.command_line import data_options
 from tests.e2e.processes import Command, LocalCluster
 from tests.netlab.home_router import (
     HAS_MINIUPNPD,
@@ -49,6 +50,8 @@ class Homes:
     def start(self, machine: str, *args: str) -> Command:
         name = f"{machine}-{args[0]}-{len(self.cluster.commands)}"
         options = [] if args[0] == "bootstrap" else ["--json"]
+        if args[0] == "join":
+            options += data_options(self.cluster.root)
         command = self.cluster.command(name, *args, *options)
         command.namespace = self.lab.namespace(machine)
         command.env["HOME"] = str(self.cluster.root / machine)

@@ -248,7 +248,7 @@ def simulate(
         attacks.append(rng.choice([attack for attack in ATTACKS if attack not in attacks]))
     settings: dict[str, dict[str, Any]] = {
         "model": {"num_experts": 1},
-        "train": {"lr": 0.01},
+        "sft": {"learning_rate": 0.01},
         "outer": {"rule": "average"},
         "stop": {"tokens": 1 << 30},
     }

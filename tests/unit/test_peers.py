@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import tomllib
 from pathlib import Path
@@ -10,13 +9,11 @@ from typing import Any
 
 import pytest
 import torch
-from decentra.data.windows import make_window_sampler
 
 from decentra.config import Manifest, PeerConfig, StopSpec, load_toml
-from decentra.errors import DecentraError
+from decentra.config.sft import PRETRAINING_DEFAULTS
 from decentra.gossip.address import parse_multiaddr
 from decentra.hf.pretrained import build_skeleton
-from decentra.ids import PeerId
 from decentra.models.scratch import DEFAULT_CONFIG, make_config
 from tests.runs import scratch_run
 from tests.unit.cli_lines import commands_in_comments, find_problem
@@ -33,7 +30,6 @@ COMMENTED_FILES = sorted(path.name for path in PEERS.iterdir() if path.suffix in
 KEYS_NOT_SHOWN = {
     "codec.updates",
     "codec.name",
-    "data.held_out",
     "dataset",
     "file_sizes",
     "files",
@@ -49,7 +45,6 @@ KEYS_NOT_SHOWN = {
     "placement.num_shares",
     "rounds.min_interval_s",
     "rounds.reducers",
-    "sft",
     "stop.date",
     "stop.epochs",
     "stop.tokens",
@@ -87,6 +82,7 @@ def test_host_toml_has_the_default_values() -> None:
         name=manifest.name,
         description=manifest.description,
         organiser=manifest.organiser,
+        sft=dict(PRETRAINING_DEFAULTS),
         stop=StopSpec(rounds=manifest.stop.rounds),
     )
 
@@ -99,7 +95,7 @@ def test_host_toml_shows_every_key() -> None:
 
 def test_host_toml_shows_the_default_model_in_comments() -> None:
     _, _, from_section = HOST_TOML.read_text().partition("[model.config]")
-    section, _, _ = from_section.partition("[data]")
+    section, _, _ = from_section.partition("[sft]")
     commented_lines = re.findall(r"^# (\w+ = .*)", section, re.MULTILINE)
     shown = tomllib.loads("\n".join(commented_lines))
     assert shown | {"model_type": "qwen3_moe"} == DEFAULT_CONFIG
@@ -117,22 +113,6 @@ def test_peer_configurations_load_and_have_valid_addresses(name: str) -> None:
     assert config.role == "trainer"
     for address in (*config.listen, *config.announce):
         parse_multiaddr(address)
-
-
-def test_private_data_is_read_from_files_and_mixed_with_common_text(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    config = load_toml(PeerConfig, PEERS / "private-data.toml")
-    monkeypatch.chdir(tmp_path)
-    with pytest.raises(DecentraError, match="texts"):
-        make_window_sampler(Manifest(name="x"), config, PeerId("p"))
-    (tmp_path / "texts").mkdir()
-    (tmp_path / "texts" / "a.txt").write_text("Z" * 1000)
-    (tmp_path / "notes.jsonl").write_text(json.dumps({"text": "Z" * 1000}) + "\n")
-    batch = make_window_sampler(Manifest(name="x"), config, PeerId("p")).next_batch(100)
-    num_private = int((batch[:, 0] == ord("Z")).sum())
-    assert 50 <= num_private <= 90, "about 70 of 100 windows are the peer's own"
-    assert config.listen == (), "the file says that this machine listens nowhere"
 
 
 @pytest.mark.parametrize("name", COMMENTED_FILES)

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from decentra.runs.run_dir import RunDir
 from tests.e2e import in_process
+from tests.e2e.command_line import data_options
 from tests.e2e.in_process import CommandResult
 from tests.e2e.processes import Command, LocalCluster
 
@@ -54,7 +55,10 @@ def join(invite: str, state_dir: Path, *options: str | Path, max_steps: int = 60
     """Joins with a step limit, so that a peer that should have been refused ends anyway."""
     arguments = ["--dir", str(state_dir), "--listen", ANY_LOOPBACK_PORT]
     arguments += ["--max-steps", str(max_steps), "--json", "--log-json"]
-    return decentra("join", invite, *arguments, *options)
+    with tempfile.TemporaryDirectory() as folder:
+        if "--data" not in options:
+            arguments += data_options(Path(folder))
+        return decentra("join", invite, *arguments, *options)
 
 
 def new_invite(run: RunDir, *options: str) -> str:

@@ -42,7 +42,7 @@ def test_an_unreadable_toml_is_named(content: bytes | None, words: str, tmp_path
 @pytest.mark.parametrize(
     ("setting", "words"),
     [
-        ("train.lr=-1", ("train.lr", "greater than 0", "-1")),
+        ("sft.learning_rate=-1", ("sft.learning_rate", "greater than or equal to 0", "-1")),
         ("model.num_experts=4", ("model.num_experts", "model.config.KEY=VALUE")),
         ("model.config.num_expert=4", ("model.config.num_expert'", "did you mean")),
         ("model.config.num_experts=0", ("num_experts 0",)),
@@ -101,7 +101,6 @@ def test_join_rejects_a_malformed_value_without_asking_the_run(
         ("--num-experts", "99", ("99", "this run has 4")),
         ("--name", "no/slashes", ("'name'", "no/slashes")),
         ("--device", "gpu", ("one of auto, cpu", "gpu")),
-        ("--shared-fraction", "1.5", ("shared_fraction", "1.5")),
         ("--listen", "127.0.0.1:7000", ("/ip4/", "127.0.0.1:7000")),
         ("--announce", "nowhere", ("/ip4/", "nowhere")),
     ],
@@ -123,6 +122,6 @@ def test_a_local_mistake_uses_up_no_place_in_the_run(hosted: HostedRun, tmp_path
     result.refused(USAGE, "no such file")
     assert not (tmp_path / "anna").exists()
 
-    result = join(hosted.invite, tmp_path / "ben", "--name", "ben", "--domain", "poetry")
-    result.refused(USAGE, "poetry", "code, prose, headers, math")
+    result = decentra("join", hosted.invite, "--dir", tmp_path / "ben")
+    result.refused(USAGE, "give yours with --data")
     assert trainers() == trainers_before

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from decentra.runtime.event_loop import locked_dir
+from tests.e2e.command_line import data_options
 from tests.integration.cli.bad_input import ANY_LOOPBACK_PORT, REFUSED, USAGE, HostedRun, join
 
 pytestmark = pytest.mark.timeout(180)
@@ -93,7 +94,8 @@ def test_a_copied_identity_is_refused_while_its_owner_runs(
     hosted: HostedRun, used_state_dir: Path, tmp_path: Path
 ) -> None:
     owner_dir = shutil.copytree(used_state_dir, tmp_path / "owner")
-    options = ("--dir", str(owner_dir), "--listen", ANY_LOOPBACK_PORT, "--log-json")
+    options = ["--dir", str(owner_dir), "--listen", ANY_LOOPBACK_PORT, "--log-json"]
+    options += data_options(tmp_path)
     owner = hosted.world.command("owner", "join", hosted.invite, *options).start()
     try:
         hosted.world.wait_for("the owner trains", lambda: owner.events("training"))
