@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Any, Literal
@@ -12,7 +13,6 @@ EXPECTED_COLUMNS = "messages, conversations, prompt and completion, instruction 
 _MEDIA_COLUMNS = ("images", "image", "videos", "video", "audio")
 _CHAT_COLUMNS = ("messages", "conversations", "contents")  # OpenAI's, ShareGPT's and Gemini's
 _SYSTEM_COLUMNS = ("system", "system_prompt", "systemInstruction", "system_instruction")
-_EMPTY_VALUES: tuple[Any, ...] = (None, "", [], {})
 _ROLES = {
     "human": "user",
     "gpt": "assistant",
@@ -84,7 +84,7 @@ def normalize_row(raw: Any, origin: str, text_column: str | None = None) -> Data
         text_column: The column with the text or chat. Default: those of the known formats.
     """
     try:
-        unused = {column: value for column, value in raw.items() if value not in _EMPTY_VALUES}
+        unused = {column: value for column, value in raw.items() if not _is_empty(value)}
         values = _take_values(unused, find_format(raw, text_column), text_column or "text")
         as_json = json.dumps(values, ensure_ascii=False, default=str)
     except UnusableRow as error:
@@ -167,8 +167,13 @@ def _take_chat(raw: dict[str, Any], **turns: Any) -> dict[str, Any]:
     return row
 
 
+def _is_empty(value: Any) -> bool:
+    """pandas writes an empty cell as NaN."""
+    return value in (None, "", [], {}) or (isinstance(value, float) and math.isnan(value))
+
+
 def _first_value(raw: dict[str, Any], keys: tuple[str, ...]) -> Any:
-    return next((raw[key] for key in keys if raw.get(key) not in _EMPTY_VALUES), None)
+    return next((raw[key] for key in keys if not _is_empty(raw.get(key))), None)
 
 
 def _parse(value: Any) -> Any:

@@ -323,7 +323,7 @@ def test_alpaca_rows_become_chats(tmp_path: Path) -> None:
         tmp_path / "a.jsonl",
         {"instruction": "1+1?", "input": "", "output": 2, "text": "### Instruction"},
         {"instruction": "Add.", "input": "1+1?", "output": "2", "system": "Be brief."},
-        {"instruction": "1+1?", "response": "2", "history": [["1+1?", "2"]]},
+        {"instruction": "1+1?", "input": float("nan"), "response": "2", "history": [["1+1?", "2"]]},
     )
     with_input = [SYSTEM_PROMPT, QUESTION | {"content": "Add.\n\n1+1?"}, ANSWER]
     assert read_column("messages", tmp_path) == [CHAT, with_input, CHAT * 2]
