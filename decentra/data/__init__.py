@@ -1,1 +1,1 @@
-"""Training data: embedded domains, the user's files, tokenizers and windows. It needs no model."""
+"""Training data: the user's files, public data sets and embedded texts. It needs no model."""

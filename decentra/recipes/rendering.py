@@ -1,7 +1,8 @@
 """Renders a chat with a model's template, and finds the assistant's answers in the text.
 
 Each answer is learnt as the model writes it: after the prompt that the template makes of the turns
-before it, and up to the token at which generation stops. That needs no generation markers.
+before it, and up to the token at which generation stops. That needs no generation markers, which
+TRL has only for the templates that it knows by their exact text.
 
 Most templates only append to a chat, so one text holds all answers. Others rewrite earlier turns,
 for example to remove their reasoning. Such a chat becomes several texts, and each answer is trained
