@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
-from decentra.config import DatasetSpec
 from decentra.config.dataset import MAX_HELD_OUT_ROWS
 from decentra.data.normalize import DataRow
 from decentra.data.public import DOWNLOADING, DatasetReader, locate
@@ -53,7 +52,9 @@ class PublicRows:
         if run.manifest.dataset is None:
             raise ConfigError(f"run '{run.manifest.name}' has no public data set: give your rows")
         self.dataset = run.manifest.dataset
-        self._reader = open_reader(self.dataset, location, Ranks.connect())
+        ranks = Ranks.connect()
+        source = locate(self.dataset, location) if ranks.is_first else None
+        self._reader = DatasetReader(self.dataset, source, ranks.broadcast_bytes)
         self._encoder = run.row_encoder(overrides)
         self._folder = run.folder
 
@@ -73,7 +74,8 @@ class PublicRows:
         Raises:
             DataError: The rows cannot be fetched, or none of them can be used.
         """
-        return pack(stream_rows(self._reader, swarm, self._encode), self._encoder)
+        rows = _read_shards(self._reader, swarm, self._encode)
+        return pack(_report_rows(rows, self.dataset.num_training_rows), self._encoder)
 
     def _encode(self, rows: list[DataRow]) -> Iterator[EncodedRow]:
         return (encoded for _, encoded in encode_rows(rows, self._encoder, self._folder))
@@ -88,31 +90,13 @@ class PublicRows:
         return sequences.remove_columns("key").select(range(0, len(sequences), stride))
 
 
-def open_reader(dataset: DatasetSpec, own_choice: str | None, ranks: Ranks) -> DatasetReader:
-    """Returns the reader of one rank. `data.public.locate` describes `own_choice` and errors."""
-    location = locate(dataset, own_choice) if ranks.is_first else None
-    return DatasetReader(dataset, location, ranks.broadcast_bytes)
-
-
-def stream_rows(reader: DatasetReader, swarm: Swarm, encode: RowsEncoder) -> Iterator[EncodedRow]:
-    """Yields this peer's rows until the training is over.
-
-    A row counts as read when it is yielded. Rows that are left out, cut or changed are reported on
-    stderr, less and less often.
-
-    Args:
-        reader: From `open_reader`.
-        swarm: It has joined the run.
-        encode: Returns one result for each row.
-
-    Raises:
-        DataError: The rows cannot be fetched, or none of them can be used.
-    """
+def _report_rows(rows: Iterable[tuple[str, EncodedRow]], num_rows: int) -> Iterator[EncodedRow]:
+    """Reports on stderr the rows that are left out, cut or changed, less and less often."""
     report = RowReport()
     num_affected = 0
     next_report_at = 1
     num_unusable = 0
-    for origin, row in _read_shards(reader, swarm, encode):
+    for origin, row in rows:
         add_to_report(report, origin, row)
         if row.skip_reason or row.cut_reason or row.notes:
             num_affected += 1
@@ -120,7 +104,7 @@ def stream_rows(reader: DatasetReader, swarm: Swarm, encode: RowsEncoder) -> Ite
             activity.print_line(str(report))
             next_report_at *= 10
         num_unusable = 0 if row.sequences else num_unusable + 1
-        if num_unusable >= min(MAX_UNUSABLE_ROWS, reader.dataset.num_training_rows):
+        if num_unusable >= min(MAX_UNUSABLE_ROWS, num_rows):
             raise DataError(f"the run's data set has nothing to learn from; {report}")
         yield row
 
@@ -128,6 +112,7 @@ def stream_rows(reader: DatasetReader, swarm: Swarm, encode: RowsEncoder) -> Ite
 def _read_shards(
     reader: DatasetReader, swarm: Swarm, encode: RowsEncoder
 ) -> Iterator[tuple[str, EncodedRow]]:
+    """Yields each row with its origin. From then on the row counts as read."""
     cursor = ShardCursor(reader.dataset)
     block: Iterator[tuple[DataRow, EncodedRow]] = iter(())
     block_rows = range(0)  # those that are left in `block`
