@@ -10,6 +10,8 @@ from decentra.config import Manifest, parse_settings
 from decentra.runs.create import create_run
 from decentra.runs.run_dir import RunDir
 
+ENDLESS = "stop.rounds=1000000"  # tiny models use up the default budget within minutes
+
 
 def scratch_run(
     folder: Path, settings: Iterable[str] = (), **options: Any

@@ -142,13 +142,6 @@ def _describe_organiser(invite: Invite, manifest: Manifest) -> str:
 
 
 def _describe_data(manifest: Manifest) -> str:
-
     if manifest.dataset is not None:
         return manifest.dataset.describe()
-    if not manifest.is_from_scratch:
-        return "each peer's own"
-    data = manifest.data
-    return (
-        f"{', '.join(data.domains)}; windows of {data.seq_len} tokens, "
-        f"{data.shared_fraction:.0%} of them common text"
-    )
+    return "each peer's own"

@@ -52,11 +52,12 @@ from tests.bench.measure import (
 )
 from tests.e2e.command_line import CLI, loopback_options
 from tests.e2e.event_log import EventLog
-from tests.runs import scratch_run
+from tests.runs import ENDLESS, scratch_run
 from tests.sim.clock import run as run_on_virtual_time
 
 SETTINGS = (
     "name=ages",
+    ENDLESS,
     "admission.max_peers=4096",
     "model.config.num_hidden_layers=1",
 )

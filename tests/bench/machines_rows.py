@@ -33,7 +33,7 @@ def rows_trained(folder: Path) -> list[int]:
     numbers = []
     for batch in recorded_batches(folder):
         for window in batch:  # two rows fill a window, so no mark is cut
-            numbers += map(int, ROW_MARK.findall(bytes(window).decode()))
+            numbers += map(int, ROW_MARK.findall(bytes(window).decode("latin-1")))
     return numbers
 
 

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from decentra.models.scratch import build_model, make_config
-from decentra.recipes import gradients
+from decentra.recipes import trainer
 from tests.altered import alter
 from tests.bench import all as suite
 from tests.bench.codec import measure_codec
@@ -22,7 +22,6 @@ from tests.bench.lab import (
     train_together,
 )
 from tests.bench.round import NO_TORCHFT
-from tests.training import backward
 
 QUICK_COMMANDS = suite.benchmark_commands(is_quick=True)
 WITH_REAL_SWARMS = ("real_size", "control", "finetune", "unequal", "round", "strangers", "worth")
@@ -103,15 +102,15 @@ def test_the_table_shows_a_round_with_its_codec_and_its_rivals() -> None:
 
 
 def test_a_padded_step_takes_longer_and_has_the_same_loss(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gradients, "training_loss", gradients.training_loss)  # undoes `alter` later
+    monkeypatch.setattr(trainer, "training_loss", trainer.training_loss)  # undoes `alter` later
     model = build_model(make_config(TINY), 0)
-    tokens_BT1 = torch.zeros(1, 4, dtype=torch.int64)
-    plain_loss = backward(model, tokens_BT1)
-    assert plain_loss is not None
+    tokens_BT = torch.zeros(1, 4, dtype=torch.int64)
+    batch = {"input_ids": tokens_BT, "labels": tokens_BT}
+    plain_loss = trainer.training_loss(model, batch).total
 
     alter(pad_s="0.5")
     start_s = time.perf_counter()
-    assert backward(model, tokens_BT1) == plain_loss
+    assert trainer.training_loss(model, batch).total == plain_loss
     assert time.perf_counter() - start_s >= 0.5
 
 

@@ -32,7 +32,7 @@ from tests.e2e.command_line import CLI_MODULE, data_options, loopback_options
 from tests.e2e.event_log import Event, EventLog
 from tests.e2e.fork_server import ForkedProcess, ForkRequest, fork
 from tests.e2e.in_process import decentra
-from tests.runs import scratch_run
+from tests.runs import ENDLESS, scratch_run
 
 DEADLINE_S = 60.0  # a loaded machine imports torch slowly
 LEFTOVER_S = 6.0  # p2pd ends by itself within 3 s after its parent is killed
@@ -302,6 +302,8 @@ class LocalCluster:
 
     def init(self, *settings: str) -> RunDir:
         """Creates a run that trains the tiny model from scratch."""
+        if not any(setting.startswith("stop.") for setting in settings):
+            settings += (ENDLESS,)
         name = f'name="{self.root.name[:40]}"'
         run, _ = scratch_run(self.root / "run", [name, *TINY, *settings])
         return run

@@ -211,9 +211,9 @@ def pretrain(cluster: LocalCluster, device: torch.device, size: str, num_peers: 
     """Returns the held-out loss after a fixed number of steps of each peer."""
     name = f"run-{num_peers}"
     settings = [f"model.config={SCRATCH_CONFIGS[size]}", "rounds.up=1gbit", "rounds.overlap=false"]
-    settings += [f"placement.experts_per_peer={max(2, 8 // num_peers)}", "train.warmup_steps=2"]
+    settings += [f"placement.experts_per_peer={max(2, 8 // num_peers)}", "sft.warmup_steps=2"]
     if size == "tiny":
-        settings += ["stop.rounds=2", "rounds.inner_steps=2", "data.seq_len=8"]
+        settings += ["stop.rounds=2", "rounds.inner_steps=2", "sft.max_length=8"]
     else:
         settings += ["stop.rounds=30", "rounds.inner_steps=20"]
     scratch_run(cluster.root / name, settings)

@@ -10,13 +10,14 @@ from decentra.protocol import log
 from tests.e2e.command_line import data_options
 from tests.e2e.processes import DEADLINE_S, Command, LocalCluster, read_log
 from tests.netlab.namespaces import NetworkLab
-from tests.runs import scratch_run
+from tests.runs import ENDLESS, scratch_run
 
 ORGANISER = "org"
 
 # A tiny model. Unlike in `tests.e2e.processes`, its trainers do not wait for rounds.
 SETTINGS = (
     "name=netlab",
+    ENDLESS,
     "model.config.hidden_size=32",
     "model.config.num_hidden_layers=2",
     "model.config.num_attention_heads=2",

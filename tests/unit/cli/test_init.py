@@ -26,11 +26,13 @@ def default(tmp_path_factory: pytest.TempPathFactory) -> Manifest:
 def test_more_peers_get_smaller_batches_unless_the_size_is_set(
     default: Manifest, tmp_path: Path
 ) -> None:
-    assert default.train.batch_size == 8
-    assert init(tmp_path / "two", "--peers", "2").train.batch_size == 8
-    assert init(tmp_path / "four", "--peers", "4").train.batch_size == 4
-    explicit = init(tmp_path / "fifty", "--peers", "50", "--set", "train.batch_size=3")
-    assert explicit.train.batch_size == 3
+    assert default.batch_size == 8
+    assert init(tmp_path / "two", "--peers", "2").batch_size == 8
+    assert init(tmp_path / "four", "--peers", "4").batch_size == 4
+    explicit = init(
+        tmp_path / "fifty", "--peers", "50", "--set", "sft.per_device_train_batch_size=3"
+    )
+    assert explicit.batch_size == 3
 
 
 def test_a_slower_uplink_gets_rarer_rounds(default: Manifest, tmp_path: Path) -> None:
