@@ -53,7 +53,7 @@ class TrainingOutcome:
 
 
 class _SignalHandler:
-    """Ends the training after a last exchange at the first signal, and at once at the second."""
+    """Leaves after a last exchange at the first signal, and at once at a later Ctrl-C."""
 
     def __init__(self) -> None:
         self.training: SwarmCallback | None = None
@@ -62,6 +62,8 @@ class _SignalHandler:
             signal.signal(number, self._on_signal)
 
     def _on_signal(self, number: int, _frame: object) -> None:
+        if self.signal_name and number == signal.SIGTERM:
+            return  # a rank gets it from systemd, and again from its launcher
         if self.signal_name or self.training is None:  # without a swarm there is nothing to save
             interrupts.end()
         self.signal_name = interrupts.SIGNAL_NAMES[signal.Signals(number)]
