@@ -32,6 +32,7 @@ from tests.bench.measure import (
 )
 from tests.e2e.chats import chat, write_jsonl
 from tests.e2e.command_line import CLI
+from tests.runs import ENDLESS
 from tests.unit.pretrained import pretrained
 
 SHORT_STEPS = 10
@@ -129,7 +130,7 @@ def main() -> None:
     with scratch_folder("overhead") as folder:
         data = write_jsonl(folder / "chats.jsonl", rows)
         base = write_random_llama(folder / "base", args.params)
-        with hosted_run(folder / "run", "--model", base, *options) as invite:
+        with hosted_run(folder / "run", "--model", base, "--set", ENDLESS, *options) as invite:
             usages = measure(invite, str(data), args.bits, lengths)
 
     setup = {"params": args.params, "bits": args.bits, "tokens": args.tokens}

@@ -55,6 +55,7 @@ from tests.bench.measure import (
 )
 from tests.e2e.chats import write_jsonl
 from tests.e2e.command_line import CLI
+from tests.runs import ENDLESS
 from tests.unit.mixtures import save_mixture
 
 GRANITE = "ibm-granite/granite-3.1-1b-a400m-instruct"
@@ -163,7 +164,9 @@ def measure_facts(model: str, folder: Path, num_steps: int) -> dict[str, Any]:
     data = {peer: write_jsonl(folder / f"{peer}.jsonl", made_up_facts(peer)) for peer in PEERS}
     run = folder / "run"
     options = ["--bits", "4", "--min-peers", str(len(PEERS)), "--max-steps", str(num_steps)]
-    with hosted_run(run, "--model", model, "--sft", "per_device_train_batch_size=4"):
+    with hosted_run(
+        run, "--model", model, "--set", ENDLESS, "--sft", "per_device_train_batch_size=4"
+    ):
         report_progress("four peers load the model and train")
         peers = train(run, data, *options, sample_s=5.0)
         run_decentra("pull", run, folder / "all")

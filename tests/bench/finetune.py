@@ -26,6 +26,7 @@ from tests.bench.commands import (
 )
 from tests.bench.measure import describe_machine, make_parser, print_result
 from tests.bench.pretrained_base import base_model
+from tests.runs import ENDLESS
 
 DOMAINS = ("prose", "headers")
 WINDOW_TOKENS = 64
@@ -77,7 +78,7 @@ def main() -> None:
         base = base_model(folder, is_tiny=args.quick)
         data = {domain: write_text(folder, domain) for domain in DOMAINS}
         models = {"as it came": base}
-        with hosted_run(folder / "run", "--model", base, *INIT_OPTIONS) as invite:
+        with hosted_run(folder / "run", "--model", base, "--set", ENDLESS, *INIT_OPTIONS) as invite:
             if not args.only_together:
                 jobs = {"one machine with both": list(data.values())}
                 jobs |= {f"alone with {domain}": [data[domain]] for domain in DOMAINS}
