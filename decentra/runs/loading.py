@@ -26,12 +26,14 @@ from decentra.errors import ConfigError, IntegrityError
 from decentra.fragments.layout import LARGE_MODEL_ELEMENTS
 from decentra.hf.adapter_loading import load_single_adapter
 from decentra.hf.export import FROZEN_WEIGHTS_FILE
+from decentra.hf.files import TensorFiles
 from decentra.hf.gate import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from decentra.hf.pretrained import (
     adapter_view,
     add_ffa_lora,
     build_skeleton,
     check_adapter_limits,
+    check_fits_weights,
     download_weights_for,
     load_adapter_config,
     load_generation_config,
@@ -311,6 +313,9 @@ def _load_adapted(folder: Path) -> Any:
 
 def _load_fitting(source: Path | str) -> Any:
     skeleton = build_skeleton(load_model_config(source))
+    if Path(source).is_dir():  # a wrong config.json should not pass for a lack of memory
+        with TensorFiles(Path(source)) as weights:
+            check_fits_weights(skeleton, weights)
     has_experts = why_experts_stay_fused(skeleton) is None
     size = measure_model_size(skeleton, with_experts=has_experts)
     plan = plan_inference(read_machine(), size)

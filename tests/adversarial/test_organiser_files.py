@@ -313,7 +313,7 @@ def test_the_list_of_tensor_names_cannot_inflate_the_export(tmp_path: Path) -> N
     names = json.dumps({"a": ["unknown", "float32", [10**6, 10**6]]}).encode()
     with pytest.raises(IntegrityError, match="far more"):
         write_listed_tensors(
-            tmp_path, {gate.EXPORTED_TENSORS_FILE: names}, {"b": torch.zeros(4)}, None, None
+            tmp_path, {gate.EXPORTED_TENSORS_FILE: names}, {"b": torch.zeros(4)}, None
         )
 
 
@@ -379,4 +379,4 @@ def test_a_run_that_does_not_fit_is_not_fetched(hostile: RunDir, host: Any, tmp_
     invite = host(hostile)
     decentra("fetch-model", invite).refused(2, "GB are free")
     decentra("pull", invite, str(tmp_path / "pulled")).refused(2, "GB are free")
-    assert not list((tmp_path / "state").rglob("*.json"))
+    assert not list((tmp_path / "state").rglob("model/*"))
